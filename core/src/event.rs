@@ -2,7 +2,7 @@
 
 use crate::base::{
     BootstrapRefusal, DeliveryError, Duration, GroupId, Instant, Member, NodeId, NotReady, QuarantineReason,
-    RejectReason,
+    RejectReason, ReplicaId,
 };
 use crate::locks::LockEvent;
 use alloc::string::String;
@@ -25,6 +25,7 @@ pub struct ResolveId(pub(crate) u64);
 
 /// A host name that the adapter has to resolve.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
 pub struct ResolveRequest {
     /// Id to pass to [`Node::handle_resolved`](crate::Node::handle_resolved).
     pub id: ResolveId,
@@ -47,6 +48,7 @@ pub enum Target {
 /// Reason why a process is no longer a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
+#[non_exhaustive]
 pub enum LeaveReason {
     /// It left the cluster.
     Left,
@@ -203,6 +205,16 @@ pub enum Event {
         leader: Option<NodeId>,
         /// Current term.
         term: u64,
+        /// Reason why there is no known leader; `None` if there is one.
+        reason: Option<LeaderLostReason>,
+    },
+    /// A replica got a seat of the group, or lost it. Not emitted for the seats that the group has when this node joins
+    /// it.
+    SeatChanged {
+        /// The replica.
+        replica: ReplicaId,
+        /// Whether it has a seat now.
+        has_seat: bool,
     },
     /// This node left its group and forgot the log. It continues as a new replica, and joins or bootstraps another
     /// group.
@@ -244,6 +256,35 @@ pub enum Event {
     Lock(LockEvent),
     /// [`Node::leave`](crate::Node::leave) is complete. The node does nothing more.
     LeaveDone,
+}
+
+/// Reason why a node no longer knows the leader of its group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
+#[non_exhaustive]
+pub enum LeaderLostReason {
+    /// The leader has left the cluster, or is leaving it.
+    Left,
+    /// The leader sent nothing for one to two `election_timeout`s.
+    Silent,
+    /// This node was the leader, and no quorum answered it for two `election_timeout`s.
+    NoQuorum,
+    /// Another voter has begun an election.
+    Election,
+    /// This node has abandoned the group, see [`Event::GroupAbandoned`].
+    Abandoned,
+}
+
+impl fmt::Display for LeaderLostReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Left => "the leader is leaving or has left the cluster",
+            Self::Silent => "the leader stopped answering",
+            Self::NoQuorum => "this node was the leader, and too few voters answered it",
+            Self::Election => "another voter has begun an election",
+            Self::Abandoned => "this node has abandoned the group",
+        })
+    }
 }
 
 /// Reason why a node abandoned its group.

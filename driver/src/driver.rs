@@ -196,6 +196,8 @@ pub struct Driver<I: Io> {
     /// Slots for the outcomes of messages and requests in progress.
     ops: BTreeMap<OpKey, SlotWriter<Outcome>>,
     locks: Locks,
+    /// Calls that wait for an instant.
+    sleepers: Vec<(Instant, SlotWriter<()>)>,
 }
 
 impl<I: Io> fmt::Debug for Driver<I> {
@@ -240,6 +242,7 @@ impl<I: Io> Driver<I> {
             },
             ops: BTreeMap::new(),
             locks: Locks::new(node.id(), Arc::clone(&shared)),
+            sleepers: Vec::new(),
             node,
             io,
             shared,
@@ -463,6 +466,7 @@ impl<I: Io> Driver<I> {
                 self.locks.revoke(&mut self.node, now, token, at_once, slot);
             }
             Command::WatchLock(key, slot) => self.locks.watch(&mut self.node, now, &key, slot),
+            Command::Sleep(time, slot) => self.sleepers.push((now + time, slot)),
         }
     }
 
@@ -525,6 +529,13 @@ impl<I: Io> Driver<I> {
             self.node.handle_timeout(now);
         }
         self.locks.handle_timeout(now);
+        self.sleepers.retain(|(until, slot)| {
+            let is_due = *until <= now;
+            if is_due {
+                slot.push(());
+            }
+            !is_due && !slot.is_abandoned()
+        });
     }
 
     /// Returns whether a resolution has finished, so that others can start.
@@ -649,6 +660,7 @@ impl<I: Io> Driver<I> {
             self.node.poll_timeout(),
             self.resolver.poll_timeout(),
             self.locks.poll_timeout(),
+            self.sleepers.iter().map(|&(until, _)| until).min(),
             self.retry_receive_at,
             self.leave_deadline,
         ];

@@ -261,6 +261,7 @@ from_lock! {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::ClusterEvent;
     use alloc::boxed::Box;
     use alloc::string::ToString;
     use alloc::vec::Vec;
@@ -335,6 +336,46 @@ mod tests {
                 let inner = source.to_string();
                 assert!(!text.contains(&inner), "{text:?} repeats its source");
                 (text, next) = (inner, source.source());
+            }
+        }
+    }
+
+    #[test]
+    fn texts_are_correct_for_one_item() {
+        let (one, needed) = (1, 2);
+        let owner = NodeId::from_bytes([1; 16]);
+        let texts = [
+            ConsensusProblem::TooFewVoters { ready: one, needed }.to_string(),
+            ConsensusProblem::NoQuorum {
+                answering: one,
+                needed,
+            }
+            .to_string(),
+            LockError::NoQuorum {
+                answering: one,
+                needed,
+            }
+            .to_string(),
+            LockError::Metadata { len: 600, pairs: one }.to_string(),
+            LockError::Held {
+                token: 7,
+                owner,
+                left: Duration::ZERO,
+                waiting: 1,
+            }
+            .to_string(),
+            KeyError::Length(one).to_string(),
+            ClusterEvent::QuorumChanged {
+                has_quorum: true,
+                present: one,
+            }
+            .to_string(),
+            ClusterEvent::Lagged(1).to_string(),
+        ];
+        for text in texts {
+            for plural in ["voters", "pairs", "requests", "bytes", "events"] {
+                let wrong = alloc::format!(" 1 {plural}");
+                assert!(!alloc::format!(" {text}").contains(&wrong), "{text}");
             }
         }
     }

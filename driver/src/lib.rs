@@ -76,9 +76,9 @@ pub use bytes::Bytes;
 pub use quorate_core::{
     AbandonReason, BootstrapRefusal, Config, ConfigError, ConfigFault, ConsensusProblem, ConsensusRole,
     ConsensusStatus, DEFAULT_PORT, DeliveryError, DropReason, Duration, GroupId, Histogram, Instant, Key,
-    KeyError, KeyId, KeyRing, KeyText, KeyUsage, LeaveReason, LockCounts, LockCursor, LockError, LockFilter,
-    LockKey, LockPage, LockRow, LostReason, MAX_CLUSTER_SIZE, MAX_METADATA, MAX_NAME, Member, MemberState,
-    Metric, MetricValue, NodeId, NotReady, PROTOCOL_VERSIONS, ParseNodeIdError, QuarantineReason,
-    Quarantined, RejectReason, ReplicaId, Replication, ReplyError, Role, Security, Seed, SeedError,
-    SendError, SendFailure, Settings, Stats, Status, WallTime,
+    KeyError, KeyId, KeyRing, KeyText, KeyUsage, LeaderLostReason, LeaveReason, LockCounts, LockCursor,
+    LockError, LockFilter, LockKey, LockPage, LockRow, LostReason, MAX_CLUSTER_SIZE, MAX_METADATA, MAX_NAME,
+    Member, MemberState, Metric, MetricValue, NodeId, NotReady, PROTOCOL_VERSIONS, ParseNodeIdError,
+    QuarantineReason, Quarantined, RejectReason, ReplicaId, Replication, ReplyError, Role, Security, Seed,
+    SeedError, SendError, SendFailure, Settings, Stats, Status, WallTime,
 };

@@ -53,7 +53,7 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
                 LeaveReason::Left | LeaveReason::Replaced => {
                     log!(info, member = %id, %addr, name, %reason, "a process is no longer a member");
                 }
-                LeaveReason::Failed | LeaveReason::Quarantined => {
+                _ => {
                     log!(warn, member = %id, %addr, name, %reason, "a member was lost");
                 }
             }
@@ -82,8 +82,15 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
         ClusterEvent::LeaderChanged {
             leader: Some(leader),
             term,
+            ..
         } => log!(info, %leader, term, "the group has a new leader"),
-        ClusterEvent::LeaderChanged { term, .. } => log!(info, term, "the group has no known leader"),
+        ClusterEvent::LeaderChanged { term, reason, .. } => {
+            let reason = reason.map(tracing::field::display);
+            log!(info, term, reason, "the group has no known leader");
+        }
+        ClusterEvent::SeatChanged { replica, has_seat } => {
+            log!(info, %replica, has_seat, "a seat of the group has changed");
+        }
         ClusterEvent::GroupAbandoned { group, reason } => match reason {
             AbandonReason::QuorumLost | AbandonReason::Conflict => {
                 log!(warn, %group, %reason, "this node abandoned its group");

@@ -2,7 +2,8 @@
 
 use quorate_core::{Node, WallTime};
 use quorate_driver::{
-    ClusterEvent, Config, Duration, Instant, Key, LockKey, LostReason, NodeId, Role, Security,
+    ClusterEvent, Config, Duration, Instant, Key, LeaderLostReason, LockKey, LostReason, NodeId, Role,
+    Security,
 };
 use serde_json::{from_str, json, to_value};
 
@@ -82,6 +83,14 @@ fn events_have_exact_tokens_and_durations_with_units() {
             json!({"clock_skewed": {"id": "01".repeat(16), "by": "3600500ms"}}),
         ),
         (ClusterEvent::Ready, json!("ready")),
+        (
+            ClusterEvent::LeaderChanged {
+                leader: None,
+                term: 3,
+                reason: Some(LeaderLostReason::NoQuorum),
+            },
+            json!({"leader_changed": {"leader": null, "term": 3, "reason": "no_quorum"}}),
+        ),
     ] {
         assert_eq!(to_value(event).unwrap(), expected);
     }

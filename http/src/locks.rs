@@ -28,21 +28,30 @@ struct LockRequest {
     metadata: BTreeMap<String, String>,
 }
 
-#[derive(Debug, Default, Deserialize)]
+/// How many holders a lock can have.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Serialize)]
 #[serde(
     rename_all = "snake_case",
     deny_unknown_fields,
-    expecting = r#"mode must be "exclusive", "shared", "write" or {"units": 1, "capacity": 10}"#
+    expecting = r#"mode must be "exclusive", "shared" or {"units": 1, "capacity": 10}"#
 )]
 enum Mode {
     #[default]
     Exclusive,
     /// Shared with other holders in this mode.
     Shared,
-    /// Alone, but the lock can also be shared.
-    Write,
     #[serde(untagged)]
     Units { units: u32, capacity: u32 },
+}
+
+impl Mode {
+    fn of(row: &LockRow) -> Self {
+        match (row.units, row.capacity) {
+            (u32::MAX, u32::MAX) => Self::Exclusive,
+            (_, u32::MAX) => Self::Shared,
+            (units, capacity) => Self::Units { units, capacity },
+        }
+    }
 }
 
 /// Takes a lock and returns the stream that holds it.
@@ -61,7 +70,6 @@ pub(crate) async fn acquire(
     let mut lock = match request.mode {
         Mode::Exclusive => cluster.lock(key),
         Mode::Shared => cluster.read(key),
-        Mode::Write => cluster.write(key),
         Mode::Units { units, capacity } => cluster.semaphore(key, capacity).units(units),
     };
     lock = lock.priority(request.priority);
@@ -91,7 +99,7 @@ pub(crate) async fn acquire(
 
 /// Returns the error that names the holder, for a request that has waited. `None` if there is no holder now.
 async fn find_holder(cluster: &Cluster, key: &str) -> Option<LockError> {
-    let info = cluster.lock_info(key).await.ok()??;
+    let info = cluster.lock_info(key).await.ok()?;
     let holder = info.holders.first()?;
     Some(LockError::Held {
         token: holder.token?,
@@ -112,9 +120,10 @@ struct Row<'a> {
     /// Only for holders. Text, because many readers of JSON round numbers above 2^53.
     #[serde(skip_serializing_if = "Option::is_none")]
     token: Option<String>,
-    units: u32,
-    capacity: u32,
+    mode: Mode,
     ttl_ms: u32,
+    /// How long the lock is held or waited for, at least.
+    age_ms: u32,
     #[serde(skip_serializing_if = "Option::is_none")]
     left_ms: Option<u32>,
     revoked: bool,
@@ -140,9 +149,9 @@ impl<'a> Row<'a> {
             name,
             addr: addr.map(|addr| addr.to_string()),
             token: row.token.map(|token| token.to_string()),
-            units: row.units,
-            capacity: row.capacity,
+            mode: Mode::of(row),
             ttl_ms: row.ttl_ms,
+            age_ms: row.age_ms,
             left_ms: row.left_ms,
             revoked: row.revoked,
             metadata,
@@ -188,10 +197,10 @@ async fn next_page(
     prefix: &str,
     cluster: &Cluster,
 ) -> Result<Option<Bytes>, Problem> {
-    let page = pages.next().await;
-    let Some(rows) = page.map_err(|error| Problem::of_query(&error, cluster))? else {
+    let Some(page) = pages.next().await else {
         return Ok(None);
     };
+    let rows = page.map_err(|error| Problem::of_query(&error, cluster))?;
     // A prefix can contain `*` and `?`, which the filter treats as wildcards.
     let rows = rows.iter().filter(|row| row.key.starts_with(prefix));
     let lines = rows.flat_map(|row| body::line(&Row::new(row, nodes)));
@@ -208,9 +217,7 @@ struct Info<'a> {
 
 pub(crate) async fn info(cluster: &Cluster, key: &str) -> Result<Response<Body>, Problem> {
     let info = cluster.lock_info(key).await;
-    let info = info
-        .map_err(|error| Problem::of_query(&error, cluster))?
-        .unwrap_or_default();
+    let info = info.map_err(|error| Problem::of_query(&error, cluster))?;
     let nodes = Nodes::new(cluster).await?;
     let info = Info {
         key,
@@ -229,11 +236,7 @@ pub(crate) async fn revoke(
     // Without the token, this could hit a holder that the caller has never seen.
     let token = token.ok_or_else(|| Problem::bad_request("add ?token= with the token of the holder"))?;
     let to_problem = |error| Problem::of_query(&error, cluster);
-    let info = cluster
-        .lock_info(key)
-        .await
-        .map_err(to_problem)?
-        .unwrap_or_default();
+    let info = cluster.lock_info(key).await.map_err(to_problem)?;
     let holder = info.holders.iter().find(|row| row.token == Some(token));
     let holder =
         holder.ok_or_else(|| Problem::not_found(format!("{key:?} is not held with the token {token}")))?;

@@ -55,14 +55,7 @@ async fn another_node_takes_over_with_all_locks() {
             let third = third.clone();
             async move { third.lock("lead").acquire().await }
         });
-        while second
-            .lock_info("lead")
-            .await
-            .unwrap()
-            .unwrap()
-            .waiters
-            .is_empty()
-        {
+        while second.lock_info("lead").await.unwrap().waiters.is_empty() {
             pause().await;
         }
         while second.member(third.id()).is_none() {

@@ -299,10 +299,10 @@ impl Coverage {
                 self.count(match (reason, is_live) {
                     (LeaveReason::Left, _) => Situation::LeftWithGoodbye,
                     (LeaveReason::Replaced, _) => Situation::Replaced,
-                    // Counted when the quarantine begins.
-                    (LeaveReason::Quarantined, _) => return,
                     (LeaveReason::Failed, true) => Situation::FalseFailure,
                     (LeaveReason::Failed, false) => Situation::FailureDetected,
+                    // A quarantine is counted when it begins.
+                    _ => return,
                 });
             }
             Event::QuorumChanged { has_quorum, .. } => {

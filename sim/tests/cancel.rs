@@ -82,9 +82,9 @@ impl Fixture {
             pages.all().await.expect("the group has a quorum")
         });
         let process = |index| self.sim.world().process(NodeIndex(index));
-        // The remaining time of a lease differs in each run.
+        // The times differ in each run.
         let fixed = |mut row: LockRow| {
-            row.left_ms = None;
+            (row.left_ms, row.age_ms) = (None, 0);
             row
         };
         SettledState {
@@ -299,7 +299,6 @@ fn requests_for_free_locks_can_be_cancelled() {
         boxed(async move { c.try_lock("k").await })
     });
     cancel_at_every_step("read", fixture, |c, _| boxed(c[0].read("r").ttl(TTL).acquire()));
-    cancel_at_every_step("write", fixture, |c, _| boxed(c[0].write("r").ttl(TTL).acquire()));
     cancel_at_every_step("semaphore", fixture, |c, _| {
         boxed(c[0].semaphore("s", 3).units(2).ttl(TTL).acquire())
     });

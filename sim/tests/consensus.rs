@@ -1,7 +1,8 @@
 //! Groups: bootstrap, opening, elections, seats, and the loss of a quorum.
 
 use quorate_core::{
-    AbandonReason, BootstrapRefusal, ConsensusProblem, ConsensusStatus, GroupId, LockError, LockRequest,
+    AbandonReason, BootstrapRefusal, ConsensusProblem, ConsensusStatus, GroupId, LeaderLostReason, LockError,
+    LockRequest,
 };
 use quorate_sim::{Config, Duration, Event, FaultKind, Link, NodeIndex, Role, Sim, Stage, config};
 use std::collections::BTreeSet;
@@ -363,6 +364,19 @@ fn returning_voter_does_not_change_term() {
     );
 }
 
+/// Returns the reasons for which a node has lost its leader.
+fn leader_losses(stage: &Stage, node: NodeIndex) -> Vec<LeaderLostReason> {
+    let events = stage.events(node).iter();
+    let reasons = events.filter_map(|(_, event)| match event {
+        Event::LeaderChanged { leader, reason, .. } => {
+            assert_eq!(leader.is_none(), reason.is_some());
+            *reason
+        }
+        _ => None,
+    });
+    reasons.collect()
+}
+
 #[test]
 fn isolated_leader_steps_down() {
     let mut cluster = open(5, 3);
@@ -371,6 +385,36 @@ fn isolated_leader_steps_down() {
     cluster.partition(&[leader], &others);
     cluster.run_for(secs(2));
     assert!(cluster.replica(leader).leadership().is_none());
+    assert_eq!(leader_losses(&cluster, leader), [LeaderLostReason::NoQuorum]);
+    // One of the others notices the silence first, and begins an election.
+    let losses = others.iter().flat_map(|&node| leader_losses(&cluster, node));
+    let losses: BTreeSet<_> = losses.collect();
+    assert!(losses.contains(&LeaderLostReason::Silent), "{losses:?}");
+    assert!(!losses.contains(&LeaderLostReason::Left), "{losses:?}");
+}
+
+#[test]
+fn seat_changes_are_reported() {
+    let mut cluster = open(3, 3);
+    let (leader, [old, _]) = (cluster.leader().unwrap(), cluster.followers().unwrap());
+    let lost = cluster.replica(old).id();
+    cluster.crash(old);
+    let new = cluster.join_at(old, voter(3));
+    assert!(cluster.run_until(secs(30), is_seated));
+    // The change is reported when it is decided.
+    cluster.run_for(secs(1));
+    let gained = cluster.replica(new).id();
+    let changes = |node| {
+        let events = cluster.events(node).iter();
+        let changes = events.filter_map(|(_, event)| match *event {
+            Event::SeatChanged { replica, has_seat } => Some((replica, has_seat)),
+            _ => None,
+        });
+        changes.collect::<Vec<_>>()
+    };
+    assert_eq!(changes(leader), [(lost, false), (gained, true)]);
+    // The new voter joined the group before it got its seat.
+    assert_eq!(changes(new).last(), Some(&(gained, true)));
 }
 
 #[test]
@@ -385,6 +429,14 @@ fn leaving_leader_hands_over_at_once() {
             "seed {seed}: less than an election timeout: {elapsed:?}"
         );
         assert!(has_leader(&cluster), "seed {seed}: no long time without a leader");
+        let voters = cluster.voters().into_iter();
+        let losses: BTreeSet<_> = voters.flat_map(|node| leader_losses(&cluster, node)).collect();
+        // The successor knows that the leader leaves. The other voter may only notice the election.
+        assert!(
+            losses.contains(&LeaderLostReason::Left),
+            "seed {seed}: {losses:?}"
+        );
+        assert!(losses.len() == 1 || losses.contains(&LeaderLostReason::Election));
         assert_eq!(current_group(&cluster), group);
     }
 }

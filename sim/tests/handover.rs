@@ -234,7 +234,7 @@ fn watch_ends_when_node_starts_leaving() {
         let mut watch = nodes[1].watch("k").await.unwrap();
         let began = env.now();
         let work = async {
-            while watch.next().await.is_ok() {}
+            while watch.next().await.is_some() {}
             drop(guard);
         };
         zip(work, nodes[1].shutdown()).await;

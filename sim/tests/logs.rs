@@ -173,11 +173,14 @@ fn scenario(log: &Log) {
     sim.run_for(Duration::from_secs(40));
     assert_eq!(log.find(&node, "a member was lost").len(), 2);
     log.only(&node, Level::WARN, CLUSTER, "the quorum of voters was lost");
-    let problems = log.find(&node, "the group cannot decide");
+    let losses = log.find(&node, "the group has no known leader");
     assert!(
-        problems[0].fields["problem"].contains("a quorum needs 2"),
-        "{problems:?}"
+        losses
+            .last()
+            .is_some_and(|loss| loss.fields.contains_key("reason"))
     );
+    let problems = log.find(&node, "the group cannot decide");
+    assert!(problems[0].fields["problem"].contains("(1 of 2)"), "{problems:?}");
     log.only(
         &node,
         Level::WARN,

@@ -93,7 +93,7 @@ pub(crate) async fn acquire<R: Runtime>(node: &Cluster, key: &str) -> LockGuard 
 /// Returns the number of holders and the number of waiters of a lock.
 async fn lock_counts<R: Runtime>(node: &Cluster, key: &str) -> (usize, usize) {
     let info = finish::<R, _>("an answer", node.lock_info(key)).await;
-    let info = info.expect("an answer").unwrap_or_default();
+    let info = info.expect("an answer");
     (info.holders.len(), info.waiters.len())
 }
 
@@ -187,12 +187,12 @@ pub async fn semaphores_and_readers_share_locks<R: Runtime>() {
         readers.push(reader.expect("granted"));
     }
     assert!(
-        finish::<R, _>("an answer", nodes[0].write("doc").try_acquire())
+        finish::<R, _>("an answer", nodes[0].lock("doc").try_acquire())
             .await
             .is_err()
     );
     drop(readers);
-    let writer = finish::<R, _>("the write lock", nodes[1].write("doc").acquire())
+    let writer = finish::<R, _>("the write lock", nodes[1].lock("doc").acquire())
         .await
         .expect("granted");
     assert!(
@@ -233,7 +233,7 @@ pub async fn waiters_are_served_by_priority<R: Runtime>() {
         wait_for_counts::<R>(&nodes[0], "k", (1, i + 1)).await;
     }
     let info = finish::<R, _>("an answer", nodes[2].lock_info("k")).await;
-    let info = info.expect("an answer").expect("the lock is held");
+    let info = info.expect("an answer");
     let queue: Vec<_> = info.waiters.iter().map(|row| row.owner.node).collect();
     assert_eq!(queue, [1, 2, 2, 1].map(|i| nodes[i].id()));
     drop(held);
@@ -263,9 +263,8 @@ pub async fn invalid_requests_are_refused<R: Runtime>() {
         (node.lock("k").ttl(Duration::from_millis(999)), ttl(999)),
         (node.lock("k").ttl(2 * LONG), ttl(2 * LONG.as_millis())),
         (node.lock("k").ttl(Duration::MAX), ttl(Duration::MAX.as_millis())),
-        (node.lock("k").units(2), units(2, 1)),
         (node.read("k").units(5), LockError::NotDivisible),
-        (node.write("k").units(1), LockError::NotDivisible),
+        (node.lock("k").units(1), LockError::NotDivisible),
         (node.semaphore("k", 4).units(5), units(5, 4)),
         (node.semaphore("k", 0), units(1, 0)),
     ] {
@@ -280,9 +279,8 @@ pub async fn invalid_requests_are_refused<R: Runtime>() {
     let held = acquire::<R>(&nodes[0], "k").await;
     assert_eq!(
         refused::<R>(node.semaphore("k", 4)).await,
-        LockError::OtherCapacity(1)
+        LockError::OtherCapacity(u32::MAX)
     );
-    assert_eq!(refused::<R>(node.write("k")).await, LockError::OtherCapacity(1));
     drop(held);
 
     let seed = nodes[0].local_addr().to_string();

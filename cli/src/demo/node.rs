@@ -63,7 +63,7 @@ impl Node {
                     let verb = if has_quorum { "has a" } else { "has lost the" };
                     self.say(format!("{verb} quorum: {present} of 3 nodes are present"))?;
                 }
-                ClusterEvent::LeaderChanged { leader, term } if leader == Some(self.cluster.id()) => {
+                ClusterEvent::LeaderChanged { leader, term, .. } if leader == Some(self.cluster.id()) => {
                     self.say(format!("is the leader in term {term}"))?;
                 }
                 _ => {}

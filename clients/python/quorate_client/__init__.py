@@ -266,7 +266,7 @@ def lock(
     *,
     wait: float | None = None,
     ttl: float | None = None,
-    mode: Literal["exclusive", "shared", "write"] = "exclusive",
+    mode: Literal["exclusive", "shared"] = "exclusive",
     units: int = 1,
     capacity: int | None = None,
     priority: int = 0,
@@ -277,7 +277,7 @@ def lock(
 
     - `wait`: maximum seconds in the queue. With 0, the lock is taken only if it is free. Default: no limit.
     - `ttl`: seconds that others wait if this machine fails. Default: the agent's.
-    - `mode`: `shared` shares the lock with all holders in this mode. `write` takes such a lock alone.
+    - `mode`: `shared` shares the lock with all other holders in this mode.
     - `capacity`, `units`: take this many units of a semaphore. All its users give the same capacity.
     - `priority`: 0 to 255. Higher ones go first in the queue.
     - `metadata`: texts that are shown with the holder. At most 511 bytes.

@@ -184,8 +184,8 @@ class ClientTest(unittest.TestCase):
 
     def test_modes(self) -> None:
         with quorate_client.lock("shared", mode="shared"), quorate_client.lock("shared", mode="shared", wait=0):
-            self.assertRaises(HeldError, quorate_client.lock, "shared", mode="write", wait=0)
-        quorate_client.lock("shared", mode="write", wait=15).release()
+            self.assertRaises(HeldError, quorate_client.lock, "shared", wait=0)
+        quorate_client.lock("shared", wait=15).release()
         with quorate_client.lock("units", capacity=3, units=2), quorate_client.lock("units", capacity=3, wait=0):
             self.assertRaises(HeldError, quorate_client.lock, "units", capacity=3, wait=0)
         self.assertRaises(ValueError, quorate_client.lock, "units", units=2)

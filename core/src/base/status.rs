@@ -421,7 +421,7 @@ pub struct LockCounts {
 pub enum ConsensusProblem {
     /// Too few voters are ready to bootstrap a group.
     #[error(
-        "{ready} voters are ready to form a group; {needed} are needed: start more, or check that they reach each other"
+        "too few voters are ready to form a group ({ready} of {needed}): start more, or check that they reach each other"
     )]
     TooFewVoters {
         /// Number of voters that are ready, this node included.
@@ -437,7 +437,7 @@ pub enum ConsensusProblem {
     InProgress,
     /// Too few seats of the group answer. The health of a node also reports this if too few voters are members.
     #[error(
-        "{answering} voters answer; a quorum needs {needed}: start the others, or repair the network between them"
+        "too few voters answer for a quorum ({answering} of {needed}): start the others, or repair the network between them"
     )]
     NoQuorum {
         /// Number of seats that answered lately, this node included.

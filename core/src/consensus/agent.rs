@@ -11,6 +11,7 @@ mod locks;
 mod orphan;
 mod plausible;
 mod relay;
+mod reports;
 mod succession;
 #[cfg(test)]
 mod testing;
@@ -20,6 +21,7 @@ use super::codec;
 use super::message::{Envelope, Message};
 use super::replica::{Hints, Output, Replica, Role};
 use super::rules::{Rules, millis};
+use super::seats::Seats;
 use crate::base::{
     BootstrapRefusal, Config, DropReason, Duration, GroupId, Instant, NodeId, ReplicaId, Role as Eligibility,
     Settings, WallTime, earliest,
@@ -88,6 +90,8 @@ pub(crate) struct Consensus {
     /// Those that this node passes on.
     first_hand: Sightings,
     last_state: ReplicaState,
+    /// The decided seats at the last call of `handle_changes`.
+    last_seats: Option<Seats>,
     announce_at: Instant,
     /// Start of the next announcement in the list of peers without a seat.
     next_recipient: usize,
@@ -143,6 +147,7 @@ impl Consensus {
             sightings: Sightings::default(),
             first_hand: Sightings::default(),
             last_state: ReplicaState::default(),
+            last_seats: None,
             announce_at: now,
             next_recipient: 0,
             election_at: now,
@@ -503,8 +508,10 @@ impl Consensus {
             cx.events.push_back(Event::LeaderChanged {
                 leader: state.leader.map(|leader| leader.node),
                 term: state.term,
+                reason: state.leader.is_none().then(|| self.leader_lost_reason(&before)),
             });
         }
+        self.report_seats(cx, before.group == state.group);
         let announced =
             |state: &ReplicaState| (state.group, state.leads, state.committed, state.gate, state.fresh);
         if announced(&before) != announced(&state) {

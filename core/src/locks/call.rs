@@ -13,8 +13,8 @@ pub struct LockSpec {
     pub key: Key,
     /// Requested units, 1 to `capacity`.
     pub units: u32,
-    /// Total units of the lock, at least 1. An exclusive lock has 1. A read/write lock has `u32::MAX`: a reader takes
-    /// 1, a writer takes all.
+    /// Total units of the lock, at least 1. A lock that is no semaphore has `u32::MAX`: a reader takes 1, an exclusive
+    /// holder all.
     pub capacity: u32,
     /// Waiters with a higher priority get the lock first.
     pub priority: u8,

@@ -23,8 +23,8 @@ pub(crate) const MAX_CHANGE_BYTES: usize =
 /// Maximum number of tokens or requests in one frame. A token with its lease takes 12 bytes.
 pub(crate) const MAX_LIST: usize = 80;
 /// Size of a [`LockRow`] without key and metadata: both lengths, capacity, waiting, owner, token, units, ttl, time
-/// left, flags.
-const ROW_LEN: usize = 1 + 2 + 4 + 4 + REPLICA_ID_LEN + 8 + 4 + 4 + 4 + 1;
+/// left, age, flags.
+const ROW_LEN: usize = 1 + 2 + 4 + 4 + REPLICA_ID_LEN + 8 + 4 + 4 + 4 + 4 + 1;
 /// Maximum size of all rows in a page. The largest possible row fits.
 pub(crate) const MAX_PAGE_BYTES: usize = ROW_LEN + MAX_KEY_BYTES + MAX_METADATA_BYTES;
 /// Maximum size of the frame of a page without its rows: head, request number, count, and a cursor with the longest
@@ -183,7 +183,7 @@ impl Wire for LockRow {
         // Tokens are never 0.
         self.token.unwrap_or(0).put(out);
         (self.units, self.ttl_ms).put(out);
-        self.left_ms.unwrap_or(0).put(out);
+        (self.left_ms.unwrap_or(0), self.age_ms).put(out);
         self.revoked.put(out);
         metadata::put(&self.metadata, out);
     }
@@ -194,6 +194,7 @@ impl Wire for LockRow {
         let owner = Wire::read(reader)?;
         let token = Some(reader.u64()?).filter(|&token| token > 0);
         let (units, ttl_ms, left_ms) = (reader.u32()?, reader.u32()?, reader.u32()?);
+        let age_ms = reader.u32()?;
         if token.is_none() && left_ms > 0 {
             return None;
         }
@@ -206,6 +207,7 @@ impl Wire for LockRow {
             units,
             ttl_ms,
             left_ms: token.map(|_| left_ms),
+            age_ms,
             revoked: bool::read(reader)?,
             metadata: metadata::read(reader)?,
         })

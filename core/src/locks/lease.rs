@@ -19,6 +19,7 @@ use crate::base::{Duration, Instant, ReplicaId, WallTime};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use core::hash::{Hash, Hasher};
 use watches::Watches;
 
 /// Limits of leases and of the lock table.
@@ -141,6 +142,23 @@ struct Receipt {
     received_at: Instant,
 }
 
+/// When this leader learned of a holder or waiter. Only lists contain it, and no decision depends on it. So states that
+/// differ only in it are equal.
+#[derive(Clone, Copy, Debug)]
+struct KnownSince(Instant);
+
+impl PartialEq for KnownSince {
+    fn eq(&self, _: &Self) -> bool {
+        true
+    }
+}
+
+impl Eq for KnownSince {}
+
+impl Hash for KnownSince {
+    fn hash<H: Hasher>(&self, _: &mut H) {}
+}
+
 /// State of a waiter at this leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Waiting {
@@ -152,6 +170,7 @@ struct Waiting {
     granting: Option<Receipt>,
     /// Whether the end of the request is appended.
     ending: bool,
+    since: KnownSince,
 }
 
 /// Reply that waits for a quorum round.
@@ -201,7 +220,7 @@ pub struct Leases {
     /// **SAFETY (own term)** Whether an entry of the leader's own term is applied. No call is answered before.
     serving: bool,
     /// Latest end of each lease at its holder, by token.
-    deadlines: BTreeMap<u64, Instant>,
+    deadlines: BTreeMap<u64, (Instant, KnownSince)>,
     due: BTreeSet<(Instant, u64)>,
     /// **SAFETY (ended)** Tokens whose end is appended, with their units. Their leases are never renewed again,
     /// although they are still in the table.
@@ -236,7 +255,7 @@ impl Leases {
         };
         for token in cx.table.tokens() {
             if let Some(holder) = cx.holder(token) {
-                self.extend(token, cx.limits.deadline(cx.now, holder.ttl));
+                self.extend(cx.now, token, cx.limits.deadline(cx.now, holder.ttl));
                 if holder.revoked {
                     self.revoked.insert(token, cx.now);
                 }
@@ -254,25 +273,35 @@ impl Leases {
 
     /// Returns the latest end of a lease at its holder, on the leader's clock.
     pub fn deadline(&self, token: u64) -> Option<Instant> {
-        self.deadlines.get(&token).copied()
+        self.deadlines.get(&token).map(|&(until, _)| until)
+    }
+
+    /// Returns since when this leader knows that a request waits or holds its lock.
+    fn since(&self, table: &Table, owner: ReplicaId, request: u64) -> Option<Instant> {
+        if let Some(waiting) = self.waiting.get(&(owner, request)) {
+            return Some(waiting.since.0);
+        }
+        let (_, since) = self.deadlines.get(&table.granted(owner, request)?)?;
+        Some(since.0)
     }
 
     /// **SAFETY (never earlier)** Moves a deadline, but never to an earlier instant.
-    fn extend(&mut self, token: u64, until: Instant) {
-        let before = self.deadlines.get(&token).copied();
+    fn extend(&mut self, now: Instant, token: u64, until: Instant) {
+        let (before, since) = self.deadlines.get(&token).copied().unzip();
         if before.is_some_and(|before| before >= until) {
             return;
         }
         if let Some(before) = before {
             self.due.remove(&(before, token));
         }
-        self.deadlines.insert(token, until);
+        let since = since.unwrap_or(KnownSince(now));
+        self.deadlines.insert(token, (until, since));
         self.due.insert((until, token));
     }
 
     /// Drops the state of a token that is free. Returns whether this leader had appended its end.
     fn remove_token(&mut self, key: &Key, token: u64) -> bool {
-        if let Some(until) = self.deadlines.remove(&token) {
+        if let Some((until, _)) = self.deadlines.remove(&token) {
             self.due.remove(&(until, token));
         }
         self.revoked.remove(&token);
@@ -322,6 +351,7 @@ impl Leases {
             until,
             granting: None,
             ending: false,
+            since: KnownSince(cx.now),
         });
         if receipt.is_some() {
             self.waiters_due.remove(&(waiting.until, (owner, request)));
@@ -378,7 +408,8 @@ impl Leases {
                 after,
             } => {
                 let deadline = |token| self.deadline(token);
-                let page = page(cx.table, &filter, after.as_ref(), at, deadline);
+                let since = |owner, request| self.since(cx.table, owner, request);
+                let page = page(cx.table, &filter, after.as_ref(), at, deadline, since);
                 actions.replies.push((to, LockReply::Page { request, page }));
             }
             Query::Revoke { request, token } => {

@@ -140,6 +140,9 @@ pub struct LockRow {
     pub ttl_ms: u32,
     /// Maximum remaining time of the current lease, in milliseconds; `None` for a waiter.
     pub left_ms: Option<u32>,
+    /// How long the lock has been held, or the request has waited, in milliseconds. The actual time can be longer: a
+    /// new leader counts from its election.
+    pub age_ms: u32,
     /// Whether the lock is revoked and its holder has not stopped yet.
     pub revoked: bool,
     /// Metadata in wire format.
@@ -195,6 +198,7 @@ fn literal_prefix(pattern: &str) -> &str {
 
 /// One page of holders and waiters.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
+#[non_exhaustive]
 pub struct LockPage {
     /// Rows in the order of the keys. Each lock has its holders first, by token, and then its waiters, in the order
     /// of the queue.
@@ -213,7 +217,12 @@ pub(super) fn page(
     after: Option<&LockCursor>,
     now: Instant,
     deadline: impl Fn(u64) -> Option<Instant>,
+    since: impl Fn(ReplicaId, u64) -> Option<Instant>,
 ) -> LockPage {
+    let age_ms = |owner, request| {
+        let age = since(owner, request).map_or(Duration::ZERO, |since| now - since);
+        u32::try_from(age.as_millis()).unwrap_or(u32::MAX)
+    };
     let mut page = LockPage::default();
     let mut room = MAX_PAGE_BYTES;
     let mut last: Option<LockCursor> = None;
@@ -240,11 +249,12 @@ pub(super) fn page(
             units: 0,
             ttl_ms: 0,
             left_ms: None,
+            age_ms: 0,
             revoked: false,
             metadata: Bytes::new(),
         };
         let waiter_row = row.clone();
-        let deadline = &deadline;
+        let (deadline, age_ms) = (&deadline, &age_ms);
         let holders = lock.holders.iter().map(move |(token, holder)| {
             let left = deadline(token).map_or(Duration::ZERO, |until| until - now);
             let row = LockRow {
@@ -253,6 +263,7 @@ pub(super) fn page(
                 units: holder.units,
                 ttl_ms: holder.ttl,
                 left_ms: Some(u32::try_from(left.as_millis()).unwrap_or(u32::MAX)),
+                age_ms: age_ms(holder.owner, holder.request),
                 revoked: holder.revoked,
                 metadata: holder.metadata.clone(),
                 ..row.clone()
@@ -264,6 +275,7 @@ pub(super) fn page(
                 owner: waiter.owner,
                 units: waiter.spec.units,
                 ttl_ms: waiter.spec.ttl,
+                age_ms: age_ms(waiter.owner, waiter.request),
                 metadata: waiter.spec.metadata.clone(),
                 ..waiter_row.clone()
             };

@@ -39,7 +39,7 @@ pub enum LockError {
     },
     /// The metadata is too large, or the length of a name is invalid.
     #[error(
-        "metadata has {len} bytes in {pairs} pairs; at most 511 bytes in 16 pairs, three of them for each pair, and each name 1 to 255 bytes"
+        "metadata has {len} bytes (number of pairs: {pairs}); at most 511 bytes in 16 pairs, three of them for each pair, and each name 1 to 255 bytes"
     )]
     Metadata {
         /// Bytes of all names and values, plus three for each pair. The maximum is 511.
@@ -55,8 +55,8 @@ pub enum LockError {
         /// Total units of the lock.
         capacity: u32,
     },
-    /// `units` does not apply to read/write locks.
-    #[error("`units` does not apply to read/write locks")]
+    /// `units` applies only to semaphores.
+    #[error("`units` applies only to semaphores")]
     NotDivisible,
     /// A pattern of a [filter](crate::LockFilter) is too short or too long.
     #[error("{field} of the filter has {len} bytes; it must have {least} to 255")]
@@ -69,7 +69,7 @@ pub enum LockError {
         least: usize,
     },
     /// The lock is held or waited for, and the request does not wait.
-    #[error("held by {owner}, {waiting} requests wait for it")]
+    #[error("held by {owner}, length of the queue: {waiting}")]
     Held {
         /// Token of the first holder; 0 if the lock has only waiters.
         token: u64,
@@ -112,7 +112,7 @@ pub enum LockError {
     #[error("the group does not grant locks yet: leases of an earlier group may still be valid")]
     NotOpen,
     /// Too few voters are present to grant a lock.
-    #[error("no quorum: only {answering} of the {needed} necessary voters answer")]
+    #[error("no quorum: too few voters answer ({answering} of {needed})")]
     NoQuorum {
         /// Number of voters that answer, this node included.
         answering: usize,
@@ -187,8 +187,7 @@ impl fmt::Display for Unix {
 /// Describes the kind of lock that has this capacity.
 const fn kind(capacity: u32) -> &'static str {
     match capacity {
-        1 => ": one at a time holds it",
-        u32::MAX => ": it is one to read and to write",
+        u32::MAX => ": it is no semaphore",
         _ => "",
     }
 }
@@ -240,6 +239,8 @@ pub enum LockEvent {
         token: u64,
         /// End of the lease, unless it is renewed.
         until: Instant,
+        /// Length of each renewed lease. The first one is shorter if the request has waited in the queue.
+        ttl: Duration,
     },
     /// The lease was renewed. `until` is later than before, unless the ttl was shortened before this event was read.
     Renewed {

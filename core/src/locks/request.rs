@@ -13,8 +13,8 @@ const MAX_PAIRS: usize = 16;
 
 /// A request for a lock, see [`Node::lock`](crate::Node::lock).
 ///
-/// All users of a key have to give the same capacity: 1 with [`new`](Self::new), `u32::MAX` with [`read`](Self::read)
-/// and [`write`](Self::write), any number with [`units`](Self::units).
+/// All users of a key have to give the same capacity: `u32::MAX` with [`new`](Self::new) and [`read`](Self::read), any
+/// number with [`units`](Self::units).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct LockRequest {
@@ -37,9 +37,9 @@ pub struct LockRequest {
 }
 
 impl LockRequest {
-    /// Requests an exclusive lock. The key has 1 to 255 bytes.
+    /// Requests an exclusive lock: all of its `u32::MAX` units. The key has 1 to 255 bytes.
     pub fn new(key: impl Into<String>) -> Self {
-        Self::units(key, 1, 1)
+        Self::units(key, u32::MAX, u32::MAX)
     }
 
     /// Requests an exclusive lock for the run of a job that is planned for `due`. The request fails with
@@ -54,14 +54,9 @@ impl LockRequest {
         }
     }
 
-    /// Requests a read lock, which excludes writers but no other readers.
+    /// Requests a lock that is shared with other readers: one of its `u32::MAX` units.
     pub fn read(key: impl Into<String>) -> Self {
         Self::units(key, 1, u32::MAX)
-    }
-
-    /// Requests a write lock, which excludes readers and other writers.
-    pub fn write(key: impl Into<String>) -> Self {
-        Self::units(key, u32::MAX, u32::MAX)
     }
 
     /// Requests `units` of a semaphore, 1 to `capacity`. `capacity` is the total number of units.

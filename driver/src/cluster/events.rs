@@ -13,8 +13,8 @@ use core::pin::Pin;
 use core::task::{Context, Poll, Waker};
 use futures_core::Stream;
 use quorate_core::{
-    AbandonReason, BootstrapRefusal, Duration, Event, GroupId, KeyId, LeaveReason, LockKey, LostReason,
-    Member, NodeId, NotReady, QuarantineReason, RejectReason,
+    AbandonReason, BootstrapRefusal, Duration, Event, GroupId, KeyId, LeaderLostReason, LeaveReason, LockKey,
+    LostReason, Member, NodeId, NotReady, QuarantineReason, RejectReason, ReplicaId,
 };
 use std::sync::Mutex;
 
@@ -97,6 +97,16 @@ pub enum ClusterEvent {
         leader: Option<NodeId>,
         /// The current term.
         term: u64,
+        /// Why no leader is known. `None` if there is a leader.
+        reason: Option<LeaderLostReason>,
+    },
+    /// A replica got a seat of the group, or lost it. Not reported for the seats that the group has when this node joins
+    /// it: [`Cluster::status`](crate::Cluster::status) returns all seats.
+    SeatChanged {
+        /// The replica.
+        replica: ReplicaId,
+        /// Whether it has a seat now.
+        has_seat: bool,
     },
     /// This node left its group and deleted the state of that group. Next, it joins another group or bootstraps one.
     GroupAbandoned {
@@ -181,7 +191,8 @@ impl ClusterEvent {
             Event::UnknownKey { addr, key } => Self::UnknownKey { addr, key },
             Event::NotReady(reason) => Self::NotReady(reason),
             Event::Rejected { addr, reason } => Self::Rejected { addr, reason },
-            Event::LeaderChanged { leader, term } => Self::LeaderChanged { leader, term },
+            Event::LeaderChanged { leader, term, reason } => Self::LeaderChanged { leader, term, reason },
+            Event::SeatChanged { replica, has_seat } => Self::SeatChanged { replica, has_seat },
             Event::GroupAbandoned { group, reason } => Self::GroupAbandoned { group, reason },
             Event::ConflictDetected { ours, theirs } => Self::ConflictDetected { ours, theirs },
             Event::BootstrapRefused { reason } => Self::BootstrapRefused { reason },
@@ -212,11 +223,11 @@ impl fmt::Display for ClusterEvent {
             Self::QuorumChanged {
                 has_quorum: true,
                 present,
-            } => write!(f, "a quorum is present: {present} voters answer"),
+            } => write!(f, "a quorum is present (voters that answer: {present})"),
             Self::QuorumChanged { present, .. } => {
                 write!(
                     f,
-                    "the quorum was lost: {present} voters answer; start the others"
+                    "the quorum was lost (voters that answer: {present}): start the others"
                 )
             }
             Self::Ready => f.write_str("all seeds were tried"),
@@ -249,8 +260,17 @@ impl fmt::Display for ClusterEvent {
             Self::LeaderChanged {
                 leader: Some(leader),
                 term,
+                ..
             } => write!(f, "{leader} leads the group in term {term}"),
-            Self::LeaderChanged { term, .. } => write!(f, "the group has no known leader in term {term}"),
+            Self::LeaderChanged { term, reason, .. } => {
+                write!(f, "the group has no known leader in term {term}")?;
+                reason.map_or(Ok(()), |reason| write!(f, ": {reason}"))
+            }
+            Self::SeatChanged {
+                replica,
+                has_seat: true,
+            } => write!(f, "{replica} has got a seat of the group"),
+            Self::SeatChanged { replica, .. } => write!(f, "{replica} has lost its seat of the group"),
             Self::GroupAbandoned { group, reason } => {
                 write!(f, "this node abandoned the group {group}: {reason}")
             }
@@ -272,7 +292,7 @@ impl fmt::Display for ClusterEvent {
             Self::LockLost { key, token, reason } => {
                 write!(f, "the lock {key:?} (token {token}) was lost: {reason}")
             }
-            Self::Lagged(count) => write!(f, "{count} events were lost, because they were read too slowly"),
+            Self::Lagged(count) => write!(f, "events were lost, because they were read too slowly: {count}"),
         }
     }
 }

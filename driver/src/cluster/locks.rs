@@ -5,6 +5,7 @@ mod guard;
 mod lease;
 mod list;
 mod once;
+mod query;
 mod watch;
 
 use super::shared::{Command, Handle};
@@ -38,7 +39,7 @@ pub(crate) use lease::Hold;
 /// | to hold | use |
 /// |---|---|
 /// | a lock alone | [`Cluster::lock`] |
-/// | a lock with other readers, or alone for writing | [`Cluster::read`], [`Cluster::write`] |
+/// | a lock with other readers | [`Cluster::read`] |
 /// | some units of a limited number | [`Cluster::semaphore`] |
 /// | a lock for one run of a planned job | [`Cluster::once`] |
 /// | a role, with a value that others can read | [`Cluster::elect`] |
@@ -93,17 +94,10 @@ impl Cluster {
         self.lock(key).try_acquire().await
     }
 
-    /// Prepares a request for a lock that is shared with other readers. Writers use [`Cluster::write`]. A
-    /// [`Cluster::lock`] is a lock of another kind: if one key is used for both, the later request fails with
-    /// [`LockError::OtherCapacity`].
+    /// Prepares a request for a lock that is shared with other readers. [`Cluster::lock`] takes the same lock alone, for
+    /// example to write. A waiting writer goes before readers that request the lock later.
     pub fn read(&self, key: impl Into<String>) -> LockBuilder {
         self.builder(LockRequest::read(key))
-    }
-
-    /// Prepares a request to hold a lock alone that others [read](Cluster::read). A waiting writer goes before
-    /// readers that request the lock later.
-    pub fn write(&self, key: impl Into<String>) -> LockBuilder {
-        self.builder(LockRequest::write(key))
     }
 
     /// Prepares a request for one of `capacity` units of a lock. Use [`LockBuilder::units`] for more than one. All
@@ -207,17 +201,10 @@ impl LockBuilder {
     /// Sets the number of units of a [semaphore](Cluster::semaphore), from 1 to its capacity. Default 1. All units
     /// are granted at once.
     ///
-    /// Other locks have no units to choose. A [`Cluster::lock`] fails with [`LockError::Units`] if `units` is not 1.
-    /// [`Cluster::read`] and [`Cluster::write`] always fail with [`LockError::NotDivisible`].
+    /// Other locks have no units to choose, and fail with [`LockError::NotDivisible`].
     pub fn units(mut self, units: u32) -> Self {
-        let capacity = self.request.capacity;
-        if self.divisible {
-            self.request.units = units;
-        } else if capacity != 1 {
-            self.error = Some(LockError::NotDivisible);
-        } else {
-            self.error = (units != 1).then_some(LockError::Units { units, capacity });
-        }
+        self.request.units = units;
+        self.error = (!self.divisible).then_some(LockError::NotDivisible);
         self
     }
 

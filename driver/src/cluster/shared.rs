@@ -60,6 +60,8 @@ pub(crate) enum Command {
         slot: Writer<Result<bool, LockError>>,
     },
     WatchLock(LockKey, Writer<Result<(), LockError>>),
+    /// Answered after this time.
+    Sleep(Duration, Writer<()>),
 }
 
 /// State that handles can read without a command to the driver.

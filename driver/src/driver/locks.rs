@@ -114,7 +114,7 @@ impl Locks {
     ) -> Result<(), LockError> {
         let until = node.set_lock_ttl(now, id, ttl)?;
         if let Some(Entry::Held { lease, stop_at, .. }) = self.entries.get_mut(&id)
-            && let Some(stop) = lease.shorten(now, until)
+            && let Some(stop) = lease.set_ttl(now, ttl, until)
         {
             Self::move_alarm(&mut self.alarms, id, stop_at, stop);
         }
@@ -240,9 +240,10 @@ impl Locks {
                 key,
                 token,
                 until,
+                ttl,
             } => match self.entries.remove(&id) {
                 Some(Entry::Acquire { slot, since, span }) => {
-                    let lease = Lease::new(id, key, token, Arc::clone(&self.shared));
+                    let lease = Lease::new(id, key, token, ttl, Arc::clone(&self.shared));
                     let waited = now.saturating_since(since);
                     self.waits.record(waited);
                     log::lock_granted(self.node_id, &span, &lease, waited);

@@ -214,6 +214,7 @@ impl Locks {
                 ref key,
                 token,
                 until,
+                ..
             } => self.on_granted(world, node, id, key, token, until),
             LockEvent::Renewed { id, until } => self.on_renewed(world, node, id, until),
             LockEvent::Changed { id } => {

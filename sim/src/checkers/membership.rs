@@ -414,6 +414,7 @@ impl Membership {
                 }
                 check_failure(world, &truth, node, subject, &listed)?;
             }
+            _ => return Err(format!("this checker does not know the reason {reason:?}")),
         }
         let alone = truth.node(node).member_count == 1;
         drop(truth);

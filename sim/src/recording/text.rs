@@ -90,6 +90,7 @@ pub(super) fn event(event: &Event, name: impl Fn(NodeId) -> String) -> (Class, S
                 LeaveReason::Failed => "failed",
                 LeaveReason::Replaced => "replaced",
                 LeaveReason::Quarantined => "quarantined",
+                _ => "departed",
             };
             (
                 Class::Left,
@@ -149,10 +150,16 @@ pub(super) fn event(event: &Event, name: impl Fn(NodeId) -> String) -> (Class, S
 
 fn consensus_event(event: &Event, name: impl Fn(NodeId) -> String) -> (Class, String, String) {
     match event {
-        Event::LeaderChanged { leader, term } => {
+        Event::LeaderChanged { leader, term, reason } => {
             let leader =
                 leader.map_or_else(|| "no leader".into(), |leader| format!("leader {}", name(leader)));
-            (Class::Quorum, leader, format!("term {term}"))
+            let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));
+            (Class::Quorum, leader, format!("term {term}{reason}"))
+        }
+        Event::SeatChanged { replica, has_seat } => {
+            let verb = if *has_seat { "gets" } else { "loses" };
+            let label = format!("{} {verb} a seat", name(replica.node));
+            (Class::Quorum, label, replica.to_string())
         }
         Event::GroupAbandoned { group, reason } => (
             Class::Quorum,
@@ -306,6 +313,7 @@ fn lock_event(event: &LockEvent) -> (Class, String, String) {
             key,
             token,
             until,
+            ..
         } => (
             Class::Outcome,
             format!("holds {key}"),

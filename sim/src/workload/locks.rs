@@ -121,13 +121,13 @@ impl Locks {
         }
     }
 
-    /// Draws a request. The key decides about its kind: most locks are exclusive, one is a read/write lock, and one a
+    /// Draws a request. The key decides about its kind: most locks are exclusive, one is also shared, and one a
     /// semaphore.
     fn request(&mut self) -> LockRequest {
         let key = KEYS[self.below(KEYS.len() as u64) as usize];
         let name = format!("lock {key}");
         let request = match key {
-            3 if self.one_in(3) => LockRequest::write(name),
+            3 if self.one_in(3) => LockRequest::new(name),
             3 => LockRequest::read(name),
             4 => {
                 let units = 1 + self.below(u64::from(CAPACITY)) as u32;

@@ -126,7 +126,7 @@ pub async fn queries_can_be_cancelled_at_any_poll<R: Runtime>() {
             poll_up_to(polls, nodes[2].lock_info("k")),
         )
         .await;
-        assert!(info.is_none_or(|info| info.is_ok_and(|info| info.is_some())));
+        assert!(info.is_none_or(|info| info.is_ok_and(|info| !info.is_free())));
         let rows = finish::<R, _>(
             "a list",
             poll_up_to(polls, nodes[2].locks(LockFilter::new()).all()),

@@ -4,7 +4,7 @@ use super::{LONG, acquire, group, group_config, group_of, group_with_holder, wai
 use crate::{Runtime, finish, poll_once, shutdown, wait_until_async, within};
 use core::pin::pin;
 use core::time::Duration;
-use quorate::{Closed, LockCounts, LockError, LockFilter, LockQueryError, LockRow, LostReason};
+use quorate::{LockCounts, LockError, LockFilter, LockQueryError, LockRow, LostReason};
 
 /// Each node can list all locks, and revoke them.
 pub async fn all_nodes_list_and_revoke_locks<R: Runtime>() {
@@ -66,8 +66,8 @@ pub async fn long_list_has_several_pages<R: Runtime>() {
     }
     let mut pages = nodes[0].locks(LockFilter::new().key("jobs/*"));
     let (mut rows, mut count) = (Vec::new(), 0);
-    while let Some(page) = finish::<R, _>("a page", pages.next()).await.expect("a page") {
-        rows.extend(page);
+    while let Some(page) = finish::<R, _>("a page", pages.next()).await {
+        rows.extend(page.expect("a page"));
         count += 1;
         // This lock would be on a later page, and is held only for a moment.
         drop(acquire::<R>(&nodes[count % 3], "jobs/99").await);
@@ -161,7 +161,7 @@ pub async fn filters_return_matching_rows<R: Runtime>() {
     shutdown::<R>(nodes).await;
 }
 
-/// A watch returns the state of a lock after each change, and `None` if it has no holder and no waiter.
+/// A watch returns the state of a lock after each change, and ends when its node leaves.
 pub async fn watch_reports_each_change<R: Runtime>() {
     let (nodes, guard) = group_with_holder::<R>().await;
     let mut watch = finish::<R, _>("a watch", nodes[1].watch("k"))
@@ -170,7 +170,7 @@ pub async fn watch_reports_each_change<R: Runtime>() {
     let mut wait_for_state = async |expected: (Option<u64>, usize)| {
         let matching = async {
             loop {
-                let info = watch.next().await.expect("the node runs").unwrap_or_default();
+                let info = watch.next().await.expect("the node runs");
                 let holder = info.holders.first().and_then(|row| row.token);
                 if (holder, info.waiters.len()) == expected {
                     return;
@@ -193,13 +193,13 @@ pub async fn watch_reports_each_change<R: Runtime>() {
     // There is no further change. The watch may repeat the last state, but not without end.
     let mut reports = 0;
     while let Some(info) = within::<R, _>(Duration::from_millis(300), watch.next()).await {
-        assert_eq!(info, Ok(None));
+        assert!(info.is_some_and(|info| info.is_free()));
         reports += 1;
         assert!(reports < 3, "the watch repeats the same state");
     }
     finish::<R, _>("a shutdown", nodes[1].shutdown()).await;
-    let result = finish::<R, _>("the end of the watch", watch.next()).await;
-    assert_eq!(result, Err(LockQueryError::Closed(Closed)));
+    let end = finish::<R, _>("the end of the watch", watch.next()).await;
+    assert_eq!(end, None);
     assert!(
         LockQueryError::Failed(LockError::Key { len: 0 }) == nodes[0].watch("").await.map(drop).unwrap_err()
     );

@@ -32,7 +32,7 @@ impl fmt::Display for KeyId {
 #[non_exhaustive]
 pub enum KeyError {
     /// The key has this many bytes instead of 32.
-    #[error("key: {0} bytes, must be exactly 32")]
+    #[error("key: must be exactly 32 bytes, not {0}")]
     Length(usize),
     /// The text is neither 64 hexadecimal digits nor 44 characters of base64.
     #[error("key (line {line}): must be 64 hexadecimal digits or 44 characters of base64")]

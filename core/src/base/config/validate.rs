@@ -11,6 +11,7 @@ use core::fmt::{self, Debug, Display};
 
 /// One invalid value in a config.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ConfigFault {
     /// Name of the field.
     pub field: &'static str,
@@ -28,6 +29,7 @@ impl Display for ConfigFault {
 
 /// All faults of a config.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ConfigError {
     /// The faults; at least one.
     pub faults: Vec<ConfigFault>,

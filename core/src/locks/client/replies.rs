@@ -225,6 +225,7 @@ impl Client {
             key: held.key.clone(),
             token,
             until,
+            ttl: Duration::from_millis(held.ttl.into()),
         });
         // A lease that was granted from the queue is short, so it is renewed at once.
         let short = lease < held.ttl;

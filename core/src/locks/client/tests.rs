@@ -100,7 +100,8 @@ fn holder() -> (Client, LockId) {
             id,
             key,
             token: 101,
-            until
+            until,
+            ttl: Duration::from_secs(10),
         }]
     );
     (client, id)

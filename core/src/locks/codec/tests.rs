@@ -174,7 +174,7 @@ fn filter(g: &mut Gen) -> LockFilter {
 
 fn page(g: &mut Gen) -> LockPage {
     let (table, now) = (table(g), crate::base::Instant::ZERO);
-    crate::locks::list::page(&table, &filter(g), None, now, |_| None)
+    crate::locks::list::page(&table, &filter(g), None, now, |_| None, |_, _| None)
 }
 
 fn denial(g: &mut Gen) -> Denial {
@@ -433,9 +433,10 @@ fn sample_page(owner: ReplicaId) -> LockPage {
     for change in history(owner) {
         table.apply(&change, true, &mut counter);
     }
-    let now = crate::base::Instant::ZERO;
-    let deadline = |_| Some(crate::base::Instant::from_millis(9000));
-    crate::locks::list::page(&table, &LockFilter::new(), None, now, deadline)
+    let now = crate::base::Instant::from_millis(1000);
+    let deadline = |_| Some(crate::base::Instant::from_millis(10_000));
+    let since = |_, _| Some(crate::base::Instant::ZERO);
+    crate::locks::list::page(&table, &LockFilter::new(), None, now, deadline, since)
 }
 
 /// Returns changes that fill every part of a table.

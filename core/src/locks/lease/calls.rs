@@ -284,7 +284,7 @@ impl Leases {
             return 0;
         };
         let lease = cx.limits.first_lease(holder.ttl, !knows_grant);
-        self.extend(token, cx.limits.deadline(receipt.received_at, lease));
+        self.extend(cx.now, token, cx.limits.deadline(receipt.received_at, lease));
         lease
     }
 

@@ -209,10 +209,10 @@ impl Leases {
         let Some(holder) = cx.holder(token) else { return };
         let Some(receipt) = receipt else {
             // This leader has not received the request in its term. The next message of the client renews the lease.
-            return self.extend(token, cx.limits.deadline(cx.now, holder.ttl));
+            return self.extend(cx.now, token, cx.limits.deadline(cx.now, holder.ttl));
         };
         let lease = cx.limits.first_lease(holder.ttl, holder.queued);
-        self.extend(token, cx.limits.deadline(receipt.received_at, lease));
+        self.extend(cx.now, token, cx.limits.deadline(receipt.received_at, lease));
         let reply = cx.grant(request, token, receipt.sent_at, lease);
         actions.replies.push((owner, reply));
     }

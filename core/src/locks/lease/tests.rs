@@ -302,6 +302,44 @@ fn queue_grant_counts_from_last_keepalive_before_append() {
 }
 
 #[test]
+fn list_contains_time_held_and_waited() {
+    let mut leader = Leader::new(0);
+    leader.acquire(1000, 1, 1, spec("a"));
+    leader.commit(2000);
+    leader.acquire(3000, 2, 1, spec("a"));
+    leader.commit(4000);
+    // Neither a renewal nor a keepalive starts the time again.
+    leader.renew(5000, 1, 101);
+    leader.wait(5000, 2, 1);
+    let ages = |leader: &mut Leader, now| {
+        let list = LockCall::List {
+            request: 9,
+            filter: LockFilter::new(),
+            after: None,
+        };
+        leader.replies();
+        leader.call(now, 3, &list);
+        leader.round();
+        let replies = leader.replies();
+        let pages = replies.iter().filter_map(|(_, reply)| match reply {
+            LockReply::Page { page, .. } => Some(page),
+            _ => None,
+        });
+        pages
+            .flat_map(|page| &page.rows)
+            .map(|row| row.age_ms)
+            .collect::<Vec<_>>()
+    };
+    assert_eq!(ages(&mut leader, 6000), [4000, 2000]);
+    leader.release(6000, 1, 101);
+    leader.commit(6500);
+    assert_eq!(ages(&mut leader, 7000), [500]);
+    // A new leader knows no earlier time.
+    leader.serve(8000);
+    assert_eq!(ages(&mut leader, 8100), [100]);
+}
+
+#[test]
 fn silent_waiter_is_dropped_and_next_is_granted() {
     let mut leader = Leader::new(0);
     leader.acquire(0, 1, 1, spec("a"));

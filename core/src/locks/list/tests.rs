@@ -39,8 +39,9 @@ fn all(table: &Table, filter: &LockFilter) -> Vec<String> {
     let mut rows = Vec::new();
     let mut after = None;
     loop {
-        let page = page(table, filter, after.as_ref(), Instant::ZERO, |token| {
-            Some(Instant::from_millis(token))
+        let deadline = |token| Some(Instant::from_millis(token));
+        let page = page(table, filter, after.as_ref(), Instant::ZERO, deadline, |_, _| {
+            None
         });
         rows.extend(page.rows.iter().map(|row| {
             let owner = row.owner.node.to_bytes()[0];
@@ -125,9 +126,8 @@ fn pages_contain_each_row_once_despite_changes() {
     let mut after = None;
     let mut seen = Vec::new();
     for round in 0.. {
-        let page = page(&table, &LockFilter::new(), after.as_ref(), Instant::ZERO, |_| {
-            None
-        });
+        let (filter, now) = (LockFilter::new(), Instant::ZERO);
+        let page = page(&table, &filter, after.as_ref(), now, |_| None, |_, _| None);
         assert!((1..=2).contains(&page.rows.len()));
         seen.extend(page.rows.iter().map(|row| row.owner.node.to_bytes()[0]));
         after = page.next;
@@ -156,7 +156,7 @@ fn list_examines_only_keys_with_literal_prefix() {
     }
     let first_page = |pattern: &str| {
         let filter = LockFilter::new().key(pattern);
-        let page = page(&table, &filter, None, Instant::ZERO, |_| None);
+        let page = page(&table, &filter, None, Instant::ZERO, |_| None, |_, _| None);
         let keys = page.rows.iter().map(|row| row.key.to_string());
         (keys.collect::<Vec<_>>(), page.next.is_some())
     };

@@ -2,11 +2,16 @@
 
 use super::{Lease, LockBuilder, LockGuard, LockWatch};
 use crate::cluster::Cluster;
+use crate::cluster::shared::Command;
 use crate::error::{AcquireError, LockQueryError, NotHeld, WithLockError};
 use alloc::borrow::ToOwned;
 use alloc::string::String;
+use core::future::poll_fn;
 use core::ops::Deref;
-use quorate_core::{Duration, LockError, LockRow, NodeId};
+use core::pin::Pin;
+use core::task::{Context, Poll, ready};
+use futures_core::Stream;
+use quorate_core::{Duration, LockRow, NodeId};
 
 /// Name of the leader's value in the metadata of the lock.
 const VALUE: &str = "value";
@@ -93,10 +98,11 @@ impl Election {
     }
 
     /// Campaigns, and runs `work` while this process is the leader. If it loses the leadership, the work is dropped, and
-    /// it campaigns again. Returns when `work` returns.
+    /// it campaigns again. After a temporary refusal, it also tries again. Returns when `work` returns.
     ///
     /// # Errors
-    /// Those of [`LockBuilder::acquire`]. [`AcquireError::retry_after`] says whether another call can succeed.
+    /// Those errors of [`LockBuilder::acquire`] that another attempt cannot correct: they have no
+    /// [`retry_after`](AcquireError::retry_after).
     ///
     /// # Cancel safety
     /// Dropping the future drops the work, then ends the leadership.
@@ -104,7 +110,10 @@ impl Election {
         loop {
             match self.clone().run(&mut work).await {
                 Ok(output) => return Ok(output),
-                Err(WithLockError::NotAcquired(error)) => return Err(error),
+                Err(WithLockError::NotAcquired(error)) => {
+                    let after = error.retry_after().ok_or(error)?;
+                    self.cluster.call(|slot| Command::Sleep(after, slot)).await?;
+                }
                 // If this node is leaving, the next campaign fails.
                 Err(WithLockError::Lost(_)) => {}
             }
@@ -120,10 +129,10 @@ impl Election {
     /// Cancel safe: dropping the future has no effect.
     pub async fn leader(&self) -> Result<Option<Leader>, LockQueryError> {
         let info = self.cluster.lock_info(&self.lock.request.key).await?;
-        Ok(info.and_then(|info| info.holders.first().and_then(Leader::of)))
+        Ok(info.holders.first().and_then(Leader::of))
     }
 
-    /// Returns a [`Leaders`], which reports the current leader and each later one.
+    /// Returns a stream of the current leader and each later one.
     ///
     /// # Errors
     /// Those of [`Cluster::watch`].
@@ -194,7 +203,8 @@ impl Leader {
     }
 }
 
-/// Reports the leader of an election and each change, from the call of [`Election::observe`] on.
+/// A stream of the leaders of an election: the one at the call of [`Election::observe`], and each later one. An item is
+/// `None` while there is no leader.
 ///
 /// It ends when the node leaves the cluster. It also ends on an observer that meets a cluster without
 /// `allow_observers`. It is a [handle](crate::Cluster) that keeps the node running.
@@ -217,27 +227,25 @@ impl Leaders {
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no change.
     pub async fn next(&mut self) -> Option<Option<Leader>> {
-        let mut query_ended = None;
-        loop {
-            let leader = match self.watch.next().await {
-                Ok(info) => info.and_then(|info| info.holders.first().and_then(Leader::of)),
-                Err(LockQueryError::Closed(_)) => return None,
-                Err(LockQueryError::Failed(LockError::TooManyRequests)) => {
-                    match query_ended.take() {
-                        // Refused again while listening: the end of another open request will wake the listener.
-                        Some(listener) => listener.await,
-                        None => query_ended = Some(self.watch.query_ended()),
-                    }
-                    continue;
-                }
-                // The error is temporary, so the next attempt can succeed.
-                Err(LockQueryError::Failed(error)) if error.retry_after().is_some() => continue,
-                Err(LockQueryError::Failed(_)) => return None,
-            };
+        poll_fn(|cx| self.poll(cx)).await
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Option<Leader>>> {
+        while let Some(info) = ready!(self.watch.poll(cx)) {
+            let leader = info.holders.first().and_then(Leader::of);
             if self.last.as_ref() != Some(&leader) {
                 self.last = Some(leader.clone());
-                return Some(leader);
+                return Poll::Ready(Some(leader));
             }
         }
+        Poll::Ready(None)
+    }
+}
+
+impl Stream for Leaders {
+    type Item = Option<Leader>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Option<Leader>>> {
+        self.poll(cx)
     }
 }

@@ -59,6 +59,7 @@ struct State {
     free: bool,
     at_risk: bool,
     renewals_stopped: bool,
+    ttl: Duration,
 }
 
 /// The state of a lease, as a holder in another process has to know it.
@@ -89,7 +90,11 @@ pub enum LeaseState {
 }
 
 impl Lease {
-    pub(crate) fn new(id: LockId, key: LockKey, token: u64, shared: Arc<Shared>) -> Self {
+    pub(crate) fn new(id: LockId, key: LockKey, token: u64, ttl: Duration, shared: Arc<Shared>) -> Self {
+        let state = State {
+            ttl,
+            ..State::default()
+        };
         Self(Arc::new(Inner {
             id,
             key,
@@ -97,7 +102,7 @@ impl Lease {
             deadline: AtomicU64::new(0),
             free_at: AtomicU64::new(0),
             stop_at: AtomicU64::new(0),
-            state: Mutex::default(),
+            state: Mutex::new(state),
             changed: Event::new(),
             shared,
         }))
@@ -119,13 +124,22 @@ impl Lease {
     /// Returns the time until the next holder can get the lock, if this one neither renews nor releases it. Zero
     /// after the release or the end of the lease.
     ///
-    /// A lock is renewed automatically after each third of its `ttl`. If it was revoked or the node is shut down, it
-    /// is not renewed: work under the lock has this much time to end.
+    /// A lock is renewed automatically after each third of its [`ttl`](Lease::ttl). If it was revoked or the node is
+    /// shut down, it is not renewed: work under the lock has this much time to end.
+    ///
+    /// The first lease after a wait in the queue takes at most 3 s (`waiter_ttl`), because the group does not know yet
+    /// whether its holder is alive. The node renews it at once, so it has its whole length one round trip later.
     pub fn remaining(&self) -> Duration {
         // If the lease has ended, this check makes the end permanent.
         let _ = self.check();
         let free_at = Instant::from_nanos(self.0.free_at.load(Ordering::Acquire));
         free_at.saturating_since(self.0.shared.now())
+    }
+
+    /// Returns the length of the lease after each renewal, as set with [`LockBuilder::ttl`](crate::LockBuilder::ttl) or
+    /// [`LockGuard::set_ttl`](crate::LockGuard::set_ttl).
+    pub fn ttl(&self) -> Duration {
+        lock(&self.0.state).ttl
     }
 
     /// Returns the token if the lock is held now.
@@ -307,9 +321,11 @@ impl Lease {
         stop_at
     }
 
-    /// Shortens the lease. Returns when work has to stop, or `None` if the lease already ends by `until`.
-    pub(crate) fn shorten(&self, now: Instant, until: Instant) -> Option<Instant> {
-        (until < self.deadline()).then(|| self.set_end(&lock(&self.0.state), now, until))
+    /// Changes the ttl. Returns when work has to stop, or `None` if the lease already ends by `until`.
+    pub(crate) fn set_ttl(&self, now: Instant, ttl: Duration, until: Instant) -> Option<Instant> {
+        let mut state = lock(&self.0.state);
+        state.ttl = ttl;
+        (until < self.deadline()).then(|| self.set_end(&state, now, until))
     }
 
     fn set_end(&self, state: &State, now: Instant, until: Instant) -> Instant {

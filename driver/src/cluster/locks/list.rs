@@ -1,10 +1,15 @@
 //! Lists of locks, and revocation.
 
+use super::query::Query;
 use crate::cluster::Cluster;
 use crate::cluster::shared::Command;
 use crate::error::LockQueryError;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::future::poll_fn;
+use core::pin::Pin;
+use core::task::{Context, Poll, ready};
+use futures_core::Stream;
 use quorate_core::{LockCursor, LockError, LockFilter, LockKey, LockPage, LockRow, matches_pattern};
 
 impl Cluster {
@@ -27,10 +32,11 @@ impl Cluster {
             filter,
             owner: None,
             next: Some(None),
+            query: Query::default(),
         }
     }
 
-    /// Returns the holders and waiters of a lock, or `None` if it has none.
+    /// Returns the holders and waiters of a lock. A lock without both is [free](LockInfo::is_free).
     ///
     /// The result shows one moment during the call. With more than about ten holders and waiters, it consists of
     /// several pages, each from its own moment.
@@ -47,17 +53,14 @@ impl Cluster {
     ///
     /// # Limits
     /// Takes at most `message_timeout` per page.
-    pub async fn lock_info(&self, key: &str) -> Result<Option<LockInfo>, LockQueryError> {
+    pub async fn lock_info(&self, key: &str) -> Result<LockInfo, LockQueryError> {
         let key = LockKey::new(key).ok_or(LockError::Key { len: key.len() })?;
         let mut pages = self.locks(LockFilter::new().key(&key));
-        let mut info: Option<LockInfo> = None;
-        while let Some(rows) = pages.next().await? {
+        let mut info = LockInfo::default();
+        while let Some(rows) = pages.next().await {
             // A key can contain `*` and `?`, which the filter treats as wildcards.
-            for row in rows.into_iter().filter(|row| row.key == key) {
-                let info = info.get_or_insert_with(|| LockInfo {
-                    capacity: row.capacity,
-                    ..LockInfo::default()
-                });
+            for row in rows?.into_iter().filter(|row| row.key == key) {
+                info.capacity = row.capacity;
                 if row.token.is_some() {
                     info.holders.push(row);
                 } else {
@@ -120,7 +123,8 @@ impl Cluster {
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct LockInfo {
-    /// Total number of units: 1 for [`Cluster::lock`], `u32::MAX` for [`Cluster::read`] and [`Cluster::write`].
+    /// Total number of units: that of the [`Cluster::semaphore`], or `u32::MAX`. 0 if the lock is free, because its next
+    /// holder decides.
     pub capacity: u32,
     /// All holders, ordered by token. Empty if the lock only has waiters: after a change of leader, until the new
     /// leader has received a message from one of them.
@@ -129,7 +133,14 @@ pub struct LockInfo {
     pub waiters: Vec<LockRow>,
 }
 
-/// A list of locks, read page by page.
+impl LockInfo {
+    /// Returns whether the lock has neither holders nor waiters.
+    pub const fn is_free(&self) -> bool {
+        self.holders.is_empty() && self.waiters.is_empty()
+    }
+}
+
+/// A stream of the pages of a list of locks.
 ///
 /// Locks are ordered by key. Each lock has its holders first, ordered by token, then its waiters in the order of the
 /// queue. It is a [handle](crate::Cluster) that keeps the node running.
@@ -138,7 +149,7 @@ pub struct LockInfo {
 /// A page has about ten entries and shows one moment. It costs one round trip to the leader, and one from the leader
 /// to its quorum. Locks can change between two pages. An entry that does not change during the whole list appears
 /// exactly once.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 #[must_use = "no query is sent until `next` or `all` is awaited"]
 pub struct LockPages {
     cluster: Cluster,
@@ -146,6 +157,7 @@ pub struct LockPages {
     owner: Option<String>,
     /// Where the next page begins: `Some(None)` before the first page, `None` after the last one.
     next: Option<Option<LockCursor>>,
+    query: Query<Result<LockPage, LockQueryError>>,
 }
 
 impl LockPages {
@@ -174,26 +186,43 @@ impl LockPages {
     ///
     /// # Errors
     /// Those of [`Cluster::lock_info`], and [`LockError::Pattern`] if a pattern of the [`LockFilter`] is too short or
-    /// too long. After an error, the next call requests the same page again.
+    /// too long. If the error has a [`retry_after`](LockQueryError::retry_after), the next call requests the same page
+    /// again. Any other error is the last item.
     ///
     /// # Cancel safety
-    /// Cancel safe: if the future is dropped, the next call requests the same page again.
+    /// Cancel safe: dropping the future loses no page.
     ///
     /// # Limits
     /// Takes at most `message_timeout`.
-    pub async fn next(&mut self) -> Result<Option<Vec<LockRow>>, LockQueryError> {
-        let Some(cursor) = self.next.clone() else {
-            return Ok(None);
+    pub async fn next(&mut self) -> Option<Result<Vec<LockRow>, LockQueryError>> {
+        poll_fn(|cx| self.poll(cx)).await
+    }
+
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Vec<LockRow>, LockQueryError>>> {
+        let Some(cursor) = &self.next else {
+            return Poll::Ready(None);
         };
-        let filter = self.filter.clone();
-        let page: Result<LockPage, LockError> = self
-            .cluster
-            .call(|slot| Command::ListLocks(filter, cursor, slot))
-            .await?;
-        let mut page = page?;
-        self.next = page.next.map(Some);
-        page.rows.retain(|row| self.matches_owner(row));
-        Ok(Some(page.rows))
+        let begin = || {
+            let (cluster, filter, cursor) = (self.cluster.clone(), self.filter.clone(), cursor.clone());
+            async move {
+                let page = cluster.call(|slot| Command::ListLocks(filter, cursor, slot));
+                Ok(page.await??)
+            }
+        };
+        let page = ready!(self.query.poll(cx, begin));
+        Poll::Ready(Some(match page {
+            Ok(mut page) => {
+                self.next = page.next.map(Some);
+                page.rows.retain(|row| self.matches_owner(row));
+                Ok(page.rows)
+            }
+            Err(error) => {
+                if error.retry_after().is_none() {
+                    self.next = None;
+                }
+                Err(error)
+            }
+        }))
     }
 
     /// Collects all remaining pages.
@@ -208,9 +237,17 @@ impl LockPages {
     /// The number of entries is limited only by `max_locks` and `max_waiters`.
     pub async fn all(mut self) -> Result<Vec<LockRow>, LockQueryError> {
         let mut rows = Vec::new();
-        while let Some(mut page) = self.next().await? {
-            rows.append(&mut page);
+        while let Some(page) = self.next().await {
+            rows.append(&mut page?);
         }
         Ok(rows)
+    }
+}
+
+impl Stream for LockPages {
+    type Item = Result<Vec<LockRow>, LockQueryError>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll(cx)
     }
 }

@@ -1,15 +1,19 @@
 //! Notifications about changes of a lock.
 
 use super::LockInfo;
+use super::query::Query;
 use crate::cluster::shared::Command;
 use crate::cluster::slot::Wake;
 use crate::cluster::{Call, Cluster};
 use crate::error::{Closed, LockQueryError};
-use event_listener::EventListener;
+use core::future::poll_fn;
+use core::pin::Pin;
+use core::task::{Context, Poll, ready};
+use futures_core::Stream;
 use quorate_core::{LockError, LockKey};
 
 impl Cluster {
-    /// Watches a lock. The returned [`LockWatch`] reports the holders and waiters of the lock after each change.
+    /// Watches a lock. The returned stream yields the holders and waiters of the lock now and after each change.
     ///
     /// # Errors
     /// - [`LockError::Key`] if the key is empty or longer than 255 bytes.
@@ -25,74 +29,103 @@ impl Cluster {
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
     /// let mut watch = cluster.watch("jobs/nightly").await?;
-    /// while let Some(info) = watch.next().await? {
+    /// while let Some(info) = watch.next().await {
     ///     match info.holders.first() {
     ///         Some(holder) => println!("held by {} under token {:?}", holder.owner, holder.token),
-    ///         None => println!("only waited for, as after a change of leader"),
+    ///         None => println!("not held, {} requests wait", info.waiters.len()),
     ///     }
     /// }
-    /// println!("nobody holds it, and nobody waits for it");
+    /// println!("this node has left the cluster");
     /// # Ok(())
     /// # }
     /// ```
     pub async fn watch(&self, key: &str) -> Result<LockWatch, LockQueryError> {
         let key = LockKey::new(key).ok_or(LockError::Key { len: key.len() })?;
         let command = |slot| Command::WatchLock(key.clone(), slot);
-        let mut watch = LockWatch {
-            call: Call::begin(&self.handle, Wake::Each, command).await?,
+        let mut call = Call::begin(&self.handle, Wake::Each, command).await?;
+        match call.next().await {
+            Some(Ok(result)) => result?,
+            Some(Err(Closed)) | None => return Err(Closed.into()),
+        }
+        Ok(LockWatch {
+            call: Some(call),
             cluster: self.clone(),
             key,
             changed: false,
-        };
-        watch.wait_for_change().await?;
-        Ok(watch)
+            query: Query::default(),
+        })
     }
 }
 
-/// Reports the holders and waiters of a lock after each change, from the call of [`Cluster::watch`] on. Dropping it
-/// ends the watch. It is a [handle](crate::Cluster) that keeps the node running.
+/// A stream of the holders and waiters of a lock: those at the call of [`Cluster::watch`], and those after each change.
+///
+/// It ends when the node leaves the cluster. It also ends on an observer that meets a cluster without
+/// `allow_observers`. Dropping it ends the watch. It is a [handle](crate::Cluster) that keeps the node running.
+///
+/// # Limits
+/// Without a quorum, no change is reported. Changes in quick succession are reported as one. A report can be equal to
+/// the one before.
 #[derive(Debug)]
 pub struct LockWatch {
-    call: Call<Result<(), LockError>>,
+    /// `None` after the end of the stream.
+    call: Option<Call<Result<(), LockError>>>,
     cluster: Cluster,
     key: LockKey,
     /// Whether the lock has changed since its state was last returned.
     changed: bool,
+    query: Query<Option<LockInfo>>,
 }
 
 impl LockWatch {
-    /// Waits until the lock has changed since the last call, then returns the result of [`Cluster::lock_info`].
-    /// `None` means that the lock has no holders and no waiters. The first call returns as soon as the group answers.
-    ///
-    /// # Errors
-    /// - [`LockQueryError::Closed`] if the node is leaving or has left the cluster.
-    /// - [`LockQueryError::Failed`] as for [`Cluster::lock_info`]. The next call reports the change again.
+    /// Waits until the lock has changed since the last item, and returns its state as [`Cluster::lock_info`] does. The
+    /// first call returns as soon as the group answers. Returns `None` at the end.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no change.
-    ///
-    /// # Limits
-    /// There is no time limit, and without a quorum no change is reported. Changes in quick succession are reported
-    /// as one. A report can be equal to the one before.
-    pub async fn next(&mut self) -> Result<Option<LockInfo>, LockQueryError> {
+    pub async fn next(&mut self) -> Option<LockInfo> {
+        poll_fn(|cx| self.poll(cx)).await
+    }
+
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<LockInfo>> {
+        let Some(call) = &mut self.call else {
+            return Poll::Ready(None);
+        };
         if !self.changed {
-            self.wait_for_change().await?;
-            self.changed = true;
+            self.changed = matches!(ready!(call.reader.poll_next(cx)), Some(Ok(Ok(()))));
         }
-        let info = self.cluster.lock_info(&self.key).await?;
+        let info = match self.changed {
+            true => ready!(
+                self.query
+                    .poll(cx, || lock_state(self.cluster.clone(), self.key.clone()))
+            ),
+            false => None,
+        };
         self.changed = false;
-        Ok(info)
+        if info.is_none() {
+            self.call = None;
+        }
+        Poll::Ready(info)
     }
+}
 
-    /// Returns a listener for the end of a list or revocation of this node.
-    pub(super) fn query_ended(&self) -> EventListener {
-        self.cluster.handle.shared.query_ended.listen()
+impl Stream for LockWatch {
+    type Item = LockInfo;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<LockInfo>> {
+        self.poll(cx)
     }
+}
 
-    async fn wait_for_change(&mut self) -> Result<(), LockQueryError> {
-        match self.call.next().await {
-            Some(Ok(result)) => Ok(result?),
-            Some(Err(Closed)) | None => Err(Closed.into()),
+/// Returns the state of a lock as soon as the group answers, or `None` if it never will.
+async fn lock_state(cluster: Cluster, key: LockKey) -> Option<LockInfo> {
+    loop {
+        // Listen before the query, so that the end of another one is not missed.
+        let query_ended = cluster.handle.shared.query_ended.listen();
+        match cluster.lock_info(&key).await {
+            Ok(info) => return Some(info),
+            Err(LockQueryError::Failed(LockError::TooManyRequests)) => query_ended.await,
+            Err(error) if error.retry_after().is_some() => {}
+            Err(_) => return None,
         }
     }
 }

@@ -5,7 +5,8 @@ mod requests;
 
 use super::*;
 use crate::{
-    AcquireError, ClusterEvent, Lease, LockError, LockFilter, LockGuard, LostReason, NotHeld, WithLockError,
+    AcquireError, ClusterEvent, Lease, LockError, LockFilter, LockGuard, LockInfo, LostReason, NotHeld,
+    WithLockError,
 };
 use alloc::boxed::Box;
 use core::panic::AssertUnwindSafe;
@@ -161,6 +162,11 @@ fn waiter_acquires_lock_when_holder_releases_it() {
     assert_eq!(lease.check(), Err(NotHeld::Released), "before the driver has run");
     let second = node.run(second).unwrap();
     assert!(second.token() > token);
+    // The first lease of a waiter is short until its renewal.
+    assert_eq!(second.ttl(), TTL);
+    assert!(second.remaining() <= Duration::from_secs(3));
+    node.advance(Duration::from_millis(100));
+    assert!(second.remaining() > TTL - Duration::from_secs(1));
 }
 
 #[test]
@@ -390,6 +396,7 @@ fn shorter_ttl_applies_before_renewal() {
     assert_eq!(node.run(guard.set_ttl(Duration::from_secs(25))), Ok(()));
     node.advance(Duration::from_secs(3));
     assert!(guard.remaining() > Duration::from_secs(15));
+    assert_eq!(guard.ttl(), Duration::from_secs(25));
     let too_long = node.run(guard.set_ttl(Duration::from_secs(31)));
     assert_eq!(
         too_long,
@@ -435,10 +442,7 @@ fn local_lease_never_outlasts_leader_lease() {
             assert!(poll_now(info.as_mut()).is_none());
             node.process_due();
             // The time has not advanced since the call.
-            let info = poll_now(info)
-                .expect("this node is the leader")
-                .unwrap()
-                .expect("the lock is held");
+            let info = poll_now(info).expect("this node is the leader").unwrap();
             let leader = Duration::from_millis(info.holders[0].left_ms.unwrap().into());
             let left = guard.remaining();
             assert!(

@@ -27,6 +27,7 @@ impl TestCluster {
                 key,
                 token,
                 until,
+                ..
             }) if *granted_id == id => Some((id, key.clone(), *token, *until)),
             _ => None,
         });
@@ -144,6 +145,7 @@ fn second_outcome_of_request_is_reported() {
                 key,
                 token,
                 until,
+                ttl: secs(10),
             },
             _ => LockEvent::Failed {
                 id,
@@ -173,7 +175,7 @@ fn grant_is_reported_when_different_from_request() {
         (|_, _, token, _| *token += 1, "which it was not granted"),
         (
             |_, request, _, _| *request = LockRequest::units("a", 1, 2),
-            "is granted 1 of 1 of a",
+            "is granted 4294967295 of 4294967295 of a",
         ),
         (|_, _, _, _| {}, "is reported twice"),
     ];
@@ -190,6 +192,7 @@ fn grant_is_reported_when_different_from_request() {
             key,
             token,
             until,
+            ttl: secs(10),
         };
         cluster.expect_event_violation(A, granted, expected);
     }
@@ -198,7 +201,7 @@ fn grant_is_reported_when_different_from_request() {
 #[test]
 fn impossible_failure_is_reported() {
     let wait = || request_a().wait(secs(10));
-    let other = LockError::OtherCapacity(1);
+    let other = LockError::OtherCapacity(u32::MAX);
     let taken = LockError::Held {
         token: 1,
         owner: quorate_core::NodeId::from_bytes([1; 16]),
@@ -214,7 +217,7 @@ fn impossible_failure_is_reported() {
         (
             LockError::Units {
                 units: 1,
-                capacity: 1,
+                capacity: u32::MAX,
             },
             request_a(),
             secs(0),

@@ -102,7 +102,7 @@ fn lock_stays_at_risk_when_lease_is_shortened() {
     node.handle_event(LockEvent::AtRisk { id, until });
     assert!(poll_now(pin!(guard.lease().at_risk())).is_some());
     let sooner = node.io.now() + Duration::from_secs(2);
-    assert!(guard.lease().shorten(node.io.now(), sooner).is_some());
+    assert!(guard.lease().set_ttl(node.io.now(), TTL, sooner).is_some());
     assert!(poll_now(pin!(guard.lease().at_risk())).is_some());
 }
 

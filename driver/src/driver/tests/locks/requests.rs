@@ -23,13 +23,7 @@ fn invalid_lock_request_fails_at_once() {
             max_ms: 30_000
         }
     );
-    assert_eq!(
-        refused(cluster.lock("k").units(2)),
-        LockError::Units {
-            units: 2,
-            capacity: 1
-        }
-    );
+    assert_eq!(refused(cluster.lock("k").units(2)), LockError::NotDivisible);
     assert_eq!(
         refused(cluster.semaphore("k", 0)),
         LockError::Units {
@@ -49,14 +43,14 @@ fn readers_share_lock_and_semaphore_counts_units() {
     let cluster = node.cluster.clone();
     let first = node.run(cluster.read("d").acquire()).unwrap();
     let second = node.run(cluster.read("d").acquire()).unwrap();
-    assert!(node.run(cluster.write("d").try_acquire()).is_err());
+    assert!(node.run(cluster.lock("d").try_acquire()).is_err());
     assert_eq!(
-        node.run(cluster.try_lock("d")).unwrap_err(),
+        node.run(cluster.semaphore("d", 2).try_acquire()).unwrap_err(),
         AcquireError::Refused(LockError::OtherCapacity(u32::MAX))
     );
     drop((first, second));
     node.process_due();
-    let writer = node.run(cluster.write("d").try_acquire()).unwrap();
+    let writer = node.run(cluster.lock("d").try_acquire()).unwrap();
     assert!(node.run(cluster.read("d").try_acquire()).is_err());
     drop(writer);
 
@@ -83,27 +77,24 @@ fn list_returns_each_lock_once_in_order() {
         .collect();
     let mut pages = cluster.locks(LockFilter::new().key("job/*"));
     let (mut rows, mut count) = (Vec::new(), 0);
-    while let Some(page) = node.run(pages.next()).unwrap() {
-        rows.extend(page);
+    while let Some(page) = node.run(pages.next()) {
+        rows.extend(page.unwrap());
         count += 1;
     }
     assert!(count > 1);
     let listed: Vec<_> = rows.iter().map(|row| row.token).collect();
     let held: Vec<_> = guards.iter().map(|guard| Some(guard.token())).collect();
     assert_eq!(listed, held);
-    assert!(node.run(pages.next()).unwrap().is_none());
+    assert_eq!(node.run(pages.next()), None);
 
     let star = node
         .run(cluster.lock("job/*").metadata("who", "me").acquire())
         .unwrap();
-    let info = node
-        .run(cluster.lock_info("job/*"))
-        .unwrap()
-        .expect("the lock is held");
-    assert_eq!((info.capacity, info.holders.len(), info.waiters.len()), (1, 1, 0));
+    let info = node.run(cluster.lock_info("job/*")).unwrap();
+    assert_eq!((info.holders.len(), info.waiters.len()), (1, 0));
     assert_eq!(info.holders[0].token, Some(star.token()));
     assert!(info.holders[0].metadata().eq([("who", "me")]));
-    assert_eq!(node.run(cluster.lock_info("job/999")), Ok(None));
+    assert!(!info.is_free() && node.run(cluster.lock_info("job/999")).unwrap().is_free());
     assert!(node.run(cluster.lock_info("")).is_err());
 }
 
@@ -113,29 +104,20 @@ fn watch_returns_lock_state_after_changes() {
     let cluster = node.cluster.clone();
     assert!(node.run(cluster.watch("")).is_err());
     let mut watch = node.run(cluster.watch("k")).unwrap();
-    assert_eq!(node.run(watch.next()), Ok(None));
+    assert_eq!(node.run(watch.next()), Some(LockInfo::default()));
     let first = node.acquire("k");
-    let info = node.run(watch.next()).unwrap().expect("the lock is held");
+    let info = node.run(watch.next()).expect("the node runs");
     assert_eq!(info.holders[0].token, Some(first.token()));
     let mut second = pin!(cluster.lock("k").acquire());
     assert!(poll_now(second.as_mut()).is_none());
-    let info = node.run(watch.next()).unwrap().expect("the lock is held");
+    let info = node.run(watch.next()).expect("the node runs");
     assert_eq!((info.holders.len(), info.waiters.len()), (1, 1));
     let other = node.acquire("other");
     assert!(poll_now(pin!(watch.next())).is_none());
     drop(first);
     let second = node.run(second).unwrap();
-    let mut last = Ok(None);
-    while let Some(state) = poll_now(pin!(watch.next())) {
-        last = state;
-        node.process_due();
-    }
-    while last.as_ref().is_ok_and(|info| {
-        let token = info.as_ref().and_then(|info| info.holders.first()?.token);
-        token != Some(second.token())
-    }) {
-        last = node.run(watch.next());
-    }
+    let token = |info: LockInfo| info.holders.first()?.token;
+    while node.run(watch.next()).and_then(token) != Some(second.token()) {}
     drop((second, other, watch));
     node.advance(Duration::from_secs(7));
     assert_eq!(node.driver.as_ref().unwrap().locks.len(), 0);
@@ -275,13 +257,15 @@ impl Wake for Woken {
 #[test]
 fn guards_and_futures_can_cross_threads() {
     fn sync<T: Send + Sync + 'static>() {}
+    fn sync_stream<T: futures_core::Stream + Send + Sync + Unpin + 'static>() {}
     fn send<T: Send>(_: T) {}
     sync::<LockGuard>();
     sync::<Lease>();
     sync::<crate::LockBuilder>();
     sync::<crate::Leadership>();
-    sync::<crate::Leaders>();
-    sync::<crate::LockPages>();
+    sync_stream::<crate::Leaders>();
+    sync_stream::<crate::LockPages>();
+    sync_stream::<crate::LockWatch>();
     let (cluster, _driver, _io) = node();
     send(cluster.lock("k").acquire());
     send(cluster.try_lock("k"));
@@ -327,15 +311,19 @@ fn page_is_requested_again_after_cancellation_or_failure() {
         let mut next = pin!(pages.next());
         assert!(poll_now(next.as_mut()).is_none());
     }
-    let page = node.run(pages.next()).unwrap().expect("the same page");
-    assert_eq!(page.len(), 1);
-    assert_eq!(node.run(pages.next()), Ok(None));
+    let page = node.run(pages.next()).expect("the same page");
+    assert_eq!(page.unwrap().len(), 1);
+    assert_eq!(node.run(pages.next()), None);
 
     let mut node = TestNode::member_of(3);
     let mut pages = node.cluster.clone().locks(LockFilter::new());
     for _ in 0..2 {
-        assert_eq!(node.run(pages.next()), Err(LockError::Timeout.into()));
+        assert_eq!(node.run(pages.next()), Some(Err(LockError::Timeout.into())));
     }
+    // A list that cannot continue ends after the error.
+    let mut pages = node.cluster.clone().locks(LockFilter::new().key(""));
+    assert!(matches!(node.run(pages.next()), Some(Err(_))));
+    assert_eq!(node.run(pages.next()), None);
 }
 
 #[test]
@@ -344,15 +332,12 @@ fn lock_info_combines_several_pages() {
     let cluster = node.cluster.clone();
     let read = |node: &mut TestNode| node.run(cluster.read("d").acquire()).unwrap();
     let readers: Vec<LockGuard> = (0..30).map(|_| read(&mut node)).collect();
-    let mut writers: Vec<_> = (0..30).map(|_| Box::pin(cluster.write("d").acquire())).collect();
+    let mut writers: Vec<_> = (0..30).map(|_| Box::pin(cluster.lock("d").acquire())).collect();
     for writer in &mut writers {
         assert!(poll_now(writer.as_mut()).is_none());
     }
     node.advance(Duration::from_millis(100));
-    let info = node
-        .run(cluster.lock_info("d"))
-        .unwrap()
-        .expect("the lock is held");
+    let info = node.run(cluster.lock_info("d")).unwrap();
     assert_eq!((info.capacity, info.waiters.len()), (u32::MAX, 30));
     let held: Vec<_> = readers.iter().map(|guard| Some(guard.token())).collect();
     assert_eq!(info.holders.iter().map(|row| row.token).collect::<Vec<_>>(), held);
@@ -368,16 +353,43 @@ fn lock_info_shows_units_and_waiters() {
         assert!(poll_now(waiter.as_mut()).is_none());
         node.advance(Duration::from_millis(100));
     }
-    let info = node
-        .run(cluster.lock_info("s"))
-        .unwrap()
-        .expect("the lock is held");
+    let info = node.run(cluster.lock_info("s")).unwrap();
     let holder = &info.holders[0];
     assert_eq!((info.capacity, holder.units, holder.waiting), (4, 2, 2));
     assert_eq!(
         info.waiters.iter().map(|row| row.units).collect::<Vec<_>>(),
         [3, 1]
     );
+}
+
+#[test]
+fn candidate_campaigns_again_after_temporary_refusal() {
+    let mut node = TestNode::new();
+    let cluster = node.cluster.clone();
+    let guard = node.acquire("boss");
+    let mut waiters: Vec<_> = (0..100)
+        .map(|_| Box::pin(cluster.lock("boss").acquire()))
+        .collect();
+    for waiter in &mut waiters {
+        assert!(poll_now(waiter.as_mut()).is_none());
+    }
+    node.advance(Duration::from_millis(100));
+    let refused = node.run(cluster.lock("boss").acquire()).unwrap_err();
+    assert_eq!(refused, AcquireError::Refused(LockError::TooManyWaiters(100)));
+    let lead = || cluster.elect("boss").lead(|lease| async move { lease.token() });
+    {
+        let mut lead = pin!(lead());
+        for _ in 0..3 {
+            assert!(poll_now(lead.as_mut()).is_none());
+            node.advance(Duration::from_millis(700));
+        }
+        let token = guard.token();
+        drop((guard, waiters));
+        assert!(node.run(lead).unwrap() > token);
+    }
+    let _other = node.run(cluster.semaphore("boss", 3).acquire()).unwrap();
+    let refused = node.run(lead());
+    assert_eq!(refused, Err(AcquireError::Refused(LockError::OtherCapacity(3))));
 }
 
 #[test]
