@@ -1,5 +1,8 @@
 //! `quorate agent`: a member of the cluster that holds locks for other processes on its machine.
 
+mod log;
+pub(crate) mod settings;
+
 use crate::socket;
 use anyhow::{Context as _, bail, ensure};
 use axum::Router;
@@ -7,45 +10,37 @@ use axum::serve::ListenerExt as _;
 use clap::Args;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{Gid, Group};
-use quorate::{Cluster, Config, Key, KeyRing, Role};
+use quorate::{Cluster, Config, Key};
 use quorate_http::{Access, Api};
+use settings::{Settings, read_keys};
 use socket2::{SockRef, TcpKeepalive};
 use std::future::IntoFuture as _;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::signal::unix::{Signal, SignalKind, signal};
+use tracing_subscriber::filter::LevelFilter;
 
 /// Time after which a TCP connection without an answer of the client counts as broken.
 const DEAD_CONNECTION: Duration = Duration::from_secs(15);
 /// Time that clients have to read their last lines.
 const LAST_LINES: Duration = Duration::from_secs(1);
 
-/// All settings of a node can be set with the variables of `Config::from_env`, such as QUORATE_SEEDS. Flags come first.
 #[derive(Debug, Args)]
+#[command(
+    after_help = "All settings of a node can be set with variables, such as QUORATE_MAX_TTL=15s, and in the file of \
+    --config. Flags come first, then variables, then the file."
+)]
 pub(crate) struct Agent {
     /// Run alone on this machine, without any configuration. Its locks hold on this machine only.
-    #[arg(long, conflicts_with_all = ["seed", "voter", "cluster_size", "bind", "key_file"])]
+    #[arg(long, conflicts_with_all = ["config", "seed", "voter", "cluster_size", "bind", "key_file"])]
     dev: bool,
-    /// Look for other members at this name or address. Can be repeated.
-    #[arg(long, value_name = "HOST:PORT")]
-    seed: Vec<String>,
-    /// Vote about locks. Without it, the agent is an observer.
-    #[arg(long)]
-    voter: bool,
-    /// Number of voters in the cluster.
-    #[arg(long, value_name = "N")]
-    cluster_size: Option<u8>,
-    /// UDP address, or port, of this node.
-    #[arg(long, value_name = "ADDR")]
-    bind: Option<String>,
-    /// File with the keys of the cluster, as `quorate keygen` writes it. It is read again on SIGHUP.
-    #[arg(long, value_name = "FILE")]
-    key_file: Option<PathBuf>,
-    /// Name of this node for people.
-    #[arg(long)]
-    name: Option<String>,
+    #[command(flatten)]
+    settings: Settings,
+    /// Least important events in the log on standard error: off, error, warn, info, debug or trace.
+    #[arg(long, value_name = "LEVEL", default_value = "info")]
+    log: LevelFilter,
     /// Unix socket for clients. Default: /run/quorate/agent.sock, or a folder of this user.
     #[arg(long, value_name = "PATH", env = "QUORATE_SOCKET")]
     socket: Option<PathBuf>,
@@ -69,33 +64,17 @@ fn group(name: &str) -> anyhow::Result<Gid> {
 }
 
 impl Agent {
-    fn config(&self) -> anyhow::Result<Config> {
+    /// Returns the settings of the node, and the file that its keys come from.
+    fn config(&self) -> anyhow::Result<(Config, Option<PathBuf>)> {
         if self.dev {
-            let key = Key::generate()?;
-            return Ok(Config::default()
-                .key(key)
-                .bind("127.0.0.1:0")
-                .cluster_size(1)
-                .local());
+            let config = Config::default().key(Key::generate()?).bind("127.0.0.1:0");
+            return Ok((config.cluster_size(1).local(), None));
         }
-        let mut config = Config::from_env()?;
-        if let Some(path) = &self.key_file {
+        let (mut config, key_file) = self.settings.load()?;
+        if let Some(path) = &key_file {
             config = config.keys(read_keys(path)?);
         }
-        if !self.seed.is_empty() {
-            config.seeds.clone_from(&self.seed);
-        }
-        if let Some(size) = self.cluster_size {
-            config = config.cluster_size(size);
-        }
-        if let Some(bind) = &self.bind {
-            config = config.bind(bind);
-        }
-        if let Some(name) = &self.name {
-            config = config.name(name);
-        }
-        let role = if self.voter { Role::Voter } else { Role::Observer };
-        Ok(config.role(role))
+        Ok((config, key_file))
     }
 
     /// Returns who may use the TCP address.
@@ -118,13 +97,9 @@ impl Agent {
     }
 }
 
-fn read_keys(path: &PathBuf) -> anyhow::Result<KeyRing> {
-    let read = || -> anyhow::Result<_> { Ok(KeyRing::parse(&std::fs::read_to_string(path)?)?) };
-    read().with_context(|| format!("--key-file {}", path.display()))
-}
-
 /// Runs an agent until SIGTERM or SIGINT.
 pub(crate) fn run(agent: &Agent) -> anyhow::Result<()> {
+    let _log = log::start(agent.log)?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .enable_all()
@@ -152,7 +127,8 @@ async fn serve(agent: &Agent) -> anyhow::Result<()> {
         }
         None => None,
     };
-    let cluster = quorate::start(agent.config()?).await?;
+    let (config, key_file) = agent.config()?;
+    let cluster = quorate::start(config).await?;
     let mut api = quorate_http::api(&cluster, Access::unix_socket());
     if agent.dev {
         api = api.with_warning("this lock holds on this machine only: the agent runs with --dev");
@@ -178,7 +154,7 @@ async fn serve(agent: &Agent) -> anyhow::Result<()> {
         tokio::select! {
             _ = term.recv() => break,
             _ = interrupt.recv() => break,
-            _ = hangup.recv() => reload_keys(agent, &cluster).await,
+            _ = hangup.recv() => reload_keys(key_file.as_deref(), &cluster).await,
             result = cluster.closed() => return Ok(result?),
         }
     }
@@ -219,9 +195,9 @@ async fn serve_tcp(listener: TcpListener, api: Api, cluster: Cluster) {
         .await;
 }
 
-async fn reload_keys(agent: &Agent, cluster: &Cluster) {
-    let Some(path) = &agent.key_file else {
-        return eprintln!("quorate agent: SIGHUP reads the file of --key-file again, and there is none");
+async fn reload_keys(path: Option<&Path>, cluster: &Cluster) {
+    let Some(path) = path else {
+        return eprintln!("quorate agent: SIGHUP reads the key file again, and there is none");
     };
     let result = match read_keys(path) {
         Ok(keys) => cluster.set_keys(keys).await.map_err(anyhow::Error::from),

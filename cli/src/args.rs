@@ -1,6 +1,7 @@
 //! Arguments of the command. Their doc comments are the help texts.
 
 use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap_complete::Shell;
 use core::fmt::Display;
 use core::str::FromStr;
 
@@ -20,6 +21,16 @@ pub(crate) enum Command {
     /// Run a command while it has a lock.
     #[cfg(unix)]
     Lock(crate::lock::Lock),
+    #[cfg(unix)]
+    #[command(flatten)]
+    Inspect(crate::inspect::Inspect),
+    /// Make a secret key for a cluster.
+    Keygen(crate::keygen::Keygen),
+    /// Print a script that completes this command in a shell.
+    Completions {
+        #[arg(value_enum)]
+        shell: Shell,
+    },
     /// Run three nodes that find each other, exchange messages, fail, and take turns at a lock (about 11 s).
     Demo(Demo),
     /// Measure messages, locks and idle nodes on this machine.

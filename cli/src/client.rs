@@ -1,8 +1,11 @@
 //! Requests to an agent.
 
+pub(crate) mod answers;
+
 use crate::socket;
 use anyhow::Context as _;
 use bytes::Bytes;
+use clap::Args;
 use core::fmt;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -46,9 +49,21 @@ impl fmt::Display for Problem {
 impl core::error::Error for Problem {}
 
 /// Finds the agent for each request, so that a command survives its restart.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Args)]
 pub(crate) struct Client {
-    pub(crate) socket: Option<PathBuf>,
+    /// Socket of the agent.
+    #[arg(long, value_name = "PATH", env = "QUORATE_SOCKET", global = true)]
+    socket: Option<PathBuf>,
+}
+
+/// Runs a command that waits for the agent.
+pub(crate) fn block_on<T>(command: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.context("cannot start")?;
+    let result = runtime.block_on(command);
+    // Without this, the process would wait for a DNS server that does not answer.
+    runtime.shutdown_background();
+    result
 }
 
 /// Returns the path of a key, or of another text that a URL contains.
@@ -57,6 +72,11 @@ pub(crate) fn encode(text: &str) -> impl fmt::Display {
 }
 
 impl Client {
+    /// Connects to the agent.
+    pub(crate) fn connect(&self) -> anyhow::Result<UnixStream> {
+        socket::connect(self.socket.as_deref())
+    }
+
     /// Sends a request on a new connection.
     ///
     /// # Errors
@@ -67,12 +87,22 @@ impl Client {
         path: &str,
         body: Bytes,
     ) -> anyhow::Result<Response<Incoming>> {
-        send(socket::connect(self.socket.as_deref())?, method, path, body).await
+        send(self.connect()?, method, path, body).await
+    }
+
+    /// Sends a request without a body, and reads the whole answer.
+    pub(crate) async fn read(&self, method: Method, path: &str) -> anyhow::Result<Bytes> {
+        read(self.send(method, path, Bytes::new()).await?).await
     }
 
     /// Reads a JSON value.
     pub(crate) async fn get<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
-        read(self.send(Method::GET, path, Bytes::new()).await?).await
+        parse(&self.read(Method::GET, path).await?)
+    }
+
+    /// Reads a stream of JSON values.
+    pub(crate) async fn lines(&self, path: &str) -> anyhow::Result<Lines> {
+        Ok(Lines::new(self.send(Method::GET, path, Bytes::new()).await?))
     }
 }
 
@@ -101,7 +131,7 @@ pub(crate) async fn send(
         return Ok(response);
     }
     let status = response.status();
-    let problem: Problem = read(response).await.with_context(|| unexpected(status))?;
+    let problem: Problem = parse(&read(response).await?).with_context(|| unexpected(status))?;
     Err(problem.into())
 }
 
@@ -109,13 +139,14 @@ fn unexpected(status: StatusCode) -> String {
     format!("the agent has answered with {status} and no explanation")
 }
 
-async fn read<T: DeserializeOwned>(response: Response<Incoming>) -> anyhow::Result<T> {
-    let body = response
-        .into_body()
-        .collect()
-        .await
-        .context("the answer of the agent is incomplete")?;
-    serde_json::from_slice(&body.to_bytes()).context("the answer of the agent is not the expected JSON")
+async fn read(response: Response<Incoming>) -> anyhow::Result<Bytes> {
+    let body = response.into_body().collect().await;
+    Ok(body.context("the answer of the agent is incomplete")?.to_bytes())
+}
+
+/// Reads an answer, or one line of it.
+pub(crate) fn parse<T: DeserializeOwned>(json: &[u8]) -> anyhow::Result<T> {
+    serde_json::from_slice(json).context("the answer of the agent is not the expected JSON")
 }
 
 /// The lines of a stream.
@@ -135,16 +166,27 @@ impl Lines {
 
     /// Waits for the next line and reads it as JSON. Returns `None` at the end.
     ///
+    /// # Errors
+    /// A [`Problem`] if the agent cannot continue. Otherwise the connection was lost, or the line has another form.
+    ///
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no line.
     pub(crate) async fn next<T: DeserializeOwned>(&mut self) -> anyhow::Result<Option<T>> {
+        let line = self.next_line().await?;
+        line.map(|line| parse(&line)).transpose()
+    }
+
+    /// Like [`next`](Self::next), but returns the line as it is, with its end.
+    pub(crate) async fn next_line(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         loop {
             if let Some(end) = self.unread.iter().position(|&byte| byte == b'\n') {
                 let rest = self.unread.split_off(end + 1);
                 let line = core::mem::replace(&mut self.unread, rest);
-                return serde_json::from_slice(&line)
-                    .map(Some)
-                    .context("a line of the agent is not the expected JSON");
+                // After the status line, the agent can report an error only as the last line.
+                return match serde_json::from_slice::<Problem>(&line) {
+                    Ok(problem) => Err(problem.into()),
+                    Err(_) => Ok(Some(line)),
+                };
             }
             match self.body.frame().await {
                 Some(frame) => {

@@ -9,7 +9,6 @@ mod supervisor;
 mod wait;
 
 use crate::client::{self, Client, Lines, Problem};
-use crate::socket;
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use clap::Args;
@@ -22,7 +21,6 @@ use serde_json::json;
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::os::fd::AsFd as _;
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 use supervisor::Supervisor;
@@ -35,10 +33,16 @@ const LOST: u8 = 75;
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
-/// Exits with the code of the command (128 + n if signal n has ended it), or with:
-/// 1 if another holder kept the lock, 64 for wrong arguments, 69 without an agent or a quorum, 75 if the lock was lost,
-/// 126 if the command cannot be executed, 127 if it was not found.
 #[derive(Debug, Args)]
+#[command(
+    after_help = "Exits with the code of the command (128 + n if signal n has ended it), or with:
+  1    another holder kept the lock
+  64   wrong arguments
+  69   no agent, or no quorum
+  75   the lock was lost
+  126  the command cannot be executed
+  127  the command was not found"
+)]
 pub(crate) struct Lock {
     /// Take the lock only if it is free.
     #[arg(long = "try", conflicts_with = "wait")]
@@ -67,9 +71,8 @@ pub(crate) struct Lock {
     /// Exit code if another holder kept the lock.
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = HELD)]
     conflict_exit_code: u8,
-    /// Socket of the agent.
-    #[arg(long, value_name = "PATH", env = "QUORATE_SOCKET")]
-    socket: Option<PathBuf>,
+    #[command(flatten)]
+    client: Client,
     /// Name of the lock.
     key: String,
     /// The command and its arguments. No shell is involved.
@@ -126,11 +129,7 @@ pub(crate) fn run(args: &Lock) -> ExitCode {
         eprintln!("quorate: --ttl is {ttl:?}; it must be at least three times --kill-after, {least:?}");
         return USAGE.into();
     }
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let result = runtime
-        .context("cannot start")
-        .and_then(|runtime| runtime.block_on(hold(args)));
-    match result {
+    match client::block_on(hold(args)) {
         Ok(End::Code(code)) => code.into(),
         Ok(End::Signal(signal)) => command::die_of(signal),
         Err(error) => {
@@ -182,16 +181,14 @@ impl Lock {
 }
 
 async fn hold(args: &Lock) -> anyhow::Result<End> {
-    let client = Client {
-        socket: args.socket.clone(),
-    };
-    let stream = socket::connect(args.socket.as_deref())?;
+    let client = &args.client;
+    let stream = client.connect()?;
     let connection = stream.as_fd().try_clone_to_owned()?;
     let path = format!("/v1/locks/{}", client::encode(&args.key));
     let body = serde_json::to_vec(&args.request())?;
     let response = tokio::select! {
         response = client::send(stream, Method::POST, &path, body.into()) => response?,
-        never = wait::report(&client, &path, &args.key) => match never {},
+        never = wait::report(client, &path, &args.key) => match never {},
     };
     let mut lines = Lines::new(response);
     let granted: Line = lines.next().await?.context("the agent has ended")?;

@@ -11,6 +11,9 @@ mod bench;
 mod client;
 mod demo;
 #[cfg(unix)]
+mod inspect;
+mod keygen;
+#[cfg(unix)]
 mod lock;
 mod output;
 #[cfg(unix)]
@@ -18,8 +21,8 @@ mod socket;
 mod task;
 
 use args::{Bench, Cli, Command};
-use clap::Parser;
-use std::io;
+use clap::{CommandFactory as _, Parser};
+use std::io::{self, Write as _};
 use std::process::ExitCode;
 
 /// The exit code for wrong arguments, as in sysexits.h.
@@ -36,6 +39,13 @@ fn main() -> ExitCode {
         Command::Agent(args) => agent::run(&args),
         #[cfg(unix)]
         Command::Lock(args) => return lock::run(&args),
+        #[cfg(unix)]
+        Command::Inspect(command) => match inspect::run(&command) {
+            Ok(code) => return code,
+            Err(error) => Err(error),
+        },
+        Command::Keygen(args) => keygen::run(&args),
+        Command::Completions { shell } => completions(shell),
         Command::Demo(args) => demo::run(&args),
         Command::Bench(Bench::Messages(args)) => bench::messages(&args),
         Command::Bench(Bench::Locks(args)) => bench::locks(&args),
@@ -52,6 +62,12 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn completions(shell: clap_complete::Shell) -> anyhow::Result<()> {
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut Cli::command(), "quorate", &mut script);
+    Ok(io::stdout().write_all(&script)?)
 }
 
 fn is_broken_pipe(error: &anyhow::Error) -> bool {

@@ -18,6 +18,7 @@
 //! | `POST /v1/locks/{key}` | takes a lock, and holds it as long as the connection is open |
 //! | `GET /v1/leases/{token}`, `DELETE /v1/leases/{token}` | the state of such a lock; its release |
 //! | `GET /v1/locks`, `GET /v1/locks/{key}` | holders and waiters |
+//! | `GET /v1/locks/{key}?watch` | the same for one lock, now and after each change |
 //! | `DELETE /v1/locks/{key}?token=` | revokes a lock |
 //! | `GET /v1/status`, `/v1/members`, `/v1/events` | the state of the node, the members, a stream of events |
 //! | `GET /livez`, `/readyz`, `/metrics` | probes, and metrics in the text format of Prometheus |
@@ -123,6 +124,7 @@ impl Api {
         if let Some(key) = path.strip_prefix("/v1/locks/") {
             let key = decode(key)?;
             return match head.method {
+                Method::GET if query.text("watch")?.is_some() => locks::watch(&self.cluster, key).await,
                 Method::GET => locks::info(&self.cluster, &key).await,
                 Method::POST => {
                     let body = Limited::new(body, MAX_BODY).collect().await;

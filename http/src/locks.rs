@@ -6,9 +6,9 @@ use crate::leases::ClientClock;
 use crate::node::Nodes;
 use crate::problem::Problem;
 use bytes::Bytes;
-use futures_lite::{StreamExt as _, stream};
+use futures_lite::{StreamExt as _, future, stream};
 use http::{Response, StatusCode};
-use quorate_driver::{AcquireError, Cluster, Instant, LockError, LockFilter, LockPages, LockRow};
+use quorate_driver::{AcquireError, Cluster, Instant, LockError, LockFilter, LockInfo, LockPages, LockRow};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -215,16 +215,46 @@ struct Info<'a> {
     waiters: Vec<Row<'a>>,
 }
 
+impl<'a> Info<'a> {
+    fn new(key: &'a str, info: &'a LockInfo, nodes: &Nodes) -> Self {
+        Self {
+            key,
+            holders: Row::all(&info.holders, nodes),
+            waiters: Row::all(&info.waiters, nodes),
+        }
+    }
+}
+
 pub(crate) async fn info(cluster: &Cluster, key: &str) -> Result<Response<Body>, Problem> {
     let info = cluster.lock_info(key).await;
     let info = info.map_err(|error| Problem::of_query(&error, cluster))?;
     let nodes = Nodes::new(cluster).await?;
-    let info = Info {
-        key,
-        holders: Row::all(&info.holders, &nodes),
-        waiters: Row::all(&info.waiters, &nodes),
-    };
+    let info = Info::new(key, &info, &nodes);
     Ok(body::json(StatusCode::OK, "application/json", &info))
+}
+
+/// Returns a stream with the holders and waiters of a lock: one line at once, and one after each change. It ends when
+/// the node begins to leave.
+pub(crate) async fn watch(cluster: &Cluster, key: String) -> Result<Response<Body>, Problem> {
+    // A watch waits for a quorum without a limit. This fails if there is none.
+    let info = cluster.lock_info(&key).await;
+    info.map_err(|error| Problem::of_query(&error, cluster))?;
+    let watch = cluster.watch(&key).await;
+    let watch = watch.map_err(|error| Problem::of_query(&error, cluster))?;
+    let state = (watch, key, cluster.clone());
+    Ok(body::lines(stream::unfold(
+        state,
+        |(mut watch, key, cluster)| async move {
+            let end = async {
+                cluster.leaving().await;
+                None
+            };
+            let info = future::or(watch.next(), end).await?;
+            let nodes = Nodes::new(&cluster).await.ok()?;
+            let line = body::line(&Info::new(&key, &info, &nodes));
+            Some((line, (watch, key, cluster)))
+        },
+    )))
 }
 
 /// Revokes a lock, and returns its holder.

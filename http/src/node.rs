@@ -26,7 +26,7 @@ pub(crate) async fn ready(cluster: &Cluster) -> Result<Response<Body>, Problem> 
     if health.is_serving() {
         return Ok(body::text(StatusCode::OK, TEXT, "ready\n"));
     }
-    let reason = problem(&health).unwrap_or_else(|| "this node is looking for the other members".to_owned());
+    let reason = why_not_serving(&health);
     Ok(body::text(
         StatusCode::SERVICE_UNAVAILABLE,
         TEXT,
@@ -34,14 +34,44 @@ pub(crate) async fn ready(cluster: &Cluster) -> Result<Response<Body>, Problem> 
     ))
 }
 
-/// Returns why the node or its group cannot work now, as a sentence with the remedy.
-fn problem(health: &Health) -> Option<String> {
+/// Returns a sentence for each thing that needs the attention of an operator, the most important first.
+fn warnings(health: &Health, status: &Status) -> Vec<String> {
+    let problem = health.problem.as_ref().map(ToString::to_string);
+    let mut warnings = match health.is_serving() {
+        true => Vec::from_iter(problem),
+        false => vec![why_not_serving(health)],
+    };
+    let (present, size) = (status.voters_present, status.settings.cluster_size);
+    if health.has_quorum && present < usize::from(size) {
+        warnings.push(format!(
+            "{present} of {size} voters are members: start the others"
+        ));
+    }
+    if status.members_suspect > 0 {
+        let suspects = status.members_suspect;
+        warnings.push(format!(
+            "members that do not answer at present: {suspects}. Check their machines and the network"
+        ));
+    }
+    // The sentences of the events have the remedies.
+    let excluded = status.quarantined.iter().map(|process| {
+        let (id, addr, reasons) = (process.id, process.addr, process.reasons.clone());
+        ClusterEvent::Quarantined { id, addr, reasons }
+    });
+    let unknown_keys = status.unknown_keys.iter();
+    let unknown_keys = unknown_keys.map(|&(addr, key)| ClusterEvent::UnknownKey { addr, key });
+    warnings.extend(excluded.chain(unknown_keys).map(|event| event.to_string()));
+    warnings
+}
+
+fn why_not_serving(health: &Health) -> String {
     if health.leaving {
-        return Some("this node is leaving the cluster".to_owned());
+        return "this node is leaving the cluster".to_owned();
     }
     let problem = health.problem.as_ref().map(ToString::to_string);
     let not_ready = health.not_ready.as_ref().map(ToString::to_string);
-    not_ready.or(problem)
+    let reason = not_ready.or(problem);
+    reason.unwrap_or_else(|| "this node is looking for the other members".to_owned())
 }
 
 pub(crate) async fn metrics(cluster: &Cluster) -> Result<Response<Body>, Problem> {
@@ -50,18 +80,20 @@ pub(crate) async fn metrics(cluster: &Cluster) -> Result<Response<Body>, Problem
     Ok(body::text(StatusCode::OK, METRICS, text))
 }
 
-/// Returns the full status of the node, and the summary for people and probes.
+/// Returns the full status of the node, the summary for people and probes, and warnings.
 pub(crate) async fn status(cluster: &Cluster) -> Result<Response<Body>, Problem> {
     #[derive(Serialize)]
     struct Answer {
-        /// The problem as a sentence with the remedy, for people.
-        problem: Option<String>,
+        warnings: Vec<String>,
+        /// Address that the node is bound to.
+        local_addr: SocketAddr,
         health: Health,
         status: Status,
     }
     let (health, status) = (cluster.health().await?, cluster.status().await?);
     let answer = Answer {
-        problem: problem(&health),
+        warnings: warnings(&health, &status),
+        local_addr: cluster.local_addr(),
         health,
         status,
     };

@@ -60,6 +60,6 @@ async fn status_has_remedy_when_quorum_is_missing() {
     let mut api = quorate_http::api(&cluster, Access::unix_socket());
     let status = text(get(&mut api, "/v1/status").await).await;
     let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
-    let problem = status["problem"].as_str().unwrap_or_default();
+    let problem = status["warnings"][0].as_str().unwrap_or_default();
     assert!(problem.contains("start"), "{status}");
 }

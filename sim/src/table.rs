@@ -2,7 +2,7 @@
 
 use std::io::{self, Write};
 
-/// A text table. The first column is aligned left, and numbers are aligned right.
+/// A text table. An empty header is not printed. The first column is aligned left, and numbers are aligned right.
 #[derive(Debug)]
 pub struct Table {
     rows: Vec<Vec<String>>,
@@ -40,7 +40,7 @@ impl Table {
             cells.map(|cell| cell.chars().count()).max().unwrap_or(0)
         };
         let widths: Vec<usize> = (0..columns).map(width).collect();
-        for row in &self.rows {
+        for row in self.rows.iter().filter(|row| !row.is_empty()) {
             let mut line = String::new();
             for (column, (cell, &width)) in row.iter().zip(&widths).enumerate() {
                 match column {

@@ -90,6 +90,11 @@ impl Agent {
         find().expect("found before")
     }
 
+    pub(crate) fn has_printed(&self, text: &str) -> bool {
+        let lines = self.lines.lock().expect("no panic");
+        lines.iter().any(|line| line.contains(text))
+    }
+
     pub(crate) fn dev(folder: &Folder) -> Self {
         let agent = Self::start(folder.path("agent.sock"), &["--dev"]);
         agent.wait_until_ready();

@@ -1,8 +1,9 @@
-//! `quorate agent` and `quorate lock` as processes.
+//! `quorate agent`, and the commands that use it, as processes.
 #![cfg(unix)]
 
 mod agent;
 mod command;
 mod document;
 mod handover;
+mod inspect;
 mod load;

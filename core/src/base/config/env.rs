@@ -53,10 +53,20 @@ impl Config {
     /// [`ConfigError`] with all faults, if a value has the wrong form or the key file cannot be read. If only bounds
     /// are exceeded, [`Config::validate`] reports it, so that the application can change settings before.
     pub fn from_env() -> Result<Self, ConfigError> {
-        Self::from_variables(std::env::vars_os())
+        Self::default().with_env()
     }
 
-    fn from_variables(
+    /// Replaces the settings that have an environment variable, as [`Config::from_env`] describes. The others stay, for
+    /// example those from a file.
+    ///
+    /// # Errors
+    /// Those of [`Config::from_env`].
+    pub fn with_env(self) -> Result<Self, ConfigError> {
+        self.with_variables(std::env::vars_os())
+    }
+
+    fn with_variables(
+        self,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Self, ConfigError> {
         let mut variables = Variables {
@@ -64,9 +74,12 @@ impl Config {
             found: Vec::new(),
             faults: Vec::new(),
         };
-        let mut config = Self::default();
+        let mut config = self;
         config.read_variables(&mut variables);
-        config.security = variables.security();
+        match variables.security() {
+            Security::Unset => {}
+            security => config.security = security,
+        }
         let Variables {
             found, mut faults, ..
         } = variables;
@@ -160,7 +173,7 @@ mod tests {
     use crate::{Duration, Key, Role};
 
     fn read(variables: &[(&str, &str)]) -> Result<Config, ConfigError> {
-        Config::from_variables(variables.iter().map(|(name, value)| (name.into(), value.into())))
+        Config::default().with_variables(variables.iter().map(|(name, value)| (name.into(), value.into())))
     }
 
     fn faults(variables: &[(&str, &str)]) -> Vec<(&'static str, String)> {
@@ -221,6 +234,16 @@ mod tests {
         assert!(config.allow_observers);
         assert_eq!(config.refresh_interval, None);
         assert_eq!(config.gossip_fanout, 4);
+        assert!(matches!(config.security, Security::Insecure));
+    }
+
+    #[test]
+    fn settings_without_variable_stay() {
+        let before = Config::new("a.example").insecure().cluster_size(5).name("a");
+        let variables = [("QUORATE_CLUSTER_SIZE".into(), "3".into())];
+        let config = before.with_variables(variables).unwrap();
+        assert_eq!((config.cluster_size, config.name.as_str()), (3, "a"));
+        assert_eq!(config.seeds, ["a.example"]);
         assert!(matches!(config.security, Security::Insecure));
     }
 

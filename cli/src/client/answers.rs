@@ -1,0 +1,196 @@
+//! Answers of the agent, as far as the commands read them.
+
+use core::fmt;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+
+/// Text that another process has chosen. Control characters are replaced, because they could change the terminal.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
+#[serde(from = "String")]
+pub(crate) struct Text(String);
+
+impl From<String> for Text {
+    fn from(text: String) -> Self {
+        Self(text.replace(char::is_control, "\u{fffd}"))
+    }
+}
+
+impl fmt::Display for Text {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+/// `GET /v1/status`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Status {
+    /// A sentence for each thing that needs attention, with its remedy.
+    pub(crate) warnings: Vec<Text>,
+    pub(crate) local_addr: SocketAddr,
+    pub(crate) health: Health,
+    pub(crate) status: Node,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Health {
+    pub(crate) ready: bool,
+    pub(crate) has_quorum: bool,
+    pub(crate) problem: Option<Problem>,
+}
+
+/// Why the group cannot decide.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Problem {
+    InProgress,
+    Grace,
+    /// A problem that does not end by itself.
+    #[serde(untagged)]
+    Lasting(IgnoredAny),
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Node {
+    pub(crate) cluster_name: Text,
+    pub(crate) settings: Settings,
+    pub(crate) voters_present: usize,
+    pub(crate) quorum_size: usize,
+    pub(crate) key_usage: Vec<KeyUsage>,
+    pub(crate) unknown_keys: Vec<(SocketAddr, String)>,
+    pub(crate) consensus: Consensus,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Settings {
+    pub(crate) cluster_size: u8,
+}
+
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct KeyUsage {
+    pub(crate) key: String,
+    pub(crate) sealing: bool,
+    pub(crate) peers: usize,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct Consensus {
+    pub(crate) group: Option<String>,
+    pub(crate) term: u64,
+    pub(crate) locks: LockCounts,
+}
+
+#[derive(Debug, Deserialize)]
+pub(crate) struct LockCounts {
+    pub(crate) held: usize,
+    pub(crate) waiting: usize,
+}
+
+/// A row of `GET /v1/members`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Member {
+    pub(crate) id: String,
+    pub(crate) name: Text,
+    pub(crate) addr: Option<SocketAddr>,
+    pub(crate) role: String,
+    pub(crate) state: String,
+    pub(crate) seat: bool,
+    pub(crate) leader: bool,
+    /// Whether this is the node of the agent.
+    pub(crate) this: bool,
+}
+
+impl fmt::Display for Member {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        process(f, &self.name, &self.id, self.addr)
+    }
+}
+
+/// `GET /v1/locks/{key}`: the holders and waiters of a lock.
+#[derive(Debug, Deserialize)]
+pub(crate) struct LockInfo {
+    pub(crate) holders: Vec<LockRow>,
+    pub(crate) waiters: Vec<LockRow>,
+}
+
+/// A holder or waiter.
+#[derive(Debug, Deserialize)]
+pub(crate) struct LockRow {
+    pub(crate) key: Text,
+    pub(crate) node: String,
+    pub(crate) name: Text,
+    pub(crate) addr: Option<SocketAddr>,
+    /// Missing for waiters.
+    pub(crate) token: Option<String>,
+    pub(crate) mode: Mode,
+    /// How long the lock is held or waited for, at least.
+    pub(crate) age_ms: u32,
+    pub(crate) left_ms: Option<u32>,
+    pub(crate) revoked: bool,
+    pub(crate) metadata: BTreeMap<Text, Text>,
+}
+
+impl LockRow {
+    /// Returns the age in its largest unit.
+    pub(crate) fn age(&self) -> String {
+        match self.age_ms / 1000 {
+            seconds @ ..120 => format!("{seconds} s"),
+            seconds @ ..7200 => format!("{} min", seconds / 60),
+            seconds => format!("{} h", seconds / 3600),
+        }
+    }
+}
+
+/// How many holders a lock can have.
+#[derive(Debug, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Mode {
+    Exclusive,
+    Shared,
+    #[serde(untagged)]
+    Units {
+        units: u32,
+        capacity: u32,
+    },
+}
+
+impl fmt::Display for Mode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Exclusive => f.write_str("exclusive"),
+            Self::Shared => f.write_str("shared"),
+            Self::Units { units, capacity } => write!(f, "{units} of {capacity}"),
+        }
+    }
+}
+
+/// The process, and the token if it holds the lock.
+impl fmt::Display for LockRow {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        process(f, &self.name, &self.node, self.addr)?;
+        match &self.token {
+            Some(token) => write!(f, " (token {token})"),
+            None => Ok(()),
+        }
+    }
+}
+
+/// A line of `GET /v1/events`.
+#[derive(Debug, Deserialize)]
+pub(crate) struct Event {
+    pub(crate) time_ms: u64,
+    pub(crate) text: Text,
+}
+
+/// Writes the name of a process, or its id if it has none, and its address.
+fn process(f: &mut fmt::Formatter<'_>, name: &Text, id: &str, addr: Option<SocketAddr>) -> fmt::Result {
+    match name.0.as_str() {
+        "" => f.write_str(id)?,
+        name => f.write_str(name)?,
+    }
+    match addr {
+        Some(addr) => write!(f, " at {addr}"),
+        None => Ok(()),
+    }
+}

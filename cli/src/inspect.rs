@@ -1,0 +1,175 @@
+//! Commands that show and examine a cluster, through the agent on this machine.
+
+mod check;
+mod doctor;
+mod locks;
+
+use crate::client::answers::{Event, Member, Status};
+use crate::client::{Client, block_on, parse};
+use crate::output::json_line;
+use clap::{Args, Subcommand};
+use hyper::Method;
+use quorate_sim::Table;
+use serde_json::json;
+use std::io::{self, Write as _};
+use std::process::ExitCode;
+use std::time::{SystemTime, UNIX_EPOCH};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Inspect {
+    /// Show the state of the agent's node and of its cluster.
+    Status(View),
+    /// List the members of the cluster.
+    Members(View),
+    /// List, watch and revoke locks.
+    Locks(locks::Locks),
+    /// Print the events of the cluster from now on.
+    Events(View),
+    /// Show the keys that the agent's node accepts, and the number of peers that use each one.
+    Keys(View),
+    /// Check the cluster for a monitoring system: one line, and the exit code 0 (OK), 1 (warning), 2 (critical) or 3
+    /// (unknown).
+    Check(Client),
+    /// Look for the usual causes of problems: DNS, port, key, clock, network, quorum. Exits with 1 if something is wrong.
+    Doctor(doctor::Doctor),
+}
+
+/// The options of all commands that print an answer of the agent.
+#[derive(Debug, Args)]
+pub(crate) struct View {
+    #[command(flatten)]
+    client: Client,
+    /// Print the answer of the agent as JSON.
+    #[arg(long, global = true)]
+    json: bool,
+}
+
+impl View {
+    /// Prints an answer as the agent has sent it.
+    async fn print_json(&self, method: Method, path: &str) -> anyhow::Result<()> {
+        Ok(io::stdout().write_all(&self.client.read(method, path).await?)?)
+    }
+}
+
+/// Runs the command and returns its exit code.
+pub(crate) fn run(command: &Inspect) -> anyhow::Result<ExitCode> {
+    block_on(async {
+        match command {
+            Inspect::Status(view) => status(view).await?,
+            Inspect::Members(view) => members(view).await?,
+            Inspect::Locks(args) => locks::run(args).await?,
+            Inspect::Events(view) => events(view).await?,
+            Inspect::Keys(view) => keys(view).await?,
+            Inspect::Check(client) => return check::run(client).await,
+            Inspect::Doctor(args) => return doctor::run(args).await,
+        }
+        Ok(ExitCode::SUCCESS)
+    })
+}
+
+async fn status(view: &View) -> anyhow::Result<()> {
+    if view.json {
+        return view.print_json(Method::GET, "/v1/status").await;
+    }
+    let status: Status = view.client.get("/v1/status").await?;
+    let members: Vec<Member> = view.client.get("/v1/members").await?;
+    let node = &status.status;
+    let mut table = Table::with_text_from(1, &[]);
+    let mut row = |name: &str, text: String| table.row(vec![name.into(), text]);
+    if let Some(this) = members.iter().find(|member| member.this) {
+        let state = if status.health.ready { "ready" } else { "not ready" };
+        row("node", format!("{this}, {}, {state}", this.role));
+    }
+    row("cluster", node.cluster_name.to_string());
+    row("members", members.len().to_string());
+    row("voters", voters(&status));
+    // An observer belongs to no group.
+    if node.consensus.group.is_some() {
+        let leader = members.iter().find(|member| member.leader);
+        let leader = leader.map_or("none is known".to_owned(), ToString::to_string);
+        row("leader", format!("{leader}, term {}", node.consensus.term));
+        let locks = &node.consensus.locks;
+        row("locks", format!("{} held, {} waiting", locks.held, locks.waiting));
+    }
+    for warning in &status.warnings {
+        row("warning", warning.to_string());
+    }
+    Ok(table.print(&mut io::stdout())?)
+}
+
+/// Returns the number of voters, and of those that are needed.
+fn voters(status: &Status) -> String {
+    let node = &status.status;
+    match (node.voters_present, node.settings.cluster_size) {
+        (present, 0) => format!("{present}, and cluster_size is not set"),
+        (present, size) => format!("{present} of {size}, a quorum needs {}", node.quorum_size),
+    }
+}
+
+async fn members(view: &View) -> anyhow::Result<()> {
+    if view.json {
+        return view.print_json(Method::GET, "/v1/members").await;
+    }
+    let members: Vec<Member> = view.client.get("/v1/members").await?;
+    let mut table = Table::with_text_from(1, &["node", "name", "address", "role", "state", "group"]);
+    for member in members {
+        let addr = member.addr.map(|addr| addr.to_string());
+        let group = match (member.leader, member.seat) {
+            (true, _) => "leader",
+            (_, true) => "seat",
+            _ => "-",
+        };
+        table.row(vec![
+            member.id,
+            member.name.to_string(),
+            addr.unwrap_or_default(),
+            member.role,
+            member.state,
+            group.into(),
+        ]);
+    }
+    Ok(table.print(&mut io::stdout())?)
+}
+
+async fn events(view: &View) -> anyhow::Result<()> {
+    let mut lines = view.client.lines("/v1/events").await?;
+    while let Some(line) = lines.next_line().await? {
+        if view.json {
+            io::stdout().write_all(&line)?;
+            continue;
+        }
+        let event: Event = parse(&line)?;
+        writeln!(io::stdout(), "{}  {}", time_of_day(event.time_ms), event.text)?;
+    }
+    anyhow::bail!("the agent has left the cluster")
+}
+
+async fn keys(view: &View) -> anyhow::Result<()> {
+    let Status { status, .. } = view.client.get("/v1/status").await?;
+    if view.json {
+        let keys = json!({ "key_usage": status.key_usage, "unknown_keys": status.unknown_keys });
+        return json_line(&mut io::stdout(), &keys);
+    }
+    let mut table = Table::with_text_from(1, &["key", "use", "peers"]);
+    for usage in status.key_usage {
+        let name = if usage.sealing { "encrypts" } else { "accepted" };
+        table.row(vec![usage.key, name.into(), usage.peers.to_string()]);
+    }
+    for (addr, key) in status.unknown_keys {
+        table.row(vec![key, format!("unknown, used by {addr}")]);
+    }
+    Ok(table.print(&mut io::stdout())?)
+}
+
+/// Returns the time of day in UTC.
+fn time_of_day(unix_ms: u64) -> String {
+    let seconds = unix_ms / 1000;
+    let (hours, minutes) = (seconds / 3600 % 24, seconds / 60 % 60);
+    format!("{hours:02}:{minutes:02}:{:02}Z", seconds % 60)
+}
+
+/// Returns the wall clock, in milliseconds since 1970.
+fn unix_ms() -> u64 {
+    let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
+}

@@ -1,0 +1,286 @@
+//! `quorate doctor`: looks for the usual causes of a node or cluster that does not work.
+
+use super::{check, unix_ms, voters};
+use crate::agent::settings::{Settings, read_keys};
+use crate::client::Client;
+use crate::client::answers::Status;
+use clap::Args;
+use quorate::runtime::{MAX_DATAGRAM, Udp};
+use quorate::{Config, ConfigError, KeyRing, Security, Seed};
+use quorate_sim::Table;
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::{Duration, UNIX_EPOCH};
+use std::{env, fs};
+
+/// Maximum time to resolve a name.
+const DNS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Tokens of locks follow the wall clock, and run out in 2082. In milliseconds since 1970.
+const MAX_CLOCK: u64 = 3_534_451_200_000;
+
+#[derive(Debug, Args)]
+pub(crate) struct Doctor {
+    #[command(flatten)]
+    settings: Settings,
+    #[command(flatten)]
+    client: Client,
+}
+
+/// The results, in the order of the examination.
+struct Report {
+    table: Table,
+    has_faults: bool,
+}
+
+impl Report {
+    fn add(&mut self, state: &str, subject: &str, text: impl Into<String>) {
+        self.table.row(vec![state.into(), subject.into(), text.into()]);
+    }
+
+    fn good(&mut self, subject: &str, text: impl Into<String>) {
+        self.add("ok", subject, text);
+    }
+
+    /// Adds a fault. Its text has the remedy.
+    fn wrong(&mut self, subject: &str, text: impl Into<String>) {
+        self.has_faults = true;
+        self.add("wrong", subject, text);
+    }
+}
+
+pub(super) async fn run(args: &Doctor) -> anyhow::Result<ExitCode> {
+    let mut report = Report {
+        table: Table::with_text_from(1, &[]),
+        has_faults: false,
+    };
+    let agent = check::status(&args.client).await;
+    match args.settings.load() {
+        Ok((config, key_file)) => {
+            examine_settings(&mut report, &config);
+            examine_keys(&mut report, &config, key_file.as_deref(), agent.as_ref().ok());
+            examine_port(&mut report, &config, agent.as_ref().ok());
+            for seed in &config.seeds {
+                examine_seed(&mut report, seed).await;
+            }
+        }
+        Err(error) => add_faults(&mut report, &error),
+    }
+    examine_clock(&mut report);
+    match &agent {
+        Ok(status) if status.warnings.is_empty() => {
+            report.good(
+                "cluster",
+                format!("it can grant locks; voters: {}", voters(status)),
+            );
+        }
+        Ok(status) => {
+            for warning in &status.warnings {
+                report.wrong("cluster", warning.to_string());
+            }
+        }
+        // This is no fault: the examination can also come before the first start.
+        Err(error) => report.add("-", "cluster", format!("{error:#}")),
+    }
+    report.table.print(&mut io::stdout())?;
+    Ok(if report.has_faults {
+        ExitCode::FAILURE
+    } else {
+        ExitCode::SUCCESS
+    })
+}
+
+/// Adds one line for each fault.
+fn add_faults(report: &mut Report, error: &anyhow::Error) {
+    match error.downcast_ref::<ConfigError>() {
+        Some(error) => {
+            for fault in &error.faults {
+                report.wrong("settings", fault.to_string());
+            }
+        }
+        None => report.wrong("settings", format!("{error:#}")),
+    }
+}
+
+fn examine_settings(report: &mut Report, config: &Config) {
+    // Keys have a line of their own.
+    let with_key = match config.security {
+        Security::Unset => config.clone().insecure(),
+        _ => config.clone(),
+    };
+    match with_key.validate() {
+        Ok(()) => report.good("settings", "all values are allowed"),
+        Err(error) => add_faults(report, &error.into()),
+    }
+}
+
+fn examine_keys(report: &mut Report, config: &Config, path: Option<&Path>, agent: Option<&Status>) {
+    let Some(path) = path else {
+        match (&config.security, agent) {
+            (Security::Insecure, _) => {
+                report.wrong("key", "there is no secret key: every host can join and read")
+            }
+            (_, Some(_)) => report.add("-", "key", "not examined: name the key file with --key-file"),
+            _ => report.wrong(
+                "key",
+                "none: make one with `quorate keygen -o FILE`, and use it with --key-file",
+            ),
+        }
+        return;
+    };
+    let keys = match read_keys(path) {
+        Ok(keys) => keys,
+        Err(error) => return report.wrong("key", format!("{error:#}")),
+    };
+    let file = path.display();
+    let mode = fs::metadata(path).map_or(0, |found| found.permissions().mode());
+    if mode & 0o007 != 0 {
+        report.wrong(
+            "key",
+            format!("every user of this machine can open {file}: chmod o= {file}"),
+        );
+    } else if agent.is_some_and(|agent| !uses(agent, &keys)) {
+        report.wrong(
+            "key",
+            format!("the agent uses other keys than {file}: send it SIGHUP, and it reads its file again"),
+        );
+    } else {
+        report.good(
+            "key",
+            format!("{file} encrypts with the key {}", keys.sealing().id()),
+        );
+    }
+}
+
+/// Returns whether the agent has these keys, and encrypts with the same one.
+fn uses(agent: &Status, keys: &KeyRing) -> bool {
+    let usage = &agent.status.key_usage;
+    let sealing = keys.sealing().id().to_string();
+    let has = |id: String| {
+        usage
+            .iter()
+            .any(|usage| usage.key == id && usage.sealing == (id == sealing))
+    };
+    usage.len() == keys.keys().len() && keys.keys().iter().all(|key| has(key.id().to_string()))
+}
+
+fn examine_port(report: &mut Report, config: &Config, agent: Option<&Status>) {
+    let Ok(addr) = config.bind_addr() else {
+        // The settings have reported it.
+        return;
+    };
+    match Udp::bind(addr) {
+        Ok(socket) => report.good("port", format!("UDP {} is free", socket.local_addr())),
+        Err(error) if error.kind() != ErrorKind::AddrInUse => {
+            report.wrong("port", format!("UDP {addr}: {error}. Choose another --bind"));
+        }
+        Err(_) if agent.is_some_and(|agent| agent.local_addr.port() == addr.port()) => {
+            report.good("port", format!("the agent uses UDP {addr}"));
+        }
+        Err(_) => report.wrong(
+            "port",
+            format!(
+                "another process uses UDP {addr}: `ss -ulpn` names it. Stop it, or choose another --bind"
+            ),
+        ),
+    }
+}
+
+/// Resolves a seed, and examines the path to each of its addresses.
+async fn examine_seed(report: &mut Report, seed: &str) {
+    let addrs = match Seed::parse(seed) {
+        Ok(Seed::Addr(addr)) => vec![addr],
+        Ok(Seed::Name { host, port }) => {
+            let lookup = tokio::time::timeout(DNS_TIMEOUT, tokio::net::lookup_host((host.as_str(), port)));
+            match lookup.await {
+                Ok(Ok(addrs)) => addrs.collect(),
+                Ok(Err(error)) => {
+                    return report.wrong(
+                        "seed",
+                        format!("{host}: {error}. Correct the name, or repair the DNS server"),
+                    );
+                }
+                Err(_) => {
+                    return report.wrong(
+                        "seed",
+                        format!("{host}: the DNS server does not answer: repair it"),
+                    );
+                }
+            }
+        }
+        // The settings have reported it.
+        Err(_) => return,
+    };
+    // A host without IPv6 cannot use all addresses of a name.
+    let routes = addrs
+        .iter()
+        .filter_map(|&addr| Some((addr, path_mtu(addr).ok()?)));
+    let routes: Vec<_> = routes.collect();
+    for &(addr, mtu) in &routes {
+        let needed = needed_mtu(addr.ip());
+        if mtu < needed {
+            report.wrong(
+                "path",
+                format!(
+                    "packets to {addr} have at most {mtu} bytes; {needed} are needed: raise the MTU of the network or VPN"
+                ),
+            );
+        }
+    }
+    if routes.is_empty() {
+        let text = format!("{seed}: this machine has no route to {addrs:?}: repair the network");
+        return report.wrong("seed", text);
+    }
+    let addrs: Vec<_> = routes.iter().map(|(addr, _)| addr.to_string()).collect();
+    report.good("seed", format!("{seed} has a route: {}", addrs.join(", ")));
+}
+
+/// Returns the size of the largest IP packet that quorate sends.
+fn needed_mtu(ip: IpAddr) -> usize {
+    const UDP_HEADER: usize = 8;
+    MAX_DATAGRAM + UDP_HEADER + if ip.is_ipv4() { 20 } else { 40 }
+}
+
+/// Returns the largest packet on the path to an address, as far as the system knows. Sends nothing.
+fn path_mtu(to: SocketAddr) -> io::Result<usize> {
+    let any: IpAddr = match to {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0))?;
+    socket.connect(to)?;
+    #[cfg(target_os = "linux")]
+    let mtu = match to {
+        SocketAddr::V4(_) => rustix::net::sockopt::ip_mtu(&socket)?,
+        SocketAddr::V6(_) => rustix::net::sockopt::ipv6_mtu(&socket)?,
+    };
+    #[cfg(not(target_os = "linux"))]
+    let mtu = u32::MAX;
+    Ok(usize::try_from(mtu).unwrap_or(usize::MAX))
+}
+
+/// Compares the wall clock with the file of this program, which is older if the clock is right.
+fn examine_clock(report: &mut Report) {
+    let modified = env::current_exe()
+        .and_then(fs::metadata)
+        .and_then(|file| file.modified());
+    let modified = modified
+        .ok()
+        .and_then(|time| time.duration_since(UNIX_EPOCH).ok());
+    let now = unix_ms();
+    if u128::from(now) < modified.map_or(0, |time| time.as_millis()) {
+        report.wrong(
+            "clock",
+            "the wall clock is behind: this program is newer. Set it, and run an NTP client",
+        );
+    } else if now > MAX_CLOCK {
+        report.wrong(
+            "clock",
+            "the wall clock is decades ahead. Set it, and run an NTP client",
+        );
+    } else {
+        report.good("clock", "the wall clock is plausible");
+    }
+}

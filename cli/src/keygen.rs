@@ -1,0 +1,36 @@
+//! `quorate keygen`: makes a key for a cluster.
+
+use anyhow::Context as _;
+use clap::Args;
+use quorate::Key;
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::path::PathBuf;
+
+#[derive(Debug, Args)]
+pub(crate) struct Keygen {
+    /// Write the key to this new file, which only its owner can read. Default: standard output.
+    #[arg(short, long, value_name = "FILE")]
+    output: Option<PathBuf>,
+}
+
+pub(crate) fn run(args: &Keygen) -> anyhow::Result<()> {
+    let key = Key::generate().context("the system has no random numbers")?;
+    let Some(path) = &args.output else {
+        return Ok(io::stdout().write_all(key.to_text().as_ref())?);
+    };
+    let mut options = File::options();
+    // An existing key is never replaced: a running cluster may need it.
+    options.write(true).create_new(true);
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    let write = |mut file: File| file.write_all(key.to_text().as_ref());
+    let written = options.open(path).and_then(write);
+    written.with_context(|| format!("cannot create {}", path.display()))?;
+    Ok(writeln!(
+        io::stdout(),
+        "{} has the key {}",
+        path.display(),
+        key.id()
+    )?)
+}

@@ -1,0 +1,375 @@
+//! The commands for operators, with agents.
+
+use crate::agent::{Agent, Folder, TIMEOUT, quorate, wait_until};
+use std::fs;
+use std::io::{BufRead as _, BufReader};
+use std::os::unix::fs::PermissionsExt as _;
+use std::process::{Child, Command, Output, Stdio};
+use std::sync::mpsc::{self, Receiver};
+use std::thread;
+
+/// Runs a command and returns its exit code and standard output.
+fn run(command: &mut Command) -> (Option<i32>, String) {
+    let Output {
+        status,
+        stdout,
+        stderr,
+    } = command.output().expect("it runs");
+    let text = String::from_utf8(stdout).expect("UTF-8");
+    println!("{command:?}\n{text}{}", String::from_utf8_lossy(&stderr));
+    (status.code(), text)
+}
+
+/// Returns a command that asks this agent.
+fn ask(agent: &Agent, args: &[&str]) -> Command {
+    let mut command = quorate();
+    command.args(args).arg("--socket").arg(&agent.socket);
+    command
+}
+
+/// Runs a command that must succeed, and returns its output.
+fn output(agent: &Agent, args: &[&str]) -> String {
+    let (code, text) = run(&mut ask(agent, args));
+    assert_eq!(code, Some(0), "{args:?}");
+    text
+}
+
+fn json(text: &str) -> serde_json::Value {
+    serde_json::from_str(text).expect(text)
+}
+
+/// A command without an end.
+struct Stream {
+    child: Child,
+    lines: Receiver<String>,
+}
+
+impl Stream {
+    fn new(agent: &Agent, args: &[&str]) -> Self {
+        let mut child = ask(agent, args).stdout(Stdio::piped()).spawn().expect("it runs");
+        let output = BufReader::new(child.stdout.take().expect("piped")).lines();
+        let (sender, lines) = mpsc::channel();
+        thread::spawn(move || {
+            output
+                .map_while(Result::ok)
+                .try_for_each(|line| sender.send(line))
+        });
+        Self { child, lines }
+    }
+
+    /// Returns the next line with this text.
+    fn find(&self, text: &str) -> String {
+        loop {
+            let line = self.lines.recv_timeout(TIMEOUT).expect(text);
+            if line.contains(text) {
+                return line;
+            }
+        }
+    }
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let _ = self.child.wait();
+    }
+}
+
+/// Takes a lock until the returned process ends.
+fn hold(agent: &Agent, key: &str) -> Child {
+    let mut command = agent.lock(&[key, "--", "sleep", "1000"]);
+    let holder = command.stderr(Stdio::null()).spawn().expect("a holder");
+    let path = key.replace(' ', "%20");
+    wait_until("the lock is held", || agent.count(&path, "holders") == 1);
+    holder
+}
+
+#[test]
+fn state_of_node_is_shown() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    let status = output(&agent, &["status"]);
+    assert!(
+        status.contains("1 of 1, a quorum needs 1") && status.contains("leader"),
+        "{status}"
+    );
+    assert_eq!(
+        json(&output(&agent, &["status", "--json"]))["health"]["ready"],
+        true
+    );
+
+    let members = output(&agent, &["members"]);
+    assert!(
+        members.starts_with("node ") && members.contains("  voter  alive  leader\n"),
+        "{members}"
+    );
+    let members = json(&output(&agent, &["members", "--json"]));
+    assert_eq!(
+        (&members[0]["this"], members.as_array().map(Vec::len)),
+        (&true.into(), Some(1))
+    );
+
+    let keys = output(&agent, &["keys"]);
+    let key = json(&output(&agent, &["keys", "--json"]))["key_usage"][0]["key"].clone();
+    assert!(
+        keys.contains(&format!("{}  encrypts  0\n", key.as_str().expect("text"))),
+        "{keys}"
+    );
+}
+
+#[test]
+fn locks_are_listed_watched_and_revoked() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    assert_eq!(output(&agent, &["locks"]), "no lock is held or waited for\n");
+    let watch = Stream::new(&agent, &["locks", "watch", "jobs/a b"]);
+    watch.find("free, 0 waiting");
+    let mut holder = hold(&agent, "jobs/a b");
+    watch.find("held by ");
+    for args in [
+        &["locks"][..],
+        &["locks", "ls", "jobs/"],
+        &["locks", "show", "jobs/a b"],
+    ] {
+        let text = output(&agent, args);
+        assert!(
+            text.contains("jobs/a b  held   exclusive") && text.contains("command=sleep"),
+            "{text}"
+        );
+    }
+    assert_eq!(
+        output(&agent, &["locks", "ls", "other"]),
+        "no lock is held or waited for\n"
+    );
+    let row = json(&output(&agent, &["locks", "--json"]));
+    let token = row["token"].as_str().expect("a token");
+    assert_eq!(
+        json(&output(&agent, &["locks", "show", "jobs/a b", "--json"]))["holders"][0]["token"],
+        token
+    );
+
+    let (code, _) = run(&mut ask(&agent, &["locks", "revoke", "jobs/a b", "--token", "1"]));
+    assert_eq!(code, Some(1), "another token");
+    let text = output(&agent, &["locks", "revoke", "jobs/a b"]);
+    assert!(
+        text.starts_with("revoked \"jobs/a b\" from ") && text.contains(token),
+        "{text}"
+    );
+    assert_eq!(
+        holder.wait().expect("it ends").code(),
+        Some(75),
+        "the holder has lost the lock"
+    );
+    watch.find("free, 0 waiting");
+    let (code, _) = run(&mut ask(&agent, &["locks", "revoke", "jobs/a b"]));
+    assert_eq!(code, Some(1), "there is no holder");
+}
+
+/// Starts one of three voters. The others have its address as their seed.
+fn voter(folder: &Folder, name: &str, seed: Option<&str>) -> Agent {
+    let key = folder.path("key");
+    if seed.is_none() {
+        let (code, text) = run(quorate().arg("keygen").arg("-o").arg(&key));
+        assert!(code == Some(0) && text.contains(" has the key "), "{text}");
+    }
+    // The address is a flag, and so comes before the one in the file.
+    let config = folder.path(&format!("{name}.toml"));
+    let settings = format!(
+        "role = 'voter'\ncluster_size = 3\nmax_ttl = '5s'\nname = '{name}'\nbind = '192.0.2.1:1'\nkey_file = '{}'\n",
+        key.display()
+    );
+    fs::write(&config, settings).expect("a file");
+    let mut args = vec![
+        "--config",
+        config.to_str().expect("UTF-8"),
+        "--bind",
+        "127.0.0.1:0",
+    ];
+    args.extend(seed.into_iter().flat_map(|seed| ["--seed", seed]));
+    Agent::start(folder.path(&format!("{name}.sock")), &args)
+}
+
+#[test]
+fn check_reports_each_severity() {
+    let folder = Folder::new();
+    let check = |agent: &Agent, expected: (i32, &str)| {
+        wait_until(expected.1, || {
+            let (code, text) = run(&mut ask(agent, &["check"]));
+            assert_eq!(text.lines().count(), 1, "{text}");
+            code == Some(expected.0) && text.starts_with(expected.1)
+        });
+    };
+    let first = voter(&folder, "a", None);
+    let seed = first.addr_after("node at ");
+    check(&first, (2, "CRITICAL: "));
+    let events = Stream::new(&first, &["events"]);
+    let json_events = Stream::new(&first, &["events", "--json"]);
+    let second = voter(&folder, "b", Some(&seed));
+    events.find("became a member");
+    assert!(json(&json_events.find("member_joined"))["time_ms"].is_u64());
+    check(&first, (1, "WARNING: "));
+    let third = voter(&folder, "c", Some(&seed));
+    // If the group has begun without the third voter, it has to wait for earlier leases.
+    check(&first, (0, "OK: "));
+    let members = output(&third, &["members"]);
+    assert!(
+        ["a", "b", "c"]
+            .iter()
+            .all(|name| members.contains(&format!("  {name}  "))),
+        "{members}"
+    );
+    drop(second);
+    check(&first, (1, "WARNING: "));
+    drop(third);
+    check(&first, (2, "CRITICAL: "));
+
+    let (code, text) = run(quorate().args(["check", "--socket"]).arg(folder.path("none")));
+    assert!(
+        code == Some(3) && text.starts_with("UNKNOWN: no agent answers"),
+        "{text}"
+    );
+}
+
+#[test]
+fn doctor_names_faults() {
+    let folder = Folder::new();
+    let [key, other] = ["key", "other"].map(|name| folder.path(name));
+    for path in [&key, &other] {
+        assert_eq!(run(quorate().arg("keygen").arg("-o").arg(path)).0, Some(0));
+    }
+    let none = folder.path("none");
+    let doctor = |socket, args: &[&str]| run(quorate().args(["doctor", "--socket"]).arg(socket).args(args));
+    let key = key.to_str().expect("UTF-8");
+    let settings = [
+        "--bind",
+        "127.0.0.1:0",
+        "--key-file",
+        key,
+        "--seed",
+        "localhost:5000",
+    ];
+    let (code, text) = doctor(&none, &settings);
+    assert!(
+        code == Some(0) && text.contains("-   cluster   no agent answers"),
+        "{text}"
+    );
+    assert!(
+        text.contains("ok  seed      localhost:5000 has a route: "),
+        "{text}"
+    );
+
+    let args = [&settings[..4], &["--voter", "--cluster-size", "1"]].concat();
+    let agent = Agent::start(folder.path("agent.sock"), &args);
+    agent.wait_until_ready();
+    let addr = agent.addr_after("node at ");
+    wait_until("the agent is healthy", || {
+        let (code, text) = doctor(&agent.socket, &["--bind", &addr, "--key-file", key]);
+        code == Some(0)
+            && text.contains(&format!("the agent uses UDP {addr}"))
+            && text.contains("it can grant locks")
+    });
+
+    let (code, text) = doctor(&agent.socket, &["--key-file", other.to_str().expect("UTF-8")]);
+    assert!(code == Some(1) && text.contains("send it SIGHUP"), "{text}");
+    fs::set_permissions(key, fs::Permissions::from_mode(0o644)).expect("its owner");
+    let args = [
+        "--bind",
+        &addr,
+        "--key-file",
+        key,
+        "--cluster-size",
+        "16",
+        "--seed",
+        "no.invalid",
+    ];
+    let (code, text) = doctor(&none, &args);
+    assert_eq!(code, Some(1));
+    for fault in [
+        "cluster_size = 16",
+        "chmod o=",
+        "another process uses UDP",
+        "no.invalid: ",
+    ] {
+        assert!(
+            text.lines()
+                .any(|line| line.starts_with("wrong") && line.contains(fault)),
+            "{fault}: {text}"
+        );
+    }
+    let (code, text) = doctor(&none, &["--config", "/nowhere"]);
+    assert!(
+        code == Some(1) && text.contains("wrong  settings  --config /nowhere: "),
+        "{text}"
+    );
+}
+
+#[test]
+fn unknown_key_is_reported() {
+    let folder = Folder::new();
+    let start = |name: &str, seed: &[&str]| {
+        let key = folder.path(&format!("{name}.key"));
+        assert_eq!(run(quorate().args(["keygen", "-o"]).arg(&key)).0, Some(0));
+        let key = key.to_str().expect("UTF-8");
+        let args = [
+            &[
+                "--voter",
+                "--cluster-size",
+                "1",
+                "--bind",
+                "127.0.0.1:0",
+                "--key-file",
+                key,
+            ],
+            seed,
+        ];
+        Agent::start(folder.path(&format!("{name}.sock")), &args.concat())
+    };
+    let agent = start("agent", &[]);
+    let stranger = start("stranger", &["--seed", &agent.addr_after("node at ")]);
+    stranger.wait_until_ready();
+    let key = json(&output(&stranger, &["keys", "--json"]))["key_usage"][0]["key"].clone();
+    let line = format!(
+        "{}  unknown, used by {}",
+        key.as_str().expect("text"),
+        stranger.addr_after("node at ")
+    );
+    wait_until("the key is listed", || output(&agent, &["keys"]).contains(&line));
+    let (code, text) = run(&mut ask(&agent, &["check"]));
+    assert!(code == Some(1) && text.contains("uses the unknown key"), "{text}");
+}
+
+#[test]
+fn keygen_never_replaces_a_key() {
+    let folder = Folder::new();
+    let path = folder.path("key");
+    let keygen = || run(quorate().arg("keygen").arg("--output").arg(&path));
+    assert_eq!(keygen().0, Some(0));
+    let key = fs::read_to_string(&path).expect("a key");
+    assert_eq!(
+        fs::metadata(&path).expect("a file").permissions().mode() & 0o777,
+        0o600
+    );
+    assert_eq!(keygen().0, Some(1));
+    assert_eq!(fs::read_to_string(&path).expect("a key"), key);
+    let (code, printed) = run(quorate().arg("keygen"));
+    assert!(code == Some(0) && printed.len() == key.len() && printed != key);
+}
+
+#[test]
+fn completions_name_commands() {
+    for shell in ["bash", "zsh", "fish"] {
+        let (code, script) = run(quorate().args(["completions", shell]));
+        assert!(code == Some(0) && script.contains("doctor"), "{shell}");
+    }
+}
+
+#[test]
+fn agent_logs_events_of_its_node() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    agent.signal("TERM");
+    agent.addr_after("this node has stopped");
+    let quiet = Agent::start(folder.path("quiet.sock"), &["--dev", "--log", "off"]);
+    quiet.wait_until_ready();
+    assert!(!quiet.has_printed("this node starts"));
+}
