@@ -1,5 +1,7 @@
 //! Distributed locks: the replicated table, the leader's leases, and the client of each node.
 //!
+//! The [`Service`] owns a Raft replica and answers the calls of each node's [`Client`].
+//!
 //! The [`Table`] has the holders and waiters of each key, but no clock. The leader's [`Leases`] have the deadlines. A
 //! client counts a lease from when it *sent* its call, the leader from when it *received* the call, and both allow
 //! for clocks that drift. So the client always stops using a lock before the leader grants it again (Gray and
@@ -9,6 +11,7 @@ mod call;
 mod change;
 mod client;
 pub(crate) mod codec;
+mod departed;
 mod holders;
 mod key;
 mod lease;
@@ -16,18 +19,41 @@ mod list;
 mod outcome;
 mod request;
 mod runs;
+mod service;
 mod table;
+mod tokens;
 
-pub use call::{Denial, LockCall, LockReply, LockSpec};
+pub use call::{Denial, LockCall, LockMessage, LockReply, LockSpec};
+pub(crate) use change::is_readable;
 pub use change::{Change, Effect};
-pub use client::{Client, ClientOutput};
+pub use client::Client;
+pub(crate) use departed::DepartedOwners;
 pub use key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
 #[cfg(feature = "simulation")]
 pub(crate) use lease::MAX_REPLICAS_PER_NODE;
-pub(crate) use lease::{Deeds, LeaseContext};
 pub use lease::{Leases, LockLimits, Reply};
 pub use list::{LockCursor, LockFilter, LockPage, LockRow, matches_pattern};
 pub use outcome::{LockError, LockEvent, LockId, LostReason};
 pub use request::LockRequest;
 pub use runs::Run;
+pub use service::Service;
 pub use table::{Holder, Lock, Place, Record, Table, Waiter};
+pub(crate) use tokens::{FLOOR_AHEAD, MAX_CLOCK_BASE};
+
+use crate::raft::Envelope;
+use alloc::vec::Vec;
+
+/// The results of a call to a [`Service`] or a [`Client`].
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Actions {
+    /// Messages of the replica, in order.
+    pub sends: Vec<Envelope>,
+    /// Calls of the client to its leader.
+    pub calls: Vec<LockCall>,
+    /// Replies of the service, in the name of its group.
+    pub replies: Vec<Reply>,
+    /// Events for the application.
+    pub events: Vec<LockEvent>,
+    /// Changes that the service appends before it returns.
+    changes: Vec<Change>,
+}

@@ -1,6 +1,7 @@
 //! The facade: owns the parts, routes frames between them and fills outgoing datagrams.
 
 mod gate;
+mod locks;
 mod outputs;
 mod settle;
 #[cfg(test)]
@@ -9,14 +10,13 @@ mod views;
 
 use crate::base::{Config, ConfigError, KeyRing, ReplyError, Security, SendError};
 use crate::base::{DropReason, Duration, Instant, NodeId, Path, Stats, WallTime};
-use crate::consensus::Consensus;
 use crate::crypto::{AeadProvider, Crypto};
 use crate::crypto::{Rng, Stream};
 use crate::discovery::Discovery;
 use crate::event::{Event, ReplyTo, RequestId, ResolveId, SendId, Target};
 #[cfg(feature = "simulation")]
 use crate::forged;
-use crate::locks::{LockCursor, LockError, LockFilter, LockId, LockRequest};
+use crate::group::Group;
 use crate::membership::Membership;
 use crate::messaging::Messaging;
 use crate::outbox::{Context, Outbox};
@@ -40,7 +40,7 @@ pub struct Node {
     discovery: Discovery,
     membership: Membership,
     messaging: Messaging,
-    consensus: Consensus,
+    group: Group,
     gate: Gate,
     outbox: Outbox,
     events: VecDeque<Event>,
@@ -185,7 +185,7 @@ impl Node {
             discovery: Discovery::new(&config, Rng::new(&seed, Stream::Discovery), now),
             membership: Membership::new(id, &config, &seed, now),
             messaging: Messaging::new(&config, Rng::new(&seed, Stream::Messaging)),
-            consensus: Consensus::new(id, &config, &seed, now, wall),
+            group: Group::new(id, &config, &seed, now, wall),
             gate: Gate::default(),
             outbox: Outbox::default(),
             events: VecDeque::new(),
@@ -288,9 +288,14 @@ impl Node {
                 self.messaging
                     .handle_frame(context!(self, now), peer, frame.kind, frame.body)
             }
-            kind::BOOTSTRAP_REQUEST..=kind::STATUS | kind::LOCK_CALL..=kind::RELAYED => self
-                .consensus
-                .handle_frame(context!(self, now), peer, frame.kind, frame.body),
+            kind::LOCK_CALL..=kind::RELAYED => {
+                self.group
+                    .handle_lock_frame(context!(self, now), peer, frame.kind, frame.body)
+            }
+            kind::BOOTSTRAP_REQUEST..=kind::STATUS => {
+                self.group
+                    .handle_frame(context!(self, now), peer, frame.kind, frame.body)
+            }
             _ => return self.stats.drop(DropReason::UnknownFrame),
         };
         if handled.is_err() {
@@ -310,7 +315,7 @@ impl Node {
         self.membership.handle_timeout(context!(self, now));
         self.sessions.handle_timeout(context!(self, now));
         self.messaging.handle_timeout(context!(self, now));
-        self.consensus.handle_timeout(context!(self, now));
+        self.group.handle_timeout(context!(self, now));
         self.gate.handle_timeout(context!(self, now));
         let membership = &self.membership;
         self.discovery
@@ -505,137 +510,6 @@ impl Node {
         self.settle(now);
     }
 
-    /// Requests a lock. Exactly one event follows: [`LockEvent::Granted`](crate::LockEvent::Granted) or
-    /// [`LockEvent::Failed`](crate::LockEvent::Failed).
-    ///
-    /// # Errors
-    /// Nothing is requested then, and no event follows.
-    ///
-    /// - [`LockError::Key`], [`LockError::Units`], [`LockError::Ttl`] or [`LockError::Metadata`]: a field is out of
-    ///   range.
-    /// - [`LockError::TooManyRequests`]: this node has 1,024 open lock requests.
-    /// - [`LockError::Leaving`]: this node is leaving.
-    /// - [`LockError::Observer`]: this node is an observer, and `allow_observers` is off.
-    pub fn lock(&mut self, now: Instant, request: LockRequest) -> Result<LockId, LockError> {
-        let result = self.consensus.lock(context!(self, now), request);
-        self.settle(now);
-        result
-    }
-
-    /// Releases a lock, or cancels an open request.
-    ///
-    /// - A lock: the local lease ends at once, and [`LockEvent::Released`](crate::LockEvent::Released) follows. If
-    ///   the lease had already expired, [`LockEvent::Lost`](crate::LockEvent::Lost) follows instead. The release is
-    ///   retransmitted until the leader acknowledges it.
-    /// - A request for a lock, a list or a revocation: [`LockEvent::Failed`](crate::LockEvent::Failed) follows with
-    ///   [`LockError::Cancelled`]. A cancelled lock request leaves neither a waiter nor a holder behind. A cancelled
-    ///   revocation may still take effect.
-    /// - A watch: it ends without an event.
-    ///
-    /// # Errors
-    /// [`LockError::UnknownId`] if this node has no lock, open request or watch with this id.
-    pub fn unlock(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
-        let result = self.consensus.unlock(context!(self, now), id);
-        self.settle(now);
-        result
-    }
-
-    /// Releases a lock of a [`LockRequest::once`](crate::LockRequest::once), because its run has finished. The release
-    /// and the record of the run are one change of the group. [`LockEvent::RunFinished`](crate::LockEvent::RunFinished)
-    /// follows when the leader has answered.
-    ///
-    /// # Errors
-    /// [`LockError::UnknownId`] if this node does not hold the lock, or the lock guards no run. Nothing happens then.
-    pub fn finish_run(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
-        let result = self.consensus.finish_run(context!(self, now), id);
-        self.settle(now);
-        result
-    }
-
-    /// Changes the lease duration of a held lock, and returns its present expiry. `ttl` is 1 s to `max_ttl`. A shorter
-    /// lease applies to this node at once. A longer one applies when the group has committed it; the next
-    /// [`LockEvent::Renewed`](crate::LockEvent::Renewed) reports the new expiry.
-    ///
-    /// # Errors
-    /// [`LockError::UnknownId`] if this node does not hold the lock or no longer renews it, and [`LockError::Ttl`] if
-    /// `ttl` is out of range. Nothing changes then.
-    pub fn set_lock_ttl(&mut self, now: Instant, id: LockId, ttl: Duration) -> Result<Instant, LockError> {
-        let millis = u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX);
-        let result = self.consensus.set_lock_ttl(context!(self, now), id, millis);
-        let result = result.map_err(|error| error.with_ttl(ttl));
-        if let Ok(until) = result {
-            self.clamp_lock_events(id, until);
-        }
-        self.settle(now);
-        result
-    }
-
-    /// Stops renewing a lock. The node holds it until [`unlock`](Self::unlock), or until its lease expires and
-    /// [`LockEvent::Lost`](crate::LockEvent::Lost) follows.
-    ///
-    /// # Errors
-    /// [`LockError::UnknownId`] if this node does not hold the lock or no longer renews it.
-    pub fn stop_renewing(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
-        self.consensus.stop_renewing(context!(self, now), id)
-    }
-
-    /// Requests a page of the holders and waiters of locks. [`LockEvent::Listed`](crate::LockEvent::Listed) returns
-    /// it in a stable order. It shows the state at one moment between this call and the answer. To get the next page,
-    /// pass the page's `next` as `after`.
-    ///
-    /// [`LockEvent::Failed`](crate::LockEvent::Failed) follows instead if there is no answer within
-    /// `message_timeout`, or after [`unlock`](Self::unlock) with the returned id.
-    ///
-    /// # Errors
-    /// Nothing is requested then. [`LockError::Pattern`] if a pattern of the filter has a wrong length,
-    /// [`LockError::TooManyRequests`] if 1,024 lists and revocations are open, and [`LockError::Leaving`] or
-    /// [`LockError::Observer`] as for [`Node::lock`].
-    pub fn list_locks(
-        &mut self,
-        now: Instant,
-        filter: LockFilter,
-        after: Option<LockCursor>,
-    ) -> Result<LockId, LockError> {
-        let result = self.consensus.list_locks(context!(self, now), filter, after);
-        self.settle(now);
-        result
-    }
-
-    /// Watches a lock until [`unlock`](Self::unlock) with the returned id. The first
-    /// [`LockEvent::Changed`](crate::LockEvent::Changed) follows when the leader has answered, and another one within
-    /// a round trip of each change. If a message was lost, the event follows within 2 s. Without a leader, it waits
-    /// until there is one again.
-    ///
-    /// # Errors
-    /// Nothing is watched then. [`LockError::Key`] if the key does not have 1 to 255 bytes,
-    /// [`LockError::TooManyRequests`] if 1,024 watches are open, and [`LockError::Leaving`] or
-    /// [`LockError::Observer`] as for [`Node::lock`].
-    pub fn watch_lock(&mut self, now: Instant, key: &str) -> Result<LockId, LockError> {
-        let result = self.consensus.watch_lock(context!(self, now), key);
-        self.settle(now);
-        result
-    }
-
-    /// Revokes the lock that is held with this token. Its lease is not renewed, and its holder receives
-    /// [`LockEvent::Stop`](crate::LockEvent::Stop). The next holder gets the lock when this one has released it, or
-    /// at the latest when the lease ends.
-    ///
-    /// With `at_once`, the next holder gets the lock without waiting for that. **Two holders may then use the lock at
-    /// the same time**, and only a resource that checks tokens is safe.
-    ///
-    /// [`LockEvent::Revoked`](crate::LockEvent::Revoked) follows, and the group keeps a record of the revocation.
-    /// [`LockEvent::Failed`](crate::LockEvent::Failed) follows instead if there is no answer within
-    /// `message_timeout`, or after [`unlock`](Self::unlock) with the returned id.
-    ///
-    /// # Errors
-    /// Nothing is requested then. [`LockError::TooManyRequests`] if 1,024 lists and revocations are open, and
-    /// [`LockError::Leaving`] or [`LockError::Observer`] as for [`Node::lock`].
-    pub fn revoke_lock(&mut self, now: Instant, token: u64, at_once: bool) -> Result<LockId, LockError> {
-        let result = self.consensus.revoke_lock(context!(self, now), token, at_once);
-        self.settle(now);
-        result
-    }
-
     /// Leaves the cluster. [`Event::LeaveDone`] follows at the end, and the node does nothing after that.
     ///
     /// Pending messages and requests fail with [`DeliveryError::Leaving`](crate::DeliveryError::Leaving). The holder
@@ -648,7 +522,7 @@ impl Node {
             self.state = State::Leaving;
             self.gate.close(context!(self, now));
             self.messaging.shutdown(context!(self, now));
-            self.consensus.leave(context!(self, now));
+            self.group.leave(context!(self, now));
             self.settle(now);
         }
     }

@@ -12,7 +12,7 @@ mod tests;
 #[cfg(test)]
 pub(crate) mod vectors;
 
-pub(crate) use codec::{Output, Wire, known_flags, number, put_flags, read_flags, wire};
+pub(crate) use codec::{Output, Tagged, Wire, known_flags, number, put_flags, read_flags, wire};
 #[cfg(feature = "simulation")]
 pub use frame::FRAME_KINDS;
 pub(crate) use frame::{Frame, FrameWriter, Frames, kind, put_frame};

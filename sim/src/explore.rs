@@ -2,7 +2,7 @@
 //! and lock clients.
 //!
 //! **A state** consists of the clock, one process on each host, the messages that each process can read, and the
-//! history that is needed to check the next steps. A process has a [`Replica`](quorate_core::consensus::Replica), a
+//! history that is needed to check the next steps. A process has a [`Replica`](quorate_core::raft::Replica), a
 //! [`Client`](quorate_core::locks::Client) and its local leases. Each part is stored once and named by a number, so
 //! a state is eleven numbers. States are compared exactly, not by hashes.
 //!

@@ -53,7 +53,7 @@ fn waiters_are_granted_lock_in_turn() {
     tokens.sort_unstable();
     assert!(tokens.is_sorted_by_key(|&(_, token)| token), "{tokens:?}");
     for &node in &nodes {
-        assert_eq!(sim.machine(node).unwrap().table.locks().len(), 0);
+        assert_eq!(sim.table(node).locks().len(), 0);
     }
 }
 
@@ -123,7 +123,7 @@ fn client_reaches_leader_through_other_members() {
         assert!(!events.into_iter().any(is_risky));
         sim.with(client, |cx| cx.unlock(id)).unwrap();
         sim.run_for(Duration::from_secs(1));
-        assert_eq!(sim.machine(leader).unwrap().table.locks().len(), 0);
+        assert_eq!(sim.table(leader).locks().len(), 0);
         sim.heal();
         sim.run_for(Duration::from_secs(10));
         sim.finish();
@@ -200,7 +200,7 @@ fn departure_before_leader_crash(known_for: Duration) {
     }
     sim.run_for(known_for);
     assert!(sim.grant(holder, held).is_some());
-    let knows = |&node: &NodeIndex| sim.machine(node).unwrap().table.locks().len() > 0;
+    let knows = |&node: &NodeIndex| sim.table(node).locks().len() > 0;
     assert_eq!(others.iter().all(knows), long);
     sim.partition(&[leader], &others);
     let left_at = sim.now();
@@ -421,10 +421,7 @@ fn table_removes_departed_owners() {
     sim.with(departed, |cx| cx.unlock(id)).unwrap();
     sim.run_for(Duration::from_secs(1));
     let departed_id = sim.id(departed);
-    let known = |sim: &Stage, node: NodeIndex| {
-        let machine = sim.machine(node).unwrap();
-        machine.table.owners().any(|owner| owner == departed_id)
-    };
+    let known = |sim: &Stage, node: NodeIndex| sim.table(node).owners().any(|owner| owner == departed_id);
     assert!(voters.iter().all(|&node| known(&sim, node)));
     sim.crash(departed);
     sim.run_for(Duration::from_secs(15));
@@ -460,10 +457,9 @@ fn crashed_owner_is_removed_despite_open_session() {
     }
     let known = |sim: &Stage, node: NodeIndex| {
         let id = sim.id(node);
-        voters.iter().any(|&voter| {
-            let machine = sim.machine(voter).unwrap();
-            machine.table.owners().any(|owner| owner == id)
-        })
+        voters
+            .iter()
+            .any(|&voter| sim.table(voter).owners().any(|owner| owner == id))
     };
     let (crashed, left) = (observers[0], observers[1]);
     assert!(known(&sim, crashed) && known(&sim, left));
@@ -557,10 +553,7 @@ fn request_cancelled_without_leader_frees_lock_afterwards() {
     let client = nodes.iter().copied().find(|&node| node != leader).unwrap();
     sim.cut_one_way(leader, client);
     let request_id = sim.with(client, |cx| cx.lock(twenty_seconds())).unwrap();
-    let stored = |sim: &Stage, node: &NodeIndex| {
-        let machine = sim.machine(*node);
-        machine.is_ok_and(|machine| machine.table.tokens().count() == 1)
-    };
+    let stored = |sim: &Stage, node: &NodeIndex| sim.table(*node).tokens().count() == 1;
     let others: Vec<NodeIndex> = nodes.iter().copied().filter(|&node| node != client).collect();
     let limit = Duration::from_millis(300);
     assert!(sim.run_until(limit, |sim| others.iter().all(|node| stored(sim, node))));

@@ -1,8 +1,11 @@
 //! Messages between the lock client of a node and the leader.
 
+use super::codec::{list, metadata};
 use super::key::Key;
 use super::list::{LockCursor, LockFilter, LockPage};
 use crate::base::{NodeId, WallTime};
+use crate::wire::kind::{LOCK_CALL, LOCK_REPLY};
+use crate::wire::wire;
 use alloc::vec::Vec;
 use bytes::Bytes;
 
@@ -259,3 +262,70 @@ pub enum LockReply {
         token: u64,
     },
 }
+
+impl LockReply {
+    /// Returns the token, if this reply grants a lock.
+    pub const fn granted_token(&self) -> Option<u64> {
+        match *self {
+            Self::Granted { token, .. } | Self::GrantedAfter { token, .. } => Some(token),
+            _ => None,
+        }
+    }
+}
+
+/// The content of a lock frame.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum LockMessage {
+    /// From a client to the leader.
+    Call(LockCall),
+    /// From the leader to a client.
+    Reply(LockReply),
+}
+
+wire! { enum LockMessage { LOCK_CALL = Call(call), LOCK_REPLY = Reply(reply) } }
+
+wire! { struct LockSpec { key, units, capacity, priority, wait, ttl, metadata: metadata } }
+
+wire! { enum LockCall {
+    1 = Acquire { sent_at, request, floor, spec },
+    2 = Wait { sent_at, requests: list },
+    3 = Renew { sent_at, tokens: list },
+    4 = Raise { sent_at, token, ttl },
+    5 = Release { tokens: list },
+    6 = Cancel { request, floor },
+    7 = Revoke { request, token, at_once },
+    8 = List { request, filter, after },
+    9 = Watch { request, key },
+    10 = AcquireRun { sent_at, request, floor, spec, due },
+    11 = Finish { token, key, due },
+} }
+
+wire! { enum LockReply {
+    1 = Granted { request, token, sent_at, lease },
+    2 = Queued { request },
+    3 = Denied { request, reason },
+    4 = Unknown { requests: list },
+    5 = Renewed { sent_at, leases: list },
+    6 = NotHeld { tokens: list, revoked },
+    7 = Released { tokens: list },
+    8 = Cancelled { request },
+    9 = Revoked { request, held },
+    10 = Elsewhere,
+    11 = Page { request, page },
+    12 = Watched { request, version },
+    13 = Stop { tokens: list },
+    14 = GrantedAfter { request, token, sent_at, lease, finished },
+    15 = Finished { token },
+} }
+
+wire! { enum Denial {
+    1 = Held { token, owner, left, waiting },
+    2 = OtherCapacity(capacity),
+    3 = TooManyWaiters(limit),
+    4 = TableFull,
+    5 = TooManyRequests,
+    6 = Invalid,
+    7 = NotOpen,
+    8 = Ttl(max_ttl),
+    9 = Due(now),
+} }

@@ -3,7 +3,10 @@
 use super::call::{Denial, LockSpec};
 use super::key::Key;
 use crate::base::{NodeId, ReplicaId, WallTime};
+use crate::raft::{Command, Message};
+use crate::wire::{Wire as _, wire};
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 
 /// Log entry that changes the lock table. Applying an entry a second time has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -95,6 +98,46 @@ pub enum Change {
         /// Runs that were planned earlier are forgotten. From the leader's wall clock, because the table has no clock.
         horizon: WallTime,
     },
+}
+
+wire! { enum Change {
+    1 = Acquire { owner, request, floor, spec },
+    2 = Grant { key, owner, request },
+    3 = Release { owner, token },
+    4 = Raise { owner, token, ttl },
+    5 = Cancel { owner, request, floor },
+    6 = Expire { token },
+    7 = Revoke { by, token, at_once },
+    8 = DropWaiter { owner, request },
+    9 = DropOwner { node },
+    10 = ForgetOwner { node },
+    11 = Finish { owner, token, due, horizon },
+} }
+
+impl Change {
+    /// Returns the bytes of the log entry.
+    pub fn to_entry(&self) -> Vec<u8> {
+        let mut data = Vec::with_capacity(self.wire_len());
+        self.put(&mut data);
+        data
+    }
+
+    /// Decodes the bytes of a log entry. `None` if they are malformed.
+    pub fn from_entry(data: &[u8]) -> Option<Self> {
+        Self::decode_exact(data).ok()
+    }
+}
+
+/// Returns whether this node can apply all entries of a message. It must not store an unknown change: if it skipped
+/// one, its table would differ from the tables of replicas that know the change.
+pub(crate) fn is_readable(message: &Message) -> bool {
+    let Message::Append { entries, .. } = message else {
+        return true;
+    };
+    entries.iter().all(|entry| match &entry.command {
+        Command::Data(data) => Change::from_entry(data).is_some(),
+        _ => true,
+    })
 }
 
 /// Effect of a [`Change`].

@@ -11,6 +11,7 @@ mod stopping;
 #[cfg(test)]
 mod tests;
 
+use super::Actions;
 use super::call::{LockCall, LockSpec};
 use super::key::Key;
 use super::outcome::{LockError, LockEvent, LockId, LostReason};
@@ -84,15 +85,6 @@ struct Held {
     end_reason: Option<LostReason>,
 }
 
-/// Messages and events that result from a call to a [`Client`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ClientOutput {
-    /// Messages to the leader of the group.
-    pub calls: Vec<LockCall>,
-    /// Events for the application.
-    pub events: Vec<LockEvent>,
-}
-
 /// Lock client of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Client {
@@ -144,7 +136,7 @@ impl Client {
     /// Releases a lock, or cancels a request, a query or a watch.
     ///
     /// **SAFETY (belief ends first)** The local lease ends before the first release is sent.
-    pub fn release(&mut self, now: Instant, id: LockId, out: &mut ClientOutput) -> Result<(), LockError> {
+    pub fn release(&mut self, now: Instant, id: LockId, out: &mut Actions) -> Result<(), LockError> {
         if let Some(token) = self.token_of(id) {
             let held = self.end_local_lease(token);
             let (until, end_reason) = held
@@ -173,7 +165,7 @@ impl Client {
     }
 
     /// Releases a lock under which a run has finished. [`LockEvent::RunFinished`] follows.
-    pub fn finish_run(&mut self, now: Instant, id: LockId, out: &mut ClientOutput) -> Result<(), LockError> {
+    pub fn finish_run(&mut self, now: Instant, id: LockId, out: &mut Actions) -> Result<(), LockError> {
         let token = self.token_of(id).ok_or(LockError::UnknownId)?;
         let held = self.held.get(&token).ok_or(LockError::UnknownId)?;
         let (run_due, is_held) = (held.run_due.ok_or(LockError::UnknownId)?, now < held.until);
@@ -188,7 +180,7 @@ impl Client {
 
     /// **SAFETY (abandon)** Ends all local leases before the replica ends. The next replica repeats the open
     /// requests.
-    pub fn abandon_group(&mut self, now: Instant, reason: LostReason, out: &mut ClientOutput) {
+    pub fn abandon_group(&mut self, now: Instant, reason: LostReason, out: &mut Actions) {
         for token in self.held_tokens() {
             if let Some(held) = self.end_local_lease(token) {
                 let id = held.id;
@@ -209,7 +201,7 @@ impl Client {
     /// Ends all locks and requests of an observer that may no longer use locks.
     ///
     /// The cluster was restarted with `allow_observers` off. It has no locks of this node, so nothing is released.
-    pub fn deny_access(&mut self, now: Instant, out: &mut ClientOutput) {
+    pub fn deny_access(&mut self, now: Instant, out: &mut Actions) {
         self.abandon_group(now, LostReason::Abandoned, out);
         self.fail_requests(now, LockError::Observer, out);
         self.queries.fail_all(LockError::Observer, out);
@@ -260,7 +252,7 @@ impl Client {
     }
 
     /// Ends expired leases and requests, and sends the calls that are due.
-    pub fn handle_timeout(&mut self, now: Instant, out: &mut ClientOutput) {
+    pub fn handle_timeout(&mut self, now: Instant, out: &mut Actions) {
         self.expire_leases(now, out);
         let timed_out: Vec<u64> = self
             .acquires

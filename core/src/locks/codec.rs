@@ -1,13 +1,11 @@
-//! Encoding of lock messages, of lock changes in the log, and of the lock table in snapshots (docs/wire.md).
+//! Encoding of keys, lists and pages, and of the lock table in snapshots (docs/wire.md).
 //!
 //! Decoding checks all bounds. It allocates no more memory than the received bytes can fill.
 
 mod snapshot;
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;
 
-use super::call::{Denial, LockCall, LockReply, LockSpec};
-use super::change::Change;
 use super::key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
 use super::list::{LockCursor, LockFilter, LockPage, LockRow};
 use crate::wire::{Output, Reader, Wire, put_flags, read_flags, wire};
@@ -20,6 +18,7 @@ const LOCK_SPEC_LEN: usize = 1 + 2 + 4 + 4 + 1 + 1 + 4;
 /// Maximum size of a change. The largest one is an acquire.
 pub(crate) const MAX_CHANGE_BYTES: usize =
     1 + REPLICA_ID_LEN + 8 + 8 + LOCK_SPEC_LEN + MAX_KEY_BYTES + MAX_METADATA_BYTES;
+const _: () = assert!(MAX_CHANGE_BYTES <= crate::raft::codec::MAX_DATA_BYTES);
 /// Maximum number of tokens or requests in one frame. A token with its lease takes 12 bytes.
 pub(crate) const MAX_LIST: usize = 80;
 /// Size of a [`LockRow`] without key and metadata: both lengths, capacity, waiting, owner, token, units, ttl, time
@@ -46,95 +45,34 @@ impl Wire for Key {
 }
 
 /// A 16-bit length, and at most [`MAX_METADATA_BYTES`].
-mod metadata {
+pub(super) mod metadata {
     use super::*;
 
-    pub(super) fn put(metadata: &[u8], out: &mut impl Output) {
+    pub(crate) fn put(metadata: &[u8], out: &mut impl Output) {
         (metadata.len() as u16).put(out);
         out.bytes(metadata);
     }
 
-    pub(super) fn read(reader: &mut Reader<'_>) -> Option<Bytes> {
+    pub(crate) fn read(reader: &mut Reader<'_>) -> Option<Bytes> {
         let metadata = reader.long_bytes()?;
         (metadata.len() <= MAX_METADATA_BYTES).then(|| Bytes::copy_from_slice(metadata))
     }
 }
 
 /// An 8-bit count, and at most [`MAX_LIST`] values.
-mod list {
+pub(super) mod list {
     use super::*;
 
-    pub(super) fn put<T: Wire>(values: &[T], out: &mut impl Output) {
+    pub(crate) fn put<T: Wire>(values: &[T], out: &mut impl Output) {
         out.bytes(&[values.len() as u8]);
         values.iter().for_each(|value| value.put(out));
     }
 
-    pub(super) fn read<T: Wire>(reader: &mut Reader<'_>) -> Option<Vec<T>> {
+    pub(crate) fn read<T: Wire>(reader: &mut Reader<'_>) -> Option<Vec<T>> {
         let count = reader.u8().filter(|&count| usize::from(count) <= MAX_LIST)?;
         (0..count).map(|_| T::read(reader)).collect()
     }
 }
-
-wire! { struct LockSpec { key, units, capacity, priority, wait, ttl, metadata: metadata } }
-
-wire! { enum LockCall {
-    1 = Acquire { sent_at, request, floor, spec },
-    2 = Wait { sent_at, requests: list },
-    3 = Renew { sent_at, tokens: list },
-    4 = Raise { sent_at, token, ttl },
-    5 = Release { tokens: list },
-    6 = Cancel { request, floor },
-    7 = Revoke { request, token, at_once },
-    8 = List { request, filter, after },
-    9 = Watch { request, key },
-    10 = AcquireRun { sent_at, request, floor, spec, due },
-    11 = Finish { token, key, due },
-} }
-
-wire! { enum LockReply {
-    1 = Granted { request, token, sent_at, lease },
-    2 = Queued { request },
-    3 = Denied { request, reason },
-    4 = Unknown { requests: list },
-    5 = Renewed { sent_at, leases: list },
-    6 = NotHeld { tokens: list, revoked },
-    7 = Released { tokens: list },
-    8 = Cancelled { request },
-    9 = Revoked { request, held },
-    10 = Elsewhere,
-    11 = Page { request, page },
-    12 = Watched { request, version },
-    13 = Stop { tokens: list },
-    14 = GrantedAfter { request, token, sent_at, lease, finished },
-    15 = Finished { token },
-} }
-
-wire! { enum Denial {
-    1 = Held { token, owner, left, waiting },
-    2 = OtherCapacity(capacity),
-    3 = TooManyWaiters(limit),
-    4 = TableFull,
-    5 = TooManyRequests,
-    6 = Invalid,
-    7 = NotOpen,
-    8 = Ttl(max_ttl),
-    9 = Due(now),
-} }
-
-// An unknown change in the log cannot be skipped: the table would then differ from those of replicas that apply it.
-wire! { enum Change {
-    1 = Acquire { owner, request, floor, spec },
-    2 = Grant { key, owner, request },
-    3 = Release { owner, token },
-    4 = Raise { owner, token, ttl },
-    5 = Cancel { owner, request, floor },
-    6 = Expire { token },
-    7 = Revoke { by, token, at_once },
-    8 = DropWaiter { owner, request },
-    9 = DropOwner { node },
-    10 = ForgetOwner { node },
-    11 = Finish { owner, token, due, horizon },
-} }
 
 wire! { struct LockCursor { key, is_waiter, place } }
 

@@ -1,6 +1,5 @@
 //! Names of locks.
 
-use alloc::borrow::ToOwned;
 use alloc::sync::Arc;
 use core::borrow::Borrow;
 use core::fmt;
@@ -20,7 +19,7 @@ impl Key {
     pub fn new(key: &str) -> Option<Self> {
         (1..=MAX_KEY_BYTES)
             .contains(&key.len())
-            .then(|| Self(Arc::from(key.to_owned())))
+            .then(|| Self(Arc::from(key)))
     }
 }
 

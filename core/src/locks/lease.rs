@@ -9,13 +9,14 @@ mod granting;
 mod tests;
 mod watches;
 
+use super::Actions;
 use super::call::{LockReply, LockSpec};
 use super::change::Change;
 use super::key::Key;
 use super::list::{LockCursor, LockFilter, page};
 use super::runs::Run;
 use super::table::{Holder, Table};
-use crate::base::{Duration, Instant, ReplicaId, WallTime};
+use crate::base::{Config, Duration, Instant, ReplicaId, Settings, WallTime};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -69,6 +70,20 @@ impl Default for LockLimits {
 }
 
 impl LockLimits {
+    /// Derives the limits from the settings of the cluster and of this node.
+    pub(crate) fn new(settings: &Settings, config: &Config) -> Self {
+        // Every duration that the configuration allows fits.
+        let millis = |duration: Duration| u32::try_from(duration.as_millis()).unwrap_or(u32::MAX);
+        Self {
+            max_ttl: millis(settings.max_ttl),
+            drift_permille: settings.drift_permille,
+            waiter_ttl: millis(config.waiter_ttl),
+            max_waiters: config.max_waiters,
+            max_locks: config.max_locks,
+            max_bytes: config.max_lock_bytes,
+        }
+    }
+
     /// **SAFETY (leader's clock)** Returns the latest end of a lease at its holder, if the call was received at `at`.
     /// This clock may be fast, so the maximum drift is added.
     fn deadline(self, at: Instant, lease: u32) -> Instant {
@@ -205,20 +220,20 @@ enum Query {
 /// A reply and its recipient.
 pub type Reply = (ReplicaId, LockReply);
 
-/// Actions that result from a call to [`Leases`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Deeds {
-    /// Changes to append, in this order.
-    pub(crate) changes: Vec<Change>,
-    /// Replies to send.
-    pub(crate) replies: Vec<Reply>,
+/// The state of the leader's log when a call arrives.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct LogState {
+    /// The newest quorum round that has begun.
+    pub(super) round: u64,
+    /// Whether the group grants locks at the end of the log.
+    pub(super) open: bool,
+    /// Whether too many entries wait for a quorum.
+    pub(super) full: bool,
 }
 
 /// Leases and waiters of a leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Leases {
-    /// **SAFETY (own term)** Whether an entry of the leader's own term is applied. No call is answered before.
-    serving: bool,
     /// Latest end of each lease at its holder, by token.
     deadlines: BTreeMap<u64, (Instant, KnownSince)>,
     due: BTreeSet<(Instant, u64)>,
@@ -247,28 +262,23 @@ impl Leases {
     ///
     /// **SAFETY (new leader)** An earlier leader may have extended any lease until now. So each lease lasts for the
     /// whole ttl in the table from now on, also a lease that was granted from the queue and never renewed.
-    pub(crate) fn serve(&mut self, cx: &LeaseContext<'_>) {
-        *self = Self {
-            serving: true,
-            open: self.open,
+    pub(crate) fn serve(cx: &LeaseContext<'_>, open: bool) -> Self {
+        let mut leases = Self {
+            open,
             ..Self::default()
         };
         for token in cx.table.tokens() {
             if let Some(holder) = cx.holder(token) {
-                self.extend(cx.now, token, cx.limits.deadline(cx.now, holder.ttl));
+                leases.extend(cx.now, token, cx.limits.deadline(cx.now, holder.ttl));
                 if holder.revoked {
-                    self.revoked.insert(token, cx.now);
+                    leases.revoked.insert(token, cx.now);
                 }
             }
         }
         for (_, waiter) in cx.table.waiters() {
-            self.record_waiter(cx, waiter.owner, waiter.request, None);
+            leases.record_waiter(cx, waiter.owner, waiter.request, None);
         }
-    }
-
-    /// Returns whether the leader may answer calls.
-    pub const fn is_serving(&self) -> bool {
-        self.serving
+        leases
     }
 
     /// Returns the latest end of a lease at its holder, on the leader's clock.
@@ -385,7 +395,7 @@ impl Leases {
 
     /// **SAFETY (rounds)** Sends the replies that waited for this round. A quorum followed this leader after it had
     /// received the calls.
-    pub(crate) fn round_completed(&mut self, cx: &LeaseContext<'_>, round: u64, actions: &mut Deeds) {
+    pub(crate) fn round_completed(&mut self, cx: &LeaseContext<'_>, round: u64, actions: &mut Actions) {
         while self.awaited_round().is_some_and(|needed| needed <= round)
             && let Some(pending) = self.pending.pop_front()
         {
@@ -393,7 +403,7 @@ impl Leases {
         }
     }
 
-    fn send_reply(&self, cx: &LeaseContext<'_>, pending: Pending, actions: &mut Deeds) {
+    fn send_reply(&self, cx: &LeaseContext<'_>, pending: Pending, actions: &mut Actions) {
         let to = pending.to;
         match pending.query {
             Query::Renew {
@@ -427,7 +437,7 @@ impl Leases {
         sent_at: u64,
         renewals: Vec<(u64, u32)>,
         request: Option<u64>,
-        actions: &mut Deeds,
+        actions: &mut Actions,
     ) {
         let (mut leases, mut not_held, mut revoked) = (Vec::new(), Vec::new(), Vec::new());
         for (token, lease) in renewals {
@@ -461,10 +471,7 @@ impl Leases {
     }
 
     /// Ends expired leases, drops silent waiters, and repeats revocations.
-    pub(crate) fn handle_timeout(&mut self, cx: &LeaseContext<'_>, actions: &mut Deeds) {
-        if !self.serving {
-            return;
-        }
+    pub(crate) fn handle_timeout(&mut self, cx: &LeaseContext<'_>, actions: &mut Actions) {
         // Collected first, so that each lock is granted again only once, even if many of its holders end.
         let mut freed = BTreeSet::new();
         while let Some(&(until, token)) = self.due.first()
@@ -505,7 +512,13 @@ impl Leases {
         }
     }
 
-    fn send_revocation(&mut self, cx: &LeaseContext<'_>, owner: ReplicaId, token: u64, actions: &mut Deeds) {
+    fn send_revocation(
+        &mut self,
+        cx: &LeaseContext<'_>,
+        owner: ReplicaId,
+        token: u64,
+        actions: &mut Actions,
+    ) {
         self.revoked.insert(token, cx.now + RESEND_AFTER);
         let (tokens, revoked) = ([token].into(), true);
         let reply = match cx.holder(token) {

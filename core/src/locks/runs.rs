@@ -57,10 +57,6 @@ impl Runs {
         self.by_key.iter()
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
-        self.by_key.is_empty()
-    }
-
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
     }

@@ -187,7 +187,9 @@ pub struct Table {
     pub(super) tokens: BTreeMap<u64, Key>,
     pub(super) owners: BTreeMap<ReplicaId, Owner>,
     pub(super) records: VecDeque<Record>,
-    pub(crate) runs: Runs,
+    pub(super) runs: Runs,
+    /// The last token that was granted, or the token base of the group before the first grant.
+    pub(super) last_token: u64,
     /// Number of requests that have ever waited.
     pub(super) arrivals: u64,
     /// Sum of [`cost`] over all holders and waiters.
@@ -195,9 +197,21 @@ pub struct Table {
 }
 
 impl Table {
-    /// Applies a change, and returns its effects. `counter` is the last token of the group. Grants nothing if the
-    /// group is not `open`.
-    pub fn apply(&mut self, change: &Change, open: bool, counter: &mut u64) -> Vec<Effect> {
+    /// Creates the empty table of a group. Its tokens are above `token_base`.
+    pub fn new(token_base: u64) -> Self {
+        Self {
+            last_token: token_base,
+            ..Self::default()
+        }
+    }
+
+    /// Returns the last token that was granted, or the token base before the first grant.
+    pub const fn last_token(&self) -> u64 {
+        self.last_token
+    }
+
+    /// Applies a change, and returns its effects. Grants nothing if the group is not `open`.
+    pub fn apply(&mut self, change: &Change, open: bool) -> Vec<Effect> {
         let mut effects = Vec::new();
         match change {
             &Change::Acquire {
@@ -205,9 +219,9 @@ impl Table {
                 request,
                 floor,
                 ref spec,
-            } => effects.extend(self.acquire(owner, request, floor, spec, open, counter)),
+            } => effects.extend(self.acquire(owner, request, floor, spec, open)),
             Change::Grant { key, owner, request } => {
-                let granted = self.grant(key, *owner, *request, open, counter);
+                let granted = self.grant(key, *owner, *request, open);
                 effects.push(granted.unwrap_or_else(|| Effect::NotGranted {
                     owner: *owner,
                     request: *request,
@@ -265,7 +279,6 @@ impl Table {
         floor: u64,
         spec: &Arc<LockSpec>,
         open: bool,
-        counter: &mut u64,
     ) -> Option<Effect> {
         let entry = self.owners.entry(owner).or_default();
         entry.raise_floor(floor);
@@ -322,7 +335,7 @@ impl Table {
             });
         }
         if fits {
-            return Some(self.add_holder(owner, request, spec, false, counter));
+            return Some(self.add_holder(owner, request, spec, false));
         }
         self.arrivals = self.arrivals.saturating_add(1);
         let place = Place::new(spec.priority, self.arrivals);
@@ -344,17 +357,10 @@ impl Table {
         })
     }
 
-    fn add_holder(
-        &mut self,
-        owner: ReplicaId,
-        request: u64,
-        spec: &LockSpec,
-        queued: bool,
-        counter: &mut u64,
-    ) -> Effect {
+    fn add_holder(&mut self, owner: ReplicaId, request: u64, spec: &LockSpec, queued: bool) -> Effect {
         // Never saturates: a group's tokens begin at most at 2^63 - 2^48.
-        *counter = counter.saturating_add(1);
-        let token = *counter;
+        self.last_token = self.last_token.saturating_add(1);
+        let token = self.last_token;
         let holder = Holder {
             owner,
             request,
@@ -383,14 +389,7 @@ impl Table {
         }
     }
 
-    fn grant(
-        &mut self,
-        key: &Key,
-        owner: ReplicaId,
-        request: u64,
-        open: bool,
-        counter: &mut u64,
-    ) -> Option<Effect> {
+    fn grant(&mut self, key: &Key, owner: ReplicaId, request: u64, open: bool) -> Option<Effect> {
         let lock = self.locks.get_mut(key).filter(|_| open)?;
         let first = lock.queue.first_entry()?;
         let waiter = first.get();
@@ -403,7 +402,7 @@ impl Table {
         }
         lock.queue.pop_first();
         self.bytes = self.bytes.saturating_sub(cost(&spec.key, &spec.metadata));
-        Some(self.add_holder(owner, request, &spec, true, counter))
+        Some(self.add_holder(owner, request, &spec, true))
     }
 
     fn free(&mut self, token: u64, may_free: impl FnOnce(&Holder) -> bool) -> Option<Effect> {

@@ -1,6 +1,7 @@
 //! The bodies of the messaging frames.
 
 use crate::outbox::BadFrame;
+use crate::wire::Tagged as _;
 use crate::wire::kind::{DATA, REQUEST, RESPONSE};
 use crate::wire::{Output, Reader, Wire, number, put_flags, read_flags, wire};
 

@@ -5,6 +5,7 @@ use super::frame::{Begin, Fragment, Head};
 use super::lane::Sent;
 use crate::base::Instant;
 use crate::wire::FrameWriter;
+use crate::wire::Tagged as _;
 use alloc::collections::BTreeMap;
 use bytes::Bytes;
 

@@ -3,9 +3,8 @@
 use super::gate::WaitingBroadcast;
 use super::{Node, State, context};
 use crate::base::{DeliveryError, DropReason, Instant, NodeId, NotReady, RejectReason};
-use crate::consensus::ClusterView;
 use crate::event::{Event, LeaveReason};
-use crate::locks::{LockEvent, LockId};
+use crate::group::ClusterView;
 use crate::membership::Action;
 use crate::outbox::Context;
 use crate::session::SessionEvent;
@@ -37,13 +36,13 @@ impl Node {
             voters: self.membership.voters_present(),
             quarantined: self.sessions.quarantined_voter(),
             leader_present: self
-                .consensus
+                .group
                 .followed_leader()
                 .is_none_or(|leader| self.membership.get(leader).is_some()),
         };
-        self.consensus.set_view(context!(self, now), cluster);
-        if self.state == State::Leaving && self.consensus.can_leave() {
-            let leader = self.consensus.lock_leader();
+        self.group.set_view(context!(self, now), cluster);
+        if self.state == State::Leaving && self.group.can_leave() {
+            let leader = self.group.lock_leader();
             self.membership.leave(context!(self, now), leader);
         }
         if self.state == State::Leaving && self.membership.has_left() {
@@ -77,14 +76,14 @@ impl Node {
                     .peer_up(context!(self, now), peer, addr, role, observed, expected);
                 self.messaging.link_up(peer);
                 let settings = self.sessions.settings();
-                self.consensus.apply_settings(context!(self, now), &settings);
-                self.consensus.peer_up(context!(self, now), peer, role);
+                self.group.apply_settings(context!(self, now), &settings);
+                self.group.peer_up(context!(self, now), peer, role);
                 self.awaiting_session.remove(&peer);
                 self.outbox.relist(peer);
             }
             SessionEvent::Down { peer } => {
                 self.membership.peer_down(context!(self, now), peer);
-                self.consensus.peer_down(context!(self, now), peer);
+                self.group.peer_down(context!(self, now), peer);
                 self.drop_unroutable_frames(peer);
             }
             SessionEvent::Moved { peer, addr } => self.membership.peer_moved(context!(self, now), peer, addr),
@@ -133,7 +132,7 @@ impl Node {
     /// Returns why a process with a valid key cannot become a member.
     fn refusal(&mut self, peer: NodeId) -> Option<RejectReason> {
         // While a leaving node waits for its replacement, it is still useful to new members.
-        if self.state != State::Running && self.consensus.can_leave() {
+        if self.state != State::Running && self.group.can_leave() {
             return Some(RejectReason::Leaving);
         }
         let full = self.membership.member_count() >= self.config.max_members;
@@ -162,22 +161,6 @@ impl Node {
         }
     }
 
-    /// Clamps the expiry in queued events of this lock to `latest`, after a change of its TTL. It must not become
-    /// earlier than that: a holder never resumes a local lease that has expired.
-    pub(super) fn clamp_lock_events(&mut self, lock: LockId, latest: Instant) {
-        for event in &mut self.events {
-            if let Event::Lock(
-                LockEvent::Granted { id, until, .. }
-                | LockEvent::Renewed { id, until }
-                | LockEvent::AtRisk { id, until },
-            ) = event
-                && *id == lock
-            {
-                *until = (*until).min(latest);
-            }
-        }
-    }
-
     /// Updates the other parts after new events.
     fn examine_events(&mut self, now: Instant) {
         while let Some(event) = self.events.get(self.examined) {
@@ -187,7 +170,7 @@ impl Node {
                     let (peer, reason) = (member.id, *reason);
                     self.sessions.set_lost(peer, true);
                     self.messaging.member_left(context!(self, now), peer, reason);
-                    self.consensus.member_left(context!(self, now), peer, reason);
+                    self.group.member_left(context!(self, now), peer, reason);
                     // A leaving node closes its sessions itself, once it has its acknowledgements.
                     if reason == LeaveReason::Replaced {
                         self.outbox.discard(peer);
@@ -199,7 +182,7 @@ impl Node {
                 Event::MemberJoined(member) => {
                     self.sessions.set_lost(member.id, false);
                     self.messaging.member_joined(member.id);
-                    self.consensus.member_joined(member.id);
+                    self.group.member_joined(member.id);
                 }
                 // The peer may have missed a key rotation. Dialling it shows it the missing key before it becomes
                 // ready. Only seeds are dialled: a HELLO under an unknown key proves nothing about its source.

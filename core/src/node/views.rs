@@ -65,7 +65,7 @@ impl Node {
         self.discovery.usage(&self.config, &mut usage);
         self.membership.usage(&self.config, &mut usage);
         self.messaging.usage(&mut usage);
-        self.consensus.usage(&self.config, &mut usage);
+        self.group.usage(&self.config, &mut usage);
         self.gate.usage(&self.config, &mut usage);
         self.outbox.usage(&self.config, &mut usage);
         usage
@@ -74,7 +74,7 @@ impl Node {
     /// Returns whether this voter has a seat in its group, or is ready to take one while live members have all seats.
     /// Always true for observers, and without `cluster_size`.
     pub fn is_settled(&self) -> bool {
-        self.consensus.is_settled()
+        self.group.is_settled()
     }
 
     /// Returns why this node is not ready. `None` if it is ready, or if nothing is known yet. A node that found no
@@ -89,12 +89,7 @@ impl Node {
         if self.discovery.is_ready() && self.is_settled() {
             return None;
         }
-        let undecided = || {
-            self.consensus
-                .status(now, &self.config)
-                .problem
-                .map(NotReady::from)
-        };
+        let undecided = || self.group.status(now, &self.config).problem.map(NotReady::from);
         if self.has_quorum && self.discovery.is_ready() {
             return undecided();
         }
@@ -103,8 +98,14 @@ impl Node {
 
     /// Returns the consensus replica, for simulators.
     #[cfg(feature = "simulation")]
-    pub const fn replica(&self) -> &crate::consensus::Replica {
-        self.consensus.replica()
+    pub const fn replica(&self) -> &crate::raft::Replica {
+        self.locks().raft()
+    }
+
+    /// Returns the lock service, for the checkers of a simulator.
+    #[cfg(feature = "simulation")]
+    pub const fn locks(&self) -> &crate::locks::Service {
+        self.group.locks()
     }
 
     /// Returns the state of the node at `now`.
@@ -135,7 +136,7 @@ impl Node {
             unknown_keys: self.sessions.unknown_keys(now),
             health: self.membership.health(),
             incarnation: self.membership.own_incarnation(),
-            consensus: self.consensus.status(now, &self.config),
+            consensus: self.group.status(now, &self.config),
         }
     }
 }

@@ -40,6 +40,18 @@ pub(crate) trait Wire: Sized {
     }
 }
 
+/// An enum with numbered variants. The number can serve as the type of a frame.
+pub(crate) trait Tagged: Sized {
+    /// Returns the number of the variant.
+    fn tag(&self) -> u8;
+
+    /// Writes the fields, without the number of the variant.
+    fn put_fields(&self, out: &mut impl Output);
+
+    /// Reads the fields of the variant with this number.
+    fn read_fields(tag: u8, reader: &mut Reader<'_>) -> Option<Self>;
+}
+
 /// Takes encoded bytes, or only counts them.
 pub(crate) trait Output {
     fn bytes(&mut self, bytes: &[u8]);
@@ -76,16 +88,14 @@ macro_rules! wire {
         $({ $($field:ident $(: $codec:ident)?),+ $(; $($flag:ident),+)? $(,)? })?
         $(($value:ident $(: $value_codec:ident)?))?),+ $(,)? }) => {
         #[allow(unused_variables, reason = "an enum can have no fields")]
-        impl $name {
-            /// Returns the number of the variant.
-            pub(crate) const fn tag(&self) -> u8 {
+        impl $crate::wire::Tagged for $name {
+            fn tag(&self) -> u8 {
                 match self {
                     $(Self::$variant { .. } => $tag,)+
                 }
             }
 
-            /// Writes the fields, without the number of the variant.
-            pub(crate) fn put_fields(&self, out: &mut impl $crate::wire::Output) {
+            fn put_fields(&self, out: &mut impl $crate::wire::Output) {
                 match self {
                     $(Self::$variant $({ $($field),+ $(, $($flag),+)? })? $(($value))? => {
                         $($($crate::wire::wire!(put $field, out $(, $codec)?);)+
@@ -95,8 +105,7 @@ macro_rules! wire {
                 }
             }
 
-            /// Reads the fields of the variant with this number.
-            pub(crate) fn read_fields(tag: u8, reader: &mut $crate::wire::Reader<'_>) -> Option<Self> {
+            fn read_fields(tag: u8, reader: &mut $crate::wire::Reader<'_>) -> Option<Self> {
                 match tag {
                     $($tag => {
                         $($(let $field = $crate::wire::wire!(read reader $(, $codec)?);)+
@@ -111,13 +120,13 @@ macro_rules! wire {
 
         impl $crate::wire::Wire for $name {
             fn put(&self, out: &mut impl $crate::wire::Output) {
-                out.bytes(&[self.tag()]);
-                self.put_fields(out);
+                out.bytes(&[$crate::wire::Tagged::tag(self)]);
+                $crate::wire::Tagged::put_fields(self, out);
             }
 
             fn read(reader: &mut $crate::wire::Reader<'_>) -> Option<Self> {
                 let tag = reader.u8()?;
-                Self::read_fields(tag, reader)
+                $crate::wire::Tagged::read_fields(tag, reader)
             }
         }
     };

@@ -9,7 +9,7 @@ use core::fmt::Write as _;
 
 const DOCUMENT: &str = include_str!("../../../docs/wire.md");
 /// The first parts of the names of the vectors. Each family has one test that checks all of its vectors.
-const FAMILIES: [&str; 8] = [
+const FAMILIES: [&str; 9] = [
     "kdf",
     "aead",
     "handshake",
@@ -17,6 +17,7 @@ const FAMILIES: [&str; 8] = [
     "messaging",
     "consensus",
     "status",
+    "locks",
     "relay",
 ];
 

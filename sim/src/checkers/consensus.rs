@@ -22,7 +22,8 @@ use crate::world::{NodeIndex, Process, World};
 use clocks::Clocks;
 use learners::Learners;
 use ledger::{Ledger, Moment, RareEvent, ReplicaDiff, Rules};
-use quorate_core::consensus::{Machine, Position, Replica, Term};
+use quorate_core::locks::{Service, Table};
+use quorate_core::raft::{Position, Replica, Snapshot, Term};
 use quorate_core::{
     AbandonReason, BootstrapRefusal, Config, Event, GroupId, Instant, NodeId, ReplicaId, Role,
 };
@@ -195,9 +196,10 @@ impl Consensus {
 
     /// Compares the replica of a process with its last observed state.
     fn check_replica(&mut self, world: &World, node: NodeIndex) -> Result<(), String> {
-        let Some(replica) = world.process(node).node().map(|node| node.replica()) else {
+        let Some(locks) = world.process(node).node().map(|node| node.locks()) else {
             return Ok(());
         };
+        let replica = locks.raft();
         let Some(observed) = self.observed.get_mut(node.0).and_then(Option::as_mut) else {
             return Ok(());
         };
@@ -214,7 +216,7 @@ impl Consensus {
                 observed.learners = Learners::default();
                 (observed.rounds, observed.newest_round) = (VecDeque::new(), None);
             }
-            let result = self.check_change(world, node, &before, summary, replica);
+            let result = self.check_change(world, node, &before, summary, locks);
             result.map_err(|message| format!("{message}; seen at {}", describe(world, node)))?;
         }
         if summary.leads() && self.groups.len() > 1 {
@@ -280,13 +282,13 @@ impl Consensus {
         node: NodeIndex,
         before: &ReplicaSummary,
         summary: ReplicaSummary,
-        replica: &Replica,
+        locks: &Service,
     ) -> Result<(), String> {
-        let process = world.process(node);
+        let (process, replica) = (world.process(node), locks.raft());
         let may_move = process.config.cluster_size == 0;
         check_replica_id(before, &summary, may_move)?;
         contact::check_vote(world, &self.observed, before, &summary)?;
-        let Some(view) = View::of(summary, replica) else {
+        let Some(view) = View::of(summary, locks) else {
             return Ok(());
         };
         ensure(process.config.role == Role::Voter, || {
@@ -298,7 +300,8 @@ impl Consensus {
         };
         if !self.groups.contains_key(&view.group) {
             let snapshot = replica.log().and_then(|log| log.snapshot());
-            let inherited = snapshot.and_then(|snapshot| snapshot.machine());
+            let inherited =
+                snapshot.and_then(|snapshot| Table::restore(0, Snapshot::split(&snapshot.data)?.1));
             self.create(world, node, before, &view, inherited)?;
         }
         let Some(ledger) = self.groups.get_mut(&view.group) else {
@@ -399,7 +402,7 @@ impl Consensus {
         node: NodeIndex,
         before: &ReplicaSummary,
         view: &View<'_>,
-        inherited: Option<Machine>,
+        inherited: Option<Table>,
     ) -> Result<(), String> {
         let floor = before.floor;
         let config = &world.process(node).config;

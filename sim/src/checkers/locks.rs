@@ -25,8 +25,7 @@ use crate::observe::{Command, Observer, SimEvent};
 use crate::world::{NodeIndex, Process, World};
 use local_leases::{Judge, LocalLease};
 use queries::{Listing, Query, Subject};
-use quorate_core::consensus::Replica;
-use quorate_core::locks::Key;
+use quorate_core::locks::{Key, Service};
 use quorate_core::{
     Duration, Event, GroupId, Instant, LockEvent, LockId, LockRequest, LostReason, Node, ReplicaId, Role,
 };
@@ -337,14 +336,14 @@ impl Locks {
             }
         }
         let is_due = self.check_interval.is_due(world.now());
-        if let Some(replica) = serving(world.process(node)) {
+        if let Some(locks) = serving(world.process(node)) {
             let consensus = self.consensus.clone();
             let consensus = consensus.borrow();
             let judge = Judge::new(world, &consensus);
             let local_leases = self.clients.values().flat_map(|client| client.held.values());
-            judge.check_deadlines(node, replica, local_leases)?;
-            self.check_grants(&judge, node, replica, false)?;
-            self.check_waiters(world, node, replica)?;
+            judge.check_deadlines(node, locks, local_leases)?;
+            self.check_grants(&judge, node, locks, false)?;
+            self.check_waiters(world, node, locks)?;
         }
         if is_due {
             self.check_overdue(world)?;
@@ -358,8 +357,8 @@ impl Locks {
             let consensus = self.consensus.clone();
             let consensus = consensus.borrow();
             let judge = Judge::new(world, &consensus);
-            for (index, replica) in leaders {
-                self.check_grants(&judge, index, replica, true)?;
+            for (index, locks) in leaders {
+                self.check_grants(&judge, index, locks, true)?;
             }
         }
         Ok(())
@@ -369,19 +368,19 @@ impl Locks {
         &mut self,
         judge: &Judge<'_>,
         node: NodeIndex,
-        replica: &Replica,
+        locks: &Service,
         all: bool,
     ) -> Result<(), String> {
-        let (Some(group), Some(machine)) = (replica.group(), replica.machine()) else {
+        let Some(group) = locks.raft().group() else {
             return Ok(());
         };
         let checked = self.checked_tokens.entry(group).or_default();
-        if machine.counter == *checked && !all {
+        if locks.table().last_token() == *checked && !all {
             return Ok(());
         }
-        let checked_before = std::mem::replace(checked, machine.counter);
+        let checked_before = std::mem::replace(checked, locks.table().last_token());
         let is_reported = |token| self.reported_tokens.contains(&(group, token));
-        judge.check_first_lease(node, replica, if all { 0 } else { checked_before }, is_reported)
+        judge.check_first_lease(node, locks, if all { 0 } else { checked_before }, is_reported)
     }
 
     /// Writes to the resource of each lock that a process holds. An application may do so at any time, also when it
@@ -397,10 +396,10 @@ impl Locks {
     }
 }
 
-/// Returns the replica of a process if it leads and answers lock requests.
-fn serving(process: &Process) -> Option<&Replica> {
-    let replica = process.node()?.replica();
-    replica.leadership()?.leases().is_serving().then_some(replica)
+/// Returns the lock service of a process if it leads and answers lock requests.
+fn serving(process: &Process) -> Option<&Service> {
+    let locks = process.node()?.locks();
+    locks.leases().map(|_| locks)
 }
 
 /// Returns the length of a lease on the clock of its client, counted from when the request was sent.

@@ -2,7 +2,7 @@
 
 mod locks;
 
-use quorate_core::consensus::{Index, Term};
+use quorate_core::raft::{Index, Term};
 
 /// Behaviour of the wall clock between the creation of two groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

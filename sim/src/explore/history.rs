@@ -1,7 +1,7 @@
 //! The true history of all groups and locks, which no process knows, and the rules that it must satisfy.
 
 use super::process::{Effects, Grant, Process, Tick, entry_name, group_name, name};
-use quorate_core::consensus::{Entry, Index, Replica, Term};
+use quorate_core::raft::{Entry, Index, Replica, Term};
 use quorate_core::{GroupId, ReplicaId};
 
 /// Used part of the bounds.
@@ -83,7 +83,7 @@ impl History {
     /// # Errors
     /// A description of the violated rule.
     pub(super) fn record(&mut self, process: &Process, effects: &Effects) -> Result<(), String> {
-        self.record_group(&process.replica, effects)?;
+        self.record_group(process.raft(), effects)?;
         for &token in &effects.new_leases {
             if token <= self.highest_token {
                 return Err(format!(
@@ -322,7 +322,7 @@ impl GroupHistory {
 /// # Errors
 /// A description of the violated rule.
 pub(super) fn check_pair(a: &Process, b: &Process) -> Result<(), String> {
-    check_logs(&a.replica, &b.replica)?;
+    check_logs(a, b)?;
     if let [first, second, ..] = a.leases.iter().chain(&b.leases).collect::<Vec<_>>()[..] {
         return Err(format!(
             "{} and {} have local leases at the same time, with token {} of {} and token {} of {}",
@@ -339,7 +339,9 @@ pub(super) fn check_pair(a: &Process, b: &Process) -> Result<(), String> {
 
 /// Checks that logs match: if two entries have the same index and term, they and all earlier entries are equal.
 /// Replicas that have applied the same number of entries must have equal state machines.
-fn check_logs(a: &Replica, b: &Replica) -> Result<(), String> {
+fn check_logs(a: &Process, b: &Process) -> Result<(), String> {
+    let same_table = a.locks.table() == b.locks.table();
+    let (a, b) = (a.raft(), b.raft());
     let (Some(left), Some(right)) = (a.log(), b.log()) else {
         return Ok(());
     };
@@ -365,7 +367,7 @@ fn check_logs(a: &Replica, b: &Replica) -> Result<(), String> {
             ));
         }
     }
-    if a.commit() == b.commit() && a.machine() != b.machine() {
+    if a.commit() == b.commit() && (a.machine() != b.machine() || !same_table) {
         return Err(format!(
             "{} and {} have applied {} entries of {group} each, but their state machines differ",
             replica_ids.0,

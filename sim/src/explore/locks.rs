@@ -2,8 +2,7 @@
 
 use super::process::{Effects, LocalLease, Process, Tick};
 use bytes::Bytes;
-use quorate_core::consensus::Output;
-use quorate_core::locks::{ClientOutput, Key, LockError, LockEvent, LockReply, LockSpec, LostReason};
+use quorate_core::locks::{Actions, Key, LockCall, LockError, LockEvent, LockReply, LockSpec, LostReason};
 use quorate_core::{Duration, GroupId, Instant, ReplicaId};
 
 /// Length of a tick in true time.
@@ -43,7 +42,7 @@ pub(super) enum LockAction {
 
 impl Process {
     fn drift(&self) -> u16 {
-        self.replica.rules().limits.drift_permille
+        self.locks.limits().drift_permille
     }
 
     pub(super) fn leader_clock(&self, now: Tick) -> Instant {
@@ -54,55 +53,57 @@ impl Process {
         holder_clock(now, self.drift())
     }
 
-    /// Lets the client act, and sends its calls to `leader`.
+    /// Lets the client act, and returns its calls to `leader`.
     pub(super) fn run_client(
         &mut self,
         now: Tick,
         action: LockAction,
         leader: (GroupId, ReplicaId),
-        out: &mut Output,
         effects: &mut Effects,
-    ) {
-        let (clock, at) = (self.holder_clock(now), self.leader_clock(now));
-        let mut output = ClientOutput::default();
+    ) -> Vec<LockCall> {
+        let clock = self.holder_clock(now);
+        let mut actions = Actions::default();
         self.client.set_leader(clock, Some(leader));
         match (action, self.lock) {
             (LockAction::Lock, None) => {
-                let spec = spec(self.replica.rules().limits.max_ttl);
+                let spec = spec(self.locks.limits().max_ttl);
                 self.lock = self.client.acquire(clock, spec, None).ok();
             }
             (LockAction::Release, Some(lock)) => {
                 // A lock that the client no longer knows needs no release.
-                let _unknown = self.client.release(clock, lock, &mut output);
+                let _unknown = self.client.release(clock, lock, &mut actions);
             }
             _ => {}
         }
-        self.client.handle_timeout(clock, &mut output);
-        self.handle_events(&output.events);
+        self.client.handle_timeout(clock, &mut actions);
+        self.handle_events(&actions.events);
         self.update_leases(now, leader.0, effects);
-        for call in output.calls {
-            self.replica.send_lock_call(at, leader.0, leader.1, call, out);
-        }
+        actions.calls
     }
 
-    /// Passes replies to the client.
-    pub(super) fn deliver_replies(&mut self, now: Tick, out: &mut Output, effects: &mut Effects) {
-        let clock = self.holder_clock(now);
-        for (group, reply) in out.replies.drain(..) {
-            let mut output = ClientOutput::default();
-            self.client.handle_reply(clock, group, &reply, &mut output);
-            self.handle_events(&output.events);
-            self.update_leases(now, group, effects);
-        }
+    /// Passes a reply to the client.
+    pub(super) fn handle_reply(
+        &mut self,
+        now: Tick,
+        group: GroupId,
+        reply: &LockReply,
+        effects: &mut Effects,
+    ) {
+        self.locks.record_token(reply.granted_token().unwrap_or(0));
+        let mut actions = Actions::default();
+        self.client
+            .handle_reply(self.holder_clock(now), group, reply, &mut actions);
+        self.handle_events(&actions.events);
+        self.update_leases(now, group, effects);
     }
 
     /// Ends the local leases before the replica abandons its group.
     pub(super) fn abandon_group(&mut self, now: Tick) {
-        let mut output = ClientOutput::default();
+        let mut actions = Actions::default();
         let clock = self.holder_clock(now);
         self.client
-            .abandon_group(clock, LostReason::Abandoned, &mut output);
-        self.handle_events(&output.events);
+            .abandon_group(clock, LostReason::Abandoned, &mut actions);
+        self.handle_events(&actions.events);
         let held: Vec<u64> = self.client.held().map(|(_, _, token, _)| token).collect();
         self.leases.retain(|lease| held.contains(&lease.token));
     }
@@ -163,7 +164,7 @@ impl Process {
     /// Whether a lock timer of this leader is due.
     pub(super) fn has_due_locks(&self, now: Tick) -> bool {
         let clock = self.leader_clock(now);
-        self.replica.locks_timeout().is_some_and(|at| at <= clock)
+        self.locks.poll_timeout().is_some_and(|at| at <= clock)
     }
 
     /// Returns the group that granted the lock which this process holds.
@@ -173,9 +174,7 @@ impl Process {
 
     /// Whether this process leads the group and answers clients.
     pub(super) fn serves(&self, group: GroupId) -> bool {
-        let leadership = self.replica.leadership();
-        self.replica.group() == Some(group)
-            && leadership.is_some_and(|leadership| leadership.leases().is_serving())
+        self.raft().group() == Some(group) && self.locks.leases().is_some()
     }
 
     /// Checks that the deadline of this leader covers the holder's local lease. No other process can get the lock
@@ -184,12 +183,12 @@ impl Process {
     /// # Errors
     /// If the local lease ends later.
     pub(super) fn check_deadlines(&self, holder: &Self) -> Result<(), String> {
-        let Some(leadership) = self.replica.leadership() else {
+        let Some(leases) = self.locks.leases() else {
             return Ok(());
         };
-        let group = self.replica.group();
+        let group = self.raft().group();
         for lease in holder.leases.iter().filter(|lease| Some(lease.group) == group) {
-            let deadline = leadership.leases().deadline(lease.token);
+            let deadline = leases.deadline(lease.token);
             let last = self.leader_clock(lease.until - 1);
             if deadline.is_none_or(|deadline| deadline <= last) {
                 return Err(format!(

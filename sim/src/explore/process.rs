@@ -1,9 +1,9 @@
 //! One process of the search, and its acts.
 
 use super::locks::{LockAction, granted};
-use quorate_core::consensus::{Command, Entry, Envelope, Hints, Message, Output, Replica, Role, Rules, Term};
-use quorate_core::locks::{Change, Client, LockId, LockReply};
-use quorate_core::{GroupId, NodeId, ReplicaId, WallTime};
+use quorate_core::locks::{Actions, Change, Client, LockId, LockLimits, LockMessage, LockReply, Service};
+use quorate_core::raft::{Command, Entry, Envelope, Hints, Message, Replica, Role, Rules, Term};
+use quorate_core::{GroupId, Instant, NodeId, ReplicaId, WallTime};
 
 /// Time in ticks of the search.
 pub(super) type Tick = u8;
@@ -21,6 +21,30 @@ pub(super) fn node(number: u8) -> NodeId {
 /// Returns the position of a process in the order of starts.
 pub(super) fn number_of(node: NodeId) -> u8 {
     node.to_bytes()[0]
+}
+
+/// A message between two processes.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Frame {
+    Raft(Envelope),
+    Lock(Envelope<LockMessage>),
+}
+
+impl Frame {
+    pub(super) const fn header(&self) -> Envelope<()> {
+        let (Self::Raft(Envelope { group, from, to, .. }) | Self::Lock(Envelope { group, from, to, .. })) =
+            *self;
+        Envelope {
+            group,
+            from,
+            to,
+            message: (),
+        }
+    }
+
+    pub(super) const fn is_call(&self) -> bool {
+        matches!(self, Self::Lock(envelope) if matches!(envelope.message, LockMessage::Call(_)))
+    }
 }
 
 /// A valid local lease.
@@ -71,7 +95,7 @@ pub(super) enum Action {
 #[derive(Debug)]
 pub(super) enum Target<'a> {
     None,
-    Message(&'a Envelope),
+    Message(&'a Frame),
     Leader(GroupId, ReplicaId, Term),
     Peer(ReplicaId),
 }
@@ -79,7 +103,7 @@ pub(super) enum Target<'a> {
 /// Effects of an act.
 #[derive(Debug, Default)]
 pub(super) struct Effects {
-    pub(super) sends: Vec<Envelope>,
+    pub(super) sends: Vec<Frame>,
     pub(super) grants: Vec<Grant>,
     pub(super) created: bool,
     /// Tokens of local leases that began.
@@ -89,7 +113,7 @@ pub(super) struct Effects {
 /// A process: its replica, its lock client and its local leases.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Process {
-    pub(super) replica: Replica,
+    pub(super) locks: Service,
     pub(super) client: Client,
     /// The lock that the client waits for or holds.
     pub(super) lock: Option<LockId>,
@@ -99,11 +123,16 @@ pub(super) struct Process {
 }
 
 impl Process {
-    pub(super) fn new(rules: Rules, number: u8, eligible: bool) -> Self {
+    pub(super) fn new((rules, limits): (Rules, LockLimits), number: u8, eligible: bool) -> Self {
         let mut client = Client::default();
-        client.apply_settings(rules.limits.max_ttl, rules.limits.drift_permille, false);
+        client.apply_settings(limits.max_ttl, limits.drift_permille, false);
         Self {
-            replica: Replica::new(rules, node(number), eligible),
+            locks: Service::new(
+                Replica::new(rules, node(number), eligible),
+                limits,
+                Instant::ZERO,
+                WallTime::default(),
+            ),
             client,
             lock: None,
             last_leader: None,
@@ -111,99 +140,158 @@ impl Process {
         }
     }
 
+    pub(super) const fn raft(&self) -> &Replica {
+        self.locks.raft()
+    }
+
     pub(super) fn id(&self) -> ReplicaId {
-        self.replica.id()
+        self.raft().id()
     }
 
     pub(super) fn leads(&self) -> bool {
-        self.replica.leadership().is_some()
+        self.raft().leadership().is_some()
     }
 
     /// Whether this process leads an open group, as far as it knows.
     pub(super) fn grants(&self) -> bool {
-        self.leads() && self.replica.machine().is_some_and(|machine| machine.open)
+        self.leads() && self.raft().machine().is_some_and(|machine| machine.open)
     }
 
     /// Whether the client may send calls to this leader. It never returns to a leader of an earlier term. Otherwise
     /// it would send the same calls again and again, and the search would not end.
     pub(super) fn may_send_to(&self, leader: &Self) -> bool {
-        let (group, term) = (leader.replica.group(), leader.replica.term());
+        let (group, term) = (leader.raft().group(), leader.raft().term());
         let same_group = self.last_leader.filter(|&(before, _)| group == Some(before));
         leader.leads() && same_group.is_none_or(|(_, before)| before <= term)
     }
 
     pub(super) fn perform(&mut self, now: Tick, action: Action, target: &Target<'_>) -> Effects {
         let clock = self.leader_clock(now);
-        let mut out = Output::default();
+        let mut actions = Actions::default();
         let mut effects = Effects::default();
         match (action, target) {
-            (Action::Read(_), Target::Message(envelope)) => {
+            (Action::Read(_), Target::Message(Frame::Raft(envelope))) => {
                 // The most permissive hints: each replica with an empty log votes for every bootstrap candidate,
                 // and contact with a leader is no reason to refuse a vote.
                 let hints = Hints {
                     fresh: true,
                     leader_contact: false,
                 };
-                self.replica.receive(clock, envelope, hints, &mut out);
-                // Another leader sent this reply. Replies that are in `out` further below are from this replica to
-                // itself.
-                if let Message::LockReply(_) = envelope.message {
-                    self.deliver_replies(now, &mut out, &mut effects);
-                }
+                self.locks.receive(clock, envelope, hints, &mut actions);
             }
-            (Action::StartBootstrap, _) => {
-                self.replica.start_bootstrap();
+            (Action::Read(_), Target::Message(Frame::Lock(envelope))) => {
+                self.route(now, envelope.clone(), &mut actions, &mut effects)
             }
             (Action::CreateGroup(micros), _) => {
                 let wall = WallTime::from_unix_micros(EPOCH_MICROS + u64::from(micros));
-                effects.created = self.replica.create_group(clock, wall, &mut out).is_ok();
-            }
-            (Action::Campaign, _) => {
-                if self.leads() {
-                    self.replica.step_down();
-                }
-                self.replica.campaign(clock, &mut out);
-            }
-            (Action::Heartbeat, _) => {
-                self.replica.heartbeat(clock, &mut out);
-            }
-            (Action::Open, _) => {
-                self.replica.open(clock);
-            }
-            (Action::Learn(_), &Target::Peer(peer)) => self.replica.add_learner(peer, &mut out),
-            (Action::Fill(_), &Target::Peer(peer)) => {
-                self.replica.fill_seat(peer);
-            }
-            (Action::Empty(_), &Target::Peer(peer)) => {
-                self.replica.empty_seat(peer, &mut out);
+                effects.created = self.locks.create_group(clock, wall, &mut actions).is_ok();
             }
             (Action::Abandon, _) => {
                 // SAFETY (abandon): local leases end first.
                 self.abandon_group(now);
-                self.replica.abandon();
+                self.locks.drive(clock, &mut actions, |raft, _| raft.abandon());
             }
-            (Action::Client { action, .. }, &Target::Leader(group, leader, term)) => {
+            (Action::Client { action, .. }, &Target::Leader(group, to, term)) => {
                 self.last_leader = Some((group, term));
-                self.run_client(now, action, (group, leader), &mut out, &mut effects);
+                for call in self.run_client(now, action, (group, to), &mut effects) {
+                    self.locks.record_call();
+                    let (from, message) = (self.id(), LockMessage::Call(call));
+                    self.route(
+                        now,
+                        Envelope {
+                            group,
+                            from,
+                            to,
+                            message,
+                        },
+                        &mut actions,
+                        &mut effects,
+                    );
+                }
             }
-            (Action::Due, _) => self.replica.locks_due(clock, &mut out),
+            (Action::Due, _) => self.locks.handle_timeout(clock, &mut actions),
             (Action::Wake(tick), _) => self.leases.retain(|lease| lease.until > tick),
-            _ => unreachable!("{action:?} has another kind of target"),
+            _ => self
+                .locks
+                .drive(clock, &mut actions, |raft, out| match (action, target) {
+                    (Action::StartBootstrap, _) => _ = raft.start_bootstrap(),
+                    (Action::Campaign, _) => {
+                        if raft.leadership().is_some() {
+                            raft.step_down();
+                        }
+                        raft.campaign(clock, out);
+                    }
+                    (Action::Heartbeat, _) => _ = raft.heartbeat(out),
+                    (Action::Open, _) => _ = raft.open(clock),
+                    (Action::Learn(_), &Target::Peer(peer)) => raft.add_learner(peer, out),
+                    (Action::Fill(_), &Target::Peer(peer)) => _ = raft.fill_seat(peer),
+                    (Action::Empty(_), &Target::Peer(peer)) => _ = raft.empty_seat(peer, out),
+                    _ => unreachable!("{action:?} has another kind of target"),
+                }),
         }
-        self.replica.flush(clock, &mut out);
-        effects.grants = grants(self.id(), &out);
-        self.deliver_replies(now, &mut out, &mut effects);
-        effects.sends = out.sends;
+        self.locks.drive(clock, &mut actions, Replica::flush);
+        for (to, reply) in std::mem::take(&mut actions.replies) {
+            let grant = granted(&reply).map(|(token, request)| Grant {
+                token,
+                owner: to,
+                request,
+            });
+            effects.grants.extend(grant);
+            let group = self.raft().group().expect("only a group replies");
+            let (from, message) = (self.id(), LockMessage::Reply(reply));
+            self.route(
+                now,
+                Envelope {
+                    group,
+                    from,
+                    to,
+                    message,
+                },
+                &mut actions,
+                &mut effects,
+            );
+        }
+        effects.sends.extend(actions.sends.into_iter().map(Frame::Raft));
         effects
+    }
+
+    /// Handles a lock message for this process, or sends it to another one.
+    fn route(
+        &mut self,
+        now: Tick,
+        envelope: Envelope<LockMessage>,
+        actions: &mut Actions,
+        effects: &mut Effects,
+    ) {
+        let Envelope { group, from, to, .. } = envelope;
+        match &envelope.message {
+            _ if to != self.id() => effects.sends.push(Frame::Lock(envelope)),
+            LockMessage::Call(call) => {
+                self.locks
+                    .handle_call(self.leader_clock(now), group, from, call, actions)
+            }
+            LockMessage::Reply(reply) => self.handle_reply(now, group, reply, effects),
+        }
     }
 
     /// Returns whether a message can never change this process again, so that the search can drop it. Returns
     /// `false` if this is not obvious.
-    pub(super) fn can_drop(&self, envelope: &Envelope) -> bool {
-        let replica = &self.replica;
-        let Envelope { group, from, .. } = *envelope;
+    pub(super) fn can_drop(&self, frame: &Frame) -> bool {
+        let replica = self.raft();
+        let Envelope { group, from, .. } = frame.header();
         // A replica joins at most one group, and never leaves it.
         let in_other_group = replica.group().is_some_and(|own_group| own_group != group);
+        let envelope = match frame {
+            Frame::Raft(envelope) => envelope,
+            Frame::Lock(envelope) => {
+                return match &envelope.message {
+                    LockMessage::Call(_) => in_other_group,
+                    LockMessage::Reply(reply) => {
+                        matches!(reply, LockReply::Elsewhere | LockReply::Revoked { .. })
+                    }
+                };
+            }
+        };
         match envelope.message {
             Message::BootstrapRequest => return replica.group().is_some() || !replica.is_eligible(),
             Message::BootstrapVote { .. } => {
@@ -213,16 +301,12 @@ impl Process {
                     None => true,
                 };
             }
-            Message::LockCall(_) => return in_other_group,
-            Message::LockReply(ref reply) => {
-                return matches!(reply, LockReply::Elsewhere | LockReply::Revoked { .. });
-            }
             _ => {}
         }
         if in_other_group || !replica.is_eligible() {
             return true;
         }
-        let (Some(role), Some(term)) = (replica.role(), term_of(&envelope.message)) else {
+        let (Some(role), Some(term)) = (replica.role(), envelope.message.term()) else {
             return false;
         };
         // Terms never fall, and a replica is a candidate or leader at most once in each term.
@@ -251,12 +335,12 @@ impl Process {
     /// Most such messages never matter again. The search loses two kinds of late refusals. A request of an old term
     /// is refused once, and not again in each later term. And a reply that logs do not match is dropped when they
     /// are known to match.
-    pub(super) fn can_drop_answered(&self, envelope: &Envelope) -> bool {
-        let replica = &self.replica;
-        if let Message::LockReply(_) = envelope.message {
-            // The client does not know the lock, or already has a local lease of at least this length.
-            return true;
-        }
+    pub(super) fn can_drop_answered(&self, frame: &Frame) -> bool {
+        let replica = self.raft();
+        let Frame::Raft(envelope) = frame else {
+            // The client does not know the lock of a reply, or already has a local lease of at least this length.
+            return !frame.is_call();
+        };
         if replica.group() != Some(envelope.group) {
             return false;
         }
@@ -280,36 +364,6 @@ impl Process {
     }
 }
 
-/// Returns the grants in the replies of this replica, to others and to itself.
-fn grants(own_id: ReplicaId, out: &Output) -> Vec<Grant> {
-    let others = out.sends.iter().filter_map(|envelope| match envelope.message {
-        Message::LockReply(ref reply) => Some((envelope.to, reply)),
-        _ => None,
-    });
-    let own = out.replies.iter().map(|(_, reply)| (own_id, reply));
-    let grant = |(owner, reply)| {
-        granted(reply).map(|(token, request)| Grant {
-            token,
-            owner,
-            request,
-        })
-    };
-    others.chain(own).filter_map(grant).collect()
-}
-
-/// Returns the term of a message inside a group.
-fn term_of(message: &Message) -> Option<Term> {
-    match *message {
-        Message::RequestVote { term, .. }
-        | Message::Vote { term, .. }
-        | Message::Append { term, .. }
-        | Message::AppendReply { term, .. }
-        | Message::Snapshot { term, .. }
-        | Message::SnapshotReply { term, .. } => Some(term),
-        _ => None,
-    }
-}
-
 /// Formats a replica as a letter for its process, in the order of starts, and its generation.
 pub(super) fn name(replica_id: ReplicaId) -> String {
     let letter = char::from(b'a' + number_of(replica_id.node) % 26);
@@ -330,23 +384,29 @@ pub(super) fn entry_name(entry: &Entry) -> String {
             format!("Bootstrap[{}]", seats.join(" "))
         }
         Command::Noop => "Noop".to_owned(),
-        Command::Seat(quorate_core::consensus::SeatChange::Fill(replica_id)) => {
+        Command::Seat(quorate_core::raft::SeatChange::Fill(replica_id)) => {
             format!("Fill[{}]", name(*replica_id))
         }
-        Command::Seat(quorate_core::consensus::SeatChange::Empty(replica_id)) => {
+        Command::Seat(quorate_core::raft::SeatChange::Empty(replica_id)) => {
             format!("Empty[{}]", name(*replica_id))
         }
         Command::Open => "Open".to_owned(),
         Command::Close => "Close".to_owned(),
-        Command::Lock(Change::Acquire { owner, request, .. }) => {
-            format!("Acquire[{} #{request}]", name(*owner))
-        }
-        Command::Lock(change) => format!("{change:?}"),
+        Command::Data(data) => match Change::from_entry(data).expect("a leader has encoded it") {
+            Change::Acquire { owner, request, .. } => {
+                format!("Acquire[{} #{request}]", name(owner))
+            }
+            change => format!("{change:?}"),
+        },
     };
     format!("{text}@{}", entry.term)
 }
 
-pub(super) fn message_name(envelope: &Envelope) -> String {
+pub(super) fn message_name(frame: &Frame) -> String {
+    let envelope = match frame {
+        Frame::Raft(envelope) => envelope,
+        Frame::Lock(envelope) => return format!("{:?} ({})", envelope.message, group_name(envelope.group)),
+    };
     let text = match &envelope.message {
         Message::Append {
             term,

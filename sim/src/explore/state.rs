@@ -7,9 +7,9 @@ use super::config::{Config, Wall};
 use super::history::{History, StepCounts, check_pair};
 use super::locks::{LockAction, millis};
 use super::pool::{Memo, Pool};
-use super::process::{Action, Effects, Process, Target, Tick};
-use quorate_core::consensus::{Envelope, Message, Output, Rules};
+use super::process::{Action, Effects, Frame, Process, Target, Tick};
 use quorate_core::locks::LockLimits;
+use quorate_core::raft::{Message, Rules};
 use quorate_core::{Duration, ReplicaId};
 
 /// Maximum number of hosts in a config.
@@ -67,10 +67,10 @@ pub(super) struct Space {
     config: Config,
     /// Bounds that the script has used.
     script_counts: StepCounts,
-    rules: Rules,
+    rules: (Rules, LockLimits),
     histories: Pool<History>,
     processes: Pool<Process>,
-    messages: Pool<Envelope>,
+    messages: Pool<Frame>,
     /// Sorted lists of messages: inboxes, and messages that are sent together. The first list is empty.
     lists: Pool<Vec<u32>>,
     replica_ids: Pool<ReplicaId>,
@@ -94,24 +94,25 @@ pub(super) struct Space {
 }
 
 /// Returns the settings that all replicas share.
-pub(super) const fn rules(config: &Config) -> Rules {
+pub(super) const fn rules(config: &Config) -> (Rules, LockLimits) {
     let max_ttl = millis(config.ttl);
-    Rules {
+    let rules = Rules {
         cluster_size: config.seats,
         surge: config.surge,
         allow_observers: config.observers > 0,
         grace: Duration::from_millis(max_ttl as u64 * (1000 + config.drift as u64) / 1000),
         log_limit: config.compact,
         snapshot_piece: 1024,
-        limits: LockLimits {
-            max_ttl,
-            drift_permille: config.drift,
-            waiter_ttl: millis(config.waiter_ttl),
-            max_waiters: 8,
-            max_locks: 8,
-            max_bytes: 1024,
-        },
-    }
+    };
+    let limits = LockLimits {
+        max_ttl,
+        drift_permille: config.drift,
+        waiter_ttl: millis(config.waiter_ttl),
+        max_waiters: 8,
+        max_locks: 8,
+        max_bytes: 1024,
+    };
+    (rules, limits)
 }
 
 impl Space {
@@ -209,13 +210,12 @@ impl Space {
             }
             if may_copy {
                 let calls = self.lists.get(effective_messages).iter().copied();
-                let calls = calls
-                    .filter(|&message| matches!(self.messages.get(message).message, Message::LockCall(_)));
+                let calls = calls.filter(|&message| self.messages.get(message).is_call());
                 steps.extend(calls.map(|message| Step::Copy(host, message)));
             }
             let mut push = |action| steps.push(Step::Action(host, action));
             let process = self.process(state, host);
-            let replica = &process.replica;
+            let replica = process.raft();
             if self.is_eligible(host) {
                 if replica.group().is_none() {
                     if may_bootstrap && bootstrap_hosts.contains(&host) {
@@ -262,7 +262,7 @@ impl Space {
                     .collect();
                 let learners: Vec<ReplicaId> = self
                     .process(state, host)
-                    .replica
+                    .raft()
                     .leadership()
                     .into_iter()
                     .flat_map(|leadership| leadership.peers())
@@ -326,7 +326,7 @@ impl Space {
                     return Ok(None);
                 }
                 let outcome = &self.outcomes[number as usize];
-                let replica = &self.processes.get(outcome.process).replica;
+                let replica = &self.processes.get(outcome.process).raft();
                 if replica.term() > self.config.terms || replica.last().index > self.config.log {
                     return Ok(None);
                 }
@@ -398,7 +398,7 @@ impl Space {
         let target = match action {
             Action::Read(message) => Target::Message(self.messages.get(message)),
             Action::Client { leader, .. } => {
-                let leader = &self.processes.get(leader).replica;
+                let leader = self.processes.get(leader).raft();
                 leader.group().map_or(Target::None, |group| {
                     Target::Leader(group, leader.id(), leader.term())
                 })
@@ -471,15 +471,13 @@ impl Space {
         }
         let receiver = self.processes.get(process);
         let may_matter = |&message: &u32| {
-            let envelope = self.messages.get(message);
-            let has_entries = matches!(
-                envelope.message,
-                Message::Append { .. } | Message::Snapshot { .. }
-            );
-            let is_done = receiver.can_drop(envelope)
-                && !(has_entries && self.config.second_groups)
-                && !self.config.plain;
-            self.is_addressed_to(envelope.to, receiver.id()) && !is_done
+            let frame = self.messages.get(message);
+            let is_log =
+                |message: &Message| matches!(message, Message::Append { .. } | Message::Snapshot { .. });
+            let has_entries = matches!(frame, Frame::Raft(envelope) if is_log(&envelope.message));
+            let is_done =
+                receiver.can_drop(frame) && !(has_entries && self.config.second_groups) && !self.config.plain;
+            self.is_addressed_to(frame.header().to, receiver.id()) && !is_done
         };
         let (old, new) = (self.lists.get(inbox), self.lists.get(sends));
         let messages = old.iter().chain(new).copied().filter(may_matter).collect();
@@ -491,7 +489,7 @@ impl Space {
     /// Removes a client's call, or the reply to it, after it was read. A leader stores each renewal that it reads.
     /// So the search would never end if calls could be read without limit.
     fn consume(&mut self, inbox: &mut u32, message: u32) {
-        if let Message::LockCall(_) | Message::LockReply(_) = self.messages.get(message).message {
+        if let Frame::Lock(_) = self.messages.get(message) {
             let messages = self.lists.get(*inbox).iter().copied();
             let rest = messages.filter(|&other| other != message).collect();
             *inbox = self.lists.intern(rest);
@@ -587,19 +585,18 @@ impl Space {
     /// Lets bootstrap candidates request votes from all replicas. Real candidates repeat these requests. So this
     /// only adds messages, and every other order of steps remains possible.
     fn repeat_bootstrap_requests(&mut self, state: &mut State) {
-        let mut out = Output::default();
+        let mut out = Vec::new();
         for host in 0..self.hosts() {
             for other in 0..self.hosts() {
                 let to = self.process(state, other).id();
                 self.process(state, host)
-                    .replica
+                    .raft()
                     .request_bootstrap_vote(to, &mut out);
             }
         }
         let sends = out
-            .sends
             .into_iter()
-            .map(|envelope| self.messages.intern(envelope));
+            .map(|envelope| self.messages.intern(Frame::Raft(envelope)));
         let sends = sorted(sends.collect());
         let sends = self.lists.intern(sends);
         self.send(state, sends);
@@ -630,7 +627,7 @@ impl Space {
             let newest = history.newest_term(group);
             let leads = |&other: &usize| {
                 let process = self.process(state, other);
-                process.serves(group) && process.replica.term() == newest
+                process.serves(group) && process.raft().term() == newest
             };
             let Some(leader) = (0..self.hosts()).find(leads) else {
                 continue;

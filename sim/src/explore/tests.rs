@@ -126,7 +126,7 @@ fn search_finds_violation_when_rule_is_left_out() {
 #[test]
 fn mismatching_logs_are_detected() {
     use process::{Action, Process, Target};
-    use quorate_core::consensus::{Envelope, Message};
+    use quorate_core::raft::{Envelope, Message};
     use quorate_core::{GroupId, ReplicaId};
     let rules = state::rules(&config("founding"));
     let creator = |voter: u8| {
@@ -141,7 +141,7 @@ fn mismatching_logs_are_detected() {
             to: process.id(),
             message: Message::BootstrapVote { floor: 0 },
         };
-        process.perform(0, Action::Read(0), &Target::Message(&vote));
+        process.perform(0, Action::Read(0), &Target::Message(&process::Frame::Raft(vote)));
         process.perform(0, Action::CreateGroup(1), &Target::None);
         process
     };

@@ -2,7 +2,7 @@
 
 use super::{LockPeriod, Recording};
 use crate::world::{NodeIndex, World};
-use quorate_core::consensus::Index;
+use quorate_core::raft::Index;
 use quorate_core::{GroupId, LockEvent, LockId};
 use std::collections::BTreeMap;
 
@@ -49,24 +49,19 @@ impl Recording {
 
     /// Records the changes in the table of a leader.
     pub(super) fn record_table(&mut self, world: &World, node: NodeIndex) {
-        let replica = world.process(node).node().map(|node| node.replica());
-        let leader_state = replica.and_then(|replica| {
-            Some((
-                replica.applied(),
-                replica.group()?,
-                replica.machine()?,
-                replica.leadership()?,
-            ))
-        });
-        let Some((applied, group, machine, leadership)) = leader_state else {
+        let Some(locks) = world.process(node).node().map(|node| node.locks()) else {
             return;
         };
+        let Some(machine) = locks.raft().machine().filter(|_| locks.leases().is_some()) else {
+            return;
+        };
+        let (applied, group) = (locks.raft().applied(), machine.bootstrap.group);
         let newest = self.open_periods.applied.entry(group).or_default();
-        if !leadership.leases().is_serving() || *newest >= applied {
+        if *newest >= applied {
             return;
         }
         *newest = applied;
-        let table = &machine.table;
+        let table = locks.table();
         // A group opens only when no lease of another group can still be valid.
         let is_released = |&(owner, token): &(GroupId, u64)| match owner == group {
             true => table.holder(token).is_none(),

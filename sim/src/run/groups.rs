@@ -4,7 +4,7 @@ use super::{CHECK_INTERVAL, recovery_bound};
 use crate::app::App;
 use crate::sim::Sim;
 use crate::world::{NodeIndex, Process, World};
-use quorate_core::consensus::Index;
+use quorate_core::raft::Index;
 use quorate_core::{Config, Duration, GroupId, NodeId, Role};
 
 /// Maximum number of bootstraps or elections that fail before one succeeds.
@@ -202,7 +202,7 @@ pub(super) fn leader_commit<A: App>(sim: &Sim<A>) -> Index {
         .map(quorate_core::Node::replica)
         .filter(|replica| replica.leadership().is_some());
     leaders
-        .map(quorate_core::consensus::Replica::commit)
+        .map(quorate_core::raft::Replica::commit)
         .max()
         .unwrap_or(0)
 }

@@ -5,7 +5,8 @@ use crate::app::{App, Recorder};
 use crate::fault::{FaultKind, Host};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World};
-use quorate_core::consensus::{Machine, Replica};
+use quorate_core::locks::Table;
+use quorate_core::raft::{Machine, Replica};
 use quorate_core::{
     Config, Duration, Event, Instant, LeaveReason, LockError, LockEvent, LockId, LockRequest, NodeId, Role,
 };
@@ -239,7 +240,12 @@ impl<A: App> Stage<A> {
         self.node_of(node).replica()
     }
 
-    /// Returns what the group of a node has decided.
+    /// Returns the lock table of a node.
+    pub fn table(&self, node: NodeIndex) -> &Table {
+        self.node_of(node).locks().table()
+    }
+
+    /// Returns the seats and the gate that the group of a node has decided.
     pub fn machine(&self, node: NodeIndex) -> StepResult<&Machine> {
         let machine = self.replica(node).machine();
         machine.ok_or_else(|| format!("{node} has no group"))
@@ -254,8 +260,7 @@ impl<A: App> Stage<A> {
     /// Returns the leader of an open group that answers clients.
     pub fn leader(&self) -> StepResult<NodeIndex> {
         let serves = |&node: &NodeIndex| {
-            let leadership = self.replica(node).leadership();
-            leadership.is_some_and(|it| it.leases().is_serving())
+            self.node_of(node).locks().leases().is_some()
                 && self.machine(node).is_ok_and(|machine| machine.open)
         };
         let leader = self.leaders().find(serves);
@@ -363,8 +368,7 @@ impl<A: App> Stage<A> {
 
     /// Returns the number of waiters for a lock in the leader's table.
     pub fn waiter_count(&self, key: &str) -> usize {
-        let machine = self.leader().and_then(|leader| self.machine(leader));
-        let lock = machine.ok().and_then(|machine| machine.table.lock(key));
+        let lock = self.leader().ok().and_then(|leader| self.table(leader).lock(key));
         lock.map_or(0, |lock| lock.waiting())
     }
 
@@ -415,14 +419,14 @@ impl<A: App> Stage<A> {
 
     /// Returns the tokens of a lock's holders in the leader's table.
     pub(crate) fn tokens(&self, key: &str) -> StepResult<Vec<u64>> {
-        let lock = self.machine(self.leader()?)?.table.lock(key);
+        let lock = self.table(self.leader()?).lock(key);
         let tokens = lock.into_iter().flat_map(|lock| lock.holders());
         Ok(tokens.map(|(token, _)| token).collect())
     }
 
     /// Returns the leader's token counter.
     pub(crate) fn counter(&self) -> StepResult<u64> {
-        Ok(self.machine(self.leader()?)?.counter)
+        Ok(self.table(self.leader()?).last_token())
     }
 
     /// Returns whether a granted lock was neither released nor lost.
@@ -448,8 +452,9 @@ impl<A: App> Stage<A> {
     pub(crate) fn await_cleanup(&mut self, key: &str, within: Duration) -> StepResult {
         let description = format!("{key} has no holder or waiter");
         self.wait_until(&description, within, |stage| {
-            let machine = stage.leader().and_then(|leader| stage.machine(leader));
-            machine.is_ok_and(|machine| machine.table.lock(key).is_none())
+            stage
+                .leader()
+                .is_ok_and(|leader| stage.table(leader).lock(key).is_none())
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Lock requests that are not granted yet.
 
 use super::{
-    Client, ClientOutput, Deadline, MAX_OPEN_REQUESTS, MAX_RESEND_AFTER, PendingAcquire, RESEND_AFTER,
+    Actions, Client, Deadline, MAX_OPEN_REQUESTS, MAX_RESEND_AFTER, PendingAcquire, RESEND_AFTER,
     UNANSWERED_AFTER,
 };
 use crate::base::{Duration, Instant, WallTime};
@@ -85,7 +85,7 @@ impl Client {
         all.min().unwrap_or(self.last_number + 1)
     }
 
-    pub(super) fn send_acquires(&mut self, now: Instant, out: &mut ClientOutput) {
+    pub(super) fn send_acquires(&mut self, now: Instant, out: &mut Actions) {
         let (sent_at, floor) = (now.as_nanos(), self.floor());
         let due = |acquire: &PendingAcquire| acquire.send_at <= now;
         if self.leader.is_none() || !self.acquires.values().any(due) {
@@ -161,7 +161,7 @@ impl Client {
     /// Ends the requests that no leader can answer, because there is no quorum. A request that waits continues until
     /// its deadline, because the quorum may return. So does any other one, unless it is `certain` that no further voters
     /// will be found.
-    pub fn quorum_missing(&mut self, now: Instant, error: LockError, certain: bool, out: &mut ClientOutput) {
+    pub fn quorum_missing(&mut self, now: Instant, error: LockError, certain: bool, out: &mut Actions) {
         let has_ended = |acquire: &PendingAcquire| acquire.ends_at().is_some_and(|at| at <= now);
         let fails = |acquire: &PendingAcquire| {
             !acquire.queued && ((certain && !acquire.spec.wait) || has_ended(acquire))
@@ -170,7 +170,7 @@ impl Client {
         self.rearm();
     }
 
-    pub(super) fn fail_requests(&mut self, now: Instant, error: LockError, out: &mut ClientOutput) {
+    pub(super) fn fail_requests(&mut self, now: Instant, error: LockError, out: &mut Actions) {
         self.fail_requests_if(now, error, |_| true, out);
     }
 
@@ -179,7 +179,7 @@ impl Client {
         now: Instant,
         error: LockError,
         fails: impl Fn(&PendingAcquire) -> bool,
-        out: &mut ClientOutput,
+        out: &mut Actions,
     ) {
         let requests: Vec<(u64, LockId)> = self
             .acquires

@@ -1,6 +1,6 @@
 //! Leases of held locks: their renewal and their end.
 
-use super::{Client, ClientOutput, Held};
+use super::{Actions, Client, Held};
 use crate::base::{Duration, GroupId, Instant};
 use crate::locks::call::LockCall;
 use crate::locks::codec::MAX_LIST;
@@ -48,7 +48,7 @@ impl Client {
     }
 
     /// **SAFETY (expiry)** Ends local leases on time, before any other work.
-    pub(super) fn expire_leases(&mut self, now: Instant, out: &mut ClientOutput) {
+    pub(super) fn expire_leases(&mut self, now: Instant, out: &mut Actions) {
         let due = self.due.iter().take_while(|&&(at, _)| at <= now);
         let due: Vec<u64> = due.map(|&(_, token)| token).collect();
         for token in due {
@@ -69,7 +69,7 @@ impl Client {
     }
 
     /// Renews the leases that are due, together with those that will be due soon.
-    pub(super) fn renew(&mut self, now: Instant, out: &mut ClientOutput) {
+    pub(super) fn renew(&mut self, now: Instant, out: &mut Actions) {
         let mut due = self.due.iter().take_while(|&&(at, _)| at <= now);
         if !due.any(|(_, token)| self.held.get(token).is_some_and(|held| held.renew_at <= now)) {
             return;

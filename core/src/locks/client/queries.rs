@@ -1,6 +1,6 @@
 //! Lists, revocations and watches: calls that do not change the locks and requests of this client.
 
-use super::{Client, ClientOutput, MAX_OPEN_REQUESTS, MAX_RESEND_AFTER, RESEND_AFTER};
+use super::{Actions, Client, MAX_OPEN_REQUESTS, MAX_RESEND_AFTER, RESEND_AFTER};
 use crate::base::{Duration, Instant};
 use crate::locks::call::{LockCall, LockReply};
 use crate::locks::key::Key;
@@ -32,7 +32,7 @@ impl PendingQueries {
     }
 
     /// Sends the queries that are due, and fails those whose deadline has passed.
-    pub(super) fn send_due(&mut self, now: Instant, out: &mut ClientOutput) {
+    pub(super) fn send_due(&mut self, now: Instant, out: &mut Actions) {
         self.0.retain(|&request, query| {
             let timed_out = query.deadline.is_some_and(|deadline| deadline <= now);
             if timed_out {
@@ -60,7 +60,7 @@ impl PendingQueries {
     /// Ends all queries and watches, because the node leaves.
     ///
     /// Each watch reports a change. The application then lists the lock, and gets the error.
-    pub(super) fn end(&mut self, error: LockError, out: &mut ClientOutput) {
+    pub(super) fn end(&mut self, error: LockError, out: &mut Actions) {
         self.fail_all(error, out);
         self.0.clear();
     }
@@ -69,7 +69,7 @@ impl PendingQueries {
     ///
     /// Each watch reports a change. The application then lists the lock, and gets the error. Watches stay open in
     /// case the cluster accepts them again.
-    pub(super) fn fail_all(&mut self, error: LockError, out: &mut ClientOutput) {
+    pub(super) fn fail_all(&mut self, error: LockError, out: &mut Actions) {
         self.0.retain(|&request, query| {
             let (id, is_watch) = (LockId(request), query.deadline.is_none());
             query.last_version = None;
@@ -82,7 +82,7 @@ impl PendingQueries {
     }
 
     /// Cancels a query or a watch, and returns whether it was open. A watch ends without an event.
-    pub(super) fn cancel(&mut self, id: LockId, out: &mut ClientOutput) -> bool {
+    pub(super) fn cancel(&mut self, id: LockId, out: &mut Actions) -> bool {
         let query = self.0.remove(&id.0);
         if query.as_ref().is_some_and(|query| query.deadline.is_some()) {
             let error = LockError::Cancelled;
@@ -154,7 +154,7 @@ impl Client {
     }
 
     /// Handles the reply to an open query.
-    pub(super) fn handle_query_reply(&mut self, now: Instant, reply: &LockReply, out: &mut ClientOutput) {
+    pub(super) fn handle_query_reply(&mut self, now: Instant, reply: &LockReply, out: &mut Actions) {
         let open = &mut self.queries.0;
         match *reply {
             LockReply::Revoked {

@@ -1,6 +1,6 @@
 //! Releases and cancels that the leader has not acknowledged yet.
 
-use super::{Client, ClientOutput, Key, LockCall, LockId, MAX_RESEND_AFTER, PendingAcquire, RESEND_AFTER};
+use super::{Actions, Client, Key, LockCall, LockId, MAX_RESEND_AFTER, PendingAcquire, RESEND_AFTER};
 use crate::base::{Duration, Instant, Timers, WallTime};
 use crate::locks::codec::MAX_LIST;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -169,7 +169,7 @@ impl Client {
         self.releases.insert(now, token, key);
     }
 
-    pub(super) fn send_releases(&mut self, now: Instant, out: &mut ClientOutput) {
+    pub(super) fn send_releases(&mut self, now: Instant, out: &mut Actions) {
         let floor = self.floor();
         let mut released = Vec::new();
         for token in self.releases.take_due(now) {

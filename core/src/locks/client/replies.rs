@@ -2,7 +2,7 @@
 
 use super::acquires::keepalive_interval;
 use super::leases::two_thirds_after;
-use super::{Client, ClientOutput, Held};
+use super::{Actions, Client, Held};
 use crate::base::{Duration, GroupId, Instant, WallTime};
 use crate::locks::call::{Denial, LockReply};
 use crate::locks::key::Key;
@@ -10,7 +10,7 @@ use crate::locks::outcome::{LockError, LockEvent, LostReason};
 
 impl Client {
     /// Applies a reply of the leader of `group`.
-    pub fn handle_reply(&mut self, now: Instant, group: GroupId, reply: &LockReply, out: &mut ClientOutput) {
+    pub fn handle_reply(&mut self, now: Instant, group: GroupId, reply: &LockReply, out: &mut Actions) {
         match *reply {
             // After a move to another group, these replies of the earlier group do not count. The client repeats its
             // requests and releases until the current group answers.
@@ -119,7 +119,7 @@ impl Client {
     }
 
     /// Reports whether the run of a pending release is recorded, if it has one.
-    fn report_run(&self, token: u64, recorded: bool, out: &mut ClientOutput) {
+    fn report_run(&self, token: u64, recorded: bool, out: &mut Actions) {
         if let Some((id, _)) = self.releases.run(token) {
             out.events.push(LockEvent::RunFinished { id, recorded });
         }
@@ -131,7 +131,7 @@ impl Client {
     }
 
     /// Releases a lock that was granted for a run that has finished.
-    fn skip_run(&mut self, now: Instant, request: u64, token: u64, out: &mut ClientOutput) {
+    fn skip_run(&mut self, now: Instant, request: u64, token: u64, out: &mut Actions) {
         if let Some(acquire) = self.acquires.remove(&request) {
             self.release_token(now, token, Some(acquire.spec.key));
             let (id, error) = (acquire.id, LockError::RunFinished);
@@ -165,7 +165,7 @@ impl Client {
         token: u64,
         sent_at: u64,
         lease: u32,
-        out: &mut ClientOutput,
+        out: &mut Actions,
     ) {
         if self.held.contains_key(&token) {
             return self.extend_local_lease(now, group, token, sent_at, lease, out);
@@ -245,7 +245,7 @@ impl Client {
         token: u64,
         sent_at: u64,
         lease: u32,
-        out: &mut ClientOutput,
+        out: &mut Actions,
     ) {
         let Some(held) = self.held.get(&token) else { return };
         let sent_at = Instant::from_nanos(sent_at);
@@ -274,7 +274,7 @@ impl Client {
         out.events.push(LockEvent::Renewed { id, until });
     }
 
-    fn handle_denied(&mut self, now: Instant, request: u64, denial: Denial, out: &mut ClientOutput) {
+    fn handle_denied(&mut self, now: Instant, request: u64, denial: Denial, out: &mut Actions) {
         let Some(acquire) = self.acquires.get_mut(&request) else {
             return;
         };

@@ -1,6 +1,6 @@
 //! Held locks that are no longer renewed, because their holders have to stop.
 
-use super::{Client, ClientOutput, Held};
+use super::{Actions, Client, Held};
 use crate::base::{Instant, NodeId};
 use crate::locks::outcome::{LockError, LockEvent, LockId, LostReason};
 
@@ -23,7 +23,7 @@ impl Client {
     }
 
     /// Stops renewing a lock, and emits [`LockEvent::Stop`] so that its holder releases it.
-    pub(super) fn stop_holder(&mut self, token: u64, reason: LostReason, out: &mut ClientOutput) {
+    pub(super) fn stop_holder(&mut self, token: u64, reason: LostReason, out: &mut Actions) {
         let was_notified = |held: &Held| held.end_reason.is_some_and(|cause| cause != LostReason::Expired);
         if let Some(held) = self.held.get(&token).filter(|held| !was_notified(held)) {
             let (id, until) = (held.id, held.until);
@@ -45,7 +45,7 @@ impl Client {
     }
 
     /// Requests all holders to stop, and fails all requests. The node leaves when the locks are released.
-    pub fn leave(&mut self, now: Instant, out: &mut ClientOutput) {
+    pub fn leave(&mut self, now: Instant, out: &mut Actions) {
         for token in self.held_tokens() {
             self.stop_holder(token, LostReason::Leaving, out);
         }

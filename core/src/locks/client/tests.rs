@@ -50,14 +50,14 @@ fn client() -> Client {
     client
 }
 
-fn timeout(client: &mut Client, millis: u64) -> ClientOutput {
-    let mut out = ClientOutput::default();
+fn timeout(client: &mut Client, millis: u64) -> Actions {
+    let mut out = Actions::default();
     client.handle_timeout(at(millis), &mut out);
     out
 }
 
 fn handle_reply(client: &mut Client, millis: u64, reply: &LockReply) -> Vec<LockEvent> {
-    let mut out = ClientOutput::default();
+    let mut out = Actions::default();
     client.handle_reply(at(millis), group(), reply, &mut out);
     assert_eq!(out.calls, []);
     out.events
@@ -173,7 +173,7 @@ fn lock_is_at_risk_when_renewals_are_unanswered() {
     while let Some(next) = client.poll_timeout()
         && next < at(9900)
     {
-        let mut out = ClientOutput::default();
+        let mut out = Actions::default();
         client.handle_timeout(next, &mut out);
         events.extend(out.events);
     }
@@ -235,7 +235,7 @@ fn lease_from_queue_is_renewed_at_once() {
 #[test]
 fn local_lease_ends_before_release_is_sent() {
     let (mut released, id) = holder();
-    let mut out = ClientOutput::default();
+    let mut out = Actions::default();
     released.release(at(100), id, &mut out).unwrap();
     assert_eq!((released.held().count(), out.calls.len()), (0, 0));
     assert_eq!(out.events, [LockEvent::Released { id }]);
@@ -246,7 +246,7 @@ fn local_lease_ends_before_release_is_sent() {
     assert_eq!(released.release(at(100), id, &mut out), Err(LockError::UnknownId));
 
     let (mut abandoned, id) = holder();
-    let mut out = ClientOutput::default();
+    let mut out = Actions::default();
     abandoned.abandon_group(at(100), LostReason::Abandoned, &mut out);
     let (token, reason) = (101, LostReason::Abandoned);
     assert_eq!(out.events, [LockEvent::Lost { id, token, reason }]);
@@ -271,7 +271,7 @@ fn stop_holder(client: &mut Client, reason: LostReason) -> Vec<LockEvent> {
     if reason == LostReason::Revoked {
         return handle_reply(client, 100, &LockReply::Stop { tokens: vec![101] });
     }
-    let mut out = ClientOutput::default();
+    let mut out = Actions::default();
     client.leave(at(100), &mut out);
     out.events
 }
@@ -294,7 +294,7 @@ fn lock_is_released_when_its_holder_has_stopped() {
         // The reply to an earlier renewal does not move the end that the holder received.
         assert_eq!(handle_reply(&mut client, 5_000, &renewed(4_000, 10_000)), []);
         assert_eq!(client.set_ttl(at(5_000), id, 20_000), Err(LockError::UnknownId));
-        let mut out = ClientOutput::default();
+        let mut out = Actions::default();
         client.release(at(5_000), id, &mut out).unwrap();
         assert_eq!(out.events, [LockEvent::Released { id }]);
         let tokens = vec![101];
@@ -420,9 +420,7 @@ fn queued_requests_do_not_hold_floor_down() {
     ));
     // A cancelled request is not below the floor until the leader has acknowledged the cancel.
     handle_reply(&mut client, 204, &LockReply::Queued { request: 1 });
-    client
-        .release(at(205), second, &mut ClientOutput::default())
-        .unwrap();
+    client.release(at(205), second, &mut Actions::default()).unwrap();
     let floor = 2;
     assert!(
         timeout(&mut client, 205)
@@ -498,12 +496,12 @@ fn watch_reports_each_version_once_until_cancelled() {
     assert_eq!(handle_reply(&mut client, 230, &watched(7)), changed);
     assert_eq!(client.poll_timeout(), Some(at(1230)));
     assert_eq!(timeout(&mut client, 1230).calls, [call]);
-    let mut out = ClientOutput::default();
+    let mut out = Actions::default();
     client.release(at(1240), id, &mut out).unwrap();
-    assert_eq!(out, ClientOutput::default());
+    assert_eq!(out, Actions::default());
     assert_eq!(handle_reply(&mut client, 1250, &watched(8)), []);
     assert_eq!(client.poll_timeout(), None);
-    let mut out = ClientOutput::default();
+    let mut out = Actions::default();
     assert_eq!(client.release(at(1260), id, &mut out), Err(LockError::UnknownId));
 }
 
@@ -514,7 +512,7 @@ fn lock_is_lost_when_released_after_lease_end() {
         let id = client.acquire(at(0), spec(10_000), None).unwrap();
         timeout(&mut client, 0);
         handle_reply(&mut client, 10, &granted(0, 10_000));
-        let mut out = ClientOutput::default();
+        let mut out = Actions::default();
         client.release(at(now), id, &mut out).unwrap();
         let (token, reason) = (101, LostReason::Expired);
         let event = match lost {
@@ -554,7 +552,7 @@ fn cancelled_queries_make_room_for_new_ones() {
     let list = |client: &mut Client| client.list(at(0), LockFilter::new(), None, at(5000));
     assert_eq!(list(&mut client), Err(LockError::TooManyRequests));
     for id in ids {
-        let mut out = ClientOutput::default();
+        let mut out = Actions::default();
         client.release(at(10), id, &mut out).unwrap();
         let error = LockError::Cancelled;
         assert_eq!(out.events, [LockEvent::Failed { id, error }]);

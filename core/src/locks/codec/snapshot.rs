@@ -62,14 +62,14 @@ impl Wire for Runs {
             }
             runs.record(key, run);
         }
-        (!runs.is_empty()).then_some(runs)
+        Some(runs)
     }
 }
 
-/// The replicas, locks and requests are in ascending order, so each table has only one encoding. The finished runs are
-/// not part of it: they follow only if there are any.
+/// The replicas, locks and requests are in ascending order, so each table has only one encoding.
 impl Wire for Table {
     fn put(&self, out: &mut impl Output) {
+        self.last_token.put(out);
         self.arrivals.put(out);
         put_count(self.locks.len(), out);
         for (key, lock) in &self.locks {
@@ -101,10 +101,12 @@ impl Wire for Table {
         }
         put_count(self.records.len(), out);
         self.records.iter().for_each(|record| record.put(out));
+        self.runs.put(out);
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
         let mut table = Self {
+            last_token: reader.u64()?,
             arrivals: reader.u64()?,
             ..Self::default()
         };
@@ -142,7 +144,15 @@ impl Wire for Table {
         for _ in 0..reader.u32()? {
             table.records.push_back(Record::read(reader)?);
         }
+        table.runs = Wire::read(reader)?;
         Some(table)
+    }
+}
+
+impl Table {
+    /// Decodes the table in a snapshot of the group with this token base. `None` if it is malformed.
+    pub fn restore(token_base: u64, data: &[u8]) -> Option<Self> {
+        Self::decode(data).filter(|table| table.last_token >= token_base)
     }
 }
 

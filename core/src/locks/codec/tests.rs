@@ -1,10 +1,12 @@
-//! Tests of the lock encoding. Whole frames, entries and snapshots are tested with the encoding of consensus.
+//! Tests of the lock encoding.
 
 use super::*;
-use crate::base::{NodeId, ReplicaId, WallTime};
+use crate::base::{GroupId, NodeId, ReplicaId, WallTime};
+use crate::locks::call::{Denial, LockCall, LockMessage, LockReply, LockSpec};
 use crate::locks::change::Change;
-use crate::locks::runs::Runs;
 use crate::locks::table::{Request, Table};
+use crate::raft::{Envelope, codec::put_envelope};
+use crate::wire::{Tagged as _, put_frame, vectors};
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::{format, vec};
@@ -51,7 +53,7 @@ fn list(g: &mut Gen) -> Vec<u64> {
     (0..len).map(|_| u64::arbitrary(g)).collect()
 }
 
-pub(crate) fn change(g: &mut Gen) -> Change {
+fn change(g: &mut Gen) -> Change {
     let (owner, request) = (replica_id(g), u64::arbitrary(g) % 8);
     let (token, floor) = (101 + u64::arbitrary(g) % 8, u64::arbitrary(g) % 4);
     match u8::arbitrary(g) % 15 {
@@ -99,7 +101,7 @@ fn due(g: &mut Gen) -> WallTime {
     WallTime::from_unix_micros(u64::arbitrary(g) % 8)
 }
 
-pub(crate) fn call(g: &mut Gen) -> LockCall {
+fn call(g: &mut Gen) -> LockCall {
     let (sent_at, request, token) = (u64::arbitrary(g), u64::arbitrary(g), u64::arbitrary(g));
     match u8::arbitrary(g) % 11 {
         10 => LockCall::AcquireRun {
@@ -197,7 +199,7 @@ fn denial(g: &mut Gen) -> Denial {
     }
 }
 
-pub(crate) fn reply(g: &mut Gen) -> LockReply {
+fn reply(g: &mut Gen) -> LockReply {
     let (sent_at, request, token) = (u64::arbitrary(g), u64::arbitrary(g), u64::arbitrary(g));
     match u8::arbitrary(g) % 14 {
         13 => LockReply::GrantedAfter {
@@ -253,12 +255,11 @@ pub(crate) fn reply(g: &mut Gen) -> LockReply {
 }
 
 /// Returns a table after random changes.
-pub(crate) fn table(g: &mut Gen) -> Table {
-    let mut table = Table::default();
-    let mut counter = 100;
+fn table(g: &mut Gen) -> Table {
+    let mut table = Table::new(100);
     for _ in 0..u8::arbitrary(g) % 24 {
         let open = u8::arbitrary(g) % 8 > 0;
-        table.apply(&change(g), open, &mut counter);
+        table.apply(&change(g), open);
     }
     table
 }
@@ -279,7 +280,7 @@ fn sample_spec() -> LockSpec {
 }
 
 /// Returns the changes, calls and replies that docs/wire.md shows as examples.
-pub(crate) fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
+fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
     let key = Key::new("jobs").unwrap();
     let (request, floor, token, sent_at, ttl) = (6, 5, 0x1002, 1 << 32, 20_000);
     let (by, node, at_once) = (owner.node, owner.node, true);
@@ -428,10 +429,9 @@ pub(crate) fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<Lock
 }
 
 fn sample_page(owner: ReplicaId) -> LockPage {
-    let mut table = Table::default();
-    let mut counter = 0x1000;
+    let mut table = Table::new(0x1000);
     for change in history(owner) {
-        table.apply(&change, true, &mut counter);
+        table.apply(&change, true);
     }
     let now = crate::base::Instant::from_millis(1000);
     let deadline = |_| Some(crate::base::Instant::from_millis(10_000));
@@ -440,7 +440,7 @@ fn sample_page(owner: ReplicaId) -> LockPage {
 }
 
 /// Returns changes that fill every part of a table.
-pub(crate) fn history(owner: ReplicaId) -> Vec<Change> {
+fn history(owner: ReplicaId) -> Vec<Change> {
     let acquire = |request, units| Change::Acquire {
         owner,
         request,
@@ -460,7 +460,7 @@ pub(crate) fn history(owner: ReplicaId) -> Vec<Change> {
 }
 
 /// Returns changes that leave a finished run.
-pub(crate) fn finished_run(owner: ReplicaId) -> [Change; 2] {
+fn finished_run(owner: ReplicaId) -> [Change; 2] {
     let acquire = Change::Acquire {
         owner,
         request: 1,
@@ -541,15 +541,36 @@ fn fault(table: &Table) -> Option<String> {
     (bytes != table.bytes()).then(|| format!("counts {} bytes of {bytes}", table.bytes()))
 }
 
+impl Arbitrary for Table {
+    fn arbitrary(g: &mut Gen) -> Self {
+        table(g)
+    }
+}
+
+impl Arbitrary for LockMessage {
+    fn arbitrary(g: &mut Gen) -> Self {
+        if bool::arbitrary(g) {
+            Self::Call(call(g))
+        } else {
+            Self::Reply(reply(g))
+        }
+    }
+}
+
+/// Returns whether the encoding of a value decodes to it, and no shorter part of it decodes at all.
+fn has_one_encoding<T: Wire + PartialEq>(value: &T) -> bool {
+    let data = value.encode();
+    T::decode(&data).as_ref() == Some(value) && (0..data.len()).all(|len| T::decode(&data[..len]).is_none())
+}
+
 quickcheck! {
     /// The holders never have more units than the lock, tokens rise, and the table counts its bytes correctly.
     /// Applying a change again, other than a grant, gives no further token.
     fn random_changes_keep_table_valid(changes: RandomChanges) -> Result<(), String> {
-        let mut table = Table::default();
-        let mut counter = 100;
+        let mut table = Table::new(100);
         for (change, open) in &changes.0 {
-            let before = counter;
-            let effects = table.apply(change, *open, &mut counter);
+            let before = table.last_token;
+            let effects = table.apply(change, *open);
             for effect in &effects {
                 if let crate::locks::Effect::Granted { token, .. } = effect
                     && *token <= before
@@ -560,24 +581,95 @@ quickcheck! {
             if let Some(fault) = fault(&table) {
                 return Err(fault);
             }
-            let (mut copy, mut copy_counter) = (table.clone(), counter);
-            let repeated = copy.apply(change, *open, &mut copy_counter);
-            if copy_counter != counter && !matches!(change, Change::Grant { .. }) {
+            let mut copy = table.clone();
+            let repeated = copy.apply(change, *open);
+            if copy.last_token != table.last_token && !matches!(change, Change::Grant { .. }) {
                 return Err(format!("{change:?} twice: {repeated:?}"));
             }
         }
         Ok(())
     }
 
-    fn tables_round_trip(changes: RandomChanges) -> bool {
-        let mut table = Table::default();
-        let mut counter = 100;
-        for (change, open) in &changes.0 {
-            table.apply(change, *open, &mut counter);
-        }
-        // A snapshot has the finished runs apart from the table, and only if there are any.
-        let runs = core::mem::take(&mut table.runs);
-        let is_same = runs.is_empty() || Runs::decode(&runs.encode()) == Some(runs);
-        is_same && Table::decode(&table.encode()) == Some(table)
+    fn tables_round_trip(table: Table) -> bool {
+        has_one_encoding(&table)
     }
+
+    fn messages_round_trip(message: LockMessage) -> bool {
+        has_one_encoding(&message)
+    }
+
+    fn changes_round_trip(changes: RandomChanges) -> bool {
+        changes.0.iter().all(|(change, _)| has_one_encoding(change))
+    }
+
+    /// After a change of one byte, a message is refused, or an honest sender could have written it.
+    fn damaged_messages_have_one_encoding(message: LockMessage, offset: usize, value: u8) -> bool {
+        let mut damaged = message.encode();
+        let offset = offset % damaged.len();
+        damaged[offset] = value;
+        LockMessage::decode(&damaged).is_none_or(|read| damaged.starts_with(&read.encode()))
+    }
+
+    fn damaged_tables_stay_above_their_base(table: Table, offset: usize) -> bool {
+        let mut damaged = table.encode();
+        let offset = offset % damaged.len();
+        damaged[offset] ^= 0x55;
+        Table::restore(100, &damaged).is_none_or(|table| table.last_token >= 100)
+    }
+}
+
+#[test]
+fn frames_match_the_documented_vectors() {
+    let [from, to, owner] = [(0xa1, 0), (0xb2, 1), (0xc3, 2)].map(|(byte, generation)| ReplicaId {
+        node: NodeId::from_bytes([byte; 16]),
+        generation,
+    });
+    let group = GroupId {
+        creator: from,
+        attempt: 3,
+    };
+    let frame = |message: LockMessage| {
+        let mut buf = Vec::new();
+        put_frame(&mut buf, message.tag(), |buf| {
+            put_envelope(
+                buf,
+                &Envelope {
+                    group,
+                    from,
+                    to,
+                    message,
+                },
+            )
+        });
+        buf
+    };
+    let table = |changes: &[Change]| {
+        let mut table = Table::new(0x1000);
+        changes.iter().for_each(|change| drop(table.apply(change, true)));
+        table.encode()
+    };
+    let (changes, calls, replies) = samples(owner);
+    vectors::check(
+        "locks",
+        &[
+            (
+                "locks.changes",
+                changes.iter().flat_map(Change::to_entry).collect(),
+            ),
+            (
+                "locks.calls",
+                calls.into_iter().map(LockMessage::Call).flat_map(frame).collect(),
+            ),
+            (
+                "locks.replies",
+                replies
+                    .into_iter()
+                    .map(LockMessage::Reply)
+                    .flat_map(frame)
+                    .collect(),
+            ),
+            ("locks.table", table(&history(owner))),
+            ("locks.table_run", table(&finished_run(owner))),
+        ],
+    );
 }

@@ -1,6 +1,8 @@
 //! Calls of clients, and the limits that apply to them.
 
-use super::{Deeds, LeaseContext, Leases, MAX_OPEN, MAX_REPLICAS_PER_NODE, MIN_TTL, Query, Receipt};
+use super::{
+    Actions, LeaseContext, Leases, LogState, MAX_OPEN, MAX_REPLICAS_PER_NODE, MIN_TTL, Query, Receipt,
+};
 use crate::base::{ReplicaId, WallTime};
 use crate::locks::call::{Denial, LockCall, LockReply, LockSpec};
 use crate::locks::change::Change;
@@ -12,23 +14,19 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 impl Leases {
-    /// Returns whether the leader has received a request before.
-    pub(crate) fn has_seen(&self, table: &Table, from: ReplicaId, request: u64) -> bool {
-        self.appended.contains_key(&(from, request))
-            || table.granted(from, request).is_some()
-            || table.waits_for(from, request).is_some()
-            || table.has_ended(from, request)
-    }
-
-    /// Handles a call of a client. `round` is the newest quorum round that has begun.
-    pub(crate) fn handle_call(
+    /// Handles a call of a client.
+    ///
+    /// Uncommitted entries cannot be compacted. So a full log takes no call that needs an entry, and the client
+    /// retransmits it. Renewals and keepalives still count, so leases and places in the queue do not expire.
+    pub(in crate::locks) fn handle_call(
         &mut self,
         cx: &LeaseContext<'_>,
         from: ReplicaId,
         call: &LockCall,
-        round: u64,
-        actions: &mut Deeds,
+        log: LogState,
+        actions: &mut Actions,
     ) {
+        let round = log.round;
         let receipt = |sent_at| Receipt {
             sent_at,
             received_at: cx.now,
@@ -49,8 +47,15 @@ impl Leases {
             } => {
                 if self.handle_retransmission(cx, from, request, receipt(sent_at), round, actions)
                     || request < floor
+                    || log.full
                 {
                     return;
+                }
+                if !log.open {
+                    let reason = Denial::NotOpen;
+                    return actions
+                        .replies
+                        .push((from, LockReply::Denied { request, reason }));
                 }
                 if let LockCall::AcquireRun { due, .. } = *call
                     && let Some(reason) = run_denial(cx, &spec.key, due)
@@ -86,7 +91,7 @@ impl Leases {
             LockCall::Raise { sent_at, token, ttl } => {
                 let lease = self.renew(cx, from, token, receipt(sent_at), true);
                 let is_settled = ttl <= lease || lease == 0 || ttl > cx.limits.max_ttl;
-                if is_settled {
+                if is_settled || log.full {
                     self.defer_renewal_reply(from, sent_at, [(token, lease)].into(), None, round);
                 } else {
                     // SAFETY (raise): a longer lease is promised only when it is committed.
@@ -94,6 +99,11 @@ impl Leases {
                     actions.changes.push(Change::Raise { owner, token, ttl });
                 }
             }
+            LockCall::Release { .. }
+            | LockCall::Finish { .. }
+            | LockCall::Cancel { .. }
+            | LockCall::Revoke { .. }
+                if log.full => {}
             LockCall::Release { ref tokens } => self.release(cx, from, tokens, actions),
             LockCall::Finish { token, ref key, due } => self.finish(cx, from, token, key, due, actions),
             LockCall::Cancel { request, floor } => self.cancel(cx, from, request, floor, actions),
@@ -134,7 +144,7 @@ impl Leases {
         floor: u64,
         spec: &LockSpec,
         receipt: Receipt,
-        actions: &mut Deeds,
+        actions: &mut Actions,
     ) {
         if let Some(reason) = self.denial(cx, from, request, floor, spec) {
             return actions
@@ -242,7 +252,7 @@ impl Leases {
         request: u64,
         receipt: Receipt,
         round: u64,
-        actions: &mut Deeds,
+        actions: &mut Actions,
     ) -> bool {
         if self.appended.contains_key(&(from, request)) {
             return true;
@@ -312,7 +322,7 @@ impl Leases {
         request: u64,
         token: u64,
         at_once: bool,
-        actions: &mut Deeds,
+        actions: &mut Actions,
     ) {
         let is_revocable = |holder: &Holder| at_once || !holder.revoked;
         if !cx.holder(token).is_some_and(is_revocable) || self.ended.contains_key(&token) {
@@ -330,7 +340,7 @@ impl Leases {
         }
     }
 
-    fn release(&mut self, cx: &LeaseContext<'_>, from: ReplicaId, tokens: &[u64], actions: &mut Deeds) {
+    fn release(&mut self, cx: &LeaseContext<'_>, from: ReplicaId, tokens: &[u64], actions: &mut Actions) {
         let mut released = Vec::new();
         for &token in tokens {
             match cx.holder(token) {
@@ -359,7 +369,7 @@ impl Leases {
         token: u64,
         key: &Key,
         due: WallTime,
-        actions: &mut Deeds,
+        actions: &mut Actions,
     ) {
         if cx.holder(token).is_none_or(|holder| holder.owner != from) {
             return actions.replies.push((from, cx.release(key, token)));
@@ -387,7 +397,7 @@ impl Leases {
         from: ReplicaId,
         request: u64,
         floor: u64,
-        actions: &mut Deeds,
+        actions: &mut Actions,
     ) {
         let is_appended = self.appended.contains_key(&(from, request));
         // An acquire beyond the same limit is not appended either, so there is no need to remember this cancel.

@@ -1,6 +1,6 @@
 //! Grants to waiters, and the leader's reactions to applied entries.
 
-use super::{Deeds, LeaseContext, Leases, Receipt};
+use super::{Actions, LeaseContext, Leases, Receipt};
 use crate::base::{NodeId, ReplicaId};
 use crate::locks::call::{Denial, LockReply};
 use crate::locks::change::{Change, Effect};
@@ -13,7 +13,7 @@ impl Leases {
     ///
     /// **SAFETY (failed owners)** A failed process may only be unreachable, and a lease is a promise. So the process
     /// keeps its locks and requests, also those that it gets before the entry is applied.
-    pub(crate) fn owner_failed(&self, cx: &LeaseContext<'_>, node: NodeId, actions: &mut Deeds) {
+    pub(crate) fn owner_failed(&self, cx: &LeaseContext<'_>, node: NodeId, actions: &mut Actions) {
         if cx.table.contains_node(node) && cx.table.is_idle(node) {
             actions.changes.push(Change::ForgetOwner { node });
         }
@@ -21,7 +21,7 @@ impl Leases {
 
     /// Frees the locks of a process that has left, and drops its requests. Its local leases ended before it sent
     /// LEAVE.
-    pub(crate) fn owner_left(&mut self, cx: &LeaseContext<'_>, node: NodeId, actions: &mut Deeds) {
+    pub(crate) fn owner_left(&mut self, cx: &LeaseContext<'_>, node: NodeId, actions: &mut Actions) {
         if !cx.table.contains_node(node) {
             return;
         }
@@ -38,17 +38,17 @@ impl Leases {
     }
 
     /// Sets whether the group grants locks. When it opens, waiters are granted.
-    pub(crate) fn set_open(&mut self, cx: &LeaseContext<'_>, open: bool, actions: &mut Deeds) {
+    pub(crate) fn set_open(&mut self, cx: &LeaseContext<'_>, open: bool, actions: &mut Actions) {
         let opens = open && !self.open;
         self.open = open;
-        if opens && self.is_serving() {
+        if opens {
             for (key, _) in cx.table.locks().filter(|(_, lock)| lock.waiting() > 0) {
                 self.grant_next(cx, key, actions);
             }
         }
     }
 
-    pub(super) fn grant_next_of(&mut self, cx: &LeaseContext<'_>, token: u64, actions: &mut Deeds) {
+    pub(super) fn grant_next_of(&mut self, cx: &LeaseContext<'_>, token: u64, actions: &mut Actions) {
         if let Some((key, _)) = cx.table.holder(token) {
             self.grant_next(cx, key, actions);
         }
@@ -58,7 +58,7 @@ impl Leases {
     ///
     /// **SAFETY (queue grants)** A grant counts from the last message of the waiter that this leader received in its
     /// term before it appended the grant. A waiter without such a message is not granted.
-    pub(super) fn grant_next(&mut self, cx: &LeaseContext<'_>, key: &Key, actions: &mut Deeds) {
+    pub(super) fn grant_next(&mut self, cx: &LeaseContext<'_>, key: &Key, actions: &mut Actions) {
         let Some(lock) = cx.table.lock(key).filter(|_| self.open) else {
             return;
         };
@@ -95,7 +95,7 @@ impl Leases {
     }
 
     /// Handles the effect of an applied entry of the leader's own term.
-    pub(crate) fn applied(&mut self, cx: &LeaseContext<'_>, effect: &Effect, actions: &mut Deeds) {
+    pub(crate) fn applied(&mut self, cx: &LeaseContext<'_>, effect: &Effect, actions: &mut Actions) {
         self.notify_watchers(cx, effect, actions);
         match *effect {
             Effect::Granted {
@@ -204,7 +204,7 @@ impl Leases {
         request: u64,
         token: u64,
         receipt: Option<Receipt>,
-        actions: &mut Deeds,
+        actions: &mut Actions,
     ) {
         let Some(holder) = cx.holder(token) else { return };
         let Some(receipt) = receipt else {

@@ -40,7 +40,6 @@ const WALL: WallTime = WallTime::from_unix_micros(1_750_000_000_000_000);
 struct Leader {
     leases: Leases,
     table: Table,
-    counter: u64,
     limits: LockLimits,
     round: u64,
     appended: VecDeque<Change>,
@@ -51,8 +50,7 @@ impl Leader {
     fn new(now: u64) -> Self {
         let mut leader = Self {
             leases: Leases::default(),
-            table: Table::default(),
-            counter: 100,
+            table: Table::new(100),
             limits: LockLimits::default(),
             round: 1,
             appended: VecDeque::new(),
@@ -63,8 +61,8 @@ impl Leader {
         leader
     }
 
-    fn with(&mut self, now: u64, act: impl FnOnce(&mut Leases, &LeaseContext<'_>, &mut Deeds)) {
-        let mut actions = Deeds::default();
+    fn with(&mut self, now: u64, act: impl FnOnce(&mut Leases, &LeaseContext<'_>, &mut Actions)) {
+        let mut actions = Actions::default();
         let cx = LeaseContext {
             now: at(now),
             wall: WALL.after(Duration::from_millis(now)),
@@ -83,13 +81,17 @@ impl Leader {
     /// Replaces the leader by a new one with the same table. Changes that are not applied are lost.
     fn serve(&mut self, now: u64) {
         self.appended.clear();
-        self.with(now, |leases, cx, _| leases.serve(cx));
+        self.with(now, |leases, cx, _| *leases = Leases::serve(cx, leases.open));
     }
 
     fn call(&mut self, now: u64, from: u8, call: &LockCall) {
-        let round = self.round;
+        let log = LogState {
+            round: self.round,
+            open: true,
+            full: false,
+        };
         self.with(now, |leases, cx, actions| {
-            leases.handle_call(cx, replica_id(from), call, round, actions)
+            leases.handle_call(cx, replica_id(from), call, log, actions)
         });
     }
 
@@ -128,7 +130,7 @@ impl Leader {
     /// Commits and applies all appended changes.
     fn commit(&mut self, now: u64) {
         while let Some(change) = self.appended.pop_front() {
-            for effect in self.table.apply(&change, true, &mut self.counter) {
+            for effect in self.table.apply(&change, true) {
                 self.with(now, |leases, cx, actions| leases.applied(cx, &effect, actions));
             }
         }

@@ -4,7 +4,7 @@
 //! it reports no changes, and the client repeats the watch at the next leader. Clients that need the exact state
 //! request a list.
 
-use super::{Deeds, LeaseContext, Leases};
+use super::{Actions, LeaseContext, Leases};
 use crate::base::{Duration, Instant, NodeId, ReplicaId};
 use crate::crypto::scramble;
 use crate::locks::call::LockReply;
@@ -31,7 +31,7 @@ impl Leases {
         from: ReplicaId,
         request: u64,
         key: &Key,
-        actions: &mut Deeds,
+        actions: &mut Actions,
     ) {
         let watch = (key.clone(), from, request);
         if !self.watches.contains_key(&watch) && self.watches.len() >= MAX_WATCHES {
@@ -47,7 +47,7 @@ impl Leases {
     }
 
     /// Notifies the clients that watch the changed lock.
-    pub(super) fn notify_watchers(&mut self, cx: &LeaseContext<'_>, effect: &Effect, actions: &mut Deeds) {
+    pub(super) fn notify_watchers(&mut self, cx: &LeaseContext<'_>, effect: &Effect, actions: &mut Actions) {
         if self.watches.is_empty() {
             return;
         }

@@ -30,8 +30,8 @@ fn acquire(table: &mut Table, node: u8, request: u64, key: &str, priority: u8, p
         floor: 0,
         spec: Arc::new(spec),
     };
-    let mut counter = 100 + table.tokens().max().unwrap_or(0);
-    table.apply(&change, true, &mut counter);
+    table.last_token = 100 + table.tokens().max().unwrap_or(0);
+    table.apply(&change, true);
 }
 
 /// Reads all pages, and returns a description of each row.
@@ -141,7 +141,6 @@ fn pages_contain_each_row_once_despite_changes() {
                 node: replica_id(seen[0]).node,
             },
             true,
-            &mut 1000,
         );
     }
     seen.sort_unstable();

@@ -25,20 +25,19 @@ fn spec(key: &str) -> LockSpec {
     }
 }
 
-/// A table with the token counter of its group.
+/// A table that is checked after each change.
 struct World {
     table: Table,
-    counter: u64,
 }
 
 impl World {
     fn new() -> Self {
-        let table = Table::default();
-        Self { table, counter: 100 }
+        let table = Table::new(100);
+        Self { table }
     }
 
     fn apply(&mut self, change: Change) -> Vec<Effect> {
-        let effects = self.table.apply(&change, true, &mut self.counter);
+        let effects = self.table.apply(&change, true);
         // A snapshot contains the whole table, after any change.
         let mut buf = Vec::new();
         self.table.put(&mut buf);
@@ -345,7 +344,7 @@ fn nothing_is_granted_while_group_is_closed() {
         owner: replica_id(2),
         request: 1,
     };
-    let closed = world.table.apply(&grant, false, &mut world.counter);
+    let closed = world.table.apply(&grant, false);
     assert!(matches!(closed[..], [Effect::NotGranted { .. }]));
     let acquire = Change::Acquire {
         owner: replica_id(3),
@@ -353,7 +352,7 @@ fn nothing_is_granted_while_group_is_closed() {
         floor: 0,
         spec: Arc::new(spec("b")),
     };
-    let closed = world.table.apply(&acquire, false, &mut world.counter);
+    let closed = world.table.apply(&acquire, false);
     assert!(matches!(
         closed[..],
         [Effect::Denied {

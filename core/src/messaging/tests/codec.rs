@@ -1,5 +1,6 @@
 use super::*;
 use crate::messaging::frame::{Begin, Head, LaneId, MAX_FRAGMENT, Ranges, ReplyStatus, Room};
+use crate::wire::Tagged as _;
 use crate::wire::put_frame;
 use crate::wire::vectors::check;
 use quickcheck::quickcheck;

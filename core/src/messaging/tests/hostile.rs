@@ -1,5 +1,6 @@
 use super::*;
 use crate::messaging::frame::{Begin, Head, LaneId, ReplyStatus};
+use crate::wire::Tagged as _;
 use quickcheck::quickcheck;
 
 /// Returns a receiver that is attacked over a valid session, and the epoch that it assigned to the attacker.

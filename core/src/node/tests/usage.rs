@@ -148,7 +148,7 @@ fn invent_owners(relayed: bool) -> (usize, Vec<&'static str>) {
     }
     run_from(&mut nodes, at(5_200), at(6_000));
     let follower = &nodes[follower].1;
-    let owners = follower.replica().machine().unwrap().table.owners().count();
+    let owners = follower.locks().table().owners().count();
     let usage = follower.usage();
     (owners, usage.exceeded().map(|row| row.name).collect())
 }

@@ -9,7 +9,7 @@ use super::view::{ReplicaRole, ReplicaSummary};
 use crate::checkers::ensure;
 use crate::checkers::truth::Truth;
 use crate::world::{NodeIndex, Process, World};
-use quorate_core::consensus::{Leadership, Progress, Replica, Seats};
+use quorate_core::raft::{Leadership, Progress, Replica, Seats};
 use quorate_core::{Config, Duration, Instant, Node, ReplicaId, Role};
 
 /// Tolerance for delays on a host without a fault.

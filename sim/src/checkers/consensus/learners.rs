@@ -6,7 +6,7 @@
 use crate::checkers::ensure;
 use crate::world::World;
 use quorate_core::ReplicaId;
-use quorate_core::consensus::{Leadership, Seats};
+use quorate_core::raft::{Leadership, Seats};
 use std::collections::BTreeMap;
 
 /// The learners of one leader, as they were before its present input.

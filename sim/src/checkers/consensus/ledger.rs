@@ -10,8 +10,8 @@ pub(super) mod tests;
 
 use super::super::ensure;
 use super::view::{ReplicaRole, ReplicaSummary, View};
-use quorate_core::consensus::{Bootstrap, Command, Index, SeatChange, Seats, Term};
 use quorate_core::locks::{Change, Key, Table};
+use quorate_core::raft::{Bootstrap, Command, Index, SeatChange, Seats, Term};
 use quorate_core::{Duration, GroupId, Instant, ReplicaId};
 use std::collections::BTreeMap;
 
@@ -186,6 +186,7 @@ impl Ledger {
             format!("the creator of the group {group} has no seat in it")
         })?;
         Ok(Self {
+            table: Table::new(bootstrap.token_base),
             group,
             bootstrap: bootstrap.clone(),
             rules,
@@ -203,7 +204,6 @@ impl Ledger {
             newest_round: Instant::ZERO,
             tokens: None,
             last_grant: Instant::ZERO,
-            table: Table::default(),
             leases: BTreeMap::new(),
             changed: BTreeMap::new(),
             queues: Queues::default(),
@@ -454,7 +454,8 @@ impl Ledger {
             }
             Command::Open => (state.open, state.decided) = (true, true),
             Command::Close => (state.open, state.decided) = (false, true),
-            Command::Lock(ref change) => {
+            Command::Data(ref data) => {
+                let change = Change::from_entry(data).ok_or_else(|| format!("entry {index} is malformed"))?;
                 let leader = self.leaders.get(&term).copied();
                 let end = LeaseEnd {
                     at: appended,
@@ -462,9 +463,8 @@ impl Ledger {
                     expired_by: leader.filter(|_| matches!(change, Change::Expire { .. })),
                     revoked_at_once: matches!(change, Change::Revoke { at_once: true, .. }),
                 };
-                let gate = (state.open, &mut state.counter);
-                let change = change.clone();
-                self.apply_change((index, term), &change, end, gate, diff)?;
+                self.apply_change((index, term), &change, end, state.open, diff)?;
+                state.counter = self.table.last_token();
             }
         }
         self.newest_entry = self.newest_entry.max(appended);
@@ -504,7 +504,8 @@ impl Ledger {
             counter,
             seats,
         } = committed.state;
-        let is_same = (machine.open, machine.decided, machine.counter) == (open, gate_decided, counter)
+        let is_same = (machine.open, machine.decided, view.table.last_token())
+            == (open, gate_decided, counter)
             && machine.seats == self.seats[seats];
         ensure(is_same, || {
             format!(
@@ -512,14 +513,14 @@ impl Ledger {
                 view.summary.replica_id,
                 machine.open,
                 machine.decided,
-                machine.counter,
+                view.table.last_token(),
                 machine.seats.len(),
                 self.seats[seats].len()
             )
         })?;
         // The locks after earlier entries are not stored.
         ensure(
-            applied as usize != self.committed.len() || machine.table == self.table,
+            applied as usize != self.committed.len() || *view.table == self.table,
             || {
                 format!(
                     "the locks of {} after entry {applied} do not follow from the log",

@@ -6,7 +6,7 @@ use crate::checkers::testing::{A, B, C, cluster, secs};
 use crate::fault::{FaultKind, Host};
 use crate::schedule::Schedule;
 use crate::sim::Sim;
-use quorate_core::consensus::{Command as Entry, Position};
+use quorate_core::raft::{Command as Entry, Position};
 use quorate_core::{Duration, ReplicaId};
 
 fn summary() -> ReplicaSummary {

@@ -1,6 +1,7 @@
 //! The part of a replica's state that the checkers read.
 
-use quorate_core::consensus::{Bootstrap, Entry, Index, Log, Machine, Position, Replica, Role, Seats, Term};
+use quorate_core::locks::{Service, Table};
+use quorate_core::raft::{Bootstrap, Entry, Index, Log, Machine, Position, Replica, Role, Seats, Term};
 use quorate_core::{GroupId, ReplicaId};
 
 /// Role of a replica inside its group.
@@ -50,6 +51,7 @@ pub(super) struct View<'a> {
     pub(super) bootstrap: &'a Bootstrap,
     pub(super) seats: &'a Seats,
     pub(super) machine: &'a Machine,
+    pub(super) table: &'a Table,
     pub(super) log: &'a dyn Entries,
 }
 
@@ -70,7 +72,7 @@ impl ReplicaSummary {
             applied: replica.applied(),
             last: replica.last(),
             base: replica.log().map_or_else(Position::default, Log::base),
-            has_requested: replica.has_requested_locks(),
+            has_requested: !replica.is_pristine(),
             floor: replica.floor(),
         }
     }
@@ -82,13 +84,15 @@ impl ReplicaSummary {
 
 impl<'a> View<'a> {
     /// Returns `None` if the replica belongs to no group.
-    pub(super) fn of(summary: ReplicaSummary, replica: &'a Replica) -> Option<Self> {
+    pub(super) fn of(summary: ReplicaSummary, locks: &'a Service) -> Option<Self> {
+        let replica = locks.raft();
         Some(Self {
             summary,
             group: replica.group()?,
             bootstrap: replica.bootstrap()?,
             seats: replica.seats()?,
             machine: replica.machine()?,
+            table: locks.table(),
             log: replica.log()?,
         })
     }

@@ -5,8 +5,8 @@ use super::{Locks, client_ttl};
 use crate::checkers::{describe, ensure};
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
-use quorate_core::consensus::Term;
 use quorate_core::locks::Key;
+use quorate_core::raft::Term;
 use quorate_core::{DEFAULT_LOCK_TTL, Instant, LockId};
 
 impl Locks {

@@ -6,8 +6,8 @@ use crate::checkers::consensus::ledger::{Lease, Ledger};
 use crate::checkers::{describe, ensure};
 use crate::fault::Host;
 use crate::world::{NodeIndex, World};
-use quorate_core::consensus::{Replica, Term};
-use quorate_core::locks::Key;
+use quorate_core::locks::{Key, Service};
+use quorate_core::raft::Term;
 use quorate_core::{Duration, GroupId, Instant, NodeId, ReplicaId};
 
 /// Rounding of leases: they are counted in milliseconds.
@@ -304,31 +304,28 @@ impl<'a> Judge<'a> {
     pub(super) fn check_first_lease(
         &self,
         leader: NodeIndex,
-        replica: &Replica,
+        locks: &Service,
         above: u64,
         is_reported: impl Fn(u64) -> bool,
     ) -> Result<(), String> {
-        let found = replica.group().and_then(|group| self.ledger(group));
-        let (Some(ledger), Some(leadership)) = (found, replica.leadership()) else {
+        let found = locks.raft().group().and_then(|group| self.ledger(group));
+        let (Some(ledger), Some(leases)) = (found, locks.leases()) else {
             return Ok(());
         };
         let process = self.world.process(leader);
         let first = process.config.waiter_ttl;
         let drift = first * u32::from(process.config.drift_permille) / 1_000;
         let latest = self.world.clock(process.host) + first + drift + ROUNDED;
-        let held = replica
-            .machine()
-            .into_iter()
-            .flat_map(|machine| machine.table.tokens());
+        let held = locks.table().tokens();
         for token in held.filter(|&token| token > above && !is_reported(token)) {
             // A group that takes over from another one inherits leases with its first entry. They begin again, as
             // under every new leader.
-            let in_this_term = |lease: &&Lease| lease.index > 1 && lease.term == replica.term();
+            let in_this_term = |lease: &&Lease| lease.index > 1 && lease.term == locks.raft().term();
             let lease = ledger.lease(token).filter(in_this_term);
             let Some(lease) = lease.filter(|lease| lease.queued) else {
                 continue;
             };
-            let deadline = leadership.leases().deadline(token);
+            let deadline = leases.deadline(token);
             ensure(deadline.is_none_or(|deadline| deadline <= latest), || {
                 format!(
                     "{} has granted {} with token {token} from the queue, and keeps it until {deadline:?}; the limit is {latest:?} before the holder is notified",
@@ -345,13 +342,13 @@ impl<'a> Judge<'a> {
     pub(super) fn check_deadlines<'b>(
         &self,
         leader: NodeIndex,
-        replica: &Replica,
+        locks: &Service,
         local_leases: impl Iterator<Item = &'b LocalLease>,
     ) -> Result<(), String> {
-        let (Some(group), Some(leadership)) = (replica.group(), replica.leadership()) else {
+        let (Some(group), Some(leases)) = (locks.raft().group(), locks.leases()) else {
             return Ok(());
         };
-        let newest = self.newest_term(group) == replica.term();
+        let newest = self.newest_term(group) == locks.raft().term();
         for local_lease in local_leases
             .filter(|local_lease| newest && local_lease.group == group && local_lease.is_valid(self.world))
         {
@@ -365,7 +362,7 @@ impl<'a> Judge<'a> {
             {
                 continue;
             }
-            let deadline = leadership.leases().deadline(local_lease.token);
+            let deadline = leases.deadline(local_lease.token);
             let leader_expiry = deadline.map_or(Some(Instant::ZERO), |at| clock(leader).due(at));
             let holder_expiry = clock(local_lease.node).due(local_lease.until);
             let is_covered =

@@ -5,8 +5,8 @@ use crate::checkers::{describe, ensure};
 use crate::coverage::{Situation, Tally};
 use crate::world::NodeIndex;
 use quorate_core::GroupId;
-use quorate_core::consensus::Index;
 use quorate_core::locks::Key;
+use quorate_core::raft::Index;
 use std::collections::BTreeMap;
 
 /// A resource. It refuses each write whose token is lower than the highest one so far.

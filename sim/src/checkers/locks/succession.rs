@@ -30,8 +30,8 @@ impl Locks {
             let Some((leader, group)) = followed_leader(world, node) else {
                 continue;
             };
-            let table = serving(world.process(leader)).and_then(|replica| replica.machine());
-            let Some(machine) = table.filter(|_| are_connected(&truth, node, leader, now - NOTIFY_WITHIN))
+            let table = serving(world.process(leader)).map(|locks| locks.table());
+            let Some(table) = table.filter(|_| are_connected(&truth, node, leader, now - NOTIFY_WITHIN))
             else {
                 continue;
             };
@@ -40,8 +40,7 @@ impl Locks {
                 .iter()
                 .filter(|(_, local_lease)| local_lease.is_valid(world))
             {
-                let knows = machine
-                    .table
+                let knows = table
                     .holder(local_lease.token)
                     .is_some_and(|(_, holder)| holder.owner == local_lease.replica_id);
                 let lease = consensus

@@ -4,7 +4,8 @@
 use super::{Judge, Locks, PendingRequest, SLACK, UNDISTURBED, serving};
 use crate::checkers::{describe, ensure};
 use crate::world::{NodeIndex, World};
-use quorate_core::consensus::Replica;
+use quorate_core::locks::Service;
+use quorate_core::raft::Replica;
 use quorate_core::{Duration, Instant, LockId, ReplicaId, Role};
 
 /// Maximum time between the end of a lease and the grant to the next waiter.
@@ -95,13 +96,14 @@ impl Locks {
         &mut self,
         world: &World,
         leader: NodeIndex,
-        replica: &Replica,
+        service: &Service,
     ) -> Result<(), String> {
+        let replica = service.raft();
         let (Some(group), Some(machine)) = (replica.group(), replica.machine()) else {
             return Ok(());
         };
         let now = world.now();
-        let locks = machine.table.locks().filter(|_| machine.open);
+        let locks = service.table().locks().filter(|_| machine.open);
         let free = locks.filter_map(|(key, lock)| {
             let next = lock
                 .queue()
@@ -223,14 +225,12 @@ impl Locks {
         }
         let since = self.truth.borrow().last_disturbance.max(self.last_activity);
         for (index, process) in world.processes().filter(|(_, process)| process.is_live()) {
-            let Some((replica, machine)) =
-                serving(process).and_then(|replica| Some((replica, replica.machine()?)))
-            else {
+            let Some(service) = serving(process) else {
                 continue;
             };
             let is_overdue =
-                since + replica.rules().grace + process.config.waiter_ttl + CLEANUP_TIME < world.now();
-            let unused = machine.table.locks().next();
+                since + service.raft().rules().grace + process.config.waiter_ttl + CLEANUP_TIME < world.now();
+            let unused = service.table().locks().next();
             ensure(!is_overdue || unused.is_none(), || {
                 format!(
                     "{} keeps {unused:?}, which has no holder or waiter",

@@ -43,8 +43,8 @@ impl Locks {
             return Ok(());
         };
         let leader = world.processes().find_map(|(index, process)| {
-            let replica = serving(process).filter(|replica| replica.group() == Some(ledger.group))?;
-            Some((index, ledger.serves_since(replica.id())?))
+            let locks = serving(process).filter(|locks| locks.raft().group() == Some(ledger.group))?;
+            Some((index, ledger.serves_since(locks.raft().id())?))
         });
         for (&node, client) in &mut self.clients {
             for (id, watch) in &mut client.watches {

@@ -28,7 +28,11 @@ impl Space {
                 let text = match action {
                     Action::Read(message) => {
                         let envelope = self.messages.get(message);
-                        format!("reads from {}: {}", name(envelope.from), message_name(envelope))
+                        format!(
+                            "reads from {}: {}",
+                            name(envelope.header().from),
+                            message_name(envelope)
+                        )
                     }
                     Action::StartBootstrap => "becomes a bootstrap candidate".to_owned(),
                     Action::CreateGroup(_) => "creates a group".to_owned(),

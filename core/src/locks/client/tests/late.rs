@@ -30,7 +30,7 @@ fn grant_for_earlier_replica_is_ignored() {
     let mut client = client();
     client.acquire(at(0), spec(10_000), None).unwrap();
     timeout(&mut client, 0);
-    client.abandon_group(at(1000), LostReason::Abandoned, &mut ClientOutput::default());
+    client.abandon_group(at(1000), LostReason::Abandoned, &mut Actions::default());
     let late = LockReply::Granted {
         request: 2,
         token: 101,
@@ -45,9 +45,9 @@ fn grant_for_earlier_replica_is_ignored() {
 fn held_lock_ignores_replies_of_other_groups() {
     let (mut client, _) = holder();
     for reply in [renewed(3000, 10_000), not_held(101, false)] {
-        let mut out = ClientOutput::default();
+        let mut out = Actions::default();
         client.handle_reply(at(4000), other_group(), &reply, &mut out);
-        assert_eq!(out, ClientOutput::default());
+        assert_eq!(out, Actions::default());
     }
     assert_eq!(until(&client), Some(9900));
 }
@@ -60,7 +60,7 @@ fn longer_ttl_is_requested_until_confirmed() {
     // This renewal was sent before the ttl was changed.
     handle_reply(&mut client, 200, &renewed(99, 10_000));
     let next = client.poll_timeout().unwrap();
-    let mut out = ClientOutput::default();
+    let mut out = Actions::default();
     client.handle_timeout(next, &mut out);
     assert!(matches!(out.calls[..], [LockCall::Raise { ttl: 20_000, .. }]));
 }
@@ -89,7 +89,7 @@ fn client_with_pending_releases() -> Client {
     let request = client.acquire(at(60), spec(10_000), None).unwrap();
     timeout(&mut client, 60);
     for id in [held, request] {
-        client.release(at(100), id, &mut ClientOutput::default()).unwrap();
+        client.release(at(100), id, &mut Actions::default()).unwrap();
     }
     assert_eq!(timeout(&mut client, 100).calls.len(), 2);
     client
@@ -108,7 +108,7 @@ fn releases_and_cancels_are_sent_until_acknowledged() {
     let mut unanswered = client_with_pending_releases();
     unanswered.set_leader(at(100), None);
     while let Some(next) = unanswered.poll_timeout().filter(|&next| next < at(60_000)) {
-        unanswered.handle_timeout(next, &mut ClientOutput::default());
+        unanswered.handle_timeout(next, &mut Actions::default());
     }
     unanswered.set_leader(at(60_000), Some((group(), replica_id(2))));
     let (tokens, request, floor) = (vec![101], 2, 2);
@@ -123,7 +123,7 @@ fn releases_and_cancels_are_sent_until_acknowledged() {
     redirected.set_leader(at(150), Some((group(), replica_id(2))));
     assert_eq!(timeout(&mut redirected, 150).calls.len(), 2);
     let mut abandoned = client_with_pending_releases();
-    abandoned.abandon_group(at(150), LostReason::Abandoned, &mut ClientOutput::default());
+    abandoned.abandon_group(at(150), LostReason::Abandoned, &mut Actions::default());
     assert_eq!(abandoned.poll_timeout(), None);
 }
 
@@ -134,7 +134,7 @@ fn number_of_pending_releases_is_bounded() {
     for token in 0..MAX_PENDING as u64 + 10 {
         let id = client.acquire(at(0), spec(10_000), None).unwrap();
         timeout(&mut client, 0);
-        client.release(at(0), id, &mut ClientOutput::default()).unwrap();
+        client.release(at(0), id, &mut Actions::default()).unwrap();
         // The request has ended, so the client releases this lock.
         let stale = LockReply::Granted {
             request: 1,
@@ -200,7 +200,7 @@ fn requests_fail_when_node_leaves() {
     let id = client.acquire(at(0), spec(10_000), None).unwrap();
     let list = client.list(at(0), LockFilter::new(), None, at(5000)).unwrap();
     timeout(&mut client, 0);
-    let mut out = ClientOutput::default();
+    let mut out = Actions::default();
     client.leave(at(10), &mut out);
     let failed = |id| LockEvent::Failed {
         id,
@@ -218,9 +218,9 @@ fn requests_fail_when_node_leaves() {
 fn unsent_acquire_is_not_cancelled() {
     let mut client = client();
     let id = client.acquire(at(0), spec(10_000), None).unwrap();
-    client.release(at(0), id, &mut ClientOutput::default()).unwrap();
+    client.release(at(0), id, &mut Actions::default()).unwrap();
     assert_eq!(client.poll_timeout(), None);
-    assert_eq!(timeout(&mut client, 0), ClientOutput::default());
+    assert_eq!(timeout(&mut client, 0), Actions::default());
 }
 
 #[test]
@@ -230,11 +230,11 @@ fn barred_observer_drops_locks_and_requests() {
     let pending = client.acquire(at(60), spec(10_000), None).unwrap();
     timeout(&mut client, 60);
     client
-        .release(at(70), cancelled, &mut ClientOutput::default())
+        .release(at(70), cancelled, &mut Actions::default())
         .unwrap();
     let list = client.list(at(80), LockFilter::new(), None, at(5000)).unwrap();
     let watch = client.watch(at(80), Key::new("a").unwrap()).unwrap();
-    let mut out = ClientOutput::default();
+    let mut out = Actions::default();
     client.deny_access(at(90), &mut out);
     let (id, token, reason) = (held, 101, LostReason::Abandoned);
     let failed = |id| LockEvent::Failed {
@@ -257,10 +257,10 @@ fn acquire_is_delayed_when_far_above_floor() {
     let id = client.acquire(at(0), spec(10_000), None).unwrap();
     timeout(&mut client, 0);
     client.set_leader(at(10), None);
-    client.release(at(10), id, &mut ClientOutput::default()).unwrap();
+    client.release(at(10), id, &mut Actions::default()).unwrap();
     for _ in 0..MAX_OPEN - 1 {
         let id = client.acquire(at(20), spec(10_000), None).unwrap();
-        client.release(at(20), id, &mut ClientOutput::default()).unwrap();
+        client.release(at(20), id, &mut Actions::default()).unwrap();
     }
     client.acquire(at(20), spec(10_000), None).unwrap();
     client.set_leader(at(30), Some((group(), replica_id(2))));
@@ -272,7 +272,7 @@ fn acquire_is_delayed_when_far_above_floor() {
     handle_reply(&mut client, 60, &LockReply::Cancelled { request: 1 });
     let next = client.poll_timeout().unwrap();
     assert!(next <= at(50) + RESEND_AFTER, "{next:?}");
-    let mut out = ClientOutput::default();
+    let mut out = Actions::default();
     client.handle_timeout(next, &mut out);
     calls = out.calls;
     let far = MAX_OPEN + 1;
@@ -318,9 +318,9 @@ fn open_request_ignores_replies_of_other_groups() {
         LockReply::Cancelled { request },
     ] {
         let before = client.clone();
-        let mut out = ClientOutput::default();
+        let mut out = Actions::default();
         client.handle_reply(at(10), other_group(), &reply, &mut out);
-        assert_eq!((&client, out), (&before, ClientOutput::default()));
+        assert_eq!((&client, out), (&before, Actions::default()));
     }
 }
 
@@ -353,7 +353,7 @@ fn grant_is_refused_when_revocation_arrived_first() {
 #[test]
 fn releases_are_sent_before_new_acquires() {
     let (mut client, held) = holder();
-    let mut out = ClientOutput::default();
+    let mut out = Actions::default();
     client.release(at(60), held, &mut out).unwrap();
     client.acquire(at(60), spec(10_000), None).unwrap();
     let calls = timeout(&mut client, 60).calls;
@@ -472,9 +472,9 @@ fn renumbered_request_can_be_cancelled() {
     let mut client = client();
     let id = client.acquire(at(0), spec(10_000), None).unwrap();
     timeout(&mut client, 0);
-    client.abandon_group(at(1000), LostReason::Abandoned, &mut ClientOutput::default());
+    client.abandon_group(at(1000), LostReason::Abandoned, &mut Actions::default());
     timeout(&mut client, 1000);
-    let mut out = ClientOutput::default();
+    let mut out = Actions::default();
     client.release(at(1010), id, &mut out).unwrap();
     let error = LockError::Cancelled;
     assert_eq!(out.events, [LockEvent::Failed { id, error }]);
@@ -492,7 +492,7 @@ fn shortened_lease_is_at_risk_before_its_end() {
     let until = client.set_ttl(at(1000), id, 2000).unwrap();
     let mut events = Vec::new();
     while let Some(next) = client.poll_timeout().filter(|&next| next < until) {
-        let mut out = ClientOutput::default();
+        let mut out = Actions::default();
         client.handle_timeout(next, &mut out);
         events.extend(out.events);
     }

@@ -10,7 +10,7 @@ fn next_group() -> GroupId {
 }
 
 fn handle_reply_of(client: &mut Client, millis: u64, group: GroupId, reply: &LockReply) -> Vec<LockEvent> {
-    let mut out = ClientOutput::default();
+    let mut out = Actions::default();
     client.handle_reply(at(millis), group, reply, &mut out);
     out.events
 }
@@ -118,9 +118,7 @@ fn moved_lock_is_kept_when_earlier_group_revokes_it() {
 #[test]
 fn release_is_resent_until_next_group_acknowledges() {
     let (mut client, id) = moved();
-    client
-        .release(at(1100), id, &mut ClientOutput::default())
-        .unwrap();
+    client.release(at(1100), id, &mut Actions::default()).unwrap();
     let sends_release = |client: &mut Client, millis| {
         let calls = timeout(client, millis).calls;
         calls.iter().any(|call| matches!(call, LockCall::Release { .. }))

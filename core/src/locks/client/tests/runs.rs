@@ -29,7 +29,7 @@ const fn granted_after(micros: u64) -> LockReply {
 }
 
 fn finish(client: &mut Client, millis: u64, id: LockId) -> Vec<LockEvent> {
-    let mut out = ClientOutput::default();
+    let mut out = Actions::default();
     assert_eq!(client.finish_run(at(millis), id, &mut out), Ok(()));
     out.events
 }
@@ -69,7 +69,7 @@ fn lost_run_is_reported() {
 
     let (mut client, id) = runner();
     finish(&mut client, 100, id);
-    let mut out = ClientOutput::default();
+    let mut out = Actions::default();
     client.abandon_group(at(200), LostReason::Abandoned, &mut out);
     assert_eq!(out.events, [event(id)]);
 
@@ -97,7 +97,7 @@ fn finished_run_is_not_done_again() {
 #[test]
 fn lock_without_planned_run_cannot_finish_one() {
     let (mut client, id) = holder();
-    let mut out = ClientOutput::default();
+    let mut out = Actions::default();
     assert_eq!(
         client.finish_run(at(100), id, &mut out),
         Err(LockError::UnknownId)

@@ -248,7 +248,17 @@ fn cancel_appends_nothing_when_too_many_replicas_are_known() {
     let cancel = LockCall::Cancel { request: 1, floor: 1 };
     for generation in 0..=MAX_REPLICAS_PER_NODE as u32 {
         leader.with(0, |leases, cx, actions| {
-            leases.handle_call(cx, ReplicaId { node, generation }, &cancel, 1, actions);
+            leases.handle_call(
+                cx,
+                ReplicaId { node, generation },
+                &cancel,
+                LogState {
+                    round: 1,
+                    open: true,
+                    full: false,
+                },
+                actions,
+            );
         });
         leader.commit(0);
     }

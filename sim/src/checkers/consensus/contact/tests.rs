@@ -9,7 +9,7 @@ use crate::run::run_observed;
 use crate::schedule::Schedule;
 use crate::sim::Sim;
 use quorate_core::GroupId;
-use quorate_core::consensus::Position;
+use quorate_core::raft::Position;
 use std::collections::BTreeMap;
 
 /// Runs an open group of three with and without the bug. Expects a violation that contains `expected` only with it.

@@ -3,7 +3,7 @@
 use super::{Ledger, Moment, RareEvent, ReplicaDiff, StoredEntry};
 use crate::checkers::consensus::view::{ReplicaSummary, View};
 use crate::checkers::ensure;
-use quorate_core::consensus::{Command, Index, SeatChange, Term};
+use quorate_core::raft::{Command, Index, SeatChange, Term};
 use quorate_core::{Instant, ReplicaId};
 
 impl Ledger {
@@ -137,7 +137,7 @@ impl Ledger {
                 diff.rare_events.push(RareEvent::Closed);
                 Ok(())
             }
-            Command::Bootstrap(_) | Command::Noop | Command::Lock(_) => Ok(()),
+            Command::Bootstrap(_) | Command::Noop | Command::Data(_) => Ok(()),
         }
     }
 

@@ -2,7 +2,8 @@
 
 use super::{CommittedEntry, Lease, Ledger, State, StoredEntry};
 use crate::checkers::ensure;
-use quorate_core::consensus::{Command, Index, Machine};
+use quorate_core::locks::Table;
+use quorate_core::raft::{Command, Index};
 
 impl Ledger {
     /// Begins with the state that the creator has from the previous group, of which it knew all entries up to
@@ -15,7 +16,7 @@ impl Ledger {
         &mut self,
         before: &Self,
         known: Index,
-        state: &Machine,
+        table: &Table,
     ) -> Result<(), String> {
         let violation = |detail: &str| {
             format!(
@@ -27,20 +28,20 @@ impl Ledger {
             .leases
             .iter()
             .find(|(token, lease)| {
-                lease.index <= known && lease.end.is_none() && state.table.holder(**token).is_none()
+                lease.index <= known && lease.end.is_none() && table.holder(**token).is_none()
             })
             .map(|(_, lease)| lease);
         ensure(missing.is_none(), || {
             violation(&format!("without a lock that its creator knew: {missing:?}"))
         })?;
-        ensure(state.counter > before.token_at(known), || {
+        ensure(table.last_token() > before.token_at(known), || {
             violation("and its tokens do not begin above those that its creator knew")
         })?;
         let last = before
             .committed
             .last()
             .map_or(0, |committed| committed.state.counter);
-        for (key, lock) in state.table.locks() {
+        for (key, lock) in table.locks() {
             for (token, holder) in lock.holders() {
                 // The creator may have granted the lock just before it created the new group, so that the grant was
                 // never observed.
@@ -67,8 +68,8 @@ impl Ledger {
                 self.leases.insert(token, lease);
             }
         }
-        self.table = state.table.clone();
-        self.queues.inherit(&state.table);
+        self.table = table.clone();
+        self.queues.inherit(table);
         let stored = StoredEntry {
             command: Command::Bootstrap(self.bootstrap.clone()),
             before: 0,
@@ -82,7 +83,7 @@ impl Ledger {
             state: State {
                 open: true,
                 decided: true,
-                counter: state.counter,
+                counter: table.last_token(),
                 seats: 0,
             },
         });

@@ -60,11 +60,11 @@ impl Ledger {
         (index, term): (Index, Term),
         change: &Change,
         end: LeaseEnd,
-        (open, counter): (bool, &mut u64),
+        open: bool,
         diff: &mut ReplicaDiff,
     ) -> Result<(), String> {
         let now = end.committed_at;
-        for effect in self.table.apply(change, open, counter) {
+        for effect in self.table.apply(change, open) {
             self.queues.apply(change, &effect)?;
             if let Effect::Granted { key, .. }
             | Effect::Queued { key, .. }

@@ -1,8 +1,8 @@
 use super::*;
 use crate::checkers::consensus::view::Entries;
 use bytes::Bytes;
-use quorate_core::consensus::{Entry, Machine, Position};
 use quorate_core::locks::{Key as LockKey, LockSpec, Table};
+use quorate_core::raft::{Entry, Machine, Position};
 use quorate_core::{Duration, NodeId};
 use std::sync::Arc;
 
@@ -26,6 +26,7 @@ pub(in crate::checkers::consensus) struct FakeReplica {
     pub(in crate::checkers::consensus) bootstrap: Bootstrap,
     seats: Seats,
     machine: Machine,
+    table: Table,
     entries: Vec<Entry>,
 }
 
@@ -70,9 +71,8 @@ impl FakeReplica {
                 seats: bootstrap.seats.clone(),
                 open: false,
                 decided: false,
-                counter: token_base,
-                table: Table::default(),
             },
+            table: Table::new(token_base),
             entries: Vec::new(),
             bootstrap,
         };
@@ -116,8 +116,8 @@ impl FakeReplica {
                 Command::Open => (machine.open, machine.decided) = (true, true),
                 Command::Close => (machine.open, machine.decided) = (false, true),
                 Command::Seat(change) => machine.seats.apply(change),
-                Command::Lock(ref change) => {
-                    machine.table.apply(change, machine.open, &mut machine.counter);
+                Command::Data(ref data) => {
+                    self.table.apply(&Change::from_entry(data).unwrap(), machine.open);
                 }
                 _ => {}
             }
@@ -143,6 +143,7 @@ impl FakeReplica {
             bootstrap: &self.bootstrap,
             seats: &self.seats,
             machine: &self.machine,
+            table: &self.table,
             log: self,
         }
     }
@@ -231,12 +232,13 @@ pub(in crate::checkers) fn acquire(owner: ReplicaId) -> Command {
         ttl: 1_000,
         metadata: Bytes::new(),
     };
-    Command::Lock(Change::Acquire {
+    let change = Change::Acquire {
         owner,
         request: 1,
         floor: 0,
         spec: Arc::new(spec),
-    })
+    };
+    Command::Data(change.to_entry().into())
 }
 
 #[test]
@@ -449,12 +451,12 @@ fn commit_is_reported_when_another_entry_was_committed() {
 
 #[test]
 fn state_is_reported_when_log_implies_another() {
-    type Corrupt = fn(&mut Machine);
+    type Corrupt = fn(&mut Machine, &mut Table);
     let corruptions: [Corrupt; 4] = [
-        |machine| machine.open = false,
-        |machine| machine.decided = false,
-        |machine| machine.counter = 100,
-        |machine| machine.seats = Seats::default(),
+        |machine, _| machine.open = false,
+        |machine, _| machine.decided = false,
+        |_, table| *table = Table::new(100),
+        |machine, _| machine.seats = Seats::default(),
     ];
     for corrupt in corruptions {
         let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
@@ -462,7 +464,7 @@ fn state_is_reported_when_log_implies_another() {
         a.append(acquire(replica_id(1)));
         test.check_all(&[&a, &a.follower(2)]);
         a.commit(3);
-        corrupt(&mut a.machine);
+        corrupt(&mut a.machine, &mut a.table);
         test.expect_violation(&a, "does not follow from the log");
     }
     let (mut test, [_, mut b, _]) = bootstrapped_group(RULES);

@@ -3,7 +3,7 @@
 use super::*;
 use crate::checkers::consensus::ObservedReplica;
 use crate::checkers::testing::member;
-use quorate_core::consensus::Seats;
+use quorate_core::raft::Seats;
 
 /// A cluster of three and its checker, in which no process has a group yet.
 struct BootstrapTest {

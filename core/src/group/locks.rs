@@ -1,0 +1,283 @@
+//! Connects lock clients with the service of their leader. Only the group knows which node leads and which may call.
+
+use super::Group;
+use crate::base::{Config, DropReason, GroupId, Instant, NodeId, ReplicaId};
+use crate::event::{AbandonReason, Event};
+use crate::locks::{Actions, Client, LockError, LockEvent, LockMessage, LostReason};
+use crate::outbox::{BadFrame, Context};
+use crate::raft::{Envelope, codec};
+use crate::wire::{Tagged, kind};
+use alloc::vec::Vec;
+
+impl Group {
+    /// Passes a command to this node's client. The next `handle_timeout` sends its calls, together with others.
+    pub(crate) fn with_client<T>(
+        &mut self,
+        cx: &mut Context<'_>,
+        command: impl FnOnce(&mut Client, &mut Actions) -> T,
+    ) -> T {
+        let mut actions = Actions::default();
+        let result = command(&mut self.client, &mut actions);
+        self.apply(cx, actions);
+        self.rearm(cx.now, cx.config);
+        result
+    }
+
+    /// Handles a lock call or reply, direct or relayed, from a peer with an open session. Raft never sees these frames.
+    pub(crate) fn handle_lock_frame(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: NodeId,
+        kind: u8,
+        body: &[u8],
+    ) -> Result<(), BadFrame> {
+        // SAFETY (observers): only the calls of observers count, neither their replies nor the messages that they relay.
+        match kind {
+            kind::RELAY => self.on_relay(cx, from, body)?,
+            kind::LOCK_CALL if !self.may_use_locks(from) => {}
+            kind::LOCK_REPLY | kind::RELAYED if !self.is_voter(from) => {}
+            kind::RELAYED => self.on_relayed(cx, from, body)?,
+            _ => {
+                let me = self.locks.raft().id().node;
+                let envelope = codec::read_envelope(from, me, kind, body).ok_or(BadFrame)?;
+                if kind == kind::LOCK_REPLY {
+                    self.client.on_direct_reply(envelope.from);
+                }
+                self.handle_lock_message(cx, &envelope);
+            }
+        }
+        self.rearm(cx.now, cx.config);
+        Ok(())
+    }
+
+    pub(super) fn handle_lock_message(&mut self, cx: &mut Context<'_>, envelope: &Envelope<LockMessage>) {
+        if !self.is_plausible_lock_message(envelope.group, &envelope.message) {
+            return cx.stats.drop(DropReason::ImplausibleNumber);
+        }
+        // SAFETY (addressed replicas): a message for a replica that has ended does not count for the next one.
+        let me = self.locks.raft().id();
+        let is_refused = matches!(envelope.message, LockMessage::Call(_)) && self.is_handing_over();
+        if envelope.to == me && envelope.from.node != me.node && !is_refused {
+            self.deliver(cx, envelope);
+        }
+    }
+
+    /// Passes a call to this node's service, or a reply to its client.
+    fn deliver(&mut self, cx: &mut Context<'_>, envelope: &Envelope<LockMessage>) {
+        let Envelope { group, from, .. } = *envelope;
+        let mut actions = Actions::default();
+        match &envelope.message {
+            LockMessage::Call(call) => self.locks.handle_call(cx.now, group, from, call, &mut actions),
+            LockMessage::Reply(reply) => {
+                if let Some(token) = reply.granted_token() {
+                    self.locks.record_token(token);
+                }
+                self.client.handle_reply(cx.now, group, reply, &mut actions);
+            }
+        }
+        self.apply(cx, actions);
+    }
+
+    /// Emits the events and sends the messages.
+    pub(super) fn apply(&mut self, cx: &mut Context<'_>, actions: Actions) {
+        self.emit(cx, actions.events);
+        for envelope in &actions.sends {
+            send(cx, envelope);
+        }
+        if !actions.calls.is_empty()
+            && let Some((group, leader)) = self.leader_for_calls(cx.now, cx.config)
+        {
+            self.locks.record_call();
+            for call in actions.calls {
+                self.send_lock_message(cx, group, leader, LockMessage::Call(call));
+            }
+        }
+        if let Some(group) = self.locks.raft().group() {
+            for (to, reply) in actions.replies {
+                self.send_lock_message(cx, group, to, LockMessage::Reply(reply));
+            }
+        }
+        if self.locks.needs_round()
+            && let Some(leader_times) = &mut self.leader_times
+        {
+            // The round begins at the end of this pass, so that many renewals share it.
+            leader_times.heartbeat_at = cx.now;
+        }
+    }
+
+    fn send_lock_message(
+        &mut self,
+        cx: &mut Context<'_>,
+        group: GroupId,
+        to: ReplicaId,
+        message: LockMessage,
+    ) {
+        let from = self.locks.raft().id();
+        let envelope = Envelope {
+            group,
+            from,
+            to,
+            message,
+        };
+        if to == from {
+            return self.deliver(cx, &envelope);
+        }
+        send(cx, &envelope);
+        self.send_via_relay(cx, &envelope);
+    }
+
+    /// Returns whether a process may use locks: each voter may, an observer only if `allow_observers` is set.
+    pub(super) fn may_use_locks(&self, id: NodeId) -> bool {
+        let voter = if id == self.locks.raft().id().node {
+            self.locks.raft().is_eligible()
+        } else {
+            self.is_voter(id)
+        };
+        voter || self.locks.raft().rules().allow_observers
+    }
+
+    /// Returns the leader that answers this node's lock calls, and its group.
+    ///
+    /// A node without a group uses the [`preferred`](Self::preferred) leader.
+    pub(super) fn leader_for_calls(&self, now: Instant, config: &Config) -> Option<(GroupId, ReplicaId)> {
+        if !self.may_use_locks(self.locks.raft().id().node) {
+            return None;
+        }
+        let own = self.locks.raft().group().zip(self.locks.raft().leader());
+        let Some((group, leader)) = own else {
+            let preferred = self.preferred(self.sightings.live(now, config))?;
+            return Some((preferred.group, preferred.leader));
+        };
+        // A replica without a seat takes no part in elections. It learns of a new leader from that leader's messages,
+        // or from the announcements of other nodes if the link to the leader is cut.
+        let unseated = !self.locks.raft().is_seated() && self.locks.raft().leadership().is_none();
+        // A node that can send but not receive would not notice that it was granted a lock. Its keepalives would
+        // extend the lease, and no other node could get the lock.
+        if unseated && self.is_leaderless(now, config) {
+            return None;
+        }
+        let sighting = self.sightings.get(group).filter(|_| unseated);
+        let newer = sighting.filter(|sighting| Some(sighting.confirmed) > self.leader_contact);
+        Some((group, newer.map_or(leader, |sighting| sighting.leader)))
+    }
+
+    /// Checks that this node may send new requests.
+    pub(crate) fn check_access(&self, config: &Config) -> Result<(), LockError> {
+        if config.cluster_size == 0 && !config.best_effort_locks && self.locks.raft().is_eligible() {
+            return Err(LockError::NoClusterSize);
+        }
+        if !self.may_use_locks(self.locks.raft().id().node) {
+            return Err(LockError::Observer);
+        }
+        if self.leaving.is_some() {
+            return Err(LockError::Leaving);
+        }
+        Ok(())
+    }
+
+    /// Returns the error for lock requests if this node knows too few voters.
+    fn missing_quorum(&self, now: Instant, config: &Config) -> Option<LockError> {
+        let rules = self.locks.raft().rules();
+        let is_served = match self.locks.raft().group() {
+            Some(_) => !self.is_leaderless(now, config),
+            None => self.sightings.live(now, config).next().is_some(),
+        };
+        if is_served || rules.is_best_effort() {
+            return None;
+        }
+        // Members that belong to another group, or to none, can soon form a group with this node.
+        let answering = self.cluster.voters;
+        let needed = match self.locks.raft().group() {
+            Some(_) => rules.quorum(),
+            None => rules.bootstrap_quorum(),
+        };
+        (answering < needed).then_some(LockError::NoQuorum { answering, needed })
+    }
+
+    /// Updates the leader of this node's lock client, and runs the client's timers.
+    pub(super) fn client_due(&mut self, cx: &mut Context<'_>) {
+        let leader = self.leader_for_calls(cx.now, cx.config);
+        self.client.set_leader(cx.now, leader);
+        if self.client.poll_timeout().is_some_and(|at| at <= cx.now) {
+            let mut actions = Actions::default();
+            if let Some(error) = self.missing_quorum(cx.now, cx.config) {
+                // Before all seeds have answered, the other voters may still be found.
+                let certain = self.cluster.ready;
+                self.client.quorum_missing(cx.now, error, certain, &mut actions);
+            }
+            self.client.handle_timeout(cx.now, &mut actions);
+            self.apply(cx, actions);
+        }
+    }
+
+    /// Returns when the next lease or waiter may expire. During a handover none expires, because the leader ignores
+    /// keepalives and renewals. The next leader restarts all leases with their whole length.
+    pub(super) fn leases_timeout(&self) -> Option<Instant> {
+        self.locks.poll_timeout().filter(|_| !self.is_handing_over())
+    }
+
+    /// Emits lock events and counts them.
+    fn emit(&mut self, cx: &mut Context<'_>, events: Vec<LockEvent>) {
+        // A leaving node may have waited only for the end of this lease.
+        let is_end = |event: &LockEvent| matches!(event, LockEvent::Lost { .. } | LockEvent::Released { .. });
+        self.wake_now |= self.leaving.is_some() && events.iter().any(is_end);
+        for event in events {
+            let count = match event {
+                LockEvent::Granted { .. } => Some(&mut cx.stats.locks_granted),
+                LockEvent::Renewed { .. } => Some(&mut cx.stats.locks_renewed),
+                LockEvent::Failed { .. } => Some(&mut cx.stats.lock_requests_failed),
+                LockEvent::AtRisk { .. } => Some(&mut cx.stats.locks_at_risk),
+                LockEvent::Lost { .. } => Some(&mut cx.stats.locks_lost),
+                LockEvent::Released { .. } => Some(&mut cx.stats.locks_released),
+                _ => None,
+            };
+            if let Some(count) = count {
+                *count += 1;
+            }
+            cx.events.push_back(Event::Lock(event));
+        }
+    }
+
+    /// Ends all local leases, before the replica abandons its group.
+    pub(super) fn end_local_leases(&mut self, cx: &mut Context<'_>, reason: AbandonReason) {
+        let reason = match reason {
+            AbandonReason::Conflict => LostReason::Conflict,
+            _ => LostReason::Abandoned,
+        };
+        let mut actions = Actions::default();
+        self.client.abandon_group(cx.now, reason, &mut actions);
+        self.apply(cx, actions);
+    }
+
+    /// Runs the timers of a leader for leases, waiters and departed owners.
+    pub(super) fn leases_due(&mut self, cx: &mut Context<'_>) {
+        let now = cx.now;
+        let Some(leader_times) = self
+            .leader_times
+            .as_mut()
+            .filter(|_| self.locks.leases().is_some())
+        else {
+            return;
+        };
+        // A leader that begins to answer calls has applied all grants of earlier leaders.
+        if !core::mem::replace(&mut leader_times.serves, true) {
+            let is_present = |node| node == self.locks.raft().id().node || self.peers.contains_key(&node);
+            self.departed_owners.insert_absent(now, &self.locks, is_present);
+        }
+        let mut actions = Actions::default();
+        if self.leases_timeout().is_some_and(|at| at <= now) {
+            self.locks.handle_timeout(now, &mut actions);
+        }
+        let has_session = |node| self.peers.get(&node).is_some_and(|peer| peer.open);
+        let retry = cx.config.consensus_heartbeat;
+        self.departed_owners
+            .handle_timeout(now, &mut self.locks, retry, has_session, &mut actions);
+        self.apply(cx, actions);
+    }
+}
+
+fn send(cx: &mut Context<'_>, envelope: &Envelope<impl Tagged>) {
+    cx.send(envelope.to.node, envelope.message.tag(), |buf| {
+        codec::put_envelope(buf, envelope)
+    });
+}

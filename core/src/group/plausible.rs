@@ -1,0 +1,120 @@
+//! Drops messages with numbers that no honest peer sends.
+//!
+//! Terms, log indexes and tokens only rise, and each member keeps the highest value that it has received. One absurd
+//! value would leave no room above it, even after its sender has departed. So a message with a value far above the
+//! known ones is dropped, as if the network had lost it. `docs/security.md` explains why honest messages arrive
+//! eventually.
+
+#[cfg(test)]
+mod tests;
+
+use super::Group;
+use super::announce::Announcement;
+use crate::base::{Config, GroupId, Instant};
+use crate::locks::{LockCall, LockMessage, MAX_CLOCK_BASE};
+use crate::raft::{Envelope, Index, Message, Term};
+
+/// Size of a block of terms, or of attempts to bootstrap. A number may lie in the block of the known one, or in the
+/// next. Members whose known numbers differ slightly accept the same ones, so they always agree on the next term.
+const BLOCK: u64 = 1 << 32;
+/// Maximum number of entries that a leader appends between two announcements.
+const MAX_NEW_ENTRIES: Index = 1 << 20;
+/// Maximum number of tokens that a group grants while a member receives none of them.
+const MAX_NEW_TOKENS: u64 = 1 << 40;
+
+const fn is_in_reach(number: u64, known: u64) -> bool {
+    number / BLOCK <= known / BLOCK + 1
+}
+
+impl Group {
+    /// Returns whether an honest peer can have sent this message.
+    pub(super) fn is_plausible(&self, now: Instant, config: &Config, envelope: &Envelope) -> bool {
+        let Envelope { group, from, .. } = *envelope;
+        // A member that lags, or has no log yet, takes the group's numbers from the log that the sender announced.
+        let announcement = self.announcement_of(now, config, from.node);
+        let log = announcement.and_then(|announcement| announcement.log.as_ref());
+        let mut known = log
+            .filter(|log| log.group == group)
+            .map_or((0, 0), |log| (log.last.term, log.last.index));
+        if self.locks.raft().group() == Some(group) {
+            known.0 = known.0.max(self.locks.raft().term());
+            known.1 = known.1.max(self.locks.raft().last().index);
+        }
+        match envelope.message {
+            Message::Append {
+                term,
+                prev,
+                ref entries,
+                ..
+            } => {
+                let mut before = prev.term;
+                let is_rising =
+                    |entry: Term| core::mem::replace(&mut before, entry) <= entry && entry <= term;
+                self.may_lead(envelope, term, known.0)
+                    && entries.iter().map(|entry| entry.term).all(is_rising)
+            }
+            Message::Snapshot { term, last, .. } => {
+                let near = last.index <= known.1.saturating_add(MAX_NEW_ENTRIES);
+                self.may_lead(envelope, term, known.0) && last.term <= term && near
+            }
+            Message::BootstrapVote { floor } => self.is_plausible_token(floor, MAX_CLOCK_BASE),
+            ref message => message
+                .term()
+                .is_none_or(|term| self.is_plausible_term(term, known.0)),
+        }
+    }
+
+    /// Returns whether an honest peer can have sent this call or reply.
+    pub(super) fn is_plausible_lock_message(&self, group: GroupId, message: &LockMessage) -> bool {
+        match message {
+            LockMessage::Reply(reply) => reply.granted_token().is_none_or(|token| {
+                let announced = self.sightings.get(group);
+                self.is_plausible_token(token, announced.map_or(0, |leader| leader.token_base))
+            }),
+            // `floor` is the lowest request that has not ended, so it is at most this one.
+            LockMessage::Call(
+                LockCall::Acquire { request, floor, .. }
+                | LockCall::AcquireRun { request, floor, .. }
+                | LockCall::Cancel { request, floor },
+            ) => floor <= request,
+            LockMessage::Call(_) => true,
+        }
+    }
+
+    fn is_plausible_term(&self, term: Term, known: Term) -> bool {
+        if self.locks.raft().rules().is_best_effort() {
+            // A best-effort group has no elections, and one leader, in the first term.
+            return term <= 1;
+        }
+        is_in_reach(term, known)
+    }
+
+    /// Returns whether the sender can be the leader of its group in this term: no other leader of that term is known.
+    fn may_lead(&self, envelope: &Envelope, term: Term, known: Term) -> bool {
+        let same = self.locks.raft().group() == Some(envelope.group) && self.locks.raft().term() == term;
+        let other = self
+            .locks
+            .raft()
+            .leader()
+            .filter(|&leader| same && leader != envelope.from);
+        self.is_plausible_term(term, known) && other.is_none()
+    }
+
+    /// Returns whether an honest peer can send this token. `announced` is an upper bound for its group's first token.
+    fn is_plausible_token(&self, token: u64, announced: u64) -> bool {
+        let known = self.locks.raft().floor().max(announced);
+        token <= known.saturating_add(MAX_NEW_TOKENS)
+    }
+
+    /// Returns whether an honest peer can have sent this announcement. Only best-effort groups need this check: their
+    /// members follow the youngest group that is announced, and begin their own tokens above those of that group.
+    pub(super) fn is_plausible_announcement(&self, announcement: &Announcement) -> bool {
+        let Some((leader, _)) = announcement.sighting else {
+            return true;
+        };
+        let known = self.locks.raft().group().map_or(0, |group| group.attempt);
+        let near = is_in_reach(leader.group.attempt, known);
+        !self.locks.raft().rules().is_best_effort()
+            || (near && self.is_plausible_token(leader.token_base, MAX_CLOCK_BASE))
+    }
+}

@@ -1,0 +1,127 @@
+//! Removes processes that left or failed from the lock table.
+
+use super::{Actions, Service};
+use crate::base::{Duration, Instant, NodeId};
+use alloc::collections::BTreeMap;
+
+/// A departed process that is in the lock table, or may still be added to it.
+#[derive(Clone, Copy, Debug)]
+struct DepartedOwner {
+    /// When a leader handles it next.
+    check_at: Instant,
+    /// Until when requests from before its LEAVE may still be committed; `None` if it sent no LEAVE.
+    left: Option<Instant>,
+}
+
+impl DepartedOwner {
+    /// Returns whether a leader may still have to remove it. `known` means that the lock table contains it.
+    fn is_relevant(self, now: Instant, known: bool) -> bool {
+        known || self.left.is_some_and(|until| now < until)
+    }
+}
+
+/// Departed processes that the lock table may still contain. Each replica keeps them, because it may lead later.
+#[derive(Debug, Default)]
+pub(crate) struct DepartedOwners(BTreeMap<NodeId, DepartedOwner>);
+
+/// Returns when no lease and no request of a process is left that is silent from `now` on.
+fn forgettable_at(now: Instant, locks: &Service) -> Instant {
+    now + locks.raft().rules().grace * 2
+}
+
+impl DepartedOwners {
+    /// Records a departure. A process that `has_left` with LEAVE has no local leases. Others may only be unreachable.
+    pub(crate) fn insert(&mut self, now: Instant, locks: &Service, node: NodeId, has_left: bool) {
+        self.prune(now, locks);
+        // A grant may still be applied after its owner has sent LEAVE.
+        if locks.table().contains_node(node) || (has_left && locks.raft().group().is_some()) {
+            let check_at = if has_left { now } else { forgettable_at(now, locks) };
+            let left = has_left.then_some(now + locks.raft().rules().grace);
+            self.0.insert(node, DepartedOwner { check_at, left });
+        }
+    }
+
+    /// Records the owners that departed before this node became a member. It received no news of their departure.
+    pub(crate) fn insert_absent(
+        &mut self,
+        now: Instant,
+        locks: &Service,
+        is_present: impl Fn(NodeId) -> bool,
+    ) {
+        let check_at = forgettable_at(now, locks);
+        for node in locks.table().owners().filter(|&node| !is_present(node)) {
+            self.0
+                .entry(node)
+                .or_insert(DepartedOwner { check_at, left: None });
+        }
+    }
+
+    /// Removes a process that has returned.
+    pub(crate) fn remove(&mut self, node: NodeId) {
+        self.0.remove(&node);
+    }
+
+    /// Restarts the wait for a failed process when its last session ends: requests may still be in transit.
+    pub(crate) fn session_ended(&mut self, now: Instant, locks: &Service, node: NodeId) {
+        if let Some(owner) = self.0.get_mut(&node).filter(|owner| owner.left.is_none()) {
+            owner.check_at = forgettable_at(now, locks);
+        }
+    }
+
+    /// Removes the owners that are due from the table. Those that it lacks yet are checked again after `retry`.
+    pub(crate) fn handle_timeout(
+        &mut self,
+        now: Instant,
+        locks: &mut Service,
+        retry: Duration,
+        has_session: impl Fn(NodeId) -> bool,
+        actions: &mut Actions,
+    ) {
+        if self.poll_timeout(locks).is_none_or(|at| at > now) {
+            return;
+        }
+        self.prune(now, locks);
+        for (&node, owner) in self.0.iter_mut().filter(|(_, owner)| owner.check_at <= now) {
+            owner.check_at = now + locks.raft().rules().grace;
+            if !locks.table().contains_node(node) {
+                // A late request of this process may be committed at any moment.
+                owner.check_at = now + retry;
+            } else if owner.left.is_some() {
+                locks.owner_left(now, node, actions);
+            } else if !has_session(node) {
+                // With an open session, the process was only unreachable, or the session has outlived it.
+                locks.owner_failed(now, node, actions);
+            }
+        }
+    }
+
+    /// Returns when the next owner is due, if this node leads and answers calls.
+    pub(crate) fn poll_timeout(&self, locks: &Service) -> Option<Instant> {
+        locks.leases()?;
+        self.0.values().map(|owner| owner.check_at).min()
+    }
+
+    fn prune(&mut self, now: Instant, locks: &Service) {
+        self.0
+            .retain(|&node, owner| owner.is_relevant(now, locks.table().contains_node(node)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn departed_owner_counts_until_requests_expire() {
+        let at = Instant::from_millis;
+        let left = Some(at(10));
+        let owner = DepartedOwner {
+            check_at: at(0),
+            left,
+        };
+        assert!(owner.is_relevant(at(9), false) && owner.is_relevant(at(10), true));
+        assert!(!owner.is_relevant(at(10), false));
+        let failed = DepartedOwner { left: None, ..owner };
+        assert!(failed.is_relevant(at(0), true) && !failed.is_relevant(at(0), false));
+    }
+}

@@ -1,0 +1,290 @@
+//! The lock service of one node: a Raft replica, the table that it replicates, and the leases while it leads.
+
+#[cfg(test)]
+mod tests;
+
+use super::call::{LockCall, LockReply};
+use super::change::Change;
+use super::lease::{LeaseContext, Leases, LockLimits, LogState};
+use super::table::Table;
+use super::{Actions, tokens};
+use crate::base::{GroupId, Instant, NodeId, ReplicaId, WallTime};
+use crate::raft::{Bootstrap, BootstrapError, Envelope, Hints, Leadership, Replica, Term};
+use crate::wire::Wire as _;
+use alloc::boxed::Box;
+use alloc::vec::Vec;
+
+/// The lock service of one node.
+///
+/// It is a plain value without timers, so the exhaustive search runs the same code as a node. Every change of its
+/// replica goes through it, and it applies the committed entries before it returns.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Service {
+    raft: Replica,
+    limits: LockLimits,
+    /// The group that `table` belongs to.
+    group: Option<GroupId>,
+    table: Table,
+    /// **SAFETY (own term)** The leases and their term. They exist only while this replica leads and has applied an
+    /// entry of its own term. No call is answered without them.
+    leases: Option<(Term, Box<Leases>)>,
+    /// The wall clock time at an instant. A leader compares the planned times of runs with it.
+    clock: (Instant, WallTime),
+}
+
+impl Service {
+    /// Creates the service for a replica without a group. `wall` is the wall clock at `now`.
+    pub fn new(raft: Replica, limits: LockLimits, now: Instant, wall: WallTime) -> Self {
+        Self {
+            raft,
+            limits,
+            group: None,
+            table: Table::default(),
+            leases: None,
+            clock: (now, wall),
+        }
+    }
+
+    /// Returns the replica. [`drive`](Self::drive) changes it.
+    pub const fn raft(&self) -> &Replica {
+        &self.raft
+    }
+
+    /// Returns the table after the last applied entry. It is empty without a group.
+    pub const fn table(&self) -> &Table {
+        &self.table
+    }
+
+    /// Returns the leases, if this replica leads and answers calls.
+    pub fn leases(&self) -> Option<&Leases> {
+        self.leases.as_ref().map(|(_, leases)| &**leases)
+    }
+
+    /// Returns the limits of leases and of the table.
+    pub const fn limits(&self) -> LockLimits {
+        self.limits
+    }
+
+    /// Replaces the limits. An observer adopts those of the cluster.
+    pub(crate) const fn set_limits(&mut self, limits: LockLimits) {
+        self.limits = limits;
+    }
+
+    /// Returns the wall clock at `now`.
+    pub(crate) fn wall(&self, now: Instant) -> WallTime {
+        self.clock.1.after(now - self.clock.0)
+    }
+
+    /// Lets the replica take a step, such as a campaign or a heartbeat, and applies the consequences.
+    pub fn drive<T>(
+        &mut self,
+        now: Instant,
+        actions: &mut Actions,
+        step: impl FnOnce(&mut Replica, &mut Vec<Envelope>) -> T,
+    ) -> T {
+        let result = step(&mut self.raft, &mut actions.sends);
+        self.settle(now, actions);
+        result
+    }
+
+    /// Handles a message of another replica.
+    pub fn receive(&mut self, now: Instant, envelope: &Envelope, hints: Hints, actions: &mut Actions) {
+        let restore = |bootstrap: &Bootstrap, data: &[u8]| {
+            let Some(table) = Table::restore(bootstrap.token_base, data) else {
+                return false;
+            };
+            (self.group, self.table) = (Some(bootstrap.group), table);
+            true
+        };
+        self.raft
+            .receive(now, envelope, hints, restore, &mut actions.sends);
+        self.settle(now, actions);
+    }
+
+    /// Handles the call of a client, which may be this node's own. Calls for another group are ignored.
+    pub fn handle_call(
+        &mut self,
+        now: Instant,
+        group: GroupId,
+        from: ReplicaId,
+        call: &LockCall,
+        actions: &mut Actions,
+    ) {
+        if self.group != Some(group) {
+            return;
+        }
+        let Some(leadership) = self.raft.leadership() else {
+            return actions.replies.push((from, LockReply::Elsewhere));
+        };
+        let log = LogState {
+            round: leadership.round(),
+            open: self.raft.is_open(),
+            full: self.raft.is_full(),
+        };
+        self.with_leases(now, actions, |leases, cx, actions| {
+            leases.handle_call(cx, from, call, log, actions)
+        });
+    }
+
+    /// **SAFETY (skip)** Records that this node's client sends a call. It may hold a lock from now on.
+    pub const fn record_call(&mut self) {
+        self.raft.clear_pristine();
+    }
+
+    /// Records a token of any group. Later groups with this node begin above it.
+    pub fn record_token(&mut self, token: u64) {
+        self.raft.raise_floor(tokens::floor_of_token(token));
+    }
+
+    /// Creates a group, as [`Replica::create_group`] does. Its tokens begin above the wall clock `wall`.
+    ///
+    /// # Errors
+    /// [`BootstrapError`]; nothing has changed.
+    pub fn create_group(
+        &mut self,
+        now: Instant,
+        wall: WallTime,
+        actions: &mut Actions,
+    ) -> Result<GroupId, BootstrapError> {
+        let floor = self.next_floor(wall)?;
+        self.drive(now, actions, |raft, out| raft.create_group(now, floor, out))
+    }
+
+    /// Creates the group that takes over from the current one. Only without a quorum.
+    ///
+    /// The new group starts with the same locks, holders and queues. Every lease starts again with its full length. New
+    /// tokens are above all that the former leader can have granted. Grants that this replica has not received are
+    /// lost: their holders are informed when they renew.
+    ///
+    /// # Errors
+    /// [`BootstrapError`]; the replica keeps its group.
+    pub fn create_successor(
+        &mut self,
+        now: Instant,
+        actions: &mut Actions,
+    ) -> Result<GroupId, BootstrapError> {
+        self.drive(now, actions, |raft, _| raft.commit_all());
+        let floor = self.next_floor(self.wall(now))?;
+        let save = |token_base, buf: &mut Vec<u8>| {
+            self.table.last_token = token_base;
+            self.table.put(buf);
+        };
+        let group = self.raft.create_successor(now, floor, save, &mut actions.sends)?;
+        (self.group, self.leases) = (Some(group), None);
+        self.settle(now, actions);
+        Ok(group)
+    }
+
+    /// Returns the floor of a group that this node creates now.
+    fn next_floor(&self, wall: WallTime) -> Result<u64, BootstrapError> {
+        let floor = tokens::floor_of_clock(wall).ok_or(BootstrapError::TokensExhausted)?;
+        if !self.raft.rules().is_best_effort() {
+            return Ok(floor);
+        }
+        // Two nodes may create groups at the same instant, from the same floors. The node id separates their tokens.
+        let offset = self.raft.id().node.short();
+        Ok(floor.max(self.raft.highest_floor()).saturating_add(offset.into()))
+    }
+
+    /// Ends expired leases, and removes waiters that have been silent for too long.
+    pub fn handle_timeout(&mut self, now: Instant, actions: &mut Actions) {
+        self.with_leases(now, actions, Leases::handle_timeout);
+    }
+
+    /// Returns when [`handle_timeout`](Self::handle_timeout) should be called next.
+    pub fn poll_timeout(&self) -> Option<Instant> {
+        self.leases()?.poll_timeout()
+    }
+
+    /// Returns whether replies wait for a quorum round that has not begun.
+    pub fn needs_round(&self) -> bool {
+        self.leases().and_then(Leases::awaited_round) > self.raft.leadership().map(Leadership::round)
+    }
+
+    /// Releases all locks of a process that has left, and cancels its requests.
+    pub(super) fn owner_left(&mut self, now: Instant, node: NodeId, actions: &mut Actions) {
+        self.with_leases(now, actions, |leases, cx, actions| {
+            leases.owner_left(cx, node, actions)
+        });
+    }
+
+    /// Removes a failed process from the table, if it holds no lock and waits for none.
+    pub(super) fn owner_failed(&mut self, now: Instant, node: NodeId, actions: &mut Actions) {
+        self.with_leases(now, actions, |leases, cx, actions| {
+            leases.owner_failed(cx, node, actions)
+        });
+    }
+
+    /// Brings table and leases up to date with the replica.
+    fn settle(&mut self, now: Instant, actions: &mut Actions) {
+        if self.group != self.raft.group() {
+            self.table = Table::new(self.raft.bootstrap().map_or(0, |bootstrap| bootstrap.token_base));
+            (self.group, self.leases) = (self.raft.group(), None);
+        }
+        self.leases
+            .take_if(|(term, _)| self.raft.leadership().is_none() || *term != self.raft.term());
+        if self.raft.applied() < self.raft.commit() {
+            self.apply_committed(now, actions);
+        }
+        self.record_token(self.table.last_token);
+        if self.leases().and_then(Leases::awaited_round).is_some() {
+            let round = self.raft.completed_round();
+            self.with_leases(now, actions, |leases, cx, actions| {
+                leases.round_completed(cx, round, actions)
+            });
+        }
+    }
+
+    fn apply_committed(&mut self, now: Instant, actions: &mut Actions) {
+        let (term, wall, limits) = (self.raft.term(), self.wall(now), self.limits);
+        while let Some(entry) = self.raft.poll_committed() {
+            // `is_readable` keeps unknown changes out of the log.
+            let change = entry.data.and_then(Change::from_entry);
+            let effects = change.map_or_else(Vec::new, |change| self.table.apply(&change, entry.open));
+            // SAFETY (own term): a leader replies only for entries that it appended itself in the current term.
+            if entry.own_term {
+                let cx = LeaseContext {
+                    now,
+                    wall,
+                    limits,
+                    table: &self.table,
+                };
+                let (_, leases) = self
+                    .leases
+                    .get_or_insert_with(|| (term, Box::new(Leases::serve(&cx, entry.open))));
+                leases.set_open(&cx, entry.open, actions);
+                for effect in &effects {
+                    leases.applied(&cx, effect, actions);
+                }
+            }
+        }
+        self.raft
+            .compact(self.table.locks().len(), |buf| self.table.put(buf));
+        self.propose(actions);
+    }
+
+    /// Lets the leases act, if this replica answers calls, and appends their changes.
+    fn with_leases(
+        &mut self,
+        now: Instant,
+        actions: &mut Actions,
+        act: impl FnOnce(&mut Leases, &LeaseContext<'_>, &mut Actions),
+    ) {
+        let cx = LeaseContext {
+            now,
+            wall: self.wall(now),
+            limits: self.limits,
+            table: &self.table,
+        };
+        if let Some((_, leases)) = &mut self.leases {
+            act(leases, &cx, actions);
+            self.propose(actions);
+        }
+    }
+
+    fn propose(&mut self, actions: &mut Actions) {
+        for change in actions.changes.drain(..) {
+            self.raft.propose(&change.to_entry());
+        }
+    }
+}

@@ -1,0 +1,288 @@
+use super::*;
+use crate::base::Duration;
+use crate::locks::{Denial, FLOOR_AHEAD, Key, LockSpec, is_readable};
+use crate::raft::{Command, Message, Rules};
+use alloc::collections::VecDeque;
+use alloc::{format, vec};
+use bytes::Bytes;
+
+const NOW: Instant = Instant::from_millis(1000);
+const HINTS: Hints = Hints {
+    fresh: true,
+    leader_contact: false,
+};
+const LOG_LIMIT: usize = 10;
+
+fn replica_id(name: u8) -> ReplicaId {
+    ReplicaId::first(NodeId::from_bytes([name; 16]))
+}
+
+fn service(name: u8, cluster_size: u8) -> Service {
+    let rules = Rules {
+        cluster_size,
+        surge: 0,
+        allow_observers: false,
+        grace: Duration::from_secs(30),
+        log_limit: LOG_LIMIT,
+        snapshot_piece: 1024,
+    };
+    let raft = Replica::new(rules, replica_id(name).node, true);
+    Service::new(raft, LockLimits::default(), NOW, WallTime::default())
+}
+
+fn step<T>(service: &mut Service, step: impl FnOnce(&mut Replica, &mut Vec<Envelope>) -> T) -> Actions {
+    let mut actions = Actions::default();
+    service.drive(NOW, &mut actions, step);
+    service.drive(NOW, &mut actions, Replica::flush);
+    actions
+}
+
+/// Abandons the group, and creates another one this many microseconds after 2020. Returns its token base.
+fn bootstrap(service: &mut Service, micros: u64) -> Result<u64, BootstrapError> {
+    if service.group.is_some() {
+        step(service, |raft, _| raft.abandon());
+    }
+    step(service, |raft, _| assert!(raft.start_bootstrap()));
+    let wall = WallTime::from_unix_micros(1_577_836_800_000_000 + micros);
+    service.create_group(NOW, wall, &mut Actions::default())?;
+    step(service, |raft, _| raft.open(NOW));
+    Ok(service.table.last_token)
+}
+
+/// Returns the leader of an open group with one seat.
+fn leader(cluster_size: u8) -> Service {
+    let mut leader = service(1, cluster_size);
+    bootstrap(&mut leader, 0).unwrap();
+    leader
+}
+
+fn acquire(request: u64, key: &str) -> LockCall {
+    let spec = LockSpec {
+        key: Key::new(key).unwrap(),
+        units: 1,
+        capacity: 1,
+        priority: 0,
+        wait: true,
+        ttl: 5_000,
+        metadata: Bytes::new(),
+    };
+    LockCall::Acquire {
+        sent_at: 1,
+        request,
+        floor: 1,
+        spec,
+    }
+}
+
+/// Handles a call of replica 2 without committing anything.
+fn submit(service: &mut Service, now: Instant, call: &LockCall) -> Actions {
+    let mut actions = Actions::default();
+    service.handle_call(now, service.group.unwrap(), replica_id(2), call, &mut actions);
+    actions
+}
+
+/// Handles a call of replica 2, completes a round, and returns the replies.
+fn call(service: &mut Service, now: Instant, call: &LockCall) -> Vec<LockReply> {
+    let mut actions = submit(service, now, call);
+    service.drive(now, &mut actions, Replica::heartbeat);
+    actions.replies.into_iter().map(|(_, reply)| reply).collect()
+}
+
+fn lock(service: &mut Service, request: u64, key: &str) -> u64 {
+    call(service, NOW, &acquire(request, key))[0]
+        .granted_token()
+        .unwrap()
+}
+
+/// Sends the log to a learner. `change` may damage the messages.
+fn teach(leader: &mut Service, learner: &mut Service, change: impl Fn(&mut Message)) {
+    let id = learner.raft.id();
+    step(leader, |raft, out| raft.add_learner(id, out));
+    let mut in_flight: VecDeque<_> = step(leader, Replica::heartbeat).sends.into();
+    while let Some(mut envelope) = in_flight.pop_front() {
+        change(&mut envelope.message);
+        let mut actions = Actions::default();
+        leader.receive(NOW, &envelope, HINTS, &mut actions);
+        learner.receive(NOW, &envelope, HINTS, &mut actions);
+        in_flight.extend(actions.sends);
+    }
+}
+
+#[test]
+fn tokens_begin_above_clock_and_known_tokens() {
+    let mut service = service(1, 1);
+    assert_eq!(bootstrap(&mut service, 1_000), Ok(4_096_000));
+    assert_eq!(lock(&mut service, 1, "a"), 4_096_001);
+    assert_eq!(bootstrap(&mut service, 0), Ok(4_096_001 + FLOOR_AHEAD));
+    assert_eq!(service.table.locks().len(), 0);
+    service.record_token(1 << 50);
+    assert_eq!(bootstrap(&mut service, 0), Ok((1 << 50) + FLOOR_AHEAD));
+    assert_eq!(
+        bootstrap(&mut service, 1 << 53),
+        Err(BootstrapError::TokensExhausted)
+    );
+    assert_eq!(bootstrap(&mut service, 1 << 50), Ok(1 << 62));
+    service.record_token(1 << 63);
+    assert_eq!(bootstrap(&mut service, 0), Err(BootstrapError::TokensExhausted));
+}
+
+#[test]
+fn acquire_is_denied_during_grace_and_after_close() {
+    let mut used = service(1, 1);
+    used.record_call();
+    bootstrap(&mut used, 0).unwrap();
+    let mut closed = leader(1);
+    step(&mut closed, |raft, _| raft.close(NOW));
+    for mut service in [used, closed] {
+        let (request, reason) = (1, Denial::NotOpen);
+        assert_eq!(
+            call(&mut service, NOW, &acquire(1, "a")),
+            [LockReply::Denied { request, reason }]
+        );
+    }
+}
+
+#[test]
+fn leases_last_for_one_term() {
+    let mut leader = leader(1);
+    let token = lock(&mut leader, 1, "a");
+    let later = NOW + Duration::from_secs(4);
+    leader.drive(later, &mut Actions::default(), |raft, out| {
+        raft.step_down();
+        raft.campaign(later, out);
+    });
+    assert!(leader.leases().unwrap().deadline(token) > Some(later + Duration::from_secs(5)));
+    step(&mut leader, |raft, _| raft.step_down());
+    assert_eq!(leader.leases(), None);
+    assert_eq!(call(&mut leader, NOW, &acquire(2, "b")), [LockReply::Elsewhere]);
+}
+
+/// Leases and places in the queue must not expire only because the log is full.
+#[test]
+fn renewals_and_keepalives_work_when_log_is_full() {
+    let mut full = leader(1);
+    let token = lock(&mut full, 1, "a");
+    call(&mut full, NOW, &acquire(2, "a"));
+    for _ in 0..LOG_LIMIT {
+        full.raft.propose(&Change::Expire { token: 0 }.to_entry());
+    }
+    let send = |sent: LockCall, renews: bool| {
+        let mut leader = full.clone();
+        let replies = call(&mut leader, NOW + Duration::from_secs(4), &sent);
+        assert_eq!(leader.raft.last(), full.raft.last(), "nothing is appended");
+        let deadline = |service: &Service| service.leases().unwrap().deadline(token);
+        assert_eq!(deadline(&leader) > deadline(&full), renews);
+        replies
+    };
+    let (sent_at, leases) = (2, vec![(token, 5_000)]);
+    let renewed = [LockReply::Renewed { sent_at, leases }];
+    let (tokens, ttl, requests) = (vec![token], 8_000, vec![2]);
+    assert_eq!(send(LockCall::Renew { sent_at, tokens }, true), renewed);
+    assert_eq!(send(LockCall::Raise { sent_at, token, ttl }, true), renewed);
+    assert_eq!(send(acquire(1, "a"), true)[0].granted_token(), Some(token));
+    assert_eq!(
+        send(LockCall::Wait { sent_at, requests }, false),
+        [LockReply::Queued { request: 2 }]
+    );
+    for ignored in [
+        acquire(3, "b"),
+        LockCall::Release { tokens: vec![token] },
+        LockCall::Cancel { request: 2, floor: 1 },
+        LockCall::Revoke {
+            request: 9,
+            token,
+            at_once: true,
+        },
+    ] {
+        assert_eq!(send(ignored, false), []);
+    }
+}
+
+/// The work for a snapshot grows with the number of locks. So the log may grow to that length before the next snapshot.
+#[test]
+fn log_is_compacted_when_longer_than_lock_table() {
+    let mut leader = leader(1);
+    let mut snapshots = Vec::new();
+    for request in 1..=300 {
+        let tokens = vec![lock(&mut leader, request, &format!("{request}"))];
+        if request > 100 {
+            call(&mut leader, NOW, &LockCall::Release { tokens });
+            snapshots.push(leader.raft.log().unwrap().first_index());
+        }
+        assert!(leader.raft.log().unwrap().len() <= LOG_LIMIT.max(leader.table.locks().len()) + 1);
+    }
+    snapshots.dedup();
+    // About half of the log stays each time. A snapshot for each entry would make 400.
+    assert!((4..=9).contains(&snapshots.len()), "{snapshots:?}");
+}
+
+#[test]
+fn snapshot_is_refused_when_table_is_malformed() {
+    assert_eq!(Table::restore(8, &Table::new(7).encode()), None);
+    let mut leader = leader(1);
+    for request in 1..=20 {
+        call(&mut leader, NOW, &acquire(request, "a"));
+    }
+    let mut learner = service(2, 1);
+    teach(&mut leader.clone(), &mut learner, |message| {
+        if let Message::Snapshot { total, data, .. } = message {
+            *total -= 1;
+            data.truncate(*total as usize);
+        }
+    });
+    assert_eq!(learner, service(2, 1));
+    teach(&mut leader, &mut learner, |_| {});
+    teach(&mut leader, &mut learner, |_| {});
+    assert_eq!(learner.table, leader.table);
+}
+
+#[test]
+fn append_is_unreadable_when_change_is_unknown() {
+    let (mut leader, mut learner) = (leader(1), service(2, 1));
+    teach(&mut leader, &mut learner, |_| {});
+    submit(&mut leader, NOW, &acquire(1, "a"));
+    let mut append = step(&mut leader, Replica::flush).sends.remove(0).message;
+    assert!(is_readable(&append));
+    if let Message::Append { entries, .. } = &mut append {
+        entries[0].command = Command::Data([u8::MAX].into());
+    }
+    assert!(!is_readable(&append));
+}
+
+#[test]
+fn successor_keeps_locks_and_raises_tokens() {
+    let (mut former, mut next) = (leader(0), service(2, 0));
+    let token = lock(&mut former, 1, "a");
+    teach(&mut former, &mut next, |_| {});
+    let group = next.create_successor(NOW, &mut Actions::default()).unwrap();
+    assert_eq!(group.creator, replica_id(2));
+    assert!(next.table.holder(token).is_some() && next.table.last_token >= token + FLOOR_AHEAD);
+    // The lease starts again with its full length, extended by the clock drift.
+    assert!(next.leases().unwrap().deadline(token) > Some(NOW + Duration::from_secs(5)));
+    // A replica gets the whole state after each loss, even if the leader did not notice it. It keeps its id.
+    for _ in 0..2 {
+        step(&mut former, |raft, _| raft.abandon());
+        assert_eq!((former.raft.id(), former.group), (replica_id(1), None));
+        teach(&mut next, &mut former, |_| {});
+        assert_eq!((former.group, &former.table), (Some(group), &next.table));
+    }
+}
+
+#[test]
+fn group_ids_are_unique_and_quorum_forbids_succession() {
+    let mut alone = leader(0);
+    for attempt in 2..=4 {
+        let group = alone.create_successor(NOW, &mut Actions::default());
+        assert_eq!(group.unwrap().attempt, attempt);
+    }
+    bootstrap(&mut alone, 0).unwrap();
+    assert_eq!(alone.group.unwrap().attempt, 5);
+
+    let mut with_quorum = leader(1);
+    assert!(
+        with_quorum
+            .create_successor(NOW, &mut Actions::default())
+            .is_err()
+    );
+    assert_eq!(with_quorum, leader(1));
+}

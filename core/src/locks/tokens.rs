@@ -1,0 +1,30 @@
+//! Where the tokens of a new group begin (docs/safety.md, "Tokens").
+
+use crate::base::WallTime;
+
+/// Distance between the highest token that a node knows and its floor. The group may have granted this many tokens in
+/// entries that the node has not applied.
+pub(crate) const FLOOR_AHEAD: u64 = 1 << 32;
+/// Maximum token base that a wall clock can give, reached in the year 2082. Higher bases come only from floors, which
+/// rise in small steps. So one absurd clock does not use up the tokens.
+pub(crate) const MAX_CLOCK_BASE: u64 = (1 << 63) - (1 << 60);
+/// 2020-01-01 in microseconds since 1970.
+const EPOCH_MICROS: u64 = 1_577_836_800_000_000;
+
+/// **SAFETY (tokens across groups)** Returns the floor of a node that knows this token; 0 stands for none. It is also
+/// above the tokens that the group may have granted since.
+pub(super) const fn floor_of_token(token: u64) -> u64 {
+    if token == 0 {
+        0
+    } else {
+        token.saturating_add(FLOOR_AHEAD)
+    }
+}
+
+/// Returns the floor at this time: 4,096 tokens for each microsecond since 2020. `None` if the clock is absurd.
+pub(super) fn floor_of_clock(wall: WallTime) -> Option<u64> {
+    let micros = wall.as_unix_micros().saturating_sub(EPOCH_MICROS);
+    micros
+        .checked_mul(1 << 12)
+        .filter(|&floor| floor <= MAX_CLOCK_BASE)
+}

@@ -1,0 +1,157 @@
+//! The lock commands of a node.
+
+use super::{Node, context};
+use crate::base::{Duration, Instant};
+use crate::event::Event;
+use crate::locks::{Actions, Client, Key, LockCursor, LockError, LockEvent, LockFilter, LockId, LockRequest};
+use crate::outbox::Context;
+
+impl Node {
+    /// Requests a lock. Exactly one event follows: [`LockEvent::Granted`] or
+    /// [`LockEvent::Failed`].
+    ///
+    /// # Errors
+    /// Nothing is requested then, and no event follows.
+    ///
+    /// - [`LockError::Key`], [`LockError::Units`], [`LockError::Ttl`] or [`LockError::Metadata`]: a field is out of
+    ///   range.
+    /// - [`LockError::TooManyRequests`]: this node has 1,024 open lock requests.
+    /// - [`LockError::Leaving`]: this node is leaving.
+    /// - [`LockError::Observer`]: this node is an observer, and `allow_observers` is off.
+    pub fn lock(&mut self, now: Instant, request: LockRequest) -> Result<LockId, LockError> {
+        self.group.check_access(&self.config)?;
+        let run_due = request.due;
+        let (spec, deadline) = request.check(now, &self.config, self.group.locks().limits().max_ttl)?;
+        self.with_client(now, |client, _| client.acquire_run(now, spec, deadline, run_due))
+    }
+
+    /// Releases a lock, or cancels an open request.
+    ///
+    /// - A lock: the local lease ends at once, and [`LockEvent::Released`] follows. If
+    ///   the lease had already expired, [`LockEvent::Lost`] follows instead. The release is
+    ///   retransmitted until the leader acknowledges it.
+    /// - A request for a lock, a list or a revocation: [`LockEvent::Failed`] follows with
+    ///   [`LockError::Cancelled`]. A cancelled lock request leaves neither a waiter nor a holder behind. A cancelled
+    ///   revocation may still take effect.
+    /// - A watch: it ends without an event.
+    ///
+    /// # Errors
+    /// [`LockError::UnknownId`] if this node has no lock, open request or watch with this id.
+    pub fn unlock(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
+        self.with_client(now, |client, actions| client.release(now, id, actions))
+    }
+
+    /// Releases a lock of a [`LockRequest::once`], because its run has finished. The release
+    /// and the record of the run are one change of the group. [`LockEvent::RunFinished`]
+    /// follows when the leader has answered.
+    ///
+    /// # Errors
+    /// [`LockError::UnknownId`] if this node does not hold the lock, or the lock guards no run. Nothing happens then.
+    pub fn finish_run(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
+        self.with_client(now, |client, actions| client.finish_run(now, id, actions))
+    }
+
+    /// Changes the lease duration of a held lock, and returns its present expiry. `ttl` is 1 s to `max_ttl`. A shorter
+    /// lease applies to this node at once. A longer one applies when the group has committed it; the next
+    /// [`LockEvent::Renewed`] reports the new expiry.
+    ///
+    /// # Errors
+    /// [`LockError::UnknownId`] if this node does not hold the lock or no longer renews it, and [`LockError::Ttl`] if
+    /// `ttl` is out of range. Nothing changes then.
+    pub fn set_lock_ttl(&mut self, now: Instant, id: LockId, ttl: Duration) -> Result<Instant, LockError> {
+        let millis = u32::try_from(ttl.as_millis()).unwrap_or(u32::MAX);
+        let until = self.with_client(now, |client, _| client.set_ttl(now, id, millis));
+        let until = until.map_err(|error| error.with_ttl(ttl))?;
+        self.clamp_lock_events(id, until);
+        Ok(until)
+    }
+
+    /// Stops renewing a lock. The node holds it until [`unlock`](Self::unlock), or until its lease expires and
+    /// [`LockEvent::Lost`] follows.
+    ///
+    /// # Errors
+    /// [`LockError::UnknownId`] if this node does not hold the lock or no longer renews it.
+    pub fn stop_renewing(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
+        self.with_client(now, |client, _| client.stop_renewing(id))
+    }
+
+    /// Requests a page of the holders and waiters of locks. [`LockEvent::Listed`] returns
+    /// it in a stable order. It shows the state at one moment between this call and the answer. To get the next page,
+    /// pass the page's `next` as `after`.
+    ///
+    /// [`LockEvent::Failed`] follows instead if there is no answer within
+    /// `message_timeout`, or after [`unlock`](Self::unlock) with the returned id.
+    ///
+    /// # Errors
+    /// Nothing is requested then. [`LockError::Pattern`] if a pattern of the filter has a wrong length,
+    /// [`LockError::TooManyRequests`] if 1,024 lists and revocations are open, and [`LockError::Leaving`] or
+    /// [`LockError::Observer`] as for [`Node::lock`].
+    pub fn list_locks(
+        &mut self,
+        now: Instant,
+        filter: LockFilter,
+        after: Option<LockCursor>,
+    ) -> Result<LockId, LockError> {
+        self.group.check_access(&self.config)?;
+        if let Some(error) = filter.error {
+            return Err(error);
+        }
+        let deadline = now + self.config.message_timeout;
+        self.with_client(now, |client, _| client.list(now, filter, after, deadline))
+    }
+
+    /// Watches a lock until [`unlock`](Self::unlock) with the returned id. The first
+    /// [`LockEvent::Changed`] follows when the leader has answered, and another one within
+    /// a round trip of each change. If a message was lost, the event follows within 2 s. Without a leader, it waits
+    /// until there is one again.
+    ///
+    /// # Errors
+    /// Nothing is watched then. [`LockError::Key`] if the key does not have 1 to 255 bytes,
+    /// [`LockError::TooManyRequests`] if 1,024 watches are open, and [`LockError::Leaving`] or
+    /// [`LockError::Observer`] as for [`Node::lock`].
+    pub fn watch_lock(&mut self, now: Instant, key: &str) -> Result<LockId, LockError> {
+        self.group.check_access(&self.config)?;
+        let key = Key::new(key).ok_or(LockError::Key { len: key.len() })?;
+        self.with_client(now, |client, _| client.watch(now, key))
+    }
+
+    /// Revokes the lock that is held with this token. Its lease is not renewed, and its holder receives
+    /// [`LockEvent::Stop`]. The next holder gets the lock when this one has released it, or
+    /// at the latest when the lease ends.
+    ///
+    /// With `at_once`, the next holder gets the lock without waiting for that. **Two holders may then use the lock at
+    /// the same time**, and only a resource that checks tokens is safe.
+    ///
+    /// [`LockEvent::Revoked`] follows, and the group keeps a record of the revocation.
+    /// [`LockEvent::Failed`] follows instead if there is no answer within
+    /// `message_timeout`, or after [`unlock`](Self::unlock) with the returned id.
+    ///
+    /// # Errors
+    /// Nothing is requested then. [`LockError::TooManyRequests`] if 1,024 lists and revocations are open, and
+    /// [`LockError::Leaving`] or [`LockError::Observer`] as for [`Node::lock`].
+    pub fn revoke_lock(&mut self, now: Instant, token: u64, at_once: bool) -> Result<LockId, LockError> {
+        self.group.check_access(&self.config)?;
+        let deadline = now + self.config.message_timeout;
+        self.with_client(now, |client, _| client.revoke(now, token, at_once, deadline))
+    }
+
+    fn with_client<T>(&mut self, now: Instant, command: impl FnOnce(&mut Client, &mut Actions) -> T) -> T {
+        self.group.with_client(context!(self, now), command)
+    }
+
+    /// Clamps the expiry in queued events of this lock to `latest`, after a change of its TTL. It must not become
+    /// earlier than that: a holder never resumes a local lease that has expired.
+    fn clamp_lock_events(&mut self, lock: LockId, latest: Instant) {
+        for event in &mut self.events {
+            if let Event::Lock(
+                LockEvent::Granted { id, until, .. }
+                | LockEvent::Renewed { id, until }
+                | LockEvent::AtRisk { id, until },
+            ) = event
+                && *id == lock
+            {
+                *until = (*until).min(latest);
+            }
+        }
+    }
+}

@@ -1,0 +1,33 @@
+//! Consensus without a disk: a group of at most N seats that decides by a quorum Q of them.
+//!
+//! A small Raft (Ongaro 2014) with pre-vote, check-quorum, changes of one seat at a time, snapshots, leadership
+//! transfer and numbered quorum rounds. Further rules make it safe without a disk: a seat belongs to a replica, which
+//! ends when its memory is lost, and only replicas with empty logs bootstrap a group. `docs/safety.md` has the proof.
+//! The code marks each rule that the proof needs with **SAFETY**.
+//!
+//! The entries and the state of the application are bytes. An application
+//!
+//! - appends with [`Replica::propose`], and applies [`Replica::poll_committed`] after every call;
+//! - saves its state in [`Replica::compact`], and restores it in [`Replica::receive`];
+//! - passes two facts on to later groups, with [`Replica::raise_floor`] and [`Replica::clear_pristine`].
+//!
+//! `replica/tests/counter.rs` is a complete application.
+
+pub(crate) mod codec;
+mod entry;
+mod log;
+mod machine;
+mod message;
+mod replica;
+mod rules;
+mod seats;
+
+pub use entry::{Bootstrap, Command, Committed, Entry, Index, Position, Term};
+#[cfg(feature = "simulation")]
+pub(crate) use log::MAX_KEPT_ENTRIES;
+pub use log::{Log, Snapshot};
+pub use machine::Machine;
+pub use message::{Envelope, Message};
+pub use replica::{BootstrapError, Candidacy, Hints, Leadership, Progress, Replica, Role};
+pub use rules::Rules;
+pub use seats::{SeatChange, Seats};

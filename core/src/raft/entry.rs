@@ -1,0 +1,83 @@
+//! Entries of the replicated log.
+
+use super::rules::Rules;
+use super::seats::{SeatChange, Seats};
+use crate::base::GroupId;
+use alloc::sync::Arc;
+
+/// Index of a log entry. The first entry has index 1.
+pub type Index = u64;
+/// Number of a leadership inside one group. The creator of the group leads in term 1.
+pub type Term = u64;
+
+/// Position of a log entry. Positions are compared by term first, as in elections (Ongaro 2014, section 3.6.1).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub struct Position {
+    /// The term of the entry.
+    pub term: Term,
+    /// The index of the entry.
+    pub index: Index,
+}
+
+/// Maximum token base of a group. It leaves 2^48 tokens below 2^63.
+pub(super) const MAX_TOKEN_BASE: u64 = (1 << 63) - (1 << 48);
+
+/// The first entry of every log.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Bootstrap {
+    /// The new group.
+    pub group: GroupId,
+    /// The initial seats: the creator of the group, and replicas that voted for it.
+    pub seats: Seats,
+    /// The highest floor of the creator and its voters. The application counts from here.
+    pub token_base: u64,
+}
+
+impl Bootstrap {
+    /// **SAFETY (bootstrap seats)** Returns whether this entry can begin a group: it fills at least Q and at most N
+    /// seats, one of them for the creator, and leaves enough tokens.
+    pub(super) fn is_valid(&self, rules: &Rules) -> bool {
+        (rules.quorum()..=rules.seats()).contains(&self.seats.len())
+            && self.seats.contains(self.group.creator)
+            && self.token_base <= MAX_TOKEN_BASE
+    }
+}
+
+/// The action of a log entry.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Command {
+    /// Begins the group. Always the first entry, and never a later one.
+    Bootstrap(Bootstrap),
+    /// Has no effect. A new leader commits it to learn which entries are committed (Ongaro 2014, section 6.4).
+    Noop,
+    /// Fills or empties one seat. The change is in force as soon as it is appended.
+    Seat(SeatChange),
+    /// Opens the gate: all promises of earlier groups have ended.
+    Open,
+    /// Closes the gate until the next `Open`, because another group was detected.
+    Close,
+    /// An entry of the application, at most 989 bytes.
+    Data(Arc<[u8]>),
+}
+
+/// An entry of the log.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Entry {
+    /// The term of the leader that appended it.
+    pub term: Term,
+    /// The action.
+    pub command: Command,
+}
+
+/// A committed entry, as the application sees it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Committed<'a> {
+    /// The index of the entry.
+    pub index: Index,
+    /// The bytes of the application; `None` for an entry of Raft itself.
+    pub data: Option<&'a [u8]>,
+    /// Whether the gate is open after this entry.
+    pub open: bool,
+    /// Whether this replica leads and has appended the entry in its current term.
+    pub own_term: bool,
+}

@@ -1,0 +1,140 @@
+//! Messages between replicas.
+
+use super::entry::{Entry, Index, Position, Term};
+use crate::base::{GroupId, ReplicaId};
+use alloc::vec::Vec;
+use bytes::Bytes;
+
+/// A message with its group, sender and addressee.
+///
+/// **SAFETY (addressed replicas)** A message belongs to one group and to one replica. A message for a replica that has
+/// ended gets no answer, and an answer never counts for another replica or group.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Envelope<M = Message> {
+    /// The group of the message. For bootstrap messages, the group that would begin.
+    pub group: GroupId,
+    /// The sender.
+    pub from: ReplicaId,
+    /// The addressee.
+    pub to: ReplicaId,
+    /// The content.
+    pub message: M,
+}
+
+/// The content of a message. Names and section numbers are those of Ongaro, "Consensus: bridging theory and practice",
+/// 2014.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum Message {
+    /// Requests a vote for the bootstrap of a group. Later copies show the voters that the candidate is alive.
+    BootstrapRequest,
+    /// Votes for a bootstrap candidate.
+    BootstrapVote {
+        /// The voter's floor.
+        floor: u64,
+    },
+    /// Checks whether a candidate would get a vote. Neither side changes its term or vote (section 9.6).
+    PreVote {
+        /// The term that the election would begin.
+        term: Term,
+        /// The last entry of the sender's log.
+        last: Position,
+    },
+    /// Answers a `PreVote`.
+    PreVoteReply {
+        /// The term of the request if `granted`, otherwise the term of the replica that answers.
+        term: Term,
+        /// Whether the replica would vote for the sender.
+        granted: bool,
+    },
+    /// Requests a vote (section 3.4).
+    RequestVote {
+        /// The candidate's term.
+        term: Term,
+        /// The last entry of the candidate's log.
+        last: Position,
+    },
+    /// Answers a `RequestVote`.
+    Vote {
+        /// The voter's term.
+        term: Term,
+        /// Whether the replica voted for the candidate.
+        granted: bool,
+    },
+    /// Replicates entries (section 3.5). It also serves as heartbeat and as request of a quorum round.
+    Append {
+        /// The leader's term.
+        term: Term,
+        /// The position before the first entry.
+        prev: Position,
+        /// The entries; often none.
+        entries: Vec<Entry>,
+        /// The leader's commit index.
+        commit: Index,
+        /// The leader's newest quorum round.
+        round: u64,
+    },
+    /// Answers an `Append`, or the last missing piece of a snapshot.
+    AppendReply {
+        /// The follower's term.
+        term: Term,
+        /// If `matched`, the index up to which the follower's log matches the leader's. Otherwise the index after which
+        /// the leader should try next.
+        index: Index,
+        /// Whether the follower's log contains the position before the entries.
+        matched: bool,
+        /// The round of the message that is answered. 0 if that message was of an earlier term, or if this replica does
+        /// not hold the group's `Bootstrap`.
+        round: u64,
+        /// Whether this replica was pristine when it stored `Bootstrap`.
+        pristine: bool,
+    },
+    /// Sends a piece of a snapshot to a replica that lacks compacted entries (chapter 5).
+    Snapshot {
+        /// The leader's term.
+        term: Term,
+        /// The last entry that the snapshot covers.
+        last: Position,
+        /// The offset of this piece, in bytes.
+        offset: u32,
+        /// The size of the whole snapshot, in bytes.
+        total: u32,
+        /// The bytes of this piece; none in a heartbeat.
+        data: Bytes,
+        /// The leader's newest quorum round.
+        round: u64,
+    },
+    /// Acknowledges pieces of an incomplete snapshot.
+    SnapshotReply {
+        /// The follower's term.
+        term: Term,
+        /// The last entry that the snapshot covers.
+        last: Position,
+        /// The number of bytes received without a gap.
+        received: u32,
+        /// The round of the message that is answered. 0 if this replica does not hold the group's `Bootstrap`.
+        round: u64,
+    },
+    /// Makes the addressee campaign at once: the leader transfers its leadership (section 3.10).
+    TimeoutNow {
+        /// The leader's term.
+        term: Term,
+    },
+}
+
+impl Message {
+    /// Returns the term that the message names; `None` for bootstrap messages.
+    pub const fn term(&self) -> Option<Term> {
+        match *self {
+            Self::BootstrapRequest | Self::BootstrapVote { .. } => None,
+            Self::PreVote { term, .. }
+            | Self::PreVoteReply { term, .. }
+            | Self::RequestVote { term, .. }
+            | Self::Vote { term, .. }
+            | Self::Append { term, .. }
+            | Self::AppendReply { term, .. }
+            | Self::Snapshot { term, .. }
+            | Self::SnapshotReply { term, .. }
+            | Self::TimeoutNow { term } => Some(term),
+        }
+    }
+}

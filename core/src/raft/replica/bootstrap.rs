@@ -1,0 +1,336 @@
+//! The bootstrap of a group (docs/safety.md): votes of replicas with empty logs, and the first entry of the new log.
+
+use super::{GroupState, Hints, IncomingSnapshot, Leadership, Replica, Role};
+use crate::base::{GroupId, Instant, ReplicaId};
+use crate::raft::entry::{Bootstrap, Command, Entry, MAX_TOKEN_BASE, Position, Term};
+use crate::raft::log::{Log, Snapshot};
+use crate::raft::machine::Machine;
+use crate::raft::message::{Envelope, Message};
+use crate::raft::seats::Seats;
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use bytes::Bytes;
+
+/// The bootstrap attempts of a replica.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Candidacy {
+    /// The number of attempts so far.
+    attempt: u64,
+    /// The other replicas that vote for the current attempt, with their floors. `None` if this replica is no candidate.
+    votes: Option<BTreeMap<ReplicaId, u64>>,
+}
+
+/// The reason why a group was not created.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum BootstrapError {
+    /// This replica is no bootstrap candidate, or has too few votes.
+    TooFewVotes,
+    /// A floor is so high that the new group would run out of tokens.
+    TokensExhausted,
+}
+
+/// Maximum number of snapshot pieces that are kept behind a gap.
+const MAX_OUT_OF_ORDER: usize = 512;
+
+impl Candidacy {
+    pub(super) const fn new() -> Self {
+        Self {
+            attempt: 0,
+            votes: None,
+        }
+    }
+
+    /// Returns the id of the group that takes over from `group`. Its attempt number is higher than that of `group` and
+    /// than all earlier ones of this replica.
+    pub(super) fn next_group(&mut self, replica_id: ReplicaId, group: GroupId) -> GroupId {
+        self.votes = None;
+        self.attempt = self.attempt.max(group.attempt).saturating_add(1);
+        GroupId {
+            creator: replica_id,
+            attempt: self.attempt,
+        }
+    }
+
+    /// Returns the number of the current attempt and its voters; `None` if this replica is no candidate.
+    pub fn current(&self) -> Option<(u64, impl Iterator<Item = ReplicaId> + '_)> {
+        let votes = self.votes.as_ref()?;
+        Some((self.attempt, votes.keys().copied()))
+    }
+}
+
+impl Replica {
+    /// Whether this replica may join a group: it is no observer and has no group yet.
+    pub(super) const fn may_join_group(&self) -> bool {
+        self.eligible && self.state.is_none()
+    }
+
+    /// Becomes the candidate for a new group. Returns `false` if this replica is an observer or has a group.
+    pub fn start_bootstrap(&mut self) -> bool {
+        if !self.eligible || self.state.is_some() {
+            return false;
+        }
+        self.candidacy.attempt = self.candidacy.attempt.saturating_add(1);
+        self.candidacy.votes = Some(BTreeMap::new());
+        true
+    }
+
+    /// Gives up the current attempt.
+    pub fn withdraw(&mut self) {
+        self.candidacy.votes = None;
+    }
+
+    /// Requests the vote of a replica, or shows it that the candidate is still alive.
+    pub fn request_bootstrap_vote(&self, to: ReplicaId, out: &mut Vec<Envelope>) {
+        if self.candidacy.votes.is_some() && to != self.replica_id {
+            self.send_to(self.proposed_group(), to, Message::BootstrapRequest, out);
+        }
+    }
+
+    /// Removes the vote of a replica that has been silent for too long.
+    pub fn remove_vote(&mut self, voter: ReplicaId) {
+        if let Some(votes) = &mut self.candidacy.votes {
+            votes.remove(&voter);
+        }
+    }
+
+    const fn proposed_group(&self) -> GroupId {
+        GroupId {
+            creator: self.replica_id,
+            attempt: self.candidacy.attempt,
+        }
+    }
+
+    /// **SAFETY (fresh voters)** Votes for a bootstrap candidate only if the log of this replica is empty.
+    pub(super) fn on_bootstrap_request(
+        &mut self,
+        group: GroupId,
+        from: ReplicaId,
+        hints: Hints,
+        out: &mut Vec<Envelope>,
+    ) {
+        if !self.eligible || self.state.is_some() || !hints.fresh || group.creator != from {
+            return;
+        }
+        let floor = self.floor();
+        self.withdraw();
+        self.send_to(group, from, Message::BootstrapVote { floor }, out);
+    }
+
+    pub(super) fn on_bootstrap_vote(&mut self, group: GroupId, from: ReplicaId, floor: u64) {
+        let expected = group == self.proposed_group();
+        if let Some(votes) = &mut self.candidacy.votes
+            && expected
+        {
+            votes.insert(from, floor);
+        }
+    }
+
+    /// Creates the group if this candidate has Q + s votes, its own included. Its token base is `floor`, or
+    /// [`highest_floor`](Self::highest_floor) if that is higher.
+    ///
+    /// **SAFETY (bootstrap seats)** The seats go to this replica and to at most N - 1 of its voters.
+    ///
+    /// # Errors
+    /// [`BootstrapError`]; the replica is unchanged.
+    pub fn create_group(
+        &mut self,
+        now: Instant,
+        floor: u64,
+        out: &mut Vec<Envelope>,
+    ) -> Result<GroupId, BootstrapError> {
+        let Some(votes) = self.candidacy.votes.as_ref().filter(|_| self.state.is_none()) else {
+            return Err(BootstrapError::TooFewVotes);
+        };
+        if votes.len() + 1 < self.rules.bootstrap_quorum() {
+            return Err(BootstrapError::TooFewVotes);
+        }
+        let seats: Seats = core::iter::once(self.replica_id)
+            .chain(votes.keys().copied())
+            .take(self.rules.seats())
+            .collect();
+        let token_base = self.token_base(floor)?;
+        let bootstrap = Bootstrap {
+            group: self.proposed_group(),
+            seats,
+            token_base,
+        };
+        let group = bootstrap.group;
+        let entry = Entry {
+            term: 1,
+            command: Command::Bootstrap(bootstrap.clone()),
+        };
+        let mut state = GroupState::new(bootstrap, 1, self.pristine, now);
+        state.log.append(entry);
+        state.role = Role::Leader(Leadership::new(1, &state.seats, self.replica_id, 0));
+        self.withdraw();
+        self.incoming = None;
+        self.state = Some(state);
+        self.heartbeat(out);
+        self.advance_commit();
+        Ok(group)
+    }
+
+    /// Returns the highest floor of this replica and of its voters.
+    pub fn highest_floor(&self) -> u64 {
+        let floors = self.candidacy.votes.iter().flat_map(BTreeMap::values);
+        floors.copied().fold(self.floor, u64::max)
+    }
+
+    /// **SAFETY (tokens across groups)** Returns the token base of a new group: no known floor is higher.
+    fn token_base(&self, floor: u64) -> Result<u64, BootstrapError> {
+        let base = floor.max(self.highest_floor());
+        (base <= MAX_TOKEN_BASE)
+            .then_some(base)
+            .ok_or(BootstrapError::TokensExhausted)
+    }
+
+    /// Commits the whole log of a group without a quorum. Its leader decides alone, so it may have applied every entry
+    /// that it sent.
+    pub fn commit_all(&mut self) {
+        if let Some(state) = self.state.as_mut().filter(|_| self.rules.is_best_effort()) {
+            state.commit = state.log.last().index;
+        }
+    }
+
+    /// Creates the group that takes over from the current one, with this replica as its leader. Only without a quorum.
+    /// The group begins open, with the state that `save` appends for the given token base.
+    ///
+    /// # Errors
+    /// [`BootstrapError`]; the replica keeps its group, and `save` is not called.
+    pub fn create_successor(
+        &mut self,
+        now: Instant,
+        floor: u64,
+        save: impl FnOnce(u64, &mut Vec<u8>),
+        out: &mut Vec<Envelope>,
+    ) -> Result<GroupId, BootstrapError> {
+        let token_base = self.token_base(floor)?;
+        let Some(previous) = self.state.take_if(|_| self.rules.is_best_effort()) else {
+            return Err(BootstrapError::TooFewVotes);
+        };
+        let group = self.candidacy.next_group(self.replica_id, previous.group);
+        let bootstrap = Bootstrap {
+            group,
+            seats: core::iter::once(self.replica_id).collect(),
+            token_base,
+        };
+        let mut state = GroupState::new(bootstrap, 1, previous.pristine, now);
+        (state.machine.open, state.machine.decided, state.gate) = (true, true, Some(true));
+        // `Bootstrap` cannot hold the state. So the group begins with this snapshot in place of its first entry.
+        let last = Position { term: 1, index: 1 };
+        state
+            .log
+            .install(Snapshot::new(&state.machine, last, |buf| save(token_base, buf)));
+        (state.commit, state.applied) = (last.index, last.index);
+        (self.state, self.incoming) = (Some(state), None);
+        self.become_leader(now, out);
+        Ok(group)
+    }
+
+    /// Joins a group with the first entries of its log, or with a snapshot.
+    ///
+    /// **SAFETY (empty log)** Only an empty log accepts a `Bootstrap`. In the first term only the creator of the group
+    /// can send it.
+    pub(super) fn join_group(
+        &mut self,
+        now: Instant,
+        envelope: &Envelope,
+        restore: impl FnOnce(&Bootstrap, &[u8]) -> bool,
+        out: &mut Vec<Envelope>,
+    ) {
+        let Envelope { group, from, .. } = *envelope;
+        match &envelope.message {
+            Message::Append {
+                term, prev, entries, ..
+            } => {
+                let Some(Entry {
+                    command: Command::Bootstrap(bootstrap),
+                    ..
+                }) = entries.first().filter(|_| prev.index == 0)
+                else {
+                    // The leader assumes that this log has entries, but it is empty.
+                    return self.send_to(group, from, empty_log_reply(*term), out);
+                };
+                let has_valid_sender = *term > 1 || from == group.creator;
+                if bootstrap.group != group || !bootstrap.is_valid(&self.rules) || !has_valid_sender {
+                    return;
+                }
+                self.withdraw();
+                self.incoming = None;
+                self.state = Some(GroupState::new(bootstrap.clone(), *term, self.pristine, now));
+                self.on_append(now, from, &envelope.message, out);
+            }
+            Message::Snapshot { .. } => self.on_first_snapshot(now, envelope, restore, out),
+            _ => {}
+        }
+    }
+}
+
+/// Returns the reply of an empty log to a leader that assumes entries in it.
+///
+/// **SAFETY (rounds)** Its round is 0, for no round. A replica that does not hold the group's `Bootstrap` may still
+/// join another group.
+pub(super) const fn empty_log_reply(term: Term) -> Message {
+    Message::AppendReply {
+        term,
+        index: 0,
+        matched: false,
+        round: 0,
+        pristine: false,
+    }
+}
+
+impl GroupState {
+    /// Creates the state of a replica that has the group's `Bootstrap` but no log yet.
+    pub(super) fn new(bootstrap: Bootstrap, term: Term, pristine: bool, now: Instant) -> Self {
+        Self {
+            group: bootstrap.group,
+            pristine,
+            term,
+            vote: None,
+            log: Log::default(),
+            seats: bootstrap.seats.clone(),
+            seats_index: 1,
+            gate: None,
+            commit: 0,
+            applied: 0,
+            machine: Machine::new(&bootstrap),
+            grace_start: now,
+            incoming: None,
+            role: Role::Follower { leader: None },
+            bootstrap,
+        }
+    }
+}
+
+impl IncomingSnapshot {
+    pub(super) const fn new(last: Position, total: u32) -> Self {
+        Self {
+            last,
+            total,
+            data: Vec::new(),
+            out_of_order: BTreeMap::new(),
+        }
+    }
+
+    /// Adds a piece. Returns the number of bytes received without a gap.
+    pub(super) fn add(&mut self, offset: u32, data: &Bytes) -> u32 {
+        let received = self.data.len() as u32;
+        let fits = offset as usize + data.len() <= self.total as usize;
+        if offset >= received
+            && fits
+            && !data.is_empty()
+            && (offset == received || self.out_of_order.len() < MAX_OUT_OF_ORDER)
+        {
+            self.out_of_order.insert(offset, data.clone());
+        }
+        while let Some(piece) = self.out_of_order.remove(&(self.data.len() as u32)) {
+            self.data.extend_from_slice(&piece);
+        }
+        self.data.len() as u32
+    }
+
+    pub(super) fn is_complete(&self) -> bool {
+        self.data.len() == self.total as usize
+    }
+}

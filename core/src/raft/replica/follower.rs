@@ -1,0 +1,474 @@
+//! Replicas that do not lead: they store the entries and snapshots of a leader, and elect the next one.
+
+use super::bootstrap::empty_log_reply;
+use super::{GroupState, Hints, IncomingSnapshot, Leadership, Replica, Role};
+use crate::base::{Instant, ReplicaId};
+use crate::raft::entry::{Bootstrap, Command, Entry, Index, Position, Term};
+use crate::raft::log::Snapshot;
+use crate::raft::machine::Machine;
+use crate::raft::message::{Envelope, Message};
+use crate::raft::seats::Seats;
+use alloc::collections::BTreeSet;
+use alloc::vec::Vec;
+use bytes::Bytes;
+
+/// Maximum size of a snapshot that a replica accepts, in bytes.
+pub(super) const MAX_SNAPSHOT: u32 = 16 << 20;
+
+impl Replica {
+    pub(super) fn on_append(
+        &mut self,
+        now: Instant,
+        from: ReplicaId,
+        message: &Message,
+        out: &mut Vec<Envelope>,
+    ) {
+        let Message::Append {
+            term,
+            prev,
+            entries,
+            commit,
+            round,
+        } = message
+        else {
+            return;
+        };
+        let Some(state) = &mut self.state else { return };
+        let pristine = state.pristine;
+        let reply = |state: &GroupState, index, matched, round| Message::AppendReply {
+            term: state.term,
+            index,
+            matched,
+            round,
+            pristine,
+        };
+        if *term < state.term {
+            // The higher term in this reply makes the former leader step down.
+            let message = reply(state, state.log.last().index, false, 0);
+            return self.send(from, message, out);
+        }
+        state.become_follower(*term, Some(from));
+        if let Err(index) = state.check_prev(*prev) {
+            let message = reply(state, index, false, *round);
+            return self.send(from, message, out);
+        }
+        let mut index = prev.index;
+        for entry in entries {
+            index += 1;
+            state.store(now, index, entry);
+        }
+        // Entries behind the last one of this message may come from another leader. So the commit index does not cover
+        // them yet.
+        state.commit = state.commit.max((*commit).min(index));
+        let commit = state.commit;
+        state.incoming.take_if(|incoming| incoming.last.index <= commit);
+        let message = reply(state, index, true, *round);
+        self.send(from, message, out);
+    }
+
+    pub(super) fn on_snapshot(
+        &mut self,
+        now: Instant,
+        from: ReplicaId,
+        message: &Message,
+        restore: impl FnOnce(&Bootstrap, &[u8]) -> bool,
+        out: &mut Vec<Envelope>,
+    ) {
+        let Message::Snapshot {
+            term,
+            last,
+            offset,
+            total,
+            data,
+            round,
+        } = message
+        else {
+            return;
+        };
+        let Some(state) = &mut self.state else { return };
+        if *term < state.term {
+            let message = Message::AppendReply {
+                term: state.term,
+                index: state.log.last().index,
+                matched: false,
+                round: 0,
+                pristine: state.pristine,
+            };
+            return self.send(from, message, out);
+        }
+        state.become_follower(*term, Some(from));
+        if last.index > state.commit {
+            let received = add_piece(&mut state.incoming, *last, *offset, *total, data);
+            let Some(data) = take_complete(&mut state.incoming) else {
+                let message = Message::SnapshotReply {
+                    term: *term,
+                    last: *last,
+                    received,
+                    round: *round,
+                };
+                return self.send(from, message, out);
+            };
+            let restored = Snapshot::split(&data).filter(|(machine, rest)| {
+                machine.bootstrap == state.bootstrap && restore(&machine.bootstrap, rest)
+            });
+            let Some((machine, _)) = restored else { return };
+            state.install(now, *last, machine, data);
+        }
+        let message = Message::AppendReply {
+            term: *term,
+            index: last.index,
+            matched: true,
+            round: *round,
+            pristine: state.pristine,
+        };
+        self.send(from, message, out);
+    }
+
+    /// Handles a piece of a snapshot while this replica has no group. Its replies count for no quorum round until the
+    /// snapshot is complete.
+    pub(super) fn on_first_snapshot(
+        &mut self,
+        now: Instant,
+        envelope: &Envelope,
+        restore: impl FnOnce(&Bootstrap, &[u8]) -> bool,
+        out: &mut Vec<Envelope>,
+    ) {
+        let Message::Snapshot {
+            term,
+            last,
+            offset,
+            total,
+            ref data,
+            round,
+        } = envelope.message
+        else {
+            return;
+        };
+        let (group, from) = (envelope.group, envelope.from);
+        let (_, mut incoming) = self.incoming.take().filter(|&(id, _)| id == group).unzip();
+        let received = add_piece(&mut incoming, last, offset, total, data);
+        let Some(data) = take_complete(&mut incoming) else {
+            self.incoming = incoming.map(|incoming| (group, incoming));
+            let message = Message::SnapshotReply {
+                term,
+                last,
+                received,
+                round: 0,
+            };
+            return self.send_to(group, from, message, out);
+        };
+        let restored = Snapshot::split(&data).filter(|(Machine { bootstrap, .. }, rest)| {
+            last.index > 0
+                && bootstrap.group == group
+                && bootstrap.is_valid(&self.rules)
+                && restore(bootstrap, rest)
+        });
+        let Some((machine, _)) = restored else {
+            return self.send_to(group, from, empty_log_reply(term), out);
+        };
+        self.withdraw();
+        let mut state = GroupState::new(machine.bootstrap.clone(), term, self.pristine, now);
+        state.become_follower(term, Some(from));
+        state.install(now, last, machine, data);
+        self.state = Some(state);
+        let message = Message::AppendReply {
+            term,
+            index: last.index,
+            matched: true,
+            round,
+            pristine: self.pristine,
+        };
+        self.send(from, message, out);
+    }
+}
+
+/// Adds a piece to the snapshot that ends at `last`. Returns the number of its bytes received without a gap.
+fn add_piece(
+    incoming: &mut Option<IncomingSnapshot>,
+    last: Position,
+    offset: u32,
+    total: u32,
+    data: &Bytes,
+) -> u32 {
+    if total > MAX_SNAPSHOT {
+        return 0;
+    }
+    if incoming
+        .as_ref()
+        .is_none_or(|current| current.last != last || current.total != total)
+    {
+        *incoming = Some(IncomingSnapshot::new(last, total));
+    }
+    incoming.as_mut().map_or(0, |incoming| incoming.add(offset, data))
+}
+
+/// Takes the snapshot if all its pieces have arrived.
+fn take_complete(incoming: &mut Option<IncomingSnapshot>) -> Option<Bytes> {
+    incoming
+        .take_if(|incoming| incoming.is_complete())
+        .map(|incoming| incoming.data.into())
+}
+
+impl GroupState {
+    /// Checks that the log contains the position before new entries. If not, returns the index after which the leader
+    /// should try next.
+    fn check_prev(&self, prev: Position) -> Result<(), Index> {
+        let last = self.log.last().index;
+        if prev.index > last {
+            return Err(last);
+        }
+        // Compacted entries are committed, so they are the same in every log.
+        let Some(term) = self.log.term(prev.index) else {
+            return Ok(());
+        };
+        if term == prev.term {
+            return Ok(());
+        }
+        // Skips all uncommitted entries of this term at once, because all of them may come from another leader.
+        let same_term = |&index: &Index| self.log.term(index) == Some(term);
+        let first = (self.commit + 1..=prev.index).rev().take_while(same_term).last();
+        Err(first.map_or(self.commit, |first| first - 1).max(self.commit))
+    }
+
+    /// Stores one entry of the leader at its index. Entries that conflict with it are dropped.
+    fn store(&mut self, now: Instant, index: Index, entry: &Entry) {
+        if index < self.log.first_index() || self.log.term(index) == Some(entry.term) {
+            return;
+        }
+        // An entry that conflicts with a committed one does not come from a leader of this group.
+        if index <= self.commit {
+            return;
+        }
+        if index <= self.log.last().index {
+            self.truncate_from(index);
+        }
+        if entry.command == Command::Close {
+            self.grace_start = now;
+        }
+        self.append(entry.clone());
+    }
+
+    /// Replaces the log and the state machine by a snapshot.
+    fn install(&mut self, now: Instant, last: Position, machine: Machine, data: Bytes) {
+        let log_matches = self.log.term(last.index) == Some(last.term);
+        if machine.gate() == Some(false) {
+            self.grace_start = now;
+        }
+        let snapshot = Snapshot {
+            last,
+            seats: machine.seats.clone(),
+            data,
+        };
+        if log_matches {
+            // The entries behind the snapshot are still valid.
+            self.log.compact(snapshot, 0);
+        } else {
+            self.log.install(snapshot);
+        }
+        (self.commit, self.applied) = (last.index, last.index);
+        self.machine = machine;
+        self.recompute_seats();
+        self.recompute_gate();
+    }
+}
+
+/// Elections (Ongaro 2014, sections 3.4, 3.10 and 9.6).
+impl Replica {
+    /// Whether this replica may campaign: it does not lead, and has a seat according to its own log.
+    fn may_campaign(&self) -> bool {
+        let leads = matches!(self.role(), Some(Role::Leader(_)));
+        !leads && self.is_seated()
+    }
+
+    /// Checks whether a quorum would vote for this replica, and campaigns if so. Replicas in contact with a leader
+    /// refuse. So a replica that was cut off, or has lost its seat, cannot depose the leader.
+    pub fn pre_campaign(&mut self, now: Instant, out: &mut Vec<Envelope>) {
+        if !self.may_campaign() {
+            return;
+        }
+        let (replica_id, rules) = (self.replica_id, self.rules);
+        let Some(state) = &mut self.state else { return };
+        state.role = Role::PreCandidate {
+            granted: BTreeSet::from([replica_id]),
+        };
+        if rules.quorum() <= 1 {
+            return self.campaign(now, out);
+        }
+        let message = Message::PreVote {
+            term: state.term + 1,
+            last: state.log.last(),
+        };
+        self.send_to_seats(&message, out);
+    }
+
+    /// Starts an election in a new term.
+    pub fn campaign(&mut self, now: Instant, out: &mut Vec<Envelope>) {
+        if !self.may_campaign() {
+            return;
+        }
+        let replica_id = self.replica_id;
+        let Some(state) = &mut self.state else { return };
+        state.term += 1;
+        state.vote = Some(replica_id);
+        state.role = Role::Candidate {
+            granted: BTreeSet::from([replica_id]),
+        };
+        let message = Message::RequestVote {
+            term: state.term,
+            last: state.log.last(),
+        };
+        self.send_to_seats(&message, out);
+        self.count_votes(now, out);
+    }
+
+    fn send_to_seats(&self, message: &Message, out: &mut Vec<Envelope>) {
+        let seats = self.seats().into_iter().flat_map(Seats::iter);
+        for seat in seats.filter(|&seat| seat != self.replica_id) {
+            self.send(seat, message.clone(), out);
+        }
+    }
+
+    pub(super) fn on_pre_vote(
+        &self,
+        from: ReplicaId,
+        term: Term,
+        last: Position,
+        hints: Hints,
+        out: &mut Vec<Envelope>,
+    ) {
+        let Some(state) = &self.state else { return };
+        let leads = matches!(state.role, Role::Leader(_));
+        let granted = term > state.term && last >= state.log.last() && !hints.leader_contact && !leads;
+        let message = Message::PreVoteReply {
+            term: if granted { term } else { state.term },
+            granted,
+        };
+        self.send(from, message, out);
+    }
+
+    pub(super) fn on_pre_vote_reply(
+        &mut self,
+        now: Instant,
+        from: ReplicaId,
+        term: Term,
+        granted: bool,
+        out: &mut Vec<Envelope>,
+    ) {
+        let rules = self.rules;
+        let Some(state) = &mut self.state else { return };
+        let Role::PreCandidate { granted: voters } = &mut state.role else {
+            return;
+        };
+        if granted && term == state.term + 1 && state.seats.contains(from) {
+            voters.insert(from);
+            if voters.len() >= rules.quorum() {
+                self.campaign(now, out);
+            }
+        }
+    }
+
+    /// **SAFETY (one vote a term)** Votes for at most one replica in each term, and only if that replica's log is at
+    /// least as up to date as this one. So no leader lacks an entry that may be committed.
+    pub(super) fn on_request_vote(
+        &mut self,
+        from: ReplicaId,
+        term: Term,
+        last: Position,
+        out: &mut Vec<Envelope>,
+    ) {
+        let Some(state) = &mut self.state else { return };
+        let can_vote = state.vote.is_none_or(|vote| vote == from);
+        let granted = term == state.term && can_vote && last >= state.log.last();
+        if granted {
+            state.vote = Some(from);
+        }
+        let message = Message::Vote {
+            term: state.term,
+            granted,
+        };
+        self.send(from, message, out);
+    }
+
+    pub(super) fn on_vote(
+        &mut self,
+        now: Instant,
+        from: ReplicaId,
+        term: Term,
+        granted: bool,
+        out: &mut Vec<Envelope>,
+    ) {
+        let Some(state) = &mut self.state else { return };
+        if let Role::Candidate { granted: voters } = &mut state.role
+            && granted
+            && term == state.term
+            && state.seats.contains(from)
+        {
+            voters.insert(from);
+            self.count_votes(now, out);
+        }
+    }
+
+    fn count_votes(&mut self, now: Instant, out: &mut Vec<Envelope>) {
+        let Some(state) = &self.state else { return };
+        if let Role::Candidate { granted } = &state.role
+            && granted.len() >= self.rules.quorum()
+        {
+            self.become_leader(now, out);
+        }
+    }
+
+    pub(super) fn become_leader(&mut self, now: Instant, out: &mut Vec<Envelope>) {
+        let replica_id = self.replica_id;
+        let Some(state) = &mut self.state else { return };
+        // SAFETY (close): this replica does not know when a former leader last detected the other group, so the wait
+        // starts again.
+        if state.gate == Some(false) {
+            state.grace_start = now;
+        }
+        let last = state.log.last().index;
+        state.role = Role::Leader(Leadership::new(last + 1, &state.seats, replica_id, last));
+        let entry = Entry {
+            term: state.term,
+            command: Command::Noop,
+        };
+        state.append(entry);
+        self.heartbeat(out);
+        self.advance_commit();
+    }
+
+    /// Campaigns at once, because the leader leaves and has chosen this replica as its successor.
+    pub(super) fn on_timeout_now(&mut self, now: Instant, term: Term, out: &mut Vec<Envelope>) {
+        if self.term() == term {
+            self.campaign(now, out);
+        }
+    }
+
+    /// Transfers the leadership to one of the replicas in `successors`, and returns its id.
+    ///
+    /// The successor needs a seat and the whole log, and every entry must be committed. Otherwise returns `None`,
+    /// because the other replicas would not vote for it.
+    pub fn transfer(&mut self, successors: &[ReplicaId], out: &mut Vec<Envelope>) -> Option<ReplicaId> {
+        let (state, leadership) = (self.state.as_ref()?, self.leadership()?);
+        let last = state.log.last().index;
+        let seated = successors
+            .iter()
+            .copied()
+            .filter(|&successor| state.seats.contains(successor));
+        let is_up_to_date = |&successor: &ReplicaId| {
+            leadership
+                .peer(successor)
+                .is_some_and(|peer| peer.matched() == last && state.commit == last)
+        };
+        let successor = seated.filter(is_up_to_date).min()?;
+        let message = Message::TimeoutNow { term: state.term };
+        self.send(successor, message, out);
+        Some(successor)
+    }
+
+    /// Stops leading or campaigning, and becomes a follower without a leader.
+    pub fn step_down(&mut self) {
+        if let Some(state) = &mut self.state {
+            state.role = Role::Follower { leader: None };
+        }
+    }
+}

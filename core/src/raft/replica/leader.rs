@@ -1,0 +1,531 @@
+//! The leader: replication, quorum rounds, the commit index, the gate, and seat changes.
+
+use super::progress::{BATCH, MAX_BURST};
+use super::{GroupState, Peers, Progress, Replica, Role};
+use crate::base::{Instant, ReplicaId};
+use crate::raft::codec::{MAX_DATA_BYTES, MAX_ENTRY_BYTES, MAX_PIECE_BYTES};
+use crate::raft::entry::{Command, Entry, Index, Position};
+use crate::raft::message::{Envelope, Message};
+use crate::raft::rules::Rules;
+use crate::raft::seats::{SeatChange, Seats};
+use alloc::vec::Vec;
+
+/// The state that a replica keeps only while it leads.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Leadership {
+    /// The first entry of the leader's term.
+    term_start: Index,
+    /// The newest quorum round.
+    round: u64,
+    /// The first quorum round of the current seats.
+    pub(super) seats_round: u64,
+    pub(super) peers: Peers,
+    /// Whether there are new entries, or a new commit index, that the peers should receive now.
+    unsent: bool,
+}
+
+impl Leadership {
+    pub(super) fn new(term_start: Index, seats: &Seats, me: ReplicaId, last: Index) -> Self {
+        let peers = seats.iter().filter(|&seat| seat != me);
+        Self {
+            term_start,
+            round: 0,
+            seats_round: 1,
+            peers: peers.map(|seat| (seat, Progress::new(last))).collect(),
+            unsent: false,
+        }
+    }
+
+    /// Returns the index of the first entry of the leader's term.
+    pub const fn term_start(&self) -> Index {
+        self.term_start
+    }
+
+    /// Returns the number of the newest quorum round.
+    pub const fn round(&self) -> u64 {
+        self.round
+    }
+
+    /// Returns the progress of all followers and learners, in order of their ids.
+    pub fn peers(&self) -> impl Iterator<Item = (ReplicaId, &Progress)> {
+        self.peers.iter().map(|(&peer, progress)| (peer, progress))
+    }
+
+    /// Returns the progress of a follower or learner.
+    pub fn peer(&self, replica_id: ReplicaId) -> Option<&Progress> {
+        self.peers.get(&replica_id)
+    }
+}
+
+impl Replica {
+    /// Begins a quorum round: sends every follower and learner a heartbeat with the entries that it lacks. Returns the
+    /// number of the round, 0 if this replica does not lead.
+    pub fn heartbeat(&mut self, out: &mut Vec<Envelope>) -> u64 {
+        self.commit_unsent();
+        let Some(leadership) = self.leadership_mut() else {
+            return 0;
+        };
+        leadership.round += 1;
+        let round = leadership.round;
+        let peers: Vec<ReplicaId> = leadership.peers.keys().copied().collect();
+        for peer in peers {
+            self.send_appends(peer, out);
+        }
+        round
+    }
+
+    /// Retransmits snapshot pieces to each peer that has received none since the last call. The time between two calls
+    /// should be longer than a round trip.
+    pub fn resend_snapshots(&mut self) {
+        if let Some(leadership) = self.leadership_mut() {
+            leadership.peers.values_mut().for_each(Progress::resend_snapshot);
+        }
+    }
+
+    /// **SAFETY (rounds)** Returns the newest quorum round that a quorum of the current seats has answered, 0 if there
+    /// is none. All these replicas still followed this leader after the round had begun.
+    pub fn completed_round(&self) -> u64 {
+        let (Some(state), Some(leadership)) = (&self.state, self.leadership()) else {
+            return 0;
+        };
+        let mut rounds: Vec<u64> = state
+            .seats
+            .iter()
+            .map(|seat| match leadership.peers.get(&seat) {
+                Some(progress) => progress.round,
+                None if seat == self.replica_id => leadership.round,
+                None => 0,
+            })
+            .collect();
+        rounds.sort_unstable_by(|a, b| b.cmp(a));
+        let quorum = self.rules.quorum();
+        let completed = rounds.get(quorum - 1).copied().unwrap_or(0);
+        if completed < leadership.seats_round {
+            0
+        } else {
+            completed
+        }
+    }
+
+    /// Appends an entry of the application and returns its index. [`flush`](Self::flush) sends it. Returns `None` if
+    /// this replica does not lead, or if `data` has more than 989 bytes.
+    pub fn propose(&mut self, data: &[u8]) -> Option<Index> {
+        if data.len() > MAX_DATA_BYTES {
+            return None;
+        }
+        self.append(Command::Data(data.into()))
+    }
+
+    /// Appends an entry and returns its index; `None` if this replica does not lead.
+    pub(super) fn append(&mut self, command: Command) -> Option<Index> {
+        let leadership = self.leadership_mut()?;
+        leadership.unsent = true;
+        if let Command::Seat(_) = command {
+            leadership.seats_round = leadership.round + 1;
+        }
+        let state = self.state.as_mut()?;
+        let term = state.term;
+        Some(state.append(Entry { term, command }))
+    }
+
+    fn leadership_mut(&mut self) -> Option<&mut Leadership> {
+        match &mut self.state.as_mut()?.role {
+            Role::Leader(leadership) => Some(leadership),
+            _ => None,
+        }
+    }
+
+    /// Returns whether [`flush`](Self::flush) has something to send.
+    pub fn has_unsent(&self) -> bool {
+        let last = self.last().index;
+        self.leadership().is_some_and(|leadership| {
+            let mut peers = leadership.peers.values();
+            leadership.unsent || peers.any(|progress| progress.has_unsent(last))
+        })
+    }
+
+    /// Sends new entries and the new commit index to the peers, in as few messages as possible. A peer with a full
+    /// window gets them after its next reply, or in the next quorum round.
+    ///
+    /// Call this after all pending input is handled, and repeat it while [`has_unsent`](Self::has_unsent) returns
+    /// `true`. Each call sends only a limited number of messages to a peer, so that they fit into its queue.
+    pub fn flush(&mut self, out: &mut Vec<Envelope>) {
+        if !self.has_unsent() {
+            return;
+        }
+        let unsent = self.leadership().is_some_and(|leadership| leadership.unsent);
+        self.commit_unsent();
+        let last = self.last().index;
+        let Some(leadership) = self.leadership() else {
+            return;
+        };
+        let ready = leadership
+            .peers
+            .iter()
+            .filter(|(_, progress)| progress.has_unsent(last) || (unsent && progress.may_send_update(last)));
+        let ready: Vec<ReplicaId> = ready.map(|(&peer, _)| peer).collect();
+        for peer in ready {
+            self.send_appends(peer, out);
+        }
+    }
+
+    /// Commits new entries at once if the quorum is one. The caller sends them, and the new commit index.
+    fn commit_unsent(&mut self) {
+        while self
+            .leadership_mut()
+            .is_some_and(|leadership| core::mem::take(&mut leadership.unsent))
+        {
+            self.advance_commit();
+        }
+    }
+
+    /// Leaves probe mode and assumes that the peer's log still matches.
+    pub(super) fn stop_probing(&mut self, peer: ReplicaId) {
+        if let Some(leadership) = self.leadership_mut()
+            && let Some(progress) = leadership.peers.get_mut(&peer)
+        {
+            progress.probing = false;
+        }
+    }
+
+    /// Sends a peer its next messages: at least one, which may be a heartbeat.
+    pub(super) fn send_appends(&mut self, to: ReplicaId, out: &mut Vec<Envelope>) {
+        for _ in 0..MAX_BURST {
+            self.send_append(to, out);
+            let last = self.last().index;
+            let progress = self.leadership().and_then(|leadership| leadership.peer(to));
+            if progress.is_none_or(|progress| !progress.has_unsent(last)) {
+                return;
+            }
+        }
+    }
+
+    /// Sends a peer its next message: entries, a piece of a snapshot, or a heartbeat.
+    pub(super) fn send_append(&mut self, to: ReplicaId, out: &mut Vec<Envelope>) {
+        let replica_id = self.replica_id;
+        let piece_len = self.rules.snapshot_piece.clamp(1, MAX_PIECE_BYTES) as u32;
+        let Some(state) = &mut self.state else { return };
+        let (group, term, commit) = (state.group, state.term, state.commit);
+        let Role::Leader(leadership) = &mut state.role else {
+            return;
+        };
+        let round = leadership.round;
+        let Some(progress) = leadership.peers.get_mut(&to) else {
+            return;
+        };
+        let log = &state.log;
+        let mut push = |message| {
+            out.push(Envelope {
+                group,
+                from: replica_id,
+                to,
+                message,
+            });
+        };
+        if progress.next < log.first_index()
+            && let Some(snapshot) = log.snapshot()
+        {
+            // An empty piece serves as heartbeat.
+            let piece = progress.next_piece(snapshot, piece_len);
+            return push(Message::Snapshot {
+                term,
+                last: snapshot.last,
+                offset: piece.start,
+                total: snapshot.data.len() as u32,
+                data: snapshot.data.slice(piece.start as usize..piece.end as usize),
+                round,
+            });
+        }
+        let prev = Position {
+            index: progress.next - 1,
+            term: log.term(progress.next - 1).unwrap_or(0),
+        };
+        let room = if progress.probing {
+            1
+        } else {
+            BATCH.min(progress.room() as usize)
+        };
+        let entries = log.slice(progress.next, room, MAX_ENTRY_BYTES);
+        if !progress.probing {
+            progress.next += entries.len() as Index;
+        }
+        push(Message::Append {
+            term,
+            prev,
+            entries,
+            commit,
+            round,
+        });
+    }
+
+    pub(super) fn on_reply(&mut self, from: ReplicaId, message: &Message, out: &mut Vec<Envelope>) {
+        let best_effort = self.rules.is_best_effort();
+        let Some(state) = &mut self.state else { return };
+        let (first, last, commit) = (state.log.first_index(), state.log.last().index, state.commit);
+        let own_term_committed = state.has_committed_own_term();
+        let seated = state.seats.contains(from);
+        let Role::Leader(leadership) = &mut state.role else {
+            return;
+        };
+        if message.term() != Some(state.term) {
+            return;
+        }
+        let newest_round = leadership.round;
+        let Some(progress) = leadership.peers.get_mut(&from) else {
+            return;
+        };
+        let send_more = match *message {
+            Message::AppendReply {
+                index,
+                matched: true,
+                round,
+                pristine,
+                ..
+            } if index <= last => {
+                progress.on_round(round.min(newest_round));
+                progress.pristine = pristine;
+                let was_probing = progress.probing;
+                progress.on_match(index, first, last);
+                if own_term_committed {
+                    // Only a learner needs this round, to take a seat.
+                    let caught_up_round = if seated { u64::MAX } else { newest_round + 1 };
+                    progress.mark_caught_up(commit, caught_up_round);
+                }
+                was_probing && progress.has_unsent(last)
+            }
+            Message::AppendReply {
+                index,
+                matched: false,
+                round,
+                ..
+            } => {
+                // Without a quorum a replica keeps its id when it changes groups. So it may come back with an empty
+                // log.
+                let has_restarted = best_effort && index == 0 && progress.next > 1;
+                if has_restarted {
+                    *progress = Progress::new(0);
+                }
+                progress.on_round(round.min(newest_round));
+                progress.on_refusal(index, newest_round) || has_restarted
+            }
+            Message::SnapshotReply {
+                last: snapshot_last,
+                received,
+                round,
+                ..
+            } => {
+                progress.on_round(round.min(newest_round));
+                progress.on_received(snapshot_last, received);
+                false
+            }
+            _ => return,
+        };
+        if send_more {
+            self.send_appends(from, out);
+        }
+        self.advance_commit();
+    }
+
+    /// Commits the entries that a quorum has stored.
+    pub(super) fn advance_commit(&mut self) {
+        let Some(state) = &mut self.state else { return };
+        let Some(commit) = state.committable(self.replica_id, &self.rules) else {
+            return;
+        };
+        // The leader itself answers for the application. So followers can receive the commit index of its entries
+        // with the next message, at the latest with the next heartbeat.
+        let can_wait = |command: &Command| matches!(command, Command::Data(_));
+        let is_urgent = (state.commit + 1..=commit)
+            .any(|index| state.log.get(index).is_none_or(|entry| !can_wait(&entry.command)));
+        state.commit = commit;
+        if let Role::Leader(leadership) = &mut state.role {
+            leadership.unsent |= is_urgent;
+        }
+    }
+
+    /// Returns when this leader may open the group. `None` if the group is open, if this replica does not lead, or if
+    /// no entry of its own term is committed.
+    pub fn opens_at(&self) -> Option<Instant> {
+        let state = self.state.as_ref()?;
+        if !state.has_committed_own_term() || state.gate == Some(true) {
+            return None;
+        }
+        // Without a quorum it is unknown which promises earlier groups made, and for how long. Waiting would only cost
+        // time.
+        let skips_grace = self.rules.is_best_effort() || self.may_skip_grace();
+        if state.gate.is_none() && skips_grace {
+            return Some(Instant::ZERO);
+        }
+        Some(state.grace_start + self.rules.grace)
+    }
+
+    /// **SAFETY (grace)** Opens the group if the grace has passed: by then, all promises of earlier groups have ended.
+    /// Returns whether `Open` was appended.
+    pub fn open(&mut self, now: Instant) -> bool {
+        let due = self.opens_at().is_some_and(|at| at <= now);
+        due && self.append(Command::Open).is_some()
+    }
+
+    /// **SAFETY (close)** Closes the gate, because another group was detected. The wait for the next `Open`
+    /// begins. Returns whether `Close` was appended.
+    pub fn close(&mut self, now: Instant) -> bool {
+        let Some(state) = self.state.as_mut().filter(|state| state.has_committed_own_term()) else {
+            return false;
+        };
+        if state.gate == Some(false) {
+            return false;
+        }
+        state.grace_start = now;
+        self.append(Command::Close).is_some()
+    }
+
+    /// Restarts the wait for the next `Open`, because the other group still has a quorum.
+    pub fn prolong_close(&mut self, now: Instant) {
+        if self.state.as_ref().is_some_and(|state| state.gate == Some(false)) {
+            self.wait_from(now);
+        }
+    }
+
+    /// Counts the wait for the next `Open` from `now`, if it counts from an earlier instant.
+    pub fn wait_from(&mut self, now: Instant) {
+        if let Some(state) = &mut self.state {
+            state.grace_start = state.grace_start.max(now);
+        }
+    }
+
+    /// **SAFETY (skip)** Whether the group may open without the grace, because no live process has a promise of an
+    /// earlier group. `Bootstrap` must name N replicas, and each must have stored it. Each must have been pristine then.
+    /// This does not hold with a surge, or if observers may use the application.
+    fn may_skip_grace(&self) -> bool {
+        let (Some(state), Some(leadership)) = (&self.state, self.leadership()) else {
+            return false;
+        };
+        let rules = &self.rules;
+        if rules.surge > 0 || rules.allow_observers {
+            return false;
+        }
+        state.bootstrap.seats.len() == rules.seats()
+            && state
+                .bootstrap
+                .seats
+                .iter()
+                .all(|seat| match leadership.peers.get(&seat) {
+                    Some(progress) => progress.matched > 0 && progress.pristine,
+                    None => seat == self.replica_id && state.pristine,
+                })
+    }
+}
+
+impl GroupState {
+    /// Returns the new commit index, if it can advance.
+    ///
+    /// **SAFETY (own term)** An entry of an earlier term is committed only by a later entry of the current term (Ongaro
+    /// 2014, section 3.6.2).
+    fn committable(&self, me: ReplicaId, rules: &Rules) -> Option<Index> {
+        let Role::Leader(leadership) = &self.role else {
+            return None;
+        };
+        let matched = |seat: ReplicaId| match leadership.peers.get(&seat) {
+            Some(progress) => progress.matched,
+            None if seat == me => self.log.last().index,
+            None => 0,
+        };
+        let mut indexes: Vec<Index> = self.seats.iter().map(matched).collect();
+        indexes.sort_unstable_by(|a, b| b.cmp(a));
+        let stored = *indexes.get(rules.quorum() - 1)?;
+        if stored <= self.commit || self.log.term(stored) != Some(self.term) {
+            return None;
+        }
+        // SAFETY (surge): `Bootstrap`, and with it every later entry, is committed only when Q + s of the replicas that
+        // it names have stored it.
+        let bootstrap_acks = self
+            .bootstrap
+            .seats
+            .iter()
+            .filter(|&seat| matched(seat) > 0)
+            .count();
+        let is_bootstrapped = self.commit > 0 || bootstrap_acks >= rules.bootstrap_quorum();
+        is_bootstrapped.then_some(stored)
+    }
+}
+
+/// Seat changes, one at a time (Ongaro 2014, chapter 4). An empty seat counts as an absent member.
+impl Replica {
+    /// Sends the log to a replica without a seat, so that it can take one. Has no effect unless this replica leads and
+    /// has committed an entry of its own term.
+    pub fn add_learner(&mut self, replica_id: ReplicaId, out: &mut Vec<Envelope>) {
+        let me = self.replica_id;
+        let Some(state) = self.state.as_mut().filter(|state| state.has_committed_own_term()) else {
+            return;
+        };
+        let last = state.log.last().index;
+        if let Role::Leader(leadership) = &mut state.role
+            && replica_id != me
+            && !leadership.peers.contains_key(&replica_id)
+        {
+            leadership.peers.insert(replica_id, Progress::new(last));
+            self.send_append(replica_id, out);
+        }
+    }
+
+    /// Stops sending the log to a replica that has no seat.
+    pub fn remove_learner(&mut self, replica_id: ReplicaId) {
+        if let Some(GroupState {
+            role: Role::Leader(leadership),
+            seats,
+            ..
+        }) = &mut self.state
+            && !seats.contains(replica_id)
+        {
+            leadership.peers.remove(&replica_id);
+        }
+    }
+
+    /// Returns whether a replica without a seat may take the next empty one.
+    ///
+    /// **SAFETY (refill)** A quorum of the current seats must have answered a round that began after the learner had
+    /// caught up. Otherwise a leader without a quorum could fill its seats with restarted processes, and revive a group
+    /// that another one has replaced.
+    pub fn can_take_seat(&self, replica_id: ReplicaId) -> bool {
+        let caught_up_round = self
+            .leadership()
+            .and_then(|leadership| leadership.peer(replica_id)?.caught_up_round());
+        let seated = self.seats().is_some_and(|seats| seats.contains(replica_id));
+        !seated && caught_up_round.is_some_and(|since| self.completed_round() >= since)
+    }
+
+    /// Gives an empty seat to a learner. Returns whether the change was appended; after `false` the caller may try
+    /// again later.
+    pub fn fill_seat(&mut self, replica_id: ReplicaId) -> bool {
+        let full = self.seats().is_none_or(|seats| seats.len() >= self.rules.seats());
+        !full && self.can_take_seat(replica_id) && self.change_seat(SeatChange::Fill(replica_id))
+    }
+
+    /// Empties the seat of a replica that left, was replaced, or failed. Returns whether the change was appended; after
+    /// `false` the caller may try again later. Q seats always stay filled, and the leader keeps its own.
+    pub fn empty_seat(&mut self, replica_id: ReplicaId, out: &mut Vec<Envelope>) -> bool {
+        let enough = self
+            .seats()
+            .is_some_and(|seats| seats.contains(replica_id) && seats.len() > self.rules.quorum());
+        if replica_id == self.replica_id || !enough || !self.change_seat(SeatChange::Empty(replica_id)) {
+            return false;
+        }
+        // The replica receives this change only once, now, because it is removed from the peers. It gets all missing
+        // entries, even if it has not replied in this term.
+        self.stop_probing(replica_id);
+        self.send_appends(replica_id, out);
+        self.remove_learner(replica_id);
+        true
+    }
+
+    /// **SAFETY (one change)** Appends a seat change if the leader has committed an entry of its own term (Ongaro, "bug
+    /// in single-server membership changes", raft-dev 2015), if the previous change is committed, and if a quorum of
+    /// the current seats has answered a round.
+    fn change_seat(&mut self, change: SeatChange) -> bool {
+        let Some(state) = &self.state else { return false };
+        state.has_committed_own_term()
+            && state.seats_index <= state.commit
+            && self.completed_round() > 0
+            && self.append(Command::Seat(change)).is_some()
+    }
+}

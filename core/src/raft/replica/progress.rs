@@ -1,0 +1,226 @@
+//! Replication to one follower or learner: how far it is, and how much the leader may send.
+
+use crate::raft::entry::{Index, Position};
+use crate::raft::log::Snapshot;
+
+/// Maximum number of entries in one message.
+pub(super) const BATCH: usize = 16;
+/// Maximum number of messages that are sent to a peer at once.
+pub(super) const MAX_BURST: usize = 16;
+/// Initial and maximum window: the number of entries in flight to a peer. The window grows while replies arrive and
+/// more entries wait. So a long round trip does not limit the throughput. The window halves when the peer refuses one
+/// of many messages.
+const INITIAL_WINDOW: u64 = 256;
+const MAX_WINDOW: u64 = 8192;
+/// Window after a refusal, until the peer answers a newer round. The other messages in flight may have arrived out of
+/// order as well. If the leader answered each refusal with a full window, the messages would multiply.
+const RECOVERY_WINDOW: u64 = BATCH as u64;
+/// Initial and maximum number of snapshot bytes in flight. In between, it is the number of bytes that the peer has
+/// received.
+const INITIAL_BYTES: u32 = 16 << 10;
+const MAX_BYTES: u32 = 512 << 10;
+
+/// The progress of a follower or learner, as far as the leader knows it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Progress {
+    /// The next entry to send.
+    pub(super) next: Index,
+    pub(super) matched: Index,
+    /// The newest quorum round that the peer answered.
+    pub(super) round: u64,
+    /// The flag in its last [`Message::AppendReply`](super::Message::AppendReply).
+    pub(super) pristine: bool,
+    /// The first quorum round that began after the peer had caught up.
+    caught_up_round: Option<u64>,
+    /// Whether the leader still searches for the last entry that matches.
+    pub(super) probing: bool,
+    /// The newest quorum round at the last refusal of one of many messages. `None` after the peer has answered a newer
+    /// one.
+    refused_round: Option<u64>,
+    /// Maximum number of entries in flight.
+    window: u64,
+    /// The snapshot that is being sent.
+    transfer: Option<SnapshotTransfer>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct SnapshotTransfer {
+    /// The last entry that the snapshot covers.
+    last: Position,
+    /// Numbers of bytes: the whole snapshot, those that the peer last reported as received, and those that were sent.
+    total: u32,
+    received: u32,
+    sent: u32,
+    /// Whether the peer has received nothing since [`Progress::resend_snapshot`].
+    stalled: bool,
+}
+
+impl SnapshotTransfer {
+    /// Returns the offset up to which the snapshot may be sent now.
+    fn end(&self) -> u32 {
+        let window = self.received.clamp(INITIAL_BYTES, MAX_BYTES);
+        self.total.min(self.received.saturating_add(window))
+    }
+}
+
+impl Progress {
+    pub(super) const fn new(last: Index) -> Self {
+        Self {
+            next: last + 1,
+            matched: 0,
+            round: 0,
+            pristine: false,
+            caught_up_round: None,
+            probing: true,
+            refused_round: None,
+            window: INITIAL_WINDOW,
+            transfer: None,
+        }
+    }
+
+    /// Returns the index up to which the peer's log is known to match.
+    pub const fn matched(&self) -> Index {
+        self.matched
+    }
+
+    /// Returns whether the peer has caught up: it answered when the leader had sent it every committed entry.
+    pub const fn is_caught_up(&self) -> bool {
+        self.caught_up_round.is_some()
+    }
+
+    /// Returns the newest quorum round that the peer answered.
+    pub const fn round(&self) -> u64 {
+        self.round
+    }
+
+    pub(super) const fn caught_up_round(&self) -> Option<u64> {
+        self.caught_up_round
+    }
+
+    /// Returns whether the peer answers but has not caught up yet.
+    pub(super) const fn is_catching_up(&self) -> bool {
+        !self.probing && self.caught_up_round.is_none()
+    }
+
+    /// Returns how many more entries may be sent now.
+    pub(super) fn room(&self) -> u64 {
+        let in_flight = self.next.saturating_sub(self.matched + 1);
+        let window = if self.refused_round.is_some() {
+            RECOVERY_WINDOW
+        } else {
+            self.window
+        };
+        window.saturating_sub(in_flight)
+    }
+
+    /// Returns whether there are entries or snapshot pieces to send now. If the window is full, the rest follows the
+    /// peer's replies.
+    pub(super) fn has_unsent(&self, last: Index) -> bool {
+        match &self.transfer {
+            Some(transfer) => transfer.sent < transfer.end(),
+            None => !self.probing && self.next <= last && self.room() > 0,
+        }
+    }
+
+    /// Returns whether new entries or a new commit index are sent before the peer has answered the messages in flight.
+    pub(super) fn may_send_update(&self, last: Index) -> bool {
+        self.transfer.is_none() && (self.probing || self.next > last || self.room() > 0)
+    }
+
+    pub(super) fn on_round(&mut self, round: u64) {
+        self.round = self.round.max(round);
+        self.refused_round = self.refused_round.filter(|&refused_round| round <= refused_round);
+    }
+
+    /// Handles a reply that the peer's log matches up to `index`. The leader's log has the entries from `first` to
+    /// `last`.
+    pub(super) fn on_match(&mut self, index: Index, first: Index, last: Index) {
+        if last.saturating_sub(self.matched) > self.window {
+            self.window = MAX_WINDOW.min(self.window + BATCH as u64);
+        }
+        self.matched = self.matched.max(index);
+        // While the leader probes, no later entries are in flight.
+        let sent = if self.probing { 0 } else { self.next };
+        self.next = sent.max(self.matched + 1);
+        self.probing = false;
+        // A late reply to older entries does not end the transfer.
+        let (next, matched) = (self.next, self.matched);
+        let is_done = |transfer: &mut SnapshotTransfer| next >= first || transfer.last.index <= matched;
+        self.transfer.take_if(is_done);
+    }
+
+    /// Handles a refusal by a peer whose log may match up to `index`. Returns whether the leader continues from there.
+    pub(super) fn on_refusal(&mut self, index: Index, newest_round: u64) -> bool {
+        // A late reply to an older message does not undo a match.
+        let next = (index + 1).max(self.matched + 1);
+        // It does not prove either that later messages were lost. If they were, the next round shows it.
+        let is_late = self.refused_round.is_some() && !self.probing && index <= self.matched;
+        let moves_back = next < self.next && !is_late;
+        if moves_back {
+            if self.next - next > RECOVERY_WINDOW {
+                self.refused_round = Some(newest_round);
+                self.window = RECOVERY_WINDOW.max(self.window / 2);
+            }
+            (self.next, self.probing) = (next, true);
+        }
+        moves_back
+    }
+
+    /// **SAFETY (refill)** Marks the peer as caught up if it replies when every committed entry was sent to it. It
+    /// lacks at most the entries in flight. `round` is the first quorum round that begins later.
+    pub(super) fn mark_caught_up(&mut self, commit: Index, round: u64) {
+        if self.caught_up_round.is_none() && self.next > commit {
+            self.caught_up_round = Some(round);
+        }
+    }
+
+    /// Handles the compaction of all entries before `first`. If the peer lacks some of them, it gets a snapshot only
+    /// after its next reply, because it may be dead.
+    pub(super) fn on_compaction(&mut self, first: Index, last: Index) {
+        if self.next < first {
+            (self.next, self.probing, self.transfer) = (last + 1, true, None);
+        }
+    }
+
+    /// Returns the next piece of a snapshot. The piece is empty if nothing more may be sent now.
+    pub(super) fn next_piece(&mut self, snapshot: &Snapshot, piece_len: u32) -> core::ops::Range<u32> {
+        let ongoing = self.transfer.filter(|transfer| transfer.last == snapshot.last);
+        let mut transfer = ongoing.unwrap_or(SnapshotTransfer {
+            last: snapshot.last,
+            total: snapshot.data.len() as u32,
+            received: 0,
+            sent: 0,
+            stalled: false,
+        });
+        if ongoing.is_none() {
+            self.caught_up_round = None;
+        }
+        let start = transfer.sent;
+        transfer.sent = transfer.end().min(start + piece_len).max(start);
+        (self.probing, self.transfer) = (false, Some(transfer));
+        start..transfer.sent
+    }
+
+    /// Handles the number of snapshot bytes that the peer has received.
+    pub(super) fn on_received(&mut self, last: Position, received: u32) {
+        if let Some(transfer) = &mut self.transfer
+            && transfer.last == last
+            && received <= transfer.total
+        {
+            transfer.stalled &= received <= transfer.received;
+            // The number falls if pieces of another snapshot replaced these, or if the reply is late.
+            transfer.received = received;
+            transfer.sent = transfer.sent.max(received);
+        }
+    }
+
+    /// Sends the bytes again that the peer has not received, if it has received none since the last call.
+    pub(super) fn resend_snapshot(&mut self) {
+        if let Some(transfer) = &mut self.transfer {
+            if transfer.stalled {
+                transfer.sent = transfer.received;
+            }
+            transfer.stalled = true;
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Messages of earlier terms, and snapshots of entries that the log already has.
+
+use super::super::*;
+use super::counter::Counter;
+use super::units::{HINTS, NOW, replica, replica_id};
+use crate::raft::seats::SeatChange;
+
+/// Delivers a message in the group that replica 1 created. Returns the messages that it causes.
+fn deliver(to: &mut Counter, from: u8, message: Message) -> Vec<Envelope> {
+    let (creator, attempt) = (replica_id(1), 1);
+    let envelope = Envelope {
+        group: GroupId { creator, attempt },
+        from: replica_id(from),
+        to: to.id(),
+        message,
+    };
+    let mut out = Vec::new();
+    to.receive(NOW, &envelope, HINTS, &mut out);
+    out
+}
+
+fn append(
+    term: Term,
+    prev: (Term, Index),
+    commands: impl IntoIterator<Item = Command>,
+    commit: Index,
+) -> Message {
+    let entries = commands.into_iter().map(|command| Entry { term, command });
+    let (prev_term, index) = prev;
+    Message::Append {
+        term,
+        prev: Position {
+            term: prev_term,
+            index,
+        },
+        entries: entries.collect(),
+        commit,
+        round: 1,
+    }
+}
+
+/// Returns a follower in a group of the replicas 1 to 3. Its log ends with entry 1 of term 1, and nothing is committed.
+fn follower(name: u8) -> Counter {
+    let (creator, attempt) = (replica_id(1), 1);
+    let bootstrap = Bootstrap {
+        group: GroupId { creator, attempt },
+        seats: [replica_id(1), replica_id(2), replica_id(3)]
+            .into_iter()
+            .collect(),
+        token_base: 0,
+    };
+    let mut follower = replica(name, 3);
+    deliver(
+        &mut follower,
+        1,
+        append(1, (0, 0), [Command::Bootstrap(bootstrap)], 0),
+    );
+    follower
+}
+
+/// Returns a snapshot of the initial state that claims to cover the log up to entry `index` of term 1.
+fn whole_snapshot(follower: &Counter, term: Term, index: Index) -> Message {
+    let last = Position { term: 1, index };
+    let data = Snapshot::new(&Machine::new(follower.bootstrap().unwrap()), last, |buf| {
+        buf.extend([0; 8])
+    })
+    .data;
+    let (offset, total, round) = (0, data.len() as u32, 7);
+    Message::Snapshot {
+        term,
+        last,
+        offset,
+        total,
+        data,
+        round,
+    }
+}
+
+#[test]
+fn replies_to_earlier_terms_do_not_count() {
+    let mut leader = follower(2);
+    leader.campaign(NOW, &mut Vec::new());
+    let (term, granted) = (2, true);
+    deliver(&mut leader, 3, Message::Vote { term, granted });
+    let reply = |term| Message::AppendReply {
+        term,
+        index: 2,
+        matched: true,
+        round: 1,
+        pristine: true,
+    };
+    deliver(&mut leader, 3, reply(1));
+    assert_eq!((leader.commit(), leader.completed_round()), (0, 0));
+    deliver(&mut leader, 3, reply(2));
+    assert_eq!((leader.commit(), leader.completed_round()), (2, 1));
+}
+
+#[test]
+fn snapshot_from_earlier_term_is_refused() {
+    let mut follower = follower(2);
+    let last = Position { term: 1, index: 1 };
+    deliver(&mut follower, 3, Message::RequestVote { term: 2, last });
+    let message = whole_snapshot(&follower, 1, 4);
+    let replies = deliver(&mut follower, 1, message);
+    let is_refusal = |reply: &Envelope| {
+        matches!(
+            reply.message,
+            Message::AppendReply {
+                term: 2,
+                matched: false,
+                round: 0,
+                ..
+            }
+        )
+    };
+    assert!(replies.len() == 1 && is_refusal(&replies[0]), "{replies:?}");
+    assert_eq!((follower.leader(), follower.last().index), (None, 1));
+}
+
+#[test]
+fn later_entries_stay_when_snapshot_matches_log() {
+    let mut follower = follower(2);
+    deliver(
+        &mut follower,
+        1,
+        append(1, (1, 1), (0..4).map(|_| Command::Noop), 0),
+    );
+    let message = whole_snapshot(&follower, 1, 3);
+    deliver(&mut follower, 1, message);
+    assert_eq!((follower.commit(), follower.last().index), (3, 5));
+}
+
+#[test]
+fn snapshot_seats_return_when_change_is_replaced() {
+    let mut follower = follower(2);
+    let empty = Command::Seat(SeatChange::Empty(replica_id(3)));
+    let changes = [empty, Command::Noop, Command::Noop];
+    deliver(&mut follower, 1, append(1, (1, 1), changes, 4));
+    assert!(follower.log().unwrap().snapshot().is_some());
+    let fill = Command::Seat(SeatChange::Fill(replica_id(4)));
+    deliver(&mut follower, 1, append(1, (1, 4), [fill], 4));
+    assert!(follower.seats().unwrap().contains(replica_id(4)));
+    deliver(&mut follower, 1, append(2, (1, 4), [Command::Noop], 4));
+    let expected: Seats = [replica_id(1), replica_id(2)].into_iter().collect();
+    assert_eq!(follower.seats(), Some(&expected));
+}
+
+#[test]
+fn refused_pre_vote_raises_term() {
+    let mut follower = follower(2);
+    follower.pre_campaign(NOW, &mut Vec::new());
+    let (term, granted) = (5, false);
+    deliver(&mut follower, 3, Message::PreVoteReply { term, granted });
+    assert_eq!(follower.term(), 5);
+}
+
+#[test]
+fn timeout_now_is_ignored_when_term_is_old() {
+    let mut follower = follower(2);
+    let last = Position { term: 1, index: 1 };
+    deliver(&mut follower, 3, Message::RequestVote { term: 2, last });
+    let sent = deliver(&mut follower, 1, Message::TimeoutNow { term: 1 });
+    assert_eq!((follower.term(), sent), (2, Vec::new()));
+}
+
+/// Returns the first piece of the same snapshot.
+fn first_piece(follower: &Counter, term: Term, index: Index) -> Message {
+    match whole_snapshot(follower, term, index) {
+        Message::Snapshot {
+            last,
+            total,
+            data,
+            round,
+            ..
+        } => Message::Snapshot {
+            term,
+            last,
+            offset: 0,
+            total,
+            data: data.slice(..8),
+            round,
+        },
+        other => other,
+    }
+}
+
+#[test]
+fn snapshot_pieces_are_dropped_when_obsolete() {
+    let mut follower = follower(2);
+    let piece = first_piece(&follower, 1, 4);
+    deliver(&mut follower, 1, piece.clone());
+    let has_pieces = |follower: &Counter| follower.state.as_ref().unwrap().incoming.is_some();
+    let noops = |count| (0..count).map(|_| Command::Noop);
+    deliver(&mut follower, 1, append(1, (1, 1), noops(2), 3));
+    assert!(has_pieces(&follower));
+    deliver(&mut follower, 1, append(1, (1, 3), noops(1), 4));
+    assert!(!has_pieces(&follower));
+
+    let mut alone = replica(3, 1);
+    deliver(&mut alone, 1, piece);
+    assert!(alone.incoming.is_some());
+    assert!(alone.start_bootstrap());
+    alone.create_group(NOW, 0, &mut Vec::new()).unwrap();
+    assert!(alone.incoming.is_none());
+}
