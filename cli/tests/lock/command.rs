@@ -32,6 +32,7 @@ fn each_exit_code_has_its_cause() {
         key,
     ];
     let lonely = Agent::start(folder.path("lonely.sock"), &options);
+    lonely.addr_after("node at ");
 
     let mut holder = agent
         .lock(&["held", "--", "sleep", "1000"])
@@ -46,11 +47,12 @@ fn each_exit_code_has_its_cause() {
         .args(["k", "--", "true"]);
     let revoked = || {
         let run = agent
-            .lock(&["revoked", "--", "sleep", "1000"])
+            .lock(&["revoked", "--", "sh", "-c", "touch started; exec sleep 1000"])
+            .current_dir(&folder.0)
             .stderr(Stdio::null())
             .spawn();
         let mut run = run.expect("a holder");
-        wait_until("the lock is held", || agent.count("revoked", "holders") == 1);
+        wait_until("the command runs", || folder.path("started").exists());
         let info = agent.request("GET", "/v1/locks/revoked", "");
         let token = info
             .split("\"token\":\"")

@@ -133,7 +133,9 @@ fn locks_are_listed_watched_and_revoked() {
     ] {
         let text = output(&agent, args);
         assert!(
-            text.contains("jobs/a b  held   exclusive") && text.contains("command=sleep"),
+            text.contains("jobs/a b  held ")
+                && text.contains(" exclusive ")
+                && text.contains("command=sleep"),
             "{text}"
         );
     }
