@@ -3,6 +3,7 @@
 mod log;
 pub(crate) mod settings;
 
+use crate::output::note;
 use crate::socket;
 use anyhow::{Context as _, bail, ensure};
 use axum::Router;
@@ -133,17 +134,17 @@ async fn serve(agent: &Agent) -> anyhow::Result<()> {
     if agent.dev {
         api = api.with_warning("this lock holds on this machine only: the agent runs with --dev");
     }
-    eprintln!(
+    note(format_args!(
         "quorate agent: node at {}, socket {}",
         cluster.local_addr(),
         file.path.display()
-    );
+    ));
     if let Some((listener, access)) = tcp {
-        eprintln!("quorate agent: http://{}/", listener.local_addr()?);
+        note(format_args!("quorate agent: http://{}/", listener.local_addr()?));
         tokio::spawn(serve_tcp(listener, api.with_access(access), cluster.clone()));
     }
     if agent.dev {
-        eprintln!("quorate agent: locks hold on this machine only. Try: quorate lock hello -- sleep 5");
+        note("quorate agent: locks hold on this machine only. Try: quorate lock hello -- sleep 5");
     }
     let end = cluster.clone();
     let server =
@@ -158,7 +159,7 @@ async fn serve(agent: &Agent) -> anyhow::Result<()> {
             result = cluster.closed() => return Ok(result?),
         }
     }
-    eprintln!("quorate agent: leaves when all locks are released. A second signal ends it at once");
+    note("quorate agent: leaves when all locks are released. A second signal ends it at once");
     tokio::select! {
         () = cluster.shutdown() => {}
         () = any(&mut term, &mut interrupt) => bail!("ended before all locks were released"),
@@ -197,14 +198,14 @@ async fn serve_tcp(listener: TcpListener, api: Api, cluster: Cluster) {
 
 async fn reload_keys(path: Option<&Path>, cluster: &Cluster) {
     let Some(path) = path else {
-        return eprintln!("quorate agent: SIGHUP reads the key file again, and there is none");
+        return note("quorate agent: SIGHUP reads the key file again, and there is none");
     };
     let result = match read_keys(path) {
         Ok(keys) => cluster.set_keys(keys).await.map_err(anyhow::Error::from),
         Err(error) => Err(error),
     };
     match result {
-        Ok(()) => eprintln!("quorate agent: uses the keys in {}", path.display()),
-        Err(error) => eprintln!("quorate agent: keeps its keys: {error:#}"),
+        Ok(()) => note(format_args!("quorate agent: uses the keys in {}", path.display())),
+        Err(error) => note(format_args!("quorate agent: keeps its keys: {error:#}")),
     }
 }

@@ -9,6 +9,7 @@ mod supervisor;
 mod wait;
 
 use crate::client::{self, Client, Lines, Problem};
+use crate::output::note;
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use clap::Args;
@@ -126,14 +127,16 @@ fn millis(time: Duration) -> u64 {
 pub(crate) fn run(args: &Lock) -> ExitCode {
     if args.ttl < args.kill_after * 3 {
         let (ttl, least) = (args.ttl, args.kill_after * 3);
-        eprintln!("quorate: --ttl is {ttl:?}; it must be at least three times --kill-after, {least:?}");
+        note(format_args!(
+            "quorate: --ttl is {ttl:?}; it must be at least three times --kill-after, {least:?}"
+        ));
         return USAGE.into();
     }
     match client::block_on(hold(args)) {
         Ok(End::Code(code)) => code.into(),
         Ok(End::Signal(signal)) => command::die_of(signal),
         Err(error) => {
-            eprintln!("quorate: {error:#}");
+            note(format_args!("quorate: {error:#}"));
             exit_code(&error, args).into()
         }
     }
@@ -193,7 +196,7 @@ async fn hold(args: &Lock) -> anyhow::Result<End> {
     let mut lines = Lines::new(response);
     let granted: Line = lines.next().await?.context("the agent has ended")?;
     if let Some(warning) = &granted.warning {
-        eprintln!("quorate: {warning}");
+        note(format_args!("quorate: {warning}"));
     }
     let mut lease = Lease::new(&granted, args);
     // The first lease after a wait can be too short to stop the command in time.

@@ -22,6 +22,7 @@ mod task;
 
 use args::{Bench, Cli, Command};
 use clap::{CommandFactory as _, Parser};
+use output::note;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
@@ -58,7 +59,7 @@ fn main() -> ExitCode {
         // no error message.
         Err(error) if is_broken_pipe(&error) => ExitCode::FAILURE,
         Err(error) => {
-            eprintln!("quorate: {error:#}");
+            note(format_args!("quorate: {error:#}"));
             ExitCode::FAILURE
         }
     }

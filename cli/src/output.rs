@@ -11,6 +11,11 @@ pub(crate) fn json_line(out: &mut dyn Write, value: &impl Serialize) -> anyhow::
     Ok(out.flush()?)
 }
 
+/// Writes a line to standard error. Unlike `eprintln!`, it does not panic after the reader has ended.
+pub(crate) fn note(line: impl core::fmt::Display) {
+    let _ = writeln!(io::stderr(), "{line}");
+}
+
 /// Returns whether standard output should have colours: it is a terminal that supports them, and `NO_COLOR` is unset
 /// or empty (<https://no-color.org>).
 pub(crate) fn use_colour() -> bool {

@@ -4,6 +4,7 @@ use super::command::{Command, End, Signals};
 use super::lease::{Lease, Line, now_ms};
 use super::{Lock, millis};
 use crate::client::{Client, Lines, Problem};
+use crate::output::note;
 use core::future::pending;
 use nix::sys::signal::Signal;
 use std::os::fd::OwnedFd;
@@ -71,6 +72,13 @@ impl Supervisor {
             if let Some(end) = self.command.end.filter(|_| self.command.is_gone()) {
                 self.command.leave_foreground();
                 let lost = self.lost;
+                // A write can block, so it has to wait until the command has ended.
+                if lost {
+                    let reason = self.lease.stop.as_deref().unwrap_or("its lease was not renewed");
+                    note(format_args!(
+                        "quorate: stopped the command, because the lock is lost: {reason}"
+                    ));
+                }
                 return Ok(Outcome { command: end, lost });
             }
             self.stop_if_due();
@@ -83,8 +91,6 @@ impl Supervisor {
         let now = now_ms();
         if !self.lost && self.lease.must_stop(now) {
             self.lost = true;
-            let reason = self.lease.stop.as_deref().unwrap_or("its lease was not renewed");
-            eprintln!("quorate: stops the command, because the lock is lost: {reason}");
             self.kill_at = None;
         }
         if self.kill_at.is_none() && (self.lost || self.command.end.is_some()) {

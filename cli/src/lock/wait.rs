@@ -2,6 +2,7 @@
 
 use crate::client::Client;
 use crate::client::answers::LockInfo;
+use crate::output::note;
 use core::convert::Infallible;
 use core::future::pending;
 use core::time::Duration;
@@ -14,12 +15,14 @@ pub(super) async fn report(client: &Client, path: &str, key: &str) -> Infallible
     tokio::time::sleep(PATIENCE).await;
     let info: anyhow::Result<LockInfo> = client.get(path).await;
     match info.as_ref().map(|info| info.holders.first()) {
-        Ok(Some(holder)) => eprintln!(
+        Ok(Some(holder)) => note(format_args!(
             "quorate: waits for {key:?}, held by {holder} for {}",
             holder.age()
-        ),
-        Ok(None) => eprintln!("quorate: waits for {key:?}, which has no holder now"),
-        Err(error) => eprintln!("quorate: waits for {key:?}: {error:#}"),
+        )),
+        Ok(None) => note(format_args!(
+            "quorate: waits for {key:?}, which has no holder now"
+        )),
+        Err(error) => note(format_args!("quorate: waits for {key:?}: {error:#}")),
     }
     pending().await
 }

@@ -7,3 +7,4 @@ mod document;
 mod handover;
 mod inspect;
 mod load;
+mod loss;
