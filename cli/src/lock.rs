@@ -4,6 +4,7 @@
 //! until the last process has ended that can still work under it, also if this one is killed.
 
 mod command;
+mod groups;
 mod lease;
 mod supervisor;
 mod wait;

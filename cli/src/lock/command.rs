@@ -1,5 +1,6 @@
 //! The process group of a command, and the terminal that it shares with this process.
 
+use super::groups;
 use anyhow::Context as _;
 use core::future::poll_fn;
 use core::task::Poll;
@@ -124,14 +125,25 @@ impl Command {
         Ok(command)
     }
 
-    /// Sends a signal to all processes of the command. If there are none left, nothing happens.
+    /// Sends a signal to the process group of the command. If it is empty, nothing happens.
     pub(super) fn send(&self, signal: Signal) {
         let _ = killpg(self.group, signal);
     }
 
-    /// Returns whether all processes of the group have ended.
+    /// Sends a signal to the process group of the command, and to all groups that the command has created.
+    pub(super) fn send_to_all(&self, signal: Signal) {
+        let mut groups = groups::of_descendants();
+        groups.insert(self.group);
+        for group in groups {
+            let _ = killpg(group, signal);
+        }
+    }
+
+    /// Returns whether all processes of the command have ended.
     pub(super) fn is_gone(&self) -> bool {
-        self.end.is_some() && killpg(self.group, None) == Err(Errno::ESRCH)
+        self.end.is_some()
+            && killpg(self.group, None) == Err(Errno::ESRCH)
+            && groups::of_descendants().is_empty()
     }
 
     /// Collects the processes that have ended. Returns the signal that has stopped the command, if any.

@@ -95,12 +95,12 @@ impl Supervisor {
         }
         if self.kill_at.is_none() && (self.lost || self.command.end.is_some()) {
             self.kill_at = Some(now + self.kill_after_ms);
-            self.command.send(Signal::SIGTERM);
+            self.command.send_to_all(Signal::SIGTERM);
             // A stopped process handles the signal only after it was continued.
-            self.command.send(Signal::SIGCONT);
+            self.command.send_to_all(Signal::SIGCONT);
         }
         if self.kill_at.is_some_and(|at| at.min(self.lease.kill_at()) <= now) {
-            self.command.send(Signal::SIGKILL);
+            self.command.send_to_all(Signal::SIGKILL);
         }
     }
 
@@ -156,6 +156,6 @@ impl Supervisor {
             }
             self.command.enter_foreground();
         }
-        self.command.send(Signal::SIGCONT);
+        self.command.send_to_all(Signal::SIGCONT);
     }
 }

@@ -36,3 +36,9 @@ fn work_ends_when_stderr_is_closed() {
         agent.signal("TERM");
     });
 }
+
+#[test]
+#[cfg(target_os = "linux")]
+fn work_ends_when_in_another_process_group() {
+    assert_work_ends(&[], "timeout 100 sh work; true", |agent, _| agent.signal("TERM"));
+}
