@@ -172,6 +172,10 @@ impl Command {
             .is_some_and(|terminal| tcgetpgrp(terminal) == Ok(group))
     }
 
+    pub(super) fn has_terminal(&self) -> bool {
+        self.is_in_foreground(self.group)
+    }
+
     /// Gives the terminal to the command if this process has it. Returns whether the command has it now.
     pub(super) fn enter_foreground(&self) -> bool {
         self.is_in_foreground(self.group)
@@ -205,6 +209,8 @@ impl Command {
         self.leave_foreground();
         // Without a shell in the same session, no process would continue this one.
         if getsid(Some(getppid())) == getsid(None) {
+            // Processes that ignore Ctrl-Z must not work while this one cannot watch the lease.
+            self.send_to_all(Signal::SIGSTOP);
             let _ = killpg(getpgrp(), Signal::SIGSTOP);
         }
     }

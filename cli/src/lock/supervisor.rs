@@ -145,6 +145,10 @@ impl Supervisor {
 
     /// Handles a command that was stopped, mostly with Ctrl-Z.
     async fn pause(&mut self, signal: Signal) {
+        // The sender of this signal can continue the command at any time, so this process has to keep running.
+        if signal == Signal::SIGSTOP && !self.command.has_terminal() {
+            return;
+        }
         // The command has used the terminal before it was given to it.
         let needs_terminal = matches!(signal, Signal::SIGTTIN | Signal::SIGTTOU);
         if !(needs_terminal && self.command.enter_foreground()) {

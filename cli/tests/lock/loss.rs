@@ -42,3 +42,10 @@ fn work_ends_when_stderr_is_closed() {
 fn work_ends_when_in_another_process_group() {
     assert_work_ends(&[], "timeout 100 sh work; true", |agent, _| agent.signal("TERM"));
 }
+
+#[test]
+fn work_ends_when_its_parent_is_paused() {
+    assert_work_ends(&[], "sh work & kill -STOP $$; wait", |agent, _| {
+        agent.signal("TERM")
+    });
+}
