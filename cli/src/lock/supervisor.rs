@@ -2,7 +2,7 @@
 
 use super::command::{Command, End, Signals};
 use super::lease::{Lease, Line, now_ms};
-use super::{Lock, millis};
+use super::{Lock, OnLost, millis};
 use crate::client::{Client, Lines, Problem};
 use crate::output::note;
 use core::future::pending;
@@ -35,6 +35,7 @@ pub(super) struct Supervisor {
     lines: Option<Lines>,
     signals: Signals,
     kill_after_ms: u64,
+    on_lost: OnLost,
     lost: bool,
     /// When the processes of the command get SIGKILL, after SIGTERM was sent.
     kill_at: Option<u64>,
@@ -58,6 +59,7 @@ impl Supervisor {
             lines: Some(lines),
             signals,
             kill_after_ms: millis(args.kill_after),
+            on_lost: args.on_lost,
             lost: false,
             kill_at: None,
         })
@@ -91,7 +93,10 @@ impl Supervisor {
         let now = now_ms();
         if !self.lost && self.lease.must_stop(now) {
             self.lost = true;
-            self.kill_at = None;
+            // After the end of the lease, a paused command must not continue, not even to handle SIGTERM.
+            if self.on_lost == OnLost::Kill || self.lease.kill_at() <= now {
+                self.kill_at = Some(now);
+            }
         }
         if self.kill_at.is_none() && (self.lost || self.command.end.is_some()) {
             self.kill_at = Some(now + self.kill_after_ms);

@@ -49,3 +49,10 @@ fn work_ends_when_its_parent_is_paused() {
         agent.signal("TERM")
     });
 }
+
+#[test]
+fn on_lost_kill_sends_no_sigterm() {
+    let script = "trap 'touch term' TERM; sh work & wait";
+    let folder = assert_work_ends(&["--on-lost", "kill"], script, |agent, _| agent.signal("TERM"));
+    assert!(!folder.path("term").exists());
+}
