@@ -35,6 +35,11 @@ const LOST: u8 = 75;
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
+/// Maximum time for an answer of the agent, besides the time in the queue. It may have to wait for a quorum.
+const ANSWER: Duration = Duration::from_secs(15);
+/// Maximum time for the answer to a release, which needs no quorum.
+const RELEASE: Duration = Duration::from_secs(5);
+
 #[derive(Debug, Args)]
 #[command(
     after_help = "Exits with the code of the command (128 + n if signal n has ended it), or with:
@@ -189,10 +194,15 @@ async fn hold(args: &Lock) -> anyhow::Result<End> {
     let stream = client.connect()?;
     let connection = stream.as_fd().try_clone_to_owned()?;
     let path = format!("/v1/locks/{}", client::encode(&args.key));
-    let body = serde_json::to_vec(&args.request())?;
+    let request = args.request();
+    let body = serde_json::to_vec(&request)?;
+    let limit = request.wait_ms.map(|wait| Duration::from_millis(wait) + ANSWER);
     let response = tokio::select! {
         response = client::send(stream, Method::POST, &path, body.into()) => response?,
         never = wait::report(client, &path, &args.key) => match never {},
+        () = tokio::time::sleep(limit.unwrap_or_default()), if limit.is_some() => {
+            anyhow::bail!("the agent has not answered in time: check whether it is paused")
+        }
     };
     let mut lines = Lines::new(response);
     let granted: Line = lines.next().await?.context("the agent has ended")?;
@@ -214,8 +224,13 @@ async fn hold(args: &Lock) -> anyhow::Result<End> {
 
     // No process of the command is left. If the agent has ended, the lock is free when its lease ends.
     let lease_path = format!("/v1/leases/{}", granted.token);
-    let released = client.send(Method::DELETE, &lease_path, Bytes::new()).await;
-    let lost = matches!(&released, Err(error) if error.downcast_ref::<Problem>().is_some_and(|it| it.kind() == "lost"));
+    let release = client.send(Method::DELETE, &lease_path, Bytes::new());
+    let lost = match tokio::time::timeout(RELEASE, release).await {
+        Ok(Ok(_)) => false,
+        Ok(Err(error)) if error.downcast_ref::<Problem>().map(Problem::kind) == Some("lost") => true,
+        // The agent does not answer, or has forgotten the lease.
+        _ => end.late,
+    };
     Ok(match end {
         _ if args.on_lost == OnLost::Ignore => end.command,
         _ if end.lost || lost => End::Code(LOST),

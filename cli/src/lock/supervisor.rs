@@ -23,6 +23,8 @@ pub(super) struct Outcome {
     pub(super) command: End,
     /// Whether the command had to stop because of its lock.
     pub(super) lost: bool,
+    /// Whether the command may have run beyond the last known deadline.
+    pub(super) late: bool,
 }
 
 /// Watches the command and its lease.
@@ -81,7 +83,11 @@ impl Supervisor {
                         "quorate: stopped the command, because the lock is lost: {reason}"
                     ));
                 }
-                return Ok(Outcome { command: end, lost });
+                return Ok(Outcome {
+                    command: end,
+                    lost,
+                    late: self.lease.kill_at() <= now_ms(),
+                });
             }
             self.stop_if_due();
             self.wait().await;

@@ -56,3 +56,8 @@ fn on_lost_kill_sends_no_sigterm() {
     let folder = assert_work_ends(&["--on-lost", "kill"], script, |agent, _| agent.signal("TERM"));
     assert!(!folder.path("term").exists());
 }
+
+#[test]
+fn holder_ends_when_agent_stays_paused() {
+    assert_work_ends(&[], "sh work", |agent, _| agent.signal("STOP"));
+}
