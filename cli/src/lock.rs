@@ -214,7 +214,7 @@ async fn hold(args: &Lock) -> anyhow::Result<End> {
     while lease.must_stop(now_ms()) {
         let line: Line = lines.next().await?.context("the agent has ended")?;
         ensure!(
-            line.deadline_ms.is_some(),
+            line.deadline_ms.is_some() && line.event != "stop",
             "the lock was lost before the command has started"
         );
         lease.update(&line);

@@ -39,8 +39,20 @@ impl Leases {
             lease,
             ends_are_reliable: api.access.ends_are_reliable(),
         };
-        let state = connection.lease.state();
-        let first = body::line(&Line::granted(&connection.lease, clock, api.warning.as_deref()));
+        // The first line is always `granted`. Any other state needs a line of its own.
+        let until = match connection.lease.state() {
+            LeaseState::Held { until }
+            | LeaseState::AtRisk { until }
+            | LeaseState::Stopping { until, .. } => until,
+            _ => clock.arrived,
+        };
+        let state = LeaseState::Held { until };
+        let first = body::line(&Line::granted(
+            &connection.lease,
+            state,
+            clock,
+            api.warning.as_deref(),
+        ));
         let changes = stream::unfold((connection, state), move |(connection, known)| async move {
             if matches!(known, LeaseState::Ended(_)) {
                 return None;
@@ -166,11 +178,11 @@ impl<'a> Line<'a> {
     }
 
     /// Returns the first line about a lock.
-    fn granted(lease: &'a Lease, clock: ClientClock, warning: Option<&'a str>) -> Self {
+    fn granted(lease: &'a Lease, state: LeaseState, clock: ClientClock, warning: Option<&'a str>) -> Self {
         Self {
             event: "granted",
             warning,
-            ..Self::new(lease, lease.state(), clock)
+            ..Self::new(lease, state, clock)
         }
     }
 }
