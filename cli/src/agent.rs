@@ -162,7 +162,12 @@ async fn serve(agent: &Agent) -> anyhow::Result<()> {
     note("quorate agent: leaves when all locks are released. A second signal ends it at once");
     tokio::select! {
         () = cluster.shutdown() => {}
-        () = any(&mut term, &mut interrupt) => bail!("ended before all locks were released"),
+        () = any(&mut term, &mut interrupt) => {
+            note("quorate agent: ended before all locks were released");
+            drop(file);
+            // A return would drop the connections, and so could release locks whose holders still work.
+            std::process::exit(1)
+        }
     }
     let _ = tokio::time::timeout(LAST_LINES, server).await;
     Ok(())
