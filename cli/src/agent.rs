@@ -129,6 +129,9 @@ async fn serve(agent: &Agent) -> anyhow::Result<()> {
         None => None,
     };
     let (config, key_file) = agent.config()?;
+    if config.role == quorate::Role::Observer {
+        note("quorate agent: joins as an observer: locks need --voter, or allow_observers on all members");
+    }
     let cluster = quorate::start(config).await?;
     let mut api = quorate_http::api(&cluster, Access::unix_socket());
     if agent.dev {
