@@ -12,15 +12,14 @@ use subtle::ConstantTimeEq as _;
 /// Every request with an `Origin` header is refused: a page in a browser must not take locks. Over TCP, the `Host` must
 /// be an IP address, `localhost` or a [name of this server](Access::host). So a page cannot reach the service through a
 /// DNS name of its own (DNS rebinding).
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub struct Access {
     scope: Scope,
     hosts: Vec<String>,
 }
 
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 enum Scope {
-    #[default]
     Probes,
     Socket,
     Reading,
@@ -50,7 +49,7 @@ impl Access {
 
     /// Only `/livez`, `/readyz` and `/metrics`, for every client.
     pub(crate) fn probes() -> Self {
-        Self::default()
+        Self::new(Scope::Probes)
     }
 
     fn new(scope: Scope) -> Self {
