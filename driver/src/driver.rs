@@ -25,6 +25,7 @@ use core::fmt;
 use core::future::poll_fn;
 use core::mem;
 use core::task::{Context, Poll};
+pub(crate) use locks::LockCommand;
 use locks::Locks;
 use problem::ProblemLog;
 use quorate_core::{
@@ -451,21 +452,7 @@ impl<I: Io> Driver<I> {
                 self.node.set_keys(now, keys);
                 slot.finish(Some(()));
             }
-            Command::Lock(request, span, slot) => {
-                self.locks.acquire(&mut self.node, now, request, span, slot);
-            }
-            Command::FinishRun(hold, slot) => self.locks.finish_run(&mut self.node, now, &hold, slot),
-            Command::SetLockTtl(id, ttl, slot) => {
-                let result = self.locks.set_ttl(&mut self.node, now, id, ttl);
-                slot.finish(Some(result));
-            }
-            Command::ListLocks(filter, cursor, slot) => {
-                self.locks.list(&mut self.node, now, filter, cursor, slot);
-            }
-            Command::RevokeLock { token, at_once, slot } => {
-                self.locks.revoke(&mut self.node, now, token, at_once, slot);
-            }
-            Command::WatchLock(key, slot) => self.locks.watch(&mut self.node, now, &key, slot),
+            Command::Lock(command) => self.locks.handle_command(&mut self.node, now, command),
             Command::Sleep(time, slot) => self.sleepers.push((now + time, slot)),
         }
     }

@@ -2,6 +2,7 @@
 
 use super::call::{Denial, LockSpec};
 use super::key::Key;
+use super::table::Table;
 use crate::base::{NodeId, ReplicaId, WallTime};
 use crate::raft::{Command, Message};
 use crate::wire::{Wire as _, wire};
@@ -215,4 +216,16 @@ pub enum Effect {
         /// Token of the lock.
         token: u64,
     },
+}
+
+impl Effect {
+    /// Returns the lock whose holders or waiters have changed. `table` is the table after the change.
+    pub(super) fn changed_key<'a>(&'a self, table: &'a Table) -> Option<&'a Key> {
+        match self {
+            Self::Granted { key, .. } | Self::Queued { key, .. } | Self::Freed { key, .. } => Some(key),
+            Self::Ended { key, .. } => key.as_ref(),
+            Self::Revoked { token, .. } => table.holder(*token).map(|(key, _)| key),
+            Self::Denied { .. } | Self::NotGranted { .. } | Self::Raised { .. } => None,
+        }
+    }
 }

@@ -25,7 +25,7 @@ std::thread_local! {
 }
 
 fn holder_hash(token: u64, holder: &Holder) -> u64 {
-    scramble(token << 1 | u64::from(holder.revoked))
+    scramble(scramble(token << 1 | u64::from(holder.revoked)) ^ u64::from(holder.units))
 }
 
 impl Holders {
@@ -36,7 +36,7 @@ impl Holders {
         }
     }
 
-    /// Changes a holder. Its units have to stay the same.
+    /// Changes a holder.
     pub(super) fn change(&mut self, token: u64, change: impl FnOnce(&mut Holder)) {
         let holder = match &mut self.first {
             Some((first, holder)) if *first == token => Some(holder),
@@ -44,7 +44,9 @@ impl Holders {
         };
         if let Some(holder) = holder {
             let before = holder_hash(token, holder);
+            self.units -= u64::from(holder.units);
             change(holder);
+            self.units += u64::from(holder.units);
             self.version = self
                 .version
                 .wrapping_sub(before)
@@ -101,7 +103,7 @@ impl Holders {
         self.units
     }
 
-    /// Returns a hash of all tokens, and of which ones are revoked.
+    /// Returns a hash of all tokens and their units, and of which ones are revoked.
     pub(super) const fn version(&self) -> u64 {
         self.version
     }

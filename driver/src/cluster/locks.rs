@@ -11,6 +11,7 @@ mod watch;
 use super::shared::{Command, Handle};
 use super::slot::Wake;
 use super::{Call, Cluster};
+use crate::driver::LockCommand;
 use crate::error::{AcquireError, Closed, NotHeld, WithLockError};
 use crate::log;
 use alloc::boxed::Box;
@@ -233,7 +234,7 @@ impl LockBuilder {
         }
         // If this future is dropped after the grant, the lock is still in the slot, which releases it.
         let span = log::lock_span(&self.request.key, self.request.wait);
-        let command = |slot| Command::Lock(self.request, span, slot);
+        let command = |slot| Command::Lock(LockCommand::Acquire(self.request, span, slot));
         let mut call = Call::begin(&self.handle, Wake::End, command).await?;
         match call.next().await {
             Some(Ok(Ok(hold))) => Ok(LockGuard::new(hold, self.handle)),

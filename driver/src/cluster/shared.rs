@@ -1,9 +1,9 @@
 //! State that the driver shares with all handles, and the commands that handles send to it.
 
 use super::events::Subscriber;
-use super::locks::Hold;
 use super::messages::Inbox;
 use super::slot::{OpKey, Reader, Writer, lock};
+use crate::driver::LockCommand;
 use crate::error::{Closed, DriverError};
 use crate::io::SteadyClock;
 use alloc::collections::BTreeMap;
@@ -15,11 +15,10 @@ use core::sync::atomic::{AtomicBool, Ordering};
 use core::task::Waker;
 use event_listener::Event;
 use quorate_core::{
-    DeliveryError, Duration, Instant, KeyRing, LockCursor, LockError, LockFilter, LockId, LockKey, LockPage,
-    LockRequest, Member, NodeId, NotReady, ReplyError, ReplyTo, SendError, Stats, Status, Target,
+    DeliveryError, Duration, Instant, KeyRing, Member, NodeId, NotReady, ReplyError, ReplyTo, SendError,
+    Stats, Status, Target,
 };
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
-use tracing::Span;
 
 /// Maximum number of commands that are queued for the driver.
 pub(crate) const COMMAND_QUEUE: usize = 256;
@@ -45,21 +44,7 @@ pub(crate) enum Command {
     Stats(Writer<Stats>),
     Refresh,
     SetKeys(KeyRing, Writer<()>),
-    Lock(LockRequest, Span, Writer<Result<Hold, LockError>>),
-    /// Releases the lock and records its run. The answer is whether the run was recorded.
-    FinishRun(Hold, Writer<bool>),
-    SetLockTtl(LockId, Duration, Writer<Result<(), LockError>>),
-    ListLocks(
-        LockFilter,
-        Option<LockCursor>,
-        Writer<Result<LockPage, LockError>>,
-    ),
-    RevokeLock {
-        token: u64,
-        at_once: bool,
-        slot: Writer<Result<bool, LockError>>,
-    },
-    WatchLock(LockKey, Writer<Result<(), LockError>>),
+    Lock(LockCommand),
     /// Answered after this time.
     Sleep(Duration, Writer<()>),
 }

@@ -3,6 +3,7 @@
 use super::messages::{Inbox, InboxMessage};
 use super::shared::{Command, Handle, Shared, View};
 use super::{Answers, Call, Messages, OpKey, Outcome, Wake, slot};
+use crate::driver::LockCommand;
 use crate::error::RequestError;
 use crate::io::SteadyClock;
 use alloc::sync::Arc;
@@ -142,7 +143,7 @@ fn only_revoke_unsafely_frees_lock_at_once() {
     );
     let was_requested = |at_once: bool| {
         let command = commands.try_recv();
-        matches!(command, Ok(Command::RevokeLock { token: 7, at_once: value, .. }) if value == at_once)
+        matches!(command, Ok(Command::Lock(LockCommand::Revoke { token: 7, at_once: value, .. })) if value == at_once)
     };
     block_on(async {
         assert!(poll_once(core::pin::pin!(cluster.revoke(7))).await.is_none());

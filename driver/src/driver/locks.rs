@@ -11,6 +11,26 @@ use quorate_core::{
 };
 use tracing::Span;
 
+/// A lock operation of a handle, with the slot for its result.
+#[derive(Debug)]
+pub(crate) enum LockCommand {
+    Acquire(LockRequest, Span, SlotWriter<Result<Hold, LockError>>),
+    /// Releases the lock and records its run. The answer is whether the run was recorded.
+    FinishRun(Hold, SlotWriter<bool>),
+    SetTtl(LockId, Duration, SlotWriter<Result<(), LockError>>),
+    List(
+        LockFilter,
+        Option<LockCursor>,
+        SlotWriter<Result<LockPage, LockError>>,
+    ),
+    Revoke {
+        token: u64,
+        at_once: bool,
+        slot: SlotWriter<Result<bool, LockError>>,
+    },
+    Watch(LockKey, SlotWriter<Result<(), LockError>>),
+}
+
 /// The recipient of the node's events for one id.
 enum Entry {
     Acquire {
@@ -64,7 +84,24 @@ impl Locks {
         stats.lock_holds.clone_from(&self.holds);
     }
 
-    pub(super) fn acquire(
+    pub(super) fn handle_command(&mut self, node: &mut Node, now: Instant, command: LockCommand) {
+        match command {
+            LockCommand::Acquire(request, span, slot) => self.acquire(node, now, request, span, slot),
+            LockCommand::FinishRun(hold, slot) => self.finish_run(node, now, &hold, slot),
+            LockCommand::SetTtl(id, ttl, slot) => slot.finish(Some(self.set_ttl(node, now, id, ttl))),
+            LockCommand::List(filter, cursor, slot) => self.query(node, now, slot, Entry::List, |node| {
+                node.list_locks(now, filter, cursor)
+            }),
+            LockCommand::Revoke { token, at_once, slot } => {
+                self.query(node, now, slot, Entry::Revoke, |node| {
+                    node.revoke_lock(now, token, at_once)
+                })
+            }
+            LockCommand::Watch(key, slot) => self.watch(node, now, &key, slot),
+        }
+    }
+
+    fn acquire(
         &mut self,
         node: &mut Node,
         now: Instant,
@@ -89,7 +126,7 @@ impl Locks {
     }
 
     /// Releases a lock whose run has finished. The local lease ends first.
-    pub(super) fn finish_run(&mut self, node: &mut Node, now: Instant, hold: &Hold, slot: SlotWriter<bool>) {
+    fn finish_run(&mut self, node: &mut Node, now: Instant, hold: &Hold, slot: SlotWriter<bool>) {
         let id = hold.end();
         let result = node.finish_run(now, id);
         if let Some(entry) = self.remove(id) {
@@ -105,13 +142,7 @@ impl Locks {
     ///
     /// The driver has already processed all earlier events of the node. Otherwise an earlier renewal could extend the
     /// lease again.
-    pub(super) fn set_ttl(
-        &mut self,
-        node: &mut Node,
-        now: Instant,
-        id: LockId,
-        ttl: Duration,
-    ) -> Result<(), LockError> {
+    fn set_ttl(&mut self, node: &mut Node, now: Instant, id: LockId, ttl: Duration) -> Result<(), LockError> {
         let until = node.set_lock_ttl(now, id, ttl)?;
         if let Some(Entry::Held { lease, stop_at, .. }) = self.entries.get_mut(&id)
             && let Some(stop) = lease.set_ttl(now, ttl, until)
@@ -121,47 +152,28 @@ impl Locks {
         Ok(())
     }
 
-    pub(super) fn list(
+    /// Starts a query, unless its caller no longer waits.
+    fn query<T>(
         &mut self,
         node: &mut Node,
         now: Instant,
-        filter: LockFilter,
-        cursor: Option<LockCursor>,
-        slot: SlotWriter<Result<LockPage, LockError>>,
+        slot: SlotWriter<Result<T, LockError>>,
+        entry: fn(SlotWriter<Result<T, LockError>>) -> Entry,
+        start: impl FnOnce(&mut Node) -> Result<LockId, LockError>,
     ) {
         if slot.is_abandoned() {
             return;
         }
-        match node.list_locks(now, filter, cursor) {
+        match start(node) {
             Ok(id) if slot.set_operation(OpKey::Lock(id)) => {
-                self.entries.insert(id, Entry::List(slot));
+                self.entries.insert(id, entry(slot));
             }
             Ok(id) => cancel(node, now, id),
             Err(error) => slot.finish(Some(Err(error))),
         }
     }
 
-    pub(super) fn revoke(
-        &mut self,
-        node: &mut Node,
-        now: Instant,
-        token: u64,
-        at_once: bool,
-        slot: SlotWriter<Result<bool, LockError>>,
-    ) {
-        if slot.is_abandoned() {
-            return;
-        }
-        match node.revoke_lock(now, token, at_once) {
-            Ok(id) if slot.set_operation(OpKey::Lock(id)) => {
-                self.entries.insert(id, Entry::Revoke(slot));
-            }
-            Ok(id) => cancel(node, now, id),
-            Err(error) => slot.finish(Some(Err(error))),
-        }
-    }
-
-    pub(super) fn watch(
+    fn watch(
         &mut self,
         node: &mut Node,
         now: Instant,

@@ -110,10 +110,8 @@ impl Client {
                     self.renumber(now, &[request]);
                 }
             }
-            LockReply::Revoked { .. } | LockReply::Page { .. } | LockReply::Watched { .. } => {
-                self.handle_query_reply(now, reply, out);
-            }
             LockReply::Elsewhere => {}
+            _ => self.handle_query_reply(now, reply, out),
         }
         self.rearm();
     }

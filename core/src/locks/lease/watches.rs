@@ -51,14 +51,8 @@ impl Leases {
         if self.watches.is_empty() {
             return;
         }
-        let key = match effect {
-            Effect::Granted { key, .. } | Effect::Queued { key, .. } | Effect::Freed { key, .. } => key,
-            Effect::Ended { key: Some(key), .. } => key,
-            Effect::Revoked { token, .. } => match cx.table.holder(*token) {
-                Some((key, _)) => key,
-                None => return,
-            },
-            _ => return,
+        let Some(key) = effect.changed_key(cx.table) else {
+            return;
         };
         let lowest_id = ReplicaId::first(NodeId::from_bytes([0; 16]));
         let watches = self.watches.range_mut((key.clone(), lowest_id, 0)..);

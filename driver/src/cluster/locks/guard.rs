@@ -3,6 +3,7 @@
 use super::lease::{Hold, Lease};
 use crate::cluster::shared::{Command, Handle};
 use crate::cluster::slot::{Wake, Writer, slot};
+use crate::driver::LockCommand;
 use crate::error::{Closed, NotHeld};
 use alloc::sync::Arc;
 use core::future::poll_fn;
@@ -94,7 +95,7 @@ impl LockGuard {
     /// # Cancel safety
     /// If the future is dropped, the change may or may not be applied.
     pub async fn set_ttl(&self, ttl: Duration) -> Result<(), LockError> {
-        self.call(|slot| Command::SetLockTtl(self.hold.0.id(), ttl, slot))
+        self.call(|slot| Command::Lock(LockCommand::SetTtl(self.hold.0.id(), ttl, slot)))
             .await
     }
 
@@ -126,7 +127,10 @@ impl LockGuard {
     /// The lock is released even if the future is dropped.
     pub(super) async fn finish_run(self) -> bool {
         let (writer, mut reader) = slot(Wake::End);
-        let sent = self.handle.submit(Command::FinishRun(self.hold, writer)).await;
+        let sent = self
+            .handle
+            .submit(Command::Lock(LockCommand::FinishRun(self.hold, writer)))
+            .await;
         sent.is_ok() && matches!(poll_fn(|cx| reader.poll_next(cx)).await, Some(Ok(true)))
     }
 

@@ -3,6 +3,7 @@
 use super::query::Query;
 use crate::cluster::Cluster;
 use crate::cluster::shared::Command;
+use crate::driver::LockCommand;
 use crate::error::LockQueryError;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -113,7 +114,7 @@ impl Cluster {
 
     async fn request_revocation(&self, token: u64, at_once: bool) -> Result<bool, LockQueryError> {
         let revoked = self
-            .call(|slot| Command::RevokeLock { token, at_once, slot })
+            .call(|slot| Command::Lock(LockCommand::Revoke { token, at_once, slot }))
             .await?;
         Ok(revoked?)
     }
@@ -205,7 +206,7 @@ impl LockPages {
         let begin = || {
             let (cluster, filter, cursor) = (self.cluster.clone(), self.filter.clone(), cursor.clone());
             async move {
-                let page = cluster.call(|slot| Command::ListLocks(filter, cursor, slot));
+                let page = cluster.call(|slot| Command::Lock(LockCommand::List(filter, cursor, slot)));
                 Ok(page.await??)
             }
         };

@@ -5,6 +5,7 @@ use super::query::Query;
 use crate::cluster::shared::Command;
 use crate::cluster::slot::Wake;
 use crate::cluster::{Call, Cluster};
+use crate::driver::LockCommand;
 use crate::error::{Closed, LockQueryError};
 use core::future::poll_fn;
 use core::pin::Pin;
@@ -41,7 +42,7 @@ impl Cluster {
     /// ```
     pub async fn watch(&self, key: &str) -> Result<LockWatch, LockQueryError> {
         let key = LockKey::new(key).ok_or(LockError::Key { len: key.len() })?;
-        let command = |slot| Command::WatchLock(key.clone(), slot);
+        let command = |slot| Command::Lock(LockCommand::Watch(key.clone(), slot));
         let mut call = Call::begin(&self.handle, Wake::Each, command).await?;
         match call.next().await {
             Some(Ok(result)) => result?,
