@@ -99,6 +99,13 @@ pub enum Command {
         /// The result of the call.
         result: Result<LockId, LockError>,
     },
+    /// See [`Node::downgrade_lock`](quorate_core::Node::downgrade_lock).
+    DowngradeLock {
+        /// The lock.
+        id: LockId,
+        /// The result of the call.
+        result: Result<LockId, LockError>,
+    },
     /// See [`Node::watch_lock`](quorate_core::Node::watch_lock).
     WatchLock {
         /// The key of the lock.
@@ -337,6 +344,12 @@ impl Node {
             at_once,
             result,
         });
+        result
+    }
+
+    pub fn downgrade_lock(&mut self, now: Instant, id: LockId) -> Result<LockId, LockError> {
+        let result = self.node.downgrade_lock(now, id);
+        self.record_command(Command::DowngradeLock { id, result });
         result
     }
 

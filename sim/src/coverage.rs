@@ -125,6 +125,7 @@ situations! {
     LockQueryTimedOut "lock-listing-or-taking-timed-out",
     LockTtlRaised "lock-lease-made-longer",
     LockTtlLowered "lock-lease-made-shorter",
+    LockDowngraded "lock-downgraded",
     LockLostWithGroup "lock-lost-with-its-group",
     LockLostByLeaving "lock-lost-by-leaving",
     LockAtRisk "lock-at-risk",
@@ -387,6 +388,7 @@ impl Coverage {
             | Command::SetLockTtl { .. }
             | Command::ListLocks { .. }
             | Command::RevokeLock { .. }
+            | Command::DowngradeLock { .. }
             | Command::WatchLock { .. }
             | Command::Leave => {}
         }

@@ -56,7 +56,8 @@ pub fn scenarios<R: Runtime>() -> Vec<Scenario> {
         // The longest ones come first.
         security { key_rotation_keeps_all_members, ready_fails_after_missed_rotation,
             nodes_with_other_keys_do_not_join, node_with_other_settings_is_quarantined }
-        locks::guards { disconnected_holder_loses_lock_before_next_grant, work_is_dropped_when_lock_is_lost,
+        locks::guards { downgrade_admits_readers_and_no_writer,
+            disconnected_holder_loses_lock_before_next_grant, work_is_dropped_when_lock_is_lost,
             leaving_node_releases_lock_at_once, panic_releases_lock, panic_in_work_releases_lock,
             leases_are_renewed, lease_can_be_shortened_and_extended, lock_is_at_risk_before_it_is_lost,
             lock_of_crashed_holder_expires, revoke_waits_for_lease_of_crashed_holder,

@@ -126,6 +126,11 @@ pub enum LockCall {
         /// When the run was planned.
         due: WallTime,
     },
+    /// Releases all units of a lock but one. An exclusive holder becomes a reader.
+    Downgrade {
+        /// Token of the lock.
+        token: u64,
+    },
 }
 
 /// Reason why the leader refuses an acquire.
@@ -261,6 +266,11 @@ pub enum LockReply {
         /// Token of the lock.
         token: u64,
     },
+    /// The client holds at most one unit under this token.
+    Downgraded {
+        /// Token of the lock.
+        token: u64,
+    },
 }
 
 impl LockReply {
@@ -298,6 +308,7 @@ wire! { enum LockCall {
     9 = Watch { request, key },
     10 = AcquireRun { sent_at, request, floor, spec, due },
     11 = Finish { token, key, due },
+    12 = Downgrade { token },
 } }
 
 wire! { enum LockReply {
@@ -316,6 +327,7 @@ wire! { enum LockReply {
     13 = Stop { tokens: list },
     14 = GrantedAfter { request, token, sent_at, lease, finished },
     15 = Finished { token },
+    16 = Downgraded { token },
 } }
 
 wire! { enum Denial {

@@ -99,6 +99,13 @@ pub enum Change {
         /// Runs that were planned earlier are forgotten. From the leader's wall clock, because the table has no clock.
         horizon: WallTime,
     },
+    /// Frees all units of a holder but one. Its token and its lease stay.
+    Downgrade {
+        /// Replica that holds the lock.
+        owner: ReplicaId,
+        /// Token of the lock.
+        token: u64,
+    },
 }
 
 wire! { enum Change {
@@ -113,6 +120,7 @@ wire! { enum Change {
     9 = DropOwner { node },
     10 = ForgetOwner { node },
     11 = Finish { owner, token, due, horizon },
+    12 = Downgrade { owner, token },
 } }
 
 impl Change {
@@ -200,6 +208,13 @@ pub enum Effect {
         /// Token of the lock.
         token: u64,
     },
+    /// A holder has only one unit left.
+    Downgraded {
+        /// Replica that holds the lock.
+        owner: ReplicaId,
+        /// Token of the lock.
+        token: u64,
+    },
     /// A request has ended. A late copy of it will not be granted.
     Ended {
         /// Replica that sent the request.
@@ -224,7 +239,9 @@ impl Effect {
         match self {
             Self::Granted { key, .. } | Self::Queued { key, .. } | Self::Freed { key, .. } => Some(key),
             Self::Ended { key, .. } => key.as_ref(),
-            Self::Revoked { token, .. } => table.holder(*token).map(|(key, _)| key),
+            Self::Revoked { token, .. } | Self::Downgraded { token, .. } => {
+                table.holder(*token).map(|(key, _)| key)
+            }
             Self::Denied { .. } | Self::NotGranted { .. } | Self::Raised { .. } => None,
         }
     }

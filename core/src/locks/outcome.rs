@@ -322,6 +322,11 @@ pub enum LockEvent {
         /// Whether the lock was revoked; `false` if no holder had the token.
         revoked: bool,
     },
+    /// The group has committed a downgrade.
+    Downgraded {
+        /// Id of the downgrade, not of its lock.
+        id: LockId,
+    },
 }
 
 #[cfg(test)]

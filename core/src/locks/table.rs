@@ -259,6 +259,15 @@ impl Table {
                 request,
                 floor,
             } => self.cancel(owner, request, floor, &mut effects),
+            &Change::Downgrade { owner, token } => {
+                if self
+                    .holder(token)
+                    .is_some_and(|(_, holder)| holder.owner == owner)
+                {
+                    self.change_holder(token, |holder| holder.units = 1);
+                    effects.push(Effect::Downgraded { owner, token });
+                }
+            }
             &Change::Expire { token } => effects.extend(self.free(token, |_| true)),
             &Change::Revoke { by, token, at_once } => self.revoke(by, token, at_once, &mut effects),
             &Change::DropWaiter { owner, request } => effects.extend(self.end_waiting(owner, request)),

@@ -66,6 +66,21 @@ impl Node {
         Ok(until)
     }
 
+    /// Releases all units of a held lock but one, so an exclusive holder becomes a reader. The token and the lease stay,
+    /// and no writer gets the lock in between. The holder must have finished its writes before this call.
+    ///
+    /// [`LockEvent::Downgraded`] follows with the returned id. [`LockEvent::Failed`] follows instead if there is no answer
+    /// within `message_timeout`. The downgrade may still take effect then.
+    ///
+    /// # Errors
+    /// Nothing is requested then. [`LockError::UnknownId`] if this node does not hold the lock, and the errors of
+    /// [`Node::revoke_lock`].
+    pub fn downgrade_lock(&mut self, now: Instant, id: LockId) -> Result<LockId, LockError> {
+        self.group.check_access(&self.config)?;
+        let deadline = now + self.config.message_timeout;
+        self.with_client(now, |client, _| client.downgrade(now, id, deadline))
+    }
+
     /// Stops renewing a lock. The node holds it until [`unlock`](Self::unlock), or until its lease expires and
     /// [`LockEvent::Lost`] follows.
     ///

@@ -28,6 +28,7 @@ pub(crate) enum LockCommand {
         at_once: bool,
         slot: SlotWriter<Result<bool, LockError>>,
     },
+    Downgrade(LockId, SlotWriter<Result<(), LockError>>),
     Watch(LockKey, SlotWriter<Result<(), LockError>>),
 }
 
@@ -49,6 +50,7 @@ enum Entry {
     },
     List(SlotWriter<Result<LockPage, LockError>>),
     Revoke(SlotWriter<Result<bool, LockError>>),
+    Downgrade(SlotWriter<Result<(), LockError>>),
     Watch(SlotWriter<Result<(), LockError>>),
     /// The lock is released, and the group has not yet answered whether its run is recorded.
     FinishRun(SlotWriter<bool>),
@@ -97,6 +99,9 @@ impl Locks {
                     node.revoke_lock(now, token, at_once)
                 })
             }
+            LockCommand::Downgrade(id, slot) => self.query(node, now, slot, Entry::Downgrade, |node| {
+                node.downgrade_lock(now, id)
+            }),
             LockCommand::Watch(key, slot) => self.watch(node, now, &key, slot),
         }
     }
@@ -193,7 +198,7 @@ impl Locks {
     /// Removes an entry. If it was a query, the node has room for another one, so waiting calls are woken.
     fn remove(&mut self, id: LockId) -> Option<Entry> {
         let entry = self.entries.remove(&id);
-        if let Some(Entry::List(_) | Entry::Revoke(_)) = entry {
+        if let Some(Entry::List(_) | Entry::Revoke(_) | Entry::Downgrade(_)) = entry {
             self.shared.query_ended.notify(usize::MAX);
         }
         entry
@@ -318,6 +323,7 @@ impl Locks {
                 }
                 Some(Entry::List(slot)) => slot.finish(Some(Err(error))),
                 Some(Entry::Revoke(slot)) => slot.finish(Some(Err(error))),
+                Some(Entry::Downgrade(slot)) => slot.finish(Some(Err(error))),
                 Some(Entry::Held { .. } | Entry::Watch(_) | Entry::FinishRun(_)) | None => {}
             },
             LockEvent::Listed { id, page } => {
@@ -333,6 +339,11 @@ impl Locks {
             LockEvent::Revoked { id, revoked } => {
                 if let Some(Entry::Revoke(slot)) = self.remove(id) {
                     slot.finish(Some(Ok(revoked)));
+                }
+            }
+            LockEvent::Downgraded { id } => {
+                if let Some(Entry::Downgrade(slot)) = self.remove(id) {
+                    slot.finish(Some(Ok(())));
                 }
             }
             LockEvent::RunFinished { id, recorded } => {

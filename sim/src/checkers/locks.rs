@@ -190,6 +190,19 @@ impl Locks {
                 let listing = self.continue_listing(world, node, filter, after.as_ref());
                 self.on_query(world, node, *id, Subject::List(listing))
             }
+            &Command::DowngradeLock {
+                id,
+                result: Ok(query),
+            } => {
+                let local_lease = self.clients.entry(node).or_default().held.get_mut(&id);
+                let local_lease =
+                    local_lease.ok_or_else(|| format!("{node} downgrades {id:?}, which it does not hold"))?;
+                local_lease.units = 1;
+                let subject = Subject::Downgrade {
+                    token: local_lease.token,
+                };
+                self.on_query(world, node, query, subject)
+            }
             Command::WatchLock { key, result: Ok(id) } => {
                 let watch = Watch::new(key.clone());
                 let before = self.clients.entry(node).or_default().watches.insert(*id, watch);
@@ -233,6 +246,7 @@ impl Locks {
             LockEvent::Failed { id, error } => self.on_failed(world, node, id, error),
             LockEvent::Listed { id, ref page } => self.on_listed(world, node, id, page),
             LockEvent::Revoked { id, revoked } => self.on_revoked(world, node, id, revoked),
+            LockEvent::Downgraded { id } => self.on_downgraded(world, node, id),
             LockEvent::AtRisk { id, until } => {
                 self.tally.count(Situation::LockAtRisk);
                 let is_correct = self.local_lease(world, node, id)?.until >= until;

@@ -277,6 +277,7 @@ impl Messaging {
             | Command::SetLockTtl { .. }
             | Command::ListLocks { .. }
             | Command::RevokeLock { .. }
+            | Command::DowngradeLock { .. }
             | Command::WatchLock { .. }
             | Command::Leave => Ok(()),
         }

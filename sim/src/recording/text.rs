@@ -264,6 +264,7 @@ pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> (Cl
             format!("{id:?}: {result:?}"),
         ),
         Command::ListLocks { result, .. } => query("lists locks".into(), result),
+        Command::DowngradeLock { id, result } => query(format!("downgrades {id:?}"), result),
         Command::WatchLock { key, result } => query(format!("watches {key}"), result),
         Command::RevokeLock {
             token,
@@ -341,6 +342,7 @@ fn lock_event(event: &LockEvent) -> (Class, String, String) {
             format!("{id:?}: token {token}, {reason:?}"),
         ),
         LockEvent::Released { id } => (Class::Outcome, "released".into(), format!("{id:?}")),
+        LockEvent::Downgraded { id } => (Class::Outcome, "downgraded".into(), format!("{id:?}")),
         LockEvent::RunFinished { id, recorded } => {
             let text = if *recorded {
                 "run recorded"

@@ -37,6 +37,9 @@ struct Plan {
     /// Time between the grant and a change of the lease duration, and the new duration.
     ttl_change: Option<(Duration, Duration)>,
     ttl_change_at: Option<Instant>,
+    /// Time between the grant and a downgrade.
+    downgrade: Option<Duration>,
+    downgrade_at: Option<Instant>,
     trial: Option<Trial>,
 }
 
@@ -168,6 +171,8 @@ impl Locks {
             hold_time,
             ttl_change,
             ttl_change_at: None,
+            downgrade: self.one_in(6).then(|| self.millis(0, 500)),
+            downgrade_at: None,
             trial: None,
         }
     }
@@ -231,6 +236,8 @@ impl Locks {
             hold_time: Some(Duration::ZERO),
             ttl_change: None,
             ttl_change_at: None,
+            downgrade: None,
+            downgrade_at: None,
             trial: Some(trial),
         };
         match cx.lock(request) {
@@ -262,6 +269,7 @@ impl Locks {
                 if let Some(plan) = self.plans.get_mut(&id) {
                     plan.release_at = plan.hold_time.map(|hold_time| cx.now() + hold_time);
                     plan.ttl_change_at = plan.ttl_change.map(|(after, _)| cx.now() + after);
+                    plan.downgrade_at = plan.downgrade.map(|after| cx.now() + after);
                 }
             }
             LockEvent::Failed { id, error } => match self.plans.get(&id).and_then(|plan| plan.trial) {
@@ -319,6 +327,15 @@ impl Locks {
                 if let Some(plan) = self.plans.get_mut(&id) {
                     plan.release_at = None;
                 }
+            } else if due(plan.downgrade_at) {
+                let _ = cx.node_mut(|node, now| node.downgrade_lock(now, id));
+                self.plans.insert(
+                    id,
+                    Plan {
+                        downgrade_at: None,
+                        ..plan
+                    },
+                );
             } else if due(plan.ttl_change_at)
                 && let Some((_, ttl)) = plan.ttl_change
             {
@@ -330,11 +347,11 @@ impl Locks {
         }
     }
 
-    /// Returns when [`run_due`](Self::act) has something to do.
+    /// Returns when [`run_due`](Self::run_due) has something to do.
     pub(super) fn next_at(&self) -> Option<Instant> {
         let plans = self.plans.values();
         let times = plans
-            .flat_map(|plan| [plan.release_at, plan.ttl_change_at])
+            .flat_map(|plan| [plan.release_at, plan.ttl_change_at, plan.downgrade_at])
             .flatten();
         let retries = self.retries.iter().map(|&(at, _)| at);
         times.chain(self.next).chain(retries).min()

@@ -379,3 +379,23 @@ pub async fn guards_and_requests_end_when_all_nodes_leave<R: Runtime>() {
     // Each node waits for a lock of the next one, so the first node to leave cannot have got its lock.
     assert!(refused > 0);
 }
+
+/// A writer becomes a reader under the same token. Other readers join it, and a writer waits for all of them.
+pub async fn downgrade_admits_readers_and_no_writer<R: Runtime>() {
+    let nodes = group::<R>().await;
+    let is_held = |result| matches!(result, Err(AcquireError::Refused(LockError::Held { .. })));
+    let guard = finish::<R, _>("the writer", nodes[0].lock("k").acquire())
+        .await
+        .expect("a free lock");
+    assert!(is_held(nodes[1].read("k").try_acquire().await));
+    for _ in 0..2 {
+        assert_eq!(finish::<R, _>("the downgrade", guard.downgrade()).await, Ok(()));
+    }
+    assert!(is_held(nodes[2].try_lock("k").await));
+    let reader = nodes[1].read("k").try_acquire().await.expect("a shared lock");
+    assert!(reader.token() > guard.token());
+    assert_eq!((guard.release().await, reader.release().await), (Ok(()), Ok(())));
+    let writer = finish::<R, _>("the next writer", nodes[2].lock("k").acquire()).await;
+    drop(writer.expect("a free lock"));
+    shutdown::<R>(nodes).await;
+}

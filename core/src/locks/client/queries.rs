@@ -1,4 +1,4 @@
-//! Lists, revocations and watches: calls that do not change the locks and requests of this client.
+//! Lists, revocations, downgrades and watches: calls that do not change the leases and requests of this client.
 
 use super::{Actions, Client, MAX_OPEN_REQUESTS, MAX_RESEND_AFTER, RESEND_AFTER};
 use crate::base::{Duration, Instant};
@@ -123,6 +123,12 @@ impl Client {
         })
     }
 
+    /// Releases all units of a held lock but one. The query fails with a timeout at `deadline`.
+    pub fn downgrade(&mut self, now: Instant, id: LockId, deadline: Instant) -> Result<LockId, LockError> {
+        let token = self.token_of(id).ok_or(LockError::UnknownId)?;
+        self.query(now, Some(deadline), |_| LockCall::Downgrade { token })
+    }
+
     /// Reports changes of a lock until [`release`](Self::release) is called.
     pub fn watch(&mut self, now: Instant, key: Key) -> Result<LockId, LockError> {
         self.query(now, None, |request| LockCall::Watch { request, key })
@@ -168,6 +174,13 @@ impl Client {
                     out.events.push(LockEvent::Revoked { id, revoked });
                 }
             }
+            LockReply::Downgraded { token } => open.retain(|&request, query| {
+                let is_answered = query.call == LockCall::Downgrade { token };
+                if is_answered {
+                    out.events.push(LockEvent::Downgraded { id: LockId(request) });
+                }
+                !is_answered
+            }),
             LockReply::Page { request, ref page } => {
                 let is_list = |query: &PendingQuery| matches!(query.call, LockCall::List { .. });
                 if open.get(&request).is_some_and(is_list) {

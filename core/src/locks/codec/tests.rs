@@ -56,7 +56,8 @@ fn list(g: &mut Gen) -> Vec<u64> {
 fn change(g: &mut Gen) -> Change {
     let (owner, request) = (replica_id(g), u64::arbitrary(g) % 8);
     let (token, floor) = (101 + u64::arbitrary(g) % 8, u64::arbitrary(g) % 4);
-    match u8::arbitrary(g) % 15 {
+    match u8::arbitrary(g) % 16 {
+        15 => Change::Downgrade { owner, token },
         13..=14 => Change::Finish {
             owner,
             token,
@@ -103,7 +104,8 @@ fn due(g: &mut Gen) -> WallTime {
 
 fn call(g: &mut Gen) -> LockCall {
     let (sent_at, request, token) = (u64::arbitrary(g), u64::arbitrary(g), u64::arbitrary(g));
-    match u8::arbitrary(g) % 11 {
+    match u8::arbitrary(g) % 12 {
+        11 => LockCall::Downgrade { token },
         10 => LockCall::AcquireRun {
             sent_at,
             request,
@@ -201,7 +203,8 @@ fn denial(g: &mut Gen) -> Denial {
 
 fn reply(g: &mut Gen) -> LockReply {
     let (sent_at, request, token) = (u64::arbitrary(g), u64::arbitrary(g), u64::arbitrary(g));
-    match u8::arbitrary(g) % 14 {
+    match u8::arbitrary(g) % 15 {
+        14 => LockReply::Downgraded { token },
         13 => LockReply::GrantedAfter {
             request,
             token,
@@ -310,6 +313,7 @@ fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
             due: SAMPLE_DUE,
             horizon: WallTime::from_unix_micros(1 << 40),
         },
+        Change::Downgrade { owner, token },
     ];
     let (tokens, requests, spec) = (vec![token], vec![request], sample_spec());
     let calls = vec![
@@ -367,6 +371,7 @@ fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
             key: Key::new("jobs").unwrap(),
             due: SAMPLE_DUE,
         },
+        LockCall::Downgrade { token },
     ];
     let denials = [
         Denial::Held {
@@ -424,6 +429,7 @@ fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
             finished: SAMPLE_DUE,
         },
         LockReply::Finished { token },
+        LockReply::Downgraded { token },
     ]);
     (changes, calls, replies)
 }

@@ -103,6 +103,7 @@ impl Leases {
             | LockCall::Finish { .. }
             | LockCall::Cancel { .. }
             | LockCall::Revoke { .. }
+            | LockCall::Downgrade { .. }
                 if log.full => {}
             LockCall::Release { ref tokens } => self.release(cx, from, tokens, actions),
             LockCall::Finish { token, ref key, due } => self.finish(cx, from, token, key, due, actions),
@@ -131,6 +132,12 @@ impl Leases {
                 };
                 self.defer_reply(round, from, query);
             }
+            LockCall::Downgrade { token } => match cx.holder(token) {
+                Some(holder) if holder.owner == from && holder.units > 1 => {
+                    actions.changes.push(Change::Downgrade { owner: from, token });
+                }
+                _ => actions.replies.push((from, LockReply::Downgraded { token })),
+            },
             LockCall::Watch { request, ref key } => self.watch(cx, from, request, key, actions),
         }
     }

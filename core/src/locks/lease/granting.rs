@@ -167,6 +167,13 @@ impl Leases {
                 }
             }
             Effect::Raised { .. } => {}
+            Effect::Downgraded { owner, token } => {
+                actions.replies.push((owner, LockReply::Downgraded { token }));
+                // If the end of this lease is appended, the waiters were granted with it.
+                if !self.ended.contains_key(&token) {
+                    self.grant_next_of(cx, token, actions);
+                }
+            }
             Effect::Ended {
                 owner,
                 request,

@@ -286,3 +286,44 @@ fn group_ids_are_unique_and_quorum_forbids_succession() {
     );
     assert_eq!(with_quorum, leader(1));
 }
+
+#[test]
+fn downgrade_admits_readers_up_to_first_writer() {
+    let mut leader = leader(1);
+    for (request, units) in [(1, u32::MAX), (2, 1), (3, u32::MAX), (4, 1)] {
+        let mut sent = acquire(request, "a");
+        if let LockCall::Acquire { spec, .. } = &mut sent {
+            (spec.units, spec.capacity) = (units, u32::MAX);
+        }
+        call(&mut leader, NOW, &sent);
+    }
+    let token = leader.table.last_token;
+    let downgrade = LockCall::Downgrade { token };
+    let before = leader.clone();
+    leader.handle_call(
+        NOW,
+        before.group.unwrap(),
+        replica_id(3),
+        &downgrade,
+        &mut Actions::default(),
+    );
+    assert_eq!(leader, before, "only the holder can downgrade");
+    // The second call is a retransmission.
+    for _ in 0..2 {
+        assert_eq!(
+            call(&mut leader, NOW, &downgrade),
+            [LockReply::Downgraded { token }]
+        );
+        step(&mut leader, Replica::flush);
+        let lock = leader.table.lock("a").unwrap();
+        let holders: Vec<_> = lock
+            .holders()
+            .map(|(token, holder)| (token, holder.request, holder.units))
+            .collect();
+        assert_eq!(
+            (holders, lock.waiting()),
+            (vec![(token, 1, 1), (token + 1, 2, 1)], 2)
+        );
+    }
+    assert_eq!(Table::decode(&leader.table.encode()), Some(leader.table));
+}

@@ -17,7 +17,7 @@ use quorate_core::{Duration, LockError, LostReason};
 ///
 /// **A guard can lose its lock**, for example if the process was paused or disconnected from the group for longer
 /// than the lease, if the lock is revoked, or if the node leaves. [`LockGuard::lost`] waits for this, and
-/// [`LostReason`] lists all reasons. `docs/locks.md` in the repository explains how to handle the loss.
+/// [`LostReason`] lists all reasons. The guide to locks explains how to handle the loss.
 ///
 /// **Drop the guard when its lock is lost.** If the lock was revoked or the node leaves, the next holder gets it when
 /// the guard is dropped, at the latest when the lease ends ([`Lease::remaining`]).
@@ -97,6 +97,29 @@ impl LockGuard {
     pub async fn set_ttl(&self, ttl: Duration) -> Result<(), LockError> {
         self.call(|slot| Command::Lock(LockCommand::SetTtl(self.hold.0.id(), ttl, slot)))
             .await
+    }
+
+    /// Turns an exclusive lock into a read lock, without a gap in which a writer could get it. The token and the lease
+    /// stay. Waiting readers get the lock, up to the first waiting writer. Returns when the group has committed this.
+    ///
+    /// **Finish all writes first.** From the start of this call, readers may hold the lock too, whatever the result.
+    ///
+    /// The guard keeps one unit. So a read lock stays as it is, and a semaphore releases all other units.
+    ///
+    /// # Errors
+    /// An error does not release the lock.
+    ///
+    /// - [`LockError::Timeout`] without an answer within `message_timeout`. The call can be repeated.
+    /// - [`LockError::TooManyRequests`] if 1,024 lists, revocations and downgrades are open.
+    /// - [`LockError::UnknownId`] if the lock is no longer held.
+    /// - [`LockError::Leaving`] if the node leaves the cluster.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the downgrade may or may not take effect.
+    pub async fn downgrade(&self) -> Result<(), LockError> {
+        self.call(|slot| Command::Lock(LockCommand::Downgrade(self.hold.0.id(), slot)))
+            .await?;
+        self.check().map_err(|_| LockError::UnknownId)
     }
 
     async fn call(

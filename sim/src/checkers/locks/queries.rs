@@ -1,4 +1,4 @@
-//! Rules for listings and revocations of locks.
+//! Rules for listings, downgrades and revocations of locks.
 
 use super::local_leases::Judge;
 use super::{Client, Locks, SLACK, UNDISTURBED, is_barred};
@@ -25,6 +25,9 @@ pub(super) struct Query {
 pub(super) enum Subject {
     /// `None` if the first pages were not observed.
     List(Option<Box<Listing>>),
+    Downgrade {
+        token: u64,
+    },
     Revoke {
         token: u64,
         at_once: bool,
@@ -204,6 +207,27 @@ impl Locks {
                 describe(world, node)
             )
         })
+    }
+
+    /// A downgrade is confirmed only after it is committed.
+    pub(super) fn on_downgraded(&mut self, world: &World, node: NodeIndex, id: LockId) -> Result<(), String> {
+        let Subject::Downgrade { token } = self.take_query(world, node, id)?.subject else {
+            return Err(format!("{} requested no downgrade", describe(world, node)));
+        };
+        self.tally.count(Situation::LockDowngraded);
+        let consensus = self.consensus.borrow();
+        let ledger = Judge::new(world, &consensus).group_of(node);
+        let holder = ledger.and_then(|ledger| ledger.table().holder(token));
+        let own = world.process(node).node().map(|node| node.replica().id());
+        ensure(
+            holder.is_none_or(|(_, holder)| holder.units == 1 || Some(holder.owner) != own),
+            || {
+                format!(
+                    "{} has downgraded token {token}, but the log has {holder:?}",
+                    describe(world, node)
+                )
+            },
+        )
     }
 
     pub(super) fn on_revoked(
