@@ -1,6 +1,7 @@
 //! Runs a whole schedule: first the chaos, then a calm phase in which everything must work again.
 
 mod bulk;
+mod drills;
 mod forged;
 mod groups;
 #[cfg(test)]
@@ -334,6 +335,7 @@ fn list_errors<A: App>(sim: &Sim<A>) -> Vec<String> {
 fn check_users(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {
     check_operations(sim, config);
     bulk::check(sim, config, schedule);
+    drills::run(sim, config, schedule);
 }
 
 /// Every member sends a message and a request to every other one, and requests locks. All of this must succeed.
@@ -359,10 +361,15 @@ fn check_operations(sim: &mut Sim<Users>, config: &Config) {
             });
         }
     }
+    await_trials(sim, config, &members);
+}
+
+/// Waits for the outcomes of the trials of these members. All must succeed.
+fn await_trials(sim: &mut Sim<Users>, config: &Config, members: &[NodeIndex]) {
     // Time for two attempts.
     let messages = 2 * config.message_timeout + Duration::from_secs(1);
-    let end = sim.world().now() + messages.max(lock_time + Duration::from_secs(1));
-    let mut pending = members.clone();
+    let end = sim.world().now() + messages.max(groups::lock_bound(config) + Duration::from_secs(1));
+    let mut pending = members.to_vec();
     while sim.violations().is_empty() && !pending.is_empty() {
         sim.run_for(CHECK_INTERVAL);
         pending.retain(|&index| sim.app(index).trials().0 > 0);

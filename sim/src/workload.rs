@@ -306,9 +306,9 @@ impl Users {
             .map(u64::from_be_bytes);
         let fill = number.map(|number| (number as u8).wrapping_mul(31));
         let is_intact = payload.get(..16) == Some(&from.to_bytes()[..])
-            && payload
-                .get(HEADER..)
-                .is_some_and(|release_at| release_at.iter().all(|&byte| Some(byte) == fill));
+            && payload.get(HEADER..).is_some_and(|body| {
+                fill.is_some_and(|fill| body.chunks(256).all(|chunk| *chunk == [fill; 256][..chunk.len()]))
+            });
         if !is_intact {
             cx.fail(format!(
                 "a message of {from} arrived with other bytes than it sent"

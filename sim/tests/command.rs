@@ -254,7 +254,7 @@ fn liveness_row_has_documented_fields() {
 #[ignore = "needs deliberate bugs: docs/simulator.md"]
 fn bugs_are_reported_when_not_caught() {
     // A single node without faults shows no bug.
-    let line = "plant all --nodes 1 --minutes 0 --faults none --budget 1 --json";
+    let line = "plant suspicion-never-refuted --nodes 1 --minutes 0 --faults none --budget 1 --json";
     let report = json(line, 1);
     assert_eq!(report["event"], "planted");
     let rows = report["planted"].as_array().expect("rows");

@@ -243,6 +243,9 @@ pub(crate) struct Show {
 
 #[derive(Debug, Args)]
 pub(crate) struct Scenario {
+    /// Plant this deliberate bug. A wrong name prints all names.
+    #[arg(long, value_name = "BUG", value_parser = mutants::parse_name)]
+    pub(crate) plant: Option<&'static str>,
     /// Run this scenario, or `all`.
     pub(crate) name: Option<String>,
     /// Print the schedule instead of running it.
@@ -261,6 +264,9 @@ pub(crate) struct Plant {
     /// Give up on a bug after this many seeds (1 to 1,000,000).
     #[arg(long, value_name = "SEEDS", default_value = "200", value_parser = ranged::<u32>(1, 1_000_000))]
     pub(crate) budget: u32,
+    /// Begin with this seed.
+    #[arg(long, value_name = "SEED", default_value = "0")]
+    pub(crate) first: u32,
     /// Search for each bug R times, with other seeds each time, and report the median (1 to 1000).
     #[arg(long, value_name = "R", default_value = "1", value_parser = ranged::<u32>(1, 1000))]
     pub(crate) repetitions: u32,
@@ -315,6 +321,9 @@ pub(crate) enum BenchCase {
 
 #[derive(Debug, Args)]
 pub(crate) struct Explore {
+    /// End each search after about N states.
+    #[arg(long, value_name = "N")]
+    pub(crate) max_states: Option<usize>,
     /// Search one config by its name, `locks` (all configs about leases), `ci` (all configs, the default) or
     /// `large` (all, with wider bounds). See docs/simulator.md.
     #[arg(long, value_name = "NAME")]

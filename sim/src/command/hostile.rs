@@ -140,6 +140,21 @@ pub(crate) fn run(args: &args::Hostile, out: &mut dyn Write) -> anyhow::Result<V
     ))
 }
 
+/// Returns the first lasting damage that a frame of this type does only with the bug.
+pub(super) fn detect(frame: &str, bug: &'static str) -> anyhow::Result<Option<String>> {
+    let story: Schedule = STORY.parse()?;
+    let mut cases = cases_of(3, &frames_of(&with_size(&story, 3)));
+    cases.retain(|case| case.kind == frame);
+    // High values do the most damage.
+    cases.sort_by_key(|case| std::cmp::Reverse(case.frame.change.map(|(_, value)| value)));
+    let damage = |case, bug| {
+        let _planted = plant(bug);
+        run_case(&story, case)
+    };
+    let mut cases = cases.iter().take_while(|_| !interrupted());
+    Ok(cases.find_map(|case| damage(case, Some(bug)).filter(|_| damage(case, None).is_none())))
+}
+
 fn print(summary: &Summary, out: &mut dyn Write) -> anyhow::Result<()> {
     for Finding { case, what } in &summary.failed {
         writeln!(out, "{case}: {what}")?;

@@ -49,9 +49,10 @@ pub(crate) struct Mutant {
     /// Whether it only shows if the hosts run the built-in program, which uses the driver.
     #[serde(default)]
     pub(crate) program: bool,
-    /// Why random runs do not show it.
-    #[serde(default)]
-    pub(crate) unseen: Option<String>,
+    /// The scenario that shows it, if random runs rarely do.
+    pub(crate) scenario: Option<String>,
+    /// The frame type with which `hostile` shows it.
+    pub(crate) hostile: Option<String>,
     #[serde(default, rename = "edit")]
     edits: Vec<Edit>,
 }

@@ -7,7 +7,9 @@ use super::mutants::Mutant;
 use super::output::{Progress, json_line};
 use super::simulate::{simulate, simulate_with};
 use super::violation::repro_of_seed;
-use quorate_sim::{Schedule, Violation};
+use super::{hostile, scenario};
+use quorate_sim::explore::{config_for, explore};
+use quorate_sim::{Schedule, Violation, plant};
 use serde::Serialize;
 use std::io::Write;
 use std::ops::ControlFlow;
@@ -23,13 +25,13 @@ struct Summary {
 #[derive(Debug, Serialize)]
 struct Row {
     name: &'static str,
-    /// Whether every repetition detected it.
+    /// Whether every repetition detected it, or else its aimed search.
     caught: bool,
     /// Median number of seeds until the bug was detected, including the last one. A repetition that did not detect
     /// it counts with the whole budget.
     seeds: u64,
-    /// Why random runs do not show the bug, if that is known.
-    unseen: Option<&'static str>,
+    /// The command that detected it: `run`, or else `explore`, `scenario` or `hostile`.
+    by: Option<&'static str>,
     /// First violation found.
     what: Option<String>,
     repro: Option<String>,
@@ -61,13 +63,19 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
                 args.repetitions
             );
             progress.note(&note);
-            let first = u64::from(repetition) * u64::from(args.budget);
+            let first = u64::from(args.first) + u64::from(repetition) * u64::from(args.budget);
             catches.push(find_seed(args, &draw, bug, first)?);
         }
         if interrupted() {
             break;
         }
-        let row = row(args, &draw, bug, &catches);
+        let mut row = row(args, &draw, bug, &catches);
+        if !row.caught
+            && let Some((by, repro, what)) = aimed_search(bug)?
+        {
+            (row.caught, row.by, row.what) = (true, Some(by), Some(what));
+            row.repro = Some(format!("quorate-sim {by} {repro}"));
+        }
         if !args.json {
             progress.clear();
             print(&row, out)?;
@@ -77,7 +85,7 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
     }
     progress.clear();
     let caught = rows.iter().filter(|row| row.caught).count();
-    let verdict = Verdict::bad_if(rows.iter().any(|row| !row.caught && row.unseen.is_none()));
+    let verdict = Verdict::bad_if(caught < rows.len());
     if args.json {
         let event = "planted";
         json_line(out, &Summary { event, planted: rows })?;
@@ -98,6 +106,33 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
         writeln!(out, "again: {repro}")?;
     }
     Ok(verdict)
+}
+
+/// Runs the search that is made for a rare bug. Returns its command, the arguments of that, and the violation.
+fn aimed_search(bug: &'static Mutant) -> anyhow::Result<Option<(&'static str, String, String)>> {
+    let name = &*bug.name;
+    let (by, repro, what) = if let Some(scenario) = &bug.scenario {
+        (
+            "scenario",
+            format!("{scenario} --plant {name}"),
+            scenario::detect(scenario, name)?,
+        )
+    } else if let Some(frame) = &bug.hostile {
+        (
+            "hostile",
+            format!("--frame {frame} --plant {name}"),
+            hostile::detect(frame, name)?,
+        )
+    } else {
+        let _planted = plant(Some(name));
+        let report = config_for(name).map(|config| explore(&config.with(name), interrupted));
+        (
+            "explore",
+            format!("--break {name}"),
+            report.and_then(|report| report.violation),
+        )
+    };
+    Ok(what.map(|what| (by, repro, what)))
 }
 
 /// Searches for a seed that has a violation with the bug, and none without it.
@@ -146,7 +181,7 @@ fn row(args: &args::Plant, draw: &DrawArgs, bug: &'static Mutant, catches: &[Opt
     let first = found().next();
     Row {
         name: &bug.name,
-        unseen: bug.unseen.as_deref(),
+        by: first.map(|_| "run"),
         caught: found().count() == catches.len(),
         seeds: seeds.get(seeds.len() / 2).copied().unwrap_or_default(),
         what: first.map(|caught| format!("{}: {}", caught.violation.source, caught.violation.message)),
@@ -156,18 +191,13 @@ fn row(args: &args::Plant, draw: &DrawArgs, bug: &'static Mutant, catches: &[Opt
 
 /// Prints the number of seeds, the name, and the violation. A row appears as soon as it is known.
 fn print(row: &Row, out: &mut dyn Write) -> anyhow::Result<()> {
-    let seeds = if row.caught {
-        row.seeds.to_string()
-    } else {
-        "-".to_owned()
-    };
-    let missed = match (row.caught, &row.what, row.unseen) {
-        (true, ..) => "",
-        (false, Some(_), _) => "NOT ALWAYS CAUGHT: ",
-        (false, None, None) => "NOT CAUGHT",
-        (false, None, Some(reason)) => reason,
+    let (seeds, missed) = match (row.caught, row.by) {
+        (true, Some("run")) => (row.seeds.to_string(), ""),
+        (true, Some(by)) => (by.to_owned(), ""),
+        (false, Some(_)) => ("-".to_owned(), "NOT ALWAYS CAUGHT: "),
+        (_, None) => ("-".to_owned(), "NOT CAUGHT"),
     };
     let violation: String = row.what.iter().flat_map(|what| what.chars()).take(100).collect();
-    writeln!(out, "{seeds:>4}  {:<36}  {missed}{violation}", row.name)?;
+    writeln!(out, "{seeds:>8}  {:<36}  {missed}{violation}", row.name)?;
     Ok(out.flush()?)
 }

@@ -60,17 +60,17 @@ impl Named {
         }
     }
 
-    fn run(&self) -> Report {
+    fn run(&self, planted: Option<&'static str>) -> Report {
         match self {
-            Self::Schedule(scenario) => simulate(&scenario.schedule, None),
-            Self::Script(script) => run_script(*script),
+            Self::Schedule(scenario) => simulate(&scenario.schedule, planted),
+            Self::Script(script) => run_script(*script, planted),
         }
     }
 
-    fn finding(&self, violation: &Violation) -> Finding {
+    fn finding(&self, violation: &Violation, planted: Option<&'static str>) -> Finding {
         let name = self.name();
         match self {
-            Self::Schedule(scenario) => Finding::new(violation, &scenario.schedule, repro(name, None)),
+            Self::Schedule(scenario) => Finding::new(violation, &scenario.schedule, repro(name, planted)),
             Self::Script(_) => Finding::of_script(violation, name),
         }
     }
@@ -110,11 +110,11 @@ pub(crate) fn run(args: &args::Scenario, out: &mut dyn Write) -> anyhow::Result<
     let mut progress = Progress::new("scenarios", selected.len() as u64);
     let numbers = args::Seeds::from(0, selected.len() as u64);
     let jobs = args::Jobs::default().count();
-    let work = |number: u64| selected[number as usize].run();
+    let work = |number: u64| selected[number as usize].run(args.plant);
     in_order(numbers, jobs, work, |number, report| {
         let scenario = &selected[number as usize];
         let violation = report.violation.as_ref();
-        let finding = violation.map(|violation| scenario.finding(violation));
+        let finding = violation.map(|violation| scenario.finding(violation, args.plant));
         rows.push(Row {
             name: scenario.name(),
             trace_hash: hash(report.trace_hash),
@@ -156,6 +156,14 @@ pub(crate) fn run(args: &args::Scenario, out: &mut dyn Write) -> anyhow::Result<
         finding.print(out)?;
     }
     Ok(Verdict::bad_if(bad))
+}
+
+/// Returns the violation that a scenario has only with the bug.
+pub(super) fn detect(name: &str, bug: &'static str) -> anyhow::Result<Option<String>> {
+    let scenario = Named::find(name).ok_or_else(|| unknown(name))?;
+    let violation = scenario.run(Some(bug)).violation;
+    let violation = violation.filter(|_| scenario.run(None).violation.is_none());
+    Ok(violation.map(|violation| format!("{}: {}", violation.source, violation.message)))
 }
 
 fn unknown(name: &str) -> anyhow::Error {

@@ -61,8 +61,8 @@ pub(crate) fn simulate_observed<O: Observer + 'static>(
 }
 
 /// As [`simulate`], for a script.
-pub(crate) fn run_script(script: Script) -> Report {
-    run_planted(None, || script.run(true), |report| report)
+pub(crate) fn run_script(script: Script, planted: Option<&'static str>) -> Report {
+    run_planted(planted, || script.run(true), |report| report)
 }
 
 fn run_planted<T>(

@@ -88,7 +88,12 @@ pub(super) fn check(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) 
 }
 
 /// Reports a violation unless the locks of a process are as expected in time.
-fn expect(sim: &mut Sim<Users>, index: NodeIndex, otherwise: &str, is_met: impl Fn(&LockCounts) -> bool) {
+pub(super) fn expect(
+    sim: &mut Sim<Users>,
+    index: NodeIndex,
+    otherwise: &str,
+    is_met: impl Fn(&LockCounts) -> bool,
+) {
     let end = sim.world().now() + IN_TIME;
     while sim.violations().is_empty() {
         let clock = sim.world().clock(sim.world().process(index).host);

@@ -198,12 +198,24 @@ pub(super) fn draw_initial_split(run: &Schedule) -> Vec<Fault> {
         return Vec::new();
     }
     let left = draw_side(&mut random, run);
-    let duration = random.scaled_millis(3_000, 30_000).min(run.chaos);
+    let restarts = random.one_in(3);
+    let duration = random.scaled_millis(3_000, 30_000) + Duration::from_secs(if restarts { 40 } else { 0 });
+    let duration = duration.min(run.chaos);
     let mut faults = vec![Fault {
         at: Duration::ZERO,
         duration,
         kind: FaultKind::Split { left },
     }];
+    if restarts {
+        // The group of one side has long granted locks, and that of the other side is still in its grace.
+        let at = duration.saturating_sub(random.millis(1_000, 5_000));
+        let duration = Duration::from_millis(20);
+        faults.extend(left.hosts(run.hosts).map(|host| Fault {
+            at,
+            duration,
+            kind: FaultKind::Crash { host },
+        }));
+    }
     let crashes = random.below(3) as usize;
     for host in shuffled(&mut random, run.hosts).into_iter().take(crashes) {
         let at = duration + random.millis(300, 8_000);
