@@ -138,6 +138,7 @@ impl Discovery {
             }
         }
         self.refresh_at = config
+            .tuning
             .refresh_interval
             .map(|interval| now + interval.min(self.lookup_interval));
         self.dial_new(config, now);
@@ -178,7 +179,7 @@ impl Discovery {
         self.contacts
             .retain(|addr, contact| named(addr) && !matches!(contact, Contact::Own(until) if *until <= now));
         for addr in self.sources.iter().flat_map(|source| &source.addrs) {
-            if self.contacts.len() >= config.max_candidates {
+            if self.contacts.len() >= config.tuning.max_candidates {
                 break;
             }
             self.contacts.entry(*addr).or_insert_with(|| {
@@ -202,8 +203,8 @@ impl Discovery {
             return;
         };
         let backoff = match *contact {
-            Contact::Silent { backoff, .. } => (backoff * 2).min(cx.config.heal_interval * 6),
-            _ => cx.config.heal_interval.min(ALONE_INTERVAL),
+            Contact::Silent { backoff, .. } => (backoff * 2).min(cx.config.tuning.heal_interval * 6),
+            _ => cx.config.tuning.heal_interval.min(ALONE_INTERVAL),
         };
         // Up to 25 % of jitter: nodes that lost each other at the same time would otherwise dial at the same time.
         let jitter = Duration::from_nanos(self.rng.below(backoff.as_nanos() as u64 / 4 + 1));
@@ -234,6 +235,7 @@ impl Discovery {
         if !alone {
             self.lookup_interval = cx
                 .config
+                .tuning
                 .refresh_interval
                 .unwrap_or(Duration::MAX)
                 .max(ALONE_INTERVAL);
@@ -252,7 +254,7 @@ impl Discovery {
                 + if alone {
                     ALONE_INTERVAL
                 } else {
-                    cx.config.heal_interval
+                    cx.config.tuning.heal_interval
                 };
         }
     }
@@ -261,13 +263,13 @@ impl Discovery {
     pub(crate) fn on_last_member_lost(&mut self, config: &Config, now: Instant) {
         self.lookup_interval = ALONE_INTERVAL;
         self.heal_at = self.heal_at.min(now + ALONE_INTERVAL);
-        if config.refresh_interval.is_some() {
+        if config.tuning.refresh_interval.is_some() {
             self.refresh_at = earliest(self.refresh_at, Some(now + ALONE_INTERVAL));
         }
     }
 
     fn next_lookup_interval(&self, config: &Config) -> Duration {
-        (self.lookup_interval * 2).min(config.refresh_interval.unwrap_or(self.lookup_interval))
+        (self.lookup_interval * 2).min(config.tuning.refresh_interval.unwrap_or(self.lookup_interval))
     }
 
     fn expire_resolutions(&mut self, cx: &mut Context<'_>) {
@@ -296,7 +298,7 @@ impl Discovery {
                 // The process is no longer a member, or `until` has passed and no member has this address. Dial it now.
                 *contact = Contact::Silent {
                     retry_at: cx.now,
-                    backoff: cx.config.heal_interval.min(ALONE_INTERVAL),
+                    backoff: cx.config.tuning.heal_interval.min(ALONE_INTERVAL),
                     reason: NotReady::NoAnswer { addr, others: 0 },
                 };
             }
@@ -389,7 +391,11 @@ impl Discovery {
     #[cfg(feature = "simulation")]
     pub(crate) fn usage(&self, config: &Config, usage: &mut Usage) {
         let answer = self.sources.iter().map(|source| source.addrs.len()).max();
-        usage.row("seed addresses", self.contacts.len(), config.max_candidates);
+        usage.row(
+            "seed addresses",
+            self.contacts.len(),
+            config.tuning.max_candidates,
+        );
         usage.row("worst addresses of a seed", answer.unwrap_or(0), MAX_ANSWER);
     }
 

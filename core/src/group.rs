@@ -291,7 +291,7 @@ impl Group {
             fresh: bootstrap && self.would_vote_for(cx, envelope.from),
             leader_contact: self
                 .leader_contact
-                .is_some_and(|at| now - at < cx.config.election_timeout),
+                .is_some_and(|at| now - at < cx.config.tuning.election_timeout),
         };
         let before = self.locks.raft().term();
         let mut actions = Actions::default();
@@ -358,7 +358,7 @@ impl Group {
         self.other_groups
             .retain(|&group, _| self.sightings.get(group).is_some());
         self.peers.retain(|_, peer| {
-            let window = cx.config.heartbeat_timeout;
+            let window = cx.config.tuning.heartbeat_timeout;
             peer.announcement.take_if(|(at, _)| cx.now - *at >= window);
             peer.open || peer.announcement.is_some()
         });
@@ -506,7 +506,7 @@ impl Group {
 
     /// Draws an election timeout, one to two times the configured one.
     fn election_timeout(&mut self, config: &Config) -> Duration {
-        let base = config.election_timeout;
+        let base = config.tuning.election_timeout;
         base + Duration::from_nanos(self.rng.below(base.as_nanos() as u64))
     }
 
@@ -547,7 +547,7 @@ impl Group {
     /// Returns the last announcement of a peer, unless it is older than `heartbeat_timeout`.
     fn announcement_of(&self, now: Instant, config: &Config, id: NodeId) -> Option<&Announcement> {
         let (at, announcement) = self.peers.get(&id)?.announcement.as_ref()?;
-        (now - *at < config.heartbeat_timeout).then_some(announcement)
+        (now - *at < config.tuning.heartbeat_timeout).then_some(announcement)
     }
 
     /// Returns the last announcement of each voter, unless it is older than `heartbeat_timeout`.
@@ -561,7 +561,7 @@ impl Group {
             .filter(|peer| peer.voter)
             .filter_map(move |peer| {
                 let (at, announcement) = peer.announcement.as_ref()?;
-                (now - *at < config.heartbeat_timeout).then_some((peer, announcement))
+                (now - *at < config.tuning.heartbeat_timeout).then_some((peer, announcement))
             })
     }
 }

@@ -123,7 +123,7 @@ pub(crate) struct Membership {
 
 impl Membership {
     pub(crate) fn new(me: NodeId, config: &Config, seed: &[u8; 32], now: Instant) -> Self {
-        let mut table = Table::new(config.tombstone_timeout);
+        let mut table = Table::new(config.tuning.tombstone_timeout);
         if config.role == Role::Voter {
             table.add_voter(me);
         }
@@ -275,7 +275,7 @@ impl Membership {
 
     #[cfg(feature = "simulation")]
     pub(crate) fn usage(&self, config: &Config, usage: &mut Usage) {
-        let (members, tombstones) = (config.max_members, config.max_tombstones);
+        let (members, tombstones) = (config.tuning.max_members, config.tuning.max_tombstones);
         usage.row("members", self.table.len(), members);
         usage.row("tombstones", self.table.tombstones().count(), tombstones);
         usage.row("news", self.gossip_queue.len(), gossip::max_queue_len(config));
@@ -354,7 +354,9 @@ impl Membership {
                     false => None,
                 };
             }
-        } else if !record.state.is_live() && u64::from(record.age) >= cx.config.tombstone_timeout.as_secs() {
+        } else if !record.state.is_live()
+            && u64::from(record.age) >= cx.config.tuning.tombstone_timeout.as_secs()
+        {
             return None;
         }
         if record.state.is_live() {
@@ -472,7 +474,7 @@ impl Membership {
 
     /// Adds a member and emits an event. Returns `false` if the table is full.
     fn add_member(&mut self, cx: &mut Context<'_>, entry: Entry) -> bool {
-        if self.table.len() >= cx.config.max_members {
+        if self.table.len() >= cx.config.tuning.max_members {
             cx.stats.drop(DropReason::MembersFull);
             return false;
         }
@@ -484,7 +486,7 @@ impl Membership {
             self.awaited_joins -= usize::from(core::mem::take(&mut session.join_awaited));
         }
         self.lost.remove(id);
-        self.arm_compare(cx, cx.config.heal_interval);
+        self.arm_compare(cx, cx.config.tuning.heal_interval);
         self.choose_partners(cx);
         // A process may become a member by its own JOIN or by gossip, whichever arrives first, and more than once. In
         // both cases, request all its records: each side has to learn the changes that it missed while they were apart.
@@ -550,7 +552,9 @@ impl Membership {
         if record.state == State::Left {
             self.lost.remove(record.id);
         }
-        let evicted = self.table.add_tombstone(cx.now, record, cx.config.max_tombstones);
+        let evicted = self
+            .table
+            .add_tombstone(cx.now, record, cx.config.tuning.max_tombstones);
         for _ in 0..evicted {
             cx.stats.drop(DropReason::TombstoneEvicted);
         }

@@ -81,14 +81,17 @@ struct Limits {
 impl Limits {
     fn new(config: &Config) -> Self {
         Self {
-            peers: config.max_members,
+            peers: config.tuning.max_members,
             max_message: config.max_message_size,
-            window_messages: config.window_messages,
-            window_bytes: config.window_bytes,
-            queue_messages: config.message_queue_size,
-            send_queue: config.send_queue_size,
-            send_queue_bytes: config.window_bytes.saturating_mul(8),
-            open_requests: config.send_queue_size.saturating_add(config.window_messages),
+            window_messages: config.tuning.window_messages,
+            window_bytes: config.tuning.window_bytes,
+            queue_messages: config.tuning.message_queue_size,
+            send_queue: config.tuning.send_queue_size,
+            send_queue_bytes: config.tuning.window_bytes.saturating_mul(8),
+            open_requests: config
+                .tuning
+                .send_queue_size
+                .saturating_add(config.tuning.window_messages),
             reply_messages: REPLY_MESSAGES,
             reply_bytes: REPLY_BYTES.max(config.max_message_size),
         }

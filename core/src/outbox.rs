@@ -21,7 +21,7 @@ pub(crate) struct Context<'a> {
 impl Context<'_> {
     /// Queues one frame for a peer. If the queue of the peer is full, the frame is dropped and counted.
     pub(crate) fn send(&mut self, to: NodeId, kind: u8, write: impl FnOnce(&mut Vec<u8>)) {
-        if !self.outbox.push(to, self.config.outbox_bytes, kind, write) {
+        if !self.outbox.push(to, self.config.tuning.outbox_bytes, kind, write) {
             self.stats.drop(DropReason::OutboxFull);
         }
     }
@@ -134,12 +134,12 @@ impl Outbox {
         usage.row(
             "worst outbox bytes",
             bytes.max().unwrap_or(0),
-            config.outbox_bytes,
+            config.tuning.outbox_bytes,
         );
         usage.row(
             "outboxes",
             self.queues.len(),
-            config.max_members + config.max_sessions,
+            config.tuning.max_members + config.tuning.max_sessions,
         );
     }
 

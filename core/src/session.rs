@@ -237,12 +237,12 @@ impl Sessions {
             secrets,
             rng: Rng::new(seed, Stream::Session),
             challenger,
-            challenges: Bucket::new(config.challenges_per_second),
+            challenges: Bucket::new(config.tuning.challenges_per_second),
             table: IdMap::default(),
             peers: IdMap::default(),
             half_open: BTreeMap::new(),
             reserved: BTreeMap::new(),
-            dialer: Dialer::new(config.dials_per_second),
+            dialer: Dialer::new(config.tuning.dials_per_second),
             quarantine: BTreeMap::new(),
             unknown_keys: VecDeque::new(),
             unknown_key_limit: PerAddress::new(Duration::from_secs(10), MAX_UNKNOWN_KEYS),
@@ -252,7 +252,7 @@ impl Sessions {
             transmits: VecDeque::new(),
             spare: Vec::new(),
             limits: Limits::default(),
-            suspect_timeout: config.suspect_timeout,
+            suspect_timeout: config.tuning.suspect_timeout,
         }
     }
 

@@ -229,7 +229,7 @@ impl<I: Io> Driver<I> {
             ..View::default()
         };
         let updater = ViewUpdater::new(&copy, &view, now);
-        let shared = Arc::new(Shared::new(view, copy.window_bytes, io.clock()));
+        let shared = Arc::new(Shared::new(view, copy.tuning.window_bytes, io.clock()));
         let (sender, commands) = async_channel::bounded(COMMAND_QUEUE);
         let handle = Handle::new(Arc::clone(&shared), sender);
         log::started(node.id(), io.local_addr(), &copy);

@@ -80,5 +80,5 @@ pub use quorate_core::{
     LockError, LockFilter, LockKey, LockPage, LockRow, LostReason, MAX_CLUSTER_SIZE, MAX_METADATA, MAX_NAME,
     Member, MemberState, Metric, MetricValue, NodeId, NotReady, PROTOCOL_VERSIONS, ParseNodeIdError,
     QuarantineReason, Quarantined, RejectReason, ReplicaId, Replication, ReplyError, Role, Security, Seed,
-    SeedError, SendError, SendFailure, Settings, Stats, Status, WallTime,
+    SeedError, SendError, SendFailure, Settings, Stats, Status, Tuning, WallTime,
 };

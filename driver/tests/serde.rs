@@ -12,7 +12,7 @@ fn config_is_read_from_a_file() {
     let config: Config = from_str(
         r#"{
             "seeds": ["a.example"], "bind": 7000, "advertise": "10.0.0.1:5000", "role": "observer",
-            "cluster_size": 3, "max_ttl": "15s", "allow_observers": true, "refresh_interval": null
+            "cluster_size": 3, "max_ttl": "15s", "allow_observers": true, "tuning": { "refresh_interval": null }
         }"#,
     )
     .unwrap();
@@ -25,7 +25,7 @@ fn config_is_read_from_a_file() {
         (3, Duration::from_secs(15))
     );
     assert!(config.allow_observers);
-    assert_eq!(config.refresh_interval, None);
+    assert_eq!(config.tuning.refresh_interval, None);
     assert_eq!(config.max_locks, Config::default().max_locks);
     assert!(matches!(config.security, Security::Unset));
 }

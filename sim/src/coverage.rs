@@ -413,7 +413,9 @@ impl Coverage {
             FaultKind::Drift { ppm, .. } if ppm.unsigned_abs() > u32::from(config.drift_permille) * 1_000 => {
                 self.count(Situation::WildDrift);
             }
-            FaultKind::Jump { by, .. } if by > config.heartbeat_timeout => self.count(Situation::LongJump),
+            FaultKind::Jump { by, .. } if by > config.tuning.heartbeat_timeout => {
+                self.count(Situation::LongJump)
+            }
             _ => {}
         }
     }
@@ -477,7 +479,7 @@ impl Observer for Coverage {
             SimEvent::Paused { node } => self.state(node).paused = Some(world.now()),
             SimEvent::Resumed { node } => {
                 let since = self.state(node).paused.take();
-                let timeout = world.process(node).config.heartbeat_timeout;
+                let timeout = world.process(node).config.tuning.heartbeat_timeout;
                 if since.is_some_and(|since| world.now().saturating_since(since) > timeout) {
                     self.count(Situation::LongPause);
                 }

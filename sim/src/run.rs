@@ -237,7 +237,7 @@ fn run_phases<A: App>(
     let recovered = recover(sim, recovery_bound(&config))?;
     groups::recover(sim, &config);
     // Silence from before the end of the faults can still remove a member, and then fail a message to it.
-    sim.run_for(config.heartbeat_timeout);
+    sim.run_for(config.tuning.heartbeat_timeout);
     recover(sim, recovery_bound(&config))?;
     check_operations(sim, &config);
     let group = groups::current_group(sim);
@@ -245,7 +245,7 @@ fn run_phases<A: App>(
     // The recovered state must last. In this time, the nodes also remove the remains of the chaos.
     let end = sim.world().now()
         + QUIET
-            .max(3 * config.heartbeat_timeout)
+            .max(3 * config.tuning.heartbeat_timeout)
             .max(groups::lock_bound(&config));
     while sim.violations().is_empty() && sim.world().now() < end {
         sim.run_for(CHECK_INTERVAL);
@@ -274,8 +274,8 @@ fn run_phases<A: App>(
 /// Each attempt can reach a host that has not noticed the failure itself yet (`heartbeat_timeout`). Up to four hosts in
 /// a row must find their missing members.
 pub fn recovery_bound(config: &Config) -> Duration {
-    let refresh = config.refresh_interval.unwrap_or(Duration::ZERO);
-    refresh + 4 * config.heal_interval + 4 * config.heartbeat_timeout
+    let refresh = config.tuning.refresh_interval.unwrap_or(Duration::ZERO);
+    refresh + 4 * config.tuning.heal_interval + 4 * config.tuning.heartbeat_timeout
 }
 
 fn recover<A: App>(sim: &mut Sim<A>, bound: Duration) -> Option<Duration> {

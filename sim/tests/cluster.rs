@@ -72,7 +72,7 @@ fn all_members_detect_crash_in_time() {
         let crashed = nodes[4];
         sim.crash(crashed);
         let rest = &nodes[..4];
-        let timeout = config().heartbeat_timeout;
+        let timeout = config().tuning.heartbeat_timeout;
         assert!(
             sim.run_until(timeout + secs(1), |w| rest
                 .iter()
@@ -148,7 +148,8 @@ fn joins_and_departures_alternate() {
 #[test]
 fn halves_reunite_after_long_partition() {
     for seeded in [true, false] {
-        let (mut sim, nodes) = Stage::with_members(6, 4, config().refresh_interval(None));
+        let (mut sim, nodes) =
+            Stage::with_members(6, 4, config().tune(|tuning| tuning.refresh_interval(None)));
         // In the second case, the seed node is alone on its side.
         let (left, right) = if seeded {
             nodes.split_at(2)

@@ -68,7 +68,7 @@ fn cluster_with_max_ttl(max_ttl: Duration) -> Stage {
 
 /// Returns three voters, and observers that may take locks.
 fn cluster_with_observers(max_ttl: Duration, observers: usize) -> Stage {
-    let default = config().election_timeout;
+    let default = config().tuning.election_timeout;
     cluster_with_elections(max_ttl, observers, default)
 }
 
@@ -81,7 +81,9 @@ fn cluster_with_elections(max_ttl: Duration, observers: usize, election_timeout:
         ..Schedule::calm(7, 3 + observers)
     };
     let builder = Sim::builder().schedule(schedule);
-    let mut sim = Stage::from(builder.config(move |_, config| config.election_timeout(election_timeout)));
+    let mut sim = Stage::from(
+        builder.config(move |_, config| config.tune(|tuning| tuning.election_timeout(election_timeout))),
+    );
     // Because observers may take locks, the first group waits for the grace.
     sim.run_for(Duration::from_secs(10) + max_ttl);
     sim

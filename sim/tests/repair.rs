@@ -141,9 +141,12 @@ fn unused_sessions_expire_without_departures() {
 #[test]
 fn small_limits_cause_no_handshake_storm() {
     let cases = [
-        (80, config().max_sessions(64_usize)),
-        (8, config().max_members(4_usize)),
-        (12, config().max_dials(1_usize).dials_per_second(1_u32)),
+        (80, config().tune(|tuning| tuning.max_sessions(64_usize))),
+        (8, config().tune(|tuning| tuning.max_members(4_usize))),
+        (
+            12,
+            config().tune(|tuning| tuning.max_dials(1_usize).dials_per_second(1_u32)),
+        ),
     ];
     for (count, config) in cases {
         let mut sim = Stage::new(5);

@@ -153,10 +153,12 @@ impl Traffic {
             config = config.cluster_size(3);
         }
         if dice.one_in(3) {
-            config = config
-                .message_queue_size(1 + dice.index(8))
-                .window_messages(1 + dice.index(8))
-                .send_queue_size(1 + dice.index(30));
+            config = config.tune(|tuning| {
+                tuning
+                    .message_queue_size(1 + dice.index(8))
+                    .window_messages(1 + dice.index(8))
+                    .send_queue_size(1 + dice.index(30))
+            });
         }
         if dice.one_in(3) {
             config = config.message_timeout(ms(200 + dice.below(3000)));

@@ -66,7 +66,9 @@ pub fn config() -> Config {
 /// Returns settings for one machine ([`Config::local`]), but with a longer `heartbeat_timeout`. Otherwise a member
 /// would count as failed if its thread is delayed for a moment.
 pub fn local_config() -> Config {
-    config().local().heartbeat_timeout(Duration::from_secs(3))
+    config()
+        .local()
+        .tune(|tuning| tuning.heartbeat_timeout(Duration::from_secs(3)))
 }
 
 /// Waits until the condition is true.

@@ -33,8 +33,11 @@ fn group_config() -> Config {
         .cluster_size(3)
         .max_ttl(LONG)
         .waiter_ttl(TIMEOUT)
-        .bootstrap_wait(TIMEOUT)
-        .leave_wait(Duration::from_millis(200))
+        .tune(|tuning| {
+            tuning
+                .bootstrap_wait(TIMEOUT)
+                .leave_wait(Duration::from_millis(200))
+        })
 }
 
 fn short_lease_config() -> Config {

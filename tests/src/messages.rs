@@ -148,8 +148,7 @@ pub async fn request_fails_when_peer_leaves_or_crashes<R: Runtime>() {
 pub async fn slow_reader_delays_only_its_senders<R: Runtime>() {
     let nodes = cluster::<R>(3, || {
         config()
-            .message_queue_size(16_usize)
-            .send_queue_size(64_usize)
+            .tune(|tuning| tuning.message_queue_size(16_usize).send_queue_size(64_usize))
             .message_timeout(Duration::from_secs(5))
     })
     .await;

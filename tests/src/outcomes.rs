@@ -194,7 +194,7 @@ pub async fn answers_arrive_one_by_one<R: Runtime>() {
 /// member is unknown.
 pub async fn undeliverable_messages_are_refused<R: Runtime>() {
     let limit = 8;
-    let a = start::<R>(config().send_queue_size(limit)).await;
+    let a = start::<R>(config().tune(|tuning| tuning.send_queue_size(limit))).await;
     let b = start::<R>(
         config()
             .max_message_size(1000_usize)

@@ -21,12 +21,15 @@ const LONG: Duration = Duration::from_secs(300);
 /// three voters. Without one of them, it would grant no locks for `max_ttl`.
 fn group_config() -> Config {
     local_config()
-        .election_timeout(Duration::from_secs(1))
+        .tune(|tuning| tuning.election_timeout(Duration::from_secs(1)))
         .cluster_size(3)
         .max_ttl(LONG)
         .waiter_ttl(TIMEOUT)
-        .bootstrap_wait(TIMEOUT)
-        .leave_wait(Duration::from_millis(200))
+        .tune(|tuning| {
+            tuning
+                .bootstrap_wait(TIMEOUT)
+                .leave_wait(Duration::from_millis(200))
+        })
 }
 
 /// A node in its own thread, on its own runtime.

@@ -21,6 +21,7 @@ use core::ops::RangeInclusive;
 
 pub use key::{Key, KeyError, KeyId, KeyRing, KeyText};
 pub use seed::{DEFAULT_PORT, Seed, SeedError};
+pub use tuning::Tuning;
 pub use validate::{ConfigError, ConfigFault};
 
 /// Whether a node takes part in elections and quorums.
@@ -82,6 +83,8 @@ macro_rules! setter {
     ($field:ident $($ty:tt)+) => { setter!($field: impl Into<$($ty)+>, Into::into); };
 }
 
+mod tuning;
+
 macro_rules! config {
     ($($(#[doc = $doc:literal])+ $field:ident: $name:ident $(<$of:ident>)? = $default:expr,)+) => {
         /// The settings of a node.
@@ -119,13 +122,15 @@ macro_rules! config {
             /// How the datagrams are encrypted. Must be set.
             #[cfg_attr(feature = "serde", serde(skip))]
             pub security: Security,
+            /// Timers and limits for experts. In a file, they are the table `tuning`.
+            pub tuning: Tuning,
             $($(#[doc = $doc])+ #[cfg_attr(feature = "serde", serde(deserialize_with = "file::setting"))]
             pub $field: $name $(<$of>)?,)+
         }
 
         impl Default for Config {
             fn default() -> Self {
-                Self { seeds: Vec::new(), security: Security::Unset, $($field: $default,)+ }
+                Self { seeds: Vec::new(), security: Security::Unset, tuning: Tuning::default(), $($field: $default,)+ }
             }
         }
 
@@ -135,6 +140,7 @@ macro_rules! config {
             #[cfg(feature = "std")]
             fn read_variables(&mut self, variables: &mut env::Variables) {
                 variables.read("seeds", env::variable!(seeds), &mut self.seeds);
+                self.tuning.read_variables(variables);
                 $(variables.read(stringify!($field), env::variable!($field), &mut self.$field);)+
             }
         }
@@ -190,57 +196,6 @@ config! {
     /// leases. Default `false`.
     allow_observers: bool = false,
 
-    /// Interval between heartbeats of direct partners: the 24 voters with the lowest ids. Also the interval at which
-    /// SWIM probes other members. 50 ms to 10 s. Default 500 ms.
-    heartbeat_interval: Duration = ms(500),
-    /// Silence after which a direct partner is suspected. At least twice `heartbeat_interval`, and below
-    /// `heartbeat_timeout`. Default 1.5 s.
-    suspect_timeout: Duration = ms(1500),
-    /// Silence after which a direct partner counts as failed. 150 ms to 10 min, and above `suspect_timeout`.
-    /// Default 3 s.
-    heartbeat_timeout: Duration = ms(3000),
-    /// Time that a SWIM probe waits for an answer before other members probe the same target. 10 ms to
-    /// `heartbeat_interval`. Default 200 ms.
-    probe_timeout: Duration = ms(200),
-    /// Interval between gossip rounds while there is news, 20 ms to 10 s. Default 200 ms.
-    gossip_interval: Duration = ms(200),
-    /// Number of peers that receive the news in each gossip round, 1 to 16. Default 3.
-    gossip_fanout: u8 = 3,
-    /// Interval at which seed names are resolved again, 1 s to 1 day. A node without members starts with 1 s and
-    /// doubles the interval up to this value. `None` turns it off. Default 30 s.
-    refresh_interval: Option<Duration> = Some(secs(30)),
-    /// Interval at which one failed member and one seed address without a live member are dialled again, 100 ms to
-    /// 10 min. Default 10 s.
-    heal_interval: Duration = secs(10),
-    /// How long a departed process is remembered, 20 s to 18 h, and at least six times `heartbeat_timeout`. Until
-    /// then, old gossip cannot make it a member again. Default 1 h.
-    ///
-    /// A node that receives no answer from any member for a quarter of this time removes all members and joins again.
-    /// Its own records could be older than the memory of the others.
-    tombstone_timeout: Duration = secs(3600),
-    /// Maximum time that a leaving node waits for acknowledgements of its LEAVE, 0 to 10 s. Default 500 ms.
-    leave_timeout: Duration = ms(500),
-
-    /// Interval between heartbeats of a leader to its followers, and of a bootstrap candidate to its voters. 5 ms to
-    /// 10 s. Default 75 ms.
-    consensus_heartbeat: Duration = ms(75),
-    /// Silence of the leader after which a voter with a seat starts an election. The actual timeout is random,
-    /// between one and two times this value. At least four times `consensus_heartbeat`, at most 1 min.
-    /// Default 500 ms.
-    election_timeout: Duration = ms(500),
-    /// Time after the start in which a node only looks for an existing group. Later it takes part in the bootstrap of
-    /// a new one. 200 ms to 1 min. Default 200 ms.
-    bootstrap_delay: Duration = ms(200),
-    /// Time that a bootstrap candidate with enough votes waits for the remaining voters, 0 to 1 min. Default 3 s.
-    ///
-    /// If some of them are members already, it waits twice `heartbeat_timeout` longer, because a group that begins
-    /// with all voters can grant locks at once. With `surge` or `allow_observers` no group can, so the wait is not
-    /// longer.
-    bootstrap_wait: Duration = secs(3),
-    /// Maximum time that a leaving voter stays while its group needs its vote, or while another node takes over the
-    /// leadership from it. 0 to 10 min. It begins when all locks of the node are released. Default 10 s.
-    leave_wait: Duration = secs(10),
-
     /// Length of a lease if the lock request sets none, 1 s to `max_ttl`. Default `None`: 15 s, or `max_ttl` if that
     /// is shorter.
     lock_ttl: Option<Duration> = None,
@@ -262,43 +217,6 @@ config! {
     message_timeout: Duration = secs(5),
     /// Maximum size of a message, 1 byte to 16 MiB, and at most `window_bytes`. Default 1 MiB.
     max_message_size: usize = 1 << 20,
-    /// Maximum number of received messages of one peer that wait for the application, 1 to 65,536. Beyond it, the
-    /// peer has to wait before it can send more. Default 256.
-    message_queue_size: usize = 256,
-    /// Maximum number of messages in flight to one peer, 1 to 1,024. Default 64.
-    window_messages: usize = 64,
-    /// Maximum number of message bytes in flight to one peer. Also the maximum number of received bytes of one peer
-    /// that wait for the application. At least `max_message_size`, at most 64 MiB. Default 1 MiB.
-    window_bytes: usize = 1 << 20,
-    /// Maximum number of messages and requests that wait to be sent to one peer, 1 to 65,536. Together they have at
-    /// most eight times `window_bytes`. The same limits hold for all broadcasts that wait for a quorum.
-    /// Default 1,024.
-    send_queue_size: usize = 1024,
-
-    /// Maximum number of other members, 2 to 65,536. Further processes are refused. Default 4,096.
-    max_members: usize = 4096,
-    /// Maximum number of peers with a session, 64 to 65,536. For a new peer beyond it, the least recently used
-    /// session is closed. The minimum leaves room for up to 23 direct partners, which exchange heartbeats all the
-    /// time. Default 1,024.
-    max_sessions: usize = 1024,
-    /// Maximum number of incomplete handshakes that peers have started, 8 to 4,096. Further ones are dropped.
-    /// Default 256.
-    max_half_open: usize = 256,
-    /// Maximum number of incomplete handshakes that this node has started, 1 to 1,024. Default 32.
-    max_dials: usize = 32,
-    /// Maximum number of handshakes that this node starts per second, 1 to 10,000. Default 100.
-    dials_per_second: u32 = 100,
-    /// Maximum number of handshake openings that this node answers per second, 1 to 1,000,000, for all sources
-    /// together. Default 20,000.
-    challenges_per_second: u32 = 20_000,
-    /// Maximum number of addresses that wait to be dialled, and of seed addresses, 8 to 65,536. Default 1,024.
-    max_candidates: usize = 1024,
-    /// Maximum number of departed processes that are remembered, 16 to 65,536. Beyond it, the oldest is forgotten
-    /// before `tombstone_timeout`. Default 4,096.
-    max_tombstones: usize = 4096,
-    /// Maximum number of bytes of protocol frames that wait for one peer, 4 KiB to 16 MiB. Further frames are dropped
-    /// and counted. Default 64 KiB.
-    outbox_bytes: usize = 64 << 10,
 }
 
 /// Maximum length of `metadata`, in bytes.
@@ -348,6 +266,18 @@ impl Config {
         self
     }
 
+    /// Changes settings for experts.
+    ///
+    /// ```
+    /// let config = quorate_core::Config::default().tune(|tuning| tuning.max_members(100));
+    /// assert_eq!(config.tuning.max_members, 100);
+    /// ```
+    #[must_use]
+    pub fn tune(mut self, change: impl FnOnce(Tuning) -> Tuning) -> Self {
+        self.tuning = change(self.tuning);
+        self
+    }
+
     /// Returns the address that `bind` describes.
     ///
     /// # Errors
@@ -364,30 +294,36 @@ impl Config {
     /// Sets intervals and timeouts for a single machine or for tests, about four times as short as the defaults.
     #[must_use]
     pub fn local(self) -> Self {
-        self.heartbeat_interval(ms(125))
-            .suspect_timeout(ms(400))
-            .heartbeat_timeout(ms(800))
-            .probe_timeout(ms(50))
-            .gossip_interval(ms(50))
-            .heal_interval(secs(2))
-            .consensus_heartbeat(ms(25))
-            .election_timeout(ms(150))
-            .bootstrap_wait(ms(800))
+        self.tune(|tuning| {
+            tuning
+                .heartbeat_interval(ms(125))
+                .suspect_timeout(ms(400))
+                .heartbeat_timeout(ms(800))
+                .probe_timeout(ms(50))
+                .gossip_interval(ms(50))
+                .heal_interval(secs(2))
+                .consensus_heartbeat(ms(25))
+                .election_timeout(ms(150))
+                .bootstrap_wait(ms(800))
+        })
     }
 
     /// Sets intervals and timeouts for members that are far apart, about three times as long as the defaults.
     #[must_use]
     pub fn wan(self) -> Self {
-        self.heartbeat_interval(ms(1500))
-            .suspect_timeout(ms(5000))
-            .heartbeat_timeout(secs(10))
-            .probe_timeout(ms(800))
-            .gossip_interval(ms(500))
-            .heal_interval(secs(20))
-            .consensus_heartbeat(ms(250))
-            .election_timeout(ms(1500))
-            .bootstrap_wait(secs(9))
-            .message_timeout(secs(10))
+        self.tune(|tuning| {
+            tuning
+                .heartbeat_interval(ms(1500))
+                .suspect_timeout(ms(5000))
+                .heartbeat_timeout(secs(10))
+                .probe_timeout(ms(800))
+                .gossip_interval(ms(500))
+                .heal_interval(secs(20))
+                .consensus_heartbeat(ms(250))
+                .election_timeout(ms(1500))
+                .bootstrap_wait(secs(9))
+        })
+        .message_timeout(secs(10))
     }
 
     /// Returns the maximum time that leaving takes once all locks of the node are released. That is `leave_timeout`,
@@ -395,13 +331,17 @@ impl Config {
     /// replaced.
     pub fn max_leave_duration(&self) -> Duration {
         let waits = !matches!(self.cluster_size, 1 | 2) && self.role == Role::Voter;
-        let wait = if waits { self.leave_wait } else { Duration::ZERO };
-        wait + self.leave_timeout
+        let wait = if waits {
+            self.tuning.leave_wait
+        } else {
+            Duration::ZERO
+        };
+        wait + self.tuning.leave_timeout
     }
 
     /// Returns how long a node may be isolated. After a longer time, its records could bring departed members back.
     pub(crate) const fn isolation(&self) -> Duration {
-        Duration::from_nanos(self.tombstone_timeout.as_nanos() as u64 / 4)
+        Duration::from_nanos(self.tuning.tombstone_timeout.as_nanos() as u64 / 4)
     }
 
     /// Returns the number of voters in a quorum: `cluster_size / 2 + 1`, or 0 if `cluster_size` is 0.

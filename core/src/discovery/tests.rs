@@ -93,7 +93,7 @@ fn empty_answers_keep_earlier_addresses() {
 
 #[test]
 fn resolution_fails_after_timeout_and_is_repeated() {
-    let mut rig = Rig::new(Config::new("db.local").refresh_interval(None));
+    let mut rig = Rig::new(Config::new("db.local").tune(|tuning| tuning.refresh_interval(None)));
     assert!(rig.discovery.poll_resolve().is_some());
     let due = rig.discovery.poll_timeout().unwrap();
     assert!(due <= at(200));
@@ -132,7 +132,11 @@ fn node_without_seeds_is_ready_after_delay() {
 
 #[test]
 fn only_silent_seeds_are_redialled_with_backoff() {
-    let mut rig = Rig::new(Config::new("10.0.0.1").seed("10.0.0.2").refresh_interval(None));
+    let mut rig = Rig::new(
+        Config::new("10.0.0.1")
+            .seed("10.0.0.2")
+            .tune(|tuning| tuning.refresh_interval(None)),
+    );
     rig.dials();
     rig.discovery.reached(at(1), addr(2), NodeId::MIN);
     rig.with(at(1_500), |d, cx| d.dial_failed(cx, addr(1), silent(addr(1))));
@@ -199,7 +203,11 @@ fn own_and_unresolved_seeds_are_reported() {
 
 #[test]
 fn second_address_of_member_is_not_dialled() {
-    let mut rig = Rig::new(Config::new("10.0.0.1").seed("10.0.0.2").refresh_interval(None));
+    let mut rig = Rig::new(
+        Config::new("10.0.0.1")
+            .seed("10.0.0.2")
+            .tune(|tuning| tuning.refresh_interval(None)),
+    );
     rig.dials();
     for seed in [1, 2] {
         rig.discovery.reached(at(1), addr(seed), NodeId::MIN);
@@ -216,7 +224,7 @@ fn second_address_of_member_is_not_dialled() {
 
 #[test]
 fn own_address_is_redialled_without_members() {
-    let mut rig = Rig::new(Config::new("10.0.0.1").refresh_interval(None));
+    let mut rig = Rig::new(Config::new("10.0.0.1").tune(|tuning| tuning.refresh_interval(None)));
     rig.dials();
     rig.discovery.dialed_self(at(10), addr(1));
     let mut dials = |now, alone| {

@@ -108,7 +108,7 @@ pub(super) struct Sightings(BTreeMap<GroupId, Sighting>);
 
 /// Returns how long a sighting is valid: two election timeouts of maximum length, and two announcement intervals.
 pub(super) fn window(config: &Config) -> Duration {
-    config.election_timeout * 4 + config.heartbeat_interval * 2
+    config.tuning.election_timeout * 4 + config.tuning.heartbeat_interval * 2
 }
 
 impl Sightings {
@@ -225,7 +225,7 @@ impl Group {
 
     /// Sends the regular announcement to voters and observers.
     pub(super) fn announce(&mut self, cx: &mut Context<'_>) {
-        self.announce_at = cx.now + cx.config.heartbeat_interval;
+        self.announce_at = cx.now + cx.config.tuning.heartbeat_interval;
         let to: Vec<NodeId> = self.recipients(true).chain(self.recipients(false)).collect();
         self.next_recipient = self.next_recipient.wrapping_add(MAX_RECIPIENTS);
         if to.is_empty() {

@@ -33,7 +33,7 @@ impl Group {
             && self.locks.raft().group().is_none()
             && self.leaving.is_none()
             && self.cluster.ready
-            && now - self.started >= config.bootstrap_delay
+            && now - self.started >= config.tuning.bootstrap_delay
             && !has_leader
             && !self.awaits_successor(now, config)
             && self.refusal().is_none()
@@ -57,7 +57,7 @@ impl Group {
     /// new vote binds for another `election_timeout`.
     fn voted_candidate(&self, now: Instant, config: &Config) -> Option<ReplicaId> {
         let (candidate, voted_at) = self.bootstrap_vote?;
-        (now - voted_at < config.election_timeout).then_some(candidate)
+        (now - voted_at < config.tuning.election_timeout).then_some(candidate)
     }
 
     /// Returns whether this replica votes for a bootstrap candidate now.
@@ -69,7 +69,7 @@ impl Group {
             // A candidate without enough votes votes for another one with a lower id. It also votes for one with a
             // higher id if no vote arrived within two heartbeats: in that case the other one has enough votes.
             (Some(candidacy), _) => {
-                let due = cx.now - candidacy.since >= cx.config.consensus_heartbeat * 2;
+                let due = cx.now - candidacy.since >= cx.config.tuning.consensus_heartbeat * 2;
                 let outvoted = due && candidacy.voters.is_empty();
                 candidacy.quorum_since.is_none() && (candidate < self.locks.raft().id() || outvoted)
             }
@@ -150,7 +150,7 @@ impl Group {
     /// Drops silent voters and counts the votes. Then creates the group, or repeats the requests.
     fn continue_candidacy(&mut self, cx: &mut Context<'_>, fresh: &[ReplicaId]) {
         let (now, rules) = (cx.now, *self.locks.raft().rules());
-        let stale = now - cx.config.election_timeout;
+        let stale = now - cx.config.tuning.election_timeout;
         let voters = self.candidacy.iter().flat_map(|candidacy| &candidacy.voters);
         let silent: Vec<ReplicaId> = voters
             .filter(|&(_, &at)| at <= stale)
@@ -184,7 +184,7 @@ impl Group {
             .as_mut()
             .filter(|candidacy| candidacy.heartbeat_at <= now)
         {
-            candidacy.heartbeat_at = now + cx.config.consensus_heartbeat;
+            candidacy.heartbeat_at = now + cx.config.tuning.consensus_heartbeat;
             for &peer in fresh {
                 self.drive(cx, |raft, out| raft.request_bootstrap_vote(peer, out));
             }
@@ -198,9 +198,9 @@ impl Group {
         let rules = self.locks.raft().rules();
         let others_present = self.cluster.voters > candidacy.voters.len() + 1;
         if others_present && rules.surge == 0 && !rules.allow_observers {
-            config.bootstrap_wait + config.heartbeat_timeout * 2
+            config.tuning.bootstrap_wait + config.tuning.heartbeat_timeout * 2
         } else {
-            config.bootstrap_wait
+            config.tuning.bootstrap_wait
         }
     }
 
@@ -248,13 +248,13 @@ impl Group {
             let enough = candidacy.quorum_since.map(|since| since + wait);
             return Some(candidacy.heartbeat_at.min(enough.unwrap_or(candidacy.until)));
         }
-        let delay_end = self.started + config.bootstrap_delay;
+        let delay_end = self.started + config.tuning.bootstrap_delay;
         if delay_end > now {
             return Some(delay_end);
         }
         let vote_end = self
             .bootstrap_vote
-            .map(|(_, voted_at)| voted_at + config.election_timeout);
+            .map(|(_, voted_at)| voted_at + config.tuning.election_timeout);
         match vote_end.filter(|&until| until > now) {
             Some(until) => Some(until),
             None => (self.is_fresh(now, config) && self.election_at > now).then_some(self.election_at),

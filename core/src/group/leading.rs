@@ -99,7 +99,7 @@ impl Group {
             .raft()
             .leadership()
             .map_or(0, |leadership| leadership.round());
-        let mut leader_times = LeaderTimes::new(now, now + config.consensus_heartbeat, round);
+        let mut leader_times = LeaderTimes::new(now, now + config.tuning.consensus_heartbeat, round);
         // A leader that is a quorum by itself can announce itself at once. Otherwise other voters would take over from
         // the previous leader as well.
         leader_times.confirmed = (self.locks.raft().rules().quorum() <= 1).then_some(now);
@@ -127,8 +127,9 @@ impl Group {
     /// Returns whether a follower or learner has been silent for less than `election_timeout`.
     pub(super) fn is_responsive(&self, now: Instant, config: &Config, peer: ReplicaId) -> bool {
         let leader_times = self.leader_times.as_ref();
-        leader_times
-            .is_some_and(|leader_times| now - leader_times.silent_since(peer) < config.election_timeout)
+        leader_times.is_some_and(|leader_times| {
+            now - leader_times.silent_since(peer) < config.tuning.election_timeout
+        })
     }
 
     /// Performs the duties of a leader that are due.
@@ -138,7 +139,7 @@ impl Group {
             return;
         };
         // Check-quorum (Ongaro 2014, section 6.2): a leader that no quorum follows steps down and serves no clients.
-        let timeout = cx.config.election_timeout * 2;
+        let timeout = cx.config.tuning.election_timeout * 2;
         let silent = now - leader_times.confirmed.unwrap_or(leader_times.since) >= timeout;
         if silent && self.locks.raft().rules().quorum() > 1 {
             self.drive(cx, |raft, _| raft.step_down());
@@ -156,7 +157,7 @@ impl Group {
         if let Some(leader_times) = &mut self.leader_times
             && leader_times.resend_at <= now
         {
-            leader_times.resend_at = now + cx.config.consensus_heartbeat * 2;
+            leader_times.resend_at = now + cx.config.tuning.consensus_heartbeat * 2;
             self.drive(cx, |raft, _| raft.resend_snapshots());
         }
         if self
@@ -167,7 +168,7 @@ impl Group {
             let round = self.drive(cx, Replica::heartbeat);
             let alone = self.locks.raft().completed_round() >= round;
             if let Some(leader_times) = &mut self.leader_times {
-                leader_times.heartbeat_at = now + cx.config.consensus_heartbeat;
+                leader_times.heartbeat_at = now + cx.config.tuning.consensus_heartbeat;
                 if alone {
                     (leader_times.confirmed, self.last_quorum) = (Some(now), now);
                     leader_times.rounds.clear();
@@ -189,7 +190,7 @@ impl Group {
             .leader_times
             .as_ref()
             .and_then(|leader_times| leader_times.confirmed);
-        if confirmed.is_none_or(|at| now - at >= config.election_timeout) {
+        if confirmed.is_none_or(|at| now - at >= config.tuning.election_timeout) {
             return;
         }
         let Some(group) = self.locks.raft().group() else {
@@ -247,7 +248,7 @@ impl Group {
             return;
         };
         let silence = |replica_id: ReplicaId| now - leader_times.silent_since(replica_id);
-        let is_responsive = |replica_id: ReplicaId| silence(replica_id) < config.election_timeout;
+        let is_responsive = |replica_id: ReplicaId| silence(replica_id) < config.tuning.election_timeout;
         let learner = leader_times
             .learners
             .iter()

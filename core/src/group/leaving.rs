@@ -79,10 +79,10 @@ impl Group {
         let Some(leaving) = &mut self.leaving else { return };
         leaving.handing_over = leads && (best_effort || !successors.is_empty());
         if leaving.check_at <= now {
-            leaving.check_at = now + config.election_timeout;
+            leaving.check_at = now + config.tuning.election_timeout;
         }
         let done = !holds && {
-            let late = *leaving.deadline.get_or_insert(now + config.leave_wait) <= now;
+            let late = *leaving.deadline.get_or_insert(now + config.tuning.leave_wait) <= now;
             late || !self.is_needed(now, config)
         };
         if done && self.is_handing_over() {

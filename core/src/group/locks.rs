@@ -269,7 +269,7 @@ impl Group {
             self.locks.handle_timeout(now, &mut actions);
         }
         let has_session = |node| self.peers.get(&node).is_some_and(|peer| peer.open);
-        let retry = cx.config.consensus_heartbeat;
+        let retry = cx.config.tuning.consensus_heartbeat;
         self.departed_owners
             .handle_timeout(now, &mut self.locks, retry, has_session, &mut actions);
         self.apply(cx, actions);

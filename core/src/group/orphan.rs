@@ -87,7 +87,7 @@ impl Group {
             return;
         }
         let since = *self.replaceable_since.get_or_insert(now);
-        if now - since >= config.heartbeat_timeout * 2 {
+        if now - since >= config.tuning.heartbeat_timeout * 2 {
             self.abandon(cx, AbandonReason::QuorumLost);
         }
     }

@@ -144,9 +144,9 @@ impl Group {
         use super::announce::max_sightings;
         use super::leading::max_learners;
         use crate::base::MAX_CLUSTER_SIZE;
-        let sessions = config.max_sessions + config.max_members;
+        let sessions = config.tuning.max_sessions + config.tuning.max_members;
         usage.row("consensus peers", self.peers.len(), sessions);
-        usage.row("listed members", self.members.len(), config.max_members);
+        usage.row("listed members", self.members.len(), config.tuning.max_members);
         usage.row("sightings", self.sightings.len(), max_sightings());
         self.routes.usage(usage);
         usage.row(

@@ -14,7 +14,7 @@ pub(super) const fn is_newer(a: u32, b: u32) -> bool {
 
 /// Returns the duration of silence after which two heartbeats are missing.
 pub(super) fn missing_after(config: &Config) -> Duration {
-    config.heartbeat_interval * 2 + config.probe_timeout
+    config.tuning.heartbeat_interval * 2 + config.tuning.probe_timeout
 }
 
 /// A SWIM probe in progress.

@@ -107,14 +107,14 @@ impl Membership {
                     self.timers.clear(Timer::Probe(id));
                     self.timers.clear(Timer::Suspicion(id));
                     self.timers
-                        .set(Timer::Partner(id), cx.now + cx.config.suspect_timeout);
+                        .set(Timer::Partner(id), cx.now + cx.config.tuning.suspect_timeout);
                 }
             }
             core::mem::swap(&mut self.detector.partners, &mut chosen);
         }
         self.scratch = chosen;
         // A random phase: nodes that start at the same time would otherwise send their heartbeats at the same time.
-        let interval = cx.config.heartbeat_interval;
+        let interval = cx.config.tuning.heartbeat_interval;
         let nanos = u64::try_from(interval.as_nanos()).unwrap_or(u64::MAX);
         if self.detector.partners.is_empty() {
             self.timers.clear(Timer::Heartbeat);
@@ -157,7 +157,7 @@ impl Membership {
     pub(super) fn heartbeat(&mut self, cx: &mut Context<'_>) {
         let missing_after = missing_after(cx.config);
         // Latest time of the next pass: jitter only makes it earlier.
-        let next_pass = cx.now + cx.config.heartbeat_interval;
+        let next_pass = cx.now + cx.config.tuning.heartbeat_interval;
         let mut missing = 0;
         for i in 0..self.detector.partners.len() {
             let id = self.detector.partners[i];
@@ -172,7 +172,7 @@ impl Membership {
                 Self::send_record(cx, id, &record);
             }
             // Each echo moves the deadline. The timer is armed only if the deadline may come before the next pass.
-            let deadline = entry.contact.silent_since() + cx.config.suspect_timeout;
+            let deadline = entry.contact.silent_since() + cx.config.tuning.suspect_timeout;
             if deadline <= next_pass {
                 self.timers.set_if_unset(Timer::Partner(id), deadline);
             }
@@ -200,10 +200,12 @@ impl Membership {
             // This node is more likely to be faulty than all of its partners.
             self.detector.worsen();
         }
-        let nanos = u64::try_from(cx.config.heartbeat_interval.as_nanos()).unwrap_or(u64::MAX);
+        let nanos = u64::try_from(cx.config.tuning.heartbeat_interval.as_nanos()).unwrap_or(u64::MAX);
         let jitter = Duration::from_nanos(self.rng.below(nanos / 16));
-        self.timers
-            .set(Timer::Heartbeat, cx.now + (cx.config.heartbeat_interval - jitter));
+        self.timers.set(
+            Timer::Heartbeat,
+            cx.now + (cx.config.tuning.heartbeat_interval - jitter),
+        );
     }
 
     /// Handles the deadline of a direct partner. The partner may have answered since the timer was armed.
@@ -213,14 +215,14 @@ impl Membership {
         };
         let silent_since = entry.contact.silent_since();
         let silence = cx.now - silent_since;
-        if silence >= cx.config.heartbeat_timeout {
+        if silence >= cx.config.tuning.heartbeat_timeout {
             self.fail(cx, id, LeaveReason::Failed);
             return;
         }
-        if silence < cx.config.suspect_timeout {
+        if silence < cx.config.tuning.suspect_timeout {
             // The partner has answered. If its new deadline comes after the next heartbeats, their pass arms the timer.
             entry.contact.suspected = false;
-            let deadline = silent_since + cx.config.suspect_timeout;
+            let deadline = silent_since + cx.config.tuning.suspect_timeout;
             if self
                 .timers
                 .get(Timer::Heartbeat)
@@ -230,8 +232,10 @@ impl Membership {
             }
             return;
         }
-        self.timers
-            .set(Timer::Partner(id), silent_since + cx.config.heartbeat_timeout);
+        self.timers.set(
+            Timer::Partner(id),
+            silent_since + cx.config.tuning.heartbeat_timeout,
+        );
         if !entry.contact.suspected {
             entry.contact.suspected = true;
             self.suspect(cx, id);
@@ -241,7 +245,7 @@ impl Membership {
     /// Starts a protocol period: probes the next members.
     pub(super) fn period(&mut self, cx: &mut Context<'_>) {
         self.timers
-            .set(Timer::Period, cx.now + cx.config.heartbeat_interval);
+            .set(Timer::Period, cx.now + cx.config.tuning.heartbeat_interval);
         let targets = TARGETS.min(self.table.len() - self.detector.partners.len());
         let mut probed = 0;
         let mut rounds = 0;
@@ -285,7 +289,7 @@ impl Membership {
             let record = entry.record();
             Self::send_record(cx, id, &record);
         }
-        let timeout = self.detector.scaled(cx.config.probe_timeout);
+        let timeout = self.detector.scaled(cx.config.tuning.probe_timeout);
         self.timers.set(Timer::Probe(id), cx.now + timeout);
         true
     }
@@ -294,10 +298,11 @@ impl Membership {
     pub(super) fn probe_due(&mut self, cx: &mut Context<'_>, id: NodeId, late: bool) {
         let rest = cx
             .config
+            .tuning
             .heartbeat_interval
-            .saturating_sub(cx.config.probe_timeout);
-        let indirect_timeout = self.detector.scaled(rest.max(cx.config.probe_timeout));
-        let direct_timeout = self.detector.scaled(cx.config.probe_timeout);
+            .saturating_sub(cx.config.tuning.probe_timeout);
+        let indirect_timeout = self.detector.scaled(rest.max(cx.config.tuning.probe_timeout));
+        let direct_timeout = self.detector.scaled(cx.config.tuning.probe_timeout);
         let Some(entry) = self.table.get_mut(id) else {
             return;
         };
@@ -390,7 +395,7 @@ impl Membership {
         }
         if entry
             .contact
-            .accept_echo(cx.now, echo, cx.config.heartbeat_timeout)
+            .accept_echo(cx.now, echo, cx.config.tuning.heartbeat_timeout)
         {
             self.handle_echo(cx, from, echo);
         }
@@ -405,7 +410,7 @@ impl Membership {
         };
         if core::mem::take(&mut entry.contact.suspected) {
             self.timers
-                .set(Timer::Partner(id), cx.now + cx.config.suspect_timeout);
+                .set(Timer::Partner(id), cx.now + cx.config.tuning.suspect_timeout);
         }
         if entry
             .contact
@@ -515,7 +520,7 @@ impl Membership {
             {
                 entry.contact.reset_at = cx.now;
                 self.timers
-                    .set(Timer::Partner(id), cx.now + cx.config.suspect_timeout);
+                    .set(Timer::Partner(id), cx.now + cx.config.tuning.suspect_timeout);
             }
         }
     }
@@ -526,7 +531,7 @@ impl Membership {
             .table
             .get(id)
             .and_then(|entry| entry.contact.echo_received_at());
-        last_echo.is_some_and(|at| cx.now - at < cx.config.suspect_timeout)
+        last_echo.is_some_and(|at| cx.now - at < cx.config.tuning.suspect_timeout)
     }
 
     /// Disarms all timers for a former member.

@@ -135,7 +135,7 @@ impl Membership {
         if let Some(peer) = head.iter().chain(tail).copied().find(member) {
             self.pull(cx, peer);
         }
-        let wait = self.jittered(cx.config.heal_interval);
+        let wait = self.jittered(cx.config.tuning.heal_interval);
         self.arm_compare(cx, wait);
     }
 

@@ -87,7 +87,7 @@ impl GossipQueue {
 /// Processes whose tombstone was evicted stay in the queue until their turn comes. The limit keeps them from
 /// accumulating.
 pub(super) const fn max_queue_len(config: &Config) -> usize {
-    config.max_members + config.max_tombstones + 1
+    config.tuning.max_members + config.tuning.max_tombstones + 1
 }
 
 impl Membership {
@@ -104,14 +104,17 @@ impl Membership {
     /// Arms the gossip timer if there are changes to send and peers to receive them.
     pub(super) fn arm_gossip(&mut self, cx: &Context<'_>) {
         if !self.gossip_queue.is_empty() && !self.peer_ids.is_empty() {
-            let at = cx.now + cx.config.gossip_interval;
+            let at = cx.now + cx.config.tuning.gossip_interval;
             self.timers.set_if_unset(Timer::Gossip, at);
         }
     }
 
     /// Sends one round of gossip.
     pub(super) fn gossip(&mut self, cx: &mut Context<'_>) {
-        let peers = self.peer_ids.len().min(usize::from(cx.config.gossip_fanout));
+        let peers = self
+            .peer_ids
+            .len()
+            .min(usize::from(cx.config.tuning.gossip_fanout));
         if peers == 0 {
             return;
         }

@@ -71,7 +71,7 @@ impl Membership {
             backoff: 1,
         };
         self.lost.0.insert(id, address);
-        let wait = self.jittered(cx.config.heal_interval);
+        let wait = self.jittered(cx.config.tuning.heal_interval);
         self.timers.set_if_unset(Timer::Heal, cx.now + wait);
     }
 
@@ -86,7 +86,7 @@ impl Membership {
         if self.lost.0.is_empty() || self.leaving.is_some() {
             return;
         }
-        let interval = self.jittered(cx.config.heal_interval);
+        let interval = self.jittered(cx.config.tuning.heal_interval);
         let due = self.lost.0.values_mut().filter(|lost| lost.next_dial <= cx.now);
         if let Some(lost) = due.min_by_key(|lost| lost.next_dial) {
             lost.next_dial = cx.now + interval * lost.backoff;
@@ -95,7 +95,7 @@ impl Membership {
             // Any process may answer: the failed one may have been replaced.
             self.push_action(Action::Dial { addr, expect: None });
         }
-        let wait = self.jittered(cx.config.heal_interval);
+        let wait = self.jittered(cx.config.tuning.heal_interval);
         self.timers.set(Timer::Heal, cx.now + wait);
     }
 
@@ -133,7 +133,7 @@ impl Membership {
         }
         let mut dials = Vec::with_capacity(BURST);
         for lost in self.lost.0.values_mut().take(BURST) {
-            lost.next_dial = cx.now + cx.config.heal_interval;
+            lost.next_dial = cx.now + cx.config.tuning.heal_interval;
             dials.push(lost.addr);
         }
         for addr in dials {

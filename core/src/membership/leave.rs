@@ -88,7 +88,7 @@ impl Membership {
             done: recipients.is_empty(),
             unacknowledged: recipients,
             tries: 0,
-            until: cx.now + cx.config.leave_timeout,
+            until: cx.now + cx.config.tuning.leave_timeout,
         });
         if self.has_left() {
             self.stop();
@@ -122,7 +122,7 @@ impl Membership {
                 cx.send(peer, kind::LEAVE, |buf| (self.me, self.incarnation).put(buf));
             }
         }
-        let next = cx.now + cx.config.leave_timeout / TRIES;
+        let next = cx.now + cx.config.tuning.leave_timeout / TRIES;
         self.timers.set(Timer::Leave, next.min(leaving.until));
     }
 

@@ -49,12 +49,12 @@ impl Membership {
         }
         entry.leave_report = Some(cx.now);
         let last_echo = entry.contact.echo_received_at();
-        let silence = last_echo.map_or(cx.config.suspect_timeout, |at| cx.now - at);
-        let rest = cx.config.suspect_timeout.saturating_sub(silence);
+        let silence = last_echo.map_or(cx.config.tuning.suspect_timeout, |at| cx.now - at);
+        let rest = cx.config.tuning.suspect_timeout.saturating_sub(silence);
         let wait = if rest.is_zero() {
             // This node may not have probed the member for that long, so the silence proves nothing yet.
             self.probe(cx, id);
-            cx.config.suspect_timeout
+            cx.config.tuning.suspect_timeout
         } else {
             rest
         };
@@ -70,7 +70,8 @@ impl Membership {
         let Some(at) = entry.leave_report else { return };
         // A leaving member answers probes until its LEAVE is acknowledged, for at most `leave_timeout`. So an answer to
         // a probe that was sent after that time refutes the report.
-        if is_responsive && entry.contact.echoed_probe_sent_at() >= Some(at + cx.config.leave_timeout) {
+        if is_responsive && entry.contact.echoed_probe_sent_at() >= Some(at + cx.config.tuning.leave_timeout)
+        {
             entry.leave_report = None;
         } else if is_responsive || late {
             let silent_since = entry
@@ -78,7 +79,7 @@ impl Membership {
                 .echo_received_at()
                 .filter(|_| !late)
                 .unwrap_or(cx.now);
-            let deadline = silent_since + cx.config.suspect_timeout;
+            let deadline = silent_since + cx.config.tuning.suspect_timeout;
             self.timers.set(Timer::Departure(id), deadline);
         } else {
             let incarnation = entry.member.incarnation;

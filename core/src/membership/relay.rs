@@ -83,7 +83,7 @@ impl Membership {
         entry.contact.record_probe(cx.now, probe);
         put_heartbeat(cx, target, probe, entry.contact.received_number, FLAG_ECHO);
         // The nack must arrive before the requester stops waiting.
-        let deadline = cx.now + cx.config.probe_timeout * 4 / 5;
+        let deadline = cx.now + cx.config.tuning.probe_timeout * 4 / 5;
         self.detector.relays.count += 1;
         self.detector
             .relays

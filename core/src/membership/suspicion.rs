@@ -28,8 +28,8 @@ pub(super) const fn ceil_log2(n: usize) -> u32 {
 /// It is `suspect_timeout`, or 0.8 heartbeat intervals (0.4 s by default) for each doubling of the cluster if that is
 /// longer. Gossip needs that long to reach all members and to come back.
 pub(super) fn min_timeout(config: &Config, members: usize) -> Duration {
-    let gossip_time = config.heartbeat_interval * 4 / 5 * ceil_log2(members.saturating_add(1));
-    config.suspect_timeout.max(gossip_time)
+    let gossip_time = config.tuning.heartbeat_interval * 4 / 5 * ceil_log2(members.saturating_add(1));
+    config.tuning.suspect_timeout.max(gossip_time)
 }
 
 /// A suspicion and its accusers.

@@ -348,7 +348,7 @@ fn no_member_fails_at_ten_percent_loss() {
 #[test]
 fn member_count_is_bounded() {
     let mut net = Net::new(1, 17);
-    net.config(0).max_members = 2;
+    net.config(0).tuning.max_members = 2;
     let from = NodeId::from_bytes([1; 16]);
     for n in 2..6u8 {
         let record = Record {

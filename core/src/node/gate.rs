@@ -52,8 +52,9 @@ pub(super) struct Gate {
 
 impl Gate {
     pub(super) fn hold(&mut self, config: &Config, waiting: WaitingBroadcast) -> Result<(), SendError> {
-        let limit = config.send_queue_size;
-        if self.waiting.len() >= limit || self.bytes + waiting.payload.len() > config.window_bytes * 8 {
+        let limit = config.tuning.send_queue_size;
+        if self.waiting.len() >= limit || self.bytes + waiting.payload.len() > config.tuning.window_bytes * 8
+        {
             return Err(SendError::QueueFull { limit });
         }
         self.bytes += waiting.payload.len();
@@ -75,8 +76,12 @@ impl Gate {
     #[cfg(feature = "simulation")]
     pub(super) fn usage(&self, config: &Config, usage: &mut Usage) {
         let bytes = self.waiting.iter().map(|waiting| waiting.payload.len()).sum();
-        usage.row("waiting broadcasts", self.waiting.len(), config.send_queue_size);
-        usage.row("waiting broadcast bytes", bytes, config.window_bytes * 8);
+        usage.row(
+            "waiting broadcasts",
+            self.waiting.len(),
+            config.tuning.send_queue_size,
+        );
+        usage.row("waiting broadcast bytes", bytes, config.tuning.window_bytes * 8);
     }
 
     pub(super) fn cancel(&mut self, command: Command) -> bool {

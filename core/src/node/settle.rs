@@ -135,7 +135,7 @@ impl Node {
         if self.state != State::Running && self.group.can_leave() {
             return Some(RejectReason::Leaving);
         }
-        let full = self.membership.member_count() >= self.config.max_members;
+        let full = self.membership.member_count() >= self.config.tuning.max_members;
         if full && self.membership.get(peer).is_none() {
             self.stats.drop(DropReason::MembersFull);
             return Some(RejectReason::Full);

@@ -135,8 +135,8 @@ fn peer_is_dialled_when_message_has_no_session() {
 fn message_is_delivered_after_failed_dial() {
     // No heartbeat opens a session in the meantime.
     let secs = Duration::from_secs;
-    let quiet = config().heartbeat_interval(secs(10));
-    let quiet = quiet.suspect_timeout(secs(20)).heartbeat_timeout(secs(30));
+    let quiet = config().tune(|tuning| tuning.heartbeat_interval(secs(10)));
+    let quiet = quiet.tune(|tuning| tuning.suspect_timeout(secs(20)).heartbeat_timeout(secs(30)));
     let mut nodes = vec![
         (addr(1), node(quiet.clone(), 1)),
         (addr(2), node(quiet.seed("10.0.0.1"), 2)),
@@ -155,7 +155,10 @@ fn message_is_delivered_after_failed_dial() {
 #[test]
 fn invalid_commands_fail_without_effect() {
     let mut node = node(
-        config().max_message_size(10).cluster_size(3).send_queue_size(1),
+        config()
+            .max_message_size(10)
+            .cluster_size(3)
+            .tune(|tuning| tuning.send_queue_size(1)),
         1,
     );
     let stranger = NodeId::from_bytes([9; 16]);
@@ -195,7 +198,7 @@ fn pending_message_fails_when_node_leaves() {
     let mut node = node(config().cluster_size(3), 1);
     let id = node.send(at(0), Target::All, Bytes::new(), None).unwrap();
     node.leave(at(1));
-    node.handle_timeout(at(1) + node.config().leave_timeout);
+    node.handle_timeout(at(1) + node.config().tuning.leave_timeout);
     let events: Vec<_> = core::iter::from_fn(|| node.poll_event()).collect();
     assert!(events.contains(&Event::SendDone {
         id,
@@ -400,7 +403,12 @@ fn node_leaves_when_its_last_holder_has_stopped() {
     use crate::locks::{LockEvent, LockRequest, LostReason};
 
     let left_after = |leave_wait: Duration, release: bool| {
-        let mut node = node(config().cluster_size(1_u8).leave_wait(leave_wait), 1);
+        let mut node = node(
+            config()
+                .cluster_size(1_u8)
+                .tune(|tuning| tuning.leave_wait(leave_wait)),
+            1,
+        );
         let mut events = Vec::new();
         let mut run = |node: &mut Node, until: Instant| {
             let mut turns = 0;

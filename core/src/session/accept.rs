@@ -87,7 +87,7 @@ impl Sessions {
         if info.id == self.id {
             return self.handle_own_m1(cx, &opening);
         }
-        if self.half_open.len() >= cx.config.max_half_open {
+        if self.half_open.len() >= cx.config.tuning.max_half_open {
             return Err(DropReason::HalfOpenFull);
         }
         let local = self.draw_index();

@@ -134,7 +134,7 @@ impl Sessions {
             known.silent &= options.silent;
             return true;
         }
-        if dialer.queue.len() >= cx.config.max_candidates {
+        if dialer.queue.len() >= cx.config.tuning.max_candidates {
             cx.stats.drop(DropReason::CandidatesFull);
             return false;
         }
@@ -147,7 +147,7 @@ impl Sessions {
 
     /// Starts queued dials, as far as the limits for number and rate allow.
     pub(super) fn start_dials(&mut self, cx: &mut Context<'_>) {
-        while self.dialer.active.len() < cx.config.max_dials {
+        while self.dialer.active.len() < cx.config.tuning.max_dials {
             let Some(first) = self.dialer.queue.first_entry() else {
                 return;
             };

@@ -358,7 +358,7 @@ impl Sessions {
         session.phase = Phase::Current;
         session.quarantined = quarantined;
         let known = self.peers.contains_key(&id);
-        if !known && self.peers.len() >= cx.config.max_sessions {
+        if !known && self.peers.len() >= cx.config.tuning.max_sessions {
             self.evict(cx);
         }
         let peer = self.peers.get_or_insert_with(id, || Peer {

@@ -15,23 +15,27 @@ impl Sessions {
             .count();
         let from_m1 = self.half_open.len();
         let confirmed = self.table.len() - half_open;
-        let max_total = config.max_sessions * PER_PEER;
-        usage.row("peers with sessions", self.peers.len(), config.max_sessions);
+        let max_total = config.tuning.max_sessions * PER_PEER;
+        usage.row(
+            "peers with sessions",
+            self.peers.len(),
+            config.tuning.max_sessions,
+        );
         usage.row("worst sessions", max_per_peer.unwrap_or(0), PER_PEER);
         usage.row("sessions", confirmed, max_total);
-        usage.row("half-open sessions", from_m1, config.max_half_open);
+        usage.row("half-open sessions", from_m1, config.tuning.max_half_open);
         // At most one for each session.
         usage.row("half-open re-keys", half_open.saturating_sub(from_m1), max_total);
-        usage.row("dials", self.dialer.active_count(), config.max_dials);
+        usage.row("dials", self.dialer.active_count(), config.tuning.max_dials);
         usage.row(
             "dial candidates",
             self.dialer.queued_count(),
-            config.max_candidates,
+            config.tuning.max_candidates,
         );
         usage.row(
             "reserved indexes",
             self.reserved.len(),
-            config.max_dials + max_total,
+            config.tuning.max_dials + max_total,
         );
         usage.row("quarantined", self.quarantine.len(), MAX_QUARANTINED);
         usage.row("unknown keys", self.unknown_keys.len(), MAX_UNKNOWN_KEYS);

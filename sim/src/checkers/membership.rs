@@ -57,7 +57,7 @@ impl NodeState {
     /// Returns the maximum time that leaving may take.
     fn max_leave_duration(&self, config: &Config) -> Duration {
         if config.cluster_size == 0 && !self.led {
-            return config.leave_timeout;
+            return config.tuning.leave_timeout;
         }
         config.max_leave_duration()
     }
@@ -280,8 +280,8 @@ impl Membership {
         if let Some(previous) = previous
             && (previous.left || previous.until > cleared_at)
             && !previous.quarantined
-            && truth.max_clock_time(world) < process.config.tombstone_timeout
-            && truth.count() <= process.config.max_tombstones
+            && truth.max_clock_time(world) < process.config.tuning.tombstone_timeout
+            && truth.count() <= process.config.tuning.max_tombstones
         {
             ensure(!previous.left, || {
                 format!(
@@ -504,8 +504,9 @@ impl Membership {
         // Without delays, a round trip takes less than this. Before the goodbye, a node with a seat waits for its
         // replacement.
         let limit = state.max_leave_duration(config);
-        let replacement_time = limit - config.leave_timeout;
-        let is_prompt = elapsed < replacement_time + config.probe_timeout.max(config.leave_timeout / 2);
+        let replacement_time = limit - config.tuning.leave_timeout;
+        let is_prompt =
+            elapsed < replacement_time + config.tuning.probe_timeout.max(config.tuning.leave_timeout / 2);
         // After simultaneous handshakes, it takes a moment until both sides use the same session.
         let handshake_time = truth.node(node).interval * 2;
         let all_received_goodbye = || {

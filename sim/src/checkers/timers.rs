@@ -96,7 +96,8 @@ impl Timers {
             // low dial limits is excused. It opens its sessions one after the other, also those to the successors of
             // former processes.
             let config = &world.process(node).config;
-            let has_low_limits = config.max_dials < truth.addresses() || config.dials_per_second < 50;
+            let has_low_limits =
+                config.tuning.max_dials < truth.addresses() || config.tuning.dials_per_second < 50;
             let checks_partners = own.voter && own.voter_count < PARTNERS && !has_low_limits;
             let mut listed_long = false;
             for (&other, listed) in &own.members {

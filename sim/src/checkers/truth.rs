@@ -25,7 +25,7 @@ pub(super) const M2: u8 = 4;
 const SENT_KEPT: usize = 1 << 16;
 /// Returns the time without an echo after which a process removes all its members.
 pub(super) fn isolation_timeout(process: &Process) -> Duration {
-    process.config.tombstone_timeout / 4
+    process.config.tuning.tombstone_timeout / 4
 }
 
 /// Number of heartbeat intervals without an opened datagram after which a sender counts as silent.
@@ -198,9 +198,9 @@ impl Truth {
             addr: process.addr,
             moved: false,
             addr_since: now,
-            interval: config.heartbeat_interval,
-            probe: config.probe_timeout,
-            timeout: config.heartbeat_timeout,
+            interval: config.tuning.heartbeat_interval,
+            probe: config.tuning.probe_timeout,
+            timeout: config.tuning.heartbeat_timeout,
             started: now,
             paused: None,
             disturbed_until: Instant::ZERO,

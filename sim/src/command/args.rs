@@ -98,7 +98,8 @@ impl Command {
             Self::Show(args) => args.single.plant.is_some(),
             Self::Explore(args) => args.rules.is_some(),
             Self::Hostile(args) => args.plant.is_some(),
-            Self::Scenario(_) | Self::Bench(_) | Self::Liveness(_) => false,
+            Self::Scenario(args) => args.plant.is_some(),
+            Self::Bench(_) | Self::Liveness(_) => false,
         }
     }
 }

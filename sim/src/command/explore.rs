@@ -131,7 +131,9 @@ fn search(
         let _planted = plant(rule.map(|rule| &*rule.name));
         let started = std::time::Instant::now();
         let stop = || interrupted() || violated.load(Ordering::Relaxed);
-        (explore(&configs[index as usize], stop), started.elapsed())
+        let mut config = configs[index as usize].clone();
+        config.limit = args.max_states.unwrap_or(config.limit);
+        (explore(&config, stop), started.elapsed())
     };
     let all = Seeds::from(0, configs.len() as u64);
     in_order(all, args.jobs.count(), work, |index, (report, elapsed)| {

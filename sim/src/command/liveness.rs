@@ -145,7 +145,7 @@ fn print(rows: &[Row], out: &mut dyn Write) -> anyhow::Result<()> {
     }
     table.print(out)?;
     let config = quorate_sim::config();
-    let timeout = config.heartbeat_timeout.as_millis();
+    let timeout = config.tuning.heartbeat_timeout.as_millis();
     writeln!(
         out,
         "Default settings: heartbeat_timeout is {timeout} ms. 'never': not within the bound. 'wrong': a group with a \

@@ -75,13 +75,13 @@ fn fill_receiver(sim: &mut Sim<Users>, config: &Config, sender: NodeIndex, recei
     let peer = sim.id(receiver);
     sim.set_reading(receiver, false);
     // Each trial is a message and a request.
-    for _ in 0..config.message_queue_size / 2 + 8 {
+    for _ in 0..config.tuning.message_queue_size / 2 + 8 {
         sim.with_app(sender, |users, cx| users.start_trial(cx, peer, 0));
     }
     sim.run_for(Duration::from_millis(500));
     sim.cut_one_way(receiver, sender);
     sim.set_reading(receiver, true);
-    sim.run_for(config.consensus_heartbeat);
+    sim.run_for(config.tuning.consensus_heartbeat);
     sim.heal();
     await_trials(sim, config, &[sender]);
 }

@@ -28,13 +28,13 @@ const MAX_BEST_EFFORT: usize = 17;
 pub fn group_bound(config: &Config) -> Duration {
     let grace = config.max_ttl + config.max_ttl * u32::from(config.drift_permille) / 1000;
     recovery_bound(config)
-        + config.leave_wait
-        + config.leave_timeout
+        + config.tuning.leave_wait
+        + config.tuning.leave_timeout
         + 2 * config.max_ttl
-        + 2 * config.heartbeat_timeout
-        + (2 + 4 * TRIALS) * config.election_timeout
-        + config.bootstrap_delay
-        + config.bootstrap_wait
+        + 2 * config.tuning.heartbeat_timeout
+        + (2 + 4 * TRIALS) * config.tuning.election_timeout
+        + config.tuning.bootstrap_delay
+        + config.tuning.bootstrap_wait
         + grace
 }
 

@@ -142,7 +142,7 @@ fn deaf_waiter(cluster: &mut Stage) -> StepResult {
     // The deaf member sends keepalives until it considers its leader lost. After the last one, the grant lasts for
     // `waiter_ttl`.
     let config = cluster.config();
-    let keepalive_end = config.election_timeout * 4 + config.heartbeat_interval * 2;
+    let keepalive_end = config.tuning.election_timeout * 4 + config.tuning.heartbeat_interval * 2;
     let bound = keepalive_end + cluster.lease(config.waiter_ttl) + SOON;
     let grant = cluster.await_grant(leader, next, bound)?;
     ensure(cluster.grant(cut_off, missed).is_none(), || {

@@ -263,7 +263,7 @@ fn halves_meet(cluster: &mut Stage) -> StepResult {
     cluster.run_for(secs(1));
     check_held(cluster, &[own, kept, ours, theirs])?;
     cluster.heal();
-    let merge_bound = cluster.config().heal_interval * 2 + ANNOUNCE_BOUND;
+    let merge_bound = cluster.config().tuning.heal_interval * 2 + ANNOUNCE_BOUND;
     await_new_leader(cluster, old, merge_bound)?;
     cluster.wait_until("the other holder loses the lock", ANNOUNCE_BOUND, |cluster| {
         lost(cluster, ours).is_some()
@@ -300,7 +300,7 @@ fn leader_pauses(cluster: &mut Stage) -> StepResult {
         cluster.leaders().any(|node| [a, b].contains(&node))
     })?;
     cluster.resume(leader);
-    let merge_bound = cluster.config().heal_interval * 2 + ANNOUNCE_BOUND;
+    let merge_bound = cluster.config().tuning.heal_interval * 2 + ANNOUNCE_BOUND;
     await_new_leader(cluster, leader, merge_bound)?;
     cluster.run_for(secs(60));
     check_held(cluster, &[own, kept])?;
@@ -327,7 +327,7 @@ fn late_start(cluster: &mut Stage) -> StepResult {
         "two groups grant the same token".to_owned()
     })?;
     cluster.run_for(secs(11));
-    let merge_bound = cluster.config().heal_interval * 2 + ANNOUNCE_BOUND;
+    let merge_bound = cluster.config().tuning.heal_interval * 2 + ANNOUNCE_BOUND;
     cluster.wait_until("all follow one leader", merge_bound, |cluster| {
         cluster.common_leader().is_some()
     })?;

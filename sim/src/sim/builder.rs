@@ -249,20 +249,23 @@ fn member_config(schedule: &Schedule, host: Host) -> Config {
 fn with_small_limits(config: Config) -> Config {
     config
         .max_message_size(SMALL_MESSAGE)
-        .window_bytes(SMALL_MESSAGE)
-        .window_messages(4_usize)
-        .message_queue_size(4_usize)
-        .send_queue_size(8_usize)
-        .outbox_bytes(4_096_usize)
-        .max_half_open(8_usize)
-        .max_dials(2_usize)
-        .max_candidates(8_usize)
-        .challenges_per_second(50_u32)
+        .tune(|tuning| {
+            tuning
+                .window_bytes(SMALL_MESSAGE)
+                .window_messages(4_usize)
+                .message_queue_size(4_usize)
+                .send_queue_size(8_usize)
+                .outbox_bytes(4_096_usize)
+                .max_half_open(8_usize)
+                .max_dials(2_usize)
+                .max_candidates(8_usize)
+                .challenges_per_second(50_u32)
+        })
         .max_waiters(8_u32)
         // A node that has been alone for a quarter of this timeout forgets its former members. The timeout is longer
         // than any drawn delay of a datagram (at most 50 s). Otherwise, a late datagram could bring a departed member
         // back.
-        .tombstone_timeout(Duration::from_secs(60))
+        .tune(|tuning| tuning.tombstone_timeout(Duration::from_secs(60)))
 }
 
 impl std::fmt::Debug for Builder {

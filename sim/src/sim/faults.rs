@@ -274,7 +274,7 @@ impl<A: App> Sim<A> {
                 let leave = self
                     .configs
                     .get(host.0)
-                    .map_or(Duration::ZERO, |c| c.leave_timeout);
+                    .map_or(Duration::ZERO, |c| c.tuning.leave_timeout);
                 let restart_at = self.world.now + leave + Duration::from_millis(100);
                 self.agenda.start(restart_at, host);
             }

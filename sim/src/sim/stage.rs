@@ -24,7 +24,9 @@ pub(crate) type StepResult<T = ()> = Result<T, String>;
 /// Returns the bound on replacing a leader without a quorum. It has to count as failed, hearsay about it has to expire,
 /// and the next leader has to announce itself.
 pub fn takeover_bound(config: &Config) -> Duration {
-    config.heartbeat_timeout * 2 + config.election_timeout * 4 + config.heartbeat_interval * 4
+    config.tuning.heartbeat_timeout * 2
+        + config.tuning.election_timeout * 4
+        + config.tuning.heartbeat_interval * 4
 }
 
 /// Stores the lock events of each process, with their true times.
@@ -398,7 +400,7 @@ impl<A: App> Stage<A> {
 
     /// Returns the bound on replacing a lost leader: four of the longest election timeouts.
     pub(crate) fn election_bound(&self) -> Duration {
-        self.config().election_timeout * 2 * 4
+        self.config().tuning.election_timeout * 2 * 4
     }
 
     /// Waits until all hosts have voters with seats in an open group, and all follow its leader.

@@ -21,7 +21,12 @@ pub async fn child<R: Runtime>() {
     // The child is stopped for longer than this. The timeout is long because the parent can be delayed
     // too, and must not count as failed.
     let timeout = Duration::from_secs(6);
-    let node = start::<R>(config().heartbeat_timeout(timeout).seed(seed)).await;
+    let node = start::<R>(
+        config()
+            .tune(|tuning| tuning.heartbeat_timeout(timeout))
+            .seed(seed),
+    )
+    .await;
     let mut events = node.events();
     println!("CHILD started {}", node.id());
     // Members that joined before the subscription.

@@ -232,8 +232,8 @@ mod tests {
             (3, Duration::from_secs(15))
         );
         assert!(config.allow_observers);
-        assert_eq!(config.refresh_interval, None);
-        assert_eq!(config.gossip_fanout, 4);
+        assert_eq!(config.tuning.refresh_interval, None);
+        assert_eq!(config.tuning.gossip_fanout, 4);
         assert!(matches!(config.security, Security::Insecure));
     }
 

@@ -25,9 +25,9 @@ fn validate_reports_all_faults_with_range() {
     let config = Config::new("host:0")
         .cluster_size(16)
         .surge(9)
-        .heartbeat_interval(Duration::ZERO)
+        .tune(|tuning| tuning.heartbeat_interval(Duration::ZERO))
         .metadata(alloc::vec![0; 513])
-        .window_bytes(5_usize)
+        .tune(|tuning| tuning.window_bytes(5_usize))
         .bind("nowhere".to_string());
     let error = config.validate().unwrap_err();
     let fields: Vec<_> = error.faults.iter().map(|f| f.field).collect();
@@ -54,11 +54,26 @@ fn validate_reports_all_faults_with_range() {
 
 #[test]
 fn contradictory_intervals_are_rejected() {
-    let config = valid().suspect_timeout(secs(5)).heartbeat_timeout(secs(3));
+    let config = valid().tune(|tuning| tuning.suspect_timeout(secs(5)).heartbeat_timeout(secs(3)));
     assert_eq!(config.validate().unwrap_err().faults[0].field, "suspect_timeout");
-    assert!(valid().suspect_timeout(ms(999)).validate().is_err());
-    assert!(valid().refresh_interval(Some(ms(1))).validate().is_err());
-    assert!(valid().refresh_interval(None).validate().is_ok());
+    assert!(
+        valid()
+            .tune(|tuning| tuning.suspect_timeout(ms(999)))
+            .validate()
+            .is_err()
+    );
+    assert!(
+        valid()
+            .tune(|tuning| tuning.refresh_interval(Some(ms(1))))
+            .validate()
+            .is_err()
+    );
+    assert!(
+        valid()
+            .tune(|tuning| tuning.refresh_interval(None))
+            .validate()
+            .is_ok()
+    );
 }
 
 #[test]
@@ -194,8 +209,8 @@ quickcheck! {
     }
 
     fn validate_never_panics(a: u64, b: u8, c: usize, d: u16) -> bool {
-        let config = Config::new("a")
-            .heartbeat_interval(Duration::from_nanos(a))
+        let config = Config::new("a").tune(|tuning| tuning
+            .heartbeat_interval(Duration::from_nanos(a)))
             .cluster_size(b)
             .surge(b)
             .max_message_size(c)

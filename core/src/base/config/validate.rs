@@ -164,54 +164,65 @@ impl Config {
     }
 
     fn check_timing(&self, faults: &mut Faults) {
-        let interval = self.heartbeat_interval;
+        let interval = self.tuning.heartbeat_interval;
         faults.range("heartbeat_interval", interval, ms(50), secs(10));
-        if self.suspect_timeout < interval.saturating_mul(2) || self.suspect_timeout >= self.heartbeat_timeout
+        if self.tuning.suspect_timeout < interval.saturating_mul(2)
+            || self.tuning.suspect_timeout >= self.tuning.heartbeat_timeout
         {
             let allowed = format!(
                 "at least twice heartbeat_interval ({interval:?}) and below heartbeat_timeout ({:?})",
-                self.heartbeat_timeout
+                self.tuning.heartbeat_timeout
             );
-            faults.add("suspect_timeout", self.suspect_timeout, allowed);
+            faults.add("suspect_timeout", self.tuning.suspect_timeout, allowed);
         }
-        faults.range("heartbeat_timeout", self.heartbeat_timeout, ms(150), secs(600));
-        faults.range("probe_timeout", self.probe_timeout, ms(10), interval.max(ms(10)));
-        faults.range("gossip_interval", self.gossip_interval, ms(20), secs(10));
-        faults.range("gossip_fanout", self.gossip_fanout, 1, 16);
-        if let Some(refresh) = self.refresh_interval {
+        faults.range(
+            "heartbeat_timeout",
+            self.tuning.heartbeat_timeout,
+            ms(150),
+            secs(600),
+        );
+        faults.range(
+            "probe_timeout",
+            self.tuning.probe_timeout,
+            ms(10),
+            interval.max(ms(10)),
+        );
+        faults.range("gossip_interval", self.tuning.gossip_interval, ms(20), secs(10));
+        faults.range("gossip_fanout", self.tuning.gossip_fanout, 1, 16);
+        if let Some(refresh) = self.tuning.refresh_interval {
             faults.range("refresh_interval", refresh, secs(1), Duration::from_secs(86_400));
         }
-        faults.range("heal_interval", self.heal_interval, ms(100), secs(600));
+        faults.range("heal_interval", self.tuning.heal_interval, ms(100), secs(600));
         faults.range(
             "tombstone_timeout",
-            self.tombstone_timeout,
+            self.tuning.tombstone_timeout,
             secs(20),
             secs(18 * 3600),
         );
-        if self.tombstone_timeout < self.heartbeat_timeout.saturating_mul(6) {
+        if self.tuning.tombstone_timeout < self.tuning.heartbeat_timeout.saturating_mul(6) {
             faults.add(
                 "tombstone_timeout",
-                self.tombstone_timeout,
+                self.tuning.tombstone_timeout,
                 "at least six times heartbeat_timeout",
             );
         }
-        faults.range("leave_timeout", self.leave_timeout, ms(0), secs(10));
+        faults.range("leave_timeout", self.tuning.leave_timeout, ms(0), secs(10));
         self.check_consensus(faults);
         faults.range("message_timeout", self.message_timeout, ms(10), secs(600));
     }
 
     fn check_consensus(&self, faults: &mut Faults) {
-        let heartbeat = self.consensus_heartbeat;
+        let heartbeat = self.tuning.consensus_heartbeat;
         faults.range("consensus_heartbeat", heartbeat, ms(5), secs(10));
         faults.range(
             "election_timeout",
-            self.election_timeout,
+            self.tuning.election_timeout,
             heartbeat.saturating_mul(4).min(secs(60)),
             secs(60),
         );
-        faults.range("bootstrap_delay", self.bootstrap_delay, ms(200), secs(60));
-        faults.range("bootstrap_wait", self.bootstrap_wait, ms(0), secs(60));
-        faults.range("leave_wait", self.leave_wait, ms(0), secs(600));
+        faults.range("bootstrap_delay", self.tuning.bootstrap_delay, ms(200), secs(60));
+        faults.range("bootstrap_wait", self.tuning.bootstrap_wait, ms(0), secs(60));
+        faults.range("leave_wait", self.tuning.leave_wait, ms(0), secs(600));
         self.check_locks(faults);
     }
 
@@ -227,23 +238,28 @@ impl Config {
 
     fn check_bounds(&self, faults: &mut Faults) {
         faults.range("max_message_size", self.max_message_size, 1, 16 << 20);
-        faults.range("message_queue_size", self.message_queue_size, 1, 1 << 16);
-        faults.range("window_messages", self.window_messages, 1, 1024);
+        faults.range("message_queue_size", self.tuning.message_queue_size, 1, 1 << 16);
+        faults.range("window_messages", self.tuning.window_messages, 1, 1024);
         faults.range(
             "window_bytes",
-            self.window_bytes,
+            self.tuning.window_bytes,
             self.max_message_size.min(16 << 20),
             64 << 20,
         );
-        faults.range("send_queue_size", self.send_queue_size, 1, 1 << 16);
-        faults.range("max_members", self.max_members, 2, 1 << 16);
-        faults.range("max_sessions", self.max_sessions, 64, 1 << 16);
-        faults.range("max_half_open", self.max_half_open, 8, 4096);
-        faults.range("max_dials", self.max_dials, 1, 1024);
-        faults.range("dials_per_second", self.dials_per_second, 1, 10_000);
-        faults.range("challenges_per_second", self.challenges_per_second, 1, 1_000_000);
-        faults.range("max_candidates", self.max_candidates, 8, 1 << 16);
-        faults.range("max_tombstones", self.max_tombstones, 16, 1 << 16);
-        faults.range("outbox_bytes", self.outbox_bytes, 4 << 10, 16 << 20);
+        faults.range("send_queue_size", self.tuning.send_queue_size, 1, 1 << 16);
+        faults.range("max_members", self.tuning.max_members, 2, 1 << 16);
+        faults.range("max_sessions", self.tuning.max_sessions, 64, 1 << 16);
+        faults.range("max_half_open", self.tuning.max_half_open, 8, 4096);
+        faults.range("max_dials", self.tuning.max_dials, 1, 1024);
+        faults.range("dials_per_second", self.tuning.dials_per_second, 1, 10_000);
+        faults.range(
+            "challenges_per_second",
+            self.tuning.challenges_per_second,
+            1,
+            1_000_000,
+        );
+        faults.range("max_candidates", self.tuning.max_candidates, 8, 1 << 16);
+        faults.range("max_tombstones", self.tuning.max_tombstones, 16, 1 << 16);
+        faults.range("outbox_bytes", self.tuning.outbox_bytes, 4 << 10, 16 << 20);
     }
 }

@@ -177,7 +177,7 @@ fn late_suspicion_is_extended_again_after_answer() {
         let contact = &mut m.table.get_mut(id).unwrap().contact;
         let number = u32::MAX / 2;
         contact.record_probe(cx.now, number);
-        assert!(contact.accept_echo(cx.now, number, cx.config.heartbeat_timeout));
+        assert!(contact.accept_echo(cx.now, number, cx.config.tuning.heartbeat_timeout));
         cx.now += secs(1);
         // The member has answered, but it has not received the suspicion yet.
         m.suspicion_due(cx, id, false);
@@ -215,7 +215,7 @@ fn late_echoes_cause_no_dial() {
     net.observer(2);
     for n in 0..3 {
         // A datagram takes 0.2 to 2.2 ms, so half of the echoes take longer than this.
-        net.config(n).probe_timeout = ms(2);
+        net.config(n).tuning.probe_timeout = ms(2);
     }
     net.form();
     let dials = net.dials;

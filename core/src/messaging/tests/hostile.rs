@@ -90,7 +90,7 @@ fn maximum_floor_harms_only_its_sender() {
 fn memory_stays_bounded_when_flood_is_unread() {
     let config = Config::default()
         .max_message_size(20_000_usize)
-        .window_bytes(30_000_usize);
+        .tune(|tuning| tuning.window_bytes(30_000_usize));
     let bound = 2 * 30_000 + 20_000;
     let (mut net, epoch) = victim(config);
     let mut rng = Rng::new(&[5; 32], Stream::Discovery);

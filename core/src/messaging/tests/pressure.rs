@@ -17,9 +17,7 @@ fn open_requests(net: &Net, at: usize) -> Vec<ReplyTo> {
 
 #[test]
 fn waiting_request_is_accepted_after_reply() {
-    let few = Config::default()
-        .send_queue_size(1_usize)
-        .window_messages(1_usize);
+    let few = Config::default().tune(|tuning| tuning.send_queue_size(1_usize).window_messages(1_usize));
     let mut net = pair(Config::default(), &few);
     for name in 0..3 {
         net.request(0, name, 1, named(name), LONG);
@@ -36,9 +34,7 @@ fn waiting_request_is_accepted_after_reply() {
 
 #[test]
 fn waiting_request_is_accepted_when_another_expires() {
-    let few = Config::default()
-        .send_queue_size(1_usize)
-        .window_messages(1_usize);
+    let few = Config::default().tune(|tuning| tuning.send_queue_size(1_usize).window_messages(1_usize));
     let mut net = pair(Config::default(), &few);
     for name in 0..2 {
         net.request(0, name, 1, named(name), Duration::from_secs(5));
@@ -50,9 +46,7 @@ fn waiting_request_is_accepted_when_another_expires() {
 
 #[test]
 fn waiting_messages_arrive_when_open_requests_are_ignored() {
-    let few = Config::default()
-        .send_queue_size(1_usize)
-        .window_messages(1_usize);
+    let few = Config::default().tune(|tuning| tuning.send_queue_size(1_usize).window_messages(1_usize));
     let mut net = pair(Config::default(), &few);
     for name in 0..3 {
         net.request(0, name, 1, named(name), LONG);
@@ -81,9 +75,7 @@ fn waiting_messages_arrive_when_open_requests_are_ignored() {
 
 #[test]
 fn messages_arrive_while_requests_are_open() {
-    let few = Config::default()
-        .send_queue_size(1_usize)
-        .window_messages(1_usize);
+    let few = Config::default().tune(|tuning| tuning.send_queue_size(1_usize).window_messages(1_usize));
     let mut net = pair(Config::default(), &few);
     for name in 0..2 {
         net.request(0, name, 1, named(name), LONG);
@@ -186,7 +178,7 @@ fn request_fails_when_reply_is_too_large() {
 
 #[test]
 fn sender_probes_for_room_after_message_expired() {
-    let config = Config::default().message_queue_size(1_usize);
+    let config = Config::default().tune(|tuning| tuning.message_queue_size(1_usize));
     let mut net = Net::with(2, config.clone(), 1);
     net.peers[1].consumes = false;
     net.send(0, 1, 1, named(1), LONG);
@@ -203,7 +195,11 @@ fn sender_probes_for_room_after_message_expired() {
 
 #[test]
 fn sender_probes_for_room_when_message_follows_later() {
-    let mut net = Net::with(2, Config::default().message_queue_size(1_usize), 1);
+    let mut net = Net::with(
+        2,
+        Config::default().tune(|tuning| tuning.message_queue_size(1_usize)),
+        1,
+    );
     net.peers[1].consumes = false;
     net.send(0, 1, 1, named(1), LONG);
     net.run(ms(100));
@@ -219,7 +215,11 @@ fn sender_probes_for_room_when_message_follows_later() {
 
 #[test]
 fn request_expires_while_queue_is_full() {
-    let mut net = Net::with(2, Config::default().message_queue_size(1_usize), 1);
+    let mut net = Net::with(
+        2,
+        Config::default().tune(|tuning| tuning.message_queue_size(1_usize)),
+        1,
+    );
     net.peers[1].consumes = false;
     net.send(0, 1, 1, named(1), LONG);
     net.request(0, 2, 1, named(2), ms(500));

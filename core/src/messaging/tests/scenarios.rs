@@ -161,7 +161,7 @@ fn retransmissions_are_limited_when_path_reorders() {
 
 #[test]
 fn channels_are_limited_to_max_members() {
-    let mut net = Net::with(4, Config::default().max_members(2_usize), 1);
+    let mut net = Net::with(4, Config::default().tune(|tuning| tuning.max_members(2_usize)), 1);
     let deadline = net.now + LONG;
     let targets = [id(1), id(2), id(3)];
     net.act(0, |m, cx| m.send(cx, SendId(1), &targets, Bytes::new(), deadline))
@@ -178,7 +178,11 @@ fn channels_are_limited_to_max_members() {
 
 #[test]
 fn expired_requests_leave_no_state() {
-    let mut net = Net::with(2, Config::default().send_queue_size(50_usize), 1);
+    let mut net = Net::with(
+        2,
+        Config::default().tune(|tuning| tuning.send_queue_size(50_usize)),
+        1,
+    );
     net.filter = Some(Box::new(|_, _, _| false));
     net.request(0, 0, 1, named(0), Duration::from_secs(600));
     for name in 1..2000 {
@@ -236,7 +240,11 @@ fn next_message_arrives_when_half_sent_one_expires() {
 
 #[test]
 fn slow_consumer_delays_only_its_own_messages() {
-    let mut net = Net::with(3, Config::default().message_queue_size(8_usize), 1);
+    let mut net = Net::with(
+        3,
+        Config::default().tune(|tuning| tuning.message_queue_size(8_usize)),
+        1,
+    );
     net.peers[1].consumes = false;
     for name in 0..100 {
         net.send(0, name, 1, named(name), Duration::from_secs(60));
@@ -260,7 +268,11 @@ fn slow_consumer_delays_only_its_own_messages() {
 
 #[test]
 fn sender_probes_when_report_of_room_is_lost() {
-    let mut net = Net::with(2, Config::default().message_queue_size(4_usize), 1);
+    let mut net = Net::with(
+        2,
+        Config::default().tune(|tuning| tuning.message_queue_size(4_usize)),
+        1,
+    );
     net.peers[1].consumes = false;
     for name in 0..20 {
         net.send(0, name, 1, named(name), Duration::from_secs(60));
@@ -279,7 +291,7 @@ fn sender_probes_when_report_of_room_is_lost() {
 fn window_sized_message_waits_for_empty_queue() {
     let config = Config::default()
         .max_message_size(50_000_usize)
-        .window_bytes(50_000_usize);
+        .tune(|tuning| tuning.window_bytes(50_000_usize));
     let mut net = Net::with(2, config, 1);
     net.peers[1].consumes = false;
     net.send(0, 0, 1, pattern(100, 0), Duration::from_secs(60));
@@ -322,7 +334,11 @@ fn requests_run_once_when_receiver_loses_state() {
 
 #[test]
 fn unsent_messages_are_sent_in_next_epoch() {
-    let mut net = Net::with(2, Config::default().window_messages(1_usize), 1);
+    let mut net = Net::with(
+        2,
+        Config::default().tune(|tuning| tuning.window_messages(1_usize)),
+        1,
+    );
     net.send(0, 0, 1, named(0), LONG);
     net.run(ms(10));
     net.act(1, |m, cx| m.member_left(cx, id(0), LeaveReason::Failed));
@@ -367,7 +383,7 @@ fn reply_is_sent_again_when_caller_lost_channel() {
 
 #[test]
 fn newest_absent_member_replaces_oldest_when_full() {
-    let mut net = Net::with(2, Config::default().max_members(2_usize), 1);
+    let mut net = Net::with(2, Config::default().tune(|tuning| tuning.max_members(2_usize)), 1);
     for dead in 100..110 {
         net.act(0, |m, cx| m.member_left(cx, id(dead), LeaveReason::Failed));
     }
@@ -465,7 +481,11 @@ fn request_is_dropped_when_read_after_deadline() {
 
 #[test]
 fn replies_beyond_limit_are_reported_lost() {
-    let mut net = Net::with(2, Config::default().message_queue_size(1000_usize), 1);
+    let mut net = Net::with(
+        2,
+        Config::default().tune(|tuning| tuning.message_queue_size(1000_usize)),
+        1,
+    );
     net.peers[0].echoes = true;
     let lost = 700;
     for name in 0..(REPLY_MESSAGES + lost) as u64 {
@@ -497,7 +517,11 @@ fn replies_beyond_limit_are_reported_lost() {
 
 #[test]
 fn cancelled_command_has_no_outcome() {
-    let mut net = Net::with(2, Config::default().window_messages(2_usize), 1);
+    let mut net = Net::with(
+        2,
+        Config::default().tune(|tuning| tuning.window_messages(2_usize)),
+        1,
+    );
     for name in 0..4 {
         net.request(0, name, 1, named(name), LONG);
         net.send(0, name, 1, named(name), LONG);
@@ -518,7 +542,11 @@ fn cancelled_command_has_no_outcome() {
 
 #[test]
 fn full_queue_is_error_only_for_single_target() {
-    let mut net = Net::with(3, Config::default().send_queue_size(5_usize), 1);
+    let mut net = Net::with(
+        3,
+        Config::default().tune(|tuning| tuning.send_queue_size(5_usize)),
+        1,
+    );
     let deadline = net.now + LONG;
     for name in 0..5 {
         net.send(0, name, 1, named(name), LONG);
@@ -597,7 +625,7 @@ fn small_requests_share_datagrams() {
 /// replies belong to their requests. Returns whether every message that was reported as delivered has arrived.
 fn bad_link(seed: u64, lose_channels: bool) -> bool {
     let mut rng = Rng::new(&[seed as u8; 32], Stream::Discovery);
-    let config = Config::default().message_queue_size(1 + rng.below(50) as usize);
+    let config = Config::default().tune(|tuning| tuning.message_queue_size(1 + rng.below(50) as usize));
     let mut net = Net::with(2, config, seed);
     net.loss_permille = rng.below(400);
     net.repeat_permille = rng.below(300);

@@ -5,17 +5,23 @@ use crate::base::{Usage, UsageRow};
 
 fn small() -> Config {
     config()
-        .max_members(4_usize)
-        .max_tombstones(16_usize)
-        .max_dials(1_usize)
-        .max_candidates(8_usize)
-        .max_half_open(8_usize)
+        .tune(|tuning| {
+            tuning
+                .max_members(4_usize)
+                .max_tombstones(16_usize)
+                .max_dials(1_usize)
+                .max_candidates(8_usize)
+                .max_half_open(8_usize)
+        })
         .max_message_size(2048_usize)
-        .window_bytes(4096_usize)
-        .window_messages(4_usize)
-        .message_queue_size(4_usize)
-        .send_queue_size(4_usize)
-        .outbox_bytes(4096_usize)
+        .tune(|tuning| {
+            tuning
+                .window_bytes(4096_usize)
+                .window_messages(4_usize)
+                .message_queue_size(4_usize)
+                .send_queue_size(4_usize)
+                .outbox_bytes(4096_usize)
+        })
 }
 
 /// Overloads a small cluster, in which one node never reads its messages and others crash and restart. Returns the

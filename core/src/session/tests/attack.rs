@@ -168,7 +168,10 @@ fn challenge_is_refused_from_other_address_or_late() {
 
 #[test]
 fn handshake_flood_leaves_no_state() {
-    let mut net = Net::new([base(), base().challenges_per_second(1000_u32)]);
+    let mut net = Net::new([
+        base(),
+        base().tune(|tuning| tuning.challenges_per_second(1000_u32)),
+    ]);
     net.dial(A, B);
     let mut hello = Vec::new();
     net.sides[A].sessions.poll_transmit(&mut hello).unwrap();
@@ -210,7 +213,7 @@ fn reports_of_unknown_keys_and_sessions_are_bounded() {
 
 #[test]
 fn half_open_sessions_are_bounded_and_expire() {
-    let mut configs = vec![base().max_half_open(8_usize)];
+    let mut configs = vec![base().tune(|tuning| tuning.max_half_open(8_usize))];
     configs.extend((0..20).map(|_| base()));
     let mut net = Net::new(configs);
     // All sealed datagrams are lost, so the sessions stay half-open.

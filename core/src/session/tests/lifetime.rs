@@ -171,7 +171,7 @@ fn answers_leave_from_address_that_received() {
         let session = net.sides[B].sessions.begin(a, &mut buf).unwrap();
         let answer = net.sides[B].sessions.finish(now, session, &mut buf);
         assert_eq!(answer, Some(Path { local, ..path }));
-        now += net.sides[B].config.suspect_timeout;
+        now += net.sides[B].config.tuning.suspect_timeout;
     }
 }
 
@@ -211,7 +211,7 @@ fn close_ends_session_on_both_sides() {
 
 #[test]
 fn least_recently_used_session_is_evicted_when_full() {
-    let mut configs = vec![base().max_sessions(8_usize)];
+    let mut configs = vec![base().tune(|tuning| tuning.max_sessions(8_usize))];
     configs.extend((0..9).map(|_| base()));
     let mut net = Net::new(configs);
     for other in 1..=8 {

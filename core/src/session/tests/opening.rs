@@ -189,10 +189,12 @@ fn dial_to_own_address_is_detected() {
 
 #[test]
 fn dials_are_bounded_in_number_and_rate() {
-    let mut net = Net::new([base()
-        .max_dials(4_usize)
-        .max_candidates(8_usize)
-        .dials_per_second(20_u32)]);
+    let mut net = Net::new([base().tune(|tuning| {
+        tuning
+            .max_dials(4_usize)
+            .max_candidates(8_usize)
+            .dials_per_second(20_u32)
+    })]);
     net.delivery = Box::new(|_, _| 0);
     let now = net.now;
     for n in 1..=14 {

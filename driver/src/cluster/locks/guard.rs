@@ -119,7 +119,7 @@ impl LockGuard {
     pub async fn downgrade(&self) -> Result<(), LockError> {
         self.call(|slot| Command::Lock(LockCommand::Downgrade(self.hold.0.id(), slot)))
             .await?;
-        self.check().map_err(|_| LockError::UnknownId)
+        self.check().map(drop).map_err(|_| LockError::UnknownId)
     }
 
     async fn call(

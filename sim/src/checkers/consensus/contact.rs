@@ -17,7 +17,7 @@ const SLACK: Duration = Duration::from_millis(500);
 
 /// Returns the time without answers from a quorum after which no replica may lead or begin an election.
 fn contact_timeout(config: &Config) -> Duration {
-    config.election_timeout * 2 + SLACK
+    config.tuning.election_timeout * 2 + SLACK
 }
 
 /// Returns the number of other seats from which `node` has opened a datagram since then.
@@ -184,7 +184,7 @@ pub(super) fn check_candidate(
 /// Otherwise, the group could not recover when its other members return.
 pub(super) fn check_abandoned(world: &World, truth: &Truth, node: NodeIndex) -> Result<(), String> {
     let config = &world.process(node).config;
-    let since = world.now() - config.heartbeat_timeout - SLACK;
+    let since = world.now() - config.tuning.heartbeat_timeout - SLACK;
     let voters = world.processes().filter(|&(other, process)| {
         let votes = process.member && process.config.role == Role::Voter;
         votes && other != node && truth.path(other, node).opened_at >= since
@@ -203,7 +203,7 @@ pub(super) fn check_abandoned(world: &World, truth: &Truth, node: NodeIndex) -> 
 
 /// Checks that the first group of a process has all seats filled, or that the process has waited for more voters.
 pub(super) fn check_wait(config: &Config, uptime: Duration, filled: usize) -> Result<(), String> {
-    let wait = config.bootstrap_delay + config.bootstrap_wait;
+    let wait = config.tuning.bootstrap_delay + config.tuning.bootstrap_wait;
     let is_full = filled >= usize::from(config.cluster_size);
     ensure(is_full || uptime >= wait, || {
         format!(
@@ -263,13 +263,13 @@ pub(super) fn check_successor(
         return Ok(());
     };
     let config = &world.process(node).config;
-    let since = world.now() - config.election_timeout * 3;
+    let since = world.now() - config.tuning.election_timeout * 3;
     let knows = |index: NodeIndex| {
         let entry = truth.member_entry(index, leader);
         entry.is_some_and(|entry| entry.left && !entry.present && entry.until <= since)
     };
     // Another voter that has just ended, or cannot be reached, may be the expected successor.
-    let before = since - config.heartbeat_timeout;
+    let before = since - config.tuning.heartbeat_timeout;
     let is_ready = |(index, process): (NodeIndex, &Process)| {
         let ended = process.ended.is_some_and(|at| at < before);
         let is_other = process.member && process.config.role == Role::Voter && index != leader;

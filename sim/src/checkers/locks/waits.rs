@@ -57,7 +57,7 @@ impl Locks {
         answering: usize,
         needed: usize,
     ) -> Result<(), String> {
-        let since = world.now() - 2 * world.process(node).config.heartbeat_timeout;
+        let since = world.now() - 2 * world.process(node).config.tuning.heartbeat_timeout;
         let truth = self.truth.borrow();
         let voters = world
             .processes()

@@ -46,7 +46,7 @@ impl Membership {
                     )
                 })?;
             }
-            if calm >= process.config.heartbeat_timeout * REST / 2 {
+            if calm >= process.config.tuning.heartbeat_timeout * REST / 2 {
                 for member in node.members() {
                     check_details(world, index, &member)?;
                 }
@@ -284,7 +284,7 @@ fn check_details(world: &World, node: NodeIndex, member: &Member) -> Result<(), 
 
 /// Returns the maximum time for which an undisturbed process may list a member that has ended.
 fn detection_bound(config: &Config, listed: usize, partners: bool) -> Duration {
-    let (interval, timeout) = (config.heartbeat_interval, config.heartbeat_timeout);
+    let (interval, timeout) = (config.tuning.heartbeat_interval, config.tuning.heartbeat_timeout);
     // An echo in transit may extend the deadline by one timeout, and late timers by another one.
     let direct = timeout * 4 + interval * 2;
     if partners {
@@ -292,8 +292,8 @@ fn detection_bound(config: &Config, listed: usize, partners: bool) -> Duration {
     }
     let listed = u32::try_from(listed).unwrap_or(u32::MAX / 64);
     let rounds = interval * (listed / 3 + 1) * 4;
-    let probes = (interval + config.probe_timeout) * 9 * 2;
+    let probes = (interval + config.tuning.probe_timeout) * 9 * 2;
     let spread = interval * (listed + 2).ilog2().saturating_add(1);
     // A suspicion lasts for up to twice its minimum, and three times that with bad health. Late timers double it.
-    direct + rounds + probes + config.suspect_timeout.max(spread) * 6 * 2
+    direct + rounds + probes + config.tuning.suspect_timeout.max(spread) * 6 * 2
 }

@@ -192,7 +192,7 @@ fn failure_after_contact(intervals: u32) -> Result<(), String> {
             checkers.observe(&sim, &sim_event);
         }
         received.number += 1;
-        sim.run_for(sim.world().process(A).config.heartbeat_interval);
+        sim.run_for(sim.world().process(A).config.tuning.heartbeat_interval);
     }
     let event = &Event::MemberLeft {
         member: member(&sim),

@@ -68,7 +68,7 @@ pub(super) fn rows() -> Vec<Trial> {
 
 /// Returns a multiple of `heartbeat_timeout`, as the bound for detecting failures.
 fn heartbeat_timeouts(count: u32) -> Duration {
-    config().heartbeat_timeout * count
+    config().tuning.heartbeat_timeout * count
 }
 
 fn recovery_bound() -> Duration {

@@ -12,23 +12,23 @@ pub(super) const RESTART_WITHIN: Duration = Duration::from_secs(1);
 
 /// Returns the bound on electing a leader: ten of the longest election timeouts.
 pub(super) fn election_bound() -> Duration {
-    config().election_timeout * 2 * 10
+    config().tuning.election_timeout * 2 * 10
 }
 
 /// Returns the bound on creating and opening a group, including the time in which voters find each other.
 pub(super) fn bootstrap_bound() -> Duration {
     let config = config();
-    recovery_bound() + config.bootstrap_delay + config.bootstrap_wait + lease(config.max_ttl)
+    recovery_bound() + config.tuning.bootstrap_delay + config.tuning.bootstrap_wait + lease(config.max_ttl)
 }
 
 /// Returns the bound on replacing a group that has lost its quorum.
 pub(super) fn new_group_bound() -> Duration {
-    config().max_ttl + config().heartbeat_timeout * 2 + bootstrap_bound()
+    config().max_ttl + config().tuning.heartbeat_timeout * 2 + bootstrap_bound()
 }
 
 /// Returns the bound on one step of a rolling update: the old process waits for its replacement, then leaves.
 fn update_step_bound() -> Duration {
-    config().leave_wait + config().leave_timeout + recovery_bound()
+    config().tuning.leave_wait + config().tuning.leave_timeout + recovery_bound()
 }
 
 pub(super) fn rows() -> Vec<Trial> {
@@ -159,7 +159,7 @@ fn time_to_recovery(
         // A new key each time, so that no earlier lock delays the grant.
         let request = LockRequest::new(format!("at {:?}", stage.now()));
         let Ok(id) = stage.request_lock(requester, request) else {
-            stage.run_for(config().consensus_heartbeat);
+            stage.run_for(config().tuning.consensus_heartbeat);
             continue;
         };
         let left = end.saturating_since(stage.now());
@@ -362,7 +362,7 @@ fn await_bootstrap(stage: &mut Stage, size: usize, cut_off: usize) -> Result<Nod
     for &other in others.iter().take(cut_off) {
         stage.cut_one_way(candidate, other);
     }
-    let one_heartbeat = config().consensus_heartbeat;
+    let one_heartbeat = config().tuning.consensus_heartbeat;
     stage.wait_until("the candidate leads", one_heartbeat, |stage| {
         stage.leaders().any(|leader| leader == candidate)
     })?;

@@ -39,7 +39,7 @@ pub(super) fn rows() -> Vec<Trial> {
     );
     row(
         "cold start of 3 to first grant, without a quorum".into(),
-        super::recovery_bound() + config().bootstrap_delay + config().election_timeout * 2,
+        super::recovery_bound() + config().tuning.bootstrap_delay + config().tuning.election_timeout * 2,
         cold_start_without_quorum,
         default_ttl,
     );
