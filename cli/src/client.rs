@@ -48,6 +48,9 @@ impl fmt::Display for Problem {
 
 impl core::error::Error for Problem {}
 
+/// Maximum wait for an answer that is no stream. It is longer than the `message_timeout` of all presets.
+const ANSWER: core::time::Duration = core::time::Duration::from_secs(15);
+
 /// Finds the agent for each request, so that a command survives its restart.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Client {
@@ -92,7 +95,11 @@ impl Client {
 
     /// Sends a request without a body, and reads the whole answer.
     pub(crate) async fn read(&self, method: Method, path: &str) -> anyhow::Result<Bytes> {
-        read(self.send(method, path, Bytes::new()).await?).await
+        let answer = async { read(self.send(method, path, Bytes::new()).await?).await };
+        let answer = tokio::time::timeout(ANSWER, answer).await.ok();
+        answer.with_context(|| {
+            format!("the agent has not answered within {ANSWER:?}: check whether it is paused")
+        })?
     }
 
     /// Reads a JSON value.

@@ -133,6 +133,7 @@ async fn members(view: &View) -> anyhow::Result<()> {
 
 async fn events(view: &View) -> anyhow::Result<()> {
     let mut lines = view.client.lines("/v1/events").await?;
+    crate::output::note(format_args!("quorate: waits for events"));
     while let Some(line) = lines.next_line().await? {
         if view.json {
             io::stdout().write_all(&line)?;

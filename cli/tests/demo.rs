@@ -78,13 +78,13 @@ fn lines(text: &str) -> impl Iterator<Item = String> {
 fn invalid_arguments_are_reported() {
     let output = quorate(&["bench", "messages", "--nodes", "99"]);
     let errors = String::from_utf8_lossy(&output.stderr);
-    assert_eq!(output.status.code(), Some(2));
+    assert_eq!(output.status.code(), Some(64));
     assert!(
         errors.contains("--nodes") && errors.contains("from 2 to 15"),
         "{errors}"
     );
     assert!(output.stdout.is_empty());
-    assert_eq!(quorate(&["bench"]).status.code(), Some(2));
-    assert_eq!(quorate(&["frobnicate"]).status.code(), Some(2));
+    assert_eq!(quorate(&["bench"]).status.code(), Some(64));
+    assert_eq!(quorate(&["frobnicate"]).status.code(), Some(64));
     assert!(String::from_utf8_lossy(&quorate(&["--version"]).stdout).starts_with("quorate "));
 }

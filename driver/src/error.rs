@@ -148,6 +148,7 @@ pub enum NotHeld {
 
 /// Work under a lock was not done, or not completed in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum WithLockError {
     /// The lock was not acquired. The work was not started.
     #[error(transparent)]
@@ -160,6 +161,7 @@ pub enum WithLockError {
 
 /// A run of a planned job was not done, or is not recorded. Another replica can do it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum OnceError<E> {
     /// The lock of the job was not acquired. The work was not started.
     #[error(transparent)]
@@ -173,6 +175,27 @@ pub enum OnceError<E> {
     /// The work is complete, but the group has not recorded it in time. Another replica may do it again.
     #[error("the work is done, but the cluster may not have recorded it: another replica may do it again")]
     NotRecorded,
+}
+
+impl WithLockError {
+    /// Returns the minimum time after which a retry makes sense. `None` if the same call would fail again, or if the
+    /// work has begun: only the application knows whether it may run twice.
+    pub fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::NotAcquired(error) => error.retry_after(),
+            Self::Lost(_) => None,
+        }
+    }
+}
+
+impl<E> OnceError<E> {
+    /// Returns the minimum time after which a retry makes sense, as [`WithLockError::retry_after`] does.
+    pub fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::NotAcquired(error) => error.retry_after(),
+            Self::Lost(_) | Self::Failed(_) | Self::NotRecorded => None,
+        }
+    }
 }
 
 /// The driver stopped without a call that requested it.
@@ -393,5 +416,15 @@ mod tests {
         assert_eq!(no_quorum.retry_after(), Some(Duration::ZERO));
         // The peer may have processed the request.
         assert_eq!(RequestError::from(DeliveryError::Timeout).retry_after(), None);
+    }
+
+    #[test]
+    fn work_is_retried_only_when_it_has_not_begun() {
+        let (refused, lost) = (AcquireError::Refused(LockError::NotOpen), LostReason::Expired);
+        let second = Some(Duration::from_secs(1));
+        assert_eq!(WithLockError::from(refused).retry_after(), second);
+        assert_eq!(OnceError::<()>::from(refused).retry_after(), second);
+        assert_eq!(WithLockError::Lost(lost).retry_after(), None);
+        assert_eq!(OnceError::<()>::Lost(lost).retry_after(), None);
     }
 }

@@ -108,7 +108,7 @@ impl Api {
     {
         let (head, body) = request.into_parts();
         let path = head.uri.path();
-        let is_get = head.method == Method::GET;
+        let is_get = matches!(head.method, Method::GET | Method::HEAD);
         match path {
             "/livez" if is_get => return node::live(&self.cluster).await,
             "/readyz" if is_get => return node::ready(&self.cluster).await,
@@ -152,7 +152,11 @@ impl Api {
             "/v1/locks" | "/v1/status" | "/v1/members" | "/v1/events" if !is_get => {
                 Err(Problem::method("GET"))
             }
-            "/v1/locks" => locks::list(&self.cluster, query.text("prefix")?.unwrap_or_default()).await,
+            "/v1/locks" => {
+                let [prefix, after] =
+                    [query.text("prefix")?, query.text("after")?].map(Option::unwrap_or_default);
+                locks::list(&self.cluster, locks::Keys { prefix, after }).await
+            }
             "/v1/status" => node::status(&self.cluster).await,
             "/v1/members" => node::members(&self.cluster).await,
             "/v1/events" => Ok(node::events(&self.cluster)),

@@ -127,6 +127,9 @@ struct Row<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     left_ms: Option<u32>,
     revoked: bool,
+    /// Place in the queue, from 1 on. Only in the answer about one lock.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    position: Option<usize>,
     /// Values of a repeated name are joined by commas, as in headers of HTTP.
     metadata: BTreeMap<&'a str, String>,
 }
@@ -154,39 +157,39 @@ impl<'a> Row<'a> {
             age_ms: row.age_ms,
             left_ms: row.left_ms,
             revoked: row.revoked,
+            position: None,
             metadata,
         }
     }
-
-    fn all(rows: &'a [LockRow], nodes: &Nodes) -> Vec<Self> {
-        rows.iter().map(|row| Self::new(row, nodes)).collect()
-    }
 }
 
-/// Returns one line for each holder and each waiter whose key begins with `prefix`.
+/// The keys that begin with `prefix` and are greater than `after`.
+pub(crate) struct Keys {
+    pub(crate) prefix: String,
+    pub(crate) after: String,
+}
+
+/// Returns one line for each holder and each waiter of these keys.
 ///
 /// A list of 20,000 locks takes about 2,000 round trips to the leader. So it is a stream, which the client reads at its
 /// own pace, and never in memory as a whole.
-pub(crate) async fn list(cluster: &Cluster, prefix: String) -> Result<Response<Body>, Problem> {
-    let filter = match prefix.as_str() {
+pub(crate) async fn list(cluster: &Cluster, keys: Keys) -> Result<Response<Body>, Problem> {
+    let filter = match keys.prefix.as_str() {
         "" => LockFilter::new(),
         prefix => LockFilter::new().key(&format!("{prefix}*")),
     };
     let mut pages = cluster.locks(filter);
     let nodes = Nodes::new(cluster).await?;
     // The first page shows whether the group answers at all.
-    let first = next_page(&mut pages, &nodes, &prefix, cluster).await?;
-    let rest = stream::unfold(
-        Some((pages, nodes, prefix, cluster.clone())),
-        |state| async move {
-            let (mut pages, nodes, prefix, cluster) = state?;
-            match next_page(&mut pages, &nodes, &prefix, &cluster).await {
-                Ok(page) => Some((page?, Some((pages, nodes, prefix, cluster)))),
-                // The status line was sent already, so the error is the last line.
-                Err(problem) => Some((body::line(&problem), None)),
-            }
-        },
-    );
+    let first = next_page(&mut pages, &nodes, &keys, cluster).await?;
+    let rest = stream::unfold(Some((pages, nodes, keys, cluster.clone())), |state| async move {
+        let (mut pages, nodes, keys, cluster) = state?;
+        match next_page(&mut pages, &nodes, &keys, &cluster).await {
+            Ok(page) => Some((page?, Some((pages, nodes, keys, cluster)))),
+            // The status line was sent already, so the error is the last line.
+            Err(problem) => Some((body::line(&problem), None)),
+        }
+    });
     Ok(body::lines(stream::iter(first).chain(rest)))
 }
 
@@ -194,7 +197,7 @@ pub(crate) async fn list(cluster: &Cluster, prefix: String) -> Result<Response<B
 async fn next_page(
     pages: &mut LockPages,
     nodes: &Nodes,
-    prefix: &str,
+    keys: &Keys,
     cluster: &Cluster,
 ) -> Result<Option<Bytes>, Problem> {
     let Some(page) = pages.next().await else {
@@ -202,7 +205,9 @@ async fn next_page(
     };
     let rows = page.map_err(|error| Problem::of_query(&error, cluster))?;
     // A prefix can contain `*` and `?`, which the filter treats as wildcards.
-    let rows = rows.iter().filter(|row| row.key.starts_with(prefix));
+    let rows = rows
+        .iter()
+        .filter(|row| row.key.starts_with(&keys.prefix) && *row.key > *keys.after);
     let lines = rows.flat_map(|row| body::line(&Row::new(row, nodes)));
     Ok(Some(lines.collect()))
 }
@@ -217,10 +222,14 @@ struct Info<'a> {
 
 impl<'a> Info<'a> {
     fn new(key: &'a str, info: &'a LockInfo, nodes: &Nodes) -> Self {
+        let waiter = |(position, row)| Row {
+            position: Some(position),
+            ..Row::new(row, nodes)
+        };
         Self {
             key,
-            holders: Row::all(&info.holders, nodes),
-            waiters: Row::all(&info.waiters, nodes),
+            holders: info.holders.iter().map(|row| Row::new(row, nodes)).collect(),
+            waiters: (1..).zip(&info.waiters).map(waiter).collect(),
         }
     }
 }

@@ -171,6 +171,15 @@ fn examine_port(report: &mut Report, config: &Config, agent: Option<&Status>) {
         // The settings have reported it.
         return;
     };
+    if let Some(agent) = agent.filter(|agent| agent.local_addr.port() != addr.port()) {
+        report.good(
+            "port",
+            format!(
+                "the running agent has other settings, and uses UDP {}",
+                agent.local_addr
+            ),
+        );
+    }
     match Udp::bind(addr) {
         Ok(socket) => report.good("port", format!("UDP {} is free", socket.local_addr())),
         Err(error) if error.kind() != ErrorKind::AddrInUse => {

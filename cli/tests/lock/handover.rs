@@ -128,6 +128,10 @@ fn hand_over(cluster: &mut Cluster, end: impl FnOnce(&mut Cluster, &Child, &str)
     wait_until("the first command writes", || lines().lines().count() > 10);
     let next = start_next(cluster, &new);
     let group = lines().lines().next().expect("it has written").to_owned();
+    assert!(
+        !new.exists(),
+        "the first command has lost its lock before the fault"
+    );
     end(cluster, &first, &group);
     wait_for(next);
     // Anything that still runs would write in this time.
@@ -296,7 +300,7 @@ fn next_command_never_overlaps_the_one_before() {
         "", "last write", "next write", "gap"
     );
     for (cause, (last, next)) in rows {
-        let at = |time: u64| (time - start) / 1000;
+        let at = |time: u64| time.saturating_sub(start) / 1000;
         println!(
             "{cause:<40} {:>9} ms {:>9} ms {:>7} ms",
             at(last),

@@ -46,7 +46,17 @@ struct Stream {
 
 impl Stream {
     fn new(agent: &Agent, args: &[&str]) -> Self {
-        let mut child = ask(agent, args).stdout(Stdio::piped()).spawn().expect("it runs");
+        let mut child = ask(agent, args)
+            .stdout(Stdio::piped())
+            .stderr(Stdio::piped())
+            .spawn()
+            .expect("it runs");
+        if args[0] == "events" {
+            // The command reports that it has subscribed.
+            BufReader::new(child.stderr.as_mut().expect("piped"))
+                .lines()
+                .next();
+        }
         let output = BufReader::new(child.stdout.take().expect("piped")).lines();
         let (sender, lines) = mpsc::channel();
         thread::spawn(move || {

@@ -48,6 +48,15 @@ fn agent_holds_1000_locks_and_refuses_waiter_1025() {
         status(&mut request(&agent, "held/999")),
         "HTTP/1.1 429 Too Many Requests"
     );
+    let get = |path| agent.request("GET", path, "");
+    assert!(get("/v1/locks/held/0").contains("\"position\":100,"));
+    assert_eq!(
+        get("/v1/locks?prefix=held/99&after=held/997")
+            .matches("\"key\"")
+            .count(),
+        2
+    );
+    assert!(agent.request("HEAD", "/livez", "").starts_with("HTTP/1.1 200"));
     drop((held, waiting));
     crate::agent::wait_until("all locks are free", || {
         agent.request("GET", "/v1/status", "").contains("\"own_held\":0,")

@@ -22,7 +22,7 @@ def expect(text: str) -> None:
     global output
     end = time.monotonic() + TIMEOUT
     while text not in output:
-        if not select.select([terminal], [], [], end - time.monotonic())[0]:
+        if not select.select([terminal], [], [], max(0, end - time.monotonic()))[0]:
             sys.exit(f"no {text!r} in {output!r}")
         output += os.read(terminal, 4096).decode(errors="replace")
     output = output.split(text, 1)[1]

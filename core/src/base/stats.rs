@@ -136,12 +136,14 @@ macro_rules! stats {
                 let fields = [$(Metric {
                     name: stringify!($name),
                     unit: stringify!($unit),
+                    help: concat!($($doc),+).trim_ascii(),
                     reason: None,
                     value: stats!(@value $kind, self.$name),
                 },)+];
                 let drops = DropReason::ALL.iter().map(|&reason| Metric {
                     name: "drops",
                     unit: "drops",
+                    help: "Datagrams, frames and records that were dropped, by reason.",
                     reason: Some(reason),
                     value: MetricValue::Counter(self.dropped(reason)),
                 });
@@ -188,7 +190,7 @@ stats! {
     groups_bootstrapped: Counter in groups,
     /// Groups that this node abandoned.
     groups_abandoned: Counter in groups,
-    /// Other groups that this node met; see [`Event::ConflictDetected`](crate::Event::ConflictDetected).
+    /// Other groups that this node met. Each is also an event, `ConflictDetected`.
     conflicts: Counter in groups,
     /// Locks that were granted to this node.
     locks_granted: Counter in locks,
@@ -233,6 +235,8 @@ pub struct Metric<'a> {
     pub name: &'static str,
     /// Unit of the value, for example `bytes`.
     pub unit: &'static str,
+    /// Meaning of the value, in one line.
+    pub help: &'static str,
     /// Reason of the drops that are counted. `None` for all other values.
     pub reason: Option<DropReason>,
     /// The value.
@@ -243,6 +247,16 @@ pub struct Metric<'a> {
 impl fmt::Display for Metric<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let name = self.name;
+        // All drops are one family, which has one header.
+        if self.reason.is_none_or(|reason| reason == DropReason::ALL[0]) {
+            let (suffix, kind) = match self.value {
+                MetricValue::Counter(_) => ("_total", "counter"),
+                MetricValue::Gauge(_) => ("", "gauge"),
+                MetricValue::Histogram(_) => ("_seconds", "histogram"),
+            };
+            writeln!(f, "# HELP quorate_{name}{suffix} {}", self.help)?;
+            writeln!(f, "# TYPE quorate_{name}{suffix} {kind}")?;
+        }
         match (self.value, self.reason) {
             (MetricValue::Counter(count), Some(reason)) => {
                 write!(f, "quorate_{name}_total{{reason=\"{}\"}} {count}", reason.name())
@@ -363,6 +377,9 @@ mod tests {
         for line in [
             "quorate_bytes_sent_total 7",
             "quorate_members 2",
+            "# HELP quorate_members Number of other members.",
+            "# TYPE quorate_drops_total counter",
+            "# TYPE quorate_round_trips_seconds histogram",
             "quorate_drops_total{reason=\"Replayed\"} 1",
             "quorate_round_trips_seconds_bucket{le=\"0.0025\"} 0",
             "quorate_round_trips_seconds_bucket{le=\"0.005\"} 1",

@@ -437,7 +437,7 @@ pub enum ConsensusProblem {
     InProgress,
     /// Too few seats of the group answer. The health of a node also reports this if too few voters are members.
     #[error(
-        "too few voters answer for a quorum ({answering} of {needed}): start the others, or repair the network between them"
+        "too few voters answer for a quorum ({answering}, and {needed} are needed): start the others, or repair the network between them"
     )]
     NoQuorum {
         /// Number of seats that answered lately, this node included.

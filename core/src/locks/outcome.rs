@@ -112,7 +112,7 @@ pub enum LockError {
     #[error("the group does not grant locks yet: leases of an earlier group may still be valid")]
     NotOpen,
     /// Too few voters are present to grant a lock.
-    #[error("no quorum: too few voters answer ({answering} of {needed})")]
+    #[error("no quorum: too few voters answer ({answering}, and {needed} are needed)")]
     NoQuorum {
         /// Number of voters that answer, this node included.
         answering: usize,

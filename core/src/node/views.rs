@@ -90,7 +90,9 @@ impl Node {
             return None;
         }
         let undecided = || self.group.status(now, &self.config).problem.map(NotReady::from);
-        if self.has_quorum && self.discovery.is_ready() {
+        // A node with a group has found the others before, so its seeds are not the problem.
+        let has_group = self.group.locks().raft().group().is_some();
+        if (self.has_quorum || has_group) && self.discovery.is_ready() {
             return undecided();
         }
         seed_problem.or_else(undecided)

@@ -89,6 +89,17 @@ pub enum LeaseState {
     Ended(NotHeld),
 }
 
+impl fmt::Display for LeaseState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Held { .. } => f.write_str("the lock is held"),
+            Self::AtRisk { .. } => f.write_str("the lock is at risk: its renewals are not answered"),
+            Self::Stopping { reason, .. } => write!(f, "the holder has to stop: {reason}"),
+            Self::Ended(end) => write!(f, "{end}"),
+        }
+    }
+}
+
 impl Lease {
     pub(crate) fn new(id: LockId, key: LockKey, token: u64, ttl: Duration, shared: Arc<Shared>) -> Self {
         let state = State {
