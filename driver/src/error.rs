@@ -148,7 +148,6 @@ pub enum NotHeld {
 
 /// Work under a lock was not done, or not completed in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum WithLockError {
     /// The lock was not acquired. The work was not started.
     #[error(transparent)]
@@ -161,7 +160,6 @@ pub enum WithLockError {
 
 /// A run of a planned job was not done, or is not recorded. Another replica can do it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum OnceError<E> {
     /// The lock of the job was not acquired. The work was not started.
     #[error(transparent)]

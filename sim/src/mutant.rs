@@ -13,7 +13,9 @@ std::thread_local! {
 /// Returns whether the bug with this name is planted on this thread.
 #[inline]
 pub fn mutant(name: &str) -> bool {
-    PLANTED.get().is_some_and(|planted| planted == name)
+    // Unit tests of the core know nothing of deliberate bugs, so `plant` names one in their environment.
+    let is_named = || std::env::var_os("QUORATE_MUTANT").is_some_and(|named| named == name);
+    PLANTED.get().is_some_and(|planted| planted == name) || (cfg!(test) && is_named())
 }
 
 /// Plants a bug on this thread, or none, until the guard is dropped. Then the previous state is restored.

@@ -147,7 +147,13 @@ impl Locks {
     ///
     /// The driver has already processed all earlier events of the node. Otherwise an earlier renewal could extend the
     /// lease again.
-    fn set_ttl(&mut self, node: &mut Node, now: Instant, id: LockId, ttl: Duration) -> Result<(), LockError> {
+    pub(super) fn set_ttl(
+        &mut self,
+        node: &mut Node,
+        now: Instant,
+        id: LockId,
+        ttl: Duration,
+    ) -> Result<(), LockError> {
         let until = node.set_lock_ttl(now, id, ttl)?;
         if let Some(Entry::Held { lease, stop_at, .. }) = self.entries.get_mut(&id)
             && let Some(stop) = lease.set_ttl(now, ttl, until)

@@ -53,6 +53,8 @@ pub(crate) struct Mutant {
     pub(crate) scenario: Option<String>,
     /// The frame type with which `hostile` shows it.
     pub(crate) hostile: Option<String>,
+    /// The unit test of the core that fails with it, if no simulation is made for it.
+    pub(crate) test: Option<String>,
     #[serde(default, rename = "edit")]
     edits: Vec<Edit>,
 }
@@ -123,11 +125,8 @@ pub(crate) fn run_in_copy() -> anyhow::Result<Option<ExitCode>> {
         "quorate-sim: building the copy with deliberate bugs in {}",
         copy.display()
     );
-    let cargo = env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
-    let built = Command::new(cargo)
+    let built = cargo(&copy)
         .args(["build", "--release", "--quiet", "--package", "quorate-sim"])
-        .current_dir(&copy)
-        .env_remove("CARGO_TARGET_DIR")
         .status()
         .context("cannot start cargo")?;
     anyhow::ensure!(built.success(), "the copy with deliberate bugs does not compile");
@@ -136,6 +135,40 @@ pub(crate) fn run_in_copy() -> anyhow::Result<Option<ExitCode>> {
         .status()?;
     let code = status.code().and_then(|code| u8::try_from(code).ok());
     Ok(Some(code.map_or(ExitCode::FAILURE, ExitCode::from)))
+}
+
+/// Returns whether a unit test of the core passes, and fails with the bug. Only for the program of the copy.
+pub(crate) fn fails_test(test: &str, bug: &str) -> anyhow::Result<bool> {
+    let run = |bug| {
+        let mut cargo = cargo(Path::new(env!("CARGO_MANIFEST_DIR")));
+        cargo.args([
+            "test",
+            "--package",
+            "quorate-core",
+            "--lib",
+            "--all-features",
+            test,
+        ]);
+        // Without optimisation, the tests compile several times faster.
+        cargo.args(["--config", "profile.dev.package.quorate-core.opt-level=0"]);
+        cargo
+            .env("QUORATE_MUTANT", bug)
+            .output()
+            .context("cannot start cargo")
+    };
+    let plain = run("")?;
+    anyhow::ensure!(
+        plain.status.success(),
+        "the test {test} fails without a bug:\n{}",
+        String::from_utf8_lossy(&plain.stderr)
+    );
+    Ok(!run(bug)?.status.success())
+}
+
+fn cargo(dir: &Path) -> Command {
+    let mut cargo = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo.current_dir(dir).env_remove("CARGO_TARGET_DIR");
+    cargo
 }
 
 /// Writes the copy, and returns its path. Files that have not changed stay untouched, so that cargo does not compile

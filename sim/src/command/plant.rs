@@ -3,7 +3,7 @@
 use super::Verdict;
 use super::args::{self, DrawArgs, Seeds};
 use super::batch::{in_order, interrupted, stop_on_interrupt};
-use super::mutants::Mutant;
+use super::mutants::{self, Mutant};
 use super::output::{Progress, json_line};
 use super::simulate::{simulate, simulate_with};
 use super::violation::repro_of_seed;
@@ -30,7 +30,7 @@ struct Row {
     /// Median number of seeds until the bug was detected, including the last one. A repetition that did not detect
     /// it counts with the whole budget.
     seeds: u64,
-    /// The command that detected it: `run`, or else `explore`, `scenario` or `hostile`.
+    /// The command that detected it: `run`, or else `explore`, `scenario`, `hostile` or `test`.
     by: Option<&'static str>,
     /// First violation found.
     what: Option<String>,
@@ -74,7 +74,7 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
             && let Some((by, repro, what)) = aimed_search(bug)?
         {
             (row.caught, row.by, row.what) = (true, Some(by), Some(what));
-            row.repro = Some(format!("quorate-sim {by} {repro}"));
+            row.repro = Some(format!("quorate-sim {repro}"));
         }
         if !args.json {
             progress.clear();
@@ -108,27 +108,30 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
     Ok(verdict)
 }
 
-/// Runs the search that is made for a rare bug. Returns its command, the arguments of that, and the violation.
+/// Runs the search that is made for a rare bug. Returns its kind, the arguments that repeat it, and the violation.
 fn aimed_search(bug: &'static Mutant) -> anyhow::Result<Option<(&'static str, String, String)>> {
     let name = &*bug.name;
     let (by, repro, what) = if let Some(scenario) = &bug.scenario {
         (
             "scenario",
-            format!("{scenario} --plant {name}"),
+            format!("scenario {scenario} --plant {name}"),
             scenario::detect(scenario, name)?,
         )
     } else if let Some(frame) = &bug.hostile {
         (
             "hostile",
-            format!("--frame {frame} --plant {name}"),
+            format!("hostile --frame {frame} --plant {name}"),
             hostile::detect(frame, name)?,
         )
+    } else if let Some(test) = &bug.test {
+        let what = mutants::fails_test(test, name)?.then(|| format!("the unit test {test} fails"));
+        ("test", format!("plant {name} --budget 1"), what)
     } else {
         let _planted = plant(Some(name));
         let report = config_for(name).map(|config| explore(&config.with(name), interrupted));
         (
             "explore",
-            format!("--break {name}"),
+            format!("explore --break {name}"),
             report.and_then(|report| report.violation),
         )
     };

@@ -53,12 +53,18 @@ impl Counter {
             self.group = self.raft.group();
             self.value = self.raft.bootstrap().map_or(0, |bootstrap| bootstrap.token_base);
         }
+        let before = self.raft.applied();
         while let Some(entry) = self.raft.poll_committed() {
             let step = entry.data.filter(|_| entry.open).and_then(u64::decode);
             self.value = self.value.saturating_add(step.unwrap_or(0));
         }
-        self.raft.compact(1, |buf| self.value.put(buf));
-        self.raft.raise_floor(self.value);
+        if self.raft.applied() > before {
+            self.raft.compact(1, |buf| self.value.put(buf));
+        }
+        if self.value > 0 {
+            // The group may have counted further than this replica knows.
+            self.raft.raise_floor(self.value.saturating_add(100));
+        }
     }
 }
 
