@@ -99,7 +99,7 @@ impl Schedule {
             observers,
             cluster_size: draw_cluster_size(seed, hosts - observers, options.beyond),
             surge: 0,
-            max_ttl: draw_max_ttl(seed),
+            max_ttl: draw_max_ttl(seed, options.beyond),
             allow_observers: Random::new(seed, "allow_observers", 0).one_in(2),
             fast: Random::new(seed, "fast", 0).one_in(2),
             small: Random::new(seed, "small", 0).one_in(4),
@@ -236,9 +236,10 @@ fn draw_cluster_size(seed: u64, voters: usize, beyond: bool) -> u8 {
 }
 
 /// Draws mostly short leases. A new group waits as long before it opens, and that should not take most of the run.
-fn draw_max_ttl(seed: u64) -> Duration {
+/// With `beyond`, long ones are more frequent, so that groups meet during a grace.
+fn draw_max_ttl(seed: u64, beyond: bool) -> Duration {
     let mut random = Random::new(seed, "max_ttl", 0);
-    match random.one_in(12) {
+    match random.one_in(if beyond { 3 } else { 12 }) {
         true => Duration::from_secs(30),
         false => random.scaled_millis(1_000, 10_000),
     }

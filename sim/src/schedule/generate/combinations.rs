@@ -198,7 +198,7 @@ pub(super) fn draw_initial_split(run: &Schedule) -> Vec<Fault> {
         return Vec::new();
     }
     let left = draw_side(&mut random, run);
-    let restarts = random.one_in(3);
+    let restarts = run.max_ttl >= Duration::from_secs(30);
     let duration = random.scaled_millis(3_000, 30_000) + Duration::from_secs(if restarts { 40 } else { 0 });
     let duration = duration.min(run.chaos);
     let mut faults = vec![Fault {
