@@ -418,6 +418,48 @@ mod tests {
         assert_eq!(learner.locks.raft().group(), leader.locks.raft().group());
     }
 
+    const NOW: Instant = Instant::from_millis(10_000);
+
+    /// Returns a leader, and a voter without a group that has received its announcement.
+    fn leader_and_newcomer(config: &Config) -> (Group, Group) {
+        let [mut leader, mut newcomer] = [1, 2].map(|name| {
+            Group::new(
+                NodeId::from_bytes([name; 16]),
+                config,
+                &[0; 32],
+                Instant::ZERO,
+                WallTime::default(),
+            )
+        });
+        for now in [Instant::from_millis(5_000), NOW] {
+            with_context(config, now, |cx| run_timers(&mut leader, cx));
+        }
+        newcomer.cluster.ready = true;
+        with_context(config, NOW, |cx| {
+            newcomer.peer_up(cx, leader.locks.raft().id().node, crate::Role::Voter);
+            newcomer.on_announcement(cx, leader.announcement(NOW, config));
+        });
+        (leader, newcomer)
+    }
+
+    #[test]
+    fn voter_joins_no_bootstrap_while_leader_is_known() {
+        let config = Config::default().cluster_size(1);
+        let (_, newcomer) = leader_and_newcomer(&config);
+        assert!(!newcomer.is_fresh(NOW, &config));
+        assert!(newcomer.is_fresh(NOW + window(&config), &config));
+    }
+
+    #[test]
+    fn learner_stops_calling_when_leader_is_silent() {
+        let config = Config::default().cluster_size(1);
+        let (mut leader, mut learner) = leader_and_newcomer(&config);
+        join(NOW, &mut leader, &mut learner);
+        with_context(&config, NOW, |cx| learner.handle_changes(cx));
+        assert!(learner.leader_for_calls(NOW, &config).is_some());
+        assert_eq!(learner.leader_for_calls(NOW + 2 * window(&config), &config), None);
+    }
+
     /// Each announcement arrives just before the recipient sends its own. So the age hardly grows.
     #[test]
     fn sighting_expires_although_others_repeat_it() {

@@ -541,3 +541,18 @@ fn refused_join_is_retransmitted_after_false_failure() {
         assert!(has_rejoined(0, 1) && has_rejoined(1, 0), "seed {seed}");
     }
 }
+
+#[test]
+fn moved_node_adopts_address_that_live_members_see() {
+    let mut net = Net::new(3, 1);
+    net.form();
+    // This member saw the old address. It is silent, but has not failed yet.
+    net.crash(2);
+    net.run(secs(2));
+    let (witness, addr) = (net.id(1), SocketAddr::from(([10, 9, 9, 9], 5000)));
+    net.with(0, |m, cx| {
+        m.peers.get_mut(&witness).unwrap().observed = Some(addr);
+        m.check_addr(cx);
+        assert_eq!(m.addr, Some(addr));
+    });
+}

@@ -265,6 +265,9 @@ pub(crate) struct Plant {
     /// Give up on a bug after this many seeds (1 to 1,000,000).
     #[arg(long, value_name = "SEEDS", default_value = "200", value_parser = ranged::<u32>(1, 1_000_000))]
     pub(crate) budget: u32,
+    /// Skip the random runs for each bug that has a search, a scenario or a test of its own.
+    #[arg(long)]
+    pub(crate) quick: bool,
     /// Begin with this seed.
     #[arg(long, value_name = "SEED", default_value = "0")]
     pub(crate) first: u32,

@@ -55,7 +55,16 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
             ..args.draw.clone()
         };
         let mut catches = Vec::new();
-        for repetition in 0..args.repetitions {
+        let is_aimed = [&bug.scenario, &bug.hostile, &bug.test]
+            .iter()
+            .any(|way| way.is_some())
+            || config_for(&bug.name).is_some();
+        let repetitions = if args.quick && is_aimed {
+            0
+        } else {
+            args.repetitions
+        };
+        for repetition in 0..repetitions {
             let note = format!(
                 "{}, repetition {} of {}",
                 bug.name,
@@ -125,7 +134,7 @@ fn aimed_search(bug: &'static Mutant) -> anyhow::Result<Option<(&'static str, St
         )
     } else if let Some(test) = &bug.test {
         let what = mutants::fails_test(test, name)?.then(|| format!("the unit test {test} fails"));
-        ("test", format!("plant {name} --budget 1"), what)
+        ("test", format!("plant {name} --quick"), what)
     } else {
         let _planted = plant(Some(name));
         let report = config_for(name).map(|config| explore(&config.with(name), interrupted));
@@ -185,7 +194,7 @@ fn row(args: &args::Plant, draw: &DrawArgs, bug: &'static Mutant, catches: &[Opt
     Row {
         name: &bug.name,
         by: first.map(|_| "run"),
-        caught: found().count() == catches.len(),
+        caught: first.is_some() && found().count() == catches.len(),
         seeds: seeds.get(seeds.len() / 2).copied().unwrap_or_default(),
         what: first.map(|caught| format!("{}: {}", caught.violation.source, caught.violation.message)),
         repro: first.map(|caught| repro_of_seed(caught.seed, draw, Some(&bug.name))),

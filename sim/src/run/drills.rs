@@ -29,11 +29,6 @@ pub(super) fn run(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {
         return;
     };
     let is_complete = followers.len() + 1 == usize::from(config.cluster_size);
-    // After a rotation, `config` has an old key.
-    let has_key = schedule
-        .faults
-        .iter()
-        .all(|fault| fault.kind != FaultKind::Rotate);
     match schedule.seed % 16 {
         _ if config.cluster_size == 0 => {
             let host = sim.world().process(leader).host;
@@ -44,7 +39,7 @@ pub(super) fn run(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {
         2 | 10 if !schedule.small => fill_receiver(sim, config, leader, follower),
         4 | 12 if is_complete => downgrade(sim, leader, follower),
         5 | 6 | 13 | 14 if is_complete => depose_leaders(sim, config, leader, follower),
-        3 | 7 if has_key && !schedule.small => join_crowd(sim, config, leader),
+        3 if !schedule.small => join_crowd(sim, config, leader),
         _ => return,
     }
     sim.heal();
@@ -176,7 +171,7 @@ fn fill_receiver(sim: &mut Sim<Users>, config: &Config, sender: NodeIndex, recei
 
 /// Starts many observers, and one more when they know each other. The checkers compare its list when it is ready.
 fn join_crowd(sim: &mut Sim<Users>, config: &Config, seed: NodeIndex) {
-    let mut observer = config.clone().role(Role::Observer).surge(0);
+    let mut observer = sim.config_of(seed).clone().role(Role::Observer).surge(0);
     observer.seeds = vec![sim.addr(seed).to_string()];
     let mut crowd = Vec::new();
     for count in [CROWD, 1] {

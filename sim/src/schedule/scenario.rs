@@ -59,6 +59,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "nat-rebind",
     "addresses-swapped",
     "moved-unseen",
+    "groups-meet-in-grace",
     "dns-dead-from-start",
     "dns-empty-after-split",
     "dns-in-all-its-moods",

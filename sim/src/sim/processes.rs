@@ -66,6 +66,11 @@ impl<A: App> Sim<A> {
         self.start_on(host)
     }
 
+    /// Returns the config, with its keys, of the next process on the host of this one.
+    pub(crate) fn config_of(&self, index: NodeIndex) -> &Config {
+        &self.configs[self.world.process(index).host.0]
+    }
+
     /// Adds a host without a process.
     pub(super) fn add_host(&mut self, config: Config) -> Host {
         let host = Host(self.world.hosts.len());
