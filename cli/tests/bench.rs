@@ -124,7 +124,7 @@ fn locks_are_measured_within_one_process() {
 #[test]
 fn recovery_is_measured_on_both_runtimes() {
     let names = ["leader_killed", "leader_stopped", "holder_killed"];
-    for runtime in ["tokio", "smol"] {
+    let measure = |runtime: &str| {
         let mut args = vec!["bench", "locks", "--repeats", "2", "--json", "--runtime", runtime];
         args.extend(names.iter().flat_map(|&name| ["--case", name]));
         let lines = lines(&args);
@@ -140,7 +140,12 @@ fn recovery_is_measured_on_both_runtimes() {
             );
         }
         assert_eq!(number(&cases[2], "ttl_ms"), 1000.0);
-    }
+    };
+    // Both mostly wait.
+    std::thread::scope(|scope| {
+        scope.spawn(|| measure("tokio"));
+        measure("smol");
+    });
 }
 
 #[test]

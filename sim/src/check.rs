@@ -62,7 +62,10 @@ pub fn check<R: Outcome>(test: impl Fn(u64) -> R) {
         env::var("SIM_SEED").ok().as_deref(),
         env::var("SIM_SEEDS").ok().as_deref(),
     );
-    let seeds = seeds.unwrap_or_else(|error| panic!("{error}"));
+    check_seeds(seeds.unwrap_or_else(|error| panic!("{error}")), test);
+}
+
+fn check_seeds<R: Outcome>(seeds: RangeInclusive<u64>, test: impl Fn(u64) -> R) {
     for seed in seeds {
         let run = || match catch_unwind(AssertUnwindSafe(|| test(seed).failure())) {
             Ok(failure) => failure,

@@ -335,7 +335,9 @@ fn list_errors<A: App>(sim: &Sim<A>) -> Vec<String> {
 fn check_users(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {
     check_operations(sim, config);
     bulk::check(sim, config, schedule);
-    drills::run(sim, config, schedule);
+    if schedule.drill {
+        drills::run(sim, schedule);
+    }
 }
 
 /// Every member sends a message and a request to every other one, and requests locks. All of this must succeed.

@@ -180,7 +180,10 @@ fn scenario(log: &Log) {
             .is_some_and(|loss| loss.fields.contains_key("reason"))
     );
     let problems = log.find(&node, "the group cannot decide");
-    assert!(problems[0].fields["problem"].contains("(1 of 2)"), "{problems:?}");
+    assert!(
+        problems[0].fields["problem"].contains("(1, and 2 are needed)"),
+        "{problems:?}"
+    );
     log.only(
         &node,
         Level::WARN,

@@ -137,7 +137,10 @@ impl Runtime for Simulated {
     }
 
     fn test<F: Future<Output = ()>>(scenario: impl Fn() -> F) {
-        for seed in 0..8 {
+        let seeds = std::env::var("SIM_SEEDS")
+            .ok()
+            .and_then(|count| count.parse().ok());
+        for seed in 0..seeds.unwrap_or(u64::MAX).clamp(1, 8) {
             let _guard = PrintSeedOnPanic(seed);
             // The same key in every process. Otherwise a seed would not repeat the same run.
             crate::SCENARIO.set(1);

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 /// Number of scenarios that run at the same time. They mostly wait, so it can be higher than the number
 /// of processors.
-const MAX_PARALLEL: usize = 8;
+const MAX_PARALLEL: usize = 12;
 
 /// A scenario for one runtime.
 #[derive(Clone, Copy, Debug)]

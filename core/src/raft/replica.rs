@@ -290,7 +290,7 @@ impl Replica {
         self.state.as_ref().is_some_and(|state| state.gate == Some(true))
     }
 
-    /// Returns whether so many entries wait for a quorum that the application should propose only urgent ones.
+    /// Returns whether too many entries wait for a quorum. The application should then propose only urgent ones.
     pub fn is_full(&self) -> bool {
         self.last().index - self.applied() >= self.rules.max_uncommitted()
     }

@@ -27,7 +27,7 @@ fn the_first_failure_stops_the_test_and_says_how_to_repeat_it() {
             _ => Ok(()),
         }
     };
-    let payload = catch_unwind(AssertUnwindSafe(|| check(test))).unwrap_err();
+    let payload = catch_unwind(AssertUnwindSafe(|| check_seeds(0..=9, test))).unwrap_err();
     let message = payload.downcast_ref::<String>().unwrap();
     assert!(message.contains("seed 0x3: three is too many"), "{message}");
     let name = "check::tests::the_first_failure_stops_the_test_and_says_how_to_repeat_it";
@@ -41,7 +41,7 @@ fn the_first_failure_stops_the_test_and_says_how_to_repeat_it() {
 #[test]
 fn panic_is_reported_with_its_message() {
     let test = |seed: u64| assert!(seed < 2, "{seed} is not below two");
-    let payload = catch_unwind(AssertUnwindSafe(|| check(test))).unwrap_err();
+    let payload = catch_unwind(AssertUnwindSafe(|| check_seeds(0..=9, test))).unwrap_err();
     let message = payload.downcast_ref::<String>().unwrap();
     assert!(
         message.contains("2 is not below two") && message.contains("SIM_SEED=0x2"),

@@ -110,6 +110,7 @@ mod tests {
     use quorate_sim::Draw;
 
     #[test]
+    #[ignore = "takes long: .ci/run runs it"]
     fn program_finds_no_violation() {
         let mut checked = 0;
         for seed in 0..6 {

@@ -20,7 +20,7 @@ const LEADERS: u32 = 20;
 const CROWD: usize = 32;
 
 /// Runs the drill of this seed, if it has one that suits the cluster.
-pub(super) fn run(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {
+pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule) {
     let voters = sim.apps().map(|(index, _)| index);
     let voters = voters.filter(|&index| sim.node_of(index).replica().group().is_some());
     let (leaders, followers): (Vec<_>, Vec<_>) =
@@ -28,6 +28,7 @@ pub(super) fn run(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {
     let (&[leader], &[follower, _, ..], []) = (&leaders[..], &followers[..], sim.violations()) else {
         return;
     };
+    let config = &sim.config_of(leader).clone();
     let is_complete = followers.len() + 1 == usize::from(config.cluster_size);
     match schedule.seed % 16 {
         _ if config.cluster_size == 0 => {
@@ -171,7 +172,7 @@ fn fill_receiver(sim: &mut Sim<Users>, config: &Config, sender: NodeIndex, recei
 
 /// Starts many observers, and one more when they know each other. The checkers compare its list when it is ready.
 fn join_crowd(sim: &mut Sim<Users>, config: &Config, seed: NodeIndex) {
-    let mut observer = sim.config_of(seed).clone().role(Role::Observer).surge(0);
+    let mut observer = config.clone().role(Role::Observer).surge(0);
     observer.seeds = vec![sim.addr(seed).to_string()];
     let mut crowd = Vec::new();
     for count in [CROWD, 1] {

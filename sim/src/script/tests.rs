@@ -2,6 +2,7 @@ use super::*;
 use std::collections::BTreeSet;
 
 #[test]
+#[ignore = "takes long: .ci/run runs it"]
 fn scripts_pass_with_reproducible_traces() {
     for script in all() {
         let report = script.run(true);

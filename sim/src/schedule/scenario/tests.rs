@@ -15,7 +15,8 @@ fn scenarios_are_valid_and_described() {
         );
         assert_eq!(find(name).as_ref(), Some(&scenario));
         assert_eq!(schedule.faults.is_empty(), name == "calm");
-        assert!(
+        assert_eq!(
+            name != "groups-meet-in-grace",
             schedule.cluster_size == 0
                 || usize::from(schedule.cluster_size) == schedule.hosts - schedule.observers,
             "{name} has as many seats as voters"

@@ -90,7 +90,7 @@ fn candidate_is_reported_when_it_had_no_prevotes() {
 
 #[test]
 #[ignore = "needs deliberate bugs: docs/simulator.md"]
-fn departed_leader_is_reported_when_nobody_takes_over() {
+fn departed_leader_is_reported_when_no_voter_takes_over() {
     for planted in [None, Some("departed-leader-awaited")] {
         let _planted = crate::plant(planted);
         let schedule = Schedule::calm(7, 3);
@@ -180,6 +180,7 @@ locks 267
 5s +25s burst-loss from=* to=* permille=650 burst=32";
 
 #[test]
+#[ignore = "takes long: .ci/run runs it"]
 fn replica_may_answer_and_join_another_group_without_quorum() {
     // About one seed in fifteen shows it. The search begins with one that did.
     let seed_found = (21..221).find(|&seed| {
