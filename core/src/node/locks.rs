@@ -69,8 +69,8 @@ impl Node {
     /// Releases all units of a held lock but one, so an exclusive holder becomes a reader. The token and the lease stay,
     /// and no writer gets the lock in between. The holder must have finished its writes before this call.
     ///
-    /// [`LockEvent::Downgraded`] follows with the returned id. [`LockEvent::Failed`] follows instead if there is no answer
-    /// within `message_timeout`. The downgrade may still take effect then.
+    /// [`LockEvent::Downgraded`] follows with the returned id. [`LockEvent::Failed`] follows instead if there is no
+    /// answer within `message_timeout`. The downgrade may still take effect then.
     ///
     /// # Errors
     /// Nothing is requested then. [`LockError::UnknownId`] if this node does not hold the lock, and the errors of

@@ -437,7 +437,7 @@ impl GroupState {
 
     /// Replaces applied entries by a snapshot when the log is too long.
     ///
-    /// `limit` is its maximum length. Entries that are not applied have to stay. So a snapshot must cover enough entries,
+    /// `limit` is its maximum length. Unapplied entries have to stay. So a snapshot must cover enough entries,
     /// otherwise the next one would be due at once. Some of these entries are kept, up to half of the maximum length,
     /// for followers that lack them. While a peer catches up, the log is not compacted: the peer would need the next
     /// snapshot before it has received the current one.
