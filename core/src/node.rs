@@ -325,7 +325,7 @@ impl Node {
             });
         self.settle(now);
         // This needs no timer of its own: a node that is not ready always has other timers.
-        if now >= self.explain_at {
+        if now >= self.explain_at && self.state != State::Left {
             self.explain_at = now + EXPLAIN_INTERVAL;
             self.events.extend(self.not_ready(now).map(Event::NotReady));
         }

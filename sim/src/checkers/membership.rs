@@ -512,7 +512,14 @@ impl Membership {
         let all_received_goodbye = || {
             truth.node(node).members.iter().all(|(&other, listed)| {
                 if listed.present {
-                    listed.since + handshake_time < since && truth.received_goodbye(world, node, other, since)
+                    // No datagram is lost if the goodbye goes to an old address, or waits for a session. But it is late.
+                    let due = since + replacement_time + config.tuning.probe_timeout / 2;
+                    let is_late = truth
+                        .member_entry(other, node)
+                        .is_some_and(|entry| entry.left && entry.until > due);
+                    !is_late
+                        && listed.since + handshake_time < since
+                        && truth.received_goodbye(world, node, other, since)
                 } else {
                     // The process may have waited for the answer of a member that departed meanwhile.
                     listed.until < since

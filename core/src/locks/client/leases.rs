@@ -107,7 +107,9 @@ impl Client {
         for token in others {
             self.change(token, |held| {
                 (held.group, held.moved) = (group, true);
-                held.renew_at = held.end_reason.map_or(now, |_| held.renew_at);
+                if held.end_reason.is_none_or(|reason| reason == LostReason::Revoked) {
+                    held.renew_at = now;
+                }
             });
         }
     }

@@ -21,6 +21,9 @@ use queues::Queues;
 /// Time after which other groups know that a group is open.
 const NEWS: Duration = Duration::from_secs(20);
 
+/// Half of the shortest lease.
+const SLOW_COMMIT: Duration = Duration::from_millis(500);
+
 /// Settings of a group, as its creator has them. All members must agree on them.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::checkers) struct Rules {
@@ -148,6 +151,8 @@ pub(in crate::checkers) struct Ledger {
     pub(in crate::checkers) last_grant: Instant,
     /// The locks after the last committed entry, and every lease that was ever granted, by token.
     table: Table,
+    /// When an entry was last committed more than [`SLOW_COMMIT`] after it was appended.
+    pub(in crate::checkers) last_slow_commit: Option<Instant>,
     leases: BTreeMap<u64, Lease>,
     /// When the holders or waiters of each lock last changed.
     changed: BTreeMap<Key, Instant>,
@@ -187,6 +192,7 @@ impl Ledger {
         })?;
         Ok(Self {
             table: Table::new(bootstrap.token_base),
+            last_slow_commit: None,
             group,
             bootstrap: bootstrap.clone(),
             rules,
@@ -468,6 +474,9 @@ impl Ledger {
             }
         }
         self.newest_entry = self.newest_entry.max(appended);
+        if at.now - appended > SLOW_COMMIT {
+            self.last_slow_commit = Some(at.now);
+        }
         if self.first_commit.is_none_or(|(newest, _)| newest < term) {
             self.first_commit = Some((term, at.now));
         }

@@ -171,7 +171,11 @@ impl Locks {
             other.is_some_and(|other| truth.in_contact_since(world, leader, other, since))
         };
         let seats = replica.seats().into_iter().flat_map(|seats| seats.iter());
+        // After a slow commit, the request of a new waiter is too old to count a lease from. The grant then has to wait
+        // for its first keepalive.
+        let was_slow = ledger.and_then(|ledger| ledger.last_slow_commit) >= Some(since);
         process.leaving.is_none()
+            && !was_slow
             && elected.is_some_and(|elected| elected < since)
             && in_contact(&waiter)
             && seats.filter(in_contact).count() >= replica.rules().quorum()

@@ -131,3 +131,17 @@ fn release_is_resent_until_next_group_acknowledges() {
     assert!(!sends_release(&mut client, 5000));
     assert_eq!(client.poll_timeout(), None);
 }
+
+/// The holder may still work, and the next group may have granted the lock to another one.
+#[test]
+fn revoked_lock_is_checked_at_once_by_next_group() {
+    let (mut client, _) = holder();
+    client.may_move = true;
+    handle_reply_of(&mut client, 500, group(), &LockReply::Stop { tokens: vec![101] });
+    client.set_leader(at(1000), Some((next_group(), replica_id(2))));
+    let (sent_at, tokens) = (at(1000).as_nanos(), vec![101]);
+    assert_eq!(
+        timeout(&mut client, 1000).calls,
+        [LockCall::Renew { sent_at, tokens }]
+    );
+}
