@@ -64,7 +64,7 @@ impl Group {
         if self.leaving.as_ref().is_none_or(|leaving| leaving.done) {
             return;
         }
-        // **SAFETY (belief ends first)** LEAVE frees all locks of this node at once, so their holders stop first.
+        // **SAFETY (local lease ends first)** LEAVE frees all locks of this node at once, so their holders stop first.
         // Until then a leader stays in office: it grants the released locks to the next waiters faster than a
         // successor could.
         let holds = self.client.is_holder();

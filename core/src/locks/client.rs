@@ -135,7 +135,7 @@ impl Client {
 
     /// Releases a lock, or cancels a request, a query or a watch.
     ///
-    /// **SAFETY (belief ends first)** The local lease ends before the first release is sent.
+    /// **SAFETY (local lease ends first)** The local lease ends before the first release is sent.
     pub fn release(&mut self, now: Instant, id: LockId, out: &mut Actions) -> Result<(), LockError> {
         if let Some(token) = self.token_of(id) {
             let held = self.end_local_lease(token);

@@ -195,18 +195,8 @@ impl Process {
                 self.last_leader = Some((group, term));
                 for call in self.run_client(now, action, (group, to), &mut effects) {
                     self.locks.record_call();
-                    let (from, message) = (self.id(), LockMessage::Call(call));
-                    self.route(
-                        now,
-                        Envelope {
-                            group,
-                            from,
-                            to,
-                            message,
-                        },
-                        &mut actions,
-                        &mut effects,
-                    );
+                    let envelope = self.envelope(group, to, LockMessage::Call(call));
+                    self.route(now, envelope, &mut actions, &mut effects);
                 }
             }
             (Action::Due, _) => self.locks.handle_timeout(clock, &mut actions),
@@ -238,21 +228,20 @@ impl Process {
             });
             effects.grants.extend(grant);
             let group = self.raft().group().expect("only a group replies");
-            let (from, message) = (self.id(), LockMessage::Reply(reply));
-            self.route(
-                now,
-                Envelope {
-                    group,
-                    from,
-                    to,
-                    message,
-                },
-                &mut actions,
-                &mut effects,
-            );
+            let envelope = self.envelope(group, to, LockMessage::Reply(reply));
+            self.route(now, envelope, &mut actions, &mut effects);
         }
         effects.sends.extend(actions.sends.into_iter().map(Frame::Raft));
         effects
+    }
+
+    fn envelope(&self, group: GroupId, to: ReplicaId, message: LockMessage) -> Envelope<LockMessage> {
+        Envelope {
+            group,
+            from: self.id(),
+            to,
+            message,
+        }
     }
 
     /// Handles a lock message for this process, or sends it to another one.

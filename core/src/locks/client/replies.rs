@@ -181,7 +181,7 @@ impl Client {
                 revoked_in == group && token <= highest && is_older
             });
         if is_revoked {
-            // **SAFETY (belief ends first)** This client has, or may have, released the lock. So another replica may
+            // **SAFETY (local lease ends first)** This client has, or may have, released the lock. So another replica may
             // hold it.
             self.release_token(now, token, self.key_of(request));
             return self.renumber(now, &[request]);
