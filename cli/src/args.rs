@@ -4,6 +4,19 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use clap_complete::Shell;
 use core::fmt::Display;
 use core::str::FromStr;
+use std::ffi::OsString;
+
+/// Returns the arguments of this process, with `bench --against` expanded to `bench locks --against`.
+pub(crate) fn expanded() -> Vec<OsString> {
+    let mut args: Vec<_> = std::env::args_os().collect();
+    let begins = |arg: &OsString, prefix| arg.to_string_lossy().starts_with(prefix);
+    if matches!(&args[..], [_, command, next, ..] if command == "bench" && begins(next, "--"))
+        && args.iter().any(|arg| begins(arg, "--against"))
+    {
+        args.insert(2, "locks".into());
+    }
+    args
+}
 
 /// Take distributed locks in shell scripts, and look at the cluster that grants them.
 #[derive(Debug, Parser)]
@@ -56,7 +69,7 @@ pub(crate) enum Bench {
     /// Measure requests, broadcasts and joins over loopback. Compares requests with plain sockets (the floor).
     Messages(Messages),
     /// Measure locks over loopback: rates, recovery from failures, and costs. Compares rates with plain
-    /// sockets (the floor).
+    /// sockets (the floor), or with other systems: `quorate bench --against etcd,redis,zookeeper`.
     Locks(Locks),
     /// Measure memory, CPU time and traffic of idle nodes.
     Idle(Idle),
@@ -121,6 +134,11 @@ pub(crate) struct Locks {
     /// Run all nodes in this process, each in its own thread. Skips the cases that need processes.
     #[arg(long)]
     pub(crate) in_process: bool,
+    /// Compare with these systems, separated by commas. Starts their installed servers, and prints Markdown.
+    #[cfg(unix)]
+    #[arg(long, value_enum, value_name = "SYSTEMS", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["runtime", "in_process"])]
+    pub(crate) against: Vec<crate::bench::against::Product>,
     /// Run only this case. Repeat the option for several cases. Default: all.
     #[arg(long = "case", value_enum, value_name = "CASE")]
     pub(crate) cases: Vec<LockCase>,

@@ -3,6 +3,8 @@
 //! Each node runs in its own process, as in production. The process is this executable with a hidden subcommand
 //! ([`worker`]). Its parent controls it over standard input and output ([`child`], [`protocol`]).
 
+#[cfg(unix)]
+pub(crate) mod against;
 mod child;
 mod floor;
 mod histogram;
@@ -25,6 +27,10 @@ pub(crate) fn messages(args: &args::Messages) -> anyhow::Result<()> {
 }
 
 pub(crate) fn locks(args: &args::Locks) -> anyhow::Result<()> {
+    #[cfg(unix)]
+    if !args.against.is_empty() {
+        return against::run(args);
+    }
     locks::run(args)
 }
 

@@ -30,7 +30,7 @@ use std::process::ExitCode;
 const USAGE: i32 = 64;
 
 fn main() -> ExitCode {
-    let cli = Cli::try_parse().unwrap_or_else(|error| {
+    let cli = Cli::try_parse_from(args::expanded()).unwrap_or_else(|error| {
         // If this fails, there is nowhere to report it.
         let _ = error.print();
         std::process::exit(if error.use_stderr() { USAGE } else { 0 })

@@ -2,7 +2,7 @@
 
 mod clients;
 mod held;
-mod rates;
+pub(super) mod rates;
 mod recovery;
 mod results;
 
@@ -46,7 +46,7 @@ pub(crate) fn run(args: &Locks) -> anyhow::Result<()> {
     reporter.finish()
 }
 
-const fn settings(args: &Locks) -> ProcessSettings {
+pub(super) const fn settings(args: &Locks) -> ProcessSettings {
     ProcessSettings {
         runtime: args.runtime,
         workers: args.workers,

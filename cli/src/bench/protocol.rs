@@ -1,6 +1,8 @@
 //! The messages between a benchmark and its processes: orders and reports, each a JSON object on one line.
 
 use core::net::SocketAddr;
+use core::ops::Range;
+use core::time::Duration;
 use quorate::NodeId;
 use serde::{Deserialize, Serialize};
 
@@ -40,6 +42,9 @@ pub(crate) enum Order {
     Group,
     /// Acquire and release locks. Answered by `Pairs`.
     Pairs(Pairs),
+    /// Take part in a comparison with other systems.
+    #[cfg(unix)]
+    Against { step: super::against::Step },
     /// Acquire locks and hold them. If there are several, `key` is the beginning of their keys. Answered by `Done`.
     Acquire {
         key: String,
@@ -89,6 +94,7 @@ pub(crate) enum Report {
     Echo { addr: SocketAddr },
     Group(Group),
     Pairs(PairsDone),
+    Holds { holds: Vec<Range<Duration>> },
     Held { count: usize },
     Failed { error: String },
 }

@@ -58,6 +58,8 @@ pub(crate) async fn serve(
         loss: Loss::default(),
         messages: Arc::default(),
         held: Vec::new(),
+        #[cfg(unix)]
+        clients: super::against::Clients::default(),
     };
     while let Ok(line) = orders.recv().await {
         let report = match worker.execute(&line).await {
@@ -79,6 +81,8 @@ struct Worker {
     messages: Arc<AtomicU64>,
     /// Guards of the locks that the order `Acquire` has taken.
     held: Vec<LockGuard>,
+    #[cfg(unix)]
+    clients: super::against::Clients,
 }
 
 impl Worker {
@@ -140,6 +144,8 @@ impl Worker {
             Order::Ping { to, load } => Report::Slice(floor::ping(to, load).await?),
             Order::Group => Report::Group(locks::group(self.cluster()?).await?),
             Order::Pairs(pairs) => Report::Pairs(locks::pairs(self.runtime, self.cluster()?, &pairs).await?),
+            #[cfg(unix)]
+            Order::Against { step } => self.clients.execute(step, self.cluster.as_ref()).await?,
             Order::Acquire { key, count, ttl_ms } => {
                 let ttl = ttl_ms.map(Duration::from_millis);
                 let mut guards = locks::acquire(self.runtime, self.cluster()?, &key, count, ttl).await?;

@@ -15,7 +15,7 @@ use clap::ValueEnum as _;
 use core::time::Duration;
 
 /// Number of slices of a case. They alternate with slices of the floor, because the speed of a machine varies.
-const SLICES: u32 = 5;
+pub(crate) const SLICES: u32 = 5;
 /// The floor varies less, so its slices are shorter by this factor.
 const FLOOR_DIVISOR: u64 = 4;
 /// Size of a datagram of the floor in bytes, similar to a lock request.
@@ -30,15 +30,15 @@ enum Placement {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Spec {
+pub(crate) struct Spec {
     clients: usize,
     placement: Placement,
     /// Whether each client uses its own key.
-    distinct: bool,
+    pub(crate) distinct: bool,
 }
 
 /// Returns the clients of a case, or `None` if the case does not measure a rate.
-pub(super) const fn spec(case: LockCase) -> Option<Spec> {
+pub(crate) const fn spec(case: LockCase) -> Option<Spec> {
     let (clients, placement, distinct) = match case {
         LockCase::PairLeader => (1, Placement::Leader, true),
         LockCase::PairFollower => (1, Placement::Follower, true),
@@ -56,7 +56,7 @@ pub(super) const fn spec(case: LockCase) -> Option<Spec> {
 
 impl Spec {
     /// Returns the number of clients for each node.
-    fn clients_by_node(&self, nodes: usize, leader: usize) -> Vec<usize> {
+    pub(crate) fn clients_by_node(&self, nodes: usize, leader: usize) -> Vec<usize> {
         let mut clients = vec![0; nodes];
         match self.placement {
             Placement::Leader => clients[leader] = self.clients,
@@ -143,8 +143,8 @@ fn measure(args: &Locks, peers: &mut Peers, floor: &mut Floor, spec: Spec) -> an
 
 /// The results of all slices of a case.
 #[derive(Debug, Default)]
-struct Sum {
-    slices: Vec<Slice>,
+pub(crate) struct Sum {
+    pub(crate) slices: Vec<Slice>,
     floors: Vec<Slice>,
     /// Number of pairs of each client in the measured time.
     finished: Vec<u64>,
@@ -178,7 +178,7 @@ impl Sum {
     }
 
     /// Adds the results of all nodes for one slice.
-    fn add(&mut self, nodes: &[PairsDone], millis: u64) -> anyhow::Result<()> {
+    pub(crate) fn add(&mut self, nodes: &[PairsDone], millis: u64) -> anyhow::Result<()> {
         let mut times = Histogram::new();
         for node in nodes {
             times.add_filled(&node.times)?;

@@ -1,0 +1,81 @@
+//! A folder and a process group for servers. Both end with this process, even after `SIGKILL`.
+
+use anyhow::Context as _;
+use std::fs::DirBuilder;
+use std::io;
+use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::process::CommandExt as _;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+const TMPFS: &str = "/dev/shm";
+/// Minimum free space for each node. Containers often have a tmpfs of 64 MiB, which one log of etcd fills.
+const BYTES_PER_NODE: u64 = 512 << 20;
+
+/// Waits for the end of its input, kills a group and removes a folder. A dying server can still create a file.
+const CLEANER: &str = r#"
+    trap '' HUP INT TERM
+    read -r line
+    kill -s KILL -- "-$1"
+    command -p rm -rf -- "$2" || { command -p sleep 1; command -p rm -rf -- "$2"; }
+"#;
+
+pub(super) struct Sandbox {
+    pub(super) folder: PathBuf,
+    pub(super) in_memory: bool,
+    /// An idle process that keeps the id of the group in use.
+    group_leader: Child,
+    cleaner: Child,
+}
+
+impl Sandbox {
+    pub(super) fn create(nodes: u8) -> anyhow::Result<Self> {
+        let free = rustix::fs::statvfs(TMPFS).map_or(0, |fs| fs.f_bavail.saturating_mul(fs.f_frsize));
+        let in_memory = free >= BYTES_PER_NODE * u64::from(nodes);
+        let parent = if in_memory {
+            PathBuf::from(TMPFS)
+        } else {
+            std::path::absolute(std::env::temp_dir())?
+        };
+        let folder = parent.join(format!("quorate-bench-{:016x}", getrandom::u64()?));
+        let group_leader = shell("read -r line").spawn().context("cannot start /bin/sh")?;
+        let cleaner = shell(CLEANER)
+            .arg(group_leader.id().to_string())
+            .arg(&folder)
+            .spawn()?;
+        let sandbox = Self {
+            folder,
+            in_memory,
+            group_leader,
+            cleaner,
+        };
+        let created = DirBuilder::new().mode(0o700).create(&sandbox.folder);
+        created.with_context(|| format!("cannot create {}", sandbox.folder.display()))?;
+        Ok(sandbox)
+    }
+
+    pub(super) fn spawn(&self, command: &mut Command) -> io::Result<Child> {
+        command
+            .process_group(self.group_leader.id().cast_signed())
+            .spawn()
+    }
+}
+
+impl Drop for Sandbox {
+    fn drop(&mut self) {
+        // `wait` closes the input first. An error means that the process has ended already.
+        let _ = self.cleaner.wait();
+        let _ = self.group_leader.wait();
+    }
+}
+
+/// Returns a shell in its own process group, which Ctrl-C does not reach.
+fn shell(script: &str) -> Command {
+    let mut shell = Command::new("/bin/sh");
+    shell.args(["-c", script, "quorate-bench"]).process_group(0);
+    shell
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    shell
+}
