@@ -89,6 +89,8 @@ pub(crate) struct Network {
     /// Ordered pairs of addresses between which all datagrams are dropped.
     cut: BTreeSet<(SocketAddr, SocketAddr)>,
     in_flight: BinaryHeap<InFlight>,
+    /// When each path with a limited rate has sent its queue.
+    busy_until: BTreeMap<Path, Instant>,
     /// Datagrams that wait for a clog to end, by the number of the fault.
     clogged: BTreeMap<usize, Vec<InFlight>>,
     /// Recorded datagrams, oldest first. At most `capture` are kept.
@@ -114,6 +116,7 @@ impl Network {
             active: Vec::new(),
             cut: BTreeSet::new(),
             in_flight: BinaryHeap::new(),
+            busy_until: BTreeMap::new(),
             clogged: BTreeMap::new(),
             captured: VecDeque::new(),
             capture: 0,
@@ -198,6 +201,9 @@ impl Network {
             self.fates.push((datagram, fate));
             return;
         }
+        let Some(departure) = self.departure(now, path, original.len()) else {
+            return self.fates.push((datagram, Fate::Lost));
+        };
         let mut payload = self.copy(original);
         self.corrupt(path, &mut payload);
         // Two changes can undo each other. Only the bytes that arrive decide whether the datagram counts as altered.
@@ -217,9 +223,21 @@ impl Network {
             } else {
                 std::mem::take(&mut payload)
             };
-            let at = now + self.travel_time(path);
+            let at = departure + self.travel_time(path);
             self.enqueue(at, path, copy, bytes);
         }
+    }
+
+    /// Returns when a datagram has left the queue of its path; `None` if the queue is full.
+    fn departure(&mut self, now: Instant, path: Path, len: usize) -> Option<Instant> {
+        let Some(nanos) = (len as u64 * 8_000_000).checked_div(self.link.kbit_per_second.into()) else {
+            return Some(now);
+        };
+        let busy_until = self.busy_until.entry(path).or_default();
+        (*busy_until - now <= self.link.max_wait).then(|| {
+            *busy_until = now.max(*busy_until) + Duration::from_nanos(nanos);
+            *busy_until
+        })
     }
 
     /// Sends a recorded datagram again.

@@ -1,5 +1,6 @@
 //! The simulator. It executes one event after the other, and reports each to the observers.
 
+mod arrivals;
 mod builder;
 mod control;
 mod faults;
@@ -85,23 +86,9 @@ struct Slot<A> {
     paused_by_test: bool,
     armed_at: Option<Instant>,
     wakes: u64,
-    /// One bit for the number of each datagram that the process has received.
-    received: Vec<u64>,
 }
 
 impl<A> Slot<A> {
-    /// Records that the process has received this datagram. Returns whether it had received the same number before.
-    fn mark_received(&mut self, number: u64) -> bool {
-        let (word, bit) = (number / 64, number % 64);
-        let word = usize::try_from(word).unwrap_or(usize::MAX);
-        if self.received.len() <= word {
-            self.received.resize(word + 1, 0);
-        }
-        let received_before = self.received[word] >> bit & 1 == 1;
-        self.received[word] |= 1 << bit;
-        received_before
-    }
-
     const fn reads(&self) -> bool {
         self.reading && !self.unread
     }
@@ -115,6 +102,7 @@ pub struct Sim<A: App = Recorder> {
     seed: u64,
     world: World,
     network: Network,
+    arrivals: arrivals::Arrivals,
     dns: Dns,
     crypto: Crypto,
     slots: Vec<Slot<A>>,
@@ -371,7 +359,7 @@ impl<A: App> Sim<A> {
     /// Reports a delivered datagram. The process is now busy with it.
     fn report_arrival(&mut self, index: NodeIndex, in_flight: InFlight, opened: bool) {
         let slot = &mut self.slots[index.0];
-        let received_before = slot.mark_received(in_flight.datagram.number);
+        let received_before = self.arrivals.insert(in_flight.datagram.number, index);
         slot.busy_until = self.world.now + slot.cost;
         self.handled += 1;
         self.notify(&SimEvent::Arrived {

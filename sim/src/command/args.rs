@@ -317,10 +317,12 @@ pub(crate) enum BenchCase {
     Busy,
     /// Membership of 100 and of 1,000 nodes.
     Membership,
-    /// Traffic per member in clusters of 10 to 1,000 nodes.
+    /// Load, joins and failures in clusters of 5 voters and up to 995 observers.
     Growth,
     /// Locks per second of three voters with lost and reordered datagrams, in virtual time.
     Locks,
+    /// Messages and snapshots on links with a limited rate, in virtual time.
+    Links,
 }
 
 #[derive(Debug, Args)]

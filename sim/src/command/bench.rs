@@ -1,13 +1,14 @@
-//! `bench`: measures the speed of the simulator, the traffic per member, and locks per second with lost datagrams.
+//! `bench`: measures the speed of the simulator, and the protocol in large clusters and on bad links.
 
+mod growth;
+mod links;
 mod locks;
 
 use super::Verdict;
 use super::args::{self, BenchCase};
 use super::output::{Progress, grouped, json_line, significant};
 use quorate_sim::{
-    Draw, Duration, Idle, Observer, Schedule, Sim, SimEvent, Table, Workload, World, config, run,
-    run_observed,
+    Draw, Duration, Idle, Observer, Schedule, Sim, SimEvent, Table, Workload, World, run, run_observed,
 };
 use serde::Serialize;
 use std::io::Write;
@@ -35,7 +36,9 @@ struct Row {
 struct Summary {
     event: &'static str,
     rows: Vec<Row>,
+    growth: Vec<growth::Row>,
     locks: Vec<locks::Row>,
+    links: Vec<links::Row>,
 }
 
 /// A case to measure. Its goal is for one core.
@@ -77,11 +80,9 @@ const CASES: &[Case] = &[
     case(BenchCase::Membership, "membership", 100, true, "500 x"),
     case(BenchCase::Membership, "membership", 100, false, ""),
     case(BenchCase::Membership, "membership", 1_000, true, ""),
-    case(BenchCase::Growth, "growth", 10, false, "flat"),
-    case(BenchCase::Growth, "growth", 30, false, "flat"),
-    case(BenchCase::Growth, "growth", 100, false, "flat"),
-    case(BenchCase::Growth, "growth", 300, false, "flat"),
-    case(BenchCase::Growth, "growth", 1_000, false, "flat"),
+    case(BenchCase::Growth, "growth", 10, false, ""),
+    case(BenchCase::Growth, "growth", 100, false, "1,000 x"),
+    case(BenchCase::Growth, "growth", 1_000, false, ""),
 ];
 
 /// Number of events in one window, with its length in simulated seconds and in seconds of wall time.
@@ -106,7 +107,7 @@ pub(crate) fn measure(args: &args::Bench, out: &mut dyn Write) -> anyhow::Result
     let selected = |case: &&Case| args.selects(case.family) && case.nodes <= usize::from(args.max_nodes);
     let cases: Vec<_> = CASES.iter().filter(selected).collect();
     let mut progress = Progress::new("cases", cases.len() as u64);
-    let mut rows = Vec::new();
+    let (mut rows, mut growth) = (Vec::new(), Vec::new());
     for case in cases {
         let checkers = if case.checkers { "with" } else { "without" };
         progress.note(&format!(
@@ -115,7 +116,12 @@ pub(crate) fn measure(args: &args::Bench, out: &mut dyn Write) -> anyhow::Result
         ));
         rows.push(match case.family {
             BenchCase::Busy => busy(case, args),
-            _ => idle(case, args)?,
+            BenchCase::Growth => {
+                let mut cluster = growth::Cluster::with_observers(1, case.nodes)?;
+                growth.push(cluster.measure()?);
+                idle(case, args, cluster)
+            }
+            _ => idle(case, args, growth::Cluster::of_voters(case.nodes, case.checkers)?),
         });
     }
     let locks = if args.selects(BenchCase::Locks) {
@@ -124,14 +130,35 @@ pub(crate) fn measure(args: &args::Bench, out: &mut dyn Write) -> anyhow::Result
     } else {
         Vec::new()
     };
+    let links = if args.selects(BenchCase::Links) {
+        progress.note("links");
+        links::measure()?
+    } else {
+        Vec::new()
+    };
     progress.clear();
     if args.json {
         let event = "bench";
-        json_line(out, &Summary { event, rows, locks })?;
+        json_line(
+            out,
+            &Summary {
+                event,
+                rows,
+                growth,
+                locks,
+                links,
+            },
+        )?;
         return Ok(Verdict::Clean);
     }
     if !rows.is_empty() {
         print(args, &rows, out)?;
+    }
+    if !growth.is_empty() {
+        growth::print(&growth, out)?;
+    }
+    if !links.is_empty() {
+        links::print(&links, out)?;
     }
     if !locks.is_empty() {
         locks::print(&locks, out)?;
@@ -234,35 +261,9 @@ struct Sent {
     simulated: f64,
 }
 
-/// Maximum time until every node lists all others. Measuring begins `SETTLE_TIME` later, because the traffic of a
-/// node is not typical in its first seconds.
-const CONVERGE_WITHIN: Duration = Duration::from_secs(120);
-const SETTLE_TIME: Duration = Duration::from_secs(20);
-
 /// Measures an idle cluster.
-fn idle(case: &Case, args: &args::Bench) -> anyhow::Result<Row> {
-    let mut sim = Sim::builder()
-        .seed(1)
-        .checkers(case.checkers)
-        .build_with(|_| Idle);
-    let seed_addr = sim.next_addr().to_string();
-    let nodes: Vec<_> = (0..case.nodes)
-        .map(|_| sim.start(config().seed(seed_addr.clone())))
-        .collect();
-    let begin = sim.now();
-    while nodes
-        .iter()
-        .any(|&node| sim.node_of(node).members().count() + 1 < nodes.len())
-    {
-        let elapsed = sim.now().saturating_since(begin);
-        anyhow::ensure!(
-            elapsed < CONVERGE_WITHIN,
-            "{} nodes are not whole after {elapsed:?}",
-            case.nodes
-        );
-        sim.run_for(Duration::from_millis(100));
-    }
-    sim.run_for(SETTLE_TIME);
+fn idle(case: &Case, args: &args::Bench, cluster: growth::Cluster) -> Row {
+    let growth::Cluster { mut sim, nodes } = cluster;
     let sent = |sim: &Sim<Idle>| {
         let stats = nodes.iter().map(|&node| sim.node_of(node).stats());
         stats.fold((0, 0), |(datagrams, bytes), stats| {
@@ -283,7 +284,7 @@ fn idle(case: &Case, args: &args::Bench) -> anyhow::Result<Row> {
         bytes: after.1 - before.1,
         simulated: sim.now().saturating_since(began).as_secs_f64(),
     };
-    Ok(row(case, windows, sent))
+    row(case, windows, sent)
 }
 
 /// Number of different schedules. Each window runs all of them, because their speeds differ a lot.

@@ -13,6 +13,10 @@ pub struct Link {
     pub loss_permille: u16,
     /// Datagrams per thousand that arrive twice.
     pub duplicate_permille: u16,
+    /// Rate at which each host can send to each other host, in kbit/s of UDP payload. 0 is unlimited.
+    pub kbit_per_second: u32,
+    /// Maximum time that a datagram waits for its turn at this rate. A datagram that would wait longer is lost.
+    pub max_wait: Duration,
 }
 
 impl Default for Link {
@@ -23,6 +27,8 @@ impl Default for Link {
             max_delay: Duration::from_micros(300),
             loss_permille: 0,
             duplicate_permille: 0,
+            kbit_per_second: 0,
+            max_wait: Duration::ZERO,
         }
     }
 }
@@ -42,6 +48,16 @@ impl Link {
     pub const fn duplicates(self, duplicate_permille: u16) -> Self {
         Self {
             duplicate_permille,
+            ..self
+        }
+    }
+
+    /// Returns this link with a limited rate, and a queue in which a datagram waits for at most `max_wait`.
+    #[must_use]
+    pub const fn rate(self, kbit_per_second: u32, max_wait: Duration) -> Self {
+        Self {
+            kbit_per_second,
+            max_wait,
             ..self
         }
     }

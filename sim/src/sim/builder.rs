@@ -191,6 +191,7 @@ impl Builder {
             fault_counts: BTreeMap::new(),
             trace: TraceHash::new(),
             handled: 0,
+            arrivals: Default::default(),
             reports: Reports::default(),
             buf: Vec::new(),
             journal: Vec::new(),

@@ -184,7 +184,6 @@ impl<A: App> Sim<A> {
             paused_by_test: false,
             armed_at: None,
             wakes: 0,
-            received: Vec::new(),
         });
         self.world.set_process_at(addr, Some(index));
         self.update_cluster_name();

@@ -23,11 +23,23 @@ pub(super) struct Row {
     pub(super) loss_percent: f64,
     pub(super) jitter_us: u64,
     pub(super) locks_per_second: f64,
+    /// The same while the third voter is dead. Then each entry needs the only follower.
+    pub(super) two_voters_per_second: f64,
+    /// The same while all tasks queue for one lock.
+    pub(super) one_key_per_second: f64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Work {
+    ManyKeys,
+    TwoVoters,
+    OneKey,
 }
 
 #[derive(Debug, Default)]
 struct User {
     waiting: usize,
+    one_key: bool,
     requested: u64,
     held: usize,
     released: u64,
@@ -36,7 +48,10 @@ struct User {
 impl User {
     fn request_lock(&mut self, cx: &mut Cx<'_>) {
         self.requested += 1;
-        let key = format!("{:x}/{}", cx.id().short(), self.requested);
+        let key = match self.one_key && self.held == LOCKS_HELD {
+            true => "shared".into(),
+            false => format!("{:x}/{}", cx.id().short(), self.requested),
+        };
         // The first requests are sent before there is a group.
         let request = LockRequest::new(key).wait(ACQUIRE_TIMEOUT);
         cx.lock(request)
@@ -65,9 +80,15 @@ impl App for User {
 }
 
 pub(super) fn print(rows: &[Row], out: &mut dyn Write) -> anyhow::Result<()> {
-    let mut table = Table::new(&["loss %", "jitter us", "locks/s"]);
+    let mut table = Table::new(&["loss %", "jitter us", "locks/s", "two voters", "one key"]);
     for row in rows {
-        let numbers = [row.loss_percent, row.jitter_us as f64, row.locks_per_second];
+        let numbers = [
+            row.loss_percent,
+            row.jitter_us as f64,
+            row.locks_per_second,
+            row.two_voters_per_second,
+            row.one_key_per_second,
+        ];
         table.row(numbers.map(grouped).into());
     }
     table.print(out)?;
@@ -84,26 +105,33 @@ pub(super) fn print(rows: &[Row], out: &mut dyn Write) -> anyhow::Result<()> {
 }
 
 pub(super) fn measure() -> anyhow::Result<Vec<Row>> {
-    LINKS
-        .into_iter()
-        .map(|(loss, jitter)| row(loss, jitter))
-        .collect()
+    LINKS.into_iter().map(|link| row(1, link)).collect()
 }
 
-fn row(loss: u16, jitter_us: u64) -> anyhow::Result<Row> {
+fn row(seed: u64, (loss, jitter_us): (u16, u64)) -> anyhow::Result<Row> {
+    let rate = |work| rate(seed, loss, jitter_us, work);
+    Ok(Row {
+        loss_percent: f64::from(loss) / 10.0,
+        jitter_us,
+        locks_per_second: rate(Work::ManyKeys)?,
+        two_voters_per_second: rate(Work::TwoVoters)?,
+        one_key_per_second: rate(Work::OneKey)?,
+    })
+}
+
+fn rate(seed: u64, loss: u16, jitter_us: u64, work: Work) -> anyhow::Result<f64> {
     let max_delay = DELAY + Duration::from_micros(jitter_us);
     let mut sim = Sim::builder()
-        .seed(1)
+        .seed(seed)
         .link(Link::default().delay(DELAY, max_delay).loss(loss))
         .checkers(false)
-        .build_with(|host: Host| User {
+        .build_with(move |host: Host| User {
+            one_key: work == Work::OneKey,
             waiting: if host.0 < 2 { WAITING } else { 0 },
             ..User::default()
         });
     let seed_addr = sim.next_addr().to_string();
-    for _ in 0..3 {
-        sim.start(config().cluster_size(3).seed(seed_addr.clone()));
-    }
+    let [.., third] = [(); 3].map(|()| sim.start(config().cluster_size(3).seed(seed_addr.clone())));
     let held = |sim: &Sim<User>| sim.apps().map(|(_, user)| user.held).sum::<usize>();
     let all_held = sim.run_until(ACQUIRE_TIMEOUT, |sim| held(sim) == 2 * LOCKS_HELD);
     anyhow::ensure!(
@@ -112,11 +140,36 @@ fn row(loss: u16, jitter_us: u64) -> anyhow::Result<Row> {
         held(&sim)
     );
     let released = |sim: &Sim<User>| sim.apps().map(|(_, user)| user.released).sum::<u64>();
+    if work == Work::TwoVoters {
+        // The third voter may be the leader.
+        sim.crash(third);
+        sim.run_for(Duration::from_secs(2));
+    }
     let before = released(&sim);
     sim.run_for(Duration::from_secs(SECONDS));
-    Ok(Row {
-        loss_percent: f64::from(loss) / 10.0,
-        jitter_us,
-        locks_per_second: (released(&sim) - before) as f64 / SECONDS as f64,
-    })
+    Ok((released(&sim) - before) as f64 / SECONDS as f64)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    #[ignore = "takes long: .ci/run runs it"]
+    fn rate_survives_loss_and_reordering() {
+        let [clean, lossy, reordered] = [(0, 0), (10, 0), (0, 20)].map(|link| {
+            let row = row(1, link).unwrap();
+            [
+                row.locks_per_second,
+                row.two_voters_per_second,
+                row.one_key_per_second,
+            ]
+        });
+        // A lock takes two round trips at most.
+        assert!(clean[0] >= 31_900.0, "{clean:?}");
+        for work in 0..3 {
+            assert!(lossy[work] > 0.6 * clean[work], "{lossy:?} of {clean:?}");
+            assert!(reordered[work] > 0.8 * clean[work], "{reordered:?} of {clean:?}");
+        }
+    }
 }
