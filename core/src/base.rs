@@ -2,11 +2,13 @@
 
 mod addr;
 mod config;
+mod congestion;
 mod error;
 mod histogram;
 mod id;
 mod id_map;
 mod path;
+mod rtt;
 #[cfg(feature = "serde")]
 #[doc(hidden)]
 pub mod serialize;
@@ -29,6 +31,12 @@ pub use time::{Duration, Instant, WallTime};
 pub use usage::{Usage, UsageRow};
 
 pub(crate) use addr::{canonical, is_shareable};
+pub(crate) use congestion::Congestion;
 pub(crate) use id_map::IdMap;
+pub(crate) use rtt::{ACK_DELAY, Rtt};
 pub(crate) use time::earliest;
 pub(crate) use timers::Timers;
+
+/// Maximum number of nodes that all exchange heartbeats or probes with each other: the 22 voters that a cluster with
+/// seats can have (15, and 7 of a surge), and two more.
+pub(crate) const SMALL_CLUSTER: usize = 24;

@@ -5,12 +5,14 @@
 mod announce;
 mod bootstrap;
 mod conflict;
+mod flight;
 mod leading;
 mod leaving;
 mod locks;
 mod orphan;
 mod plausible;
 mod relay;
+mod repair;
 mod reports;
 mod succession;
 #[cfg(test)]
@@ -18,16 +20,16 @@ mod testing;
 mod view;
 
 use crate::base::{
-    BootstrapRefusal, Config, DropReason, Duration, GroupId, Instant, NodeId, ReplicaId, Role as Eligibility,
-    Settings, WallTime, earliest,
+    BootstrapRefusal, Config, DropReason, Duration, GroupId, IdMap, Instant, NodeId, ReplicaId,
+    Role as Eligibility, Settings, WallTime, earliest,
 };
 use crate::crypto::{Rng, Stream};
 use crate::event::{AbandonReason, Event, LeaveReason};
 use crate::locks::{Actions, Client, DepartedOwners, LockLimits, Service, is_readable};
 use crate::outbox::{BadFrame, Context};
 use crate::raft::{Envelope, Hints, Message, Replica, Role, Rules, Seats, codec};
-use crate::wire::kind;
-use alloc::collections::{BTreeMap, BTreeSet};
+use crate::wire::{Wire as _, kind};
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use announce::{Announcement, Sightings};
 use bootstrap::Candidacy;
@@ -48,7 +50,7 @@ pub(crate) struct ClusterView {
 }
 
 /// A peer with an open session or a recent announcement.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Peer {
     voter: bool,
     open: bool,
@@ -56,6 +58,8 @@ struct Peer {
     announcement: Option<(Instant, Announcement)>,
     /// Whether its wall clock is far from this node's.
     skewed: bool,
+    /// When this node last sent it an announcement.
+    announced_at: Instant,
 }
 
 /// State of the replica at the last call of `handle_changes`, which reacts to changes.
@@ -78,8 +82,10 @@ pub(crate) struct Group {
     rng: Rng,
     started: Instant,
     cluster: ClusterView,
-    peers: BTreeMap<NodeId, Peer>,
+    peers: IdMap<NodeId, Peer>,
+    /// The other members, and the voters among them.
     members: BTreeSet<NodeId>,
+    voters: BTreeSet<NodeId>,
     /// Processes with a seat that left or were replaced.
     departed_seats: BTreeSet<NodeId>,
     sightings: Sightings,
@@ -89,6 +95,10 @@ pub(crate) struct Group {
     /// The decided seats at the last call of `handle_changes`.
     last_seats: Option<Seats>,
     announce_at: Instant,
+    /// Whether the next announcement reports a change.
+    has_news: bool,
+    /// Whether a heartbeat of Raft was just sent or answered.
+    has_heartbeat: bool,
     /// Start of the next announcement in the list of peers without a seat.
     next_recipient: usize,
     /// When this replica campaigns, or becomes a bootstrap candidate.
@@ -116,6 +126,7 @@ pub(crate) struct Group {
     leaving: Option<Leaving>,
     client: Client,
     routes: relay::Routes,
+    repair: repair::Repair,
     departed_owners: DepartedOwners,
     /// Whether `handle_timeout` has to run at once, because a change may have made further steps due.
     wake_now: bool,
@@ -139,14 +150,17 @@ impl Group {
                 quarantined: None,
                 leader_present: true,
             },
-            peers: BTreeMap::new(),
+            peers: IdMap::default(),
             members: BTreeSet::new(),
+            voters: BTreeSet::new(),
             departed_seats: BTreeSet::new(),
             sightings: Sightings::default(),
             first_hand: Sightings::default(),
             last_state: ReplicaState::default(),
             last_seats: None,
             announce_at: now,
+            has_news: false,
+            has_heartbeat: false,
             next_recipient: 0,
             election_at: now,
             leader_contact: None,
@@ -164,6 +178,7 @@ impl Group {
             leaving: None,
             client,
             routes: relay::Routes::default(),
+            repair: repair::Repair::default(),
             departed_owners: DepartedOwners::default(),
             wake_now: false,
             wake: None,
@@ -186,17 +201,11 @@ impl Group {
 
     /// Handles the opening of a session with a peer.
     pub(crate) fn peer_up(&mut self, cx: &mut Context<'_>, id: NodeId, role: Eligibility) {
-        let peer = self.peers.entry(id).or_insert(Peer {
-            voter: false,
-            open: false,
-            announcement: None,
-            skewed: false,
-        });
+        let peer = self.peers.get_or_insert_with(id, Peer::default);
         peer.open = true;
         peer.voter = role == Eligibility::Voter;
         // The peer may be waiting only for the news that there is a group.
-        self.announce_to(cx, id);
-        self.rearm(cx.now, cx.config);
+        self.announce_to(cx, [id]);
     }
 
     /// Handles the end of the last session with a peer.
@@ -208,13 +217,13 @@ impl Group {
                 self.peers.remove(&id);
             }
             self.wake_now = true;
-            self.rearm(cx.now, cx.config);
         }
     }
 
     /// Handles the departure of a member.
     pub(crate) fn member_left(&mut self, cx: &mut Context<'_>, id: NodeId, reason: LeaveReason) {
         self.members.remove(&id);
+        self.voters.remove(&id);
         self.departed_owners
             .insert(cx.now, &self.locks, id, reason == LeaveReason::Left);
         if !reason.is_final() {
@@ -228,22 +237,21 @@ impl Group {
             peer.announcement = None;
         }
         self.wake_now = true;
-        self.rearm(cx.now, cx.config);
     }
 
     /// Handles a member that joins or returns. A process that counted as replaced may only have changed its address.
-    pub(crate) fn member_joined(&mut self, id: NodeId) {
+    pub(crate) fn member_joined(&mut self, id: NodeId, role: Eligibility) {
         self.members.insert(id);
+        self.voters.extend((role == Eligibility::Voter).then_some(id));
         self.departed_seats.remove(&id);
         self.departed_owners.remove(id);
     }
 
+    /// Updates the view of the cluster, and the time of the next `handle_timeout`. The node calls this once after each
+    /// input, however many frames it had.
     pub(crate) fn set_view(&mut self, cx: &mut Context<'_>, cluster: ClusterView) {
-        if self.cluster != cluster {
-            self.cluster = cluster;
-            self.wake_now = true;
-            self.rearm(cx.now, cx.config);
-        }
+        self.wake_now |= core::mem::replace(&mut self.cluster, cluster) != cluster;
+        self.rearm(cx.now, cx.config);
     }
 
     /// Handles an announcement or a message of Raft, from a peer with an open session.
@@ -257,6 +265,8 @@ impl Group {
         if kind == kind::STATUS {
             let announcement = Announcement::read(from, body).ok_or(BadFrame)?;
             self.on_announcement(cx, announcement);
+        } else if kind == kind::KEPT {
+            self.on_kept(cx.now, from, u64::decode(body).ok_or(BadFrame)?);
         } else {
             let envelope = codec::read_envelope(from, self.locks.raft().id().node, kind, body);
             let envelope = envelope
@@ -268,6 +278,9 @@ impl Group {
             // SAFETY (observers): observers hold no seat, and their messages do not count.
             if self.is_voter(from) {
                 self.handle_message(cx, &envelope);
+                while let Some(early) = self.take_early() {
+                    self.handle_message(cx, &early);
+                }
             }
         }
         self.handle_changes(cx);
@@ -302,10 +315,12 @@ impl Group {
                     if self.locks.raft().leader() == Some(envelope.from) =>
                 {
                     (self.leader_contact, self.last_quorum) = (Some(now), now);
+                    self.has_heartbeat |= flight::content(&envelope.message).is_none();
                     self.election_at = now + self.election_timeout(cx.config);
                 }
                 Message::AppendReply { term, .. } | Message::SnapshotReply { term, .. } if term >= before => {
-                    self.record_reply(now, envelope.from);
+                    self.record_ack(now, envelope);
+                    self.record_reply(now, cx.config, envelope.from);
                     self.wake_now |= self.is_handing_over();
                 }
                 _ => {}
@@ -320,7 +335,7 @@ impl Group {
                 Message::Vote { granted: true, .. } => {
                     self.election_at = now + self.election_timeout(cx.config);
                 }
-                _ => {}
+                ref reply => self.keep_if_early(cx, envelope, reply),
             }
         }
         if let Message::BootstrapVote { .. } = envelope.message {
@@ -357,14 +372,10 @@ impl Group {
         self.first_hand.expire(cx.now, cx.config);
         self.other_groups
             .retain(|&group, _| self.sightings.get(group).is_some());
-        self.peers.retain(|_, peer| {
-            let window = cx.config.tuning.heartbeat_timeout;
-            peer.announcement.take_if(|(at, _)| cx.now - *at >= window);
-            peer.open || peer.announcement.is_some()
-        });
         if self.locks.raft().rules().is_best_effort() {
             self.merge_groups(cx);
         }
+        self.repair_due(cx);
         match self.locks.raft().role() {
             None => self.bootstrap(cx),
             Some(Role::Leader(_)) => self.lead(cx),
@@ -382,9 +393,9 @@ impl Group {
         self.handle_changes(cx);
         if self.announce_at <= cx.now {
             self.prune_departed();
+            self.expire_announcements(cx.now, cx.config);
             self.announce(cx);
         }
-        self.rearm(cx.now, cx.config);
     }
 
     /// Campaigns if the leader is silent. In a best-effort group, takes over from a departed leader instead.
@@ -458,6 +469,9 @@ impl Group {
             self.bootstrap_deadline = self.bootstrap_extension.map(|extension| now + extension);
             self.election_at = now + self.election_timeout(cx.config);
         }
+        if (before.group, before.term, before.leads) != (state.group, state.term, state.leads) {
+            self.repair = repair::Repair::default();
+        }
         if state.committed {
             self.bootstrap_deadline = None;
         }
@@ -482,12 +496,11 @@ impl Group {
             |state: &ReplicaState| (state.group, state.leads, state.committed, state.gate, state.fresh);
         if announced(&before) != announced(&state) {
             // Other nodes may be waiting for this change, so it is announced at once.
-            self.announce_at = self.announce_at.min(now);
+            self.announce_news(now);
         }
         if before != state {
             self.wake_now = true;
         }
-        self.rearm(now, cx.config);
     }
 
     /// Drops the records of nodes that left the group.
@@ -517,6 +530,7 @@ impl Group {
         wake = earliest(wake, self.bootstrap_deadline);
         wake = earliest(wake, self.client.poll_timeout());
         wake = earliest(wake, self.leases_timeout());
+        wake = earliest(wake, self.repair.poll_timeout().map(|at| at.max(now)));
         wake = earliest(wake, self.departed_owners.poll_timeout(&self.locks));
         if self.last_state.gate != Some(true) {
             wake = earliest(wake, self.locks.raft().opens_at().map(|at| at.max(now)));
@@ -538,6 +552,11 @@ impl Group {
     /// Returns when to call `handle_timeout` next.
     pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
         self.wake
+    }
+
+    /// Returns whether a heartbeat of Raft was sent or answered since the last call.
+    pub(crate) fn take_heartbeat(&mut self) -> bool {
+        core::mem::take(&mut self.has_heartbeat)
     }
 
     pub(crate) const fn locks(&self) -> &Service {

@@ -13,6 +13,7 @@ mod heal;
 mod join;
 mod leave;
 mod merge;
+mod neighbours;
 mod quarantine;
 mod record;
 mod relay;
@@ -236,6 +237,11 @@ impl Membership {
     /// Returns the next action for the node.
     pub(crate) fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
+    }
+
+    /// Returns the recipients of heartbeats and probes since the last call. Further frames to them cost no datagram.
+    pub(crate) fn take_recipients(&mut self) -> impl Iterator<Item = NodeId> {
+        core::iter::from_fn(|| self.detector.recipients.pop())
     }
 
     /// Returns the other members.

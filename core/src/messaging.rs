@@ -16,7 +16,6 @@ mod frame;
 mod lane;
 mod outgoing;
 mod receiver;
-mod rtt;
 mod sender;
 #[cfg(test)]
 mod tests;
@@ -24,8 +23,8 @@ mod tests;
 mod usage;
 
 use crate::base::{
-    Config, DeliveryError, DropReason, Duration, Instant, NodeId, ReplyError, SendError, Stats, Timers,
-    earliest,
+    ACK_DELAY, Config, DeliveryError, DropReason, Duration, Instant, NodeId, ReplyError, SendError, Stats,
+    Timers, earliest,
 };
 use crate::crypto::Rng;
 use crate::event::{Event, LeaveReason, Message, ReplyTo, RequestId, SendId};
@@ -41,15 +40,10 @@ use outgoing::NoRoom;
 use receiver::Receiver;
 use sender::Sender;
 
-/// Maximum number of fragments in flight in one lane.
-const MAX_IN_FLIGHT: usize = 64;
-/// Length of the receive window in fragments. It is larger than `MAX_IN_FLIGHT`, so that sending continues behind a
-/// lost fragment.
-const RECEIVE_WINDOW: usize = 128;
+/// Length of the receive window in fragments. It holds the default of `window_bytes`.
+const RECEIVE_WINDOW: usize = 1024;
 /// Time after which a peer without a session is dialled again, if there is still something to send to it.
 const REDIAL_AFTER: Duration = Duration::from_millis(500);
-/// Maximum delay of an acknowledgement that could share a datagram with other frames.
-const ACK_DELAY: Duration = Duration::from_micros(500);
 /// Number of received fragments after which an acknowledgement is sent at once.
 const ACK_EVERY: u32 = 16;
 /// Maximum number and total bytes of unacknowledged replies to one peer. The bytes allow at least one reply of the

@@ -292,7 +292,7 @@ impl Node {
                 self.group
                     .handle_lock_frame(context!(self, now), peer, frame.kind, frame.body)
             }
-            kind::BOOTSTRAP_REQUEST..=kind::STATUS => {
+            kind::BOOTSTRAP_REQUEST..=kind::KEPT => {
                 self.group
                     .handle_frame(context!(self, now), peer, frame.kind, frame.body)
             }

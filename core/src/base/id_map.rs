@@ -125,6 +125,17 @@ impl<K: Id, V> IdMap<K, V> {
         &mut self.entries[place].value
     }
 
+    /// Removes the values for which `keep` returns `false`, each in linear time.
+    pub(crate) fn retain(&mut self, mut keep: impl FnMut(&mut V) -> bool) {
+        let removed = self
+            .entries
+            .iter_mut()
+            .filter_map(|entry| (!keep(&mut entry.value)).then_some(entry.key));
+        for key in removed.collect::<Vec<K>>() {
+            self.remove(&key);
+        }
+    }
+
     /// Removes a value, in linear time.
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
         let place = self.order.remove(self.rank(key).ok()?);

@@ -1,7 +1,15 @@
 //! Announcements: each node regularly sends its own state and the latest sighting of a leader.
+//!
+//! An announcement accompanies each heartbeat and probe, so it rarely needs a datagram. In a large cluster, sightings
+//! spread from neighbour to neighbour, and the load of a voter does not grow with the number of observers.
+
+#[cfg(test)]
+mod tests;
 
 use super::Group;
-use crate::base::{Config, DropReason, Duration, GroupId, Instant, NodeId, ReplicaId, WallTime};
+use crate::base::{
+    Config, DropReason, Duration, GroupId, Instant, NodeId, ReplicaId, SMALL_CLUSTER, WallTime,
+};
 use crate::event::Event;
 use crate::outbox::Context;
 use crate::raft::Position;
@@ -223,27 +231,68 @@ impl Group {
         self.wake_now |= changed;
     }
 
-    /// Sends the regular announcement to voters and observers.
-    pub(super) fn announce(&mut self, cx: &mut Context<'_>) {
-        self.announce_at = cx.now + cx.config.tuning.heartbeat_interval;
-        let to: Vec<NodeId> = self.recipients(true).chain(self.recipients(false)).collect();
-        self.next_recipient = self.next_recipient.wrapping_add(MAX_RECIPIENTS);
-        if to.is_empty() {
-            return;
-        }
-        let announcement = self.announcement(cx.now, cx.config);
-        for peer in to {
-            cx.send(peer, kind::STATUS, |buf| announcement.put(buf));
-        }
+    /// Makes the next `handle_timeout` announce a change.
+    pub(super) fn announce_news(&mut self, now: Instant) {
+        (self.announce_at, self.has_news) = (self.announce_at.min(now), true);
     }
 
-    /// Returns at most [`MAX_RECIPIENTS`] voters or observers that receive the next announcement. Peers with a seat
-    /// come first. The others take turns.
-    fn recipients(&self, voters: bool) -> impl Iterator<Item = NodeId> {
+    /// Sends news to voters and observers. Otherwise announces only to the voters that need it and had no heartbeat.
+    pub(super) fn announce(&mut self, cx: &mut Context<'_>) {
+        let (interval, has_news) = (
+            cx.config.tuning.heartbeat_interval,
+            core::mem::take(&mut self.has_news),
+        );
+        self.announce_at = cx.now + interval;
+        let mut to = Vec::new();
+        if has_news {
+            to.extend(self.recipients(|_, peer| peer.voter));
+            to.extend(self.recipients(|_, peer| !peer.voter));
+        } else if self.takes_part() {
+            let last = self.voters.iter().nth(SMALL_CLUSTER - 1);
+            to.extend(self.recipients(|id, peer| {
+                let has_log = peer
+                    .announcement
+                    .as_ref()
+                    .is_some_and(|(_, announcement)| announcement.log.is_some());
+                peer.voter && (has_log || last.is_none_or(|&last| id < last))
+            }));
+            to.retain(|id| {
+                self.peers
+                    .get(id)
+                    .is_some_and(|peer| cx.now - peer.announced_at >= interval)
+            });
+            if last.is_some() {
+                // A replica that is not one of the first voters has no sessions with them. The frame opens one.
+                let first = self.voters.iter().take(SMALL_CLUSTER - 1);
+                for &id in first.filter(|id| !self.peers.contains_key(id)) {
+                    cx.send(id, kind::KEEPALIVE, |_| {});
+                }
+            }
+        }
+        self.next_recipient = self.next_recipient.wrapping_add(MAX_RECIPIENTS);
+        self.announce_to(cx, to);
+    }
+
+    /// Returns whether this node takes part in consensus. Without `cluster_size` there can be many voters. Then only
+    /// those with the lowest ids do, and those that have a log. The others behave like observers.
+    pub(super) fn takes_part(&self) -> bool {
+        let raft = self.locks.raft();
+        let is_first = || {
+            self.voters
+                .iter()
+                .nth(SMALL_CLUSTER - 1)
+                .is_none_or(|&last| raft.id().node < last)
+        };
+        raft.is_eligible() && (raft.group().is_some() || is_first())
+    }
+
+    /// Returns at most [`MAX_RECIPIENTS`] of the selected peers with a session. Peers with a seat come first. The others
+    /// take turns.
+    fn recipients(&self, select: impl Fn(NodeId, &super::Peer) -> bool) -> impl Iterator<Item = NodeId> {
         let open = self
             .peers
             .iter()
-            .filter(move |(_, peer)| peer.open && peer.voter == voters);
+            .filter(move |&(&id, peer)| peer.open && select(id, peer));
         let seated = |id: NodeId| {
             self.locks
                 .raft()
@@ -257,9 +306,27 @@ impl Group {
         first.into_iter().take(MAX_RECIPIENTS)
     }
 
-    pub(super) fn announce_to(&self, cx: &mut Context<'_>, peer: NodeId) {
-        let announcement = self.announcement(cx.now, cx.config);
-        cx.send(peer, kind::STATUS, |buf| announcement.put(buf));
+    /// Sends this node's announcement to these peers.
+    pub(crate) fn announce_to(&mut self, cx: &mut Context<'_>, to: impl IntoIterator<Item = NodeId>) {
+        let mut announcement = None;
+        for id in to {
+            let announcement = announcement.get_or_insert_with(|| self.announcement(cx.now, cx.config));
+            let Some(peer) = self.peers.get_mut(&id).filter(|peer| peer.open) else {
+                // An announcement would age while it waits for the session. `peer_up` sends a new one.
+                continue;
+            };
+            peer.announced_at = cx.now;
+            cx.send(id, kind::STATUS, |buf| announcement.put(buf));
+        }
+    }
+
+    /// Drops announcements that are older than `heartbeat_timeout`, and peers that have no session either.
+    pub(super) fn expire_announcements(&mut self, now: Instant, config: &Config) {
+        self.peers.retain(|peer| {
+            peer.announcement
+                .take_if(|(at, _)| now - *at >= config.tuning.heartbeat_timeout);
+            peer.open || peer.announcement.is_some()
+        });
     }
 
     fn announcement(&self, now: Instant, config: &Config) -> Announcement {
@@ -284,12 +351,19 @@ impl Group {
     }
 
     /// Returns the sighting to announce: this node if it leads, else the leader of its group if that leader reported
-    /// it, else the preferred leader of another group if a member of that group did.
+    /// it, else the preferred leader of another group if a member of that group did. In a large cluster, a node
+    /// without a group passes on any sighting.
     fn best_sighting(&self, now: Instant, config: &Config) -> Option<Sighting> {
         if let Some(own) = self.own_sighting(now, config) {
             return Some(own);
         }
         let group = self.locks.raft().group();
+        if group.is_none() && self.members.len() >= SMALL_CLUSTER {
+            // Each hop adds to the age, for the time in transit. So a sighting expires even if it travels in circles.
+            let mut sighting = *self.preferred(self.sightings.live(now, config))?;
+            sighting.confirmed = sighting.confirmed - config.tuning.heartbeat_interval / 10;
+            return Some(sighting);
+        }
         let live = || self.first_hand.live(now, config);
         let own = live().find(|sighting| Some(sighting.group) == group);
         own.or_else(|| self.preferred(live())).copied()
@@ -307,202 +381,5 @@ impl Group {
             token_base: machine.bootstrap.token_base,
             gate: machine.gate(),
         })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::super::Peer;
-    use super::super::testing::{run_timers, with_context};
-    use super::*;
-    use crate::raft::Hints;
-
-    #[test]
-    fn announcements_round_trip() {
-        let replica_id = |n: u8| ReplicaId {
-            node: NodeId::from_bytes([n; 16]),
-            generation: u32::from(n),
-        };
-        let group = GroupId {
-            creator: replica_id(1),
-            attempt: 7,
-        };
-        let full = Announcement {
-            replica_id: replica_id(2),
-            wall: WallTime::from_unix_micros(1 << 50),
-            fresh: false,
-            orphan: true,
-            leaving: true,
-            log: Some(AnnouncedLog {
-                group,
-                last: Position { term: 3, index: 9 },
-                seats: [replica_id(1), replica_id(2)].into_iter().collect(),
-            }),
-            sighting: Some((
-                Sighting {
-                    group,
-                    leader: replica_id(1),
-                    confirmed: Instant::ZERO,
-                    token_base: 1 << 40,
-                    gate: Some(false),
-                },
-                123,
-            )),
-        };
-        let bare = Announcement {
-            fresh: true,
-            orphan: false,
-            leaving: false,
-            log: None,
-            sighting: None,
-            ..full.clone()
-        };
-        let mut vectors = Vec::new();
-        for (name, announcement) in [("status.full", full), ("status.bare", bare)] {
-            let mut buf = Vec::new();
-            announcement.put(&mut buf);
-            vectors.push((name, buf.clone()));
-            let me = announcement.replica_id.node;
-            assert!(buf.len() <= 419);
-            assert_eq!(Announcement::read(me, &buf).as_ref(), Some(&announcement));
-            for cut in 0..buf.len() {
-                assert_eq!(Announcement::read(me, &buf[..cut]), None, "cut at {cut}");
-            }
-        }
-        crate::wire::vectors::check("status", &vectors);
-    }
-
-    #[test]
-    fn newest_sighting_counts_until_it_expires() {
-        let config = Config::default();
-        let mut sightings = Sightings::default();
-        let creator = ReplicaId::first(NodeId::from_bytes([1; 16]));
-        let sighting = Sighting {
-            group: GroupId { creator, attempt: 1 },
-            leader: creator,
-            confirmed: Instant::ZERO,
-            token_base: 0,
-            gate: None,
-        };
-        let at = Instant::from_millis;
-        let ms = Duration::from_millis;
-        sightings.learn(at(10_000), &config, sighting, ms(500));
-        sightings.learn(at(10_100), &config, sighting, ms(900));
-        assert_eq!(
-            sightings.get(sighting.group).map(|s| s.confirmed),
-            Some(at(9_499))
-        );
-        let until = at(9_499) + window(&config);
-        assert_eq!(sightings.live(until - ms(1), &config).count(), 1);
-        assert_eq!(sightings.live(until, &config).count(), 0);
-        sightings.learn(at(20_000), &config, sighting, window(&config));
-        sightings.expire(at(20_000), &config);
-        assert_eq!(sightings.len(), 0);
-    }
-
-    /// Adds a replica to the group of this leader.
-    fn join(now: Instant, leader: &mut Group, learner: &mut Group) {
-        let hints = Hints {
-            fresh: true,
-            leader_contact: false,
-        };
-        let mut out = crate::locks::Actions::default();
-        leader.locks.drive(now, &mut out, |raft, out| {
-            raft.add_learner(learner.locks.raft().id(), out)
-        });
-        while let Some(envelope) = out.sends.pop() {
-            let to_leader = envelope.to == leader.locks.raft().id();
-            let to = if to_leader { &mut *leader } else { &mut *learner };
-            to.locks.receive(now, &envelope, hints, &mut out);
-        }
-        assert_eq!(learner.locks.raft().group(), leader.locks.raft().group());
-    }
-
-    const NOW: Instant = Instant::from_millis(10_000);
-
-    /// Returns a leader, and a voter without a group that has received its announcement.
-    fn leader_and_newcomer(config: &Config) -> (Group, Group) {
-        let [mut leader, mut newcomer] = [1, 2].map(|name| {
-            Group::new(
-                NodeId::from_bytes([name; 16]),
-                config,
-                &[0; 32],
-                Instant::ZERO,
-                WallTime::default(),
-            )
-        });
-        for now in [Instant::from_millis(5_000), NOW] {
-            with_context(config, now, |cx| run_timers(&mut leader, cx));
-        }
-        newcomer.cluster.ready = true;
-        with_context(config, NOW, |cx| {
-            newcomer.peer_up(cx, leader.locks.raft().id().node, crate::Role::Voter);
-            newcomer.on_announcement(cx, leader.announcement(NOW, config));
-        });
-        (leader, newcomer)
-    }
-
-    #[test]
-    fn voter_joins_no_bootstrap_while_leader_is_known() {
-        let config = Config::default().cluster_size(1);
-        let (_, newcomer) = leader_and_newcomer(&config);
-        assert!(!newcomer.is_fresh(NOW, &config));
-        assert!(newcomer.is_fresh(NOW + window(&config), &config));
-    }
-
-    #[test]
-    fn learner_stops_calling_when_leader_is_silent() {
-        let config = Config::default().cluster_size(1);
-        let (mut leader, mut learner) = leader_and_newcomer(&config);
-        join(NOW, &mut leader, &mut learner);
-        with_context(&config, NOW, |cx| learner.handle_changes(cx));
-        assert!(learner.leader_for_calls(NOW, &config).is_some());
-        assert_eq!(learner.leader_for_calls(NOW + 2 * window(&config), &config), None);
-    }
-
-    /// Each announcement arrives just before the recipient sends its own. So the age hardly grows.
-    #[test]
-    fn sighting_expires_although_others_repeat_it() {
-        let config = Config::default().cluster_size(1);
-        let ms = Duration::from_millis;
-        let id = |name| NodeId::from_bytes([name; 16]);
-        let member = |name| Group::new(id(name), &config, &[0; 32], Instant::ZERO, WallTime::default());
-        for are_members in [true, false] {
-            let mut leader = member(1);
-            let mut now = Instant::ZERO;
-            for _ in 0..2 {
-                now += ms(5_000);
-                with_context(&config, now, |cx| run_timers(&mut leader, cx));
-            }
-            let mut others = [member(2), member(3)];
-            for other in &mut others {
-                if are_members {
-                    join(now, &mut leader, other);
-                }
-                for name in 1..=3 {
-                    let peer = Peer {
-                        voter: true,
-                        open: true,
-                        announcement: None,
-                        skewed: false,
-                    };
-                    other.peers.insert(id(name), peer);
-                }
-                let announcement = leader.announcement(now, &config);
-                with_context(&config, now, |cx| other.on_announcement(cx, announcement));
-                assert_eq!(other.sightings.live(now, &config).count(), 1);
-            }
-            for _ in 0..50 {
-                let announcement = others[0].announcement(now, &config);
-                now += ms(250);
-                with_context(&config, now - ms(5), |cx| {
-                    others[1].on_announcement(cx, announcement)
-                });
-                others.reverse();
-            }
-            for other in &others {
-                assert_eq!(other.sightings.live(now, &config).count(), 0, "{are_members}");
-            }
-        }
     }
 }

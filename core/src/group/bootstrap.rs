@@ -35,6 +35,7 @@ impl Group {
             && self.cluster.ready
             && now - self.started >= config.tuning.bootstrap_delay
             && !has_leader
+            && self.takes_part()
             && !self.awaits_successor(now, config)
             && self.refusal().is_none()
     }

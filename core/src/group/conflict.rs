@@ -125,8 +125,7 @@ mod tests {
         let peer = Peer {
             voter: true,
             open: true,
-            announcement: None,
-            skewed: false,
+            ..Peer::default()
         };
         member.peers.insert(NodeId::from_bytes([2; 16]), peer);
         let gate = |member: &Group| member.locks.raft().machine().and_then(|machine| machine.gate());

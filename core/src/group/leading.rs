@@ -1,7 +1,7 @@
 //! The timed duties of a leader: heartbeats, the check for a quorum, learners and seats.
 
 use super::Group;
-use crate::base::{Config, Instant, ReplicaId};
+use crate::base::{Config, Duration, Instant, ReplicaId};
 use crate::outbox::Context;
 use crate::raft::{Leadership, Progress, Replica, Seats};
 use alloc::collections::{BTreeMap, VecDeque};
@@ -11,6 +11,18 @@ use alloc::vec::Vec;
 pub(super) const MAX_LEARNERS: usize = 16;
 /// Maximum number of incomplete rounds with a recorded start.
 const MAX_ROUNDS: usize = 256;
+/// Number of rounds in a row that all peers must answer before the leader sends fewer heartbeats.
+const CALM_ROUNDS: u32 = 16;
+/// Stall of a calm leader that must not cause an election.
+const MIN_MARGIN: Duration = Duration::from_millis(250);
+
+/// Returns the interval of heartbeats while none is lost. It leaves time to repeat one that is.
+fn calm_interval(config: &Config) -> Duration {
+    let (heartbeat, timeout) = (config.tuning.consensus_heartbeat, config.tuning.election_timeout);
+    timeout
+        .saturating_sub((timeout / 2).max(MIN_MARGIN))
+        .clamp(heartbeat, heartbeat * 3)
+}
 
 #[cfg(feature = "simulation")]
 pub(super) const fn max_learners() -> usize {
@@ -23,6 +35,10 @@ pub(super) struct LeaderTimes {
     pub(super) heartbeat_at: Instant,
     /// When lost snapshot pieces are retransmitted.
     resend_at: Instant,
+    /// When the newest round began, until all peers have answered it.
+    unanswered: Option<Instant>,
+    /// Number of rounds in a row that all peers have answered.
+    calm_rounds: u32,
     since: Instant,
     /// Incomplete rounds and when they began.
     rounds: VecDeque<(u64, Instant)>,
@@ -43,6 +59,8 @@ impl LeaderTimes {
         Self {
             heartbeat_at,
             resend_at: heartbeat_at,
+            unanswered: None,
+            calm_rounds: 0,
             since: now,
             rounds: VecDeque::from([(round, now)]),
             confirmed: None,
@@ -108,7 +126,7 @@ impl Group {
     }
 
     /// Handles the reply of a follower or learner.
-    pub(super) fn record_reply(&mut self, now: Instant, from: ReplicaId) {
+    pub(super) fn record_reply(&mut self, now: Instant, config: &Config, from: ReplicaId) {
         let completed = self.locks.raft().completed_round();
         let Some(leader_times) = &mut self.leader_times else {
             return;
@@ -116,6 +134,20 @@ impl Group {
         leader_times.last_contact.insert(from, now);
         if let Some(began) = leader_times.complete_rounds(completed) {
             self.last_quorum = self.last_quorum.max(began);
+        }
+        let is_answered = |leadership: &Leadership| {
+            leadership
+                .peers()
+                .all(|(_, peer)| peer.round() == leadership.round())
+        };
+        if let Some(began) = leader_times
+            .unanswered
+            .take_if(|_| self.locks.raft().leadership().is_some_and(is_answered))
+        {
+            leader_times.calm_rounds = CALM_ROUNDS.min(leader_times.calm_rounds + 1);
+            if leader_times.calm_rounds == CALM_ROUNDS && leader_times.heartbeat_at > now {
+                leader_times.heartbeat_at = began + calm_interval(config);
+            }
         }
         // A possible change of seats should not wait for the next heartbeat.
         let has_empty_seat =
@@ -169,6 +201,10 @@ impl Group {
             let alone = self.locks.raft().completed_round() >= round;
             if let Some(leader_times) = &mut self.leader_times {
                 leader_times.heartbeat_at = now + cx.config.tuning.consensus_heartbeat;
+                self.has_heartbeat = true;
+                if leader_times.unanswered.replace(now).is_some() {
+                    leader_times.calm_rounds = 0;
+                }
                 if alone {
                     (leader_times.confirmed, self.last_quorum) = (Some(now), now);
                     leader_times.rounds.clear();
@@ -228,7 +264,14 @@ impl Group {
         for replica_id in desired {
             self.drive(cx, |raft, out| raft.add_learner(replica_id, out));
             if let Some(leader_times) = &mut self.leader_times {
-                leader_times.learners.entry(replica_id).or_insert(now);
+                leader_times.learners.entry(replica_id).or_insert_with(|| {
+                    // A learner needs rounds to take a seat.
+                    leader_times.calm_rounds = 0;
+                    leader_times.heartbeat_at = leader_times
+                        .heartbeat_at
+                        .min(now + config.tuning.consensus_heartbeat);
+                    now
+                });
             }
         }
     }
@@ -320,7 +363,6 @@ impl Group {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::Duration;
 
     #[test]
     fn rounds_complete_while_many_are_in_flight() {

@@ -44,7 +44,7 @@ impl Group {
         let now = cx.now;
         self.with_client(cx, |client, actions| client.leave(now, actions));
         self.client_due(cx);
-        self.announce_at = cx.now;
+        self.announce_news(cx.now);
         self.rearm(cx.now, cx.config);
         self.leave_due(cx);
     }
@@ -238,11 +238,10 @@ mod tests {
             let peer = Peer {
                 voter: true,
                 open: true,
-                announcement: None,
-                skewed: false,
+                ..Peer::default()
             };
             member.peers.insert(NodeId::from_bytes([name; 16]), peer);
-            member.member_joined(NodeId::from_bytes([name; 16]));
+            member.member_joined(NodeId::from_bytes([name; 16]), crate::Role::Voter);
         }
         for secs in 1..=90 {
             with_context(&config, at(secs), |cx| run_timers(&mut member, cx));

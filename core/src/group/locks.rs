@@ -3,7 +3,7 @@
 use super::Group;
 use crate::base::{Config, DropReason, GroupId, Instant, NodeId, ReplicaId};
 use crate::event::{AbandonReason, Event};
-use crate::locks::{Actions, Client, LockError, LockEvent, LockMessage, LostReason};
+use crate::locks::{Actions, Client, LockCall, LockError, LockEvent, LockMessage, LostReason};
 use crate::outbox::{BadFrame, Context};
 use crate::raft::{Envelope, codec};
 use crate::wire::{Tagged, kind};
@@ -19,7 +19,10 @@ impl Group {
         let mut actions = Actions::default();
         let result = command(&mut self.client, &mut actions);
         self.apply(cx, actions);
-        self.rearm(cx.now, cx.config);
+        // Many commands often come together. Only the first has to search for the next timer.
+        if self.wake.is_none_or(|wake| wake > cx.now) {
+            self.rearm(cx.now, cx.config);
+        }
         result
     }
 
@@ -40,13 +43,16 @@ impl Group {
             _ => {
                 let me = self.locks.raft().id().node;
                 let envelope = codec::read_envelope(from, me, kind, body).ok_or(BadFrame)?;
-                if kind == kind::LOCK_REPLY {
-                    self.client.on_direct_reply(envelope.from);
+                match &envelope.message {
+                    LockMessage::Reply(reply) => self.client.on_direct_reply(cx.now, envelope.from, reply),
+                    LockMessage::Call(LockCall::Renew { tokens, .. } | LockCall::Release { tokens }) => {
+                        self.confirm_grants(tokens)
+                    }
+                    LockMessage::Call(_) => {}
                 }
                 self.handle_lock_message(cx, &envelope);
             }
         }
-        self.rearm(cx.now, cx.config);
         Ok(())
     }
 
@@ -81,8 +87,8 @@ impl Group {
     /// Emits the events and sends the messages.
     pub(super) fn apply(&mut self, cx: &mut Context<'_>, actions: Actions) {
         self.emit(cx, actions.events);
-        for envelope in &actions.sends {
-            send(cx, envelope);
+        for envelope in actions.sends {
+            self.send_raft_message(cx, envelope);
         }
         if !actions.calls.is_empty()
             && let Some((group, leader)) = self.leader_for_calls(cx.now, cx.config)
@@ -124,6 +130,7 @@ impl Group {
         }
         send(cx, &envelope);
         self.send_via_relay(cx, &envelope);
+        self.repeat_if_granted(cx.now, envelope);
     }
 
     /// Returns whether a process may use locks: each voter may, an observer only if `allow_observers` is set.
@@ -276,7 +283,7 @@ impl Group {
     }
 }
 
-fn send(cx: &mut Context<'_>, envelope: &Envelope<impl Tagged>) {
+pub(super) fn send(cx: &mut Context<'_>, envelope: &Envelope<impl Tagged>) {
     cx.send(envelope.to.node, envelope.message.tag(), |buf| {
         codec::put_envelope(buf, envelope)
     });

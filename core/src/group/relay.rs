@@ -4,7 +4,7 @@
 //! datagram that took longer.
 
 use super::Group;
-use crate::base::{Duration, GroupId, Instant, NodeId};
+use crate::base::{Duration, GroupId, Instant, NodeId, SMALL_CLUSTER};
 use crate::locks::LockMessage;
 use crate::outbox::{BadFrame, Context};
 use crate::raft::{Envelope, codec};
@@ -70,6 +70,11 @@ impl Group {
             peer.open && peer.voter && same && id != leader
         };
         let count = self.peers.iter().filter(can_relay).count();
+        if count == 0 && self.members.len() >= SMALL_CLUSTER {
+            // In a large cluster, most nodes have no voter as their neighbour.
+            let index = self.rng.below(self.voters.len().min(SMALL_CLUSTER) as u64) as usize;
+            return self.voters.iter().nth(index).copied().filter(|&id| id != leader);
+        }
         let index = self.rng.below(count as u64) as usize;
         self.peers.iter().filter(can_relay).nth(index).map(|(&id, _)| id)
     }
@@ -215,7 +220,7 @@ mod tests {
                 voter: true,
                 open: true,
                 announcement: Some((Instant::ZERO, announcement(name))),
-                skewed: false,
+                ..Peer::default()
             };
             client.peers.insert(node(name), peer);
         }

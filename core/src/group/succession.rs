@@ -146,12 +146,11 @@ impl Group {
             .filter(|(peer, latest)| peer.open && !latest.leaving && Some(latest.replica_id) != leader)
             .filter(|(_, latest)| latest.log.as_ref().map(|log| log.group) == group)
             .all(|(_, latest)| me < latest.replica_id);
-        let mut voters = self
+        let is_lowest_voter = self
             .peers
             .iter()
             .filter(|(_, peer)| peer.open && peer.voter)
-            .map(|(&node, _)| node);
-        let is_lowest_voter = voters.all(|node| me.node < node || self.departed_seats.contains(&node));
+            .all(|(&node, _)| me.node < node || self.departed_seats.contains(&node));
         if is_lowest_member && (is_lowest_voter || self.election_at <= now) {
             self.create_successor_group(cx);
         }

@@ -25,8 +25,8 @@ pub(super) fn run_timers(member: &mut Group, cx: &mut Context<'_>) {
         quarantined: None,
         leader_present: true,
     };
-    member.set_view(cx, cluster);
     for _ in 0..8 {
+        member.set_view(cx, cluster);
         member.handle_timeout(cx);
     }
 }

@@ -149,6 +149,7 @@ impl Group {
         usage.row("listed members", self.members.len(), config.tuning.max_members);
         usage.row("sightings", self.sightings.len(), max_sightings());
         self.routes.usage(usage);
+        self.repair.usage(usage);
         usage.row(
             "ended processes",
             self.departed_seats.len(),

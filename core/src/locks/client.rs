@@ -12,16 +12,16 @@ mod stopping;
 mod tests;
 
 use super::Actions;
-use super::call::{LockCall, LockSpec};
+use super::call::{LockCall, LockReply, LockSpec};
 use super::key::Key;
 use super::outcome::{LockError, LockEvent, LockId, LostReason};
-use crate::base::{Duration, GroupId, Instant, ReplicaId, WallTime};
+use crate::base::{Duration, GroupId, Instant, ReplicaId, Rtt, WallTime};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use queries::PendingQueries;
 use releases::PendingReleases;
 
-/// First and maximum interval between retransmissions of a call.
+/// First and maximum interval between retransmissions of a call. The first is shorter if the leader is known to be fast.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
 const MAX_RESEND_AFTER: Duration = Duration::from_secs(1);
 /// Time without a direct reply from the leader after which other nodes relay the calls.
@@ -111,7 +111,8 @@ pub struct Client {
     leader: Option<(GroupId, ReplicaId)>,
     /// When the first call was sent since the last direct reply of the leader.
     unanswered_since: Option<Instant>,
-    next_due: Option<Instant>,
+    /// Time that the leader needs to answer an acquire.
+    rtt: Rtt,
 }
 
 impl Client {
@@ -149,18 +150,15 @@ impl Client {
                 true => LockEvent::Lost { id, token, reason },
                 false => LockEvent::Released { id },
             });
-            self.rearm();
             return Ok(());
         }
         if self.queries.cancel(id, out) {
-            self.rearm();
             return Ok(());
         }
         let request = self.request_of(id).ok_or(LockError::UnknownId)?;
         self.cancel_request(now, request);
         let error = LockError::Cancelled;
         out.events.push(LockEvent::Failed { id, error });
-        self.rearm();
         Ok(())
     }
 
@@ -195,7 +193,6 @@ impl Client {
         self.cancels.clear();
         let requests: Vec<u64> = self.acquires.keys().copied().collect();
         self.renumber(now, &requests);
-        self.rearm();
     }
 
     /// Ends all locks and requests of an observer that may no longer use locks.
@@ -205,7 +202,6 @@ impl Client {
         self.abandon_group(now, LostReason::Abandoned, out);
         self.fail_requests(now, LockError::Observer, out);
         self.queries.fail_all(LockError::Observer, out);
-        self.rearm();
     }
 
     /// Sets the leader that receives the calls; `None` if it is unknown.
@@ -213,7 +209,7 @@ impl Client {
         if self.leader == leader {
             return;
         }
-        self.leader = leader;
+        (self.leader, self.rtt) = (leader, Rtt::default());
         self.unanswered_since = None;
         if let Some((group, _)) = leader.filter(|_| self.may_move) {
             self.move_to(now, group);
@@ -235,14 +231,27 @@ impl Client {
         for token in overdue {
             self.change(token, |held| held.renew_at = now);
         }
-        self.rearm();
     }
 
     /// Records a reply that was not relayed by another node.
-    pub(crate) fn on_direct_reply(&mut self, replica_id: ReplicaId) {
-        if self.leader.is_some_and(|(_, leader)| leader == replica_id) {
-            self.unanswered_since = None;
+    pub(crate) fn on_direct_reply(&mut self, now: Instant, from: ReplicaId, reply: &LockReply) {
+        if self.leader.is_none_or(|(_, leader)| leader != from) {
+            return;
         }
+        self.unanswered_since = None;
+        let (request, sent_at) = match *reply {
+            LockReply::Granted { request, sent_at, .. } => (request, Some(Instant::from_nanos(sent_at))),
+            LockReply::Queued { request } | LockReply::Denied { request, .. } => (request, None),
+            _ => return,
+        };
+        if let Some(acquire) = self.acquires.get(&request).filter(|acquire| !acquire.queued) {
+            self.rtt.sample(now - sent_at.unwrap_or(acquire.numbered_at));
+        }
+    }
+
+    /// Returns the time until the first retransmission of an acquire, a release or a cancel.
+    fn resend_after(&self) -> Duration {
+        self.rtt.timeout(0).min(RESEND_AFTER)
     }
 
     /// Returns whether the leader does not answer directly. Other nodes may still reach it.
@@ -276,15 +285,10 @@ impl Client {
         if !out.calls.is_empty() {
             self.unanswered_since = self.unanswered_since.or(Some(now));
         }
-        self.rearm();
     }
 
     /// Returns when [`handle_timeout`](Self::handle_timeout) has to be called next.
-    pub const fn poll_timeout(&self) -> Option<Instant> {
-        self.next_due
-    }
-
-    fn rearm(&mut self) {
+    pub fn poll_timeout(&self) -> Option<Instant> {
         let acquires = self.acquires.values();
         let acquires = acquires.map(|acquire| {
             acquire
@@ -299,6 +303,6 @@ impl Client {
         let times = times
             .chain(self.releases.next_timeout())
             .chain(self.cancels.next_timeout());
-        self.next_due = times.min();
+        times.min()
     }
 }

@@ -9,7 +9,7 @@ use super::lease::{LeaseContext, Leases, LockLimits, LogState};
 use super::table::Table;
 use super::{Actions, tokens};
 use crate::base::{GroupId, Instant, NodeId, ReplicaId, WallTime};
-use crate::raft::{Bootstrap, BootstrapError, Envelope, Hints, Leadership, Replica, Term};
+use crate::raft::{Bootstrap, BootstrapError, Envelope, Flow, Hints, Leadership, Replica, Term};
 use crate::wire::Wire as _;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -85,6 +85,11 @@ impl Service {
         let result = step(&mut self.raft, &mut actions.sends);
         self.settle(now, actions);
         result
+    }
+
+    /// Sets the state of the path to a follower or learner. That commits nothing, so there are no actions.
+    pub(crate) fn set_flow(&mut self, peer: ReplicaId, flow: Flow) {
+        self.raft.set_flow(peer, flow);
     }
 
     /// Handles a message of another replica.

@@ -1,8 +1,8 @@
 //! The failure detector: heartbeats between direct partners, and SWIM with Lifeguard for all other members.
 //!
 //! The first 24 voters by id are direct partners of each other. They exchange echoed heartbeats each interval, so that
-//! consensus has first-hand information. In a small cluster, these are all nodes. All other pairs are covered by
-//! randomised probing, whose load per node does not depend on the size of the cluster (SWIM, sections 3 and 4.3).
+//! consensus has first-hand information. In a small cluster, these are all nodes. Other members are covered by
+//! probes of their neighbours, whose load per node does not depend on the size of the cluster (SWIM, sections 3 and 4.3).
 
 use super::contact::{HELPERS, Probe, ProbeRequest, is_newer, missing_after};
 use super::record::State;
@@ -10,15 +10,15 @@ use super::relay::Relays;
 use super::suspicion::{self, MAX_HEALTH, Suspicion};
 use super::timers::Timer;
 use super::{Action, Membership};
-use crate::base::{Duration, MemberState, NodeId};
+use crate::base::{Duration, MemberState, NodeId, SMALL_CLUSTER};
 use crate::event::LeaveReason;
 use crate::outbox::{BadFrame, Context};
 use crate::wire::{Wire as _, kind};
 use alloc::vec::Vec;
 
-/// Maximum number of voters that are direct partners of each other: the 22 that a cluster with seats can have (15, and
-/// 7 of a surge), and two more. Each one costs all others two datagrams per interval, and SWIM is nearly as fast.
-const PARTNERS: usize = 24;
+/// Maximum number of voters that are direct partners of each other. Each one costs all others two datagrams per
+/// interval, and SWIM is nearly as fast.
+const PARTNERS: usize = SMALL_CLUSTER;
 /// Number of members probed in each protocol period.
 const TARGETS: usize = 3;
 /// HEARTBEAT flag: the receiver answers at once.
@@ -29,9 +29,13 @@ pub(super) const FLAG_ECHO: u8 = 1;
 pub(super) struct Detector {
     /// Direct partners, sorted by id.
     pub(super) partners: Vec<NodeId>,
-    /// Other members in the order in which they are probed. May contain departed members.
+    /// Neighbours in the order in which they are probed. May contain departed members.
     ring: Vec<NodeId>,
     position: usize,
+    /// Hash of the members from which `ring` was selected.
+    ring_hash: u64,
+    /// Recipients of the heartbeats that were just queued.
+    pub(super) recipients: Vec<NodeId>,
     /// Last number of a probe or of a request for indirect probes. All members share one sequence, so that an old echo
     /// never matches after a member was removed and added again.
     number: u32,
@@ -65,10 +69,18 @@ impl Detector {
             ..Self::default()
         };
     }
-}
 
-pub(super) fn put_heartbeat(cx: &mut Context<'_>, to: NodeId, number: u32, echo: u32, flags: u8) {
-    cx.send(to, kind::HEARTBEAT, |buf| (number, echo, flags).put(buf));
+    pub(super) fn send_heartbeat(
+        &mut self,
+        cx: &mut Context<'_>,
+        to: NodeId,
+        number: u32,
+        echo: u32,
+        flags: u8,
+    ) {
+        cx.send(to, kind::HEARTBEAT, |buf| (number, echo, flags).put(buf));
+        self.recipients.push(to);
+    }
 }
 
 impl Membership {
@@ -146,10 +158,26 @@ impl Membership {
 
     /// Adds a member at a random position of the probe order (SWIM, section 4.3).
     pub(super) fn add_target(&mut self, id: NodeId) {
+        self.detector.ring_hash = 0;
+        if self.is_large() {
+            return;
+        }
         let place = self.rng.below(self.detector.ring.len() as u64 + 1) as usize;
         self.detector.ring.insert(place, id);
         if place < self.detector.position {
             self.detector.position += 1;
+        }
+    }
+
+    /// Sends the heartbeats now if they are nearly due, because datagrams to partners are about to leave anyway.
+    pub(crate) fn expedite_heartbeats(&mut self, cx: &mut Context<'_>) {
+        let soon = cx.now..cx.now + cx.config.tuning.heartbeat_interval / 5;
+        if self
+            .timers
+            .get(Timer::Heartbeat)
+            .is_some_and(|at| soon.contains(&at))
+        {
+            self.heartbeat(cx);
         }
     }
 
@@ -166,7 +194,8 @@ impl Membership {
                 continue;
             };
             entry.contact.record_probe(cx.now, number);
-            put_heartbeat(cx, id, number, entry.contact.received_number, 0);
+            self.detector
+                .send_heartbeat(cx, id, number, entry.contact.received_number, 0);
             if entry.member.state == MemberState::Suspect {
                 let record = entry.record();
                 Self::send_record(cx, id, &record);
@@ -257,10 +286,12 @@ impl Membership {
                 if rounds > 1 {
                     break;
                 }
-                self.detector.ring.clear();
+                let hash = self.table.hash();
+                if self.detector.ring_hash != hash || self.detector.ring.iter().any(|&id| self.is_suspect(id))
+                {
+                    (self.detector.ring, self.detector.ring_hash) = (self.neighbours(), hash);
+                }
                 self.detector.position = 0;
-                let others = self.table.iter().filter(|entry| !entry.contact.is_partner);
-                self.detector.ring.extend(others.map(|entry| entry.member.id));
                 self.rng.shuffle(&mut self.detector.ring);
                 continue;
             };
@@ -284,7 +315,8 @@ impl Membership {
             indirect: false,
             extended: false,
         });
-        put_heartbeat(cx, id, number, entry.contact.received_number, FLAG_ECHO);
+        self.detector
+            .send_heartbeat(cx, id, number, entry.contact.received_number, FLAG_ECHO);
         if entry.member.state == MemberState::Suspect {
             let record = entry.record();
             Self::send_record(cx, id, &record);
@@ -377,7 +409,7 @@ impl Membership {
         let Some(entry) = self.table.get_mut(from) else {
             // The echo proves only that this process runs. It does not make the sender a member.
             if number != 0 {
-                put_heartbeat(cx, from, 0, number, 0);
+                self.detector.send_heartbeat(cx, from, 0, number, 0);
             }
             self.handle_unknown_sender(cx, from);
             return Ok(());
@@ -390,7 +422,7 @@ impl Membership {
             }
             // An echo has number 0, which requests no answer. So echoes are never echoed.
             if flags & FLAG_ECHO != 0 || !contact.is_partner {
-                put_heartbeat(cx, from, 0, number, 0);
+                self.detector.send_heartbeat(cx, from, 0, number, 0);
             }
         }
         if entry

@@ -129,10 +129,9 @@ impl Membership {
         if self.leaving.is_some() || self.table.len() == 0 {
             return;
         }
-        let start = self.rng.below(self.peer_ids.len() as u64) as usize;
-        let (tail, head) = self.peer_ids.split_at(start);
+        self.sample_peers(cx, 1);
         let member = |id: &NodeId| self.table.get(*id).is_some();
-        if let Some(peer) = head.iter().chain(tail).copied().find(member) {
+        if let Some(peer) = self.peer_ids.iter().copied().find(member) {
             self.pull(cx, peer);
         }
         let wait = self.jittered(cx.config.tuning.heal_interval);

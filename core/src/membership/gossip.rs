@@ -119,11 +119,7 @@ impl Membership {
             return;
         }
         self.check_addr(cx);
-        // A partial Fisher-Yates shuffle: the first `peers` entries of `peer_ids` become a uniform sample.
-        for i in 0..peers {
-            let j = i + self.rng.below((self.peer_ids.len() - i) as u64) as usize;
-            self.peer_ids.swap(i, j);
-        }
+        self.sample_peers(cx, peers);
         let limit = 3 * ceil_log2(self.table.len() + 2).max(1);
         let mut batch = core::mem::take(&mut self.scratch);
         batch.clear();

@@ -3,7 +3,7 @@
 
 use super::Membership;
 use super::contact::is_newer;
-use super::detector::{FLAG_ECHO, put_heartbeat};
+use super::detector::FLAG_ECHO;
 use super::timers::Timer;
 #[cfg(feature = "simulation")]
 use crate::base::Usage;
@@ -81,7 +81,8 @@ impl Membership {
         };
         let probe = self.detector.next_number();
         entry.contact.record_probe(cx.now, probe);
-        put_heartbeat(cx, target, probe, entry.contact.received_number, FLAG_ECHO);
+        self.detector
+            .send_heartbeat(cx, target, probe, entry.contact.received_number, FLAG_ECHO);
         // The nack must arrive before the requester stops waiting.
         let deadline = cx.now + cx.config.tuning.probe_timeout * 4 / 5;
         self.detector.relays.count += 1;

@@ -4,11 +4,12 @@ use crate::outbox::BadFrame;
 use crate::wire::Tagged as _;
 use crate::wire::kind::{DATA, REQUEST, RESPONSE};
 use crate::wire::{Output, Reader, Wire, number, put_flags, read_flags, wire};
+use alloc::vec::Vec;
 
 /// Maximum payload of a fragment in bytes. A full fragment leaves room for an acknowledgement in the same datagram.
 pub(super) const MAX_FRAGMENT: usize = 1100;
 /// Maximum number of ranges in one acknowledgement.
-pub(super) const MAX_RANGES: usize = 16;
+pub(super) const MAX_RANGES: usize = 128;
 
 /// One of the two sequences of a channel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -147,7 +148,7 @@ impl<'a> Fragment<'a> {
 
 /// An acknowledgement (RFC 9260, section 3.3.4). Every fragment below `cumulative` is in the application's queue, or
 /// in the message being assembled for it. `ranges` has the fragments that were received behind gaps.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Ack {
     pub(super) lane: LaneId,
     pub(super) epoch: u64,
@@ -177,22 +178,19 @@ impl Room {
 }
 
 /// Fragments received behind gaps, as pairs of a gap and a length.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub(super) struct Ranges {
-    pairs: [(u16, u16); MAX_RANGES],
-    len: usize,
-}
+#[derive(Clone, Debug, PartialEq, Eq, Default)]
+pub(super) struct Ranges(Vec<(u16, u16)>);
 
 impl Ranges {
     /// Appends a range. Returns `false` if there is no room for it.
     pub(super) fn push(&mut self, gap: u16, len: u16) -> bool {
-        let free = self.pairs.get_mut(self.len);
-        self.len += usize::from(free.is_some());
-        free.map(|place| *place = (gap, len)).is_some()
+        let fits = self.0.len() < MAX_RANGES;
+        self.0.extend(fits.then_some((gap, len)));
+        fits
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (u16, u16)> + '_ {
-        self.pairs.iter().take(self.len).copied()
+        self.0.iter().copied()
     }
 }
 

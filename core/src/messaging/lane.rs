@@ -1,9 +1,8 @@
 //! The sending side of one lane: fragments in flight, lost fragments, and the free room at the peer.
 
+use super::RECEIVE_WINDOW;
 use super::frame::{Ack, Room};
-use super::rtt::Rtt;
-use super::{MAX_IN_FLIGHT, RECEIVE_WINDOW};
-use crate::base::{Duration, Instant};
+use crate::base::{Congestion, Duration, Instant, Rtt};
 use crate::outbox::BadFrame;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -11,9 +10,11 @@ use alloc::vec::Vec;
 /// Number of later transmissions that are acknowledged before a fragment counts as lost (RFC 9002, section 6.1.1):
 /// the initial value, and the maximum on a path that reorders.
 const REORDER_THRESHOLD: u64 = 3;
-const MAX_REORDER_THRESHOLD: u64 = 48;
+const MAX_REORDER_THRESHOLD: u64 = RECEIVE_WINDOW as u64;
 /// Number of fragments that the first timeout retransmits: one datagram of small ones.
 const TAIL_PROBE: usize = 8;
+/// Approximate size of a frame without its payload, in bytes.
+const OVERHEAD: usize = 32;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
@@ -39,6 +40,12 @@ pub(super) struct Sent {
     retransmitted: bool,
 }
 
+impl Sent {
+    const fn bytes(&self) -> usize {
+        self.len + OVERHEAD
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Lane {
     /// First sequence number that is not cumulatively acknowledged. `fragments` begins with this fragment.
@@ -49,10 +56,15 @@ pub(super) struct Lane {
     transmissions: VecDeque<(u64, u64)>,
     /// Sequence numbers to retransmit. Those acknowledged or dropped since are skipped.
     lost: VecDeque<u64>,
-    in_flight: usize,
+    /// Each lane has its own window, so that messages to a full queue cannot hold back replies.
+    congestion: Congestion,
+    /// Whether the next retransmission ignores the window, as a probe after a timeout.
+    timed_out: bool,
     dropped: usize,
     next_ordinal: u64,
     acked_ordinal: u64,
+    /// When a fragment was last acknowledged.
+    acked_at: Instant,
     /// Number of later transmissions that are acknowledged before a fragment counts as lost. Doubles after a spurious
     /// retransmission (RFC 8985, section 6.2, step 4), and halves when only a timeout has detected a loss.
     reorder_threshold: u64,
@@ -85,10 +97,12 @@ impl Lane {
             fragments: VecDeque::new(),
             transmissions: VecDeque::new(),
             lost: VecDeque::new(),
-            in_flight: 0,
+            congestion: Congestion::default(),
+            timed_out: false,
             dropped: 0,
             next_ordinal: 0,
             acked_ordinal: 0,
+            acked_at: Instant::ZERO,
             reorder_threshold: REORDER_THRESHOLD,
             backoff: 0,
             waiting: VecDeque::new(),
@@ -154,10 +168,9 @@ impl Lane {
         self.waiting_messages > 0 || self.sending.is_some()
     }
 
-    /// Returns whether one more fragment may be in flight. Each timeout in a row halves the limit, down to 2.
-    fn may_transmit(&self) -> bool {
-        let limit = (MAX_IN_FLIGHT >> self.backoff.min(5)).max(2);
-        !self.room.busy && self.in_flight < limit
+    /// Returns whether one more fragment may be in flight.
+    const fn may_transmit(&self) -> bool {
+        !self.room.busy && (self.congestion.room() > 0 || self.timed_out)
     }
 
     /// Returns whether one more new fragment may be sent.
@@ -169,7 +182,7 @@ impl Lane {
     pub(super) fn fragment_sent(&mut self, now: Instant, ticket: u64, offset: usize, len: usize, last: bool) {
         let ordinal = self.take_ordinal();
         self.transmissions.push_back((ordinal, self.next_sequence()));
-        self.in_flight += 1;
+        self.congestion.on_sent(now, len + OVERHEAD);
         self.fragments.push_back(Sent {
             ticket,
             offset,
@@ -193,13 +206,15 @@ impl Lane {
         fragment.retransmitted = true;
         if fragment.state == State::Lost {
             fragment.state = State::InFlight;
-            self.in_flight += 1;
+            let bytes = fragment.bytes();
+            self.congestion.on_sent(now, bytes);
         }
         self.transmissions.push_back((ordinal, sequence));
         self.trim();
     }
 
     fn take_ordinal(&mut self) -> u64 {
+        self.timed_out = false;
         self.next_ordinal += 1;
         self.next_ordinal
     }
@@ -280,7 +295,7 @@ impl Lane {
             self.base += 1;
             match fragment.state {
                 State::InFlight => {
-                    self.in_flight -= 1;
+                    self.congestion.on_acked(now, fragment.sent_at, fragment.bytes());
                     record(&fragment);
                 }
                 State::Lost => record(&fragment),
@@ -300,7 +315,7 @@ impl Lane {
             index += usize::from(gap);
             for fragment in self.fragments.iter_mut().skip(index).take(usize::from(len)) {
                 match fragment.state {
-                    State::InFlight => self.in_flight -= 1,
+                    State::InFlight => self.congestion.on_acked(now, fragment.sent_at, fragment.bytes()),
                     State::Lost => {}
                     State::Acked | State::Dropped => continue,
                 }
@@ -313,19 +328,23 @@ impl Lane {
             self.probe_backoff = 0;
         }
         if newly_acked {
-            self.backoff = 0;
+            (self.backoff, self.acked_at) = (0, now);
         }
         if spurious {
             self.reorder_threshold = (self.reorder_threshold * 2).min(MAX_REORDER_THRESHOLD);
         }
+        let sample = newest.and_then(|(_, at)| at).map(|at| now - at);
+        if let Some(sample) = sample {
+            self.congestion.on_rtt(now, sample);
+        }
         if let Some((ordinal, _)) = newest {
             self.acked_ordinal = self.acked_ordinal.max(ordinal);
-            self.detect_loss();
+            self.detect_loss(now, rtt);
         }
         self.trim();
         self.advance_floor();
         self.update_room(ack.room);
-        Ok(newest.and_then(|(_, at)| at).map(|at| now - at))
+        Ok(sample)
     }
 
     fn update_room(&mut self, room: Room) {
@@ -338,26 +357,32 @@ impl Lane {
         }
     }
 
-    /// Marks transmissions as lost if enough later ones were acknowledged.
-    fn detect_loss(&mut self) {
-        while let Some(&(ordinal, sequence)) = self.transmissions.front() {
-            if ordinal + self.reorder_threshold > self.acked_ordinal {
+    /// Marks transmissions as lost if enough later ones were acknowledged, or if one was and they are overdue.
+    fn detect_loss(&mut self, now: Instant, rtt: &Rtt) {
+        self.trim();
+        while let Some(&(ordinal, sequence)) = self.transmissions.front()
+            && ordinal < self.acked_ordinal
+        {
+            let is_overdue = |fragment: &Sent| now - fragment.sent_at >= rtt.timeout(0);
+            if ordinal + self.reorder_threshold > self.acked_ordinal
+                && !self.get(sequence).is_some_and(is_overdue)
+            {
                 break;
             }
-            self.transmissions.pop_front();
-            self.mark_lost(ordinal, sequence);
+            if let Some(fragment) = self.mark_next_lost() {
+                self.congestion.on_lost(now, fragment.sent_at, fragment.bytes());
+            }
         }
     }
 
-    fn mark_lost(&mut self, ordinal: u64, sequence: u64) {
-        if let Some(fragment) = self.get_mut(sequence)
-            && fragment.ordinal == ordinal
-            && fragment.state == State::InFlight
-        {
-            fragment.state = State::Lost;
-            self.in_flight -= 1;
-            self.lost.push_back(sequence);
-        }
+    /// Marks the oldest transmission in flight as lost, and returns its fragment.
+    fn mark_next_lost(&mut self) -> Option<Sent> {
+        let (_, sequence) = self.transmissions.pop_front()?;
+        self.trim();
+        self.lost.push_back(sequence);
+        let fragment = self.get_mut(sequence)?;
+        fragment.state = State::Lost;
+        Some(*fragment)
     }
 
     /// Marks everything in flight as lost.
@@ -365,15 +390,14 @@ impl Lane {
         self.mark_oldest_lost(usize::MAX);
     }
 
-    /// Marks the oldest transmissions in flight as lost.
+    /// Marks the oldest transmissions in flight as lost, without evidence of congestion.
     fn mark_oldest_lost(&mut self, count: usize) {
-        for _ in 0..count.min(self.transmissions.len()) {
-            let Some((ordinal, sequence)) = self.transmissions.pop_front() else {
+        for _ in 0..count {
+            let Some(fragment) = self.mark_next_lost() else {
                 break;
             };
-            self.mark_lost(ordinal, sequence);
+            self.congestion.discard(fragment.bytes());
         }
-        self.trim();
     }
 
     /// Removes stale entries from the front of `transmissions`, because its front determines the next timeout.
@@ -394,7 +418,7 @@ impl Lane {
                 break;
             }
             match fragment.state {
-                State::InFlight => self.in_flight -= 1,
+                State::InFlight => self.congestion.discard(fragment.bytes()),
                 State::Lost => {}
                 // The floor also passes acknowledged fragments. The peer discards fragments of an incomplete message.
                 State::Acked | State::Dropped => continue,
@@ -457,7 +481,7 @@ impl Lane {
     /// peer has no room, or if its last acknowledgement was lost.
     pub(super) fn update_probe(&mut self, now: Instant, rtt: &Rtt) {
         let unfinished = !self.fragments.is_empty() || self.has_waiting();
-        let idle = self.in_flight == 0 && self.lost.is_empty() && self.floor <= self.base;
+        let idle = self.congestion.is_idle() && self.lost.is_empty() && self.floor <= self.base;
         if !unfinished || !(self.room.busy || idle) {
             self.probe_at = None;
             self.probe_due = false;
@@ -466,13 +490,22 @@ impl Lane {
         }
     }
 
+    /// Returns when the oldest transmission in flight times out. While the peer has no room, only probes are sent.
+    fn oldest_due(&self, rtt: &Rtt) -> Option<Instant> {
+        let &(ordinal, sequence) = self.transmissions.front().filter(|_| !self.room.busy)?;
+        let sent_at = self.get(sequence)?.sent_at;
+        // While acknowledgements arrive in order, the fragment may only wait in a queue (RFC 6298, section 5.3).
+        let since = if ordinal < self.acked_ordinal {
+            sent_at
+        } else {
+            sent_at.max(self.acked_at)
+        };
+        Some(since + rtt.timeout(self.backoff))
+    }
+
     pub(super) fn timer(&self, rtt: &Rtt) -> Option<Instant> {
         let timeout = rtt.timeout(self.backoff);
-        let oldest = match self.transmissions.front() {
-            // While the peer has no room, only probes are sent.
-            Some(&(_, sequence)) if !self.room.busy => self.get(sequence).map(|sent| sent.sent_at + timeout),
-            _ => None,
-        };
+        let oldest = self.oldest_due(rtt);
         let floor = match self.floor_sent_at {
             Some(at) if self.floor > self.base => Some(at + timeout),
             _ => None,
@@ -491,18 +524,20 @@ impl Lane {
             self.floor_sent_at = None;
             self.backoff = (self.backoff + 1).min(16);
         }
-        if !self.room.busy
-            && let Some(&(_, sequence)) = self.transmissions.front()
-            && self
-                .get(sequence)
-                .is_some_and(|fragment| fragment.sent_at + timeout <= now)
-        {
+        if self.oldest_due(rtt).is_some_and(|at| at <= now) {
+            self.detect_loss(now, rtt);
+            self.reorder_threshold = (self.reorder_threshold / 2).max(REORDER_THRESHOLD);
+        }
+        if self.oldest_due(rtt).is_some_and(|at| at <= now) {
             // After the end of a burst, no later fragment shows that the last ones were lost. The acknowledgement of
             // a few retransmitted fragments shows which others are missing. That costs little if the peer was only
             // slow (RFC 8985, section 7).
             let count = if self.backoff == 0 { TAIL_PROBE } else { usize::MAX };
             self.mark_oldest_lost(count);
-            self.reorder_threshold = (self.reorder_threshold / 2).max(REORDER_THRESHOLD);
+            self.timed_out = true;
+            if self.backoff > 0 {
+                self.congestion.restart();
+            }
             self.backoff = (self.backoff + 1).min(16);
         }
     }

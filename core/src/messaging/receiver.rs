@@ -77,7 +77,7 @@ impl Lane {
     fn ranges(&self) -> Ranges {
         let mut ranges = Ranges::default();
         let (mut gap, mut len) = (0_u16, 0_u16);
-        // The ring has at most 128 slots, so the sums fit.
+        // The ring has at most `RECEIVE_WINDOW` slots, so the sums fit.
         for slot in &self.ring {
             if !matches!(slot, Slot::Missing) {
                 len += 1;

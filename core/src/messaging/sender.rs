@@ -8,10 +8,9 @@ use super::broadcasts::{Broadcasts, Outcome, Owner};
 use super::frame::{Ack, Head, LaneId, Opened, Refused, ReplyStatus};
 use super::lane::Lane;
 use super::outgoing::{Outgoing, Phase};
-use super::rtt::Rtt;
 #[cfg(feature = "simulation")]
 use super::usage::ChannelUsage;
-use crate::base::{DeliveryError, DropReason, Instant, NodeId, Stats};
+use crate::base::{DeliveryError, DropReason, Instant, NodeId, Rtt, Stats};
 use crate::outbox::{BadFrame, Context};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;

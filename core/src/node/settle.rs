@@ -14,6 +14,12 @@ impl Node {
     pub(super) fn settle(&mut self, now: Instant) {
         self.drain_sessions(now);
         self.examine_events(now);
+        // In an idle cluster, the heartbeats of Raft, those of membership, and announcements share their datagrams.
+        if self.group.take_heartbeat() {
+            self.membership.expedite_heartbeats(context!(self, now));
+        }
+        self.group
+            .announce_to(context!(self, now), self.membership.take_recipients());
         while let Some(Action::Dial { addr, expect }) = self.membership.poll_action() {
             self.sessions.dial(context!(self, now), addr, expect);
         }
@@ -182,7 +188,7 @@ impl Node {
                 Event::MemberJoined(member) => {
                     self.sessions.set_lost(member.id, false);
                     self.messaging.member_joined(member.id);
-                    self.group.member_joined(member.id);
+                    self.group.member_joined(member.id, member.role);
                 }
                 // The peer may have missed a key rotation. Dialling it shows it the missing key before it becomes
                 // ready. Only seeds are dialled: a HELLO under an unknown key proves nothing about its source.

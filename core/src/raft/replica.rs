@@ -25,7 +25,7 @@ use bytes::Bytes;
 
 pub use bootstrap::{BootstrapError, Candidacy};
 pub use leader::Leadership;
-pub use progress::Progress;
+pub use progress::{Flow, Progress};
 
 /// Facts that depend on the owner's timers. The replica needs them to handle a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]

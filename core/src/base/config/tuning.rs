@@ -72,6 +72,9 @@ tuning! {
 
     /// Interval between heartbeats of a leader to its followers, and of a bootstrap candidate to its voters. 5 ms to
     /// 10 s. Default 75 ms.
+    ///
+    /// While all followers answer each heartbeat, the interval is up to three times as long. At least half of
+    /// `election_timeout`, and at least 250 ms, then remain to repeat a lost one.
     consensus_heartbeat: Duration = ms(75),
     /// Silence of the leader after which a voter with a seat starts an election. The actual timeout is random,
     /// between one and two times this value. At least four times `consensus_heartbeat`, at most 1 min.
@@ -93,8 +96,8 @@ tuning! {
     /// Maximum number of received messages of one peer that wait for the application, 1 to 65,536. Beyond it, the
     /// peer has to wait before it can send more. Default 256.
     message_queue_size: usize = 256,
-    /// Maximum number of messages in flight to one peer, 1 to 1,024. Default 64.
-    window_messages: usize = 64,
+    /// Maximum number of messages in flight to one peer, 1 to 1,024. Default 256.
+    window_messages: usize = 256,
     /// Maximum number of message bytes in flight to one peer. Also the maximum number of received bytes of one peer
     /// that wait for the application. At least `max_message_size`, at most 64 MiB. Default 1 MiB.
     window_bytes: usize = 1 << 20,

@@ -33,8 +33,7 @@ impl Member {
         let peer = Peer {
             voter: true,
             open: true,
-            announcement: None,
-            skewed: false,
+            ..Peer::default()
         };
         state.peers.insert(replica_id(2).node, peer);
         let group = state.locks.raft().group().unwrap();

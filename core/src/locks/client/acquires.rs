@@ -50,10 +50,9 @@ impl Client {
             queued: false,
             copies: 0,
             send_at: now,
-            backoff: RESEND_AFTER,
+            backoff: self.resend_after(),
         };
         self.acquires.insert(self.last_number, acquire);
-        self.rearm();
         Ok(id)
     }
 
@@ -142,7 +141,8 @@ impl Client {
         };
         // An acquire that was never sent needs no cancel.
         if acquire.copies > 0 {
-            self.cancels.insert(now, request, Some(acquire.spec.key));
+            self.cancels
+                .insert(now, request, Some(acquire.spec.key), self.resend_after());
         }
     }
 
@@ -167,7 +167,6 @@ impl Client {
             !acquire.queued && ((certain && !acquire.spec.wait) || has_ended(acquire))
         };
         self.fail_requests_if(now, error, fails, out);
-        self.rearm();
     }
 
     pub(super) fn fail_requests(&mut self, now: Instant, error: LockError, out: &mut Actions) {

@@ -27,7 +27,6 @@ impl Client {
             (held.ttl, held.renew_at) = (ttl, now);
             until = held.until;
         });
-        self.rearm();
         Ok(until)
     }
 

@@ -155,7 +155,6 @@ impl Client {
             last_version: None,
         };
         self.queries.0.insert(self.last_number, query);
-        self.rearm();
         Ok(LockId(self.last_number))
     }
 

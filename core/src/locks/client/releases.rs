@@ -40,7 +40,7 @@ pub(super) struct PendingReleases {
 }
 
 impl PendingReleases {
-    pub(super) fn insert(&mut self, now: Instant, id: u64, key: Option<Key>) {
+    pub(super) fn insert(&mut self, now: Instant, id: u64, key: Option<Key>, backoff: Duration) {
         let run = self.run(id);
         self.acknowledge(now, id);
         if self.releases.len() >= MAX_PENDING {
@@ -49,11 +49,7 @@ impl PendingReleases {
         if let Some(key) = &key {
             self.by_key.insert((key.clone(), id));
         }
-        let release = Release {
-            key,
-            run,
-            backoff: RESEND_AFTER,
-        };
+        let release = Release { key, run, backoff };
         self.unsent.insert(id);
         self.releases.insert(id, release);
         self.changed_at = Some(now);
@@ -124,7 +120,7 @@ impl PendingReleases {
         let of_key = (key.clone(), 0)..=(key.clone(), u64::MAX);
         for &(_, id) in self.by_key.range(of_key).take(MAX_LIST) {
             if let Some(release) = self.releases.get_mut(&id) {
-                release.backoff = RESEND_AFTER;
+                release.backoff = release.backoff.min(RESEND_AFTER);
                 self.unsent.remove(&id);
                 self.retransmissions.set(id, now);
             }
@@ -166,7 +162,7 @@ impl PendingReleases {
 impl Client {
     pub(super) fn release_token(&mut self, now: Instant, token: u64, key: Option<Key>) {
         let key = key.or_else(|| self.releases.key(token).cloned());
-        self.releases.insert(now, token, key);
+        self.releases.insert(now, token, key, self.resend_after());
     }
 
     pub(super) fn send_releases(&mut self, now: Instant, out: &mut Actions) {
@@ -224,7 +220,7 @@ mod tests {
     fn releases(count: u64) -> PendingReleases {
         let mut releases = PendingReleases::default();
         for id in 0..count {
-            releases.insert(at(0), id, None);
+            releases.insert(at(0), id, None, RESEND_AFTER);
         }
         releases
     }
@@ -287,7 +283,7 @@ mod tests {
     fn release_is_resent_when_inserted_again() {
         let mut releases = releases(1);
         releases.take_due(at(0));
-        releases.insert(at(20), 0, None);
+        releases.insert(at(20), 0, None, RESEND_AFTER);
         assert_eq!(releases.take_due(at(20)), [0]);
         assert_eq!((releases.next_timeout(), releases.len()), (Some(at(220)), 1));
     }
@@ -297,7 +293,7 @@ mod tests {
         let mut releases = releases(MAX_IN_FLIGHT as u64);
         let (ours, others) = (Key::new("ours"), Key::new("others"));
         for (id, key) in [(1000, &ours), (1001, &others), (1002, &ours), (1003, &ours)] {
-            releases.insert(at(0), id, key.clone());
+            releases.insert(at(0), id, key.clone(), RESEND_AFTER);
         }
         assert!(releases.acknowledge(at(0), 1003));
         assert_eq!(releases.take_due(at(0)).len(), MAX_IN_FLIGHT);
@@ -314,10 +310,10 @@ mod tests {
     fn acknowledged_releases_leave_no_state() {
         let mut releases = PendingReleases::default();
         for id in 0..200 {
-            releases.insert(at(0), id, Key::new("k"));
+            releases.insert(at(0), id, Key::new("k"), RESEND_AFTER);
             assert!(releases.acknowledge(at(0), id));
         }
-        releases.insert(at(0), 200, Key::new("k"));
+        releases.insert(at(0), 200, Key::new("k"), RESEND_AFTER);
         assert_eq!(releases.take_due(at(0)), [200]);
         releases.expedite(at(10), Key::new("k").as_ref().unwrap());
         assert_eq!(releases.take_due(at(10)), [200]);

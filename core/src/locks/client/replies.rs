@@ -113,7 +113,6 @@ impl Client {
             LockReply::Elsewhere => {}
             _ => self.handle_query_reply(now, reply, out),
         }
-        self.rearm();
     }
 
     /// Reports whether the run of a pending release is recorded, if it has one.

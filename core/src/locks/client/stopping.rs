@@ -9,7 +9,6 @@ impl Client {
     pub fn stop_renewing(&mut self, id: LockId) -> Result<(), LockError> {
         let token = self.renewed_token(id)?;
         self.set_end_reason(token, LostReason::Expired);
-        self.rearm();
         Ok(())
     }
 
@@ -51,7 +50,6 @@ impl Client {
         }
         self.fail_requests(now, LockError::Leaving, out);
         self.queries.end(LockError::Leaving, out);
-        self.rearm();
     }
 
     pub(crate) fn is_holder(&self) -> bool {

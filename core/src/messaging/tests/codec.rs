@@ -204,7 +204,10 @@ fn documented_vectors_match_encoded_frames() {
                 "messaging.response_lost",
                 fragment(response(ReplyStatus::Lost), None, b""),
             ),
-            ("messaging.ack_ordered", ack(LaneId::Ordered, room, ranges)),
+            (
+                "messaging.ack_ordered",
+                ack(LaneId::Ordered, room, ranges.clone()),
+            ),
             (
                 "messaging.ack_unordered",
                 ack(LaneId::Unordered, Room::UNLIMITED, ranges),

@@ -1,6 +1,6 @@
 //! The leader: replication, quorum rounds, the commit index, the gate, and seat changes.
 
-use super::progress::{BATCH, MAX_BURST};
+use super::progress::{BATCH, Flow, MAX_BURST};
 use super::{GroupState, Peers, Progress, Replica, Role};
 use crate::base::{Instant, ReplicaId};
 use crate::raft::codec::{MAX_DATA_BYTES, MAX_ENTRY_BYTES, MAX_PIECE_BYTES};
@@ -72,6 +72,16 @@ impl Replica {
             self.send_appends(peer, out);
         }
         round
+    }
+
+    /// Sets the state of the path to a follower or learner.
+    pub fn set_flow(&mut self, peer: ReplicaId, flow: Flow) {
+        if let Some(progress) = self
+            .leadership_mut()
+            .and_then(|leadership| leadership.peers.get_mut(&peer))
+        {
+            progress.flow = flow;
+        }
     }
 
     /// Retransmits snapshot pieces to each peer that has received none since the last call. The time between two calls
@@ -184,7 +194,7 @@ impl Replica {
         if let Some(leadership) = self.leadership_mut()
             && let Some(progress) = leadership.peers.get_mut(&peer)
         {
-            progress.probing = false;
+            (progress.probing, progress.flow) = (false, Flow::default());
         }
     }
 
@@ -246,7 +256,8 @@ impl Replica {
             BATCH.min(progress.room() as usize)
         };
         let entries = log.slice(progress.next, room, MAX_ENTRY_BYTES);
-        if !progress.probing {
+        if !progress.probing && !entries.is_empty() {
+            progress.use_credit();
             progress.next += entries.len() as Index;
         }
         push(Message::Append {
@@ -285,7 +296,7 @@ impl Replica {
                 progress.on_round(round.min(newest_round));
                 progress.pristine = pristine;
                 let was_probing = progress.probing;
-                progress.on_match(index, first, last);
+                progress.on_match(index, first);
                 if own_term_committed {
                     // Only a learner needs this round, to take a seat.
                     let caught_up_round = if seated { u64::MAX } else { newest_round + 1 };

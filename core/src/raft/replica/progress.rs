@@ -7,18 +7,23 @@ use crate::raft::log::Snapshot;
 pub(super) const BATCH: usize = 16;
 /// Maximum number of messages that are sent to a peer at once.
 pub(super) const MAX_BURST: usize = 16;
-/// Initial and maximum window: the number of entries in flight to a peer. The window grows while replies arrive and
-/// more entries wait. So a long round trip does not limit the throughput. The window halves when the peer refuses one
-/// of many messages.
-const INITIAL_WINDOW: u64 = 256;
+/// Maximum number of entries in flight to a peer. [`Flow::credit`] usually allows fewer.
 const MAX_WINDOW: u64 = 8192;
 /// Window after a refusal, until the peer answers a newer round. The other messages in flight may have arrived out of
 /// order as well. If the leader answered each refusal with a full window, the messages would multiply.
 const RECOVERY_WINDOW: u64 = BATCH as u64;
-/// Initial and maximum number of snapshot bytes in flight. In between, it is the number of bytes that the peer has
-/// received.
-const INITIAL_BYTES: u32 = 16 << 10;
+/// Maximum number of snapshot bytes in flight.
 const MAX_BYTES: u32 = 512 << 10;
+
+/// The state of the path to a peer. It depends on time, so the owner of the replica provides it. It only holds messages
+/// back, and has no part in safety.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
+pub struct Flow {
+    /// Number of further messages with entries or snapshot pieces that may be sent; `None` is unlimited.
+    pub credit: Option<usize>,
+    /// Whether the owner retransmits the messages in flight. Otherwise the leader repeats everything behind a gap.
+    pub repairs: bool,
+}
 
 /// The progress of a follower or learner, as far as the leader knows it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -37,8 +42,7 @@ pub struct Progress {
     /// The newest quorum round at the last refusal of one of many messages. `None` after the peer has answered a newer
     /// one.
     refused_round: Option<u64>,
-    /// Maximum number of entries in flight.
-    window: u64,
+    pub(super) flow: Flow,
     /// The snapshot that is being sent.
     transfer: Option<SnapshotTransfer>,
 }
@@ -58,8 +62,7 @@ struct SnapshotTransfer {
 impl SnapshotTransfer {
     /// Returns the offset up to which the snapshot may be sent now.
     fn end(&self) -> u32 {
-        let window = self.received.clamp(INITIAL_BYTES, MAX_BYTES);
-        self.total.min(self.received.saturating_add(window))
+        self.total.min(self.received.saturating_add(MAX_BYTES))
     }
 }
 
@@ -73,7 +76,10 @@ impl Progress {
             caught_up_round: None,
             probing: true,
             refused_round: None,
-            window: INITIAL_WINDOW,
+            flow: Flow {
+                credit: None,
+                repairs: false,
+            },
             transfer: None,
         }
     }
@@ -102,13 +108,26 @@ impl Progress {
         !self.probing && self.caught_up_round.is_none()
     }
 
+    /// Returns whether the leader still searches for the last entry that matches.
+    pub const fn is_probing(&self) -> bool {
+        self.probing
+    }
+
+    fn has_credit(&self) -> bool {
+        self.flow.credit != Some(0)
+    }
+
+    pub(super) fn use_credit(&mut self) {
+        self.flow.credit = self.flow.credit.map(|credit| credit.saturating_sub(1));
+    }
+
     /// Returns how many more entries may be sent now.
     pub(super) fn room(&self) -> u64 {
         let in_flight = self.next.saturating_sub(self.matched + 1);
-        let window = if self.refused_round.is_some() {
-            RECOVERY_WINDOW
-        } else {
-            self.window
+        let window = match self.refused_round {
+            _ if !self.has_credit() => 0,
+            Some(_) => RECOVERY_WINDOW,
+            None => MAX_WINDOW,
         };
         window.saturating_sub(in_flight)
     }
@@ -117,7 +136,7 @@ impl Progress {
     /// peer's replies.
     pub(super) fn has_unsent(&self, last: Index) -> bool {
         match &self.transfer {
-            Some(transfer) => transfer.sent < transfer.end(),
+            Some(transfer) => transfer.sent < transfer.end() && self.has_credit(),
             None => !self.probing && self.next <= last && self.room() > 0,
         }
     }
@@ -132,12 +151,8 @@ impl Progress {
         self.refused_round = self.refused_round.filter(|&refused_round| round <= refused_round);
     }
 
-    /// Handles a reply that the peer's log matches up to `index`. The leader's log has the entries from `first` to
-    /// `last`.
-    pub(super) fn on_match(&mut self, index: Index, first: Index, last: Index) {
-        if last.saturating_sub(self.matched) > self.window {
-            self.window = MAX_WINDOW.min(self.window + BATCH as u64);
-        }
+    /// Handles a reply that the peer's log matches up to `index`. The leader's log begins at `first`.
+    pub(super) fn on_match(&mut self, index: Index, first: Index) {
         self.matched = self.matched.max(index);
         // While the leader probes, no later entries are in flight.
         let sent = if self.probing { 0 } else { self.next };
@@ -155,11 +170,10 @@ impl Progress {
         let next = (index + 1).max(self.matched + 1);
         // It does not prove either that later messages were lost. If they were, the next round shows it.
         let is_late = self.refused_round.is_some() && !self.probing && index <= self.matched;
-        let moves_back = next < self.next && !is_late;
+        let moves_back = next < self.next && !is_late && (self.probing || !self.flow.repairs);
         if moves_back {
             if self.next - next > RECOVERY_WINDOW {
                 self.refused_round = Some(newest_round);
-                self.window = RECOVERY_WINDOW.max(self.window / 2);
             }
             (self.next, self.probing) = (next, true);
         }
@@ -196,7 +210,10 @@ impl Progress {
             self.caught_up_round = None;
         }
         let start = transfer.sent;
-        transfer.sent = transfer.end().min(start + piece_len).max(start);
+        if self.has_credit() && start < transfer.end() {
+            transfer.sent = transfer.total.min(start + piece_len);
+            self.use_credit();
+        }
         (self.probing, self.transfer) = (false, Some(transfer));
         start..transfer.sent
     }
@@ -217,7 +234,7 @@ impl Progress {
     /// Sends the bytes again that the peer has not received, if it has received none since the last call.
     pub(super) fn resend_snapshot(&mut self) {
         if let Some(transfer) = &mut self.transfer {
-            if transfer.stalled {
+            if transfer.stalled && !self.flow.repairs {
                 transfer.sent = transfer.received;
             }
             transfer.stalled = true;

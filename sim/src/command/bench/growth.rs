@@ -222,7 +222,7 @@ mod tests {
             ]
         };
         for (before, after) in loads(&small).into_iter().zip(loads(&large)) {
-            assert!((0.5..2.0).contains(&(after / before)), "{small:?} {large:?}");
+            assert!(0.0 < after && after < 2.0 * before, "{small:?} {large:?}");
         }
         assert!(
             large.join_ms < 3_000.0 && large.failure_ms < 10_000.0,

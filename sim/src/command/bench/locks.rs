@@ -105,11 +105,11 @@ pub(super) fn print(rows: &[Row], out: &mut dyn Write) -> anyhow::Result<()> {
 }
 
 pub(super) fn measure() -> anyhow::Result<Vec<Row>> {
-    LINKS.into_iter().map(|link| row(1, link)).collect()
+    LINKS.into_iter().map(|link| row(SECONDS, link)).collect()
 }
 
-fn row(seed: u64, (loss, jitter_us): (u16, u64)) -> anyhow::Result<Row> {
-    let rate = |work| rate(seed, loss, jitter_us, work);
+fn row(seconds: u64, (loss, jitter_us): (u16, u64)) -> anyhow::Result<Row> {
+    let rate = |work| rate(seconds, loss, jitter_us, work);
     Ok(Row {
         loss_percent: f64::from(loss) / 10.0,
         jitter_us,
@@ -119,10 +119,10 @@ fn row(seed: u64, (loss, jitter_us): (u16, u64)) -> anyhow::Result<Row> {
     })
 }
 
-fn rate(seed: u64, loss: u16, jitter_us: u64, work: Work) -> anyhow::Result<f64> {
+fn rate(seconds: u64, loss: u16, jitter_us: u64, work: Work) -> anyhow::Result<f64> {
     let max_delay = DELAY + Duration::from_micros(jitter_us);
     let mut sim = Sim::builder()
-        .seed(seed)
+        .seed(1)
         .link(Link::default().delay(DELAY, max_delay).loss(loss))
         .checkers(false)
         .build_with(move |host: Host| User {
@@ -146,8 +146,8 @@ fn rate(seed: u64, loss: u16, jitter_us: u64, work: Work) -> anyhow::Result<f64>
         sim.run_for(Duration::from_secs(2));
     }
     let before = released(&sim);
-    sim.run_for(Duration::from_secs(SECONDS));
-    Ok((released(&sim) - before) as f64 / SECONDS as f64)
+    sim.run_for(Duration::from_secs(seconds));
+    Ok((released(&sim) - before) as f64 / seconds as f64)
 }
 
 #[cfg(test)]

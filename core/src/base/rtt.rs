@@ -1,8 +1,9 @@
 //! Round-trip time and retransmission timeout (RFC 6298), in integer nanoseconds.
 
-use super::ACK_DELAY;
 use crate::base::Duration;
 
+/// Maximum delay of an acknowledgement that could share a datagram with other frames.
+pub(crate) const ACK_DELAY: Duration = Duration::from_micros(500);
 /// Timeout before the first measurement, and maximum timeout.
 const INITIAL: Duration = Duration::from_millis(250);
 const MAX: Duration = Duration::from_secs(2);
@@ -10,8 +11,8 @@ const MAX: Duration = Duration::from_secs(2);
 /// (RFC 9002, section 6.1.2).
 const MARGIN: u64 = 500_000;
 
-#[derive(Clone, Debug, Default)]
-pub(super) struct Rtt {
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct Rtt {
     /// Smoothed round-trip time and its variation in nanoseconds, once measured.
     measured: Option<(u64, u64)>,
     /// Shortest round-trip time of about the last hundred samples, in nanoseconds.
@@ -21,7 +22,7 @@ pub(super) struct Rtt {
 impl Rtt {
     /// Adds a measurement (RFC 6298, sections 2.2 and 2.3). The caller omits retransmitted fragments (Karn's
     /// algorithm).
-    pub(super) fn sample(&mut self, rtt: Duration) {
+    pub(crate) fn sample(&mut self, rtt: Duration) {
         // A value above the maximum timeout has the same effect as the maximum. The limit also prevents an overflow
         // below.
         let rtt = u64::try_from(rtt.min(MAX).as_nanos()).unwrap_or(u64::MAX / 8);
@@ -40,13 +41,25 @@ impl Rtt {
     }
 
     /// Returns the shortest time after which the acknowledgement of a transmission can be expected.
-    pub(super) const fn shortest(&self) -> Duration {
+    pub(crate) const fn shortest(&self) -> Duration {
         Duration::from_nanos(self.shortest)
+    }
+
+    pub(crate) const fn is_measured(&self) -> bool {
+        self.measured.is_some()
+    }
+
+    /// Returns the age at which a transmission counts as lost if a later one was acknowledged (RFC 9002, section
+    /// 6.1.2).
+    pub(crate) fn loss_delay(&self) -> Duration {
+        self.measured.map_or(INITIAL, |(smoothed, variation)| {
+            Duration::from_nanos(smoothed + (smoothed / 8).max(variation * 4))
+        })
     }
 
     /// Returns the timeout after `backoff` timeouts in a row. The peer may delay its acknowledgement, so this delay
     /// is added (RFC 9002, section 6.2.1).
-    pub(super) fn timeout(&self, backoff: u32) -> Duration {
+    pub(crate) fn timeout(&self, backoff: u32) -> Duration {
         let base = match self.measured {
             None => INITIAL,
             Some((smoothed, variation)) => {

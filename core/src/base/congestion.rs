@@ -1,0 +1,213 @@
+//! Congestion control for messages, log entries and snapshots: NewReno (RFC 9002, section 7).
+//!
+//! The round-trip time adds two rules:
+//!
+//! - A few losses on a path without a queue are random, and leave the window alone (the test is that of Fu and Liew,
+//!   "TCP Veno", 2003). Otherwise a loss of 1 % would limit the window to 12 datagrams.
+//! - A long queue is congestion even without a loss (as in RFC 6817). Heartbeats and renewals wait in the same queue.
+
+use crate::base::{Duration, Instant};
+
+/// Size of a full datagram, and the windows, in bytes.
+const DATAGRAM: usize = 1200;
+const INITIAL_WINDOW: usize = 32 * DATAGRAM;
+const MIN_WINDOW: usize = 4 * DATAGRAM;
+/// Delay that timers, delayed acknowledgements and busy hosts cause without any queue in the network.
+const NOISE: Duration = Duration::from_millis(1);
+/// Maximum time that this sender lets datagrams wait in queues.
+const MAX_QUEUE: Duration = Duration::from_millis(50);
+/// Number of measurements that must all show a queue. Single ones are often late for other reasons.
+const SAMPLES: usize = 4;
+/// Scale of `loss_share`, and the share above which losses mean congestion even without a queue.
+const ALL_LOST: usize = 1 << 20;
+const MAX_RANDOM_LOSS: usize = ALL_LOST / 8;
+/// Number of bytes over which `loss_share` is a mean.
+const LOSS_BYTES: usize = 128 * DATAGRAM;
+/// Time without an acknowledgement after which a window is too old for a burst (RFC 5681, section 4.1).
+const MAX_IDLE: Duration = Duration::from_secs(1);
+
+/// The bytes in flight on one path, and their limit.
+#[derive(Clone, Debug)]
+pub(crate) struct Congestion {
+    window: usize,
+    in_flight: usize,
+    /// Window up to which it doubles in each round trip (slow start).
+    threshold: usize,
+    /// Bytes acknowledged since the window last grew above the threshold.
+    acked: usize,
+    acked_at: Instant,
+    /// When at least half of the window was last in use. An unused window does not grow (section 7.8).
+    used_at: Option<Instant>,
+    /// When the window was last reduced. Earlier transmissions neither reduce nor increase it.
+    reduced_at: Option<Instant>,
+    loss_share: usize,
+    /// Round-trip time without any queue, and the latest measurements.
+    base_rtt: Duration,
+    samples: [Duration; SAMPLES],
+}
+
+impl Default for Congestion {
+    fn default() -> Self {
+        Self {
+            window: INITIAL_WINDOW,
+            in_flight: 0,
+            threshold: usize::MAX,
+            acked: 0,
+            acked_at: Instant::ZERO,
+            used_at: None,
+            reduced_at: None,
+            loss_share: 0,
+            base_rtt: Duration::MAX,
+            samples: [Duration::ZERO; SAMPLES],
+        }
+    }
+}
+
+impl Congestion {
+    /// Returns how many more datagrams may be sent now.
+    pub(crate) const fn room(&self) -> usize {
+        self.window.saturating_sub(self.in_flight).div_ceil(DATAGRAM)
+    }
+
+    pub(crate) const fn is_idle(&self) -> bool {
+        self.in_flight == 0
+    }
+
+    pub(crate) fn on_sent(&mut self, now: Instant, bytes: usize) {
+        if self.is_idle() && now - self.acked_at > MAX_IDLE {
+            (self.window, self.threshold) = (self.window.min(INITIAL_WINDOW), usize::MAX);
+        }
+        self.in_flight += bytes;
+        if self.in_flight >= self.window / 2 {
+            self.used_at = Some(now);
+        }
+    }
+
+    /// Removes bytes whose fate says nothing about the path.
+    pub(crate) const fn discard(&mut self, bytes: usize) {
+        self.in_flight -= bytes;
+    }
+
+    pub(crate) fn on_acked(&mut self, now: Instant, sent_at: Instant, bytes: usize) {
+        self.discard(bytes);
+        self.acked_at = now;
+        self.loss_share -= self.loss_share * bytes / LOSS_BYTES;
+        if Some(sent_at) <= self.reduced_at || Some(sent_at) > self.used_at {
+            return;
+        }
+        if self.window < self.threshold {
+            self.window += bytes;
+            return;
+        }
+        self.acked += bytes;
+        if self.acked >= self.window {
+            self.acked -= self.window;
+            self.window += DATAGRAM;
+        }
+    }
+
+    pub(crate) fn on_lost(&mut self, now: Instant, sent_at: Instant, bytes: usize) {
+        self.discard(bytes);
+        if Some(sent_at) <= self.reduced_at {
+            return;
+        }
+        self.loss_share += (ALL_LOST - self.loss_share) * bytes / LOSS_BYTES;
+        if self.loss_share > MAX_RANDOM_LOSS || self.queue() > self.base_rtt / 8 + NOISE {
+            self.reduce(now);
+        }
+    }
+
+    /// Handles a measurement of the round-trip time.
+    pub(crate) fn on_rtt(&mut self, now: Instant, rtt: Duration) {
+        self.base_rtt = self.base_rtt.min(rtt);
+        if Some(now - rtt) <= self.reduced_at {
+            return;
+        }
+        self.samples.rotate_right(1);
+        self.samples[0] = rtt;
+        if self.queue() <= MAX_QUEUE {
+            return;
+        }
+        match self.window {
+            // This sender is not the cause: the path has become longer, or other traffic fills it.
+            MIN_WINDOW => self.restart(),
+            _ => self.reduce(now),
+        }
+    }
+
+    /// Starts again with the minimum window and no knowledge of the path (persistent congestion, section 7.6).
+    pub(crate) fn restart(&mut self) {
+        *self = Self {
+            window: MIN_WINDOW,
+            in_flight: self.in_flight,
+            ..Self::default()
+        };
+    }
+
+    fn reduce(&mut self, now: Instant) {
+        self.window = (self.window / 2).max(MIN_WINDOW);
+        (self.threshold, self.reduced_at) = (self.window, Some(now));
+        (self.acked, self.loss_share) = (0, 0);
+    }
+
+    /// Returns how long datagrams wait in queues.
+    fn queue(&self) -> Duration {
+        let rtt = self.samples.into_iter().min().unwrap_or_default();
+        rtt.saturating_sub(self.base_rtt)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Sends a full window in each round, given as its time in milliseconds and its losses. Returns the windows after
+    /// the rounds, in datagrams.
+    fn windows<const N: usize>(rounds: [(u64, usize); N]) -> [usize; N] {
+        let (mut congestion, mut now) = (Congestion::default(), Instant::ZERO);
+        rounds.map(|(rtt, lost)| {
+            let (count, sent_at) = (congestion.room(), now + Duration::from_micros(1));
+            now = sent_at + Duration::from_millis(rtt);
+            (0..count).for_each(|_| congestion.on_sent(sent_at, DATAGRAM));
+            (0..SAMPLES).for_each(|_| congestion.on_rtt(now, now - sent_at));
+            (0..lost).for_each(|_| congestion.on_lost(now, sent_at, DATAGRAM));
+            (lost..count).for_each(|_| congestion.on_acked(now, sent_at, DATAGRAM));
+            congestion.room()
+        })
+    }
+
+    #[test]
+    fn window_halves_once_when_queue_overflows() {
+        assert_eq!(
+            windows([(20, 0), (20, 0), (30, 5), (20, 0), (20, 0)]),
+            [64, 128, 64, 65, 66]
+        );
+    }
+
+    #[test]
+    fn only_heavy_loss_counts_without_queue() {
+        assert_eq!(windows([(20, 2), (20, 20)]), [62, 31]);
+    }
+
+    #[test]
+    fn window_halves_when_queue_is_long() {
+        assert_eq!(windows([(20, 0), (80, 0), (40, 0)]), [64, 32, 33]);
+    }
+
+    #[test]
+    fn window_recovers_when_path_stays_longer() {
+        let mut rounds = [(200, 0); 9];
+        rounds[0] = (20, 0);
+        assert_eq!(windows(rounds), [64, 32, 16, 8, 4, 4, 8, 16, 32]);
+    }
+
+    #[test]
+    fn unused_window_does_not_grow() {
+        let mut congestion = Congestion::default();
+        for now in (0..1_000).map(Instant::from_millis) {
+            congestion.on_sent(now, DATAGRAM);
+            congestion.on_acked(now, now, DATAGRAM);
+        }
+        assert_eq!(congestion.room(), 32);
+    }
+}

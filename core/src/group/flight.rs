@@ -1,0 +1,235 @@
+//! The entries and snapshot pieces in flight to one follower: which are lost, and how many more may be sent.
+//!
+//! Loss detection and probes follow RFC 9002, section 6.
+
+#[cfg(test)]
+mod tests;
+
+use crate::base::{Congestion, Duration, Instant, Rtt};
+use crate::raft::{Envelope, Flow, Message, Position};
+use crate::wire::Wire as _;
+use alloc::collections::VecDeque;
+
+/// Maximum number of unacknowledged messages. A follower keeps as many.
+pub(super) const MAX_MESSAGES: usize = 512;
+/// Minimum time without progress after which the messages are given up. Then Raft repairs the log by itself, which is
+/// slower, but works whatever the follower has.
+const GIVE_UP_AFTER: Duration = Duration::from_millis(200);
+/// Approximate size of a frame without its message, in bytes.
+const OVERHEAD: usize = 40;
+
+/// A place in the log (an index), or in the snapshot that ends at the position (an offset).
+pub(super) type Place = (Option<Position>, u64);
+
+/// Returns the places before and after the content of a message; `None` if it has none.
+pub(super) fn content(message: &Message) -> Option<(Place, Place)> {
+    let (snapshot, start, len) = match message {
+        Message::Append { prev, entries, .. } => (None, prev.index, entries.len()),
+        Message::Snapshot {
+            last, offset, data, ..
+        } => (Some(*last), u64::from(*offset), data.len()),
+        _ => return None,
+    };
+    (len > 0).then_some(((snapshot, start), (snapshot, start + len as u64)))
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    InFlight,
+    Lost,
+    /// The follower has the message, but not all earlier ones.
+    Kept,
+}
+
+#[derive(Debug)]
+struct Sent {
+    envelope: Envelope,
+    end: Place,
+    bytes: usize,
+    state: State,
+    sent_at: Instant,
+    retransmitted: bool,
+}
+
+impl Sent {
+    /// Returns a key in the order of transmission.
+    const fn order(&self) -> (Instant, u64) {
+        (self.sent_at, self.end.1)
+    }
+}
+
+/// The unacknowledged messages to one follower or learner.
+#[derive(Debug, Default)]
+pub(super) struct Flight {
+    /// In order of their content, without gaps.
+    sent: VecDeque<Sent>,
+    congestion: Congestion,
+    rtt: Rtt,
+    /// Order of the newest transmission that has arrived.
+    newest_arrived: (Instant, u64),
+    /// When the last message was sent, and when the first one of `sent` became the first.
+    sent_at: Instant,
+    progress_at: Instant,
+    /// Number of probes since the last acknowledgement.
+    probes: u32,
+    /// When the next message counts as lost, or a lost one may be sent.
+    repair_at: Option<Instant>,
+}
+
+impl Flight {
+    pub(super) const fn rtt(&self) -> &Rtt {
+        &self.rtt
+    }
+
+    /// Returns the state of the path, for Raft.
+    pub(super) fn flow(&self) -> Flow {
+        Flow {
+            credit: Some(
+                self.congestion
+                    .room()
+                    .min(MAX_MESSAGES.saturating_sub(self.sent.len())),
+            ),
+            repairs: self.rtt.is_measured() && !self.sent.is_empty(),
+        }
+    }
+
+    /// Records a message that Raft has sent.
+    pub(super) fn on_sent(&mut self, now: Instant, envelope: Envelope) {
+        let Some((start, end)) = content(&envelope.message) else {
+            return;
+        };
+        if self.sent.back().is_none_or(|last| last.end != start) {
+            self.clear();
+            self.progress_at = now;
+        }
+        let bytes = envelope.message.wire_len() + OVERHEAD;
+        self.congestion.on_sent(now, bytes);
+        self.sent_at = now;
+        self.sent.push_back(Sent {
+            envelope,
+            end,
+            bytes,
+            state: State::InFlight,
+            sent_at: now,
+            retransmitted: false,
+        });
+    }
+
+    /// Drops all messages, because Raft continues at another place.
+    pub(super) fn clear(&mut self) {
+        for sent in self.sent.drain(..).filter(|sent| sent.state == State::InFlight) {
+            self.congestion.discard(sent.bytes);
+        }
+        (self.probes, self.repair_at) = (0, None);
+    }
+
+    /// Handles a reply that the follower has everything up to `place`.
+    pub(super) fn on_ack(&mut self, now: Instant, place: Place) {
+        let covers = |sent: &Sent| match (sent.end, place) {
+            ((Some(snapshot), _), (None, index)) => snapshot.index <= index,
+            (end, place) => end.0 == place.0 && end.1 <= place.1,
+        };
+        while let Some(sent) = self.sent.front().filter(|sent| covers(sent)) {
+            self.on_arrival(now, 0, sent.end == place);
+            self.sent.pop_front();
+            self.progress_at = now;
+        }
+        self.arm_repair(now);
+    }
+
+    /// Handles a report that the follower keeps the message that ends at this index or offset.
+    pub(super) fn on_kept(&mut self, now: Instant, end: u64) {
+        if let Ok(index) = self.sent.binary_search_by_key(&end, |sent| sent.end.1) {
+            self.on_arrival(now, index, true);
+            self.arm_repair(now);
+        }
+    }
+
+    /// Records that a message has arrived. `is_answered` is whether the follower's reply is for this very message.
+    fn on_arrival(&mut self, now: Instant, index: usize, is_answered: bool) {
+        let Some(sent) = self.sent.get_mut(index) else {
+            return;
+        };
+        match core::mem::replace(&mut sent.state, State::Kept) {
+            State::Kept => return,
+            State::Lost => {}
+            State::InFlight => self.congestion.on_acked(now, sent.sent_at, sent.bytes),
+        }
+        self.probes = 0;
+        let rtt = now - sent.sent_at;
+        if is_answered && !sent.retransmitted {
+            self.rtt.sample(rtt);
+            self.congestion.on_rtt(now, rtt);
+        }
+        // A faster reply is for the previous transmission (RFC 8985, section 6.2, step 2).
+        if !sent.retransmitted || rtt >= self.rtt.shortest() {
+            self.newest_arrived = self.newest_arrived.max(sent.order());
+        }
+    }
+
+    fn arm_repair(&mut self, now: Instant) {
+        let (delay, has_room) = (self.rtt.loss_delay(), self.congestion.room() > 0);
+        let times = self.sent.iter().filter_map(|sent| match sent.state {
+            State::InFlight if sent.order() < self.newest_arrived => Some(sent.sent_at + delay),
+            State::Lost if has_room => Some(now),
+            _ => None,
+        });
+        self.repair_at = times.min();
+    }
+
+    fn probe_at(&self) -> Instant {
+        self.sent_at.max(self.progress_at) + self.rtt.timeout(self.probes)
+    }
+
+    fn give_up_at(&self) -> Instant {
+        self.progress_at + (self.rtt.timeout(0) * 4).max(GIVE_UP_AFTER)
+    }
+
+    /// Returns when [`handle_timeout`](Self::handle_timeout) should be called next.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        self.sent.front()?;
+        let at = self.probe_at().min(self.give_up_at());
+        Some(self.repair_at.map_or(at, |repair_at| repair_at.min(at)))
+    }
+
+    /// Retransmits the lost messages, or a probe if the follower is silent.
+    pub(super) fn handle_timeout(&mut self, now: Instant, mut send: impl FnMut(&Envelope)) {
+        if self.poll_timeout().is_none_or(|at| at > now) {
+            return;
+        }
+        if self.give_up_at() <= now {
+            *self = Self::default();
+            return self.congestion.restart();
+        }
+        for sent in &mut self.sent {
+            let is_overtaken = sent.state == State::InFlight && sent.order() < self.newest_arrived;
+            if is_overtaken && sent.sent_at + self.rtt.loss_delay() <= now {
+                sent.state = State::Lost;
+                self.congestion.on_lost(now, sent.sent_at, sent.bytes);
+            }
+        }
+        for index in 0..self.sent.len() {
+            // The first message holds up all others, so it does not wait for room.
+            if self.sent[index].state == State::Lost && (index == 0 || self.congestion.room() > 0) {
+                send(self.retransmit(now, index));
+            }
+        }
+        if self.probe_at() <= now {
+            // The reply to the newest message shows which earlier ones are missing.
+            let newest = self.sent.iter().rposition(|sent| sent.state != State::Kept);
+            self.probes += 1;
+            send(self.retransmit(now, newest.unwrap_or(self.sent.len() - 1)));
+        }
+        self.arm_repair(now);
+    }
+
+    fn retransmit(&mut self, now: Instant, index: usize) -> &Envelope {
+        let sent = &mut self.sent[index];
+        if sent.state == State::Lost {
+            sent.state = State::InFlight;
+            self.congestion.on_sent(now, sent.bytes);
+        }
+        (sent.sent_at, sent.retransmitted, self.sent_at) = (now, true, now);
+        &sent.envelope
+    }
+}

@@ -1,0 +1,98 @@
+use super::*;
+use crate::base::{GroupId, NodeId, ReplicaId};
+use crate::raft::{Command, Entry};
+use alloc::vec::Vec;
+
+const fn at(millis: u64) -> Instant {
+    Instant::from_millis(millis)
+}
+
+fn append(index: u64) -> Envelope {
+    let id = ReplicaId::first(NodeId::MIN);
+    let message = Message::Append {
+        term: 1,
+        prev: Position {
+            term: 1,
+            index: index - 1,
+        },
+        entries: [Entry {
+            term: 1,
+            command: Command::Data([0; 900].into()),
+        }]
+        .into(),
+        commit: 0,
+        round: 1,
+    };
+    Envelope {
+        group: GroupId {
+            creator: id,
+            attempt: 1,
+        },
+        from: id,
+        to: id,
+        message,
+    }
+}
+
+/// Returns a flight with a round trip of 10 ms, which has sent the entries 101 to 105 at 2 s.
+fn flight() -> Flight {
+    let mut flight = Flight::default();
+    for index in 1..=100 {
+        flight.on_sent(at(index * 10), append(index));
+        flight.on_ack(at(index * 10 + 10), (None, index));
+    }
+    (101..=105).for_each(|index| flight.on_sent(at(2_000), append(index)));
+    flight
+}
+
+fn retransmitted(flight: &mut Flight, millis: u64) -> Vec<u64> {
+    let mut indexes = Vec::new();
+    flight.handle_timeout(at(millis), |envelope| {
+        indexes.push(content(&envelope.message).unwrap().1.1)
+    });
+    assert!(flight.poll_timeout().is_none_or(|next| next > at(millis)));
+    indexes
+}
+
+#[test]
+fn only_missing_messages_are_retransmitted() {
+    let mut flight = flight();
+    flight.on_ack(at(2_010), (None, 101));
+    [103, 105]
+        .into_iter()
+        .for_each(|end| flight.on_kept(at(2_010), end));
+    // They may only be late.
+    assert_eq!(retransmitted(&mut flight, 2_011), []);
+    assert_eq!(retransmitted(&mut flight, 2_012), [102, 104]);
+    flight.on_ack(at(2_022), (None, 105));
+    assert!(flight.poll_timeout().is_none() && flight.congestion.is_idle());
+}
+
+#[test]
+fn probe_finds_losses_at_end_of_burst() {
+    let mut flight = flight();
+    flight.on_ack(at(2_010), (None, 103));
+    assert_eq!(retransmitted(&mut flight, 2_022), [105]);
+    flight.on_kept(at(2_032), 105);
+    assert_eq!(retransmitted(&mut flight, 2_032), [104]);
+}
+
+#[test]
+fn raft_takes_over_when_reports_bring_no_progress() {
+    let mut flight = flight();
+    (0..200)
+        .chain([u64::MAX])
+        .for_each(|end| flight.on_kept(at(2_010), end));
+    let probes = (2_010..2_200)
+        .flat_map(|millis| retransmitted(&mut flight, millis))
+        .count();
+    assert!(probes == 4 && flight.flow().repairs, "{probes}");
+    assert_eq!(retransmitted(&mut flight, 2_200), []);
+    assert_eq!(
+        flight.flow(),
+        Flow {
+            credit: Some(4),
+            repairs: false
+        }
+    );
+}
