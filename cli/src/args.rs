@@ -73,6 +73,35 @@ pub(crate) enum Bench {
     Locks(Locks),
     /// Measure memory, CPU time and traffic of idle nodes.
     Idle(Idle),
+    /// Measure the load, a join and a failure in a cluster of 5 voters and many observers.
+    Members(Members),
+    /// Measure requests over links with a limited rate, a delay and losses.
+    Links(Links),
+}
+
+#[derive(Clone, Debug, Args)]
+#[command(allow_negative_numbers = true)]
+pub(crate) struct Members {
+    /// Start this many nodes, each in its own process (5 to 1000).
+    #[arg(long, value_name = "N", default_value = "100", value_parser = ranged::<u16>(5, 1000))]
+    pub(crate) nodes: u16,
+    /// Let the cluster settle for this many seconds, and measure its load for as long (1 to 3600).
+    #[arg(long, value_name = "S", default_value = "20", value_parser = ranged::<u32>(1, 3600))]
+    pub(crate) seconds: u32,
+    /// Print JSON: one object per line for each case, and a summary as the last line.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+#[derive(Clone, Debug, Args)]
+#[command(allow_negative_numbers = true)]
+pub(crate) struct Links {
+    /// Measure each link for this many seconds (1 to 600).
+    #[arg(long, value_name = "S", default_value = "10", value_parser = ranged::<u32>(1, 600))]
+    pub(crate) seconds: u32,
+    /// Print JSON: one object per line for each case, and a summary as the last line.
+    #[arg(long)]
+    pub(crate) json: bool,
 }
 
 // Without `allow_negative_numbers`, the error for `--seconds -1` would not contain the range.

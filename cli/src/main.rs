@@ -51,6 +51,8 @@ fn main() -> ExitCode {
         Command::Bench(Bench::Messages(args)) => bench::messages(&args),
         Command::Bench(Bench::Locks(args)) => bench::locks(&args),
         Command::Bench(Bench::Idle(args)) => bench::idle(&args),
+        Command::Bench(Bench::Members(args)) => bench::members::run(&args),
+        Command::Bench(Bench::Links(args)) => bench::links::run(&args),
         Command::BenchNode(args) => bench::node(&args),
     };
     match result {

@@ -222,3 +222,16 @@ fn no_process_outlives_killed_command() {
     let pids: Vec<_> = seen.iter().map(|(pid, _)| pid).collect();
     panic!("these live on: {pids:?}");
 }
+
+#[test]
+fn members_report_load_join_and_failure() {
+    let lines = lines(&["bench", "members", "--nodes", "7", "--seconds", "1", "--json"]);
+    let [idle, changes, _] = &lines[..] else {
+        panic!("{lines:?}")
+    };
+    assert_eq!(idle["nodes"], 7);
+    assert!(
+        changes["join_ms"].is_u64() && changes["failure_ms"].as_u64() > Some(0),
+        "{changes}"
+    );
+}

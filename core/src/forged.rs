@@ -110,7 +110,16 @@ mod switch {
 
     /// Returns the number that was read, or its replacement.
     #[inline]
-    pub(crate) fn number<const N: usize>(mut read: [u8; N]) -> [u8; N] {
+    pub(crate) fn number<const N: usize>(read: [u8; N]) -> [u8; N] {
+        if REPLACE.get().is_some() || RECORDS.get() {
+            replace_and_record(read)
+        } else {
+            read
+        }
+    }
+
+    #[cold]
+    fn replace_and_record<const N: usize>(mut read: [u8; N]) -> [u8; N] {
         match REPLACE.get() {
             None => {}
             Some((0, value)) => {

@@ -19,7 +19,7 @@ pub(crate) const ORDER_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Settings that all processes of a benchmark share.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ProcessSettings {
     pub(crate) runtime: Runtime,
     /// Number of worker threads. 0 runs everything on one thread.
@@ -270,24 +270,38 @@ impl Peers {
         Child::spawn(format!("node-{}", self.spawned), self.settings)
     }
 
-    /// Returns the order to start another node. Its seeds are all current nodes, as from a DNS name.
+    /// Returns the order to start another node. Its seeds are the voters, as from a DNS name. Nodes beyond
+    /// `cluster_size` are observers.
     pub(crate) fn start_order(&self) -> Order {
         Order::Start {
             key: self.key.clone(),
             bind: None,
-            seeds: self.peers.iter().map(|peer| peer.addr).collect(),
+            seeds: self
+                .peers
+                .iter()
+                .take(self.cluster_size.into())
+                .map(|peer| peer.addr)
+                .collect(),
+            observer: self.peers.len() >= self.cluster_size.into(),
             cluster_size: self.cluster_size,
         }
     }
 
     /// Waits until all nodes list each other.
     pub(crate) fn await_members(&mut self) -> anyhow::Result<()> {
-        let order = self.await_order(self.peers.len());
+        self.await_members_for(ORDER_TIMEOUT / 2)
+    }
+
+    pub(crate) fn await_members_for(&mut self, timeout: Duration) -> anyhow::Result<()> {
+        let order = Order::AwaitMembers {
+            count: self.peers.len().saturating_sub(1),
+            timeout_ms: timeout.as_millis() as u64,
+        };
         for peer in &mut self.peers {
             peer.child.send(&order)?;
         }
         for peer in &mut self.peers {
-            match peer.child.receive(ORDER_TIMEOUT)? {
+            match peer.child.receive(timeout * 2)? {
                 Report::Done => {}
                 other => return peer.child.unexpected(&other),
             }

@@ -47,7 +47,7 @@ pub(super) fn measure(nodes: u8, runtime: Runtime, seconds: u32) -> anyhow::Resu
     std::thread::sleep(Duration::from_secs(seconds.into()));
     let after = usage(&mut peers)?;
     let elapsed = began.elapsed().as_secs_f64();
-    summarize(nodes, elapsed, &without_node, &before, &after).context("nothing was measured")
+    summarize(nodes.into(), elapsed, &without_node, &before, &after).context("nothing was measured")
 }
 
 pub(super) fn usage(peers: &mut Peers) -> anyhow::Result<Vec<Usage>> {
@@ -55,8 +55,8 @@ pub(super) fn usage(peers: &mut Peers) -> anyhow::Result<Vec<Usage>> {
 }
 
 /// Combines the values of all nodes. `None` without nodes.
-fn summarize(
-    nodes: u8,
+pub(super) fn summarize(
+    nodes: u16,
     seconds: f64,
     without_node: &[Usage],
     before: &[Usage],

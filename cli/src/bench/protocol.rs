@@ -18,6 +18,7 @@ pub(crate) enum Order {
         bind: Option<SocketAddr>,
         seeds: Vec<SocketAddr>,
         cluster_size: u8,
+        observer: bool,
     },
     /// Wait until the node lists this number of other members. Answered by `Done`.
     AwaitMembers { count: usize, timeout_ms: u64 },

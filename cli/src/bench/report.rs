@@ -18,6 +18,8 @@ pub(crate) enum Case {
     Skipped(Skipped),
     Idle(Idle),
     Virtual(Virtual),
+    Changes(super::members::Changes),
+    Link(super::links::Link),
     /// Contains the field `case` itself.
     #[serde(untagged)]
     Locks(locks::LockResult),
@@ -145,7 +147,7 @@ pub(crate) struct Skipped {
 /// Idle nodes with real sockets. Each value is the mean of all nodes, or with `_max` the highest.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Idle {
-    pub(crate) nodes: u8,
+    pub(crate) nodes: u16,
     pub(crate) seconds: f64,
     #[serde(flatten)]
     pub(crate) memory: Option<Memory>,
@@ -319,10 +321,12 @@ enum Family {
     Locks(locks::Family),
     Idle,
     Virtual,
+    Changes,
+    Link,
 }
 
 impl Family {
-    const ALL: [Self; 8] = [
+    const ALL: [Self; 10] = [
         Self::Request,
         Self::Broadcast,
         Self::Join,
@@ -331,6 +335,8 @@ impl Family {
         Self::Locks(locks::Family::Held),
         Self::Idle,
         Self::Virtual,
+        Self::Changes,
+        Self::Link,
     ];
 
     const fn header(self) -> &'static [&'static str] {
@@ -360,6 +366,16 @@ impl Family {
                 "per second",
             ],
             Self::Join => &["join", "repeats", "median ms", "min ms", "max ms"],
+            Self::Changes => &["known to all", "join ms", "failure ms"],
+            Self::Link => &[
+                "Mbit/s",
+                "round trip ms",
+                "queue ms",
+                "loss %",
+                "used %",
+                "resent %",
+                "errors",
+            ],
             Self::Locks(family) => family.header(),
             Self::Idle => &[
                 "idle",
@@ -440,6 +456,20 @@ impl Family {
                 v.bytes_per_second.to_string(),
                 v.bytes_per_second_max.to_string(),
                 v.speed.to_string(),
+            ],
+            (Self::Changes, Case::Changes(c)) => vec![
+                "1 observer".into(),
+                c.join_ms.to_string(),
+                c.failure_ms.to_string(),
+            ],
+            (Self::Link, Case::Link(l)) => vec![
+                l.limits.mbit_per_second.to_string(),
+                l.limits.round_trip_ms.to_string(),
+                l.limits.queue_ms.to_string(),
+                l.limits.loss_percent.to_string(),
+                l.used_percent.to_string(),
+                l.retransmitted_percent.to_string(),
+                l.errors.to_string(),
             ],
             _ => return None,
         })

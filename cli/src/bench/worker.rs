@@ -10,7 +10,7 @@ use alloc::sync::Arc;
 use anyhow::{Context as _, bail};
 use core::sync::atomic::{AtomicU64, Ordering};
 use core::time::Duration;
-use quorate::{Cluster, Config, Key, LockGuard};
+use quorate::{Cluster, Config, Key, LockGuard, Role};
 use std::io;
 
 /// Runs the process until its parent closes its standard input.
@@ -93,11 +93,13 @@ impl Worker {
                 bind,
                 seeds,
                 cluster_size,
+                observer,
             } => {
                 let mut config = Config::default()
                     .bind(bind.map_or("127.0.0.1:0".into(), |addr| addr.to_string()))
                     .cluster_name("quorate-bench")
                     .cluster_size(cluster_size)
+                    .role(if observer { Role::Observer } else { Role::Voter })
                     .key(Key::from_slice(&key)?);
                 config.seeds = seeds.iter().map(ToString::to_string).collect();
                 let cluster = self.runtime.start(config, &self.loss).await?;

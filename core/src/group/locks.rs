@@ -3,7 +3,10 @@
 use super::Group;
 use crate::base::{Config, DropReason, GroupId, Instant, NodeId, ReplicaId};
 use crate::event::{AbandonReason, Event};
-use crate::locks::{Actions, Client, LockCall, LockError, LockEvent, LockMessage, LostReason};
+use crate::locks::codec::MAX_LIST;
+use crate::locks::{
+    Actions, Client, LockCall, LockError, LockEvent, LockMessage, LockReply, LostReason, Reply,
+};
 use crate::outbox::{BadFrame, Context};
 use crate::raft::{Envelope, codec};
 use crate::wire::{Tagged, kind};
@@ -99,7 +102,7 @@ impl Group {
             }
         }
         if let Some(group) = self.locks.raft().group() {
-            for (to, reply) in actions.replies {
+            for (to, reply) in merge_releases(actions.replies) {
                 self.send_lock_message(cx, group, to, LockMessage::Reply(reply));
             }
         }
@@ -287,4 +290,18 @@ pub(super) fn send(cx: &mut Context<'_>, envelope: &Envelope<impl Tagged>) {
     cx.send(envelope.to.node, envelope.message.tag(), |buf| {
         codec::put_envelope(buf, envelope)
     });
+}
+
+/// Joins successive `Released` replies to one client, because a frame costs more than a token.
+fn merge_releases(mut replies: Vec<Reply>) -> Vec<Reply> {
+    replies.dedup_by(|next, first| match (first, next) {
+        ((to, LockReply::Released { tokens }), (also_to, LockReply::Released { tokens: more }))
+            if to == also_to && tokens.len() + more.len() <= MAX_LIST =>
+        {
+            tokens.append(more);
+            true
+        }
+        _ => false,
+    });
+    replies
 }

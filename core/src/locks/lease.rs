@@ -120,7 +120,7 @@ impl<'a> LeaseContext<'a> {
 
     /// Returns the reply that grants a lock. It contains the last finished run, so that its client need not ask.
     fn grant(&self, request: u64, token: u64, sent_at: u64, lease: u32) -> LockReply {
-        let key = self.table.holder(token).map(|(key, _)| key);
+        let key = self.table.tokens.get(&token);
         match key.and_then(|key| self.table.last_run(key)) {
             Some(Run { due: finished, .. }) => LockReply::GrantedAfter {
                 request,

@@ -12,6 +12,7 @@ use super::holders::Holders;
 use super::key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
 use super::runs::{Run, Runs};
 use crate::base::{NodeId, ReplicaId};
+use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -99,6 +100,10 @@ impl Lock {
     /// Returns the arrival number of each waiter.
     pub(super) fn arrivals(&self) -> impl Iterator<Item = u64> {
         self.queue.keys().map(|place| place.arrival)
+    }
+
+    fn is_idle(&self) -> bool {
+        self.holders.is_empty() && self.queue.is_empty()
     }
 
     /// Returns the number of waiters.
@@ -416,7 +421,10 @@ impl Table {
 
     fn free(&mut self, token: u64, may_free: impl FnOnce(&Holder) -> bool) -> Option<Effect> {
         let key = self.tokens.get(&token)?.clone();
-        let lock = self.locks.get_mut(&key)?;
+        let Entry::Occupied(mut place) = self.locks.entry(key.clone()) else {
+            return None;
+        };
+        let lock = place.get_mut();
         let holder = lock.holders.get(token).filter(|&holder| may_free(holder))?;
         let owner = holder.owner;
         self.bytes = self.bytes.saturating_sub(cost(&key, &holder.metadata));
@@ -425,13 +433,14 @@ impl Table {
         }
         lock.holders.remove(token);
         self.tokens.remove(&token);
-        self.remove_if_idle(&key);
+        if lock.is_idle() {
+            place.remove();
+        }
         Some(Effect::Freed { owner, key, token })
     }
 
     fn remove_if_idle(&mut self, key: &Key) {
-        let idle = |lock: &Lock| lock.holders.is_empty() && lock.queue.is_empty();
-        if self.locks.get(key).is_some_and(idle) {
+        if self.locks.get(key).is_some_and(Lock::is_idle) {
             self.locks.remove(key);
         }
     }

@@ -129,14 +129,14 @@ impl PendingReleases {
 
     /// Returns the numbers to send now, in ascending order, and schedules their retransmission.
     pub(super) fn take_due(&mut self, now: Instant) -> Vec<u64> {
-        let mut due = BTreeSet::new();
+        let mut due = Vec::new();
         while let Some(id) = self.retransmissions.pop_due(now) {
-            due.insert(id);
+            due.push(id);
         }
         while self.has_room()
             && let Some(id) = self.unsent.pop_first()
         {
-            due.insert(id);
+            due.push(id);
         }
         for &id in &due {
             if let Some(release) = self.releases.get_mut(&id) {
@@ -144,7 +144,8 @@ impl PendingReleases {
                 release.backoff = (release.backoff * 2).min(MAX_RESEND_AFTER);
             }
         }
-        due.into_iter().collect()
+        due.sort_unstable();
+        due
     }
 
     fn has_room(&self) -> bool {
@@ -193,7 +194,9 @@ impl Client {
     /// that reorders datagrams, or through relays, the acquire may still arrive first. Then a request that does not
     /// wait is refused, and one that waits is granted when the release arrives.
     pub(super) fn expedite_releases(&mut self, now: Instant) {
-        if self.leader.is_none() {
+        let pending = self.releases.releases.len();
+        let all_due = pending == self.releases.unsent.len() && pending <= MAX_IN_FLIGHT;
+        if self.leader.is_none() || all_due {
             return;
         }
         let due = |acquire: &&PendingAcquire| !acquire.queued && acquire.send_at <= now;

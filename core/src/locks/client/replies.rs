@@ -202,7 +202,7 @@ impl Client {
         let Some(acquire) = self.acquires.remove(&request) else {
             return;
         };
-        let held = Held {
+        let mut held = Held {
             id: acquire.id,
             key: acquire.spec.key.clone(),
             run_due: acquire.run_due,
@@ -226,11 +226,10 @@ impl Client {
         });
         // A lease that was granted from the queue is short, so it is renewed at once.
         let short = lease < held.ttl;
-        let renew_at = if short { now } else { held.third_after(sent_at) };
+        held.renew_at = if short { now } else { held.third_after(sent_at) };
         self.due.insert((held.due_at(), token));
         self.tokens.insert(held.id, token);
         self.held.insert(token, held);
-        self.change(token, |held| held.renew_at = renew_at);
     }
 
     /// **SAFETY (stamps)** Extends a local lease. The lease counts from the `sent_at` that the leader answers, and

@@ -49,7 +49,7 @@ impl Leases {
     }
 
     pub(super) fn grant_next_of(&mut self, cx: &LeaseContext<'_>, token: u64, actions: &mut Actions) {
-        if let Some((key, _)) = cx.table.holder(token) {
+        if let Some(key) = cx.table.tokens.get(&token) {
             self.grant_next(cx, key, actions);
         }
     }
@@ -59,7 +59,7 @@ impl Leases {
     /// **SAFETY (queue grants)** A grant counts from the last message of the waiter that this leader received in its
     /// term before it appended the grant. A waiter without such a message is not granted.
     pub(super) fn grant_next(&mut self, cx: &LeaseContext<'_>, key: &Key, actions: &mut Actions) {
-        let Some(lock) = cx.table.lock(key).filter(|_| self.open) else {
+        let Some(lock) = cx.table.lock(key).filter(|lock| self.open && lock.waiting() > 0) else {
             return;
         };
         let ended_units = self.ended_units.get(key).copied().unwrap_or_default();

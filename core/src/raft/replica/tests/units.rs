@@ -192,8 +192,9 @@ fn late_replies_cause_little_extra_traffic() {
     }
     let last = leader.log().map(|log| log.last().index);
     assert_eq!(learner.log().map(|log| log.last().index), last);
-    // The learner falls behind by more entries than the log keeps, again and again.
-    assert!(pieces > 0, "nothing was compacted in time");
+    // More entries are in flight than the log keeps.
+    assert!(leader.log().is_some_and(|log| log.len() < DELAY));
+    assert_eq!(pieces, 0);
 }
 
 /// Returns the pieces of the snapshot that a leader sends to a new learner.
