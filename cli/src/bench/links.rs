@@ -19,7 +19,7 @@ use std::{io, thread};
 const REQUEST_BYTES: usize = 16 << 10;
 
 /// The limits of a link, in each direction.
-#[derive(Clone, Copy, Debug, Serialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(crate) struct Limits {
     pub(crate) mbit_per_second: u64,
     pub(crate) round_trip_ms: u64,
@@ -31,7 +31,7 @@ pub(crate) struct Limits {
 const LINKS: [(u64, u64, u64, u32); 4] = [(50, 80, 40, 0), (50, 80, 40, 1), (10, 20, 5, 0), (2, 40, 50, 0)];
 
 /// The result for one link.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Link {
     #[serde(flatten)]
     pub(crate) limits: Limits,

@@ -17,7 +17,7 @@ const BATCH: usize = 25;
 const TIMEOUT: Duration = ORDER_TIMEOUT.saturating_mul(10);
 
 /// Times until a change is known to all nodes.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Changes {
     pub(crate) join_ms: u64,
     pub(crate) failure_ms: u64,
@@ -32,7 +32,7 @@ pub(crate) fn run(args: &args::Members) -> anyhow::Result<()> {
     let mut without_node = Vec::new();
     for count in 1..=usize::from(args.nodes) {
         without_node.push(add_node(&mut peers)?);
-        if count % BATCH == 0 || count == args.nodes.into() {
+        if count % BATCH == 0 || count == usize::from(args.nodes) {
             reporter.progress(&format!("{count} of {} nodes", args.nodes));
             peers.await_members_for(TIMEOUT)?;
         }

@@ -365,6 +365,13 @@ impl Group {
             return Some(sighting);
         }
         let live = || self.first_hand.live(now, config);
+        // Perhaps only this node has met the other group, and its leader still has to raise the tokens.
+        let is_ahead = |other: &&Sighting| {
+            group.is_some_and(|group| group != other.group) && self.may_have_higher_tokens(other)
+        };
+        if let Some(other) = live().find(is_ahead) {
+            return Some(*other);
+        }
         let own = live().find(|sighting| Some(sighting.group) == group);
         own.or_else(|| self.preferred(live())).copied()
     }

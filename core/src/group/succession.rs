@@ -123,9 +123,15 @@ impl Group {
         }
         // All open lock calls are first committed and answered in the present group.
         let is_idle = self.locks.raft().leadership().is_some() && !self.locks.raft().has_unsent();
-        if is_idle && self.locks.table().last_token() < other.token_base.saturating_add(FLOOR_AHEAD) {
+        if is_idle && self.may_have_higher_tokens(&other) {
             self.create_successor_group(cx);
         }
+    }
+
+    /// Returns whether another best-effort group may have granted higher tokens than the group of this node.
+    pub(super) fn may_have_higher_tokens(&self, other: &Sighting) -> bool {
+        self.locks.raft().rules().is_best_effort()
+            && self.locks.table().last_token() < other.token_base.saturating_add(FLOOR_AHEAD)
     }
 
     /// Takes over from a departed leader, if this replica has the lowest id of all voters. If its id is the lowest

@@ -237,7 +237,7 @@ pub(crate) struct Show {
     /// Write the page to this file.
     #[arg(short, long, value_name = "FILE", default_value = "run.html")]
     pub(crate) output: PathBuf,
-    /// Keep the last N datagrams and the last N events (100 to 1,000,000).
+    /// Keep N datagrams around faults and violations and the last N events (100 to 1,000,000).
     #[arg(long, value_name = "N", default_value = "20000", value_parser = ranged::<u32>(100, 1_000_000))]
     pub(crate) events: u32,
 }

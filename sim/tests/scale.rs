@@ -1,0 +1,119 @@
+//! Idle clusters are quiet, and large clusters work although each node talks only to its neighbours.
+
+use quorate_core::{LockRequest, Role};
+use quorate_sim::{Duration, Link, NodeIndex, Stage, config};
+
+const fn secs(n: u64) -> Duration {
+    Duration::from_secs(n)
+}
+
+#[test]
+fn idle_voter_sends_at_most_ten_datagrams_a_second() {
+    for seed in 0..10 {
+        let (mut sim, nodes) = Stage::with_members(seed, 3, config().cluster_size(3));
+        let sent = |sim: &Stage| [0, 1, 2].map(|n| sim.node_of(nodes[n]).stats().datagrams_sent);
+        sim.run_for(secs(10));
+        let before = sent(&sim);
+        sim.run_for(secs(60));
+        for (before, after) in before.into_iter().zip(sent(&sim)) {
+            assert!(
+                after - before <= 600,
+                "seed {seed}: {} in a minute",
+                after - before
+            );
+        }
+    }
+}
+
+#[test]
+fn idle_leader_stays_under_loss() {
+    let (mut sim, nodes) = Stage::with_members(1, 3, config().cluster_size(3));
+    sim.run_for(secs(10));
+    let term = sim.replica(nodes[0]).term();
+    for loss in [10, 100].repeat(20) {
+        sim.set_link(Link::default().loss(loss));
+        sim.run_for(secs(15));
+    }
+    assert_eq!(sim.replica(nodes[0]).term(), term);
+}
+
+/// Starts three voters, and returns the observers once the sessions of their start have expired.
+fn with_observers(count: usize) -> (Stage, Vec<NodeIndex>) {
+    let voter = config().cluster_size(3).allow_observers(true);
+    let (mut sim, voters) = Stage::with_members(1, 3, voter);
+    let observer = config()
+        .role(Role::Observer)
+        .seed(sim.addr(voters[0]).to_string());
+    let observers = (0..count).map(|_| sim.start(observer.clone())).collect();
+    sim.run_for(secs(200));
+    assert!(sim.is_whole());
+    (sim, observers)
+}
+
+#[test]
+#[ignore = "takes long: .ci/run runs it"]
+fn distant_observers_follow_leaders() {
+    let (mut sim, observers) = with_observers(150);
+    let informed = |sim: &Stage| {
+        let has_leader =
+            |node: &&NodeIndex| sim.node_of(**node).status(sim.now()).consensus.problem.is_none();
+        observers.iter().filter(has_leader).count()
+    };
+    for _ in 0..50 {
+        sim.run_for(Duration::from_millis(130));
+        assert_eq!(informed(&sim), observers.len());
+    }
+    let leader = sim.leader().unwrap();
+    sim.crash(leader);
+    let requests: Vec<_> = observers
+        .iter()
+        .map(|&node| {
+            (
+                node,
+                sim.request_lock(node, LockRequest::new(node.0.to_string()).wait(secs(5)))
+                    .unwrap(),
+            )
+        })
+        .collect();
+    sim.run_for(secs(5));
+    assert!(
+        requests
+            .into_iter()
+            .all(|(node, id)| sim.grant(node, id).is_some())
+    );
+
+    // The quorum is lost, and hearsay must not keep its leader alive.
+    let leader = sim.leader().unwrap();
+    sim.crash(leader);
+    sim.run_for(secs(4));
+    assert_eq!(informed(&sim), 0);
+}
+
+#[test]
+fn failures_are_found_when_most_neighbours_fail_too() {
+    let (mut sim, observers) = with_observers(60);
+    observers[10..].iter().for_each(|&node| sim.crash(node));
+    sim.run_for(secs(30));
+    assert!(sim.is_whole());
+    assert!(
+        observers[..10]
+            .iter()
+            .all(|&node| sim.departures(node).len() == 50)
+    );
+}
+
+#[test]
+fn lock_survives_leader_among_many_voters() {
+    let (mut sim, nodes) = Stage::with_members(1, 60, config().best_effort_locks(true));
+    sim.run_for(secs(20));
+    let leader = sim.leader().unwrap();
+    let others = nodes.into_iter().filter(|&node| node != leader);
+    let holder = others.max_by_key(|&node| sim.id(node)).unwrap();
+    let grant = sim
+        .acquire(holder, LockRequest::new("kept").ttl(secs(30)))
+        .unwrap();
+    sim.crash(leader);
+    sim.run_for(secs(40));
+    assert_eq!(sim.leaders().count(), 1);
+    assert!(sim.lease_end(grant) > sim.now());
+}
