@@ -20,17 +20,23 @@ mod tests;
 
 use crate::fault::{FaultKind, Host};
 use crate::observe::{Fate, Provenance, Violation};
-use crate::recording::{Change, Class, Flight, FlightOutcome, MemberStatus, Process, Recording, Update};
+use crate::recording::{
+    Cause, Change, Class, Flight, FlightOutcome, MemberStatus, Process, Recording, Update,
+};
 use crate::world::NodeIndex;
 use json::Json;
 use quorate_core::Role;
 
+#[doc(hidden)]
+pub use crate::recording::Observation;
+
 const VIEWER: &str = include_str!("html/viewer.html");
 const STYLE: &str = include_str!("html/viewer.css");
 /// The parts of one JavaScript module.
-const SCRIPT: [&str; 5] = [
+const SCRIPT: [&str; 6] = [
     include_str!("html/model.js"),
     include_str!("html/lanes.js"),
+    include_str!("html/locks.js"),
     include_str!("html/picture.js"),
     include_str!("html/panel.js"),
     include_str!("html/viewer.js"),
@@ -81,6 +87,7 @@ fn data(recording: &Recording, about: &About<'_>) -> String {
     json.key("title").text(about.title);
     json.key("seed").text(&format!("{:#x}", about.seed));
     json.key("traceHash").text(&format!("{:016x}", about.trace_hash));
+    json.key("real").flag(recording.is_real);
     json.key("schedule").text(about.schedule);
     json.key("end").time(recording.end);
     json.key("hosts").number(recording.hosts as u64);
@@ -104,14 +111,18 @@ fn data(recording: &Recording, about: &About<'_>) -> String {
     json.key("changes").number(recording.changes.removed_count());
     json.key("faults").number(recording.faults.removed_count());
     json.key("locks").number(recording.locks.removed_count());
+    json.key("waits").number(recording.waits.removed_count());
     json.close('}');
     json.key("violations").list(about.violations, violation);
     json.key("lives").list(&recording.processes, write_process);
     json.key("faults").list(recording.faults.iter(), |json, period| {
         json.open('[').time(period.began).maybe_time(period.ended);
-        json.text(&period.kind.to_string());
+        json.text(&period.cause.text());
         let hosts = (0..recording.hosts).map(Host);
-        let affected = hosts.filter(|&host| affects(&period.kind, host));
+        let affected = hosts.filter(|&host| match &period.cause {
+            Cause::Simulated(kind) => affects(kind, host),
+            Cause::Real { hosts, .. } => hosts.contains(&host),
+        });
         json.list(affected, |json, host| {
             json.number(host.0 as u64);
         });
@@ -127,6 +138,14 @@ fn data(recording: &Recording, about: &About<'_>) -> String {
         // A token can have more digits than a JavaScript number.
         json.text(&period.key).text(&period.token.to_string()).close(']');
     });
+    json.key("waits").list(recording.waits.iter(), |json, wait| {
+        json.open('[').time(wait.from).maybe_time(wait.to);
+        json.number(wait.node.0 as u64).text(&wait.key).close(']');
+    });
+    json.key("gaps")
+        .list(recording.flights.gaps(), |json, (from, to)| {
+            json.open('[').time(from).time(to).close(']');
+        });
     json.key("changes").list(recording.changes.iter(), change);
     let events = recording.events.iter().chain(recording.traffic.iter());
     json.key("happenings").list(events, |json, event| {

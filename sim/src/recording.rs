@@ -1,34 +1,39 @@
 //! A bounded record of a run, which [`crate::html`] draws.
 
 mod data;
+mod flights;
 mod locks;
+mod real;
 #[cfg(test)]
 mod tests;
 mod text;
 
-use crate::fault::FaultKind;
+use crate::fault::Host;
 use crate::observe::{Command, Datagram, Fate, Observer, Provenance, SimEvent};
 use crate::world::{NodeIndex, START, World, host_of};
 use data::Drops;
+use flights::Flights;
 use locks::OpenPeriods;
 use quorate_core::{Config, DropReason, Duration, Event, Stats};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use data::{
-    Arrival, Change, Class, FaultPeriod, Flight, FlightOutcome, LockPeriod, MemberStatus, Pause, Process,
-    Recent, RunEvent, Update, View,
+    Arrival, Cause, Change, Class, FaultPeriod, Flight, FlightOutcome, LockPeriod, MemberStatus, Pause,
+    Process, Recent, RunEvent, Update, View, Wait,
 };
+pub use real::Observation;
 
-/// Records the last part of a run: datagrams and their fates, events and commands of processes, their member lists,
+/// Records a run: datagrams and their fates, events and commands of processes, their member lists,
 /// locks and faults. [`html::page`](crate::html::page) draws it.
 ///
-/// Memory is bounded. The recording keeps the last `limit` items of each type: datagrams, messages and their outcomes,
-/// other events, changes of member lists, locks, pauses, and faults. Texts have at most a few hundred bytes. Items that
-/// were removed are counted. All processes are kept, as in the [`World`].
+/// Memory is bounded. The recording keeps `limit` datagrams: those around the start and the end of each fault, and the
+/// last ones, which lead up to a violation. It keeps the last `limit` items of each other type: messages and their
+/// outcomes, other events, changes of member lists, locks, waits, pauses, and faults. Texts have at most a few hundred
+/// bytes. Items that were removed are counted. All processes are kept, as in the [`World`].
 #[derive(Debug)]
 pub struct Recording {
     pub(crate) processes: BTreeMap<NodeIndex, Process>,
-    pub(crate) flights: Recent<Flight>,
+    pub(crate) flights: Flights,
     pub(crate) events: Recent<RunEvent>,
     /// Messages and their outcomes. They are kept apart from other events, because busy users would displace these.
     pub(crate) traffic: Recent<RunEvent>,
@@ -37,7 +42,10 @@ pub struct Recording {
     pub(crate) pauses: Recent<Pause>,
     /// Periods in which processes held locks, both by their own local leases and by the tables of their leaders.
     pub(crate) locks: Recent<LockPeriod>,
+    pub(crate) waits: Recent<Wait>,
     open_periods: OpenPeriods,
+    /// Whether the run was on real hosts.
+    pub(crate) is_real: bool,
     pub(crate) hosts: usize,
     /// Time of the last event.
     pub(crate) end: Duration,
@@ -46,12 +54,12 @@ pub struct Recording {
 }
 
 impl Recording {
-    /// Creates an empty recording that keeps the last `limit` items of each type. 20,000 make a page of a few
+    /// Creates an empty recording that keeps `limit` items of each type. 20,000 make a page of a few
     /// megabytes, which a browser draws without effort.
     pub fn new(limit: usize) -> Self {
         Self {
             processes: BTreeMap::new(),
-            flights: Recent::new(limit),
+            flights: Flights::new(limit),
             events: Recent::new(limit),
             traffic: Recent::new(limit),
             changes: Recent::new(limit),
@@ -59,6 +67,8 @@ impl Recording {
             pauses: Recent::new(limit),
             locks: Recent::new(limit),
             open_periods: OpenPeriods::default(),
+            waits: Recent::new(limit),
+            is_real: false,
             hosts: 0,
             end: Duration::ZERO,
             in_transit: BTreeSet::new(),
@@ -67,7 +77,7 @@ impl Recording {
 
     /// Returns the number of recorded datagrams, including copies and replays.
     pub fn datagrams(&self) -> usize {
-        self.flights.items.len()
+        self.flights.iter().len()
     }
 
     /// Returns the number of recorded events: messages, commands, starts and ends of processes, and everything else
@@ -78,7 +88,7 @@ impl Recording {
 
     /// Returns the number of datagrams and events that were removed because of the limit.
     pub const fn removed_count(&self) -> u64 {
-        self.flights.removed_count + self.events.removed_count + self.traffic.removed_count
+        self.flights.removed_count() + self.events.removed_count + self.traffic.removed_count
     }
 
     /// Returns the label of a process.
@@ -86,6 +96,12 @@ impl Recording {
         self.processes
             .get(&node)
             .map_or_else(|| "?".to_owned(), |process| process.label.clone())
+    }
+
+    /// Returns the label of the next process on a host.
+    fn next_label(&self, host: Host) -> String {
+        let earlier = self.processes.values().filter(|process| process.host == host);
+        text::label(host, earlier.count())
     }
 
     fn record_event(
@@ -110,13 +126,9 @@ impl Recording {
 
     fn started(&mut self, world: &World, node: NodeIndex, config: &Config) {
         let process = world.process(node);
-        let starts = self
-            .processes
-            .values()
-            .filter(|recorded| recorded.host == process.host);
         let recorded = Process {
             host: process.host,
-            label: text::label(process.host, starts.count()),
+            label: self.next_label(process.host),
             name: config.name.clone(),
             id: process.id.to_string(),
             addr: process.addr.to_string(),
@@ -146,6 +158,7 @@ impl Recording {
             "crashed"
         };
         self.end_local_leases(node);
+        self.end_waits(node);
         self.record_event(Some(node), Class::Process, label, "");
     }
 
@@ -168,9 +181,8 @@ impl Recording {
             self.in_transit
                 .insert((datagram.number, self.flights.next_number()));
         }
-        if let Some(old) = self.flights.push(flight) {
-            self.in_transit
-                .remove(&(old.datagram.number, self.flights.removed_count - 1));
+        if let Some((number, old)) = self.flights.push(flight) {
+            self.in_transit.remove(&(old.datagram.number, number));
         }
     }
 
@@ -225,7 +237,13 @@ impl Recording {
             return;
         };
         copy_drops(&mut process.drops, core_node.stats());
-        let view = View::of(world, core_node);
+        self.set_view(node, View::of(world, core_node));
+    }
+
+    fn set_view(&mut self, node: NodeIndex, view: View) {
+        let Some(process) = self.processes.get_mut(&node) else {
+            return;
+        };
         if view == process.now {
             return;
         }
@@ -268,6 +286,13 @@ impl Recording {
         {
             process.leaving.get_or_insert(self.end);
         }
+        if let Command::Lock {
+            request,
+            result: Ok(id),
+        } = command
+        {
+            self.start_wait(node, *id, &request.key);
+        }
         let (class, label, detail) = text::command(command, |id| self.label_of(world, id));
         self.record_event(Some(node), class, label, detail);
     }
@@ -293,17 +318,12 @@ impl Recording {
         self.record_event(Some(node), Class::Process, "goes on", "");
     }
 
-    fn fault_began(&mut self, number: usize, kind: FaultKind) {
+    fn fault_began(&mut self, number: usize, cause: Cause) {
         let (began, ended) = (self.end, None);
-        self.record_event(
-            None,
-            Class::Fault,
-            format!("{} begins", kind.name()),
-            kind.to_string(),
-        );
+        self.record_fault_event(cause.text(), "begins");
         self.faults.push(FaultPeriod {
             number,
-            kind,
+            cause,
             began,
             ended,
         });
@@ -320,13 +340,14 @@ impl Recording {
             return;
         };
         period.ended = Some(self.end);
-        let kind = period.kind;
-        self.record_event(
-            None,
-            Class::Fault,
-            format!("{} ends", kind.name()),
-            kind.to_string(),
-        );
+        let text = period.cause.text();
+        self.record_fault_event(text, "ends");
+    }
+
+    fn record_fault_event(&mut self, text: String, verb: &str) {
+        self.flights.mark_fault();
+        let kind = text.split(' ').next().unwrap_or_default();
+        self.record_event(None, Class::Fault, format!("{kind} {verb}"), text);
     }
 }
 
@@ -349,7 +370,7 @@ impl Observer for Recording {
             SimEvent::Stopped { node } => self.stopped(node),
             SimEvent::Paused { node } => self.paused(node),
             SimEvent::Resumed { node } => self.resumed(node),
-            SimEvent::FaultBegan { number, kind } => self.fault_began(number, kind),
+            SimEvent::FaultBegan { number, kind } => self.fault_began(number, Cause::Simulated(kind)),
             SimEvent::FaultEnded { number } => self.fault_ended(number),
             SimEvent::Healed => self.record_event(None, Class::Fault, "healed", "all faults are over"),
             SimEvent::Sent { datagram, fate } => self.sent(world, datagram, fate),

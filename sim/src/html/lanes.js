@@ -66,22 +66,18 @@ function drawLives(ctx, lane, place, at, colours) {
   }
 }
 
-/** Draws which locks somebody on a lane had: thin the leader's view, thick and with the token what the holder believed. */
+/** Draws the locks of a host for comparison: thin by the leader's table, thick by the local lease. */
 function drawLocks(ctx, lane, place, at, colours) {
+  if (run.real) return;
   const { y, left, right } = place;
-  ctx.font = "10px system-ui, sans-serif";
-  ctx.textBaseline = "middle";
   for (const lock of locks) {
     if (lock.lane !== lane) continue;
-    const [a, b] = [Math.max(left, at(lock.from)), Math.min(right, at(lock.to))];
+    const [a, b] = [Math.max(left, at(lock.at)), Math.min(right, at(lock.end))];
     if (b < a) continue;
     const width = Math.max(1, b - a);
-    ctx.fillStyle = lock.believed ? colours.held : colours.leased;
-    if (lock.believed) ctx.fillRect(a, y - 21, width, 10);
+    ctx.fillStyle = lock.isLocal ? colours.held : colours.leased;
+    if (lock.isLocal) ctx.fillRect(a, y - 21, width, 10);
     else ctx.fillRect(a, y - 10, width, 3);
-    if (!lock.believed || ctx.measureText(lock.text).width + 6 > width) continue;
-    ctx.fillStyle = colours.text;
-    ctx.fillText(lock.text, a + 3, y - 16);
   }
 }
 

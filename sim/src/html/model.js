@@ -14,15 +14,24 @@ for (const [at, node, about, what] of run.changes) lives.get(node)?.changes.push
 for (const [node, from, to] of run.pauses) {
   lives.get(node)?.pauses.push({ from, to: to === NONE ? run.end : to });
 }
-/** Who had which lock, as it believed itself, and as those who led its group took it to be. */
-const locks = run.locks.map(([from, to, node, believed, key, token]) => ({
-  from,
-  to: to === NONE ? run.end : to,
+const lockPeriod = (type, at, end, node, key) => ({
+  type, at, key,
+  end: end === NONE ? run.end : end,
   lane: lives.get(node)?.host ?? OUTSIDE,
   who: lives.get(node)?.label ?? "?",
-  believed: believed === 1,
+});
+/** The holders of locks, by their local leases and by the tables of their leaders. */
+const locks = run.locks.map(([at, end, node, isLocal, key, token]) => ({
+  ...lockPeriod("hold", at, end, node, key),
+  name: "Holder",
+  token,
+  isLocal: isLocal === 1,
+  pauses: lives.get(node)?.pauses ?? [],
   text: `${key} #${token}`,
 }));
+const waits = run.waits.map((wait) => lockPeriod("wait", ...wait));
+/** Returns the processes that wait for a lock at a time, in the order of their requests. */
+const waitersAt = (key, t) => waits.filter((w) => w.key === key && w.at <= t && t < w.end).map((w) => w.who).join(", ");
 const labelOf = (node) => lives.get(node)?.label ?? "?";
 const endOf = (life) => (life.ended === NONE ? run.end : life.ended);
 const isThere = (life, t) => life.started <= t && (life.ended === NONE || t < life.ended);
@@ -167,7 +176,7 @@ const endText = (node, lane) => (node === NONE ? laneName(lane) : labelOf(node))
 /** Returns whom an entry is about. */
 function who(entry) {
   if (entry.type === "happening" && entry.node !== NONE) return labelOf(entry.node);
-  if (entry.type !== "flight") return "all";
+  if (entry.type !== "flight") return entry.who ?? "all";
   const from = entry.from === OUTSIDE ? "outside" : endText(entry.sender, entry.from);
   return `${from} → ${endText(entry.receiver, entry.to)}`;
 }
@@ -183,6 +192,10 @@ function line(entry) {
       return entry.detail === "" ? entry.label : `${entry.label}: ${entry.detail}`;
     case "violation":
       return `VIOLATION, found by ${entry.by}: ${entry.what}`;
+    case "queue":
+      return `waiting for ${entry.key}: ${waitersAt(entry.key, entry.at)}`;
+    case "stall":
+      return `no grant of ${entry.key} for ${spanText(entry.end - entry.at)}`;
     default:
       return entry.text;
   }
@@ -195,6 +208,11 @@ function particulars(entry) {
     return [["at", at], ["process", entry.node === NONE ? "all" : labelOf(entry.node)], ["particulars", entry.detail || "none"]];
   }
   if (entry.type === "violation") return [["at", at], ["found by", entry.by], ["what", entry.what]];
+  if (entry.key !== undefined) {
+    const holder = entry.type === "hold" ? [["holder", entry.who], ["token", entry.token]] : [];
+    const waiters = waitersAt(entry.key, entry.at) || "none";
+    return [["lock", entry.key], ...holder, ["from", at], ["lasting", spanText(entry.end - entry.at)], ["waiters", waiters]];
+  }
   if (entry.type === "fault") {
     return [
       ["from", at],

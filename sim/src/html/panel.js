@@ -11,18 +11,24 @@ function make(tag, className = "", text = "", ...children) {
   return element;
 }
 
+const MAX_VERDICTS = 3;
+
 function showHeader() {
   document.title = run.title || "A run of quorate";
   $("title").textContent = document.title;
   const fact = (name, value) => make("span", "", `${name} `, make("b", "", String(value)));
   $("facts").append(
-    fact("seed", run.seed), fact("trace hash", run.traceHash), fact("lasted", timeText(run.end)),
+    fact("seed", run.seed), run.real ? fact("hosts", "real") : fact("trace hash", run.traceHash), fact("lasted", timeText(run.end)),
     fact("processes", run.lives.length), fact("datagrams", flights.length), fact("happenings", happenings.length),
   );
-  for (const violation of violations) {
+  for (const violation of violations.slice(0, MAX_VERDICTS)) {
     $("verdict").append(make("p", "", `Violation at ${timeText(violation.at)}, found by ${violation.by}: ${violation.what}`));
   }
-  const out = Object.entries(run.leftOut).filter(([, count]) => count > 0).map(([what, count]) => `the first ${count} ${what}`);
+  const more = violations.length - MAX_VERDICTS;
+  if (more > 0) $("verdict").append(make("p", "", `And ${more} more. V goes to the next violation.`));
+  const out = Object.entries(run.leftOut).filter(([, count]) => count > 0)
+    .map(([what, count]) => (what === "datagrams" ? `${count} datagrams far from faults and violations (shaded)` : `the first ${count} ${what}`));
+  if (lockLanes.length > MAX_LOCK_LANES) out.push(`the lanes of ${lockLanes.length - MAX_LOCK_LANES} locks (type a key into the filter)`);
   if (out.length > 0) $("verdict").append(make("p", "left-out", `Left out for want of room: ${out.join(", ")}.`));
   $("jump").hidden = violations.length === 0;
   $("schedule").textContent = run.schedule;
@@ -129,11 +135,12 @@ function showViews(t) {
     tr.append(make("td", quorum === 2 ? "note bad" : "note", notes.join(", ")));
     tr.firstChild.title = life.name ? `${life.name}, ${life.id}` : life.id;
   }
-  const had = (believed) => {
-    const there = locks.filter((lock) => lock.believed === believed && lock.from <= t && t < lock.to);
+  const had = (isLocal) => {
+    const there = locks.filter((lock) => lock.isLocal === isLocal && lock.at <= t && t < lock.end);
     return there.length ? there.map((lock) => `${lock.text} (${lock.who})`).join("; ") : "none";
   };
-  const held = run.locks.length ? [`Locks believed in: ${had(true)}`, `Locks as leaders see them: ${had(false)}`] : [];
+  const held = run.locks.length ? [`Locks held: ${had(true)}`] : [];
+  if (run.locks.length && !run.real) held.push(`Locks as leaders see them: ${had(false)}`);
   const going = faults.filter((fault) => fault.at <= t && (t < fault.end || fault.open)).map((fault) => fault.text);
   const key = "● lists  ◐ suspects  ○ misses  ✝ lists a dead one";
   $("views").replaceChildren(table, make("p", "", wide ? "" : key), ...held.map((text) => make("p", "", text)), make("p", "", going.length ? `Faults: ${going.join("; ")}` : "No fault."));

@@ -11,9 +11,9 @@ const LOST_AT = 0.38;
 /** Where on an arrow its label may stand. */
 const LABEL_AT = [0.3, 0.7, 0.5, 0.2, 0.8];
 const FAMILIES = {
-  host: ["rebind", "swap", "crash", "blackout", "pause", "slow", "leave", "rolling-update", "surge", "stranger", "rotate", "unread"],
+  host: ["rebind", "swap", "crash", "blackout", "pause", "slow", "leave", "rolling-update", "surge", "stranger", "rotate", "unread", "kill", "rolling", "hasty"],
   clock: ["drift", "jump", "freeze", "wall"],
-  names: ["dns"],
+  names: ["dns", "dns-silent", "dns-error", "dns-empty", "dns-stale"],
 };
 const familyOf = (name) => Object.keys(FAMILIES).find((family) => FAMILIES[family].includes(name)) ?? "network";
 
@@ -33,17 +33,19 @@ class Picture {
   constructor(canvas) {
     this.canvas = canvas;
     this.ctx = canvas.getContext("2d");
-    this.hits = { arrows: [], groups: [], bands: [] };
+    this.hits = { arrows: [], groups: [], bands: [], boxes: [] };
+    this.lockLanes = [];
   }
 
   /** Works out where everything goes in `width` by at least `height` pixels. */
   lay(width, height) {
     const rowHeight = faultRows === 0 ? 0 : Math.max(7, Math.min(18, 150 / faultRows));
-    const top = AXIS + faultRows * rowHeight + (faultRows ? 6 : 0);
+    const locksTop = AXIS + faultRows * rowHeight + (faultRows ? 6 : 0);
+    const top = locksTop + this.lockLanes.length * LOCK_LANE;
     const laneHeight = Math.max(58, Math.min(190, (height - top - 8) / Math.max(1, laneCount)));
     this.width = width;
     this.height = Math.max(height, top + laneHeight * laneCount + 8);
-    Object.assign(this, { rowHeight, top, laneHeight });
+    Object.assign(this, { rowHeight, locksTop, top, laneHeight });
     this.left = GUTTER;
     this.right = width;
     this.lanes = Array.from({ length: laneCount }, (_, lane) => top + laneHeight * (lane + 0.62));
@@ -65,7 +67,7 @@ class Picture {
     const { ctx } = this;
     const scale = (this.right - this.left) / (state.to - state.from);
     const at = (t) => this.left + (t - state.from) * scale;
-    this.hits = { arrows: [], groups: [], bands: [] };
+    this.hits = { arrows: [], groups: [], bands: [], boxes: [] };
     ctx.fillStyle = colours.back;
     ctx.fillRect(0, 0, this.width, this.height);
     ctx.save();
@@ -75,6 +77,10 @@ class Picture {
     this.drawOutside(at, colours);
     this.drawAxis(state, at, colours);
     this.drawFaults(state, at, colours);
+    this.lockLanes.forEach((lane, row) => {
+      const place = { y: this.locksTop + row * LOCK_LANE, left: this.left, right: this.right };
+      drawLockLane(ctx, lane, place, at, colours, this.hits.boxes);
+    });
     this.drawArrows(state, at, colours);
     const lists = this.lanes.map(() => []);
     for (const entry of state.shown) {
@@ -95,20 +101,21 @@ class Picture {
     this.drawGutter(state, colours);
   }
 
-  /** What is before the beginning, after the end, and before the first datagram that was kept, is shaded. */
+  /** Shades the times outside of the run, and those whose datagrams were left out. */
   drawOutside(at, colours) {
     const { ctx } = this;
     ctx.fillStyle = colours.sheet;
     if (at(0) > this.left) ctx.fillRect(this.left, AXIS, at(0) - this.left, this.height);
     if (at(run.end) < this.right) ctx.fillRect(at(run.end), AXIS, this.right - at(run.end), this.height);
-    if (run.leftOut.datagrams > 0 && flights.length > 0 && at(flights[0].at) > this.left) {
-      ctx.fillRect(this.left, this.top, at(flights[0].at) - this.left, this.height);
+    ctx.font = "11px system-ui, sans-serif";
+    ctx.textBaseline = "top";
+    for (const [from, to] of run.gaps) {
+      const [a, b] = [Math.max(this.left, at(from)), Math.min(this.right, at(to))];
+      if (b <= a) continue;
+      ctx.fillStyle = colours.sheet;
+      ctx.fillRect(a, this.top, b - a, this.height);
       ctx.fillStyle = colours.dim;
-      ctx.font = "11px system-ui, sans-serif";
-      ctx.textBaseline = "top";
-      ctx.textAlign = "right";
-      ctx.fillText("datagrams before this were left out ▸", at(flights[0].at) - 6, this.top + 2);
-      ctx.textAlign = "left";
+      if (b - a > 120) ctx.fillText("datagrams left out", a + 6, this.top + 2);
     }
   }
 
@@ -323,19 +330,28 @@ class Picture {
       ctx.font = "600 13px system-ui, sans-serif";
       ctx.fillStyle = state.lane === NONE || state.lane === lane ? colours.text : colours.dim;
       ctx.fillText(laneName(lane), 10, y);
+      ctx.fillStyle = hostColour(lane);
+      if (lane !== OUTSIDE && lockLanes.length > 0) ctx.fillRect(10, y + 10, 44, 6);
+    });
+    ctx.fillStyle = colours.text;
+    this.lockLanes.forEach(({ key }, row) => {
+      const name = key.length > 8 ? `…${key.slice(-7)}` : key;
+      ctx.fillText(name, 10, this.locksTop + (row + 0.5) * LOCK_LANE, GUTTER - 14);
     });
     ctx.strokeStyle = colours.line;
     ctx.lineWidth = 1;
     ctx.strokeRect(this.left - 0.5, 0, 0, this.height);
   }
 
-  /** Returns what is at a place: a happening before a fault before an arrow. */
+  /** Returns what is at a place: a happening before a fault before a lock before an arrow. */
   find(x, y) {
     if (x < this.left) return null;
     const sign = this.hits.groups.find((group) => Math.abs(group.x - x) < 8 && Math.abs(group.y - y) < 10);
     if (sign) return sign.best;
     const band = this.hits.bands.find((hit) => x >= hit.a && x <= hit.b && y >= hit.y && y < hit.y + this.rowHeight);
     if (band) return band.fault;
+    const box = this.hits.boxes.findLast((hit) => x >= hit.a - 1 && x <= hit.b + 1 && y >= hit.top && y <= hit.top + hit.height);
+    if (box) return box.entry;
     let [best, nearest] = [null, 6];
     for (const arrow of this.hits.arrows) {
       const far = distance(x, y, arrow);

@@ -148,6 +148,8 @@ fn page_has_lock_bands_with_tokens() {
         assert!(leader.from <= local.from, "{leader:?} holds {local:?}");
         assert!(leader.to.is_none() || local.to <= leader.to);
     }
+    let waits: Vec<_> = recording.waits.iter().map(|wait| (wait.node, wait.to)).collect();
+    assert_eq!(waits, [(a, Some(local[0].from)), (b, Some(local[1].from))]);
     let page = page(recording, &About::default());
     let (_, periods) = data_of(&page)
         .split_once("\"locks\":[[")

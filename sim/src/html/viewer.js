@@ -16,7 +16,7 @@ const state = {
 let colours = {};
 function readColours() {
   const style = getComputedStyle(document.documentElement);
-  const names = ["back", "sheet", "line", "grid", "text", "dim", "accent", "chosen", "bad", "process", "network", "host", "clock", "names", "held", "leased"];
+  const names = ["back", "sheet", "line", "grid", "text", "dim", "accent", "chosen", "bad", "badback", "process", "network", "host", "clock", "names", "held", "leased"];
   const tables = [...run.outcomes, ...run.classes, ...VIEWS.map((view) => `view-${view}`)];
   colours = Object.fromEntries([...names, ...tables].map((name) => [name, style.getPropertyValue(`--${name.replace(" ", "-")}`).trim()]));
 }
@@ -35,6 +35,7 @@ function filter() {
     return words.every((word) => haystack(entry).includes(word));
   };
   state.shown = entries.filter(passes);
+  picture.lockLanes = chooseLockLanes(words);
   $("count").textContent = `${state.shown.length} of ${entries.length} shown`;
   showLegend(colours, HIDDEN, filter);
   show();

@@ -38,11 +38,6 @@ impl<T> Recent<T> {
         self.removed_count + self.items.len() as u64
     }
 
-    pub(super) fn get(&self, number: u64) -> Option<&T> {
-        let index = usize::try_from(number.checked_sub(self.removed_count)?).ok()?;
-        self.items.get(index)
-    }
-
     pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut T> {
         let index = usize::try_from(number.checked_sub(self.removed_count)?).ok()?;
         self.items.get_mut(index)
@@ -142,11 +137,28 @@ pub(crate) struct Change {
     pub(crate) update: Update,
 }
 
+/// A fault in the simulator or on real hosts.
+#[derive(Debug)]
+pub(crate) enum Cause {
+    Simulated(FaultKind),
+    Real { text: String, hosts: Vec<Host> },
+}
+
+impl Cause {
+    /// Returns the kind of the fault, followed by its parameters.
+    pub(crate) fn text(&self) -> String {
+        match self {
+            Self::Simulated(kind) => kind.to_string(),
+            Self::Real { text, .. } => text.clone(),
+        }
+    }
+}
+
 /// A fault and its duration.
 #[derive(Debug)]
 pub(crate) struct FaultPeriod {
     pub(super) number: usize,
-    pub(crate) kind: FaultKind,
+    pub(crate) cause: Cause,
     pub(crate) began: Duration,
     pub(crate) ended: Option<Duration>,
 }
@@ -167,6 +179,15 @@ pub(crate) struct LockPeriod {
     pub(crate) node: NodeIndex,
     /// Whether the period is that of the holder's local lease. Otherwise, it comes from the tables of the leaders.
     pub(crate) is_local_lease: bool,
+    pub(crate) from: Duration,
+    pub(crate) to: Option<Duration>,
+}
+
+/// The period from a lock request to its result.
+#[derive(Debug)]
+pub(crate) struct Wait {
+    pub(crate) key: String,
+    pub(crate) node: NodeIndex,
     pub(crate) from: Duration,
     pub(crate) to: Option<Duration>,
 }

@@ -1,6 +1,6 @@
 //! Records which process held which lock, both by its own local lease and by the table of its leader.
 
-use super::{LockPeriod, Recording};
+use super::{LockPeriod, Recording, Wait};
 use crate::world::{NodeIndex, World};
 use quorate_core::raft::Index;
 use quorate_core::{GroupId, LockEvent, LockId};
@@ -15,6 +15,8 @@ pub(super) struct OpenPeriods {
     leader_leases: BTreeMap<(GroupId, u64), u64>,
     /// Numbers of the bands in progress by local leases.
     local_leases: BTreeMap<(NodeIndex, LockId), u64>,
+    /// Numbers of the waits in progress.
+    waits: BTreeMap<(NodeIndex, LockId), u64>,
 }
 
 impl Recording {
@@ -24,6 +26,7 @@ impl Recording {
             LockEvent::Granted {
                 id, ref key, token, ..
             } => {
+                self.end_wait(node, id);
                 let number = self.start_period(key, token, node, true);
                 self.open_periods.local_leases.insert((node, id), number);
             }
@@ -31,7 +34,35 @@ impl Recording {
                 let number = self.open_periods.local_leases.remove(&(node, id));
                 self.end_period(number);
             }
+            LockEvent::Failed { id, .. } => self.end_wait(node, id),
             _ => {}
+        }
+    }
+
+    pub(super) fn start_wait(&mut self, node: NodeIndex, id: LockId, key: &str) {
+        self.open_periods
+            .waits
+            .insert((node, id), self.waits.next_number());
+        let (key, from, to) = (key.to_owned(), self.end, None);
+        self.waits.push(Wait { key, node, from, to });
+    }
+
+    fn end_wait(&mut self, node: NodeIndex, id: LockId) {
+        let number = self.open_periods.waits.remove(&(node, id));
+        if let Some(wait) = number.and_then(|number| self.waits.get_mut(number)) {
+            wait.to = Some(self.end);
+        }
+    }
+
+    /// Ends all waits of a process that has ended.
+    pub(super) fn end_waits(&mut self, node: NodeIndex) {
+        let open = self
+            .open_periods
+            .waits
+            .keys()
+            .filter(|&&(owner, _)| owner == node);
+        for (_, id) in open.copied().collect::<Vec<_>>() {
+            self.end_wait(node, id);
         }
     }
 

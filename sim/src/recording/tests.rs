@@ -1,7 +1,7 @@
 use super::*;
 use crate::observe::Command;
 use crate::sim::Sim;
-use crate::{Corruption, Host, HostSet, config};
+use crate::{Corruption, FaultKind, Host, HostSet, config};
 use bytes::Bytes;
 use quorate_core::Target;
 
@@ -43,10 +43,9 @@ fn count_outcomes(kind: FaultKind, outcome: FlightOutcome) -> usize {
 }
 
 #[test]
-fn latest_items_are_kept_others_counted() {
+fn latest_items_are_kept_without_faults() {
     let (mut all, mut few) = (three_members(100_000), three_members(50));
     for sim in [&mut all, &mut few] {
-        sim.inject(FaultKind::Crash { host: Host(1) }, secs(2));
         sim.run_for(secs(10));
     }
     assert_eq!(all.trace_hash(), few.trace_hash());
@@ -80,6 +79,48 @@ fn latest_items_are_kept_others_counted() {
         fates(all_items).ends_with(&fates(few_items)),
         "removed entries do not affect the others"
     );
+}
+
+#[test]
+fn datagrams_are_kept_around_faults_and_violations() {
+    let mut sim = three_members(200);
+    sim.run_for(secs(58));
+    sim.inject(FaultKind::Pause { host: Host(1) }, secs(60));
+    sim.run_for(secs(120));
+    let is_kept = |recording: &Recording, at| {
+        !recording
+            .flights
+            .gaps()
+            .any(|(from, to)| (from..to).contains(&secs(at)))
+    };
+    assert_eq!(recording(&sim).datagrams(), 200);
+    assert!([60, 120, 180].iter().all(|&at| is_kept(recording(&sim), at)));
+    assert!(![30, 90, 150].iter().any(|&at| is_kept(recording(&sim), at)));
+
+    let datagram = recording(&sim)
+        .flights
+        .iter()
+        .next()
+        .expect("some are kept")
+        .datagram;
+    let mut real = Recording::new(200);
+    for at in 0..2_000 {
+        if at == 500 {
+            real.record(secs(at), Observation::Violation);
+        }
+        let (from, to, arrival) = (Host(0), Host(1), Err(Fate::Lost));
+        real.record(
+            secs(at),
+            Observation::Sent {
+                datagram,
+                from,
+                to,
+                arrival,
+            },
+        );
+    }
+    assert!((460..540).all(|at| is_kept(&real, at)));
+    assert!(!is_kept(&real, 300) && !is_kept(&real, 1_000));
 }
 
 #[test]

@@ -1,0 +1,107 @@
+//! Chooses the datagrams that a recording keeps.
+
+use super::Flight;
+use quorate_core::Duration;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+
+/// A violation keeps this many times as many datagrams as the start or the end of a fault.
+const VIOLATION_WEIGHT: u64 = 16;
+
+/// At most `limit` datagrams, numbered from 0 in the order in which they were sent.
+///
+/// A quarter are the latest ones, because a simulation ends at its first violation. The others are those nearest to a
+/// violation, or to the start or the end of a fault.
+#[derive(Debug, Default)]
+pub(crate) struct Flights {
+    limit: usize,
+    items: BTreeMap<u64, Flight>,
+    next_number: u64,
+    /// Distance and number of each datagram that is not among the latest. The greatest is removed first.
+    removable: BinaryHeap<(u64, Reverse<u64>)>,
+    faults: Marks,
+    violations: Marks,
+}
+
+/// Numbers of the first datagrams after events of one type, in ascending order.
+#[derive(Debug, Default)]
+struct Marks(VecDeque<u64>);
+
+impl Marks {
+    fn push(&mut self, number: u64) {
+        if self.0.back() != Some(&number) {
+            self.0.push_back(number);
+        }
+    }
+
+    /// Returns the number of datagrams up to the nearest mark. `number` must rise from call to call.
+    fn distance(&mut self, number: u64) -> u64 {
+        while self.0.get(1).is_some_and(|&mark| mark <= number) {
+            self.0.pop_front();
+        }
+        let distances = self.0.iter().take(2).map(|mark| mark.abs_diff(number));
+        distances.min().unwrap_or(u64::MAX)
+    }
+}
+
+impl Flights {
+    pub(super) fn new(limit: usize) -> Self {
+        Self {
+            limit,
+            ..Self::default()
+        }
+    }
+
+    /// Adds a datagram. Returns the least important one and its number if the limit is exceeded.
+    pub(super) fn push(&mut self, flight: Flight) -> Option<(u64, Flight)> {
+        self.items.insert(self.next_number, flight);
+        if let Some(number) = self.next_number.checked_sub(self.limit as u64 / 4) {
+            let to_violation = self.violations.distance(number) / VIOLATION_WEIGHT;
+            let distance = self.faults.distance(number).min(to_violation);
+            self.removable.push((distance, Reverse(number)));
+        }
+        self.next_number += 1;
+        if self.items.len() <= self.limit {
+            return None;
+        }
+        let (_, Reverse(number)) = self.removable.pop()?;
+        self.items.remove_entry(&number)
+    }
+
+    pub(super) fn mark_fault(&mut self) {
+        self.faults.push(self.next_number);
+    }
+
+    pub(super) fn mark_violation(&mut self) {
+        self.violations.push(self.next_number);
+    }
+
+    pub(super) const fn next_number(&self) -> u64 {
+        self.next_number
+    }
+
+    pub(super) fn get(&self, number: u64) -> Option<&Flight> {
+        self.items.get(&number)
+    }
+
+    pub(super) fn get_mut(&mut self, number: u64) -> Option<&mut Flight> {
+        self.items.get_mut(&number)
+    }
+
+    pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &Flight> {
+        self.items.values()
+    }
+
+    pub(crate) const fn removed_count(&self) -> u64 {
+        self.next_number.saturating_sub(self.limit as u64)
+    }
+
+    /// Returns the periods whose datagrams were removed.
+    pub(crate) fn gaps(&self) -> impl Iterator<Item = (Duration, Duration)> {
+        let mut previous = (0, Duration::ZERO);
+        self.items.iter().filter_map(move |(&number, flight)| {
+            let (expected, from) = std::mem::replace(&mut previous, (number + 1, flight.sent));
+            (number != expected).then_some((from, flight.sent))
+        })
+    }
+}
