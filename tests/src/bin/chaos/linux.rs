@@ -1,0 +1,200 @@
+//! The options, and the course of a run.
+
+mod agent;
+mod capture;
+mod check;
+mod database;
+mod dns;
+mod faults;
+mod history;
+mod hosts;
+mod network;
+mod page;
+mod replica;
+mod sandbox;
+mod summary;
+mod workload;
+
+use anyhow::Context as _;
+use clap::{Parser, ValueEnum as _};
+use history::History;
+use hosts::Hosts;
+use std::io::{self, Write as _};
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+use std::{fmt, fs, thread};
+use summary::Summary;
+
+const HOSTS: usize = 5;
+/// Limit of each wait for the cluster. It is generous, so that a busy machine causes no violation.
+const PATIENCE: Duration = Duration::from_secs(90);
+/// Time without faults at the start.
+const WARM_UP: Duration = Duration::from_secs(3);
+const ERROR: u8 = 2;
+const INTERRUPTED: u8 = 130;
+
+/// Runs a cluster of five hosts in network namespaces under faults, and checks its locks.
+#[derive(Debug, Parser)]
+#[command(
+    name = "chaos",
+    args_override_self = true,
+    after_help = "Exit codes: 0 passed, 1 violation, 2 error, 77 skipped, 130 interrupted."
+)]
+struct Args {
+    /// Time in which faults begin (0.1 to 240).
+    #[arg(long, default_value = "10", value_parser = minutes)]
+    minutes: f64,
+    /// Chooses the faults, their order and their lengths. Default: random.
+    #[arg(long, default_value_t = fastrand::u32(..).into(), hide_default_value = true)]
+    seed: u64,
+    /// Only these kinds of faults, separated by commas.
+    #[arg(long, value_name = "KINDS", value_delimiter = ',', default_values_t = faults::Kind::value_variants().to_vec(), hide_default_value = true)]
+    faults: Vec<faults::Kind>,
+    /// Print the summary as one line of JSON.
+    #[arg(long)]
+    json: bool,
+    /// Self-test: holders continue after the loss of their lock. The run must fail.
+    #[arg(long)]
+    ignore_loss: bool,
+    /// The `quorate` command for the agents. Default: built with cargo.
+    #[arg(long, value_name = "FILE")]
+    quorate: Option<PathBuf>,
+    /// Folder for the page, the history, the database and the logs. Those of an earlier run are replaced.
+    #[arg(long, value_name = "FOLDER", default_value = "target/chaos")]
+    output: PathBuf,
+    /// Be the first process in the sandbox.
+    #[arg(long, hide = true)]
+    inside: bool,
+    /// Be the process with this number, and use the library.
+    #[arg(long, hide = true)]
+    replica: Option<usize>,
+}
+
+fn minutes(text: &str) -> Result<f64, &'static str> {
+    let minutes = text
+        .parse()
+        .ok()
+        .filter(|minutes| (0.1..=240.0).contains(minutes));
+    minutes.ok_or("it must be a number from 0.1 to 240")
+}
+
+pub(crate) fn main() -> ExitCode {
+    // A run must not continue without one of its threads or tasks.
+    let print = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        print(panic);
+        std::process::exit(ERROR.into());
+    }));
+    let args = Args::parse();
+    let result = match args.replica {
+        Some(process) => replica::run(process, &args).map(|()| 0),
+        None if args.inside => run(&args),
+        None => sandbox::launch(&args),
+    };
+    ExitCode::from(or_exit(result))
+}
+
+/// Runs the test inside the sandbox. Returns the exit code.
+fn run(args: &Args) -> anyhow::Result<u8> {
+    sandbox::prepare()?;
+    network::create()?;
+    let history = History::new();
+    let capture = capture::Capture::start()?;
+    let database = database::Database::start()?;
+    let mut hosts = Hosts::new(args, history.clone())?;
+    inject_faults(args, &mut hosts, &history)?;
+    let interrupted = sandbox::is_interrupted();
+    let dns_queries = hosts.dns.queries();
+    hosts.finish()?;
+
+    let run = history.run();
+    let rows = database.rows()?;
+    let violations = check::check(&run, &rows);
+    let page = args.output.join("run.html");
+    write(&args.output.join("history.jsonl"), run.to_json_lines()?)?;
+    write(&args.output.join("database.sqlite"), database.contents()?)?;
+    let packets = capture.take(history.start);
+    write(&page, page::render(args.seed, &run, &packets, &violations))?;
+    let (result, code) = match (violations.is_empty(), interrupted) {
+        (false, _) => ("failed", 1),
+        (true, true) => ("interrupted", INTERRUPTED),
+        (true, false) => ("passed", 0),
+    };
+    let summary = Summary {
+        result,
+        seed: args.seed,
+        datagrams: packets.len(),
+        dns_queries,
+        page: page.display().to_string(),
+        ..Summary::new(&run, &violations)
+    };
+    match args.json {
+        true => writeln!(io::stdout(), "{}", serde_json::to_string(&summary)?)?,
+        false => write!(io::stdout(), "{summary}")?,
+    }
+    anyhow::ensure!(
+        !args.ignore_loss || interrupted || check::has_overlap(&run),
+        "the self-test found no overlap: either no holder lost a lock (choose other --faults), or the checker is broken"
+    );
+    Ok(code)
+}
+
+/// Starts the cluster, injects the faults, and waits for the recovery.
+fn inject_faults(args: &Args, hosts: &mut Hosts<'_>, history: &History) -> anyhow::Result<()> {
+    note(format_args!(
+        "seed {}, faults for {} min",
+        args.seed, args.minutes
+    ));
+    (0..HOSTS).try_for_each(|host| hosts.start(host, true))?;
+    (0..HOSTS).try_for_each(|host| hosts.wait_until_ready(host))?;
+    thread::sleep(WARM_UP);
+    let end = Instant::now() + Duration::from_secs_f64(args.minutes * 60.0);
+    // Not every fault takes a lock away, so the self-test may need more of them.
+    let is_due = || match Instant::now().checked_duration_since(end) {
+        None => true,
+        Some(extra) => args.ignore_loss && extra < PATIENCE && !check::has_overlap(&history.run()),
+    };
+    for mut fault in faults::draw(args.seed, &args.faults) {
+        if !is_due() || sandbox::is_interrupted() || hosts.has_failed()? {
+            break;
+        }
+        if args.ignore_loss {
+            fault.target = faults::Target::Holder;
+        }
+        fault.inject(hosts, history)?;
+    }
+    let end = Instant::now() + PATIENCE;
+    while Instant::now() < end && !hosts.has_failed()? && !check::recovery(&history.run()).is_empty() {
+        thread::sleep(Duration::from_secs(1));
+    }
+    Ok(())
+}
+
+/// Ends the process after an error of the test itself.
+fn or_exit<T>(result: anyhow::Result<T>) -> T {
+    result.unwrap_or_else(|error| {
+        note(format_args!("{error:#}"));
+        std::process::exit(ERROR.into())
+    })
+}
+
+/// Runs a part of the test in a thread. Its failure ends the process.
+fn spawn(
+    name: &'static str,
+    part: impl FnOnce() -> anyhow::Result<()> + Send + 'static,
+) -> thread::JoinHandle<()> {
+    thread::spawn(move || or_exit(part().with_context(|| format!("{name} failed"))))
+}
+
+fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().expect("a panic ends the process")
+}
+
+fn note(text: impl fmt::Display) {
+    let _ = writeln!(io::stderr(), "chaos: {text}");
+}
+
+fn write(path: &Path, contents: impl AsRef<[u8]>) -> anyhow::Result<()> {
+    fs::write(path, contents).with_context(|| format!("cannot write {}", path.display()))
+}

@@ -1,0 +1,292 @@
+//! Starts, pauses and ends the process of each host.
+
+use super::agent::Agent;
+use super::dns::{self, Dns};
+use super::history::{Event, History, Step, View};
+use super::workload::{LONG_KEY, Workload};
+use super::{Args, HOSTS, PATIENCE, network, note, sandbox, spawn, write};
+use anyhow::Context as _;
+use rustix::process::{Pid, Signal, kill_process};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::net::Ipv4Addr;
+use std::os::unix::process::ExitStatusExt as _;
+use std::process::{Child, ChildStdout, Command, Stdio};
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+const KEY_FILE: &str = "/run/key";
+/// Copies of the programs, so that a build during the run changes nothing.
+const AGENT: &str = "/run/quorate";
+const REPLICA: &str = "/run/chaos";
+const POLL: Duration = Duration::from_millis(20);
+
+/// Returns whether a host runs `quorate agent`. The others use the library.
+pub(super) const fn has_agent(host: usize) -> bool {
+    host % 2 == 1
+}
+
+struct Process {
+    number: usize,
+    child: Child,
+    _running: Arc<()>,
+}
+
+pub(super) struct Hosts<'a> {
+    pub(super) dns: Dns,
+    args: &'a Args,
+    history: History,
+    logs: Vec<File>,
+    addresses: BTreeMap<usize, Ipv4Addr>,
+    processes: BTreeMap<usize, Process>,
+    /// For each process so far, the thread that adds its records to the history.
+    reporters: Vec<JoinHandle<()>>,
+    has_failed: bool,
+}
+
+impl<'a> Hosts<'a> {
+    pub(super) fn new(args: &'a Args, history: History) -> anyhow::Result<Self> {
+        write(KEY_FILE.as_ref(), quorate::Key::generate()?.to_text())?;
+        let agent = args.quorate.as_ref().context("--quorate is missing")?;
+        fs::copy(agent, AGENT).with_context(|| format!("--quorate {}", agent.display()))?;
+        fs::copy("/proc/self/exe", REPLICA).context("cannot copy this program")?;
+        let log = |host| {
+            let path = args.output.join(format!("host-{host}.log"));
+            File::create(&path).with_context(|| format!("cannot write {}", path.display()))
+        };
+        Ok(Self {
+            dns: Dns::start()?,
+            args,
+            history,
+            logs: (0..HOSTS).map(log).collect::<Result<_, _>>()?,
+            addresses: BTreeMap::new(),
+            processes: BTreeMap::new(),
+            reporters: Vec::new(),
+            has_failed: false,
+        })
+    }
+
+    pub(super) fn start(&mut self, host: usize, new_address: bool) -> anyhow::Result<()> {
+        let ip = match self.addresses.get(&host) {
+            Some(&ip) if !new_address => ip,
+            old => network::next_address(host, old.copied())?,
+        };
+        self.addresses.insert(host, ip);
+        self.dns.add(ip);
+        let (process, history) = (self.reporters.len(), self.history.clone());
+        history.push(Event::Started { process, host, ip });
+        writeln!(self.logs[host], "== process {process} at {ip}")?;
+        let Args {
+            seed, ignore_loss, ..
+        } = *self.args;
+        let socket = format!("/run/agent-{process}.sock");
+        let mut command = self.command(host, ip)?;
+        if has_agent(host) {
+            command
+                .args([AGENT, "agent", "--voter", "--socket", &socket])
+                .stdout(Stdio::null());
+        } else {
+            command.args([
+                REPLICA,
+                "--replica",
+                &process.to_string(),
+                "--seed",
+                &seed.to_string(),
+            ]);
+            command
+                .args(ignore_loss.then_some("--ignore-loss"))
+                .stdout(Stdio::piped());
+        }
+        let mut child = command
+            .spawn()
+            .with_context(|| format!("cannot start host {host}"))?;
+        let owner = Arc::new(());
+        let running = Arc::downgrade(&owner);
+        self.reporters.push(match child.stdout.take() {
+            Some(output) => spawn("reading a replica", move || read_records(output, &history)),
+            None => spawn("a client of an agent", move || {
+                let agent = Agent {
+                    socket,
+                    history,
+                    running,
+                };
+                let runtime = tokio::runtime::Builder::new_current_thread()
+                    .enable_all()
+                    .build()?;
+                runtime.block_on(Workload::run(agent, process, seed, ignore_loss))
+            }),
+        });
+        let process = Process {
+            number: process,
+            child,
+            _running: owner,
+        };
+        self.processes.insert(host, process);
+        Ok(())
+    }
+
+    fn command(&self, host: usize, ip: Ipv4Addr) -> anyhow::Result<Command> {
+        let mut command = network::on_host(host);
+        sandbox::remove_variables(&mut command, "QUORATE_");
+        command
+            .env("QUORATE_NAME", format!("host-{host}"))
+            .env("QUORATE_BIND", format!("{ip}:{}", network::PORT))
+            .env("QUORATE_SEEDS", format!("{}:{}", dns::NAME, network::PORT))
+            .env("QUORATE_CLUSTER_SIZE", HOSTS.to_string())
+            .env("QUORATE_KEY_FILE", KEY_FILE)
+            // With the defaults, a lost group or a wrong answer would outlast several faults.
+            .env("QUORATE_MAX_TTL", "10s")
+            .env("QUORATE_REFRESH_INTERVAL", "2s")
+            .stdin(Stdio::null())
+            .stderr(self.logs[host].try_clone()?);
+        Ok(command)
+    }
+
+    pub(super) fn pause(&self, host: usize, length: Duration) -> anyhow::Result<()> {
+        self.signal(host, Signal::STOP, Event::Paused)?;
+        thread::sleep(length);
+        self.signal(host, Signal::CONT, Event::Resumed)
+    }
+
+    fn signal(&self, host: usize, signal: Signal, event: fn(usize) -> Event) -> anyhow::Result<()> {
+        if let Some(process) = self.processes.get(&host) {
+            self.history.push(event(process.number));
+            kill_process(Pid::from_child(&process.child), signal)?;
+        }
+        Ok(())
+    }
+
+    pub(super) fn kill(&mut self, host: usize) -> anyhow::Result<()> {
+        if let Some(process) = self.processes.get_mut(&host) {
+            process.child.kill()?;
+            process.child.wait()?;
+        }
+        self.reap(host, Some(Signal::KILL)).map(drop)
+    }
+
+    /// Asks processes to leave, all at once, and waits for their ends.
+    pub(super) fn stop(&mut self, hosts: impl IntoIterator<Item = usize> + Clone) -> anyhow::Result<()> {
+        self.has_failed()?;
+        for host in hosts.clone() {
+            self.signal(host, Signal::TERM, Event::Leaving)?;
+        }
+        let end = Instant::now() + PATIENCE;
+        for host in hosts {
+            while !self.reap(host, Some(Signal::TERM))? {
+                if Instant::now() >= end {
+                    self.fail(host, &format!("did not stop within {PATIENCE:?}"));
+                    self.kill(host)?;
+                }
+                thread::sleep(POLL);
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops all processes, and waits until the history is complete.
+    pub(super) fn finish(mut self) -> anyhow::Result<()> {
+        self.history.push(Event::Finished);
+        self.stop(0..HOSTS)?;
+        for reporter in self.reporters {
+            reporter.join().expect("a panic ends the process");
+        }
+        Ok(())
+    }
+
+    /// Returns whether the process of a host has ended. An end that the signal `sent` does not explain is a failure.
+    fn reap(&mut self, host: usize, sent: Option<Signal>) -> anyhow::Result<bool> {
+        let Some(process) = self.processes.get_mut(&host) else {
+            return Ok(true);
+        };
+        let Some(status) = process.child.try_wait()? else {
+            return Ok(false);
+        };
+        self.history.push(Event::Ended(process.number));
+        self.processes.remove(&host);
+        self.dns.remove(self.addresses[&host]);
+        if !sent.is_some_and(|sent| status.success() || status.signal() == Some(sent.as_raw())) {
+            self.fail(host, &format!("ended unexpectedly ({status})"));
+        }
+        Ok(true)
+    }
+
+    fn fail(&mut self, host: usize, failure: &str) {
+        let text = format!("the process on host {host} {failure}; see host-{host}.log");
+        note(&text);
+        self.history.push(Event::Failed(text));
+        self.has_failed = true;
+    }
+
+    /// Returns whether any process has failed so far.
+    pub(super) fn has_failed(&mut self) -> anyhow::Result<bool> {
+        for host in 0..HOSTS {
+            self.reap(host, None)?;
+        }
+        Ok(self.has_failed)
+    }
+
+    /// Waits as a readiness probe does.
+    pub(super) fn wait_until_ready(&mut self, host: usize) -> anyhow::Result<()> {
+        let end = Instant::now() + PATIENCE;
+        while !self.has_failed()? && !self.view(host).is_some_and(|view| view.ready && view.has_quorum) {
+            if Instant::now() >= end {
+                self.fail(host, &format!("was not ready within {PATIENCE:?}"));
+            }
+            thread::sleep(POLL);
+        }
+        Ok(())
+    }
+
+    fn view(&self, host: usize) -> Option<View> {
+        let number = self.processes.get(&host)?.number;
+        self.history.latest(|event| match event {
+            Event::View(process, view) if *process == number => Some(Some(view.clone())),
+            Event::Started { process, .. } if *process == number => Some(None),
+            _ => None,
+        })?
+    }
+
+    pub(super) fn leader(&self) -> Option<usize> {
+        (0..HOSTS).find(|&host| self.view(host).is_some_and(|view| view.leads()))
+    }
+
+    /// Waits briefly for the next holder of the long lock. Its work outlasts its lease, so a fault can end the lease.
+    pub(super) fn next_holder(&self) -> Option<usize> {
+        let (present, end) = (self.holder(), Instant::now() + Duration::from_secs(4));
+        while self.holder() == present && Instant::now() < end {
+            thread::sleep(POLL * 5);
+        }
+        self.holder()
+    }
+
+    /// Returns the host of the latest request for the long lock that was granted.
+    fn holder(&self) -> Option<usize> {
+        let mut granted = BTreeSet::new();
+        let number = self.history.latest(|event| {
+            let &Event::Lock(process, request, ref step) = event else {
+                return None;
+            };
+            if let Step::Held(_) = step {
+                granted.insert((process, request));
+            }
+            let is_long = matches!(step, Step::Requested(key) if key == LONG_KEY);
+            (is_long && granted.contains(&(process, request))).then_some(process)
+        })?;
+        self.processes
+            .iter()
+            .find_map(|(&host, process)| (process.number == number).then_some(host))
+    }
+}
+
+fn read_records(output: ChildStdout, history: &History) -> anyhow::Result<()> {
+    for line in BufReader::new(output).lines() {
+        match serde_json::from_str(&line?) {
+            // A kill can cut the last line.
+            Err(error) if error.is_eof() => {}
+            record => history.insert(record?),
+        }
+    }
+    Ok(())
+}
