@@ -91,7 +91,7 @@ fn datagrams_are_kept_around_faults_and_violations() {
         !recording
             .flights
             .gaps()
-            .any(|(from, to)| (from..to).contains(&secs(at)))
+            .any(|(from, to)| from < secs(at) && secs(at) < to)
     };
     assert_eq!(recording(&sim).datagrams(), 200);
     assert!([60, 120, 180].iter().all(|&at| is_kept(recording(&sim), at)));
