@@ -10,6 +10,8 @@ const MAX: Duration = Duration::from_secs(2);
 /// Minimum margin above the smoothed round-trip time, in nanoseconds. The timers of runtimes are not more precise
 /// (RFC 9002, section 6.1.2).
 const MARGIN: u64 = 500_000;
+/// Minimum time to wait for a transmission that was overtaken, in nanoseconds. A coarse clock measures round trips of 0.
+const MIN_REORDERING: u64 = 50_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Rtt {
@@ -53,7 +55,7 @@ impl Rtt {
     /// 6.1.2).
     pub(crate) fn loss_delay(&self) -> Duration {
         self.measured.map_or(INITIAL, |(smoothed, variation)| {
-            Duration::from_nanos(smoothed + (smoothed / 8).max(variation * 4))
+            Duration::from_nanos(smoothed + (smoothed / 8).max(variation * 4).max(MIN_REORDERING))
         })
     }
 

@@ -96,3 +96,12 @@ fn raft_takes_over_when_reports_bring_no_progress() {
         }
     );
 }
+
+#[test]
+fn retransmission_waits_when_clock_stands_still() {
+    let mut flight = Flight::default();
+    (1..=2).for_each(|index| flight.on_sent(at(5), append(index)));
+    flight.on_kept(at(5), 2);
+    assert_eq!(retransmitted(&mut flight, 5), []);
+    assert_eq!(retransmitted(&mut flight, 6), [1]);
+}

@@ -49,7 +49,7 @@ quickcheck! {
     fn acks_round_trip(ordered: bool, epoch: u64, cumulative: u64, room: (bool, u16, u32), pairs: Vec<(u16, u16)>) -> bool {
         let mut ranges = Ranges::default();
         for (i, &(gap, len)) in pairs.iter().enumerate() {
-            assert_eq!(ranges.push(gap, len), i < crate::messaging::frame::MAX_RANGES);
+            assert_eq!(ranges.push(gap, len), i < frame::MAX_RANGES);
         }
         let ack = Ack {
             lane: if ordered { LaneId::Ordered } else { LaneId::Unordered },
