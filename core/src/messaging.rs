@@ -48,7 +48,7 @@ const REDIAL_AFTER: Duration = Duration::from_millis(500);
 const ACK_EVERY: u32 = 16;
 /// Maximum number and total bytes of unacknowledged replies to one peer. The bytes allow at least one reply of the
 /// maximum message size.
-const REPLY_MESSAGES: usize = 256;
+const REPLY_MESSAGES: usize = 1024;
 const REPLY_BYTES: usize = 1 << 20;
 
 /// Bounds that follow from the config.
@@ -116,7 +116,7 @@ struct Lists {
 /// All channels of a node.
 ///
 /// Memory for the messages to one peer: `send_queue_size` waiting messages with at most 8 x `window_bytes`, one
-/// window in flight, and 256 replies with 1 MiB in total (or `max_message_size`, if that is larger). Memory for the
+/// window in flight, and 1,024 replies with 1 MiB in total (or `max_message_size`, if that is larger). Memory for the
 /// messages from one peer: at most 2 x `window_bytes` + `max_message_size` (see `receiver`), `send_queue_size` +
 /// `window_messages` open requests, and as many notices that a reply was lost.
 #[derive(Debug)]

@@ -462,7 +462,7 @@ impl Node {
     /// - [`ReplyError::TooLarge`]: the reply is larger than `max_message_size`. The request stays open.
     /// - [`ReplyError::NotOpen`]: the request was already answered or ignored, its deadline has passed, or its sender
     ///   has departed.
-    /// - [`ReplyError::Full`]: 256 replies to this peer are not acknowledged yet, or together they would exceed 1 MiB
+    /// - [`ReplyError::Full`]: 1,024 replies to this peer are not acknowledged yet, or together they would exceed 1 MiB
     ///   (or `max_message_size`, if that is larger). The request is closed, and its reply is lost.
     pub fn reply(&mut self, now: Instant, to: ReplyTo, payload: Bytes) -> Result<(), ReplyError> {
         let result = self.messaging.reply(context!(self, now), to, payload);

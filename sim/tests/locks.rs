@@ -52,6 +52,8 @@ fn waiters_are_granted_lock_in_turn() {
     }
     tokens.sort_unstable();
     assert!(tokens.is_sorted_by_key(|&(_, token)| token), "{tokens:?}");
+    // Followers learn of the last commit with the next heartbeat.
+    sim.run_for(Duration::from_millis(250));
     for &node in &nodes {
         assert_eq!(sim.table(node).locks().len(), 0);
     }

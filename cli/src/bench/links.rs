@@ -108,6 +108,9 @@ struct Side {
 impl Side {
     fn new() -> io::Result<Self> {
         let socket = UdpSocket::bind("127.0.0.1:0")?;
+        // A whole window can arrive at once, and only the queue of the link should lose datagrams.
+        #[cfg(unix)]
+        socket2::SockRef::from(&socket).set_recv_buffer_size(4 << 20)?;
         socket.set_read_timeout(Some(Duration::from_millis(100)))?;
         Ok(Self {
             socket,

@@ -2,8 +2,9 @@
 //!
 //! The round-trip time adds two rules:
 //!
-//! - A few losses on a path without a queue are random, and leave the window alone (the test is that of Fu and Liew,
-//!   "TCP Veno", 2003). Otherwise a loss of 1 % would limit the window to 12 datagrams.
+//! - A path without a queue is not full. A few losses on it are random and leave the window alone, and the window grows
+//!   in proportion to its size (compare Baiocchi et al., "YeAH-TCP", 2007). Otherwise a loss of 1 % would limit the window
+//!   to 12 datagrams, and a distant link would need a minute to recover from one reduction.
 //! - A long queue is congestion even without a loss (as in RFC 6817). Heartbeats and renewals wait in the same queue.
 
 use crate::base::{Duration, Instant};
@@ -12,6 +13,8 @@ use crate::base::{Duration, Instant};
 const DATAGRAM: usize = 1200;
 const INITIAL_WINDOW: usize = 32 * DATAGRAM;
 const MIN_WINDOW: usize = 4 * DATAGRAM;
+/// Acknowledged bytes after which the window grows by a datagram while there is no queue.
+const FAST_STEP: usize = 12 * DATAGRAM;
 /// Delay that timers, delayed acknowledgements and busy hosts cause without any queue in the network.
 const NOISE: Duration = Duration::from_millis(1);
 /// Maximum time that this sender lets datagrams wait in queues.
@@ -100,8 +103,13 @@ impl Congestion {
             return;
         }
         self.acked += bytes;
-        if self.acked >= self.window {
-            self.acked -= self.window;
+        let step = if self.has_queue() {
+            self.window
+        } else {
+            self.window.min(FAST_STEP)
+        };
+        if self.acked >= step {
+            self.acked = 0;
             self.window += DATAGRAM;
         }
     }
@@ -112,7 +120,7 @@ impl Congestion {
             return;
         }
         self.loss_share += (ALL_LOST - self.loss_share) * bytes / LOSS_BYTES;
-        if self.loss_share > MAX_RANDOM_LOSS || self.queue() > self.base_rtt / 8 + NOISE {
+        if self.loss_share > MAX_RANDOM_LOSS || self.has_queue() {
             self.reduce(now);
         }
     }
@@ -150,6 +158,10 @@ impl Congestion {
         (self.acked, self.loss_share) = (0, 0);
     }
 
+    fn has_queue(&self) -> bool {
+        self.queue() > self.base_rtt / 8 + NOISE
+    }
+
     /// Returns how long datagrams wait in queues.
     fn queue(&self) -> Duration {
         let rtt = self.samples.into_iter().min().unwrap_or_default();
@@ -179,8 +191,8 @@ mod tests {
     #[test]
     fn window_halves_once_when_queue_overflows() {
         assert_eq!(
-            windows([(20, 0), (20, 0), (30, 5), (20, 0), (20, 0)]),
-            [64, 128, 64, 65, 66]
+            windows([(20, 0), (20, 0), (30, 5), (30, 0), (20, 0)]),
+            [64, 128, 64, 65, 70]
         );
     }
 

@@ -60,7 +60,7 @@ pub enum ReplyError {
     /// The message is not a request, it was answered before, its deadline has passed, or its sender has departed.
     #[error("the request is not open: it was answered, has timed out, or its sender has left")]
     NotOpen,
-    /// 256 replies to this peer are in flight, or 1 MiB of them (`max_message_size` if that is larger). The request
+    /// 1,024 replies to this peer are in flight, or 1 MiB of them (`max_message_size` if that is larger). The request
     /// fails with [`DeliveryError::ReplyLost`] at its sender.
     #[error("too many unacknowledged replies to this peer; the caller gets `ReplyLost`")]
     Full,

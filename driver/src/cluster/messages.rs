@@ -220,7 +220,7 @@ impl Incoming {
     /// counts as dropped.
     ///
     /// # Limits
-    /// At most 256 replies and 1 MiB (or `max_message_size`, if that is more) can be in transit to one member.
+    /// At most 1,024 replies and 1 MiB (or `max_message_size`, if that is more) can be in transit to one member.
     pub async fn reply(self, payload: impl IntoPayload) -> Result<(), ReplyFailed> {
         let mut request = self.request.ok_or(ReplyFailed::NotARequest)?;
         let (writer, mut reader) = slot(Wake::End);

@@ -483,7 +483,7 @@ fn request_is_dropped_when_read_after_deadline() {
 fn replies_beyond_limit_are_reported_lost() {
     let mut net = Net::with(
         2,
-        Config::default().tune(|tuning| tuning.message_queue_size(1000_usize)),
+        Config::default().tune(|tuning| tuning.message_queue_size(2000_usize).send_queue_size(2000_usize)),
         1,
     );
     net.peers[0].echoes = true;
