@@ -103,7 +103,8 @@ impl Congestion {
             return;
         }
         self.acked += bytes;
-        let step = if self.has_queue() {
+        // On a short path the window grows fast enough, and a small queue is hidden by the noise.
+        let step = if self.has_queue() || self.base_rtt < NOISE * 4 {
             self.window
         } else {
             self.window.min(FAST_STEP)

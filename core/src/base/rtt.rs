@@ -22,8 +22,7 @@ pub(crate) struct Rtt {
 }
 
 impl Rtt {
-    /// Adds a measurement (RFC 6298, sections 2.2 and 2.3). The caller omits retransmitted fragments (Karn's
-    /// algorithm).
+    /// Adds a measurement (RFC 6298, sections 2.2 and 2.3).
     pub(crate) fn sample(&mut self, rtt: Duration) {
         // A value above the maximum timeout has the same effect as the maximum. The limit also prevents an overflow
         // below.
@@ -45,6 +44,11 @@ impl Rtt {
     /// Returns the shortest time after which the acknowledgement of a transmission can be expected.
     pub(crate) const fn shortest(&self) -> Duration {
         Duration::from_nanos(self.shortest)
+    }
+
+    pub(crate) fn smoothed(&self) -> Duration {
+        self.measured
+            .map_or(INITIAL, |(smoothed, _)| Duration::from_nanos(smoothed))
     }
 
     pub(crate) const fn is_measured(&self) -> bool {

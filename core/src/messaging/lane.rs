@@ -268,9 +268,9 @@ impl Lane {
         }
         // The newest transmission that this acknowledges, and its time if the fragment was not retransmitted.
         let mut newest: Option<(u64, Option<Instant>)> = None;
-        let (mut newly_acked, mut spurious) = (false, false);
+        let (mut last_sent_at, mut spurious) = (None, false);
         let mut record = |fragment: &Sent| {
-            newly_acked = true;
+            last_sent_at = last_sent_at.max(Some(fragment.sent_at));
             if fragment.state == State::Lost
                 || (fragment.retransmitted && now - fragment.sent_at < rtt.shortest())
             {
@@ -327,13 +327,16 @@ impl Lane {
         if progress {
             self.probe_backoff = 0;
         }
-        if newly_acked {
+        if last_sent_at.is_some() {
             (self.backoff, self.acked_at) = (0, now);
         }
         if spurious {
             self.reorder_threshold = (self.reorder_threshold * 2).min(MAX_REORDER_THRESHOLD);
         }
-        let sample = newest.and_then(|(_, at)| at).map(|at| now - at);
+        // A retransmitted fragment shows only a lower bound of the round trip. That counts if it is above the estimate:
+        // on a path that has become much slower, each fragment times out and there are no other samples.
+        let bound = last_sent_at.filter(|&at| now - at > rtt.smoothed());
+        let sample = newest.and_then(|(_, at)| at).or(bound).map(|at| now - at);
         if let Some(sample) = sample {
             self.congestion.on_rtt(now, sample);
         }

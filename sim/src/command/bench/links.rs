@@ -186,9 +186,31 @@ mod tests {
     use super::*;
 
     #[test]
+    fn slow_receiver_is_not_flooded() {
+        let (mut sim, sender) = first_node(Link::default());
+        let receiver = join(&mut sim, sender);
+        sim.run_for(Duration::from_secs(5));
+        // The receiver handles 200 datagrams a second. A full window would delay its heartbeats by 5 s.
+        let (host, each) = (quorate_sim::Host(1), Duration::from_millis(5));
+        sim.inject(quorate_sim::FaultKind::Slow { host, each }, PERIOD * 2);
+        sim.with(sender, |cx| (0..OPEN_MESSAGES).for_each(|_| send(cx)));
+        sim.run_for(PERIOD * 2);
+        let (stats, received) = (
+            sim.node_of(sender).stats(),
+            sim.app(receiver).received_bytes as u64,
+        );
+        assert!(
+            received > 2_000_000 && stats.bytes_sent < received * 5 / 4,
+            "{received} of {} bytes",
+            stats.bytes_sent
+        );
+        assert_eq!(stats.suspicions, 0);
+    }
+
+    #[test]
     fn links_are_filled_without_waste() {
         for row in measure().unwrap() {
-            let expected = if row.loss_percent > 0.0 { 35.0 } else { 70.0 };
+            let expected = if row.loss_percent > 0.0 { 50.0 } else { 70.0 };
             assert!(
                 (expected..100.0).contains(&row.used_percent) && row.sent_per_byte < 1.2,
                 "{row:?}"
