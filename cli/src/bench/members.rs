@@ -26,7 +26,7 @@ pub(crate) struct Changes {
 pub(crate) fn run(args: &args::Members) -> anyhow::Result<()> {
     raise_file_limit();
     let mut out = std::io::stdout();
-    let setup = Setup::new("members", "tokio", args.nodes.into(), args.seconds);
+    let setup = Setup::new("members", "tokio", args.nodes, args.seconds);
     let mut reporter = Reporter::new(setup, args.json, &mut out);
     let mut peers = Peers::start(0, VOTERS, ProcessSettings::default())?;
     let mut without_node = Vec::new();
