@@ -39,13 +39,13 @@ impl App for User {
     }
 }
 
-/// Replaces a follower on a network where each datagram takes 50 ms. Returns the time until the new process has a seat
+/// Replaces a follower on links of 50 ms and 16 Mbit/s. Returns the time until the new process has a seat
 /// (`None` after 5 s), and the number of locks that the others release in the 5 s before the crash and in the 5 s after
 /// it.
 fn replace() -> (Option<Duration>, [u64; 2]) {
     const TIME: Duration = Duration::from_secs(5);
     let delay = Duration::from_millis(50);
-    let link = Link::default().delay(delay, delay);
+    let link = Link::default().delay(delay, delay).rate(16_000, delay * 2);
     let builder = Sim::builder().seed(7).link(link).checkers(false);
     let mut sim = Stage::build(builder, |_| User::default());
     let voter = config().wan().cluster_size(3);
