@@ -15,6 +15,8 @@ pub(super) const MAX_MESSAGES: usize = 512;
 /// Minimum time without progress after which the messages are given up. Then Raft repairs the log by itself, which is
 /// slower, but works whatever the follower has.
 const GIVE_UP_AFTER: Duration = Duration::from_millis(200);
+/// Maximum number of messages that are retransmitted at once. More would not fit into the queue of the peer.
+const MAX_BURST: usize = 16;
 /// Approximate size of a frame without its message, in bytes.
 const OVERHEAD: usize = 40;
 
@@ -70,6 +72,9 @@ pub(super) struct Flight {
     /// When the last message was sent, and when the first one of `sent` became the first.
     sent_at: Instant,
     progress_at: Instant,
+    /// Whether the follower has acknowledged a message of this flight. Until then, it may lack messages that were
+    /// given up, and only Raft can repeat those.
+    has_ack: bool,
     /// Number of probes since the last acknowledgement.
     probes: u32,
     /// When the next message counts as lost, or a lost one may be sent.
@@ -89,7 +94,7 @@ impl Flight {
                     .room()
                     .min(MAX_MESSAGES.saturating_sub(self.sent.len())),
             ),
-            repairs: self.rtt.is_measured() && !self.sent.is_empty(),
+            repairs: self.has_ack && self.rtt.is_measured() && !self.sent.is_empty(),
         }
     }
 
@@ -132,7 +137,7 @@ impl Flight {
         while let Some(sent) = self.sent.front().filter(|sent| covers(sent)) {
             self.on_arrival(now, 0, sent.end == place);
             self.sent.pop_front();
-            self.progress_at = now;
+            (self.progress_at, self.has_ack) = (now, true);
         }
         self.arm_repair(now);
     }
@@ -157,7 +162,9 @@ impl Flight {
         }
         self.probes = 0;
         let rtt = now - sent.sent_at;
-        if is_answered && !sent.retransmitted {
+        // A retransmitted message shows only a lower bound of the round trip. That counts if it is above the estimate:
+        // on a path that has become much slower, each message times out and there are no other samples.
+        if is_answered && (!sent.retransmitted || rtt > self.rtt.smoothed()) {
             self.rtt.sample(rtt);
             self.congestion.on_rtt(now, rtt);
         }
@@ -208,10 +215,11 @@ impl Flight {
                 self.congestion.on_lost(now, sent.sent_at, sent.bytes);
             }
         }
-        for index in 0..self.sent.len() {
-            // The first message holds up all others, so it does not wait for room.
-            if self.sent[index].state == State::Lost && (index == 0 || self.congestion.room() > 0) {
-                send(self.retransmit(now, index));
+        for _ in 0..MAX_BURST {
+            match self.sent.iter().position(|sent| sent.state == State::Lost) {
+                // The first message holds up all others, so it does not wait for room.
+                Some(index) if index == 0 || self.congestion.room() > 0 => send(self.retransmit(now, index)),
+                _ => break,
             }
         }
         if self.probe_at() <= now {

@@ -105,3 +105,16 @@ fn retransmission_waits_when_clock_stands_still() {
     assert_eq!(retransmitted(&mut flight, 5), []);
     assert_eq!(retransmitted(&mut flight, 6), [1]);
 }
+
+#[test]
+fn many_losses_are_retransmitted_in_bursts() {
+    let mut flight = Flight::default();
+    (1..=19).for_each(|index| flight.on_sent(at(0), append(index)));
+    flight.on_kept(at(10), 19);
+    let bursts = [(); 3].map(|()| {
+        let mut count = 0;
+        flight.handle_timeout(at(30), |_| count += 1);
+        count
+    });
+    assert_eq!(bursts, [MAX_BURST, 2, 0]);
+}

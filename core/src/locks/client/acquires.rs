@@ -12,6 +12,9 @@ use crate::locks::lease::MAX_OPEN;
 use crate::locks::outcome::{LockError, LockEvent, LockId};
 use alloc::vec::Vec;
 
+/// Number of open requests for which the first retransmission of a new one waits one more timeout.
+const BURST: u32 = 32;
+
 impl Client {
     /// Requests a lock.
     pub fn acquire(
@@ -50,7 +53,8 @@ impl Client {
             queued: false,
             copies: 0,
             send_at: now,
-            backoff: self.resend_after(),
+            // The leader answers a burst in order, and copies of all its requests would delay it further.
+            backoff: RESEND_AFTER.min(self.resend_after() * (1 + self.acquires.len() as u32 / BURST)),
         };
         self.acquires.insert(self.last_number, acquire);
         Ok(id)
