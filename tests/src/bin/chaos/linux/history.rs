@@ -34,7 +34,7 @@ pub(super) enum Event {
     Ended(usize),
     Paused(usize),
     Resumed(usize),
-    /// A process ended by itself, did not become ready, or did not stop.
+    /// A process panicked, ended by itself, did not become ready, or did not stop.
     Failed(String),
     View(usize, View),
     /// A step of a lock request, with the numbers of the process and of its request.

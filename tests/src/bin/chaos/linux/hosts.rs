@@ -12,6 +12,7 @@ use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::Ipv4Addr;
 use std::os::unix::process::ExitStatusExt as _;
+use std::path::PathBuf;
 use std::process::{Child, ChildStdout, Command, Stdio};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
@@ -53,7 +54,7 @@ impl<'a> Hosts<'a> {
         fs::copy(agent, AGENT).with_context(|| format!("--quorate {}", agent.display()))?;
         fs::copy("/proc/self/exe", REPLICA).context("cannot copy this program")?;
         let log = |host| {
-            let path = args.output.join(format!("host-{host}.log"));
+            let path = log_path(args, host);
             File::create(&path).with_context(|| format!("cannot write {}", path.display()))
         };
         Ok(Self {
@@ -189,6 +190,12 @@ impl<'a> Hosts<'a> {
     pub(super) fn finish(mut self) -> anyhow::Result<()> {
         self.history.push(Event::Finished);
         self.stop(0..HOSTS)?;
+        for host in 0..HOSTS {
+            // An agent survives the panic of one of its tasks.
+            if String::from_utf8_lossy(&fs::read(log_path(self.args, host))?).contains("panicked at") {
+                self.fail(host, "panicked");
+            }
+        }
         for reporter in self.reporters {
             reporter.join().expect("a panic ends the process");
         }
@@ -278,6 +285,10 @@ impl<'a> Hosts<'a> {
             .iter()
             .find_map(|(&host, process)| (process.number == number).then_some(host))
     }
+}
+
+fn log_path(args: &Args, host: usize) -> PathBuf {
+    args.output.join(format!("host-{host}.log"))
 }
 
 fn read_records(output: ChildStdout, history: &History) -> anyhow::Result<()> {

@@ -1,6 +1,6 @@
 //! The result of a run, as text and as JSON.
 
-use super::history::{Event, Run};
+use super::history::{Event, Run, Step};
 use super::hosts::has_agent;
 use super::workload::SHORT_KEYS;
 use quorate_sim::Violation;
@@ -29,6 +29,8 @@ pub(super) struct Summary {
 #[derive(Default, Serialize)]
 pub(super) struct Operations {
     requests: usize,
+    /// Requests that ended with an error, mostly because their node was stopped.
+    failed: usize,
     grants_by_library: usize,
     grants_by_agent: usize,
     lost: usize,
@@ -95,6 +97,8 @@ impl Summary {
                 summary.faults.entry(kind.clone()).or_default().count += 1;
                 starts.insert(record.at, kind);
             }
+            summary.operations.failed +=
+                usize::from(matches!(record.event, Event::Lock(.., Step::Failed(_))));
         }
         for keys in SHORT_KEYS.chunks(1).chain([SHORT_KEYS]) {
             for (from, length) in run.gaps(keys) {
@@ -125,6 +129,7 @@ impl fmt::Display for Summary {
         } = self;
         let Operations {
             requests,
+            failed,
             grants_by_library: library,
             grants_by_agent: agent,
             lost,
@@ -137,7 +142,7 @@ impl fmt::Display for Summary {
         )?;
         writeln!(
             f,
-            "locks: {requests} requests, {library} grants by the library, {agent} by agents, {lost} lost"
+            "locks: {requests} requests, {failed} failed, {library} grants by the library, {agent} by agents, {lost} lost"
         )?;
         writeln!(f, "database: {writes} writes, {fenced} refused for their token\n")?;
         writeln!(f, "                  longest without a grant")?;
