@@ -224,6 +224,19 @@ fn no_process_outlives_killed_command() {
 }
 
 #[test]
+fn links_stay_within_their_rates() {
+    let lines = lines(&["bench", "links", "--seconds", "1", "--json"]);
+    assert_eq!(lines.len(), 5, "{lines:?}");
+    for link in &lines[..4] {
+        // Without the limit of the relay, loopback would carry many times as much.
+        assert!(
+            link["used_percent"].as_f64().is_some_and(|used| used < 200.0),
+            "{link}"
+        );
+    }
+}
+
+#[test]
 fn members_report_load_join_and_failure() {
     let lines = lines(&["bench", "members", "--nodes", "7", "--seconds", "1", "--json"]);
     let [idle, changes, _] = &lines[..] else {

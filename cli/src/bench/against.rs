@@ -29,6 +29,8 @@ use std::io::{self, IsTerminal as _};
 
 /// Factor for the warm-up of ZooKeeper. Java compiles its code while it runs.
 const JAVA_WARM_UP: u32 = 12;
+/// Maximum length of a slice of the warm-up.
+const MAX_WARM_UP_MILLIS: u64 = 1_000;
 
 /// A value of `--against`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
@@ -150,9 +152,9 @@ fn warm_up(args: &Locks, deployment: &mut Deployment<'_>) -> anyhow::Result<()> 
         1
     };
     let cases = LockCase::value_variants().iter().copied();
-    let specs = cases.filter(|&case| args.includes(case)).filter_map(rates::spec);
+    let specs = cases.filter_map(rates::spec);
     for spec in specs.cycle().take((SLICES * factor) as usize) {
-        deployment.pairs(spec, slice_millis(args))?;
+        deployment.pairs(spec, slice_millis(args).min(MAX_WARM_UP_MILLIS))?;
     }
     deployment.retries = 0;
     Ok(())

@@ -300,8 +300,13 @@ impl Peers {
         for peer in &mut self.peers {
             peer.child.send(&order)?;
         }
+        self.await_done(timeout * 2)
+    }
+
+    /// Waits until each node has reported that its order is done.
+    pub(crate) fn await_done(&mut self, timeout: Duration) -> anyhow::Result<()> {
         for peer in &mut self.peers {
-            match peer.child.receive(timeout * 2)? {
+            match peer.child.receive(timeout)? {
                 Report::Done => {}
                 other => return peer.child.unexpected(&other),
             }
@@ -355,13 +360,5 @@ impl Peers {
         self.peers
             .iter()
             .position(|peer| first.leader.as_ref() == Some(&peer.id))
-    }
-
-    /// Returns the order to wait until the cluster has this number of nodes.
-    pub(crate) fn await_order(&self, nodes: usize) -> Order {
-        Order::AwaitMembers {
-            count: nodes.saturating_sub(1),
-            timeout_ms: (ORDER_TIMEOUT / 2).as_millis() as u64,
-        }
     }
 }

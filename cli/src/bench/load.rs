@@ -3,7 +3,6 @@
 use super::histogram::Histogram;
 use super::protocol::{Broadcasts, Load, Slice};
 use super::runtime::Runtime;
-use crate::output::round;
 use alloc::sync::Arc;
 use core::sync::atomic::{AtomicU64, Ordering};
 use core::time::Duration;
@@ -90,7 +89,7 @@ impl Tally {
     }
 
     fn per_second(&self) -> f64 {
-        round(self.finished as f64 / self.window.seconds(), 0)
+        self.finished as f64 / self.window.seconds()
     }
 
     fn micros(&self, permille: u64) -> f64 {

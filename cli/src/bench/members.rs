@@ -46,12 +46,13 @@ pub(crate) fn run(args: &args::Members) -> anyhow::Result<()> {
         summarize(args.nodes, seconds, &without_node, &before, &after).context("nothing was measured")?;
     reporter.add(Case::Idle(idle))?;
 
-    add_node(&mut peers)?;
-    let join_ms = millis_until_known(&mut peers)?;
+    let join_ms = super::join::time_join(&mut peers, TIMEOUT)?.as_millis() as u64;
     std::thread::sleep(period / 4);
     // Dropping a process kills it.
     peers.peers.pop();
-    let failure_ms = millis_until_known(&mut peers)?;
+    let began = Instant::now();
+    peers.await_members_for(TIMEOUT)?;
+    let failure_ms = began.elapsed().as_millis() as u64;
     reporter.add(Case::Changes(Changes { join_ms, failure_ms }))?;
     reporter.finish()
 }
@@ -62,12 +63,6 @@ fn add_node(peers: &mut Peers) -> anyhow::Result<Usage> {
     let usage = child.usage()?;
     peers.peers.push(Peer::start(child, &peers.start_order())?);
     Ok(usage)
-}
-
-fn millis_until_known(peers: &mut Peers) -> anyhow::Result<u64> {
-    let began = Instant::now();
-    peers.await_members_for(TIMEOUT)?;
-    Ok(began.elapsed().as_millis() as u64)
 }
 
 /// Each process needs two pipes, and the usual soft limit is 1,024 files.
