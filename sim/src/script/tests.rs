@@ -57,7 +57,7 @@ fn scripts_detect_bugs() {
         ("locks-holder-crashes-30-times", "expiry-put-off-for-ever"),
         ("locks-waiter-has-its-own-ttl", "expiry-put-off-for-ever"),
         ("locks-metadata-kept", "woken-but-not-granted"),
-        ("locks-no-shared-token", "newest-token-reused"),
+        ("locks-no-shared-token", "released-tokens-reused"),
         ("locks-wildcard-filters", "woken-but-not-granted"),
         ("best-effort-leader-dies", "succession-forgets-table"),
         ("best-effort-leader-leaves", "succession-forgets-table"),
