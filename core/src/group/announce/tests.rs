@@ -190,3 +190,22 @@ fn sighting_expires_although_others_repeat_it() {
         }
     }
 }
+
+#[test]
+fn many_observers_take_turns_for_news() {
+    let config = Config::default().cluster_size(1);
+    let mut voter = Group::new(NodeId::MIN, &config, &[0; 32], Instant::ZERO, WallTime::default());
+    for name in 1..=2 * MAX_RECIPIENTS as u8 {
+        let peer = Peer {
+            open: true,
+            ..Peer::default()
+        };
+        voter.peers.insert(NodeId::from_bytes([name; 16]), peer);
+    }
+    for informed in [MAX_RECIPIENTS, 2 * MAX_RECIPIENTS] {
+        voter.announce_news(NOW);
+        with_context(&config, NOW, |cx| voter.announce(cx));
+        let peers = voter.peers.values();
+        assert_eq!(peers.filter(|peer| peer.announced_at == NOW).count(), informed);
+    }
+}
