@@ -25,6 +25,8 @@ use tracing_subscriber::filter::LevelFilter;
 
 /// Time after which a TCP connection without an answer of the client counts as broken.
 const DEAD_CONNECTION: Duration = Duration::from_secs(15);
+/// Interval at which a new agent checks whether its group has opened.
+const OPEN_CHECK: Duration = Duration::from_millis(100);
 /// Time that clients have to read their last lines.
 const LAST_LINES: Duration = Duration::from_secs(1);
 
@@ -66,16 +68,22 @@ fn group(name: &str) -> anyhow::Result<Gid> {
 
 impl Agent {
     /// Returns the settings of the node, and the file that its keys come from.
-    fn config(&self) -> anyhow::Result<(Config, Option<PathBuf>)> {
+    ///
+    /// Clients outlive their agent, so a new group has to wait for their leases. Only with `--dev`, where all clients
+    /// use one socket, does the lack of an old socket prove that there are none.
+    fn config(&self, has_old_socket: bool) -> anyhow::Result<(Config, Option<PathBuf>)> {
         if self.dev {
             let config = Config::default().key(Key::generate()?).bind("127.0.0.1:0");
-            return Ok((config.cluster_size(1).local(), None));
+            return Ok((
+                config.cluster_size(1).local().external_holders(has_old_socket),
+                None,
+            ));
         }
         let (mut config, key_file) = self.settings.load()?;
         if let Some(path) = &key_file {
             config = config.keys(read_keys(path)?);
         }
-        Ok((config, key_file))
+        Ok((config.external_holders(true), key_file))
     }
 
     /// Returns who may use the TCP address.
@@ -116,7 +124,7 @@ async fn serve(agent: &Agent) -> anyhow::Result<()> {
     let mut interrupt = signal(SignalKind::interrupt())?;
     let mut hangup = signal(SignalKind::hangup())?;
     // Bind everything before the node starts: an agent that clients cannot reach should not join.
-    let (file, listener) = socket::listen(agent.socket.as_deref(), agent.socket_group)?;
+    let (mut file, listener) = socket::listen(agent.socket.as_deref(), agent.socket_group)?;
     let listener = UnixListener::from_std(listener)?;
     let tcp = match agent.http {
         Some(addr) => {
@@ -128,14 +136,15 @@ async fn serve(agent: &Agent) -> anyhow::Result<()> {
         }
         None => None,
     };
-    let (config, key_file) = agent.config()?;
+    let (config, key_file) = agent.config(file.must_stay)?;
     if config.role == quorate::Role::Observer {
         note("quorate agent: joins as an observer: locks need --voter, or allow_observers on all members");
     }
     let cluster = quorate::start(config).await?;
+    file.must_stay = true;
     let mut api = quorate_http::api(&cluster, Access::unix_socket());
     if agent.dev {
-        api = api.with_warning("this lock holds on this machine only: the agent runs with --dev");
+        api = api.on_one_machine("this lock holds on this machine only: the agent runs with --dev");
     }
     note(format_args!(
         "quorate agent: node at {}, socket {}",
@@ -154,26 +163,37 @@ async fn serve(agent: &Agent) -> anyhow::Result<()> {
         axum::serve(listener, router(api)).with_graceful_shutdown(async move { drop(end.closed().await) });
     let server = tokio::spawn(server.into_future());
 
+    let mut has_opened = false;
     loop {
         tokio::select! {
+            () = tokio::time::sleep(OPEN_CHECK), if !has_opened => has_opened = is_open(&cluster).await,
             _ = term.recv() => break,
             _ = interrupt.recv() => break,
             _ = hangup.recv() => reload_keys(key_file.as_deref(), &cluster).await,
             result = cluster.closed() => return Ok(result?),
         }
     }
+    let has_opened = has_opened || is_open(&cluster).await;
     note("quorate agent: leaves when all locks are released. A second signal ends it at once");
     tokio::select! {
         () = cluster.shutdown() => {}
         () = any(&mut term, &mut interrupt) => {
             note("quorate agent: ended before all locks were released");
-            drop(file);
             // A return would drop the connections, and so could release locks whose holders still work.
             std::process::exit(1)
         }
     }
+    // After a clean shutdown, no client of this agent has a lease. Those of an earlier agent end before the group
+    // opens.
+    file.must_stay = !has_opened || cluster.closed().await.is_err();
     let _ = tokio::time::timeout(LAST_LINES, server).await;
     Ok(())
+}
+
+/// Returns whether the group of the node grants locks.
+async fn is_open(cluster: &Cluster) -> bool {
+    let health = cluster.health().await;
+    health.is_ok_and(|health| health.problem.is_none_or(|problem| !problem.blocks_locks()))
 }
 
 async fn any(first: &mut Signal, second: &mut Signal) {

@@ -37,12 +37,16 @@ pub(crate) fn connect(socket: Option<&Path>) -> anyhow::Result<UnixStream> {
     )
 }
 
-/// The socket of an agent. Dropping it removes the file.
+/// The socket of an agent. Dropping it removes the file, unless it has to stay.
+///
+/// A file that stays tells the next agent that a client of this agent, or of an earlier one, may still hold a lock.
 #[derive(Debug)]
 pub(crate) struct Listener {
     pub(crate) path: PathBuf,
     /// The file that this process has created, which another agent may have replaced.
     inode: u64,
+    /// Whether the file stays. At first it does if an earlier agent has left a socket behind.
+    pub(crate) must_stay: bool,
 }
 
 /// Creates the socket of an agent: only its own user can open it, or also a group. Replaces a socket without a process.
@@ -57,12 +61,12 @@ pub(crate) fn listen(socket: Option<&Path>, group: Option<Gid>) -> anyhow::Resul
             path.display()
         );
     }
-    match fs::symlink_metadata(&path) {
+    let must_stay = match fs::symlink_metadata(&path) {
         Ok(found) if !std::os::unix::fs::FileTypeExt::is_socket(&found.file_type()) => {
             bail!("{} exists, and is no socket", path.display())
         }
-        _ => {}
-    }
+        found => found.is_ok(),
+    };
     // The socket gets its permissions before it gets its name, so that no other user can connect in between.
     let unnamed = path.with_extension(format!("{}.tmp", process::id()));
     let create = || -> io::Result<_> {
@@ -77,7 +81,14 @@ pub(crate) fn listen(socket: Option<&Path>, group: Option<Gid>) -> anyhow::Resul
     let (listener, inode) = create()
         .inspect_err(|_| drop(fs::remove_file(&unnamed)))
         .with_context(|| format!("cannot create the socket {}", path.display()))?;
-    Ok((Listener { path, inode }, listener))
+    Ok((
+        Listener {
+            path,
+            inode,
+            must_stay,
+        },
+        listener,
+    ))
 }
 
 /// Returns the first default socket whose folder this user can write, and creates the folder.
@@ -114,7 +125,7 @@ fn create_private(dir: &Path) -> io::Result<()> {
 
 impl Drop for Listener {
     fn drop(&mut self) {
-        if fs::symlink_metadata(&self.path).is_ok_and(|found| found.ino() == self.inode) {
+        if !self.must_stay && fs::symlink_metadata(&self.path).is_ok_and(|found| found.ino() == self.inode) {
             // If this fails, the next agent replaces the socket.
             let _ = fs::remove_file(&self.path);
         }

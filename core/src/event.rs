@@ -219,8 +219,8 @@ pub enum Event {
     /// This node left its group and forgot the log. It continues as a new replica, and joins or bootstraps another
     /// group.
     ///
-    /// With `cluster_size` set, all locks of this node are lost. Without it, they move to the next group, unless that
-    /// group does not know them.
+    /// With `cluster_size` set, the holders of all locks of this node receive [`LockEvent::Stop`]. Without it, the
+    /// locks move to the next group, unless that group does not know them.
     GroupAbandoned {
         /// The abandoned group.
         group: GroupId,
@@ -243,6 +243,14 @@ pub enum Event {
     BootstrapRefused {
         /// Reason why it must not.
         reason: BootstrapRefusal,
+    },
+    /// For a minute, more voters have been alive than `cluster_size` and `surge` allow. A network failure can give one
+    /// lock to two holders then. Emitted again only if the surplus ends and returns.
+    SurplusVoters {
+        /// Number of live voters.
+        seen: usize,
+        /// Maximum number of live voters.
+        allowed: usize,
     },
     /// The wall clocks of a peer and of this node differ by more than an hour. Only tokens and planned runs depend
     /// on wall clocks. Tokens can go back if all voters stop, and the clock of the first one to start again is behind.

@@ -14,7 +14,9 @@ mod plausible;
 mod relay;
 mod repair;
 mod reports;
+mod runs;
 mod succession;
+mod surplus;
 #[cfg(test)]
 mod testing;
 mod view;
@@ -35,6 +37,7 @@ use announce::{Announcement, Sightings};
 use bootstrap::Candidacy;
 use leading::LeaderTimes;
 use leaving::Leaving;
+use surplus::Surplus;
 
 /// State of discovery, sessions and membership that consensus depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -113,6 +116,7 @@ pub(crate) struct Group {
     /// Whether its last candidacy failed for lack of votes. Other nodes then get the next chance.
     was_candidate: bool,
     reported_refusal: Option<BootstrapRefusal>,
+    surplus: Surplus,
     leader_times: Option<LeaderTimes>,
     /// When the `Bootstrap` entry of the group has to be committed.
     bootstrap_deadline: Option<Instant>,
@@ -140,6 +144,7 @@ impl Group {
         let raft = Replica::new(rules, me, config.role == Eligibility::Voter);
         let mut client = Client::default();
         client.apply_settings(limits.max_ttl, limits.drift_permille, rules.is_best_effort());
+        client.set_room_for_runs(limits.room_for_runs());
         let mut group = Self {
             locks: Service::new(raft, limits, now, wall),
             rng: Rng::new(seed, Stream::Consensus),
@@ -169,6 +174,7 @@ impl Group {
             candidacy: None,
             was_candidate: false,
             reported_refusal: None,
+            surplus: Surplus::None,
             leader_times: None,
             bootstrap_deadline: None,
             bootstrap_extension: None,
@@ -183,6 +189,7 @@ impl Group {
             wake_now: false,
             wake: None,
         };
+        group.update_pristine(config);
         group.rearm(now, config);
         group
     }
@@ -251,6 +258,7 @@ impl Group {
     /// input, however many frames it had.
     pub(crate) fn set_view(&mut self, cx: &mut Context<'_>, cluster: ClusterView) {
         self.wake_now |= core::mem::replace(&mut self.cluster, cluster) != cluster;
+        self.update_surplus(cx);
         self.rearm(cx.now, cx.config);
     }
 
@@ -427,15 +435,16 @@ impl Group {
         extension.is_none()
     }
 
-    /// Abandons the group and continues with an empty log. The local leases of its locks end first.
+    /// Abandons the group and continues with an empty log. The holders of its locks have to stop.
     fn abandon(&mut self, cx: &mut Context<'_>, reason: AbandonReason) {
         let Some(group) = self.locks.raft().group() else {
             return;
         };
         // In a best-effort group, the local leases move to the next group.
         if !self.locks.raft().rules().is_best_effort() {
-            self.end_local_leases(cx, reason);
+            self.stop_holders(cx, reason);
         }
+        self.client.keep_runs(&self.locks.known_runs());
         cx.events.push_back(Event::GroupAbandoned { group, reason });
         cx.stats.groups_abandoned += 1;
         self.drive(cx, |raft, _| raft.abandon());

@@ -133,7 +133,7 @@ impl Node {
     ///
     /// `seed` must be 32 fresh random bytes from the operating system at every start: the node's id and all its keys
     /// are derived from it. `wall` is the wall clock at `now`. It is used only for lock tokens, for planned runs
-    /// ([`LockRequest::once`](crate::LockRequest::once)), and to detect clocks that are far apart.
+    /// ([`Node::read_run`]), and to detect clocks that are far apart. [`Node::set_wall`] keeps it up to date.
     ///
     /// # Errors
     /// [`ConfigError`] with everything that [`Config::validate`] finds.
@@ -331,6 +331,12 @@ impl Node {
         }
     }
 
+    /// Sets the wall clock at `now`. Call this before each [`Node::handle_timeout`], so that the node follows
+    /// corrections of the clock. Between two calls, the node advances the wall clock with the monotonic clock.
+    pub const fn set_wall(&mut self, now: Instant, wall: WallTime) {
+        self.group.set_wall(now, wall);
+    }
+
     /// Handles the answer to a request from [`Node::poll_resolve`]. An empty `addrs` means that the resolution
     /// failed. Port 0 stands for the port of the request. At most 256 addresses of an answer are used.
     pub fn handle_resolved(&mut self, now: Instant, id: ResolveId, addrs: &[SocketAddr]) {
@@ -515,7 +521,7 @@ impl Node {
     /// Pending messages and requests fail with [`DeliveryError::Leaving`](crate::DeliveryError::Leaving). The holder
     /// of each lock receives [`LockEvent::Stop`](crate::LockEvent::Stop) and should release it. The node waits until
     /// all its locks are released, or their leases have ended. Then a leader hands over its leadership, and a node
-    /// whose seat the group needs waits up to `leave_wait` for its replacement. The last step is the goodbye to the
+    /// whose seat or records of runs the group needs waits up to `leave_wait`. The last step is the goodbye to the
     /// other members, which takes at most `leave_timeout`.
     pub fn leave(&mut self, now: Instant) {
         if self.state == State::Running {

@@ -28,7 +28,7 @@ pub use messages::{Incoming, Messages};
 use quorate_core::{Config, Duration, Instant, KeyRing, Member, NodeId, Security, Stats, Status, Target};
 use slot::{Reader, Wake, Writer, slot};
 
-pub(crate) use health::problem_of;
+pub(crate) use health::obstacle_of;
 pub(crate) use locks::Hold;
 pub(crate) use messages::InboxMessage;
 pub(crate) use shared::{COMMAND_QUEUE, Command, Handle, Outcome, Shared, View};

@@ -508,7 +508,10 @@ impl<I: Io> Driver<I> {
     /// Runs due timers if the socket is empty. Otherwise they wait for up to `MAX_TIMER_DELAY`, because the socket may
     /// contain an answer that a timer depends on.
     fn run_timers(&mut self) {
+        // In this order, a pause between the two readings makes the wall clock seem slow, so no run begins early.
+        let wall = self.io.wall();
         let now = self.io.now();
+        self.node.set_wall(now, wall);
         if let Some(due) = self.node.poll_timeout()
             && due <= now
             && (self.drained || now.saturating_since(due) > MAX_TIMER_DELAY)

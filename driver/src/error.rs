@@ -161,7 +161,7 @@ pub enum WithLockError {
 /// A run of a planned job was not done, or is not recorded. Another replica can do it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OnceError<E> {
-    /// The lock of the job was not acquired. The work was not started.
+    /// The lock of the job was not acquired, or the run may not begin. The work was not started.
     #[error(transparent)]
     NotAcquired(#[from] AcquireError),
     /// The lock was lost, and the work was dropped before it was complete.

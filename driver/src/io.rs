@@ -37,7 +37,7 @@ pub trait Io: Send + 'static {
     /// Returns the clock that [`Io::now`] reads, for other threads. Called once, when the node starts.
     fn clock(&self) -> Arc<dyn SteadyClock>;
 
-    /// Returns the time of the wall clock. Called once, when the node starts.
+    /// Returns the time of the wall clock. The driver calls this once in each pass, so it must be cheap.
     fn wall(&self) -> WallTime;
 
     /// Returns the address that the socket is bound to.

@@ -4,8 +4,8 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use core::ops::{Deref, DerefMut};
 use quorate_core::{
-    Duration, Event, Instant, LockCursor, LockError, LockFilter, LockId, LockRequest, Message, ReplyError,
-    ReplyTo, RequestId, SendError, SendId, Target,
+    Duration, Event, FinishedRun, Instant, LockCursor, LockError, LockFilter, LockId, LockRequest, Message,
+    ReplyError, ReplyTo, RequestId, SendError, SendId, Target,
 };
 
 /// A command of the application, and its immediate result.
@@ -58,10 +58,19 @@ pub enum Command {
         /// The result of the call.
         result: Result<(), LockError>,
     },
+    /// See [`Node::read_run`](quorate_core::Node::read_run).
+    ReadRun {
+        /// The lock.
+        id: LockId,
+        /// The result of the call.
+        result: Result<LockId, LockError>,
+    },
     /// See [`Node::finish_run`](quorate_core::Node::finish_run).
     FinishRun {
         /// The lock.
         id: LockId,
+        /// The run.
+        run: FinishedRun,
         /// The result of the call.
         result: Result<(), LockError>,
     },
@@ -71,8 +80,8 @@ pub enum Command {
         id: LockId,
         /// The new length of its leases.
         ttl: Duration,
-        /// The result of the call.
-        result: Result<(), LockError>,
+        /// The result of the call: the present end of the lease.
+        result: Result<Instant, LockError>,
     },
     /// See [`Node::stop_renewing`](quorate_core::Node::stop_renewing).
     StopRenewing {
@@ -296,17 +305,23 @@ impl Node {
         result
     }
 
-    pub fn finish_run(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
-        let result = self.node.finish_run(now, id);
-        self.record_command(Command::FinishRun { id, result });
+    pub fn read_run(&mut self, now: Instant, id: LockId) -> Result<LockId, LockError> {
+        let result = self.node.read_run(now, id);
+        self.record_command(Command::ReadRun { id, result });
+        result
+    }
+
+    pub fn finish_run(&mut self, now: Instant, id: LockId, run: &FinishedRun) -> Result<(), LockError> {
+        let result = self.node.finish_run(now, id, run);
+        let run = run.clone();
+        self.record_command(Command::FinishRun { id, run, result });
         result
     }
 
     pub fn set_lock_ttl(&mut self, now: Instant, id: LockId, ttl: Duration) -> Result<Instant, LockError> {
-        let until = self.node.set_lock_ttl(now, id, ttl);
-        let result = until.map(drop);
+        let result = self.node.set_lock_ttl(now, id, ttl);
         self.record_command(Command::SetLockTtl { id, ttl, result });
-        until
+        result
     }
 
     pub fn stop_renewing(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {

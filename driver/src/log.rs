@@ -101,6 +101,14 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
             log!(warn, %ours, %theirs, "two groups of this cluster have met");
         }
         ClusterEvent::BootstrapRefused { reason } => log!(warn, %reason, "this node must not form a group"),
+        &ClusterEvent::SurplusVoters { seen, allowed } => {
+            log!(
+                warn,
+                seen,
+                allowed,
+                "too many voters are alive, so a network failure can give one lock to two holders"
+            );
+        }
         ClusterEvent::ClockSkewed { id, by } => {
             log!(warn, peer = %id, by_ms = ms(*by), "the wall clock of a peer differs by more than an hour");
         }
@@ -115,6 +123,12 @@ pub(crate) fn problem_changed(node: NodeId, problem: Option<&ConsensusProblem>, 
         Some(problem) if is_urgent => warn!(target: CLUSTER, %node, %problem, "the group cannot decide"),
         Some(problem) => info!(target: CLUSTER, %node, %problem, "the group cannot decide yet"),
     }
+}
+
+/// Logs for how long a new group grants no locks, and why.
+pub(crate) fn grace_began(node: NodeId, left: Duration) {
+    let left_ms = ms(left);
+    info!(target: CLUSTER, %node, left_ms, "locks wait, because holders from before the start of this group may still be at work");
 }
 
 /// Logs that calls wait for an answer of the group.

@@ -7,6 +7,7 @@
 //! ```no_run
 //! # async fn example(cluster: quorate_driver::Cluster) {
 //! let probes = quorate_http::health(&cluster);
+//! // To hold locks for clients, all voters need `Config::external_holders(true)`.
 //! let api = quorate_http::api(&cluster, quorate_http::Access::unix_socket());
 //! // With axum: Router::new().fallback_service(api)
 //! # drop((probes, api));
@@ -60,11 +61,15 @@ pub fn health(cluster: &Cluster) -> Api {
 }
 
 /// Returns a service with the whole interface.
+///
+/// It holds locks only if the node has the setting `external_holders`, because its clients can outlive the node. All
+/// voters of the cluster need that setting. Without it, a request for a lock fails with the status 503.
 pub fn api(cluster: &Cluster, access: Access) -> Api {
     Api {
         cluster: cluster.clone(),
         access,
         warning: None,
+        may_hold_locks: cluster.config().external_holders,
         leases: Arc::default(),
     }
 }
@@ -78,14 +83,20 @@ pub struct Api {
     cluster: Cluster,
     access: Access,
     warning: Option<Arc<str>>,
+    may_hold_locks: bool,
     leases: Arc<Leases>,
 }
 
 impl Api {
-    /// Sends a text with each lock, for clients that have to know about a limit. `quorate lock` prints it.
+    /// Serves a node that is alone on its machine, as `quorate agent --dev` does. Each lock comes with this `warning`,
+    /// which `quorate lock` prints.
+    ///
+    /// The service then holds locks without `external_holders`. **The caller has to set `external_holders` whenever a
+    /// client of an earlier process may still hold a lock.** Otherwise that client and the next one work side by side.
     #[must_use]
-    pub fn with_warning(mut self, text: &str) -> Self {
-        self.warning = Some(text.into());
+    pub fn on_one_machine(mut self, warning: &str) -> Self {
+        self.warning = Some(warning.into());
+        self.may_hold_locks = true;
         self
     }
 

@@ -61,6 +61,14 @@ pub(crate) async fn acquire(
     key: &str,
     body: &[u8],
 ) -> Result<Response<Body>, Problem> {
+    if !api.may_hold_locks {
+        let detail = "external_holders is off on this node; it must be on for all voters, because a client can outlive the node that holds its lock";
+        return Err(Problem::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "no-external-holders",
+            detail,
+        ));
+    }
     let request: LockRequest = match body.trim_ascii() {
         b"" => LockRequest::default(),
         body => serde_json::from_slice(body)
@@ -85,9 +93,16 @@ pub(crate) async fn acquire(
     let waits = request.wait_ms != Some(0);
     let guard = match lock.acquire().await {
         Ok(guard) => guard,
-        Err(AcquireError::Refused(LockError::Timeout)) if waits => {
-            let error = find_holder(cluster, key).await.unwrap_or(LockError::Timeout);
-            return Err(Problem::of_lock(&error, waits, cluster));
+        Err(AcquireError::Refused(error @ (LockError::Timeout | LockError::NotOpen))) => {
+            if let Some(left) = cluster.health().await?.grace_left {
+                return Err(Problem::not_open(left));
+            }
+            let holder = if waits {
+                find_holder(cluster, key).await
+            } else {
+                None
+            };
+            return Err(Problem::of_lock(&holder.unwrap_or(error), waits, cluster));
         }
         Err(error) => return Err(Problem::of_acquire(&error, waits, cluster)),
     };

@@ -1,11 +1,13 @@
 //! Requests about the node and its members.
 
 use crate::body::{self, Body};
-use crate::problem::Problem;
+use crate::problem::{Problem, describe_grace};
 use core::net::SocketAddr;
 use futures_lite::{future, stream};
 use http::{Response, StatusCode};
-use quorate_driver::{Cluster, ClusterEvent, Health, Member, MemberState, NodeId, Role, Status};
+use quorate_driver::{
+    Cluster, ClusterEvent, ConsensusProblem, Health, Member, MemberState, NodeId, Role, Status,
+};
 use serde::Serialize;
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -36,9 +38,8 @@ pub(crate) async fn ready(cluster: &Cluster) -> Result<Response<Body>, Problem> 
 
 /// Returns a sentence for each thing that needs the attention of an operator, the most important first.
 fn warnings(health: &Health, status: &Status) -> Vec<String> {
-    let problem = health.problem.as_ref().map(ToString::to_string);
     let mut warnings = match health.is_serving() {
-        true => Vec::from_iter(problem),
+        true => Vec::from_iter(describe_problem(health)),
         false => vec![why_not_serving(health)],
     };
     let (present, size) = (status.voters_present, status.settings.cluster_size);
@@ -64,13 +65,20 @@ fn warnings(health: &Health, status: &Status) -> Vec<String> {
     warnings
 }
 
+fn describe_problem(health: &Health) -> Option<String> {
+    let problem = health.problem?;
+    Some(match health.grace_left {
+        Some(left) if problem == ConsensusProblem::Grace => describe_grace(left),
+        _ => problem.to_string(),
+    })
+}
+
 fn why_not_serving(health: &Health) -> String {
     if health.leaving {
         return "this node is leaving the cluster".to_owned();
     }
-    let problem = health.problem.as_ref().map(ToString::to_string);
     let not_ready = health.not_ready.as_ref().map(ToString::to_string);
-    let reason = not_ready.or(problem);
+    let reason = not_ready.or_else(|| describe_problem(health));
     reason.unwrap_or_else(|| "this node is looking for the other members".to_owned())
 }
 

@@ -5,6 +5,7 @@ use http::header::{HeaderName, HeaderValue, RETRY_AFTER};
 use http::{Response, StatusCode};
 use quorate_driver::{AcquireError, Closed, Cluster, LockError, LockQueryError, NodeId};
 use serde::Serialize;
+use std::time::Duration;
 
 /// An error response.
 #[derive(Debug, Serialize)]
@@ -39,6 +40,19 @@ fn status_code<S: serde::Serializer>(status: &StatusCode, serializer: S) -> Resu
     serializer.serialize_u16(status.as_u16())
 }
 
+/// Rounds a time up to whole seconds.
+const fn whole_seconds(time: Duration) -> u64 {
+    time.as_secs() + 1
+}
+
+/// Says for how long a new group grants no locks, and why.
+pub(crate) fn describe_grace(left: Duration) -> String {
+    format!(
+        "the cluster grants no locks for another {} s, because holders from before its start may still be at work",
+        whole_seconds(left)
+    )
+}
+
 impl Problem {
     pub(crate) fn new(status: StatusCode, kind: &'static str, detail: impl Into<String>) -> Self {
         Self {
@@ -62,6 +76,12 @@ impl Problem {
 
     pub(crate) fn not_found(detail: impl Into<String>) -> Self {
         Self::new(StatusCode::NOT_FOUND, "not-found", detail)
+    }
+
+    /// Returns the error for a request while the group waits for the leases of an earlier group, for the time `left`.
+    pub(crate) fn not_open(left: Duration) -> Self {
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, "not-open", describe_grace(left))
+            .with_header(RETRY_AFTER, whole_seconds(left))
     }
 
     /// Converts the error of a lock request. `waited` is whether the request could wait in the queue.

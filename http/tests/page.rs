@@ -63,3 +63,15 @@ async fn status_has_remedy_when_quorum_is_missing() {
     let problem = status["warnings"][0].as_str().unwrap_or_default();
     assert!(problem.contains("start"), "{status}");
 }
+
+#[tokio::test]
+async fn lock_is_refused_when_node_has_no_external_holders() {
+    let cluster = start(1).await;
+    let mut api = quorate_http::api(&cluster, Access::unix_socket());
+    let request = Request::post("/v1/locks/k").body(Empty::<Bytes>::new());
+    let answer = api.call(request.expect("a path")).await;
+    let answer = answer.expect("the service never fails");
+    assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
+    let problem = text(answer).await;
+    assert!(problem.contains("urn:quorate:no-external-holders"), "{problem}");
+}

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_core::{
     Duration, Event, Instant, LockCursor, LockError, LockFilter, LockId, LockRequest, Message, NodeId,
-    ReplyError, ReplyTo, RequestId, SendError, SendId, Target,
+    ReplyError, ReplyTo, RequestId, SendError, SendId, Target, WallTime,
 };
 use quorate_driver::journal::Node;
 use rand_chacha::ChaCha8Rng;
@@ -63,6 +63,7 @@ impl App for Idle {}
 pub struct Cx<'a> {
     pub(crate) node: &'a mut Node,
     pub(crate) now: Instant,
+    pub(crate) wall: WallTime,
     pub(crate) true_time: Instant,
     pub(crate) timer: &'a mut Option<Instant>,
     pub(crate) rng: &'a mut ChaCha8Rng,
@@ -86,6 +87,11 @@ impl Cx<'_> {
     /// Returns the time on this host's steady clock, which may be wrong.
     pub const fn now(&self) -> Instant {
         self.now
+    }
+
+    /// Returns the time on the wall clock of the host.
+    pub const fn wall(&self) -> WallTime {
+        self.wall
     }
 
     /// Returns the true time, for the bookkeeping of tests. A real application cannot know it.

@@ -8,10 +8,13 @@
 //! network, the clocks and the processes. Where that cannot be known, it reports nothing.
 
 mod bounds;
+mod clocks;
 mod consensus;
 mod locks;
 mod membership;
 mod messaging;
+mod promises;
+mod runs;
 mod session;
 #[cfg(test)]
 mod testing;
@@ -40,8 +43,10 @@ pub fn all() -> Vec<Box<dyn Observer>> {
         Box::new(bounds::Bounds::new(truth.clone())),
         Box::new(timers::Timers::new(truth.clone())),
         Box::new(usage::Usage::new(truth.clone())),
-        // Before the checker of locks, which reads its groups.
+        Box::new(promises::Promises::default()),
+        // Before the checkers of locks and runs, which read its groups.
         Box::new(consensus.clone()),
+        Box::new(runs::Runs::new(consensus.clone(), tally.clone())),
         Box::new(locks::Locks::new(truth.clone(), consensus, tally.clone())),
         Box::new(Coverage::new(tally)),
         // Last, so that all others see the state before the event.

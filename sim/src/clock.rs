@@ -1,7 +1,9 @@
-//! The steady clock of a host, as a function of true time.
+//! The steady clock and the wall clock of a host, as functions of true time.
 
-use quorate_core::{Duration, Instant};
+use quorate_core::{Duration, Instant, WallTime};
 
+/// Wall clock at true time 0: 2026-01-01 UTC, in microseconds since 1970.
+const WALL_ORIGIN: u64 = 1_767_225_600_000_000;
 /// Rate of a correct clock, in billionths of true time.
 const TRUE_RATE: u64 = 1_000_000_000;
 
@@ -12,6 +14,8 @@ pub(crate) struct Clock {
     since: Instant,
     reading: Instant,
     rate: u64,
+    /// Error of the wall clock, in microseconds.
+    wall_error: i64,
 }
 
 impl Default for Clock {
@@ -20,6 +24,7 @@ impl Default for Clock {
             since: Instant::ZERO,
             reading: Instant::ZERO,
             rate: TRUE_RATE,
+            wall_error: 0,
         }
     }
 }
@@ -55,7 +60,18 @@ impl Clock {
             since: now,
             reading: self.read(now),
             rate,
+            wall_error: self.wall_error,
         };
+    }
+
+    /// Returns the time on the wall clock at this true time.
+    pub(crate) const fn wall(&self, now: Instant) -> WallTime {
+        let micros = WALL_ORIGIN + now.as_nanos() / 1_000;
+        WallTime::from_unix_micros(micros.saturating_add_signed(self.wall_error))
+    }
+
+    pub(crate) const fn set_wall_error(&mut self, micros: i64) {
+        self.wall_error = micros;
     }
 
     pub(crate) fn jump(&mut self, by: Duration) {

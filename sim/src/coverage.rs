@@ -122,6 +122,9 @@ situations! {
     LockRevokedAtOnce "lock-taken-at-once",
     RevokedLockWasFree "lock-to-be-taken-was-free",
     LocksListed "locks-listed",
+    RunDone "run-done",
+    RunHandedOver "run-known-from-an-earlier-group",
+    RunRemoved "run-record-removed",
     LockQueryTimedOut "lock-listing-or-taking-timed-out",
     LockTtlRaised "lock-lease-made-longer",
     LockTtlLowered "lock-lease-made-shorter",
@@ -383,6 +386,7 @@ impl Coverage {
             | Command::Ignore(_)
             | Command::Lock { .. }
             | Command::Unlock { .. }
+            | Command::ReadRun { .. }
             | Command::FinishRun { .. }
             | Command::StopRenewing { .. }
             | Command::SetLockTtl { .. }

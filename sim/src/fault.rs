@@ -347,7 +347,7 @@ pub enum FaultKind {
         /// The host.
         host: Host,
     },
-    /// The wall clock of a host is wrong for processes that start during the fault.
+    /// The wall clock of a host is wrong, and is corrected when the fault ends.
     Wall {
         /// The host.
         host: Host,

@@ -359,7 +359,8 @@ fn check_operations(sim: &mut Sim<Users>, config: &Config) {
         }
         if groups::must_grant_to(sim, from) {
             sim.with_app(from, |users, cx| {
-                users.lock(cx, config.message_timeout, lock_time)
+                users.lock(cx, config.message_timeout, lock_time);
+                users.read_run(cx, config.message_timeout);
             });
         }
     }

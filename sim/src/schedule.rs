@@ -37,7 +37,8 @@ pub struct Workload {
     pub messages: u32,
     /// Requests that each member sends in a minute on average, at most 60,000.
     pub requests: u32,
-    /// Lock requests of each member in a minute on average, at most 60,000.
+    /// Lock requests of each member in a minute on average, at most 60,000. Unless it is 0, each member also tries a
+    /// planned run about every two seconds.
     pub locks: u32,
     /// Maximum size of a payload in bytes, at most 1 MiB (the default `max_message_size`). Most payloads are far
     /// smaller.
@@ -64,6 +65,9 @@ pub struct Schedule {
     pub max_ttl: Duration,
     /// Whether observers may take locks.
     pub allow_observers: bool,
+    /// Whether holders go on working after their node has crashed, until the end of their leases. All members have the
+    /// setting `external_holders` then.
+    pub external_holders: bool,
     /// Whether all members use the shorter timings of [`Config::local`](quorate_core::Config::local).
     pub fast: bool,
     /// Whether all members have small limits for queues, windows and handshakes, so that a run often reaches them.
@@ -94,6 +98,7 @@ impl Default for Schedule {
             surge: 0,
             max_ttl: Duration::from_secs(30),
             allow_observers: false,
+            external_holders: false,
             fast: false,
             small: false,
             crypto: Crypto::Simulated,

@@ -406,6 +406,7 @@ impl<A: App> Sim<A> {
     }
 
     fn wake(&mut self, index: NodeIndex, local: Instant) {
+        let wall = self.world.wall(self.world.process(index).host);
         let slot = &mut self.slots[index.0];
         let Some(node) = self.world.processes[index.0].node_mut() else {
             return;
@@ -413,6 +414,7 @@ impl<A: App> Sim<A> {
         let late = node
             .poll_timeout()
             .map_or(Duration::ZERO, |due| local.saturating_since(due));
+        node.set_wall(local, wall);
         node.handle_timeout(local);
         slot.busy_until = self.world.now + slot.cost;
         slot.wakes += 1;
@@ -425,13 +427,15 @@ impl<A: App> Sim<A> {
     fn call_app<T>(&mut self, index: NodeIndex, call: impl FnOnce(&mut A, &mut Cx<'_>) -> T) -> Option<T> {
         let slot = &mut self.slots[index.0];
         let process = &mut self.world.processes[index.0];
-        let now = self.world.hosts[process.host.0].clock.read(self.world.now);
+        let clock = &self.world.hosts[process.host.0].clock;
+        let (now, wall) = (clock.read(self.world.now), clock.wall(self.world.now));
         let node = process.node_mut()?;
         let result = call(
             &mut slot.app,
             &mut Cx {
                 node,
                 now,
+                wall,
                 true_time: self.world.now,
                 timer: &mut slot.timer,
                 rng: &mut slot.rng,

@@ -1,6 +1,7 @@
 //! The built-in users: an application that exchanges messages with all members, and checks everything that it receives.
 
 mod locks;
+mod runs;
 
 use crate::app::{App, Cx};
 use crate::schedule::Workload;
@@ -10,6 +11,7 @@ use quorate_core::{
     DeliveryError, Duration, Event, Instant, LockFilter, Message, NodeId, ReplyTo, RequestId, SendError,
     SendId, Target,
 };
+use runs::Runs;
 use std::collections::{BTreeMap, VecDeque};
 
 /// Maximum delay of a late reply, in nanoseconds.
@@ -42,6 +44,7 @@ pub struct Users {
     next_send: Option<Instant>,
     next_request: Option<Instant>,
     locks: Locks,
+    runs: Runs,
     /// The member that departed last.
     departed: Option<NodeId>,
     delayed_replies: VecDeque<(Instant, ReplyTo, Bytes)>,
@@ -77,6 +80,7 @@ impl Users {
             next_send: None,
             next_request: None,
             locks: Locks::new(workload.locks, max_ttl),
+            runs: Runs::new(),
             departed: None,
             delayed_replies: VecDeque::new(),
             trial: Trial {
@@ -117,6 +121,11 @@ impl Users {
     pub fn lock(&mut self, cx: &mut Cx<'_>, fresh: Duration, used: Duration) {
         self.locks.start_trial(cx, fresh, used);
         self.run_due(cx);
+    }
+
+    /// Reads the record of a job under its lock. The lock must be granted within `wait`, and the read must be answered.
+    pub(crate) fn read_run(&mut self, cx: &mut Cx<'_>, wait: Duration) {
+        self.runs.start_trial(cx, wait);
     }
 
     /// Requests all pages of a list of locks.
@@ -166,7 +175,8 @@ impl Users {
         let trial = &self.trial;
         let pending = trial.waiting.len() + trial.sends.len() + trial.requests.len();
         let failure = trial.failures.first().or_else(|| self.locks.failures.first());
-        (pending + self.locks.trials(), failure)
+        let pending = pending + self.locks.trials() + usize::from(self.runs.has_trial());
+        (pending, failure.or_else(|| self.runs.failure()))
     }
 
     /// Creates a payload of about this size that the receiver can check.
@@ -273,18 +283,21 @@ impl Users {
             (self.next_send, self.next_request) = (None, None);
         }
         self.locks.run_due(cx, cx.true_time() >= self.until);
+        self.runs.run_due(cx, cx.true_time() >= self.until);
         for attempt in std::mem::take(&mut self.trial.waiting) {
             self.attempt(cx, attempt);
         }
         // Users release their locks when they stop, at the latest.
         let left = self.until.saturating_since(cx.true_time());
-        let release_at = (self.locks.is_busy() && !left.is_zero()).then(|| now + left);
+        let is_busy = self.locks.is_busy() || self.runs.is_busy();
+        let release_at = (is_busy && !left.is_zero()).then(|| now + left);
         let retry_at = (!self.trial.waiting.is_empty()).then(|| now + RETRY_AFTER);
         let timeouts = [
             retry_at,
             self.next_send,
             self.next_request,
             self.locks.next_at(),
+            self.runs.next_at(),
             release_at,
             self.delayed_replies.front().map(|(at, ..)| *at),
         ];
@@ -329,6 +342,9 @@ impl App for Users {
         self.next_send = Self::next(cx, self.workload.messages);
         self.next_request = Self::next(cx, self.workload.requests);
         self.locks.start(cx);
+        if self.workload.locks > 0 {
+            self.runs.start(cx);
+        }
         self.run_due(cx);
     }
 
@@ -349,6 +365,7 @@ impl App for Users {
             }
             Event::Lock(event) => {
                 self.locks.event(cx, &event);
+                self.runs.event(cx, &event);
                 self.run_due(cx);
             }
             Event::MemberLeft { member, .. } => self.departed = Some(member.id),

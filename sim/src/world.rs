@@ -37,8 +37,6 @@ pub struct Process {
     pub started: Instant,
     /// Steady clock of the host at the start.
     pub started_local: Instant,
-    /// Wall clock of the host at the start.
-    pub wall: WallTime,
     /// When it was requested to leave.
     pub leaving: Option<Instant>,
     /// When it crashed or had left.
@@ -88,11 +86,6 @@ impl Process {
         }
     }
 
-    /// Returns whether the process runs a program, and not an [`App`](crate::App).
-    pub(crate) const fn runs_program(&self) -> bool {
-        matches!(self.engine, Some(Engine::Driven(_)))
-    }
-
     /// Returns the driver, if the process runs a program.
     pub(crate) const fn driver_mut(&mut self) -> Option<&mut Driver<SimIo>> {
         match &mut self.engine {
@@ -133,9 +126,8 @@ pub(crate) struct HostState {
     /// Copy of `clock` that programs read.
     shared_clock: Arc<Mutex<Clock>>,
     pub(crate) starts: u32,
-    /// Offset of the wall clock since the last blackout, and total offset, both in microseconds.
+    /// Offset of the wall clock since the last blackout, in microseconds.
     pub(crate) wall_blackout: i64,
-    pub(crate) wall_offset: i64,
 }
 
 impl HostState {
@@ -230,6 +222,14 @@ impl World {
     /// If there is no such host.
     pub fn clock(&self, host: Host) -> Instant {
         self.hosts[host.0].clock.read(self.now)
+    }
+
+    /// Returns the time on the wall clock of a host.
+    ///
+    /// # Panics
+    /// If there is no such host.
+    pub fn wall(&self, host: Host) -> WallTime {
+        self.hosts[host.0].clock.wall(self.now)
     }
 
     /// Returns the number of hosts.

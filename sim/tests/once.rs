@@ -1,12 +1,15 @@
 //! Planned runs of a job, while hosts crash and are cut off.
 
-use quorate_sim::quorate::OnceError;
-use quorate_sim::{Cluster, Duration, Env, FaultKind, Host, HostSet, Sim};
-use std::cell::RefCell;
+use quorate_sim::quorate::{AcquireError, Config, LockError, OnceError, Role};
+use quorate_sim::{Cluster, Duration, Env, FaultKind, Host, HostSet, NodeIndex, Sim};
+use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::time::SystemTime;
 
+/// The Unix time at which simulations begin.
+const ORIGIN: u64 = 1_767_225_600;
+const DAY: u64 = 24 * 3600;
 /// Number of planned runs. All replicas call `once` for each, in this order.
 const RUNS: u64 = 150;
 
@@ -21,9 +24,9 @@ struct Outcome {
 
 type Log = Rc<RefCell<BTreeMap<u64, Outcome>>>;
 
-/// Returns the time for which a run is planned. Simulations begin in January 2026.
+/// Returns the time for which a run is planned. All runs are in the past: simulations begin with the year 2026.
 fn due(run: u64) -> SystemTime {
-    SystemTime::UNIX_EPOCH + Duration::from_secs(1_767_225_600 + run)
+    SystemTime::UNIX_EPOCH + Duration::from_secs(ORIGIN - RUNS + run)
 }
 
 async fn replica(cluster: Cluster, env: Env, log: Log) {
@@ -110,4 +113,255 @@ fn each_run_finishes_once_while_hosts_fail() {
         situations.extend(coverage.keys().cloned());
     }
     assert_eq!(situations.len(), 4, "{situations:?}");
+}
+
+const fn secs(secs: u64) -> Duration {
+    Duration::from_secs(secs)
+}
+
+/// Returns the time that is this number of seconds after the start of the simulation.
+fn after_start(seconds: i64) -> SystemTime {
+    SystemTime::UNIX_EPOCH + secs(ORIGIN.saturating_add_signed(seconds))
+}
+
+/// A cluster whose test calls the handles of the hosts.
+struct Hosts {
+    sim: Sim,
+    /// The handle of the latest process on each host.
+    clusters: Rc<RefCell<BTreeMap<usize, Cluster>>>,
+}
+
+impl Hosts {
+    fn start(count: usize, adjust: impl Fn(Host, Config) -> Config + 'static) -> Self {
+        let mut sim = Sim::builder().seed(1).config(adjust).build();
+        let clusters = Rc::new(RefCell::new(BTreeMap::new()));
+        for host in 0..count {
+            let clusters = clusters.clone();
+            sim.node(move |cluster, _| {
+                clusters.borrow_mut().insert(host, cluster.clone());
+                async move { drop(cluster.closed().await) }
+            });
+        }
+        sim.run_for(secs(40));
+        Self { sim, clusters }
+    }
+
+    fn voters(count: u8) -> Self {
+        Self::start(count.into(), move |_, config| config.cluster_size(count))
+    }
+
+    /// Three voters, and an observer on host 3.
+    fn with_observer() -> Self {
+        Self::start(4, |host, config| match host {
+            Host(3) => config.role(Role::Observer),
+            _ => config.cluster_size(3).allow_observers(true),
+        })
+    }
+
+    fn cluster(&self, host: usize) -> Cluster {
+        self.clusters.borrow()[&host].clone()
+    }
+
+    /// Returns whether the host has done the run, or why the run may not begin.
+    fn once(&mut self, host: usize, key: &str, due: i64) -> Result<bool, LockError> {
+        let cluster = self.cluster(host);
+        let once = cluster.once(key, after_start(due), |_| async { Ok::<_, ()>(()) });
+        match self.sim.block_on(once) {
+            Ok(output) => Ok(output.is_some()),
+            Err(OnceError::NotAcquired(AcquireError::Refused(error))) => Err(error),
+            Err(error) => panic!("{error:?}"),
+        }
+    }
+
+    fn restart(&mut self, hosts: &[usize]) {
+        for &host in hosts {
+            self.sim.inject(FaultKind::Crash { host: Host(host) }, secs(1));
+        }
+        self.sim.run_for(secs(2));
+    }
+
+    fn set_clocks_ahead(&mut self, hosts: &[usize], by: u64, length: Duration) {
+        for &host in hosts {
+            let by_ms = i64::try_from(by * 1000).unwrap();
+            self.sim.inject(
+                FaultKind::Wall {
+                    host: Host(host),
+                    by_ms,
+                },
+                length,
+            );
+        }
+        self.sim.run_for(secs(2));
+    }
+}
+
+#[test]
+fn run_is_not_repeated_when_any_voter_survives() {
+    for survivor in 0..3 {
+        let mut hosts = Hosts::voters(3);
+        assert_eq!(hosts.once(0, "job", 0), Ok(true));
+        hosts.sim.run_for(secs(1));
+        let others = [(survivor + 1) % 3, (survivor + 2) % 3];
+        hosts.restart(&others);
+        assert_eq!(hosts.once(others[0], "job", 0), Ok(false), "{survivor}");
+        // The record outlives the survivor, because the new group has it now.
+        hosts.restart(&[survivor, others[0]]);
+        assert_eq!(hosts.once(survivor, "job", 0), Ok(false), "{survivor}");
+    }
+}
+
+/// Each process stops as early as it can: right after its run, and as soon as its successor is ready.
+#[test]
+fn run_is_not_repeated_when_two_replicas_are_updated() {
+    for first in 0..2 {
+        let mut hosts = Hosts::voters(2);
+        assert_eq!(hosts.once(first, "job", 0), Ok(true));
+        for host in [first, 1 - first] {
+            let old = hosts.cluster(host).id();
+            hosts.sim.inject(FaultKind::Leave { host: Host(host) }, secs(2));
+            let clusters = hosts.clusters.clone();
+            hosts
+                .sim
+                .run_until(secs(10), |_| clusters.borrow()[&host].id() != old);
+            let cluster = hosts.cluster(host);
+            hosts.sim.block_on(cluster.ready()).unwrap();
+        }
+        assert_eq!(hosts.once(first, "job", 0), Ok(false), "{first}");
+    }
+}
+
+#[test]
+fn runs_are_not_repeated_when_only_an_observer_knows_them() {
+    let mut hosts = Hosts::with_observer();
+    // More records than fit into one log entry.
+    let keys: Vec<_> = (0..100).map(|job| format!("job {job}")).collect();
+    for key in &keys {
+        assert_eq!(hosts.once(3, key, 0), Ok(true));
+    }
+    hosts.restart(&[0, 1, 2]);
+    for key in &keys {
+        assert_eq!(hosts.once(0, key, 0), Ok(false), "{key}");
+    }
+}
+
+#[test]
+fn only_runs_wait_when_a_member_has_not_handed_over() {
+    let mut hosts = Hosts::with_observer();
+    hosts.sim.inject(FaultKind::Pause { host: Host(3) }, secs(100));
+    let (cluster, paused_at) = (hosts.cluster(0), hosts.sim.world().now());
+    drop(hosts.sim.block_on(cluster.lock("other").acquire()).unwrap());
+    assert!(hosts.sim.world().now() < paused_at + secs(1));
+    assert_eq!(hosts.once(0, "job", 0), Ok(true));
+    assert_eq!(
+        hosts.cluster(0).members().len(),
+        2,
+        "the run began before the observer had failed"
+    );
+}
+
+#[test]
+fn record_reaches_group_when_node_leaves_during_a_short_outage() {
+    let mut hosts = Hosts::with_observer();
+    assert_eq!(hosts.once(0, "job", -10), Ok(true));
+    let has_begun = Rc::new(Cell::new(false));
+    let (cluster, flag) = (hosts.cluster(3), has_begun.clone());
+    let task = hosts.sim.block_on(async {
+        let env = Env::current();
+        Some(env.clone().spawn(async move {
+            let work = |_| async {
+                flag.set(true);
+                env.sleep(Duration::from_millis(100)).await;
+                env.spawn({
+                    let cluster = cluster.clone();
+                    async move { cluster.shutdown().await }
+                });
+                Ok::<_, ()>(())
+            };
+            cluster.once("job", after_start(0), work).await
+        }))
+    });
+    hosts.sim.run_until(secs(10), |_| has_begun.get());
+    // No fault is used, because the end of a fault would stop the process that leaves.
+    let voters = [0, 1, 2].map(NodeIndex);
+    voters.iter().for_each(|&voter| hosts.sim.pause(voter));
+    hosts.sim.run_for(secs(2));
+    voters.iter().for_each(|&voter| hosts.sim.resume(voter));
+    assert_eq!(hosts.sim.block_on(task.unwrap()), Ok(Some(())));
+    assert_eq!(hosts.once(0, "job", 0), Ok(false));
+}
+
+#[test]
+fn job_goes_on_when_one_clock_is_ahead() {
+    // One of the hosts is the leader.
+    for wrong in 0..3 {
+        let mut hosts = Hosts::voters(3);
+        hosts.set_clocks_ahead(&[wrong], 30 * DAY, secs(100));
+        let result = hosts.once(wrong, "job", 3000);
+        assert!(
+            matches!(result, Err(LockError::RunTooEarly { .. })),
+            "{wrong}: {result:?}"
+        );
+        assert_eq!(hosts.once((wrong + 1) % 3, "job", 40), Ok(true));
+    }
+}
+
+#[test]
+fn record_in_the_future_is_an_error_until_it_is_removed() {
+    let mut hosts = Hosts::with_observer();
+    hosts.set_clocks_ahead(&[0, 1], DAY, secs(10));
+    assert_eq!(hosts.once(3, "job", 3000), Ok(true));
+    hosts.sim.run_for(secs(15));
+    let result = hosts.once(0, "job", 40);
+    assert!(matches!(result, Err(LockError::RunInFuture { .. })), "{result:?}");
+
+    // The observer misses the removal, and later hands the removed record over to a new group.
+    let cluster = hosts.cluster(0);
+    assert_eq!(
+        hosts.sim.block_on(cluster.remove_run("job")),
+        Ok(Some(after_start(3000)))
+    );
+    hosts.restart(&[1, 2]);
+    assert_eq!(hosts.once(1, "job", 40), Ok(true));
+    assert_eq!(hosts.once(3, "job", 40), Ok(false));
+}
+
+#[test]
+fn oldest_run_is_refused_when_its_record_was_dropped() {
+    // A quarter of the table has room for 14 of these records.
+    let mut hosts = Hosts::start(3, |_, config| config.cluster_size(3).max_lock_bytes(4096));
+    let due = |job: i64| (job - 100) * 7 * 24 * 3600;
+    for job in 10..30 {
+        assert_eq!(hosts.once(0, &format!("job {job}"), due(job)), Ok(true));
+    }
+    for is_new_group in [false, true] {
+        if is_new_group {
+            hosts.restart(&[0, 1]);
+        }
+        for job in 10..30 {
+            match hosts.once(1, &format!("job {job}"), due(job)) {
+                Err(LockError::RunForgotten { .. }) => assert!(job < 16, "{job}"),
+                result => assert_eq!((result, job >= 16), (Ok(false), true), "{job}"),
+            }
+        }
+    }
+    assert_eq!(hosts.once(1, "job 10", 0), Ok(true));
+}
+
+#[test]
+fn lateness_counts_when_the_lock_is_granted() {
+    let mut hosts = Hosts::voters(3);
+    let (holder, waiter) = (hosts.cluster(0), hosts.cluster(1));
+    let result = hosts.sim.block_on(async {
+        let (env, guard) = (Env::current(), holder.lock("job").await.unwrap());
+        env.clone().spawn(async move {
+            env.sleep(secs(100)).await;
+            drop(guard);
+        });
+        let work = |_| async { Ok::<_, ()>(()) };
+        waiter.once_within("job", after_start(40), secs(60), work).await
+    });
+    let Err(OnceError::NotAcquired(AcquireError::Refused(error))) = result else {
+        panic!("{result:?}");
+    };
+    assert!(matches!(error, LockError::RunTooLate { .. }), "{error}");
 }

@@ -38,14 +38,17 @@ pub(crate) struct Health {
     pub(crate) ready: bool,
     pub(crate) has_quorum: bool,
     pub(crate) problem: Option<Problem>,
+    pub(crate) grace_left: Option<IgnoredAny>,
 }
 
-/// Why the group cannot decide.
+/// A problem of the group.
 #[derive(Debug, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Problem {
     InProgress,
     Grace,
+    /// The group still grants locks.
+    SurplusVoters(IgnoredAny),
     /// A problem that does not end by itself.
     #[serde(untagged)]
     Lasting(IgnoredAny),

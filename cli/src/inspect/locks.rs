@@ -35,7 +35,7 @@ enum Command {
         /// Name of the lock.
         key: String,
     },
-    /// Take a lock from its holder. The next holder gets it when the work has stopped, at the latest when the lease ends.
+    /// Take a lock from its holder. The next holder gets it when the work has stopped, or else after the lease.
     Revoke {
         /// Name of the lock.
         key: String,

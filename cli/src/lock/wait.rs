@@ -1,7 +1,7 @@
 //! What `quorate lock` prints while it waits.
 
 use crate::client::Client;
-use crate::client::answers::LockInfo;
+use crate::client::answers::{LockInfo, Problem, Status};
 use crate::output::note;
 use core::convert::Infallible;
 use core::future::pending;
@@ -10,9 +10,27 @@ use core::time::Duration;
 /// Time after which the command says why it waits.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Prints one line about the holder if the lock is not granted soon. Never returns.
+/// Prints why the lock is not granted, if it is not granted soon. Never returns.
 pub(super) async fn report(client: &Client, path: &str, key: &str) -> Infallible {
-    tokio::time::sleep(PATIENCE).await;
+    let mut has_reported_problem = false;
+    loop {
+        tokio::time::sleep(PATIENCE).await;
+        let status: anyhow::Result<Status> = client.get("/v1/status").await;
+        let Ok(status) = status else { break };
+        let warning = match (&status.health.problem, status.warnings.first()) {
+            (None | Some(Problem::SurplusVoters(_)), _) | (_, None) => break,
+            (Some(_), Some(warning)) => warning,
+        };
+        // After any other problem, a new group may follow. Its warning says how long it waits.
+        let is_in_grace = status.health.grace_left.is_some();
+        if is_in_grace || !has_reported_problem {
+            note(format_args!("quorate: waits for {key:?}: {warning}"));
+        }
+        if is_in_grace {
+            return pending().await;
+        }
+        has_reported_problem = true;
+    }
     let info: anyhow::Result<LockInfo> = client.get(path).await;
     match info.as_ref().map(|info| info.holders.first()) {
         Ok(Some(holder)) => note(format_args!(

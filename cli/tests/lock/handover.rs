@@ -49,7 +49,10 @@ impl Cluster {
             ];
             args.extend(["--http", "127.0.0.1:0", "--http-token-file", &token]);
             args.extend(seeds);
-            Agent::start_with(command(), folder.path(&format!("{i}.sock")), &args)
+            let mut command = command();
+            // New agents wait for the longest lease.
+            command.env("QUORATE_MAX_TTL", "15s");
+            Agent::start_with(command, folder.path(&format!("{i}.sock")), &args)
         };
         let first = start(0, &[]);
         let seed = first.addr_after("node at ");

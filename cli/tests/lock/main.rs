@@ -8,3 +8,4 @@ mod handover;
 mod inspect;
 mod load;
 mod loss;
+mod restart;

@@ -195,6 +195,10 @@ config! {
     /// Whether observers may take locks. All voters need the same value. If set, a new group always waits for earlier
     /// leases. Default `false`.
     allow_observers: bool = false,
+    /// Whether work under a lock can outlive the node that holds the lock, for example in a child process or in a
+    /// client of the HTTP interface. Set it on all voters then. After a restart of a majority, they wait for `max_ttl`
+    /// before they grant locks, because such work may still go on. Default `false`.
+    external_holders: bool = false,
 
     /// Length of a lease if the lock request sets none, 1 s to `max_ttl`. Default `None`: 15 s, or `max_ttl` if that
     /// is shorter.
@@ -326,17 +330,10 @@ impl Config {
         .message_timeout(secs(10))
     }
 
-    /// Returns the maximum time that leaving takes once all locks of the node are released. That is `leave_timeout`,
-    /// plus `leave_wait` for a voter. With a `cluster_size` of 1 or 2 a voter does not wait, because no seat can be
-    /// replaced.
+    /// Returns the maximum time that leaving takes once all locks of the node are released: `leave_wait` plus
+    /// `leave_timeout`.
     pub fn max_leave_duration(&self) -> Duration {
-        let waits = !matches!(self.cluster_size, 1 | 2) && self.role == Role::Voter;
-        let wait = if waits {
-            self.tuning.leave_wait
-        } else {
-            Duration::ZERO
-        };
-        wait + self.tuning.leave_timeout
+        self.tuning.leave_wait + self.tuning.leave_timeout
     }
 
     /// Returns how long a node may be isolated. After a longer time, its records could bring departed members back.

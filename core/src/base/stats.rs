@@ -221,6 +221,8 @@ stats! {
     has_quorum: Gauge in boolean,
     /// 1 if the group can decide about locks, as far as this node knows, otherwise 0.
     can_decide: Gauge in boolean,
+    /// Number of live voters above `cluster_size` plus `surge`, once there have been too many for a minute.
+    surplus_voters: Gauge in members,
     /// Number of locks that this node holds.
     locks_held: Gauge in locks,
     /// Number of open lock requests of this node.

@@ -377,7 +377,7 @@ pub struct ConsensusStatus {
     pub seats: Vec<ReplicaId>,
     /// Whether the group grants locks.
     pub open: bool,
-    /// Time until the group grants locks. Set only at a leader that waits for the leases of another group to end.
+    /// Time until the group grants locks, while it waits for the leases of another group to end.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::duration"))]
     pub grace_left: Option<Duration>,
     /// Replication to each peer. Empty unless this node leads.
@@ -387,7 +387,10 @@ pub struct ConsensusStatus {
     pub orphaned: bool,
     /// Numbers of locks, according to the entries that are applied here.
     pub locks: LockCounts,
-    /// Reason why the group cannot decide now; `None` if it can, as far as this node knows.
+    /// Number of live voters above `cluster_size` plus `surge`, once there have been too many for a minute. Otherwise
+    /// 0.
+    pub surplus_voters: usize,
+    /// The most urgent problem of the group; `None` if this node knows of no problem.
     pub problem: Option<ConsensusProblem>,
 }
 
@@ -414,7 +417,7 @@ pub struct LockCounts {
     pub own_unanswered: usize,
 }
 
-/// Reason why the group cannot decide.
+/// A problem of the group. All but [`SurplusVoters`](Self::SurplusVoters) keep it from granting locks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
@@ -448,6 +451,24 @@ pub enum ConsensusProblem {
     /// The group waits until all leases of another group have ended.
     #[error("leases of an earlier group may still be valid: locks are granted when all of them have ended")]
     Grace,
+    /// For more than a minute, more voters have been alive than `cluster_size` and `surge` allow. The group still
+    /// grants locks.
+    #[error(
+        "{seen} voters are alive, and cluster_size and surge allow {allowed}: a network failure can give one lock to two holders. Stop the surplus voters"
+    )]
+    SurplusVoters {
+        /// Number of live voters.
+        seen: usize,
+        /// Maximum number of live voters.
+        allowed: usize,
+    },
+}
+
+impl ConsensusProblem {
+    /// Returns whether the group grants no locks while it has this problem.
+    pub const fn blocks_locks(&self) -> bool {
+        !matches!(self, Self::SurplusVoters { .. })
+    }
 }
 
 /// Reason why a node must not bootstrap a group.

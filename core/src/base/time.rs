@@ -101,14 +101,46 @@ impl WallTime {
         Self(self.0.saturating_add(elapsed.as_micros() as u64))
     }
 
-    /// Returns the wall time that much earlier, at the earliest 1970-01-01.
-    pub(crate) const fn before(self, earlier: Duration) -> Self {
-        Self(self.0.saturating_sub(earlier.as_micros() as u64))
+    /// Returns the time since `earlier`, or zero if `earlier` is later.
+    pub(crate) const fn saturating_since(self, earlier: Self) -> Duration {
+        Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 
     /// Returns the microseconds since 1970-01-01 UTC.
     pub const fn as_unix_micros(self) -> u64 {
         self.0
+    }
+}
+
+/// Shows the date and the time in whole seconds, such as `2026-12-24 18:00:00 UTC`.
+impl fmt::Display for WallTime {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let seconds = self.0 / 1_000_000;
+        let (year, month, day) = date(seconds / 86_400);
+        let (hour, minute, second) = (seconds / 3600 % 24, seconds / 60 % 60, seconds % 60);
+        write!(
+            f,
+            "{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC"
+        )
+    }
+}
+
+/// Returns the year, the month and the day of the Gregorian calendar that is this number of days after 1970-01-01.
+fn date(days: u64) -> (u64, u64, u64) {
+    // The calendar repeats every 400 years.
+    const CYCLE_DAYS: u64 = 400 * 365 + 97;
+    let mut year = 1970 + days / CYCLE_DAYS * 400;
+    let mut days = days % CYCLE_DAYS;
+    loop {
+        let is_leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
+        let february = if is_leap { 29 } else { 28 };
+        for (month, length) in (1..).zip([31, february, 31, 30, 31, 30, 31, 31, 30, 31, 30, 31]) {
+            if days < length {
+                return (year, month, days + 1);
+            }
+            days -= length;
+        }
+        year += 1;
     }
 }
 
@@ -134,6 +166,20 @@ mod tests {
             Instant::from_millis(7) - Instant::from_millis(5),
             Duration::from_millis(2)
         );
+    }
+
+    #[test]
+    fn wall_time_is_shown_as_date() {
+        for (seconds, text) in [
+            (0, "1970-01-01 00:00:00 UTC"),
+            (951_868_799, "2000-02-29 23:59:59 UTC"),
+            (1_798_070_400, "2026-12-24 00:00:00 UTC"),
+            (4_107_542_400, "2100-03-01 00:00:00 UTC"),
+            (253_402_300_799, "9999-12-31 23:59:59 UTC"),
+        ] {
+            let time = WallTime::from_unix_micros(seconds * 1_000_000);
+            assert_eq!(alloc::format!("{time}"), text);
+        }
     }
 
     #[test]

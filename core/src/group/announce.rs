@@ -36,6 +36,10 @@ pub(super) struct Sighting {
     pub(super) token_base: u64,
     /// Whether the group was last opened (`true`) or closed (`false`); `None` during its grace period.
     pub(super) gate: Option<bool>,
+    /// Time from `confirmed` until the group opens. Zero if it is open.
+    pub(super) opens_after: Duration,
+    /// Whether the leader waits for the members to hand over their records of planned runs.
+    pub(super) awaits_runs: bool,
 }
 
 /// The sender's group, with the end of its log and the seats there.
@@ -52,7 +56,7 @@ wire! { struct AnnouncedLog { group, last, seats } }
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Announcement {
     pub(super) replica_id: ReplicaId,
-    wall: WallTime,
+    pub(super) wall: WallTime,
     pub(super) fresh: bool,
     pub(super) orphan: bool,
     pub(super) leaving: bool,
@@ -71,13 +75,16 @@ impl Announcement {
         let mut sighting = None;
         if has_sighting {
             let (group, leader, age, token_base) = Wire::read(reader)?;
-            let [open, decided] = known_flags(reader.u8()?);
+            let [open, decided, awaits_runs] = known_flags(reader.u8()?);
+            let opens_after = if open { 0 } else { reader.u32()? };
             let seen = Sighting {
                 group,
                 leader,
                 confirmed: Instant::ZERO,
                 token_base,
                 gate: decided.then_some(open),
+                opens_after: Duration::from_millis(opens_after.into()),
+                awaits_runs,
             };
             sighting = Some((seen, age));
         }
@@ -105,7 +112,13 @@ impl Announcement {
         }
         if let Some((sighting, age)) = &self.sighting {
             (sighting.group, sighting.leader, *age, sighting.token_base).put(buf);
-            put_flags([sighting.gate == Some(true), sighting.gate.is_some()], buf);
+            let open = sighting.gate == Some(true);
+            put_flags([open, sighting.gate.is_some(), sighting.awaits_runs], buf);
+            if !open {
+                u32::try_from(sighting.opens_after.as_millis())
+                    .unwrap_or(u32::MAX)
+                    .put(buf);
+            }
         }
     }
 }
@@ -135,7 +148,8 @@ impl Sightings {
         let has_room = self.0.len() < MAX_SIGHTINGS;
         match self.0.get_mut(&sighting.group) {
             Some(known) if sighting.confirmed > known.confirmed => *known = sighting,
-            Some(_) => {}
+            // A leader begins to wait between two quorum rounds.
+            Some(known) => known.awaits_runs |= sighting.awaits_runs,
             None if has_room => {
                 self.0.insert(sighting.group, sighting);
             }
@@ -193,6 +207,7 @@ impl Group {
         if let Some((sighting, age)) = announcement.sighting {
             let age = Duration::from_millis(age.into());
             self.sightings.learn(now, cx.config, sighting, age);
+            self.wake_now |= sighting.awaits_runs;
             // An age does not include the time in transit. So if all nodes repeated what they hear from each other, a
             // leader could appear to live on after its end.
             let is_first_hand = if Some(sighting.group) == self.locks.raft().group() {
@@ -378,7 +393,8 @@ impl Group {
 
     /// Returns this node's sighting of itself, if it leads and a quorum answered recently.
     pub(super) fn own_sighting(&self, now: Instant, config: &Config) -> Option<Sighting> {
-        let confirmed = self.leader_times.as_ref()?.confirmed?;
+        let leader_times = self.leader_times.as_ref()?;
+        let confirmed = leader_times.confirmed?;
         let machine = self.locks.raft().machine()?;
         let has_committed = self.locks.raft().leadership()?.term_start() <= self.locks.raft().commit();
         (has_committed && now - confirmed < window(config)).then_some(Sighting {
@@ -387,6 +403,12 @@ impl Group {
             confirmed,
             token_base: machine.bootstrap.token_base,
             gate: machine.gate(),
+            opens_after: self
+                .locks
+                .raft()
+                .opens_at()
+                .map_or(Duration::ZERO, |at| at - confirmed),
+            awaits_runs: leader_times.handover.is_awaited(),
         })
     }
 }

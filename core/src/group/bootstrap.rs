@@ -42,16 +42,28 @@ impl Group {
 
     /// Returns the reason why no group may be bootstrapped, if there is one.
     pub(super) fn refusal(&self) -> Option<BootstrapRefusal> {
-        let rules = self.locks.raft().rules();
-        let (seen, allowed) = if rules.is_best_effort() {
-            (0, 0)
-        } else {
-            (self.cluster.voters, rules.seats() + usize::from(rules.surge))
-        };
         if let Some(id) = self.cluster.quarantined {
             return Some(BootstrapRefusal::OtherSettings { id });
         }
-        (seen > allowed).then_some(BootstrapRefusal::TooManyVoters { seen, allowed })
+        let (seen, allowed) = self.too_many_voters()?;
+        Some(BootstrapRefusal::TooManyVoters { seen, allowed })
+    }
+
+    /// Returns the number of voters present and its maximum, if there are too many.
+    pub(super) fn too_many_voters(&self) -> Option<(usize, usize)> {
+        let rules = self.locks.raft().rules();
+        let (seen, allowed) = (self.cluster.voters, rules.max_voters());
+        (!rules.is_best_effort() && seen > allowed).then_some((seen, allowed))
+    }
+
+    /// Reports surplus voters once they have stayed for long. This needs no timer: a node announces itself regularly.
+    pub(super) fn update_surplus(&mut self, cx: &mut Context<'_>) {
+        let too_many = self.too_many_voters();
+        if self.surplus.update(cx.now, too_many.is_some())
+            && let Some((seen, allowed)) = too_many
+        {
+            cx.events.push_back(Event::SurplusVoters { seen, allowed });
+        }
     }
 
     /// Returns the candidate that this replica is bound to by its vote. The candidate repeats its requests, and each
@@ -90,7 +102,7 @@ impl Group {
         }
     }
 
-    fn fresh_peers(&self, now: Instant, config: &Config) -> Vec<ReplicaId> {
+    pub(super) fn fresh_peers(&self, now: Instant, config: &Config) -> Vec<ReplicaId> {
         let announcements = self.voter_announcements(now, config);
         announcements
             .filter(|(peer, announcement)| peer.open && announcement.fresh)
@@ -198,7 +210,8 @@ impl Group {
     fn bootstrap_wait(&self, candidacy: &Candidacy, config: &Config) -> Duration {
         let rules = self.locks.raft().rules();
         let others_present = self.cluster.voters > candidacy.voters.len() + 1;
-        if others_present && rules.surge == 0 && !rules.allow_observers {
+        let may_skip = rules.surge == 0 && !rules.allow_observers && !config.external_holders;
+        if others_present && may_skip {
             config.tuning.bootstrap_wait + config.tuning.heartbeat_timeout * 2
         } else {
             config.tuning.bootstrap_wait

@@ -101,8 +101,8 @@ mod tests {
         body.push(16);
         GroupId { creator, attempt: 1 }.put(&mut body);
         creator.put(&mut body);
-        // Age, token base, gate.
-        body.extend_from_slice(&[0; 4 + 8 + 1]);
+        // Age, token base, gate, time until it opens.
+        body.extend_from_slice(&[0; 4 + 8 + 1 + 4]);
         Announcement::read(creator.node, &body).unwrap()
     }
 

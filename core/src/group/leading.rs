@@ -1,6 +1,7 @@
 //! The timed duties of a leader: heartbeats, the check for a quorum, learners and seats.
 
 use super::Group;
+use super::runs::Handover;
 use crate::base::{Config, Duration, Instant, ReplicaId};
 use crate::outbox::Context;
 use crate::raft::{Leadership, Progress, Replica, Seats};
@@ -52,6 +53,7 @@ pub(super) struct LeaderTimes {
     leaving: BTreeMap<ReplicaId, u64>,
     /// Whether the leader has begun to answer lock calls.
     pub(super) serves: bool,
+    pub(super) handover: Handover,
 }
 
 impl LeaderTimes {
@@ -68,6 +70,7 @@ impl LeaderTimes {
             learners: BTreeMap::new(),
             leaving: BTreeMap::new(),
             serves: false,
+            handover: Handover::default(),
         }
     }
 
@@ -183,6 +186,7 @@ impl Group {
             // Another entry would delay the successor, which needs the whole log.
             if !self.is_handing_over() {
                 self.update_seats(cx);
+                self.end_handover_if_complete();
             }
         }
         self.drive(cx, |raft, _| raft.open(now));

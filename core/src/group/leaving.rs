@@ -68,7 +68,9 @@ impl Group {
         // Until then a leader stays in office: it grants the released locks to the next waiters faster than a
         // successor could.
         let holds = self.client.is_holder();
-        let leads = !holds && self.locks.raft().leadership().is_some();
+        // The records of planned runs would end with this process.
+        let has_records = self.client.has_pending_runs() && self.is_served(now, config);
+        let leads = !holds && !has_records && self.locks.raft().leadership().is_some();
         let rules = self.locks.raft().rules();
         let best_effort = rules.is_best_effort();
         // A group with one or two seats ends in any case.
@@ -83,7 +85,7 @@ impl Group {
         }
         let done = !holds && {
             let late = *leaving.deadline.get_or_insert(now + config.tuning.leave_wait) <= now;
-            late || !self.is_needed(now, config)
+            late || !(has_records || self.is_needed(now, config))
         };
         if done && self.is_handing_over() {
             self.drive(cx, |raft, _| raft.step_down());

@@ -76,12 +76,15 @@ impl Group {
         let Envelope { group, from, .. } = *envelope;
         let mut actions = Actions::default();
         match &envelope.message {
+            LockMessage::Call(LockCall::Run(call)) => self.on_run_call(cx, group, from, call, &mut actions),
             LockMessage::Call(call) => self.locks.handle_call(cx.now, group, from, call, &mut actions),
             LockMessage::Reply(reply) => {
                 if let Some(token) = reply.granted_token() {
                     self.locks.record_token(token);
                 }
                 self.client.handle_reply(cx.now, group, reply, &mut actions);
+                // A leaving node may have waited only for this reply.
+                self.wake_now |= self.leaving.is_some() && matches!(reply, LockReply::Recorded { .. });
             }
         }
         self.apply(cx, actions);
@@ -89,6 +92,7 @@ impl Group {
 
     /// Emits the events and sends the messages.
     pub(super) fn apply(&mut self, cx: &mut Context<'_>, actions: Actions) {
+        self.update_pristine(cx.config);
         self.emit(cx, actions.events);
         for envelope in actions.sends {
             self.send_raft_message(cx, envelope);
@@ -96,8 +100,11 @@ impl Group {
         if !actions.calls.is_empty()
             && let Some((group, leader)) = self.leader_for_calls(cx.now, cx.config)
         {
-            self.locks.record_call();
             for call in actions.calls {
+                // A call about planned runs leads to no lease.
+                if !matches!(call, LockCall::Run(_)) {
+                    self.locks.record_call();
+                }
                 self.send_lock_message(cx, group, leader, LockMessage::Call(call));
             }
         }
@@ -112,6 +119,13 @@ impl Group {
             // The round begins at the end of this pass, so that many renewals share it.
             leader_times.heartbeat_at = cx.now;
         }
+    }
+
+    /// **SAFETY (pristine)** Tells the replica whether a lease may be in use. With external holders that is always
+    /// possible: they may have their leases from an earlier process, of which this node knows nothing.
+    pub(super) fn update_pristine(&mut self, config: &Config) {
+        self.locks
+            .set_lease_in_use(config.external_holders || self.client.is_holder());
     }
 
     fn send_lock_message(
@@ -185,14 +199,18 @@ impl Group {
         Ok(())
     }
 
+    /// Returns whether this node has recently heard of a leader with a quorum that can take its calls.
+    pub(super) fn is_served(&self, now: Instant, config: &Config) -> bool {
+        match self.locks.raft().group() {
+            Some(_) => !self.is_leaderless(now, config),
+            None => self.sightings.live(now, config).next().is_some(),
+        }
+    }
+
     /// Returns the error for lock requests if this node knows too few voters.
     fn missing_quorum(&self, now: Instant, config: &Config) -> Option<LockError> {
         let rules = self.locks.raft().rules();
-        let is_served = match self.locks.raft().group() {
-            Some(_) => !self.is_leaderless(now, config),
-            None => self.sightings.live(now, config).next().is_some(),
-        };
-        if is_served || rules.is_best_effort() {
+        if self.is_served(now, config) || rules.is_best_effort() {
             return None;
         }
         // Members that belong to another group, or to none, can soon form a group with this node.
@@ -208,6 +226,7 @@ impl Group {
     pub(super) fn client_due(&mut self, cx: &mut Context<'_>) {
         let leader = self.leader_for_calls(cx.now, cx.config);
         self.client.set_leader(cx.now, leader);
+        self.update_handover(cx.now, leader.map(|(group, _)| group));
         if self.client.poll_timeout().is_some_and(|at| at <= cx.now) {
             let mut actions = Actions::default();
             if let Some(error) = self.missing_quorum(cx.now, cx.config) {
@@ -248,8 +267,8 @@ impl Group {
         }
     }
 
-    /// Ends all local leases, before the replica abandons its group.
-    pub(super) fn end_local_leases(&mut self, cx: &mut Context<'_>, reason: AbandonReason) {
+    /// Tells all holders to stop, before the replica abandons its group.
+    pub(super) fn stop_holders(&mut self, cx: &mut Context<'_>, reason: AbandonReason) {
         let reason = match reason {
             AbandonReason::Conflict => LostReason::Conflict,
             _ => LostReason::Abandoned,

@@ -82,14 +82,34 @@ impl Group {
         if superseded && self.is_leaderless(now, config) {
             return self.abandon(cx, AbandonReason::Superseded);
         }
-        if !self.is_orphan(now, config) || !self.is_replaceable(now, config) {
+        if self.is_orphan(now, config) && self.is_replaceable(now, config) {
+            self.replaceable_since.get_or_insert(now);
+        } else {
             self.replaceable_since = None;
-            return;
         }
-        let since = *self.replaceable_since.get_or_insert(now);
-        if now - since >= config.tuning.heartbeat_timeout * 2 {
+        let patience = config.tuning.heartbeat_timeout * 2;
+        let has_waited = self
+            .replaceable_since
+            .is_some_and(|since| now - since >= patience);
+        // A holder would have to stop early, and its lease would make the next group wait for the whole grace.
+        if !self.client.is_holder() && (has_waited || self.is_outnumbered(now, config)) {
             self.abandon(cx, AbandonReason::QuorumLost);
         }
+    }
+
+    /// Returns whether the group has no leader, and N + s - Q + 1 voters without a log are alive. At most N + s voters
+    /// are alive, so fewer than Q seats remain, and waiting for them is useless.
+    fn is_outnumbered(&self, now: Instant, config: &Config) -> bool {
+        // If too many voters are present, some of those without a log may have ended.
+        if !self.is_leaderless(now, config) || self.refusal().is_some() {
+            return false;
+        }
+        let raft = self.locks.raft();
+        // A replica that `Bootstrap` names can still join the group.
+        let has_seat = |replica: &ReplicaId| raft.seats().is_some_and(|seats| seats.contains(*replica));
+        let fresh = self.fresh_peers(now, config);
+        let outsiders = fresh.iter().filter(|replica| !has_seat(replica)).count();
+        outsiders > raft.rules().max_voters() - raft.rules().quorum()
     }
 
     /// Returns whether Q + s voters, including this one, are fresh or orphans, and could not elect a leader of this

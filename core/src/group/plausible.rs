@@ -11,7 +11,7 @@ mod tests;
 use super::Group;
 use super::announce::Announcement;
 use crate::base::{Config, GroupId, Instant};
-use crate::locks::{LockCall, LockMessage, MAX_CLOCK_BASE};
+use crate::locks::{LockCall, LockMessage, LockReply, MAX_CLOCK_BASE, RunCall, RunRecord};
 use crate::raft::{Envelope, Index, Message, Term};
 
 /// Size of a block of terms, or of attempts to bootstrap. A number may lie in the block of the known one, or in the
@@ -66,18 +66,33 @@ impl Group {
 
     /// Returns whether an honest peer can have sent this call or reply.
     pub(super) fn is_plausible_lock_message(&self, group: GroupId, message: &LockMessage) -> bool {
+        // A record can come from any earlier group.
+        let is_plausible_record =
+            |record: &RunRecord| self.is_plausible_token(record.token.max(record.removal), MAX_CLOCK_BASE);
         match message {
-            LockMessage::Reply(reply) => reply.granted_token().is_none_or(|token| {
-                let announced = self.sightings.get(group);
-                self.is_plausible_token(token, announced.map_or(0, |leader| leader.token_base))
-            }),
+            LockMessage::Reply(LockReply::RunRead { record, .. }) => record.iter().all(is_plausible_record),
+            LockMessage::Reply(reply) => reply
+                .granted_token()
+                .is_none_or(|token| self.is_plausible_token(token, self.token_base_bound(group))),
+            LockMessage::Call(LockCall::Run(RunCall::Record { batch, .. })) => batch
+                .records
+                .iter()
+                .all(|(_, record)| is_plausible_record(record)),
             // `floor` is the lowest request that has not ended, so it is at most this one.
             LockMessage::Call(
-                LockCall::Acquire { request, floor, .. }
-                | LockCall::AcquireRun { request, floor, .. }
-                | LockCall::Cancel { request, floor },
+                LockCall::Acquire { request, floor, .. } | LockCall::Cancel { request, floor },
             ) => floor <= request,
             LockMessage::Call(_) => true,
+        }
+    }
+
+    /// Returns an upper bound for the first token of a group, unless this node's floor is higher.
+    fn token_base_bound(&self, group: GroupId) -> u64 {
+        match self.sightings.get(group) {
+            Some(sighting) => sighting.token_base,
+            None if self.locks.raft().group() == Some(group) => 0,
+            // A late grant can arrive after the sighting of its leader has expired.
+            None => MAX_CLOCK_BASE,
         }
     }
 

@@ -1,10 +1,13 @@
 //! The status of consensus, for applications and for tests.
 
 use super::Group;
+use super::announce::Sighting;
+use super::surplus::Surplus;
 #[cfg(feature = "simulation")]
 use crate::base::Usage;
 use crate::base::{
-    Config, ConsensusProblem, ConsensusRole, ConsensusStatus, Instant, LockCounts, ReplicaId, Replication,
+    Config, ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, Instant, LockCounts, ReplicaId,
+    Replication,
 };
 use crate::raft::Role;
 use alloc::vec::Vec;
@@ -33,6 +36,9 @@ impl Group {
                 }),
         });
         let machine = replica.machine();
+        let surplus = self
+            .too_many_voters()
+            .filter(|_| self.surplus == Surplus::Lasting);
         ConsensusStatus {
             best_effort: replica.rules().is_best_effort(),
             replica_id: replica.id(),
@@ -44,16 +50,30 @@ impl Group {
             commit: replica.commit(),
             applied: replica.applied(),
             open: machine.is_some_and(|machine| machine.open),
-            grace_left: replica.opens_at().map(|at| at - now),
+            grace_left: self.grace_left(now, config),
             peers: peers.collect(),
             orphaned: self.is_orphan(now, config),
             locks: LockCounts {
                 own_unanswered: self.client.unanswered_requests(now),
                 ..self.lock_counts()
             },
-            problem: self.problem(now, config),
+            surplus_voters: surplus.map_or(0, |(seen, allowed)| seen - allowed),
+            problem: self
+                .problem(now, config)
+                .or(surplus.map(|(seen, allowed)| ConsensusProblem::SurplusVoters { seen, allowed })),
             seats,
         }
+    }
+
+    /// Returns the time until the group opens, if its leader waits for the leases of another group to end.
+    fn grace_left(&self, now: Instant, config: &Config) -> Option<Duration> {
+        let replica = self.locks.raft();
+        if replica.leadership().is_some() || replica.is_open() {
+            return replica.opens_at().map(|at| at - now);
+        }
+        let is_relevant = |sighting: &&Sighting| replica.group().is_none_or(|group| group == sighting.group);
+        let sighting = self.preferred(self.sightings.live(now, config).filter(is_relevant))?;
+        (sighting.gate != Some(true)).then(|| sighting.confirmed + sighting.opens_after - now)
     }
 
     fn lock_counts(&self) -> LockCounts {
@@ -86,7 +106,7 @@ impl Group {
         let (replica, rules) = (self.locks.raft(), self.locks.raft().rules());
         if replica.group().is_none() {
             if self.sightings.live(now, config).next().is_some() {
-                return None;
+                return self.grace_left(now, config).map(|_| ConsensusProblem::Grace);
             }
             let refusal = self.reported_refusal().or_else(|| self.refusal());
             if let Some(refusal) = refusal {

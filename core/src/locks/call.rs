@@ -3,6 +3,7 @@
 use super::codec::{list, metadata};
 use super::key::Key;
 use super::list::{LockCursor, LockFilter, LockPage};
+use super::runs::{RunBatch, RunRecord};
 use crate::base::{NodeId, WallTime};
 use crate::wire::kind::{LOCK_CALL, LOCK_REPLY};
 use crate::wire::wire;
@@ -104,33 +105,34 @@ pub enum LockCall {
         /// Name of the lock.
         key: Key,
     },
-    /// An acquire for the run that is planned for `due`. The leader refuses it if that is too far from now.
-    AcquireRun {
-        /// When the message was sent.
-        sent_at: u64,
-        /// Request number.
-        request: u64,
-        /// Every lower request number of the client has ended or is queued.
-        floor: u64,
-        /// Parameters of the request.
-        spec: LockSpec,
-        /// When the run is planned.
-        due: WallTime,
-    },
-    /// Releases a lock because the run that is planned for `due` has finished.
-    Finish {
-        /// Token of the lock.
-        token: u64,
-        /// Name of the lock.
-        key: Key,
-        /// When the run was planned.
-        due: WallTime,
-    },
+    /// Reads or writes the records of planned runs.
+    Run(RunCall),
     /// Releases all units of a lock but one. An exclusive holder becomes a reader.
     Downgrade {
         /// Token of the lock.
         token: u64,
     },
+}
+
+/// Call about the records of planned runs.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum RunCall {
+    /// Reads the record of the job whose lock the client holds.
+    Read {
+        /// Request number.
+        request: u64,
+        /// Token of the lock.
+        token: u64,
+    },
+    /// Merges records into those of the group.
+    Record {
+        /// Number of the batch.
+        number: u64,
+        /// The records.
+        batch: RunBatch,
+    },
+    /// Shows that the group has committed all records of the client.
+    HandedOver,
 }
 
 /// Reason why the leader refuses an acquire.
@@ -161,8 +163,6 @@ pub enum Denial {
     Ttl(u32),
     /// The group does not grant locks now.
     NotOpen,
-    /// The run is planned too far from now. The value is the leader's wall clock.
-    Due(WallTime),
 }
 
 /// Message from the leader to a client.
@@ -248,23 +248,21 @@ pub enum LockReply {
     },
     /// This node is not the leader.
     Elsewhere,
-    /// The lock is granted, and a run has finished under it before.
-    GrantedAfter {
+    /// Result of [`RunCall::Read`].
+    RunRead {
         /// Request number.
         request: u64,
-        /// Token of the lock.
-        token: u64,
-        /// `sent_at` of the call from which the lease counts.
-        sent_at: u64,
-        /// Length of the lease, in milliseconds.
-        lease: u32,
-        /// When the last finished run was planned.
-        finished: WallTime,
+        /// The record of the job, if the group has one.
+        record: Option<RunRecord>,
+        /// The highest `due` of all records that were dropped for lack of room.
+        forgotten: Option<WallTime>,
+        /// The median of the voters' wall clocks.
+        now: WallTime,
     },
-    /// The lock is released, and the run that was done under it is recorded.
-    Finished {
-        /// Token of the lock.
-        token: u64,
+    /// The group has committed the records of a [`RunCall::Record`].
+    Recorded {
+        /// Number of the batch.
+        number: u64,
     },
     /// The client holds at most one unit under this token.
     Downgraded {
@@ -277,7 +275,7 @@ impl LockReply {
     /// Returns the token, if this reply grants a lock.
     pub const fn granted_token(&self) -> Option<u64> {
         match *self {
-            Self::Granted { token, .. } | Self::GrantedAfter { token, .. } => Some(token),
+            Self::Granted { token, .. } => Some(token),
             _ => None,
         }
     }
@@ -306,9 +304,14 @@ wire! { enum LockCall {
     7 = Revoke { request, token, at_once },
     8 = List { request, filter, after },
     9 = Watch { request, key },
-    10 = AcquireRun { sent_at, request, floor, spec, due },
-    11 = Finish { token, key, due },
+    10 = Run(call),
     12 = Downgrade { token },
+} }
+
+wire! { enum RunCall {
+    1 = Read { request, token },
+    2 = Record { number, batch },
+    3 = HandedOver,
 } }
 
 wire! { enum LockReply {
@@ -325,8 +328,8 @@ wire! { enum LockReply {
     11 = Page { request, page },
     12 = Watched { request, version },
     13 = Stop { tokens: list },
-    14 = GrantedAfter { request, token, sent_at, lease, finished },
-    15 = Finished { token },
+    14 = RunRead { request, record, forgotten, now },
+    15 = Recorded { number },
     16 = Downgraded { token },
 } }
 
@@ -339,5 +342,4 @@ wire! { enum Denial {
     6 = Invalid,
     7 = NotOpen,
     8 = Ttl(max_ttl),
-    9 = Due(now),
 } }

@@ -2,8 +2,9 @@
 
 use super::call::{Denial, LockSpec};
 use super::key::Key;
+use super::runs::RunBatch;
 use super::table::Table;
-use crate::base::{NodeId, ReplicaId, WallTime};
+use crate::base::{NodeId, ReplicaId};
 use crate::raft::{Command, Message};
 use crate::wire::{Wire as _, wire};
 use alloc::sync::Arc;
@@ -88,16 +89,17 @@ pub enum Change {
         /// Owner of the requests.
         node: NodeId,
     },
-    /// Releases a lock, and records that a run has finished under it.
-    Finish {
-        /// Replica that holds the lock.
+    /// Merges records of planned runs into the table.
+    Record {
+        /// Replica that sent the records.
         owner: ReplicaId,
-        /// Token of the lock.
-        token: u64,
-        /// When the run was planned.
-        due: WallTime,
-        /// Runs that were planned earlier are forgotten. From the leader's wall clock, because the table has no clock.
-        horizon: WallTime,
+        /// Number of the batch.
+        number: u64,
+        /// Maximum size of all records, in bytes. It is the leader's setting, so that all replicas drop the same
+        /// records.
+        room: u32,
+        /// The records.
+        batch: RunBatch,
     },
     /// Frees all units of a holder but one. Its token and its lease stay.
     Downgrade {
@@ -106,6 +108,8 @@ pub enum Change {
         /// Token of the lock.
         token: u64,
     },
+    /// Records that each member has handed over its records of planned runs, or has failed.
+    HandedOver,
 }
 
 wire! { enum Change {
@@ -119,8 +123,9 @@ wire! { enum Change {
     8 = DropWaiter { owner, request },
     9 = DropOwner { node },
     10 = ForgetOwner { node },
-    11 = Finish { owner, token, due, horizon },
+    11 = Record { owner, number, room, batch },
     12 = Downgrade { owner, token },
+    13 = HandedOver,
 } }
 
 impl Change {
@@ -224,6 +229,13 @@ pub enum Effect {
         /// Name of the lock, if the request was waiting.
         key: Option<Key>,
     },
+    /// Records of planned runs were merged into the table.
+    Recorded {
+        /// Replica that sent the records.
+        owner: ReplicaId,
+        /// Number of the batch.
+        number: u64,
+    },
     /// A lock was revoked. Its holder may not have stopped yet.
     Revoked {
         /// Replica that held the lock.
@@ -242,7 +254,9 @@ impl Effect {
             Self::Revoked { token, .. } | Self::Downgraded { token, .. } => {
                 table.holder(*token).map(|(key, _)| key)
             }
-            Self::Denied { .. } | Self::NotGranted { .. } | Self::Raised { .. } => None,
+            Self::Denied { .. } | Self::NotGranted { .. } | Self::Raised { .. } | Self::Recorded { .. } => {
+                None
+            }
         }
     }
 }

@@ -5,8 +5,10 @@
 mod acquires;
 mod leases;
 mod queries;
+mod records;
 mod releases;
 mod replies;
+mod runs;
 mod stopping;
 #[cfg(test)]
 mod tests;
@@ -15,10 +17,11 @@ use super::Actions;
 use super::call::{LockCall, LockReply, LockSpec};
 use super::key::Key;
 use super::outcome::{LockError, LockEvent, LockId, LostReason};
-use crate::base::{Duration, GroupId, Instant, ReplicaId, Rtt, WallTime};
+use crate::base::{Duration, GroupId, Instant, ReplicaId, Rtt};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use queries::PendingQueries;
+use records::Records;
 use releases::PendingReleases;
 
 /// First and maximum interval between retransmissions of a call. The first is shorter if the leader is known to be fast.
@@ -45,8 +48,6 @@ pub struct Deadline {
 struct PendingAcquire {
     id: LockId,
     spec: LockSpec,
-    /// When the run is planned that the lock guards, if there is one.
-    run_due: Option<WallTime>,
     /// When the request got its current number. Replies with an earlier `sent_at` are invalid.
     numbered_at: Instant,
     /// `None` if it has no time limit.
@@ -64,8 +65,6 @@ struct PendingAcquire {
 struct Held {
     id: LockId,
     key: Key,
-    /// When the run is planned that the lock guards, if there is one.
-    run_due: Option<WallTime>,
     group: GroupId,
     /// When the request got its number. Replies with an earlier `sent_at` are invalid.
     numbered_at: Instant,
@@ -81,6 +80,8 @@ struct Held {
     raising: bool,
     /// Whether another group granted the lock, and the current group has not renewed it yet.
     moved: bool,
+    /// Whether the replica that was granted the lock has ended. No leader takes calls about the lock then.
+    abandoned: bool,
     /// Why the lease is no longer renewed; `None` if it is renewed.
     end_reason: Option<LostReason>,
 }
@@ -105,6 +106,9 @@ pub struct Client {
     releases: PendingReleases,
     cancels: PendingReleases,
     queries: PendingQueries,
+    records: Records,
+    /// Held locks whose runs have finished. Each is released when the group has committed its record.
+    finishing: BTreeSet<LockId>,
     /// Highest revoked token of a group, and when the latest revocation arrived. The grant of a revoked lock may
     /// arrive later.
     highest_revoked: Option<(GroupId, u64, Instant)>,
@@ -139,14 +143,10 @@ impl Client {
     /// **SAFETY (local lease ends first)** The local lease ends before the first release is sent.
     pub fn release(&mut self, now: Instant, id: LockId, out: &mut Actions) -> Result<(), LockError> {
         if let Some(token) = self.token_of(id) {
-            let held = self.end_local_lease(token);
-            let (until, end_reason) = held
-                .as_ref()
-                .map_or((now, None), |held| (held.until, held.end_reason));
-            self.release_token(now, token, held.map(|held| held.key));
+            let held = self.give_back(now, token).ok_or(LockError::UnknownId)?;
             // After a pause, the lease may have ended unnoticed. Then the lock was lost before it was released.
-            let reason = end_reason.unwrap_or(LostReason::Expired);
-            out.events.push(match until <= now {
+            let reason = held.end_reason.unwrap_or(LostReason::Expired);
+            out.events.push(match held.until <= now {
                 true => LockEvent::Lost { id, token, reason },
                 false => LockEvent::Released { id },
             });
@@ -162,32 +162,17 @@ impl Client {
         Ok(())
     }
 
-    /// Releases a lock under which a run has finished. [`LockEvent::RunFinished`] follows.
-    pub fn finish_run(&mut self, now: Instant, id: LockId, out: &mut Actions) -> Result<(), LockError> {
-        let token = self.token_of(id).ok_or(LockError::UnknownId)?;
-        let held = self.held.get(&token).ok_or(LockError::UnknownId)?;
-        let (run_due, is_held) = (held.run_due.ok_or(LockError::UnknownId)?, now < held.until);
-        self.release(now, id, out)?;
-        if !is_held || !self.releases.set_run(token, (id, run_due)) {
-            // The lock was lost, or there are too many pending releases.
-            let recorded = false;
-            out.events.push(LockEvent::RunFinished { id, recorded });
-        }
-        Ok(())
-    }
-
-    /// **SAFETY (abandon)** Ends all local leases before the replica ends. The next replica repeats the open
+    /// **SAFETY (abandon)** Tells all holders to stop, because the replica ends. Each local lease stays until it is
+    /// released or expires, because its holder may rely on the end that it was told. The next replica repeats the open
     /// requests.
     pub fn abandon_group(&mut self, now: Instant, reason: LostReason, out: &mut Actions) {
+        self.expire_leases(now, out);
         for token in self.held_tokens() {
-            if let Some(held) = self.end_local_lease(token) {
-                let id = held.id;
-                out.events.push(LockEvent::Lost { id, token, reason });
-            }
-        }
-        for (id, _) in self.releases.runs() {
-            let recorded = false;
-            out.events.push(LockEvent::RunFinished { id, recorded });
+            self.stop_holder(token, reason, out);
+            self.change(token, |held| {
+                held.abandoned = true;
+                held.renew_at = Instant::FAR_FUTURE;
+            });
         }
         self.releases.clear();
         self.cancels.clear();
@@ -195,7 +180,7 @@ impl Client {
         self.renumber(now, &requests);
     }
 
-    /// Ends all locks and requests of an observer that may no longer use locks.
+    /// Stops all holders and ends all requests of an observer that may no longer use locks.
     ///
     /// The cluster was restarted with `allow_observers` off. It has no locks of this node, so nothing is released.
     pub fn deny_access(&mut self, now: Instant, out: &mut Actions) {
@@ -222,6 +207,7 @@ impl Client {
         self.releases.restart(now);
         self.cancels.restart(now);
         self.queries.resend(now);
+        self.records.resend(now);
         let overdue: Vec<u64> = self
             .held
             .iter()
@@ -282,6 +268,7 @@ impl Client {
         self.send_releases(now, out);
         self.send_acquires(now, out);
         self.queries.send_due(now, out);
+        self.records.send_due(now, out);
         if !out.calls.is_empty() {
             self.unanswered_since = self.unanswered_since.or(Some(now));
         }
@@ -302,7 +289,8 @@ impl Client {
             .chain(self.queries.next_timeout());
         let times = times
             .chain(self.releases.next_timeout())
-            .chain(self.cancels.next_timeout());
+            .chain(self.cancels.next_timeout())
+            .chain(self.records.next_timeout());
         times.min()
     }
 }

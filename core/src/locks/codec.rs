@@ -8,6 +8,7 @@ mod tests;
 
 use super::key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
 use super::list::{LockCursor, LockFilter, LockPage, LockRow};
+use super::runs::{RunBatch, RunRecord};
 use crate::wire::{Output, Reader, Wire, put_flags, read_flags, wire};
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -19,6 +20,8 @@ const LOCK_SPEC_LEN: usize = 1 + 2 + 4 + 4 + 1 + 1 + 4;
 pub(crate) const MAX_CHANGE_BYTES: usize =
     1 + REPLICA_ID_LEN + 8 + 8 + LOCK_SPEC_LEN + MAX_KEY_BYTES + MAX_METADATA_BYTES;
 const _: () = assert!(MAX_CHANGE_BYTES <= crate::raft::codec::MAX_DATA_BYTES);
+/// Maximum size of a [`RunBatch`]. A change has room for it beside its kind, owner, number and `room`.
+pub(super) const MAX_BATCH_BYTES: usize = MAX_CHANGE_BYTES - (1 + REPLICA_ID_LEN + 8 + 4);
 /// Maximum number of tokens or requests in one frame. A token with its lease takes 12 bytes.
 pub(crate) const MAX_LIST: usize = 80;
 /// Size of a [`LockRow`] without key and metadata: both lengths, capacity, waiting, owner, token, units, ttl, time
@@ -71,6 +74,24 @@ pub(super) mod list {
     pub(crate) fn read<T: Wire>(reader: &mut Reader<'_>) -> Option<Vec<T>> {
         let count = reader.u8().filter(|&count| usize::from(count) <= MAX_LIST)?;
         (0..count).map(|_| T::read(reader)).collect()
+    }
+}
+
+wire! { struct RunRecord { due, token, removal } }
+
+/// At most [`MAX_BATCH_BYTES`], so that the batch fits into a log entry.
+impl Wire for RunBatch {
+    fn put(&self, out: &mut impl Output) {
+        self.forgotten.put(out);
+        list::put(&self.records, out);
+    }
+
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let batch = Self {
+            forgotten: Wire::read(reader)?,
+            records: list::read(reader)?,
+        };
+        (batch.wire_len() <= MAX_BATCH_BYTES).then_some(batch)
     }
 }
 

@@ -14,9 +14,8 @@ use super::call::{LockReply, LockSpec};
 use super::change::Change;
 use super::key::Key;
 use super::list::{LockCursor, LockFilter, page};
-use super::runs::Run;
 use super::table::{Holder, Table};
-use crate::base::{Config, Duration, Instant, ReplicaId, Settings, WallTime};
+use crate::base::{Config, Duration, Instant, ReplicaId, Settings};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -84,6 +83,11 @@ impl LockLimits {
         }
     }
 
+    /// Returns the maximum size of the records of planned runs, in bytes. Locks always have the rest of the table.
+    pub(crate) const fn room_for_runs(self) -> u32 {
+        self.max_bytes / 4
+    }
+
     /// **SAFETY (leader's clock)** Returns the latest end of a lease at its holder, if the call was received at `at`.
     /// This clock may be fast, so the maximum drift is added.
     fn deadline(self, at: Instant, lease: u32) -> Instant {
@@ -107,8 +111,6 @@ impl LockLimits {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LeaseContext<'a> {
     pub(crate) now: Instant,
-    /// The wall clock at `now`. Only the planned times of runs are compared with it.
-    pub(crate) wall: WallTime,
     pub(crate) limits: LockLimits,
     pub(crate) table: &'a Table,
 }
@@ -116,36 +118,6 @@ pub(crate) struct LeaseContext<'a> {
 impl<'a> LeaseContext<'a> {
     fn holder(&self, token: u64) -> Option<&'a Holder> {
         self.table.holder(token).map(|(_, holder)| holder)
-    }
-
-    /// Returns the reply that grants a lock. It contains the last finished run, so that its client need not ask.
-    fn grant(&self, request: u64, token: u64, sent_at: u64, lease: u32) -> LockReply {
-        let key = self.table.tokens.get(&token);
-        match key.and_then(|key| self.table.last_run(key)) {
-            Some(Run { due: finished, .. }) => LockReply::GrantedAfter {
-                request,
-                token,
-                sent_at,
-                lease,
-                finished,
-            },
-            None => LockReply::Granted {
-                request,
-                token,
-                sent_at,
-                lease,
-            },
-        }
-    }
-
-    /// Returns the reply for a lock that is released. It says whether a run was recorded with the release.
-    fn release(&self, key: &Key, token: u64) -> LockReply {
-        match self.table.last_run(key) {
-            Some(run) if run.token == token => LockReply::Finished { token },
-            _ => LockReply::Released {
-                tokens: [token].into(),
-            },
-        }
     }
 }
 
@@ -464,9 +436,13 @@ impl Leases {
             return;
         };
         for (token, lease) in leases {
-            actions
-                .replies
-                .push((to, cx.grant(request, token, sent_at, lease)));
+            let granted = LockReply::Granted {
+                request,
+                token,
+                sent_at,
+                lease,
+            };
+            actions.replies.push((to, granted));
         }
     }
 

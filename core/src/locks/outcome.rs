@@ -3,6 +3,7 @@
 use super::client::MAX_OPEN_REQUESTS;
 use super::key::Key;
 use super::list::LockPage;
+use super::runs::RunState;
 use crate::base::{Duration, Instant, NodeId, WallTime};
 use core::fmt;
 
@@ -94,20 +95,52 @@ pub enum LockError {
     /// lists and revocations together.
     #[error("too many open lock requests (limit {MAX_OPEN_REQUESTS})")]
     TooManyRequests,
-    /// The run is planned too far from now.
-    #[error(
-        "the run is planned for {}; it must be at most a day before and an hour after the leader's wall clock ({})",
-        Unix(*due), Unix(*now)
-    )]
-    Due {
-        /// When the run is planned.
-        due: WallTime,
-        /// The leader's wall clock.
-        now: WallTime,
-    },
     /// This run, or a later one with the same key, has finished.
     #[error("this run, or a later one, has finished")]
     RunFinished,
+    /// The run is planned for more than 5 s after the time of the cluster.
+    #[error(
+        "the run is planned for {due}, and it is {now} by the voters' clocks; a run begins at most 5 s early: wait, or correct the clock that is wrong"
+    )]
+    RunTooEarly {
+        /// When the run is planned.
+        due: WallTime,
+        /// The time of the cluster: the median of the voters' wall clocks.
+        now: WallTime,
+    },
+    /// The run would begin later than the caller allows.
+    #[error(
+        "the run is planned for {due}, and it is {now} by the voters' clocks; it may begin at most {max_delay:?} late"
+    )]
+    RunTooLate {
+        /// When the run is planned.
+        due: WallTime,
+        /// The time of the cluster: the median of the voters' wall clocks.
+        now: WallTime,
+        /// The limit of the caller.
+        max_delay: Duration,
+    },
+    /// The record of the job names a run in the future. So the clocks of most voters are wrong, or were wrong when that
+    /// run began. No run of the job begins until then, unless the record is removed.
+    #[error(
+        "a run of this job that is planned for {finished} is recorded as finished, but it is only {now} by the voters' clocks: correct the clocks, or remove the record with remove_run"
+    )]
+    RunInFuture {
+        /// When the recorded run was planned.
+        finished: WallTime,
+        /// The time of the cluster: the median of the voters' wall clocks.
+        now: WallTime,
+    },
+    /// The run may have finished, but records of its age were dropped for lack of room.
+    #[error(
+        "the run is planned for {due}, and may have finished: records of runs up to {forgotten} were dropped for lack of room. Use one key for each job, or raise max_lock_bytes"
+    )]
+    RunForgotten {
+        /// When the run is planned.
+        due: WallTime,
+        /// When the newest of the dropped runs was planned.
+        forgotten: WallTime,
+    },
     /// The group does not grant locks yet, because leases of an earlier group may still be valid.
     #[error("the group does not grant locks yet: leases of an earlier group may still be valid")]
     NotOpen,
@@ -170,17 +203,9 @@ impl LockError {
             Self::TableFull => Duration::from_secs(5),
             Self::TooManyRequests => Duration::from_millis(50),
             Self::Timeout => Duration::ZERO,
+            Self::RunTooEarly { due, now } => due.saturating_since(now),
             _ => return None,
         })
-    }
-}
-
-/// Shows a wall time as a Unix timestamp.
-struct Unix(WallTime);
-
-impl fmt::Display for Unix {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} s after 1970", self.0.as_unix_micros() / 1_000_000)
     }
 }
 
@@ -201,8 +226,8 @@ pub enum LostReason {
     Expired,
     /// The lock was revoked, see [`Node::revoke_lock`](crate::Node::revoke_lock).
     Revoked,
-    /// The node abandoned its group, which had no quorum. Or the node is an observer, and the cluster was restarted
-    /// with `allow_observers` off.
+    /// The node abandoned its group, which another group has replaced. Or the node is an observer, and the cluster was
+    /// restarted with `allow_observers` off.
     Abandoned,
     /// Two groups met, and the group that had granted the lock yielded. Without `cluster_size`: the group that took
     /// over does not have the lock, or has granted it to another holder.
@@ -263,10 +288,10 @@ pub enum LockEvent {
         /// End of the lease, unless it is renewed.
         until: Instant,
     },
-    /// The holder has to stop and to release the lock, because the lock was revoked or this node is leaving.
+    /// The holder has to stop and to release the lock, because the lock was revoked, its group was
+    /// abandoned, or this node is leaving.
     ///
-    /// The lease is not renewed. The next holder gets the lock when it is released, at the latest when the lease
-    /// ends.
+    /// The lease is not renewed. The next holder gets the lock when it is released, or else after `until`.
     Stop {
         /// Id of the lock.
         id: LockId,
@@ -289,13 +314,12 @@ pub enum LockEvent {
         /// Id of the lock.
         id: LockId,
     },
-    /// Result of [`Node::finish_run`](crate::Node::finish_run), after [`Released`](Self::Released).
-    RunFinished {
-        /// Id of the lock under which the run was done.
+    /// Result of [`Node::read_run`](crate::Node::read_run).
+    RunRead {
+        /// Id of the request, not of its lock.
         id: LockId,
-        /// Whether the group has recorded the run, so that it is not done again. `false` if the lease had ended
-        /// before, the group was abandoned, or the table has no room.
-        recorded: bool,
+        /// The record of the job, and the time of the cluster.
+        state: RunState,
     },
     /// Result of [`Node::list_locks`](crate::Node::list_locks).
     Listed {

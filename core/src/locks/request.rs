@@ -32,26 +32,12 @@ pub struct LockRequest {
     pub wait: Option<Duration>,
     /// See [`metadata`](Self::metadata()).
     pub metadata: Vec<(String, String)>,
-    /// See [`once`](Self::once()). `None` for a lock that guards no planned run.
-    pub due: Option<WallTime>,
 }
 
 impl LockRequest {
     /// Requests an exclusive lock: all of its `u32::MAX` units. The key has 1 to 255 bytes.
     pub fn new(key: impl Into<String>) -> Self {
         Self::units(key, u32::MAX, u32::MAX)
-    }
-
-    /// Requests an exclusive lock for the run of a job that is planned for `due`. The request fails with
-    /// [`LockError::RunFinished`] if this run or a later one has finished: [`Node::finish_run`](crate::Node::finish_run)
-    /// has released the lock.
-    ///
-    /// The leader accepts a `due` from one day before to one hour after its wall clock.
-    pub fn once(key: impl Into<String>, due: WallTime) -> Self {
-        Self {
-            due: Some(due),
-            ..Self::new(key)
-        }
     }
 
     /// Requests a lock that is shared with other readers: one of its `u32::MAX` units.
@@ -69,7 +55,6 @@ impl LockRequest {
             ttl: None,
             wait: None,
             metadata: Vec::new(),
-            due: None,
         }
     }
 
@@ -149,6 +134,17 @@ impl LockRequest {
             Some(deadline).filter(|deadline| deadline.queue < Instant::FAR_FUTURE),
         ))
     }
+}
+
+/// A run that has finished under a lock, see [`Node::finish_run`](crate::Node::finish_run).
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct FinishedRun {
+    /// Name of the lock, which is the name of the job.
+    pub key: Key,
+    /// Token of the lock.
+    pub token: u64,
+    /// When the run was planned. `None` removes the record of the job.
+    pub due: Option<WallTime>,
 }
 
 /// Encodes the metadata: the number of pairs, then each name with its length in one byte, and each value with its

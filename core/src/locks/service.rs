@@ -1,5 +1,6 @@
 //! The lock service of one node: a Raft replica, the table that it replicates, and the leases while it leads.
 
+mod runs;
 #[cfg(test)]
 mod tests;
 
@@ -28,7 +29,7 @@ pub struct Service {
     /// **SAFETY (own term)** The leases and their term. They exist only while this replica leads and has applied an
     /// entry of its own term. No call is answered without them.
     leases: Option<(Term, Box<Leases>)>,
-    /// The wall clock time at an instant. A leader compares the planned times of runs with it.
+    /// The last reading of the wall clock, and its instant.
     clock: (Instant, WallTime),
 }
 
@@ -73,6 +74,11 @@ impl Service {
     /// Returns the wall clock at `now`.
     pub(crate) fn wall(&self, now: Instant) -> WallTime {
         self.clock.1.after(now - self.clock.0)
+    }
+
+    /// Sets the wall clock at `now`.
+    pub(crate) const fn set_wall(&mut self, now: Instant, wall: WallTime) {
+        self.clock = (now, wall);
     }
 
     /// Lets the replica take a step, such as a campaign or a heartbeat, and applies the consequences.
@@ -131,9 +137,14 @@ impl Service {
         });
     }
 
-    /// **SAFETY (skip)** Records that this node's client sends a call. It may hold a lock from now on.
+    /// **SAFETY (pristine)** Records that this node's client sends a call. It may be granted a lock from now on.
     pub const fn record_call(&mut self) {
-        self.raft.clear_pristine();
+        self.raft.set_used();
+    }
+
+    /// **SAFETY (pristine)** Sets whether a lease that this process has reported may still be in use.
+    pub const fn set_lease_in_use(&mut self, is_in_use: bool) {
+        self.raft.set_promised(is_in_use);
     }
 
     /// Records a token of any group. Later groups with this node begin above it.
@@ -172,6 +183,8 @@ impl Service {
         let floor = self.next_floor(self.wall(now))?;
         let save = |token_base, buf: &mut Vec<u8>| {
             self.table.last_token = token_base;
+            // Other nodes may have records that this replica has not received.
+            self.table.is_handed_over = false;
             self.table.put(buf);
         };
         let group = self.raft.create_successor(now, floor, save, &mut actions.sends)?;
@@ -241,7 +254,7 @@ impl Service {
     }
 
     fn apply_committed(&mut self, now: Instant, actions: &mut Actions) {
-        let (term, wall, limits) = (self.raft.term(), self.wall(now), self.limits);
+        let (term, limits) = (self.raft.term(), self.limits);
         while let Some(entry) = self.raft.poll_committed() {
             // `is_readable` keeps unknown changes out of the log.
             let change = entry.data.and_then(Change::from_entry);
@@ -250,7 +263,6 @@ impl Service {
             if entry.own_term {
                 let cx = LeaseContext {
                     now,
-                    wall,
                     limits,
                     table: &self.table,
                 };
@@ -277,7 +289,6 @@ impl Service {
     ) {
         let cx = LeaseContext {
             now,
-            wall: self.wall(now),
             limits: self.limits,
             table: &self.table,
         };

@@ -10,7 +10,7 @@ use super::call::{Denial, LockSpec};
 use super::change::{Change, Effect};
 use super::holders::Holders;
 use super::key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
-use super::runs::{Run, Runs};
+use super::runs::Runs;
 use crate::base::{NodeId, ReplicaId};
 use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, VecDeque};
@@ -193,6 +193,8 @@ pub struct Table {
     pub(super) owners: BTreeMap<ReplicaId, Owner>,
     pub(super) records: VecDeque<Record>,
     pub(super) runs: Runs,
+    /// Whether the members have handed over their records of planned runs to this group. No run begins before that.
+    pub(super) is_handed_over: bool,
     /// The last token that was granted, or the token base of the group before the first grant.
     pub(super) last_token: u64,
     /// Number of requests that have ever waited.
@@ -237,19 +239,16 @@ impl Table {
                 let owns = |holder: &Holder| holder.owner == owner;
                 effects.extend(self.free(token, owns));
             }
-            &Change::Finish {
+            &Change::Record {
                 owner,
-                token,
-                due,
-                horizon,
+                number,
+                room,
+                ref batch,
             } => {
-                let freed = self.free(token, |holder| holder.owner == owner);
-                if let Some(Effect::Freed { key, .. }) = &freed {
-                    self.runs.forget(horizon, |key| self.locks.contains_key(key));
-                    self.runs.record(key.clone(), Run { due, token });
-                }
-                effects.extend(freed);
+                self.runs.merge(batch, room as usize);
+                effects.push(Effect::Recorded { owner, number });
             }
+            Change::HandedOver => self.is_handed_over = true,
             &Change::Raise { owner, token, ttl } => {
                 if self
                     .holder(token)

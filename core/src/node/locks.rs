@@ -3,7 +3,9 @@
 use super::{Node, context};
 use crate::base::{Duration, Instant};
 use crate::event::Event;
-use crate::locks::{Actions, Client, Key, LockCursor, LockError, LockEvent, LockFilter, LockId, LockRequest};
+use crate::locks::{
+    Actions, Client, FinishedRun, Key, LockCursor, LockError, LockEvent, LockFilter, LockId, LockRequest,
+};
 use crate::outbox::Context;
 
 impl Node {
@@ -20,9 +22,8 @@ impl Node {
     /// - [`LockError::Observer`]: this node is an observer, and `allow_observers` is off.
     pub fn lock(&mut self, now: Instant, request: LockRequest) -> Result<LockId, LockError> {
         self.group.check_access(&self.config)?;
-        let run_due = request.due;
         let (spec, deadline) = request.check(now, &self.config, self.group.locks().limits().max_ttl)?;
-        self.with_client(now, |client, _| client.acquire_run(now, spec, deadline, run_due))
+        self.with_client(now, |client, _| client.acquire(now, spec, deadline))
     }
 
     /// Releases a lock, or cancels an open request.
@@ -41,14 +42,35 @@ impl Node {
         self.with_client(now, |client, actions| client.release(now, id, actions))
     }
 
-    /// Releases a lock of a [`LockRequest::once`], because its run has finished. The release
-    /// and the record of the run are one change of the group. [`LockEvent::RunFinished`]
-    /// follows when the leader has answered.
+    /// Reads what the cluster knows about the planned job whose exclusive lock this node holds.
+    ///
+    /// A planned run has four steps: [`lock`](Self::lock), this call, the work if
+    /// [`RunState::check`](crate::RunState::check) allows it, and [`finish_run`](Self::finish_run).
+    ///
+    /// [`LockEvent::RunRead`] follows with the returned id. [`LockEvent::Failed`] follows instead if there is no answer
+    /// within `message_timeout`, or if the lock has ended. A new group answers only when each member has handed over
+    /// its records or has failed.
     ///
     /// # Errors
-    /// [`LockError::UnknownId`] if this node does not hold the lock, or the lock guards no run. Nothing happens then.
-    pub fn finish_run(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
-        self.with_client(now, |client, actions| client.finish_run(now, id, actions))
+    /// Nothing is requested then. [`LockError::UnknownId`] if this node does not hold the lock, and the errors of
+    /// [`Node::revoke_lock`].
+    pub fn read_run(&mut self, now: Instant, id: LockId) -> Result<LockId, LockError> {
+        self.group.check_access(&self.config)?;
+        let deadline = now + self.config.message_timeout;
+        self.with_client(now, |client, _| client.read_run(now, id, deadline))
+    }
+
+    /// Records a run that has finished under the lock `id`, and then releases the lock.
+    ///
+    /// [`LockEvent::Released`] follows when the group has committed the record. [`LockEvent::Lost`] follows instead if
+    /// the lease ends before that, and another node may then repeat the run. In both cases this node keeps the record,
+    /// and sends it to each group until that group has committed it.
+    ///
+    /// # Errors
+    /// [`LockError::UnknownId`] if this node no longer holds the lock. It keeps and sends the record all the same, and
+    /// no event follows.
+    pub fn finish_run(&mut self, now: Instant, id: LockId, run: &FinishedRun) -> Result<(), LockError> {
+        self.with_client(now, |client, _| client.finish_run(now, id, run))
     }
 
     /// Changes the lease duration of a held lock, and returns its present expiry. `ttl` is 1 s to `max_ttl`. A shorter
@@ -132,7 +154,7 @@ impl Node {
 
     /// Revokes the lock that is held with this token. Its lease is not renewed, and its holder receives
     /// [`LockEvent::Stop`]. The next holder gets the lock when this one has released it, or
-    /// at the latest when the lease ends.
+    /// else after the end of the lease.
     ///
     /// With `at_once`, the next holder gets the lock without waiting for that. **Two holders may then use the lock at
     /// the same time**, and only a resource that checks tokens is safe.

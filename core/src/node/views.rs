@@ -3,7 +3,7 @@
 use super::{Node, State};
 #[cfg(feature = "simulation")]
 use crate::base::Usage;
-use crate::base::{Config, NodeId};
+use crate::base::{Config, ConsensusProblem, NodeId};
 use crate::base::{Instant, Member, MemberState, NotReady, Stats, Status};
 use core::fmt;
 use core::net::SocketAddr;
@@ -89,7 +89,10 @@ impl Node {
         if self.discovery.is_ready() && self.is_settled() {
             return None;
         }
-        let undecided = || self.group.status(now, &self.config).problem.map(NotReady::from);
+        let undecided = || {
+            let problem = self.group.status(now, &self.config).problem;
+            problem.filter(ConsensusProblem::blocks_locks).map(NotReady::from)
+        };
         // A node with a group has found the others before, so its seeds are not the problem.
         let has_group = self.group.locks().raft().group().is_some();
         if (self.has_quorum || has_group) && self.discovery.is_ready() {

@@ -100,8 +100,10 @@ pub struct Replica {
     replica_id: ReplicaId,
     /// Whether this replica may vote and have a seat. Observers may not.
     eligible: bool,
-    /// Whether the application of this replica has never used a group.
-    pristine: bool,
+    /// Whether the application has used a group as this replica.
+    used: bool,
+    /// Whether a promise of any group may still be in use. It stays when the replica abandons its group.
+    promised: bool,
     /// Lower bound for the token base of later groups. It stays when the replica abandons its group.
     floor: u64,
     candidacy: Candidacy,
@@ -118,7 +120,8 @@ impl Replica {
             rules,
             replica_id: ReplicaId::first(node),
             eligible,
-            pristine: true,
+            used: false,
+            promised: false,
             floor: 0,
             candidacy: Candidacy::new(),
             state: None,
@@ -191,13 +194,13 @@ impl Replica {
     }
 
     /// **SAFETY (abandon)** Leaves the group in the same way as a restart: drops the log and the votes, and begins a
-    /// new replica. Only the floor stays. The application must no longer rely on any promise of the group.
+    /// new replica. Only the floor stays, and the fact that a promise is [in use](Self::set_promised).
     ///
     /// Without a quorum the replica stays the same, because it has never voted.
     pub fn abandon(&mut self) {
         if !self.rules.is_best_effort() {
             self.replica_id.generation += 1;
-            self.pristine = true;
+            self.used = false;
             self.candidacy = Candidacy::new();
         }
         (self.state, self.incoming) = (None, None);
@@ -275,14 +278,21 @@ impl Replica {
         self.eligible
     }
 
-    /// Returns whether the application of this replica has never used a group.
+    /// **SAFETY (pristine)** Returns whether no promise of a group can be in use at this process: the application has
+    /// not used a group as this replica, and all promises to earlier replicas have ended. A group that begins with a
+    /// replica that is not pristine waits for the grace.
     pub const fn is_pristine(&self) -> bool {
-        self.pristine
+        !self.used && !self.promised
     }
 
-    /// Records that the application uses a group. A group that begins with this replica then waits for the grace.
-    pub const fn clear_pristine(&mut self) {
-        self.pristine = false;
+    /// Records that the application uses a group as this replica.
+    pub const fn set_used(&mut self) {
+        self.used = true;
+    }
+
+    /// Sets whether a promise of any group may still be in use.
+    pub const fn set_promised(&mut self, promised: bool) {
+        self.promised = promised;
     }
 
     /// Returns whether the gate is open at the end of the log.

@@ -56,6 +56,11 @@ impl Rules {
         }
     }
 
+    /// Returns N + s: the maximum number of voters that may be alive at the same time.
+    pub const fn max_voters(&self) -> usize {
+        self.seats() + self.surge as usize
+    }
+
     /// Returns the maximum number of entries that wait for a quorum.
     pub(crate) fn max_uncommitted(&self) -> u64 {
         self.log_limit.min(MAX_UNCOMMITTED) as u64

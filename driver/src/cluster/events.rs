@@ -13,8 +13,8 @@ use core::pin::Pin;
 use core::task::{Context, Poll, Waker};
 use futures_core::Stream;
 use quorate_core::{
-    AbandonReason, BootstrapRefusal, Duration, Event, GroupId, KeyId, LeaderLostReason, LeaveReason, LockKey,
-    LostReason, Member, NodeId, NotReady, QuarantineReason, RejectReason, ReplicaId,
+    AbandonReason, BootstrapRefusal, ConsensusProblem, Duration, Event, GroupId, KeyId, LeaderLostReason,
+    LeaveReason, LockKey, LostReason, Member, NodeId, NotReady, QuarantineReason, RejectReason, ReplicaId,
 };
 use std::sync::Mutex;
 
@@ -131,10 +131,18 @@ pub enum ClusterEvent {
         /// Why the node must not bootstrap a group.
         reason: BootstrapRefusal,
     },
+    /// For a minute, more voters have been alive than `cluster_size` and `surge` allow. A network failure can give one
+    /// lock to two holders then. Reported again only if the surplus ends and returns.
+    SurplusVoters {
+        /// Number of live voters.
+        seen: usize,
+        /// Maximum number of live voters.
+        allowed: usize,
+    },
     /// The wall clock of a peer differs from the clock of this node by more than an hour.
     ///
-    /// Only lock tokens depend on wall clocks. Tokens can decrease if all voters stop and the first one to restart
-    /// has the clock that is behind.
+    /// Only lock tokens and planned runs depend on wall clocks. Tokens can decrease if all voters stop and the first
+    /// one to restart has the clock that is behind.
     ClockSkewed {
         /// The peer.
         id: NodeId,
@@ -159,8 +167,8 @@ pub enum ClusterEvent {
         )]
         left: Duration,
     },
-    /// This node lost a lock that it did not release. If the lock was revoked or the node is leaving, the next holder
-    /// gets it when the guard is dropped, at the latest when the lease ends.
+    /// This node lost a lock that it did not release. Unless the lease has expired, the next holder gets the lock
+    /// only when the guard is dropped or the lease has ended.
     LockLost {
         /// The key of the lock.
         key: LockKey,
@@ -196,6 +204,7 @@ impl ClusterEvent {
             Event::GroupAbandoned { group, reason } => Self::GroupAbandoned { group, reason },
             Event::ConflictDetected { ours, theirs } => Self::ConflictDetected { ours, theirs },
             Event::BootstrapRefused { reason } => Self::BootstrapRefused { reason },
+            Event::SurplusVoters { seen, allowed } => Self::SurplusVoters { seen, allowed },
             Event::ClockSkewed { id, by } => Self::ClockSkewed { id, by },
             _ => return None,
         })
@@ -279,6 +288,9 @@ impl fmt::Display for ClusterEvent {
                 "the groups {ours} and {theirs} have met: run no more voters than cluster_size and surge allow"
             ),
             Self::BootstrapRefused { reason } => write!(f, "this node must not form a group: {reason}"),
+            &Self::SurplusVoters { seen, allowed } => {
+                ConsensusProblem::SurplusVoters { seen, allowed }.fmt(f)
+            }
             Self::ClockSkewed { id, by } => write!(
                 f,
                 "the wall clock of {id} differs by {} s: set both clocks",

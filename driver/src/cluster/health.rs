@@ -3,7 +3,7 @@
 use super::{Cluster, View};
 use crate::error::{Closed, ReadyError};
 use core::net::SocketAddr;
-use quorate_core::{ConsensusProblem, NodeId, NotReady, Role, Status};
+use quorate_core::{ConsensusProblem, Duration, NodeId, NotReady, Role, Status};
 
 /// The state of a node at one instant, from its own point of view. Returned by [`Cluster::health`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,8 +24,14 @@ pub struct Health {
     /// The address of the leader, if the leader is a member. If this node leads, its own address, which it knows from
     /// `advertise` or from other members.
     pub leader_addr: Option<SocketAddr>,
-    /// Why the group cannot decide anything now. `None` if no problem is known.
+    /// The most urgent problem of the group. `None` if no problem is known.
     pub problem: Option<ConsensusProblem>,
+    /// Time until the group grants locks, while it waits for the leases of an earlier group to end.
+    #[cfg_attr(
+        feature = "serde",
+        serde(serialize_with = "quorate_core::serialize::duration")
+    )]
+    pub grace_left: Option<Duration>,
     /// Whether locks are best effort because `cluster_size` is unset. Two holders can then have the same lock when
     /// members fail or are disconnected. See `docs/locks.md` in the repository.
     pub best_effort: bool,
@@ -50,7 +56,8 @@ impl Health {
     /// 3 s with the default timing. It takes longer if the node still receives messages, but its own messages are
     /// lost.
     pub const fn can_lock(&self) -> bool {
-        self.may_lock && self.problem.is_none() && !self.leaving
+        let is_blocked = matches!(&self.problem, Some(problem) if problem.blocks_locks());
+        self.may_lock && !is_blocked && !self.leaving
     }
 
     fn new(cluster: &Cluster, status: &Status, ready: bool) -> Self {
@@ -66,7 +73,8 @@ impl Health {
             has_quorum: status.has_quorum,
             leader: group.leader,
             leader_addr: group.leader.and_then(addr),
-            problem: problem_of(status),
+            problem: obstacle_of(status).or(group.problem),
+            grace_left: group.grace_left,
             best_effort: group.best_effort,
             may_lock: status.role == Role::Voter || status.settings.allow_observers,
             own_held: group.locks.own_held,
@@ -76,14 +84,14 @@ impl Health {
 }
 
 /// Returns why the group cannot decide anything now.
-pub(crate) fn problem_of(status: &Status) -> Option<ConsensusProblem> {
+pub(crate) fn obstacle_of(status: &Status) -> Option<ConsensusProblem> {
     // A node that receives the leader's messages, but whose own messages are lost, detects the problem at the members
     // first.
     let too_few = ConsensusProblem::NoQuorum {
         answering: status.voters_present,
         needed: status.quorum_size,
     };
-    let problem = status.consensus.problem;
+    let problem = status.consensus.problem.filter(ConsensusProblem::blocks_locks);
     problem.or((!status.has_quorum).then_some(too_few))
 }
 

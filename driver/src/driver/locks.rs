@@ -6,8 +6,8 @@ use crate::log;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use quorate_core::{
-    Duration, Histogram, Instant, LockCursor, LockError, LockEvent, LockFilter, LockId, LockKey, LockPage,
-    LockRequest, LostReason, NodeId, Stats,
+    Duration, FinishedRun, Histogram, Instant, LockCursor, LockError, LockEvent, LockFilter, LockId, LockKey,
+    LockPage, LockRequest, LostReason, NodeId, RunState, Stats,
 };
 use tracing::Span;
 
@@ -15,8 +15,9 @@ use tracing::Span;
 #[derive(Debug)]
 pub(crate) enum LockCommand {
     Acquire(LockRequest, Span, SlotWriter<Result<Hold, LockError>>),
-    /// Releases the lock and records its run. The answer is whether the run was recorded.
-    FinishRun(Hold, SlotWriter<bool>),
+    ReadRun(LockId, SlotWriter<Result<RunState, LockError>>),
+    /// Records a run and releases its lock. The answer is whether the run was recorded before the lease ended.
+    FinishRun(Hold, FinishedRun, SlotWriter<bool>),
     SetTtl(LockId, Duration, SlotWriter<Result<(), LockError>>),
     List(
         LockFilter,
@@ -52,7 +53,8 @@ enum Entry {
     Revoke(SlotWriter<Result<bool, LockError>>),
     Downgrade(SlotWriter<Result<(), LockError>>),
     Watch(SlotWriter<Result<(), LockError>>),
-    /// The lock is released, and the group has not yet answered whether its run is recorded.
+    ReadRun(SlotWriter<Result<RunState, LockError>>),
+    /// The holder has finished. The node releases the lock when the group has recorded the run.
     FinishRun(SlotWriter<bool>),
 }
 
@@ -89,7 +91,10 @@ impl Locks {
     pub(super) fn handle_command(&mut self, node: &mut Node, now: Instant, command: LockCommand) {
         match command {
             LockCommand::Acquire(request, span, slot) => self.acquire(node, now, request, span, slot),
-            LockCommand::FinishRun(hold, slot) => self.finish_run(node, now, &hold, slot),
+            LockCommand::ReadRun(id, slot) => {
+                self.query(node, now, slot, Entry::ReadRun, |node| node.read_run(now, id))
+            }
+            LockCommand::FinishRun(hold, run, slot) => self.finish_run(node, now, &hold, &run, slot),
             LockCommand::SetTtl(id, ttl, slot) => slot.finish(Some(self.set_ttl(node, now, id, ttl))),
             LockCommand::List(filter, cursor, slot) => self.query(node, now, slot, Entry::List, |node| {
                 node.list_locks(now, filter, cursor)
@@ -130,10 +135,17 @@ impl Locks {
         }
     }
 
-    /// Releases a lock whose run has finished. The local lease ends first.
-    fn finish_run(&mut self, node: &mut Node, now: Instant, hold: &Hold, slot: SlotWriter<bool>) {
+    /// Records a finished run. The holder's lease ends first, because the node releases the lock without asking again.
+    fn finish_run(
+        &mut self,
+        node: &mut Node,
+        now: Instant,
+        hold: &Hold,
+        run: &FinishedRun,
+        slot: SlotWriter<bool>,
+    ) {
         let id = hold.end();
-        let result = node.finish_run(now, id);
+        let result = node.finish_run(now, id, run);
         if let Some(entry) = self.remove(id) {
             self.end_lease(now, &entry, LostReason::Expired);
         }
@@ -204,7 +216,7 @@ impl Locks {
     /// Removes an entry. If it was a query, the node has room for another one, so waiting calls are woken.
     fn remove(&mut self, id: LockId) -> Option<Entry> {
         let entry = self.entries.remove(&id);
-        if let Some(Entry::List(_) | Entry::Revoke(_) | Entry::Downgrade(_)) = entry {
+        if let Some(Entry::List(_) | Entry::Revoke(_) | Entry::Downgrade(_) | Entry::ReadRun(_)) = entry {
             self.shared.query_ended.notify(usize::MAX);
         }
         entry
@@ -317,11 +329,11 @@ impl Locks {
                     self.emit_lost(&lease, reason, held);
                 }
             }
-            LockEvent::Lost { id, reason, .. } => {
-                if let Some(entry) = self.entries.remove(&id) {
-                    self.end_lease(now, &entry, reason);
-                }
-            }
+            LockEvent::Lost { id, reason, .. } => match self.entries.remove(&id) {
+                Some(Entry::FinishRun(slot)) => slot.finish(Some(false)),
+                Some(entry) => self.end_lease(now, &entry, reason),
+                None => {}
+            },
             LockEvent::Failed { id, error } => match self.remove(id) {
                 Some(Entry::Acquire { slot, since, span }) => {
                     log::lock_refused(self.node_id, &span, &error, now.saturating_since(since));
@@ -330,6 +342,7 @@ impl Locks {
                 Some(Entry::List(slot)) => slot.finish(Some(Err(error))),
                 Some(Entry::Revoke(slot)) => slot.finish(Some(Err(error))),
                 Some(Entry::Downgrade(slot)) => slot.finish(Some(Err(error))),
+                Some(Entry::ReadRun(slot)) => slot.finish(Some(Err(error))),
                 Some(Entry::Held { .. } | Entry::Watch(_) | Entry::FinishRun(_)) | None => {}
             },
             LockEvent::Listed { id, page } => {
@@ -352,12 +365,17 @@ impl Locks {
                     slot.finish(Some(Ok(())));
                 }
             }
-            LockEvent::RunFinished { id, recorded } => {
-                if let Some(Entry::FinishRun(slot)) = self.remove(id) {
-                    slot.finish(Some(recorded));
+            LockEvent::RunRead { id, state } => {
+                if let Some(Entry::ReadRun(slot)) = self.remove(id) {
+                    slot.finish(Some(Ok(state)));
                 }
             }
-            // Releases were requested by `cancel`, which has already removed their entries.
+            // All other releases were requested by `cancel`, which has already removed their entries.
+            LockEvent::Released { id } => {
+                if let Some(Entry::FinishRun(slot)) = self.remove(id) {
+                    slot.finish(Some(true));
+                }
+            }
             _ => {}
         }
     }

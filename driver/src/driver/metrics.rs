@@ -1,7 +1,7 @@
 //! Counters and present values, for monitoring.
 
 use super::Driver;
-use crate::cluster::problem_of;
+use crate::cluster::obstacle_of;
 use crate::io::Io;
 use quorate_core::{Instant, Stats};
 
@@ -13,7 +13,8 @@ impl<I: Io> Driver<I> {
         stats.members = (status.members_alive + status.members_suspect) as u64;
         stats.voters_present = status.voters_present as u64;
         stats.has_quorum = status.has_quorum.into();
-        stats.can_decide = problem_of(&status).is_none().into();
+        stats.can_decide = obstacle_of(&status).is_none().into();
+        stats.surplus_voters = status.consensus.surplus_voters as u64;
         stats.locks_held = status.consensus.locks.own_held as u64;
         stats.lock_requests_open = status.consensus.locks.own_waiting as u64;
         self.locks.add_times(&mut stats);

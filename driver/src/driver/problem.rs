@@ -1,7 +1,7 @@
 //! Logs why the group cannot decide, and that lock calls wait because of it.
 
 use super::Node;
-use crate::cluster::problem_of;
+use crate::cluster::obstacle_of;
 use crate::log;
 use quorate_core::{ConsensusProblem, Duration, Instant};
 
@@ -16,6 +16,8 @@ const REPEAT: Duration = Duration::from_secs(60);
 pub(super) struct ProblemLog {
     check_at: Instant,
     problem: Option<ConsensusProblem>,
+    /// Whether the log has said how long the present grace lasts.
+    is_in_grace: bool,
     /// Whether the group could decide before. Until then, a problem is part of a normal start.
     was_able: bool,
     /// When to warn about waiting calls. `None` while the group answers.
@@ -27,6 +29,7 @@ impl ProblemLog {
         Self {
             check_at: now + INTERVAL,
             problem: None,
+            is_in_grace: false,
             was_able: false,
             warn_at: None,
         }
@@ -38,7 +41,7 @@ impl ProblemLog {
         }
         self.check_at = now + INTERVAL;
         let status = node.status(now);
-        let problem = problem_of(&status);
+        let problem = obstacle_of(&status);
         if problem != self.problem {
             let is_urgent = match problem {
                 Some(ConsensusProblem::InProgress | ConsensusProblem::Grace) => false,
@@ -48,6 +51,13 @@ impl ProblemLog {
             log::problem_changed(status.id, problem.as_ref(), is_urgent);
             self.problem = problem;
         }
+        let grace_left = status.consensus.grace_left.filter(|left| !left.is_zero());
+        if let Some(left) = grace_left
+            && !self.is_in_grace
+        {
+            log::grace_began(status.id, left);
+        }
+        self.is_in_grace = grace_left.is_some();
         self.was_able |= status.ready && problem.is_none();
 
         let locks = &status.consensus.locks;

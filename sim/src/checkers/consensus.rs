@@ -6,20 +6,19 @@
 //! true state of clocks and processes.
 
 pub(super) mod between;
-pub(super) mod clocks;
-mod contact;
+pub(super) mod contact;
 mod learners;
 pub(super) mod ledger;
 #[cfg(test)]
 pub(super) mod tests;
 mod view;
 
+use super::clocks::Clocks;
 use super::truth;
 use super::{describe, describe_id, ensure, slot};
 use crate::coverage::{Situation, Tally};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, Process, World};
-use clocks::Clocks;
 use learners::Learners;
 use ledger::{Ledger, Moment, RareEvent, ReplicaDiff, Rules};
 use quorate_core::locks::{Service, Table};

@@ -53,6 +53,8 @@ struct Client {
     held: BTreeMap<LockId, LocalLease>,
     /// Locks and requests that it has released or cancelled, until the event about that arrives.
     releasing: BTreeSet<LockId>,
+    /// Locks whose runs have finished. The node releases them by itself.
+    finishing: BTreeSet<LockId>,
     queries: BTreeMap<LockId, Query>,
     /// The last listing of which a page was received that is not the last one.
     listing: Option<Box<Listing>>,
@@ -143,7 +145,18 @@ impl Locks {
                 self.last_activity = world.now();
                 self.on_request(world, node, request, *result)
             }
-            Command::Unlock { id, result: Ok(()) } | Command::FinishRun { id, result: Ok(()) } => {
+            Command::FinishRun {
+                id, result: Ok(()), ..
+            } => {
+                self.local_lease(world, node, *id)?;
+                self.clients.entry(node).or_default().finishing.insert(*id);
+                Ok(())
+            }
+            &Command::ReadRun {
+                id,
+                result: Ok(query),
+            } => self.on_query(world, node, query, Subject::Run { lock: id }),
+            Command::Unlock { id, result: Ok(()) } => {
                 let client = self.clients.entry(node).or_default();
                 if client.watches.remove(id).is_some() {
                     // No event follows.
@@ -162,7 +175,7 @@ impl Locks {
             Command::SetLockTtl {
                 id,
                 ttl,
-                result: Ok(()),
+                result: Ok(_),
             } => {
                 let process = world.process(node);
                 let client = self.clients.entry(node).or_default();
@@ -246,6 +259,7 @@ impl Locks {
             LockEvent::Failed { id, error } => self.on_failed(world, node, id, error),
             LockEvent::Listed { id, ref page } => self.on_listed(world, node, id, page),
             LockEvent::Revoked { id, revoked } => self.on_revoked(world, node, id, revoked),
+            LockEvent::RunRead { id, .. } => self.on_run_read(world, node, id),
             LockEvent::Downgraded { id } => self.on_downgraded(world, node, id),
             LockEvent::AtRisk { id, until } => {
                 self.tally.count(Situation::LockAtRisk);
@@ -260,7 +274,9 @@ impl Locks {
             // The application may continue until it releases the lock or the lease ends.
             LockEvent::Stop { id, reason, until } => {
                 self.count_end(reason);
-                let is_correct = self.local_lease(world, node, id)?.until >= until;
+                let local_lease = self.local_lease(world, node, id)?;
+                local_lease.must_stop = true;
+                let is_correct = local_lease.until >= until;
                 ensure(is_correct, || {
                     format!(
                         "{} must stop using {id:?} only after its local lease expires",
@@ -293,6 +309,10 @@ impl Locks {
             }
             LockEvent::Released { id } => {
                 self.tally.count(Situation::LockReleased);
+                let client = self.clients.entry(node).or_default();
+                if client.finishing.contains(&id) {
+                    client.releasing.insert(id);
+                }
                 self.remove_held(world, node, id)?;
                 self.confirm_release(world, node, id)
             }

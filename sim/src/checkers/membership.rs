@@ -51,15 +51,23 @@ struct NodeState {
     cleared_at: Instant,
     /// Members that it must remove before it settles, because it was isolated for too long.
     must_remove: Vec<NodeIndex>,
+    /// Whether it may have records of planned runs to send: it has used them, or has abandoned a group.
+    may_have_runs: bool,
 }
 
 impl NodeState {
     /// Returns the maximum time that leaving may take.
     fn max_leave_duration(&self, config: &Config) -> Duration {
-        if config.cluster_size == 0 && !self.led {
-            return config.tuning.leave_timeout;
+        let is_needed = match config.cluster_size {
+            0 => self.led,
+            1 | 2 => false,
+            _ => config.role == Role::Voter,
+        };
+        if is_needed || self.may_have_runs {
+            config.max_leave_duration()
+        } else {
+            config.tuning.leave_timeout
         }
-        config.max_leave_duration()
     }
 }
 
@@ -196,6 +204,10 @@ impl Membership {
                 })
             }
             Event::LeaveDone => self.on_leave_done(world, node),
+            Event::GroupAbandoned { .. } | Event::Lock(LockEvent::RunRead { .. }) => {
+                slot(&mut self.states, node.0).may_have_runs = true;
+                Ok(())
+            }
             Event::Lock(LockEvent::Granted { .. }) => {
                 slot(&mut self.states, node.0).locks += 1;
                 Ok(())

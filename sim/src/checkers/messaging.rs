@@ -96,7 +96,8 @@ struct NodeState {
 pub(super) struct Messaging {
     truth: Shared,
     states: Vec<NodeState>,
-    /// Hosts whose application takes no messages, by fault. When the last such fault ended, by host.
+    /// Hosts whose application takes no messages, by fault. When the last such fault ended, or the queue
+    /// of a program was last full, by host.
     unread: BTreeMap<usize, Host>,
     read_since: BTreeMap<Host, Instant>,
     overdue_interval: Interval,
@@ -113,6 +114,10 @@ impl Observer for Messaging {
             SimEvent::Event { node, event } => self.on_event(world, node, event),
             SimEvent::Message { node, message } => self.on_message(world, node, message),
             SimEvent::Settled { node } => {
+                let process = world.process(node);
+                if process.is_full() {
+                    self.read_since.insert(process.host, world.now());
+                }
                 if let Some(state) = self.states.get_mut(node.0)
                     && !state.cancelled.is_empty()
                 {
@@ -272,6 +277,7 @@ impl Messaging {
             }
             Command::Lock { .. }
             | Command::Unlock { .. }
+            | Command::ReadRun { .. }
             | Command::FinishRun { .. }
             | Command::StopRenewing { .. }
             | Command::SetLockTtl { .. }

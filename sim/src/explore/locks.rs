@@ -72,6 +72,7 @@ impl Process {
             (LockAction::Release, Some(lock)) => {
                 // A lock that the client no longer knows needs no release.
                 let _unknown = self.client.release(clock, lock, &mut actions);
+                self.leases.clear();
             }
             _ => {}
         }
@@ -97,15 +98,13 @@ impl Process {
         self.update_leases(now, group, effects);
     }
 
-    /// Ends the local leases before the replica abandons its group.
+    /// Tells the holder to stop, before the replica abandons its group.
     pub(super) fn abandon_group(&mut self, now: Tick) {
         let mut actions = Actions::default();
         let clock = self.holder_clock(now);
         self.client
             .abandon_group(clock, LostReason::Abandoned, &mut actions);
         self.handle_events(&actions.events);
-        let held: Vec<u64> = self.client.held().map(|(_, _, token, _)| token).collect();
-        self.leases.retain(|lease| held.contains(&lease.token));
     }
 
     /// Clears `lock` when it has ended.
@@ -143,8 +142,8 @@ impl Process {
             .filter_map(|(_, _, token, until)| Some((token, expiry_tick(until)?)))
             .filter(|&(_, until)| until > now)
             .collect();
-        self.leases
-            .retain(|lease| held.iter().any(|&(token, _)| token == lease.token));
+        // A lease stays until its release or its end, whatever the client does with it.
+        self.leases.retain(|lease| lease.until > now);
         for (token, until) in held {
             match self.leases.iter_mut().find(|lease| lease.token == token) {
                 Some(lease) => lease.until = until,

@@ -187,7 +187,6 @@ impl Process {
                 effects.created = self.locks.create_group(clock, wall, &mut actions).is_ok();
             }
             (Action::Abandon, _) => {
-                // SAFETY (abandon): local leases end first.
                 self.abandon_group(now);
                 self.locks.drive(clock, &mut actions, |raft, _| raft.abandon());
             }
@@ -231,6 +230,7 @@ impl Process {
             let envelope = self.envelope(group, to, LockMessage::Reply(reply));
             self.route(now, envelope, &mut actions, &mut effects);
         }
+        self.locks.set_lease_in_use(self.client.is_holder());
         effects.sends.extend(actions.sends.into_iter().map(Frame::Raft));
         effects
     }

@@ -40,7 +40,7 @@ const RULES: &[(&str, &str)] = &[
     ("stale-release-frees", "locks-release"),
     ("lapsed-belief-revives", "locks-renewal"),
     ("belief-outlives-release", "locks-release"),
-    ("abandon-keeps-beliefs", "locks-succession"),
+    ("abandon-ends-leases", "locks-succession"),
 ];
 
 /// Returns the config in which a search shows this bug. `None` if no search can show it, see docs/simulator.md.

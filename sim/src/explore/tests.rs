@@ -108,7 +108,7 @@ fn search_finds_violation_when_rule_is_left_out() {
         ("token-floor-ignored", "do not rise from group to group"),
         ("skip-despite-observers", "have local leases"),
         ("snapshot-loses-open", "their state machines differ"),
-        ("abandon-keeps-beliefs", "at the same time"),
+        ("abandon-ends-leases", "at the same time"),
         ("new-leader-cuts-leases", "does not wait"),
         ("lapsed-belief-revives", "starts a local lease"),
     ];

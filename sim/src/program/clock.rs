@@ -1,7 +1,7 @@
-//! The steady clock of a host, as programs read it.
+//! The clocks of a host, as programs read them.
 
 use crate::clock::Clock;
-use quorate_core::Instant;
+use quorate_core::{Instant, WallTime};
 use quorate_driver::runtime::SteadyClock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -20,6 +20,11 @@ impl HostClock {
 
     pub(crate) fn true_time(&self) -> Instant {
         Instant::from_nanos(self.now.load(Ordering::Relaxed))
+    }
+
+    pub(crate) fn wall(&self) -> WallTime {
+        let clock = *self.clock.lock().unwrap_or_else(PoisonError::into_inner);
+        clock.wall(self.true_time())
     }
 }
 

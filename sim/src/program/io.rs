@@ -63,7 +63,6 @@ pub(crate) struct Sent {
 #[derive(Debug)]
 pub(crate) struct SimIo {
     clock: HostClock,
-    wall: WallTime,
     addr: SocketAddr,
     filter: Option<Filter>,
     /// Datagrams that the driver has not received yet.
@@ -78,10 +77,9 @@ pub(crate) struct SimIo {
 }
 
 impl SimIo {
-    pub(crate) fn new(clock: HostClock, wall: WallTime, addr: SocketAddr, filter: Option<Filter>) -> Self {
+    pub(crate) fn new(clock: HostClock, addr: SocketAddr, filter: Option<Filter>) -> Self {
         Self {
             clock,
-            wall,
             addr,
             filter,
             inbox: VecDeque::new(),
@@ -109,7 +107,7 @@ impl Io for SimIo {
     }
 
     fn wall(&self) -> WallTime {
-        self.wall
+        self.clock.wall()
     }
 
     fn local_addr(&self) -> SocketAddr {

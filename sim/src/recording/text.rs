@@ -241,13 +241,14 @@ pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> (Cl
             "unlocks: refused".into(),
             format!("{id:?}: {error}"),
         ),
-        Command::FinishRun { id, result } => (
+        Command::ReadRun { id, result } => query(format!("reads the last run of {id:?}"), result),
+        Command::FinishRun { id, result, .. } => (
             Class::Message,
             "finishes its run".into(),
             format!("{id:?}: {result:?}"),
         ),
         Command::SetLockTtl { id, ttl, result } => match result {
-            Ok(()) => (
+            Ok(_) => (
                 Class::Message,
                 "changes its ttl".into(),
                 format!("{id:?}: {ttl:?}"),
@@ -342,15 +343,8 @@ fn lock_event(event: &LockEvent) -> (Class, String, String) {
             format!("{id:?}: token {token}, {reason:?}"),
         ),
         LockEvent::Released { id } => (Class::Outcome, "released".into(), format!("{id:?}")),
+        LockEvent::RunRead { id, state } => (Class::Outcome, "run read".into(), format!("{id:?}: {state:?}")),
         LockEvent::Downgraded { id } => (Class::Outcome, "downgraded".into(), format!("{id:?}")),
-        LockEvent::RunFinished { id, recorded } => {
-            let text = if *recorded {
-                "run recorded"
-            } else {
-                "run not recorded"
-            };
-            (Class::Outcome, text.into(), format!("{id:?}"))
-        }
         LockEvent::Listed { id, page } => (
             Class::Outcome,
             format!("{} holders and waiters", page.rows.len()),

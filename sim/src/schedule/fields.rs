@@ -269,6 +269,7 @@ impl Schedule {
         visit("surge", Field::Number(&mut self.surge, 0..=max / 2));
         visit("max_ttl", Field::Time(&mut self.max_ttl, MAX_TTL));
         visit("allow_observers", Field::Flag(&mut self.allow_observers));
+        visit("external_holders", Field::Flag(&mut self.external_holders));
         visit("fast", Field::Flag(&mut self.fast));
         visit("small", Field::Flag(&mut self.small));
         visit("crypto", Field::Choice(&mut self.crypto));

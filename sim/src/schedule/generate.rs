@@ -101,6 +101,7 @@ impl Schedule {
             surge: 0,
             max_ttl: draw_max_ttl(seed, options.beyond),
             allow_observers: Random::new(seed, "allow_observers", 0).one_in(2),
+            external_holders: Random::new(seed, "external_holders", 0).one_in(3),
             fast: Random::new(seed, "fast", 0).one_in(2),
             small: Random::new(seed, "small", 0).one_in(4),
             crypto: match Random::new(seed, "crypto", 0).one_in(16) {

@@ -58,6 +58,8 @@ const TEXTS: &[(&str, &str)] = texts![
     "jumping-clock",
     "nat-rebind",
     "addresses-swapped",
+    "seeds-swapped",
+    "late-first-grant",
     "moved-unseen",
     "groups-meet-in-grace",
     "dns-dead-from-start",

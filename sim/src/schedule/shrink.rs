@@ -220,6 +220,7 @@ const SIMPLER_SETTINGS: &[fn(&mut Schedule)] = &[
     |run| (run.cluster_size, run.surge) = (0, 0),
     |run| run.surge = 0,
     |run| run.allow_observers = false,
+    |run| run.external_holders = false,
     |run| run.max_ttl = Schedule::default().max_ttl,
     |run| run.small = false,
     |run| run.fast = false,

@@ -242,7 +242,7 @@ fn member_config(schedule: &Schedule, host: Host) -> Config {
             .max_ttl(schedule.max_ttl)
             .allow_observers(schedule.allow_observers);
     }
-    config
+    config.external_holders(schedule.external_holders)
 }
 
 /// Sets limits that a few messages or a few peers reach. The number of tombstones is not reduced: without its

@@ -446,7 +446,8 @@ impl<A: App> Sim<A> {
             // The offset remains after the fault, because only the processes that start afterwards see it.
             host_state.wall_blackout = -wall_back;
         }
-        host_state.wall_offset = host_state.wall_blackout + wall_ms.unwrap_or(0) * 1_000;
+        let wall_error = host_state.wall_blackout + wall_ms.unwrap_or(0) * 1_000;
+        host_state.set_clock(|clock| clock.set_wall_error(wall_error));
     }
 
     /// Applies all faults in progress to the process on a host.

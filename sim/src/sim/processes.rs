@@ -13,9 +13,6 @@ use rand_core::Rng as _;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-/// Wall clock at true time 0: 2026-01-01 UTC, in microseconds since 1970.
-const WALL_ORIGIN: i64 = 1_767_225_600_000_000;
-
 /// Returns whether all processes of a host start with the same random seed: a mistake that a runtime could make.
 fn forgotten_process_returns() -> bool {
     crate::mutant::mutant("forgotten-process-returns")
@@ -130,8 +127,7 @@ impl<A: App> Sim<A> {
         let mut seed = [0; 32];
         stream(self.seed, drawn).fill_bytes(&mut seed);
         let local = host_state.clock.read(self.world.now);
-        let micros = WALL_ORIGIN + (self.world.now.as_nanos() / 1_000) as i64 + host_state.wall_offset;
-        let wall = WallTime::from_unix_micros(u64::try_from(micros).unwrap_or_default());
+        let wall = host_state.clock.wall(self.world.now);
         StartParams {
             host,
             attempt: host_state.starts,
@@ -149,8 +145,12 @@ impl<A: App> Sim<A> {
         let index = NodeIndex(self.world.processes.len());
         let addr = home_of(host);
         if let Some(other) = self.world.process_at(addr) {
-            // Another process can still have this address, for example after a swap.
-            self.assign_new_addr(other);
+            // Another process can still have this address after a swap. It returns to its own address, if that is free.
+            let home = home_of(self.world.process(other).host);
+            match self.world.process_at(home) {
+                None => self.rebind(other, home),
+                Some(_) => self.assign_new_addr(other),
+            }
         }
         let mut public_config = params.config;
         public_config.security = Security::Unset;
@@ -162,7 +162,6 @@ impl<A: App> Sim<A> {
             addr,
             started: self.world.now,
             started_local: params.local,
-            wall: params.wall,
             leaving: None,
             ended: None,
             paused: None,

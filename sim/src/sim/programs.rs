@@ -122,7 +122,7 @@ impl<A: App> Sim<A> {
             attempt, app_stream, ..
         } = params;
         let clock = self.world.program_clock(Some(host));
-        let io = SimIo::new(clock.clone(), params.wall, home_of(host), filter);
+        let io = SimIo::new(clock.clone(), home_of(host), filter);
         let mut setup = Setup::new(params.config.clone(), params.seed);
         if self.crypto == Crypto::Simulated {
             setup = setup.simulated();

@@ -304,7 +304,7 @@ fn blackout_ends_all_processes_and_resets_wall_clocks() {
         sim.world
             .hosts
             .iter()
-            .all(|host_state| host_state.wall_offset == -3_600_000_000)
+            .all(|host_state| wall_error(host_state) == -3_600_000_000)
     );
     expect_recovery(&mut sim);
 }
@@ -394,9 +394,9 @@ fn clocks_are_right_after_clock_faults() {
     assert_eq!(clock_error(&sim), -10_000_000_000);
     expect_recovery(&mut sim);
     let mut sim = run_fault(FaultKind::Wall { host, by_ms: -7 }, secs(1));
-    assert_eq!((clock_error(&sim), sim.world.hosts[3].wall_offset), (0, -7_000));
+    assert_eq!((clock_error(&sim), wall_error(&sim.world.hosts[3])), (0, -7_000));
     sim.run_for(secs(1));
-    assert_eq!(sim.world.hosts[3].wall_offset, 0);
+    assert_eq!(wall_error(&sim.world.hosts[3]), 0);
 }
 
 #[test]
@@ -483,4 +483,10 @@ fn crashed_host_starts_when_fault_ends() {
     assert_eq!(sim.apps().count(), 2);
     expect_recovery(&mut sim);
     assert_eq!(sim.node_count(), 3);
+}
+
+/// Returns the error of a host's wall clock, in microseconds.
+fn wall_error(host_state: &crate::world::HostState) -> i64 {
+    let read = |clock: crate::clock::Clock| clock.wall(Instant::ZERO).as_unix_micros().cast_signed();
+    read(host_state.clock) - read(crate::clock::Clock::default())
 }

@@ -31,6 +31,8 @@ fn announcements_round_trip() {
                 confirmed: Instant::ZERO,
                 token_base: 1 << 40,
                 gate: Some(false),
+                opens_after: Duration::ZERO,
+                awaits_runs: false,
             },
             123,
         )),
@@ -49,7 +51,7 @@ fn announcements_round_trip() {
         announcement.put(&mut buf);
         vectors.push((name, buf.clone()));
         let me = announcement.replica_id.node;
-        assert!(buf.len() <= 419);
+        assert!(buf.len() <= 423);
         assert_eq!(Announcement::read(me, &buf).as_ref(), Some(&announcement));
         for cut in 0..buf.len() {
             assert_eq!(Announcement::read(me, &buf[..cut]), None, "cut at {cut}");
@@ -69,6 +71,8 @@ fn newest_sighting_counts_until_it_expires() {
         confirmed: Instant::ZERO,
         token_base: 0,
         gate: None,
+        opens_after: Duration::ZERO,
+        awaits_runs: false,
     };
     let at = Instant::from_millis;
     let ms = Duration::from_millis;

@@ -66,7 +66,8 @@ impl Member {
         replica_id(2).put(&mut body);
         body.extend_from_slice(&[0; 4]);
         body.extend_from_slice(&token_base.to_be_bytes());
-        body.push(0);
+        // The flags, and the rest of the grace.
+        body.extend_from_slice(&[0; 5]);
         let received = Announcement::read(replica_id(2).node, &body).unwrap();
         with_context(&self.config, NOW, |cx| self.state.on_announcement(cx, received));
     }
@@ -142,6 +143,9 @@ fn tokens_are_accepted_near_known_ones() {
         creator: replica_id(2),
         attempt: 1,
     };
+    // A late grant arrives when this node has no sighting of the leader.
+    let accepts = |token| member.state.is_plausible_lock_message(group, &granted(token));
+    assert!(accepts(2 * known + 1) && !accepts(MAX_CLOCK_BASE + MAX_NEW_TOKENS + 1));
     member.announce(group, Position { term: 1, index: 1 }, 2 * known);
     member.group = group;
     assert!(

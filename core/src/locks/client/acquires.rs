@@ -4,7 +4,7 @@ use super::{
     Actions, Client, Deadline, MAX_OPEN_REQUESTS, MAX_RESEND_AFTER, PendingAcquire, RESEND_AFTER,
     UNANSWERED_AFTER,
 };
-use crate::base::{Duration, Instant, WallTime};
+use crate::base::{Duration, Instant};
 use crate::locks::call::{LockCall, LockSpec};
 use crate::locks::codec::MAX_LIST;
 use crate::locks::key::Key;
@@ -23,17 +23,6 @@ impl Client {
         spec: LockSpec,
         deadline: Option<Deadline>,
     ) -> Result<LockId, LockError> {
-        self.acquire_run(now, spec, deadline, None)
-    }
-
-    /// Requests a lock, for the run that is planned for `run_due` if there is one.
-    pub fn acquire_run(
-        &mut self,
-        now: Instant,
-        spec: LockSpec,
-        deadline: Option<Deadline>,
-        run_due: Option<WallTime>,
-    ) -> Result<LockId, LockError> {
         if self.acquires.len() >= MAX_OPEN_REQUESTS {
             return Err(LockError::TooManyRequests);
         }
@@ -47,7 +36,6 @@ impl Client {
         let acquire = PendingAcquire {
             id,
             spec,
-            run_due,
             numbered_at: now,
             deadline,
             queued: false,
@@ -115,21 +103,11 @@ impl Client {
                 acquire.send_at = now + acquire.backoff;
                 acquire.backoff = (acquire.backoff * 2).min(MAX_RESEND_AFTER);
                 acquire.copies = (acquire.copies + 1).min(2);
-                let spec = acquire.spec.clone();
-                out.calls.push(match acquire.run_due {
-                    None => LockCall::Acquire {
-                        sent_at,
-                        request,
-                        floor,
-                        spec,
-                    },
-                    Some(due) => LockCall::AcquireRun {
-                        sent_at,
-                        request,
-                        floor,
-                        spec,
-                        due,
-                    },
+                out.calls.push(LockCall::Acquire {
+                    sent_at,
+                    request,
+                    floor,
+                    spec: acquire.spec.clone(),
                 });
             }
         }

@@ -56,10 +56,9 @@ impl Client {
             };
             let (id, until, end_reason) = (held.id, held.until, held.end_reason);
             if until <= now {
-                let key = self.end_local_lease(token).map(|held| held.key);
+                self.give_back(now, token);
                 let reason = end_reason.unwrap_or(LostReason::Expired);
                 out.events.push(LockEvent::Lost { id, token, reason });
-                self.release_token(now, token, key);
             } else if held.risk_at <= now && !held.at_risk {
                 self.change(token, |held| held.at_risk = true);
                 out.events.push(LockEvent::AtRisk { id, until });
@@ -128,7 +127,17 @@ impl Client {
     pub(super) fn end_local_lease(&mut self, token: u64) -> Option<Held> {
         let held = self.held.remove(&token)?;
         self.tokens.remove(&held.id);
+        self.finishing.remove(&held.id);
         self.due.remove(&(held.due_at(), token));
+        Some(held)
+    }
+
+    /// Ends a local lease, and then releases the lock at its group.
+    pub(super) fn give_back(&mut self, now: Instant, token: u64) -> Option<Held> {
+        let held = self.end_local_lease(token)?;
+        if !held.abandoned {
+            self.release_token(now, token, Some(held.key.clone()));
+        }
         Some(held)
     }
 

@@ -1,8 +1,9 @@
-//! Lists, revocations, downgrades and watches: calls that do not change the leases and requests of this client.
+//! Lists, revocations, downgrades, watches and reads of runs: calls that do not change the leases and requests of this
+//! client.
 
 use super::{Actions, Client, MAX_OPEN_REQUESTS, MAX_RESEND_AFTER, RESEND_AFTER};
 use crate::base::{Duration, Instant};
-use crate::locks::call::{LockCall, LockReply};
+use crate::locks::call::{LockCall, LockReply, RunCall};
 use crate::locks::key::Key;
 use crate::locks::list::{LockCursor, LockFilter};
 use crate::locks::outcome::{LockError, LockEvent, LockId};
@@ -81,6 +82,15 @@ impl PendingQueries {
         });
     }
 
+    /// Ends a [`RunCall::Read`], and returns the token of its lock. `None` if no such query is open.
+    pub(super) fn take_read(&mut self, request: u64) -> Option<u64> {
+        let LockCall::Run(RunCall::Read { token, .. }) = self.0.get(&request)?.call else {
+            return None;
+        };
+        self.0.remove(&request);
+        Some(token)
+    }
+
     /// Cancels a query or a watch, and returns whether it was open. A watch ends without an event.
     pub(super) fn cancel(&mut self, id: LockId, out: &mut Actions) -> bool {
         let query = self.0.remove(&id.0);
@@ -134,7 +144,7 @@ impl Client {
         self.query(now, None, |request| LockCall::Watch { request, key })
     }
 
-    fn query(
+    pub(super) fn query(
         &mut self,
         now: Instant,
         deadline: Option<Instant>,

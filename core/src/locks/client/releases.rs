@@ -1,7 +1,7 @@
 //! Releases and cancels that the leader has not acknowledged yet.
 
-use super::{Actions, Client, Key, LockCall, LockId, MAX_RESEND_AFTER, PendingAcquire, RESEND_AFTER};
-use crate::base::{Duration, Instant, Timers, WallTime};
+use super::{Actions, Client, Key, LockCall, MAX_RESEND_AFTER, PendingAcquire, RESEND_AFTER};
+use crate::base::{Duration, Instant, Timers};
 use crate::locks::codec::MAX_LIST;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -16,13 +16,8 @@ pub(super) const MAX_IN_FLIGHT: usize = 512;
 struct Release {
     /// `None` if the client no longer has the key.
     key: Option<Key>,
-    /// The run that has finished under the lock, if there is one.
-    run: Option<FinishedRun>,
     backoff: Duration,
 }
-
-/// The lock under which a run was done, and when the run was planned.
-type FinishedRun = (LockId, WallTime);
 
 /// Releases by token, or cancels by request number.
 ///
@@ -41,7 +36,6 @@ pub(super) struct PendingReleases {
 
 impl PendingReleases {
     pub(super) fn insert(&mut self, now: Instant, id: u64, key: Option<Key>, backoff: Duration) {
-        let run = self.run(id);
         self.acknowledge(now, id);
         if self.releases.len() >= MAX_PENDING {
             return;
@@ -49,7 +43,7 @@ impl PendingReleases {
         if let Some(key) = &key {
             self.by_key.insert((key.clone(), id));
         }
-        let release = Release { key, run, backoff };
+        let release = Release { key, backoff };
         self.unsent.insert(id);
         self.releases.insert(id, release);
         self.changed_at = Some(now);
@@ -71,20 +65,6 @@ impl PendingReleases {
 
     pub(super) fn key(&self, id: u64) -> Option<&Key> {
         self.releases.get(&id)?.key.as_ref()
-    }
-
-    /// Adds a run to a pending release. Returns `false` if there is no such release.
-    pub(super) fn set_run(&mut self, id: u64, run: FinishedRun) -> bool {
-        let release = self.releases.get_mut(&id);
-        release.map(|release| release.run = Some(run)).is_some()
-    }
-
-    pub(super) fn run(&self, id: u64) -> Option<FinishedRun> {
-        self.releases.get(&id)?.run
-    }
-
-    pub(super) fn runs(&self) -> impl Iterator<Item = FinishedRun> {
-        self.releases.values().filter_map(|release| release.run)
     }
 
     pub(super) fn contains(&self, id: u64) -> bool {
@@ -168,18 +148,7 @@ impl Client {
 
     pub(super) fn send_releases(&mut self, now: Instant, out: &mut Actions) {
         let floor = self.floor();
-        let mut released = Vec::new();
-        for token in self.releases.take_due(now) {
-            match self.releases.run(token).zip(self.releases.key(token)) {
-                Some(((_, due), key)) => out.calls.push(LockCall::Finish {
-                    token,
-                    key: key.clone(),
-                    due,
-                }),
-                None => released.push(token),
-            }
-        }
-        for tokens in released.chunks(MAX_LIST) {
+        for tokens in self.releases.take_due(now).chunks(MAX_LIST) {
             let tokens = tokens.to_vec();
             out.calls.push(LockCall::Release { tokens });
         }

@@ -3,7 +3,7 @@
 use super::acquires::keepalive_interval;
 use super::leases::two_thirds_after;
 use super::{Actions, Client, Held};
-use crate::base::{Duration, GroupId, Instant, WallTime};
+use crate::base::{Duration, GroupId, Instant};
 use crate::locks::call::{Denial, LockReply};
 use crate::locks::key::Key;
 use crate::locks::outcome::{LockError, LockEvent, LostReason};
@@ -14,31 +14,13 @@ impl Client {
         match *reply {
             // After a move to another group, these replies of the earlier group do not count. The client repeats its
             // requests and releases until the current group answers.
-            LockReply::Granted { .. }
-            | LockReply::GrantedAfter { .. }
-            | LockReply::Released { .. }
-            | LockReply::Finished { .. }
+            LockReply::Granted { .. } | LockReply::Released { .. }
                 if self.may_move && self.leader.is_none_or(|(current, _)| current != group) => {}
             LockReply::Granted {
                 request,
                 token,
                 sent_at,
                 lease,
-            } => self.handle_granted(now, group, request, token, sent_at, lease, out),
-            LockReply::GrantedAfter {
-                request,
-                token,
-                finished,
-                ..
-            } if self.run_due(request).is_some_and(|due| due <= finished) => {
-                self.skip_run(now, request, token, out);
-            }
-            LockReply::GrantedAfter {
-                request,
-                token,
-                sent_at,
-                lease,
-                ..
             } => self.handle_granted(now, group, request, token, sent_at, lease, out),
             // Only the current group decides about open requests.
             LockReply::Queued { .. }
@@ -96,14 +78,16 @@ impl Client {
             }
             LockReply::Released { ref tokens } => {
                 for token in tokens {
-                    self.report_run(*token, false, out);
                     self.releases.acknowledge(now, *token);
                 }
             }
-            LockReply::Finished { token } => {
-                self.report_run(token, true, out);
-                self.releases.acknowledge(now, token);
-            }
+            LockReply::Recorded { number } => self.on_recorded(now, group, number, out),
+            LockReply::RunRead {
+                request,
+                record,
+                forgotten,
+                now: cluster_time,
+            } => self.on_run_read(request, record, forgotten, cluster_time, out),
             LockReply::Cancelled { request } => {
                 if !self.cancels.acknowledge(now, request) {
                     // The leader has ended the request, as if this replica had departed.
@@ -112,27 +96,6 @@ impl Client {
             }
             LockReply::Elsewhere => {}
             _ => self.handle_query_reply(now, reply, out),
-        }
-    }
-
-    /// Reports whether the run of a pending release is recorded, if it has one.
-    fn report_run(&self, token: u64, recorded: bool, out: &mut Actions) {
-        if let Some((id, _)) = self.releases.run(token) {
-            out.events.push(LockEvent::RunFinished { id, recorded });
-        }
-    }
-
-    /// Returns when the run is planned that an open request is for.
-    fn run_due(&self, request: u64) -> Option<WallTime> {
-        self.acquires.get(&request)?.run_due
-    }
-
-    /// Releases a lock that was granted for a run that has finished.
-    fn skip_run(&mut self, now: Instant, request: u64, token: u64, out: &mut Actions) {
-        if let Some(acquire) = self.acquires.remove(&request) {
-            self.release_token(now, token, Some(acquire.spec.key));
-            let (id, error) = (acquire.id, LockError::RunFinished);
-            out.events.push(LockEvent::Failed { id, error });
         }
     }
 
@@ -205,7 +168,6 @@ impl Client {
         let mut held = Held {
             id: acquire.id,
             key: acquire.spec.key.clone(),
-            run_due: acquire.run_due,
             group,
             numbered_at: acquire.numbered_at,
             ttl: acquire.spec.ttl,
@@ -215,6 +177,7 @@ impl Client {
             at_risk: false,
             raising: false,
             moved: false,
+            abandoned: false,
             end_reason: None,
         };
         out.events.push(LockEvent::Granted {
@@ -305,10 +268,6 @@ impl Client {
             Denial::Ttl(max_ms) => LockError::Ttl {
                 ttl_ms: spec.ttl.into(),
                 max_ms,
-            },
-            Denial::Due(now) => LockError::Due {
-                due: acquire.run_due.unwrap_or_default(),
-                now,
             },
         };
         if acquire.copies > 1 {

@@ -52,7 +52,8 @@ impl Client {
         self.queries.end(LockError::Leaving, out);
     }
 
-    pub(crate) fn is_holder(&self) -> bool {
+    /// Returns whether a lease that this client has reported may still be in use.
+    pub fn is_holder(&self) -> bool {
         !self.held.is_empty()
     }
 

@@ -244,14 +244,30 @@ fn local_lease_ends_before_release_is_sent() {
         [LockCall::Release { .. }]
     ));
     assert_eq!(released.release(at(100), id, &mut out), Err(LockError::UnknownId));
+}
 
-    let (mut abandoned, id) = holder();
-    let mut out = Actions::default();
-    abandoned.abandon_group(at(100), LostReason::Abandoned, &mut out);
-    let (token, reason) = (101, LostReason::Abandoned);
-    assert_eq!(out.events, [LockEvent::Lost { id, token, reason }]);
-    // Tokens of the abandoned group are not released at another group.
-    assert_eq!(timeout(&mut abandoned, 100).calls, []);
+#[test]
+fn local_lease_stays_until_release_or_end_when_group_is_abandoned() {
+    for is_released in [true, false] {
+        let (mut client, id) = holder();
+        let mut out = Actions::default();
+        client.abandon_group(at(100), LostReason::Abandoned, &mut out);
+        let (token, reason, until) = (101, LostReason::Abandoned, at(9900));
+        assert_eq!(out.events, [LockEvent::Stop { id, reason, until }]);
+        // Neither renewals nor releases go to another group.
+        assert_eq!(timeout(&mut client, 9899), Actions::default());
+        assert!(client.is_holder());
+        if is_released {
+            client.release(at(9899), id, &mut out).unwrap();
+            assert_eq!(out.events[1..], [LockEvent::Released { id }]);
+        } else {
+            assert_eq!(
+                timeout(&mut client, 9900).events,
+                [LockEvent::Lost { id, token, reason }]
+            );
+        }
+        assert_eq!((client.is_holder(), client.poll_timeout()), (false, None));
+    }
 }
 
 #[test]

@@ -4,14 +4,13 @@ use super::metadata;
 use crate::base::ReplicaId;
 use crate::locks::holders::Holders;
 use crate::locks::key::Key;
-use crate::locks::runs::{Run, Runs};
+use crate::locks::runs::{RunBatch, Runs};
 use crate::locks::table::{Holder, Lock, Owner, Place, Record, Request, Table, Waiter, cost};
 use crate::wire::{Output, Reader, Wire, put_flags, read_flags, wire};
 use alloc::collections::BTreeMap;
 
 wire! { struct Record { by, key, token, owner, at_once } }
 wire! { struct Waiter { owner, request, spec } }
-wire! { struct Run { due, token } }
 
 impl Wire for Holder {
     fn put(&self, out: &mut impl Output) {
@@ -43,25 +42,29 @@ fn put_count(count: usize, out: &mut impl Output) {
     u32::try_from(count).unwrap_or(u32::MAX).put(out);
 }
 
-/// At least one run, in ascending order of the keys.
+/// The records are in ascending order of their keys.
 impl Wire for Runs {
     fn put(&self, out: &mut impl Output) {
+        self.forgotten().put(out);
         put_count(self.iter().len(), out);
-        for (key, run) in self.iter() {
+        for (key, record) in self.iter() {
             key.put(out);
-            run.put(out);
+            record.put(out);
         }
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
-        let (mut runs, mut last) = (Self::default(), None);
-        for _ in 0..reader.u32()? {
-            let (key, run) = <(Key, Run)>::read(reader)?;
-            if last.replace(key.clone()).is_some_and(|last| last >= key) {
-                return None;
-            }
-            runs.record(key, run);
+        let batch = RunBatch {
+            forgotten: Wire::read(reader)?,
+            records: (0..reader.u32()?)
+                .map(|_| Wire::read(reader))
+                .collect::<Option<_>>()?,
+        };
+        if !batch.records.is_sorted_by(|(a, _), (b, _)| a < b) {
+            return None;
         }
+        let mut runs = Self::default();
+        runs.merge(&batch, usize::MAX);
         Some(runs)
     }
 }
@@ -102,6 +105,7 @@ impl Wire for Table {
         put_count(self.records.len(), out);
         self.records.iter().for_each(|record| record.put(out));
         self.runs.put(out);
+        self.is_handed_over.put(out);
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
@@ -145,6 +149,7 @@ impl Wire for Table {
             table.records.push_back(Record::read(reader)?);
         }
         table.runs = Wire::read(reader)?;
+        table.is_handed_over = Wire::read(reader)?;
         Some(table)
     }
 }

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::base::{GroupId, NodeId, ReplicaId, WallTime};
+use crate::locks::RunCall;
 use crate::locks::call::{Denial, LockCall, LockMessage, LockReply, LockSpec};
 use crate::locks::change::Change;
 use crate::locks::table::{Request, Table};
@@ -58,11 +59,12 @@ fn change(g: &mut Gen) -> Change {
     let (token, floor) = (101 + u64::arbitrary(g) % 8, u64::arbitrary(g) % 4);
     match u8::arbitrary(g) % 16 {
         15 => Change::Downgrade { owner, token },
-        13..=14 => Change::Finish {
+        14 => Change::HandedOver,
+        13 => Change::Record {
             owner,
-            token,
-            due: due(g),
-            horizon: due(g),
+            number: request,
+            room: *g.choose(&[150, 4096]).unwrap(),
+            batch: batch(g),
         },
         0..=3 => Change::Acquire {
             owner,
@@ -98,26 +100,35 @@ fn change(g: &mut Gen) -> Change {
     }
 }
 
-fn due(g: &mut Gen) -> WallTime {
-    WallTime::from_unix_micros(u64::arbitrary(g) % 8)
+fn due(g: &mut Gen) -> Option<WallTime> {
+    Option::<u8>::arbitrary(g).map(|micros| WallTime::from_unix_micros(micros.into()))
+}
+
+fn record(g: &mut Gen) -> RunRecord {
+    RunRecord {
+        due: due(g),
+        token: u64::arbitrary(g) % 8,
+        removal: u64::arbitrary(g) % 4,
+    }
+}
+
+fn batch(g: &mut Gen) -> RunBatch {
+    RunBatch {
+        forgotten: due(g),
+        records: (0..u8::arbitrary(g) % 3).map(|_| (key(g), record(g))).collect(),
+    }
 }
 
 fn call(g: &mut Gen) -> LockCall {
     let (sent_at, request, token) = (u64::arbitrary(g), u64::arbitrary(g), u64::arbitrary(g));
-    match u8::arbitrary(g) % 12 {
+    match u8::arbitrary(g) % 13 {
+        12 => LockCall::Run(RunCall::HandedOver),
         11 => LockCall::Downgrade { token },
-        10 => LockCall::AcquireRun {
-            sent_at,
-            request,
-            floor: u64::arbitrary(g),
-            spec: spec(g),
-            due: due(g),
-        },
-        9 => LockCall::Finish {
-            token,
-            key: key(g),
-            due: due(g),
-        },
+        10 => LockCall::Run(RunCall::Read { request, token }),
+        9 => LockCall::Run(RunCall::Record {
+            number: request,
+            batch: batch(g),
+        }),
         8 => LockCall::Watch { request, key: key(g) },
         7 => LockCall::List {
             request,
@@ -184,7 +195,6 @@ fn page(g: &mut Gen) -> LockPage {
 fn denial(g: &mut Gen) -> Denial {
     let number = u32::arbitrary(g);
     match u8::arbitrary(g) % 9 {
-        8 => Denial::Due(due(g)),
         0 => Denial::Held {
             token: u64::arbitrary(g),
             owner: replica_id(g).node,
@@ -205,14 +215,13 @@ fn reply(g: &mut Gen) -> LockReply {
     let (sent_at, request, token) = (u64::arbitrary(g), u64::arbitrary(g), u64::arbitrary(g));
     match u8::arbitrary(g) % 15 {
         14 => LockReply::Downgraded { token },
-        13 => LockReply::GrantedAfter {
+        13 => LockReply::RunRead {
             request,
-            token,
-            sent_at,
-            lease: u32::arbitrary(g),
-            finished: due(g),
+            record: bool::arbitrary(g).then(|| record(g)),
+            forgotten: due(g),
+            now: WallTime::from_unix_micros(sent_at),
         },
-        12 => LockReply::Finished { token },
+        12 => LockReply::Recorded { number: request },
         10 => LockReply::Watched {
             request,
             version: token,
@@ -307,13 +316,14 @@ fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         Change::DropWaiter { owner, request },
         Change::DropOwner { node },
         Change::ForgetOwner { node },
-        Change::Finish {
+        Change::Record {
             owner,
-            token,
-            due: SAMPLE_DUE,
-            horizon: WallTime::from_unix_micros(1 << 40),
+            number: 3,
+            room: 1 << 20,
+            batch: sample_batch(),
         },
         Change::Downgrade { owner, token },
+        Change::HandedOver,
     ];
     let (tokens, requests, spec) = (vec![token], vec![request], sample_spec());
     let calls = vec![
@@ -359,18 +369,12 @@ fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
             request,
             key: Key::new("jobs").unwrap(),
         },
-        LockCall::AcquireRun {
-            sent_at,
-            request,
-            floor,
-            spec: sample_spec(),
-            due: SAMPLE_DUE,
-        },
-        LockCall::Finish {
-            token,
-            key: Key::new("jobs").unwrap(),
-            due: SAMPLE_DUE,
-        },
+        LockCall::Run(RunCall::Read { request, token }),
+        LockCall::Run(RunCall::Record {
+            number: 3,
+            batch: sample_batch(),
+        }),
+        LockCall::Run(RunCall::HandedOver),
         LockCall::Downgrade { token },
     ];
     let denials = [
@@ -387,7 +391,6 @@ fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         Denial::Invalid,
         Denial::NotOpen,
         Denial::Ttl(60_000),
-        Denial::Due(SAMPLE_DUE),
     ];
     let mut replies = vec![
         LockReply::Granted {
@@ -421,14 +424,13 @@ fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
             request,
             version: u64::MAX / 3,
         },
-        LockReply::GrantedAfter {
+        LockReply::RunRead {
             request,
-            token,
-            sent_at,
-            lease: 3000,
-            finished: SAMPLE_DUE,
+            record: Some(sample_batch().records[0].1),
+            forgotten: None,
+            now: SAMPLE_DUE,
         },
-        LockReply::Finished { token },
+        LockReply::Recorded { number: 3 },
         LockReply::Downgraded { token },
     ]);
     (changes, calls, replies)
@@ -465,21 +467,39 @@ fn history(owner: ReplicaId) -> Vec<Change> {
     vec![acquire(1, 2), acquire(2, 1), acquire(3, 3), revoke, release]
 }
 
+fn sample_batch() -> RunBatch {
+    let record = RunRecord {
+        due: Some(SAMPLE_DUE),
+        token: 0x1001,
+        removal: 0,
+    };
+    RunBatch {
+        forgotten: Some(WallTime::from_unix_micros(1 << 40)),
+        records: vec![(Key::new("jobs").unwrap(), record)],
+    }
+}
+
 /// Returns changes that leave a finished run.
 fn finished_run(owner: ReplicaId) -> [Change; 2] {
-    let acquire = Change::Acquire {
+    let record = Change::Record {
         owner,
-        request: 1,
-        floor: 1,
-        spec: Arc::new(sample_spec()),
+        number: 1,
+        room: 1 << 20,
+        batch: sample_batch(),
     };
-    let finish = Change::Finish {
-        owner,
-        token: 0x1001,
-        due: SAMPLE_DUE,
-        horizon: WallTime::default(),
-    };
-    [acquire, finish]
+    [record, Change::HandedOver]
+}
+
+#[test]
+fn batch_is_refused_when_it_does_not_fit_into_an_entry() {
+    let (_, record) = sample_batch().records[0];
+    for (count, fits) in [(2, true), (3, false)] {
+        let batch = RunBatch {
+            forgotten: None,
+            records: vec![(Key::new(&"k".repeat(MAX_KEY_BYTES)).unwrap(), record); count],
+        };
+        assert_eq!(RunBatch::decode(&batch.encode()).is_some(), fits);
+    }
 }
 
 /// Random changes in random order, each with whether the group is open.

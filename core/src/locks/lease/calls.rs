@@ -3,11 +3,10 @@
 use super::{
     Actions, LeaseContext, Leases, LogState, MAX_OPEN, MAX_REPLICAS_PER_NODE, MIN_TTL, Query, Receipt,
 };
-use crate::base::{ReplicaId, WallTime};
+use crate::base::ReplicaId;
 use crate::locks::call::{Denial, LockCall, LockReply, LockSpec};
 use crate::locks::change::Change;
-use crate::locks::key::{Key, MAX_METADATA_BYTES};
-use crate::locks::runs;
+use crate::locks::key::MAX_METADATA_BYTES;
 use crate::locks::table::{Holder, Lock, MAX_COST, Table, cost};
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
@@ -37,13 +36,6 @@ impl Leases {
                 request,
                 floor,
                 ref spec,
-            }
-            | LockCall::AcquireRun {
-                sent_at,
-                request,
-                floor,
-                ref spec,
-                ..
             } => {
                 if self.handle_retransmission(cx, from, request, receipt(sent_at), round, actions)
                     || request < floor
@@ -56,12 +48,6 @@ impl Leases {
                     return actions
                         .replies
                         .push((from, LockReply::Denied { request, reason }));
-                }
-                if let LockCall::AcquireRun { due, .. } = *call
-                    && let Some(reason) = run_denial(cx, &spec.key, due)
-                {
-                    let denied = LockReply::Denied { request, reason };
-                    return actions.replies.push((from, denied));
                 }
                 self.acquire(cx, from, request, floor, spec, receipt(sent_at), actions);
             }
@@ -100,13 +86,11 @@ impl Leases {
                 }
             }
             LockCall::Release { .. }
-            | LockCall::Finish { .. }
             | LockCall::Cancel { .. }
             | LockCall::Revoke { .. }
             | LockCall::Downgrade { .. }
                 if log.full => {}
             LockCall::Release { ref tokens } => self.release(cx, from, tokens, actions),
-            LockCall::Finish { token, ref key, due } => self.finish(cx, from, token, key, due, actions),
             LockCall::Cancel { request, floor } => self.cancel(cx, from, request, floor, actions),
             LockCall::Revoke {
                 request,
@@ -139,6 +123,8 @@ impl Leases {
                 _ => actions.replies.push((from, LockReply::Downgraded { token })),
             },
             LockCall::Watch { request, ref key } => self.watch(cx, from, request, key, actions),
+            // The service answers these calls, because they concern no lease.
+            LockCall::Run(_) => {}
         }
     }
 
@@ -367,37 +353,6 @@ impl Leases {
         }
     }
 
-    /// Releases a lock under which a run has finished. The run is recorded unless its planned time is absurd or there
-    /// is no room. The client learns this from the reply.
-    fn finish(
-        &mut self,
-        cx: &LeaseContext<'_>,
-        from: ReplicaId,
-        token: u64,
-        key: &Key,
-        due: WallTime,
-        actions: &mut Actions,
-    ) {
-        if cx.holder(token).is_none_or(|holder| holder.owner != from) {
-            return actions.replies.push((from, cx.release(key, token)));
-        }
-        if self.end(cx, token) {
-            let owner = from;
-            let horizon = runs::horizon(cx.wall);
-            let may_record = runs::may_record(due, cx.wall) && has_room_for_run(cx, key);
-            actions.changes.push(match may_record {
-                true => Change::Finish {
-                    owner,
-                    token,
-                    due,
-                    horizon,
-                },
-                false => Change::Release { owner, token },
-            });
-            self.grant_next_of(cx, token, actions);
-        }
-    }
-
     fn cancel(
         &mut self,
         cx: &LeaseContext<'_>,
@@ -428,22 +383,6 @@ impl Leases {
             self.grant_next_of(cx, token, actions);
         }
     }
-}
-
-/// Returns why a run may not begin.
-fn run_denial(cx: &LeaseContext<'_>, key: &Key, due: WallTime) -> Option<Denial> {
-    if !runs::may_begin(due, cx.wall) {
-        return Some(Denial::Due(cx.wall));
-    }
-    (!has_room_for_run(cx, key)).then_some(Denial::TableFull)
-}
-
-/// Returns whether a run of this key can be recorded. The runs of all keys get a quarter of the table, so locks always
-/// have the rest. The record takes no more room than the holder that it replaces.
-fn has_room_for_run(cx: &LeaseContext<'_>, key: &Key) -> bool {
-    let (runs, limit) = (&cx.table.runs, cx.limits.max_bytes as usize / 4);
-    let fits = |bytes: usize| bytes + cost(key, &[]) <= limit;
-    runs.get(key).is_some() || fits(runs.bytes()) || fits(runs.bytes_since(runs::horizon(cx.wall)))
 }
 
 /// Returns whether a request is beyond the memory of the table: its number is too far above its owner's floor, or its

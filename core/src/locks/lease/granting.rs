@@ -160,13 +160,17 @@ impl Leases {
                 ref key,
                 token,
             } => {
-                actions.replies.push((owner, cx.release(key, token)));
+                let tokens = [token].into();
+                actions.replies.push((owner, LockReply::Released { tokens }));
                 // If this leader appended the end, it granted the lock to the next waiters at the same time.
                 if !self.remove_token(key, token) {
                     self.grant_next(cx, key, actions);
                 }
             }
             Effect::Raised { .. } => {}
+            Effect::Recorded { owner, number } => {
+                actions.replies.push((owner, LockReply::Recorded { number }))
+            }
             Effect::Downgraded { owner, token } => {
                 actions.replies.push((owner, LockReply::Downgraded { token }));
                 // If the end of this lease is appended, the waiters were granted with it.
@@ -220,7 +224,12 @@ impl Leases {
         };
         let lease = cx.limits.first_lease(holder.ttl, holder.queued);
         self.extend(cx.now, token, cx.limits.deadline(receipt.received_at, lease));
-        let reply = cx.grant(request, token, receipt.sent_at, lease);
-        actions.replies.push((owner, reply));
+        let granted = LockReply::Granted {
+            request,
+            token,
+            sent_at: receipt.sent_at,
+            lease,
+        };
+        actions.replies.push((owner, granted));
     }
 }

@@ -3,7 +3,6 @@
 mod cost;
 mod limits;
 mod queues;
-mod runs;
 mod watches;
 
 use super::*;
@@ -32,9 +31,6 @@ fn spec(key: &str) -> LockSpec {
         metadata: Bytes::new(),
     }
 }
-
-/// The leader's wall clock at the start.
-const WALL: WallTime = WallTime::from_unix_micros(1_750_000_000_000_000);
 
 /// A leader with its table. Appended changes wait for [`commit`](Self::commit).
 struct Leader {
@@ -65,7 +61,6 @@ impl Leader {
         let mut actions = Actions::default();
         let cx = LeaseContext {
             now: at(now),
-            wall: WALL.after(Duration::from_millis(now)),
             limits: self.limits,
             table: &self.table,
         };

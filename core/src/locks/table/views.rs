@@ -3,7 +3,7 @@
 use super::{Holder, Lock, Record, Request, Table, Waiter};
 use crate::base::{NodeId, ReplicaId};
 use crate::locks::key::Key;
-use crate::locks::runs::Run;
+use crate::locks::runs::RunRecord;
 use alloc::vec::Vec;
 
 impl Table {
@@ -119,9 +119,14 @@ impl Table {
         self.bytes + self.runs.bytes()
     }
 
-    /// Returns the last run that has finished under a lock, if the table remembers it.
-    pub fn last_run(&self, key: &Key) -> Option<Run> {
+    /// Returns the record of a planned job, if the table has one.
+    pub fn run_record(&self, key: &Key) -> Option<RunRecord> {
         self.runs.get(key)
+    }
+
+    /// Returns whether the members have handed over their records of planned runs to this group.
+    pub const fn is_handed_over(&self) -> bool {
+        self.is_handed_over
     }
 
     /// Returns the last revocations, the oldest first.

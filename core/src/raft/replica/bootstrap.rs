@@ -159,7 +159,7 @@ impl Replica {
             term: 1,
             command: Command::Bootstrap(bootstrap.clone()),
         };
-        let mut state = GroupState::new(bootstrap, 1, self.pristine, now);
+        let mut state = GroupState::new(bootstrap, 1, self.is_pristine(), now);
         state.log.append(entry);
         state.role = Role::Leader(Leadership::new(1, &state.seats, self.replica_id, 0));
         self.withdraw();
@@ -257,7 +257,7 @@ impl Replica {
                 }
                 self.withdraw();
                 self.incoming = None;
-                self.state = Some(GroupState::new(bootstrap.clone(), *term, self.pristine, now));
+                self.state = Some(GroupState::new(bootstrap.clone(), *term, self.is_pristine(), now));
                 self.on_append(now, from, &envelope.message, out);
             }
             Message::Snapshot { .. } => self.on_first_snapshot(now, envelope, restore, out),

@@ -167,7 +167,7 @@ impl Replica {
             return self.send_to(group, from, empty_log_reply(term), out);
         };
         self.withdraw();
-        let mut state = GroupState::new(machine.bootstrap.clone(), term, self.pristine, now);
+        let mut state = GroupState::new(machine.bootstrap.clone(), term, self.is_pristine(), now);
         state.become_follower(term, Some(from));
         state.install(now, last, machine, data);
         self.state = Some(state);
@@ -176,7 +176,7 @@ impl Replica {
             index: last.index,
             matched: true,
             round,
-            pristine: self.pristine,
+            pristine: self.is_pristine(),
         };
         self.send(from, message, out);
     }

@@ -8,7 +8,7 @@ use alloc::borrow::ToOwned;
 use alloc::string::String;
 use core::future::poll_fn;
 use core::ops::Deref;
-use core::pin::Pin;
+use core::pin::{Pin, pin};
 use core::task::{Context, Poll, ready};
 use futures_core::Stream;
 use quorate_core::{Duration, LockRow, NodeId};
@@ -98,7 +98,8 @@ impl Election {
     }
 
     /// Campaigns, and runs `work` while this process is the leader. If it loses the leadership, the work is dropped, and
-    /// it campaigns again. After a temporary refusal, it also tries again. Returns when `work` returns.
+    /// it campaigns again. After a temporary refusal, it also tries again. Returns when `work` returns, even if the
+    /// lease has ended during its last step.
     ///
     /// # Errors
     /// Those errors of [`LockBuilder::acquire`] that another attempt cannot correct: they have no
@@ -108,14 +109,18 @@ impl Election {
     /// Dropping the future drops the work, then ends the leadership.
     pub async fn lead<F: Future>(self, mut work: impl FnMut(Lease) -> F) -> Result<F::Output, AcquireError> {
         loop {
-            match self.clone().run(&mut work).await {
-                Ok(output) => return Ok(output),
-                Err(WithLockError::NotAcquired(error)) => {
+            match self.clone().campaign().await {
+                Ok(leadership) => {
+                    let work = pin!(work(leadership.lease()));
+                    // Without an output the leadership is lost. If this node is leaving, the next campaign fails.
+                    if let Some(output) = leadership.run(work).await {
+                        return Ok(output);
+                    }
+                }
+                Err(error) => {
                     let after = error.retry_after().ok_or(error)?;
                     self.cluster.call(|slot| Command::Sleep(after, slot)).await?;
                 }
-                // If this node is leaving, the next campaign fails.
-                Err(WithLockError::Lost(_)) => {}
             }
         }
     }

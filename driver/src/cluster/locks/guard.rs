@@ -8,7 +8,7 @@ use crate::error::{Closed, NotHeld};
 use alloc::sync::Arc;
 use core::future::poll_fn;
 use core::ops::Deref;
-use quorate_core::{Duration, LockError, LostReason};
+use quorate_core::{Duration, FinishedRun, LockError, LostReason, RunState, WallTime};
 
 /// A lock that is held. It is renewed automatically, and released when the guard is dropped.
 ///
@@ -20,7 +20,7 @@ use quorate_core::{Duration, LockError, LostReason};
 /// [`LostReason`] lists all reasons. The guide to locks explains how to handle the loss.
 ///
 /// **Drop the guard when its lock is lost.** If the lock was revoked or the node leaves, the next holder gets it when
-/// the guard is dropped, at the latest when the lease ends ([`Lease::remaining`]).
+/// the guard is dropped, or else when the lease has ended ([`Lease::remaining`]).
 ///
 /// Dropping the guard releases the lock without blocking. It works on any thread, without a runtime, and during a
 /// panic. If a guard is leaked (`mem::forget`), its lock is renewed as long as the node runs.
@@ -82,8 +82,9 @@ impl LockGuard {
         }
     }
 
-    /// Changes the length of the lease, from 1 s to `max_ttl`, and renews the lock. A shorter lease applies at once.
-    /// A longer one applies when the group answers the next renewal.
+    /// Changes the length of the lease, from 1 s to `max_ttl`, and renews the lock. A shorter lease applies at once,
+    /// and replaces what [`Lease::remaining`] has promised. A longer one applies when the group answers the next
+    /// renewal.
     ///
     /// # Errors
     /// After an error, the lease is unchanged.
@@ -122,10 +123,10 @@ impl LockGuard {
         self.check().map(drop).map_err(|_| LockError::UnknownId)
     }
 
-    async fn call(
+    async fn call<T>(
         &self,
-        command: impl FnOnce(Writer<Result<(), LockError>>) -> Command,
-    ) -> Result<(), LockError> {
+        command: impl FnOnce(Writer<Result<T, LockError>>) -> Command,
+    ) -> Result<T, LockError> {
         let (writer, mut reader) = slot(Wake::End);
         let sent = self.handle.submit(command(writer)).await;
         sent.map_err(|Closed| LockError::Leaving)?;
@@ -145,15 +146,25 @@ impl LockGuard {
         self.hold.0.stop_renewing();
     }
 
-    /// Releases the lock, and returns whether the group has recorded the run that was done under it.
+    /// Reads what the cluster knows about the planned job of this lock. Cancel safe.
+    pub(super) async fn read_run(&self) -> Result<RunState, LockError> {
+        self.call(|slot| Command::Lock(LockCommand::ReadRun(self.hold.0.id(), slot)))
+            .await
+    }
+
+    /// Records the run that is planned for `due`, or removes the record with `None`. Then releases the lock. Returns
+    /// whether the group has committed the record before the lease ended.
     ///
     /// The lock is released even if the future is dropped.
-    pub(super) async fn finish_run(self) -> bool {
+    pub(super) async fn finish_run(self, due: Option<WallTime>) -> bool {
+        let run = FinishedRun {
+            key: self.lock_key().clone(),
+            token: self.token(),
+            due,
+        };
         let (writer, mut reader) = slot(Wake::End);
-        let sent = self
-            .handle
-            .submit(Command::Lock(LockCommand::FinishRun(self.hold, writer)))
-            .await;
+        let command = LockCommand::FinishRun(self.hold, run, writer);
+        let sent = self.handle.submit(Command::Lock(command)).await;
         sent.is_ok() && matches!(poll_fn(|cx| reader.poll_next(cx)).await, Some(Ok(true)))
     }
 

@@ -28,8 +28,8 @@ const MARGIN: Duration = Duration::from_secs(1);
 /// the moment of the check.** If two holders must never write to a resource, the resource has to compare
 /// [`Lease::token`].
 ///
-/// If the lock is revoked or the node is shut down, the lock counts as lost at once, so that work under it ends. The
-/// next holder gets the lock when the guard is dropped, at the latest after [`Lease::remaining`].
+/// If the lock is revoked, its group has ended or the node is shut down, the lock counts as lost at once, so that work
+/// under it ends. No other holder gets the lock before the guard is dropped or [`Lease::remaining`] has passed.
 #[derive(Clone)]
 pub struct Lease(Arc<Inner>);
 
@@ -82,7 +82,7 @@ pub enum LeaseState {
     Stopping {
         /// Why it has to stop.
         reason: LostReason,
-        /// The next holder gets the lock at this instant, or earlier if it is released.
+        /// End of the lease. No other holder gets the lock before this instant, unless the lock is released.
         until: Instant,
     },
     /// The lock is free for the next holder.
@@ -134,6 +134,11 @@ impl Lease {
 
     /// Returns the time until the next holder can get the lock, if this one neither renews nor releases it. Zero
     /// after the release or the end of the lease.
+    ///
+    /// This is a promise that stays valid if other nodes restart, and if the lock is reported as lost in the meantime.
+    /// It does not hold after [`revoke_unsafely`](crate::Cluster::revoke_unsafely), for best-effort locks, or if the
+    /// assumptions of `docs/safety.md` are broken. If the work can outlive this node, all voters need
+    /// [`external_holders`](crate::Config#structfield.external_holders).
     ///
     /// A lock is renewed automatically after each third of its [`ttl`](Lease::ttl). If it was revoked or the node is
     /// shut down, it is not renewed: work under the lock has this much time to end.
@@ -413,10 +418,13 @@ impl Hold {
 
     /// Releases the lock. Returns an error if the lock was lost before.
     pub(super) fn release(self) -> Result<(), NotHeld> {
-        let result = match self.0.remaining() {
-            Duration::ZERO => self.0.check().map(drop),
+        let has_time_left = !self.0.remaining().is_zero();
+        let result = match self.0.check() {
+            // The other group may have granted the lock before the two groups met.
+            Err(error @ NotHeld::Lost(LostReason::Conflict)) => Err(error),
             // No other holder can have had the lock, even if this one had to stop.
-            _ => Ok(()),
+            _ if has_time_left => Ok(()),
+            result => result.map(drop),
         };
         self.0.release();
         result

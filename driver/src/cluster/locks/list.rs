@@ -75,7 +75,7 @@ impl Cluster {
     /// Revokes the lock that is held with this token. Use it for a holder that hangs, or for a leaked guard.
     ///
     /// The guard of the holder is lost ([`LostReason::Revoked`](quorate_core::LostReason::Revoked)). The next holder
-    /// gets the lock when that guard is dropped, at the latest when its lease ends. So two holders never have the
+    /// gets the lock only when that guard is dropped, or when its lease has ended. So two holders never have the
     /// lock at the same time.
     ///
     /// Returns `true` if this call or an earlier one has revoked the token. The group remembers the last 64

@@ -1,11 +1,12 @@
 //! Planned jobs that one replica runs.
 
-use super::Lease;
+use super::{Lease, LockGuard};
 use crate::cluster::Cluster;
+use crate::cluster::shared::Command;
 use crate::error::{AcquireError, NotHeld, OnceError};
 use alloc::string::String;
 use core::pin::pin;
-use quorate_core::{Duration, LockError, LockRequest, LostReason, WallTime};
+use quorate_core::{Duration, LockError, LostReason, RunState, WallTime};
 use std::time::SystemTime;
 
 /// Returns the latest multiple of `period` since 1970-01-01 UTC, for [`Cluster::once`]. Replicas whose clocks agree get
@@ -42,38 +43,49 @@ fn wall_time(time: SystemTime) -> WallTime {
     WallTime::from_unix_micros(u64::try_from(since.as_micros()).unwrap_or(u64::MAX))
 }
 
+/// Returns the time for the application; `None` if the system cannot represent it.
+fn system_time(time: WallTime) -> Option<SystemTime> {
+    SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(time.as_unix_micros()))
+}
+
 impl Cluster {
     /// Does one run of a planned job, unless another replica has done it. All replicas call this, with the same `key`
     /// and the same `due`: the time for which the run is planned, for example from [`due`].
     ///
-    /// The call waits for the lock `key`. Then it returns `None` if a run for `due` or a later time has finished.
-    /// Otherwise it does `work` under the lock, as [`Cluster::with_lock`] does, and the cluster records `due` in the
-    /// same step in which it releases the lock. If this process dies, or `work` returns an error, nothing is recorded,
-    /// and the next replica does the run.
+    /// The call waits for the lock `key`. Then it returns `None` if a run for `due` or a later time has finished,
+    /// however long ago. Otherwise it does `work` under the lock, as [`Cluster::with_lock`] does, and the cluster
+    /// records `due` before the lock is released. If this process dies, or `work` returns an error, nothing is
+    /// recorded, and the next replica does the run. A run begins however late it is; [`Cluster::once_within`] sets a
+    /// limit.
     ///
-    /// **A run can be done twice**: if a process dies between its last write and the record, and after a restart of
-    /// all replicas, which forgets the records. A job for which that matters also stores `due` in its database, in the
-    /// transaction of its result.
+    /// A finished run is not repeated while a process that knows of it is alive and reachable. **So a run can be done
+    /// twice**: if its process dies or is cut off before the record, and if all processes that know the record have
+    /// ended or are cut off. A job for which that matters also stores `due` in its database, in the transaction of its
+    /// result.
     ///
     /// # Errors
-    /// After each of these, another replica can do the run.
-    ///
-    /// - [`OnceError::NotAcquired`] if the lock was not acquired. It contains [`LockError::Due`] if `due` is more than
-    ///   one day before or one hour after the wall clock of the leader, and [`LockError::TableFull`] if the cluster
-    ///   remembers too many other jobs.
-    /// - [`OnceError::Lost`] if the lock was lost before the work was finished.
-    /// - [`OnceError::Failed`] if the work returned an error.
-    /// - [`OnceError::NotRecorded`] if the lock was lost after the work was finished, or the node left the cluster.
+    /// - [`OnceError::NotAcquired`] if the work has not begun. Besides the errors of
+    ///   [`LockBuilder::acquire`](crate::LockBuilder::acquire), it can contain:
+    ///   - [`LockError::RunTooEarly`] if `due` is more than 5 s after the time of the cluster, which is the median of
+    ///     the voters' wall clocks;
+    ///   - [`LockError::RunInFuture`] if the recorded run is that far ahead. [`Cluster::remove_run`] removes the
+    ///     record;
+    ///   - [`LockError::RunForgotten`] if the record of this run may have been dropped for lack of room.
+    /// - [`OnceError::Lost`] if the lock was lost before the work was finished. Another replica can do the run.
+    /// - [`OnceError::Failed`] if the work returned an error. Another replica can do the run.
+    /// - [`OnceError::NotRecorded`] if the work is done, but the lease ended before the cluster had recorded it.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work, then releases the lock. If the work was finished, the run may still be
     /// recorded.
     ///
     /// # Limits
-    /// There is no time limit, even without a quorum. The lease has the length `lock_ttl` of the settings.
+    /// The wait for the lock has no time limit, even without a quorum. The lease has the length `lock_ttl` of the
+    /// settings. After a restart of most voters, runs also wait until each member has sent its records or has failed.
     ///
-    /// The cluster remembers the last run of each key for two days. The keys take at most a quarter of
-    /// `max_lock_bytes`, so use one key for each job, not one for each run.
+    /// The cluster keeps the last run of each key, in at most a quarter of `max_lock_bytes`. That is about 13,000 keys
+    /// by default. Beyond that, the record with the oldest `due` is dropped. So use one key for each job, not one for
+    /// each run.
     ///
     /// # Examples
     ///
@@ -103,18 +115,40 @@ impl Cluster {
     where
         F: Future<Output = Result<T, E>>,
     {
-        let request = LockRequest::once(key, wall_time(due));
-        let guard = match self.builder(request).acquire().await {
-            Ok(guard) => guard,
-            Err(AcquireError::Refused(LockError::RunFinished)) => return Ok(None),
-            Err(error) => return Err(error.into()),
-        };
+        self.once_within(key, due, Duration::MAX, work).await
+    }
+
+    /// Does one run of a planned job as [`Cluster::once`] does, but only if it can begin at most `max_delay` after
+    /// `due`. The time of the cluster counts, when this replica gets the lock.
+    ///
+    /// # Errors
+    /// Those of [`Cluster::once`], and [`LockError::RunTooLate`]. A run that has finished returns `None` at any time.
+    ///
+    /// # Cancel safety
+    /// The same as for [`Cluster::once`].
+    pub async fn once_within<T, E, F>(
+        &self,
+        key: impl Into<String>,
+        due: SystemTime,
+        max_delay: Duration,
+        work: impl FnOnce(Lease) -> F,
+    ) -> Result<Option<T>, OnceError<E>>
+    where
+        F: Future<Output = Result<T, E>>,
+    {
+        let due = wall_time(due);
+        let (guard, state) = self.lock_job(key.into()).await?;
+        match state.check(due, max_delay) {
+            Ok(()) => {}
+            Err(LockError::RunFinished) => return Ok(None),
+            Err(error) => return Err(AcquireError::from(error).into()),
+        }
         let result = {
             let work = pin!(work(guard.lease()));
             guard.run(work).await
         };
         match result {
-            Some(Ok(output)) => match guard.finish_run().await {
+            Some(Ok(output)) => match guard.finish_run(Some(due)).await {
                 true => Ok(Some(output)),
                 false => Err(OnceError::NotRecorded),
             },
@@ -124,6 +158,45 @@ impl Cluster {
                 // The work was stopped before the lease ended.
                 _ => LostReason::Expired,
             })),
+        }
+    }
+
+    /// Removes the record of a job, so that its runs can be done again. This repairs a job after
+    /// [`LockError::RunInFuture`]. Returns the `due` of the removed record, or `None` if the job had no record.
+    ///
+    /// The call takes the lock `key`, so it waits for a run that is in progress.
+    ///
+    /// # Errors
+    /// Those of [`LockBuilder::acquire`](crate::LockBuilder::acquire). [`LockError::Timeout`] if the cluster has not
+    /// confirmed the removal before the lease ended. The record may still be removed then.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the record may or may not be removed.
+    ///
+    /// # Limits
+    /// The wait for the lock has no time limit, even without a quorum.
+    pub async fn remove_run(&self, key: impl Into<String>) -> Result<Option<SystemTime>, AcquireError> {
+        let (guard, state) = self.lock_job(key.into()).await?;
+        if !guard.finish_run(None).await {
+            return Err(LockError::Timeout.into());
+        }
+        Ok(state.finished.and_then(system_time))
+    }
+
+    /// Takes the lock of a job, and reads the record of the job.
+    async fn lock_job(&self, key: String) -> Result<(LockGuard, RunState), AcquireError> {
+        loop {
+            let guard = self.lock(key.clone()).acquire().await?;
+            let read = guard.run(pin!(guard.read_run())).await;
+            let error = match read {
+                Some(Ok(state)) => return Ok((guard, state)),
+                // The lock was lost before the work began, so it is requested again.
+                None | Some(Err(LockError::UnknownId)) => continue,
+                Some(Err(error)) => error,
+            };
+            drop(guard);
+            let after = error.retry_after().ok_or(error)?;
+            self.call(|slot| Command::Sleep(after, slot)).await?;
         }
     }
 }

@@ -12,12 +12,7 @@ const TOKENS: u64 = 1 << 12;
 
 /// Returns the lowest `token_base` that the wall clock of the creator allows for a new group.
 pub(super) fn wall_base(world: &World, creator: NodeIndex) -> u64 {
-    let process = world.process(creator);
-    let uptime = world.clock(process.host).saturating_since(process.started_local);
-    let micros = process
-        .wall
-        .as_unix_micros()
-        .saturating_add(uptime.as_micros() as u64);
+    let micros = world.wall(world.process(creator).host).as_unix_micros();
     micros.saturating_sub(EPOCH_MICROS).saturating_mul(TOKENS)
 }
 

@@ -225,7 +225,7 @@ impl Ledger {
     }
 
     /// Returns whether its `Bootstrap` was committed.
-    pub(super) fn is_bootstrapped(&self) -> bool {
+    pub(in crate::checkers) fn is_bootstrapped(&self) -> bool {
         !self.committed.is_empty()
     }
 

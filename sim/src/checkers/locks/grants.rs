@@ -79,6 +79,7 @@ impl Locks {
             ttl,
             until,
             capped_until: None,
+            must_stop: false,
             term: ledger.newest_term(),
         };
         let others = self.clients.values().flat_map(|client| client.held.values());
@@ -173,6 +174,7 @@ impl Locks {
     ) -> Result<LocalLease, String> {
         self.local_lease(world, node, id)?;
         let client = self.clients.entry(node).or_default();
+        client.finishing.remove(&id);
         client
             .held
             .remove(&id)

@@ -32,6 +32,8 @@ pub(super) struct LocalLease {
     pub(super) until: Instant,
     /// Expiry that a lower TTL has set. All events that were queued at that time report this expiry.
     pub(super) capped_until: Option<Instant>,
+    /// Whether the holder was told to stop.
+    pub(super) must_stop: bool,
     /// Newest term of the group when the lease was last extended.
     pub(super) term: Term,
 }
@@ -63,21 +65,26 @@ impl<'a> Judge<'a> {
         self.consensus.groups().get(&group)
     }
 
-    /// Returns the youngest group. `None` if there may be several without a quorum.
+    /// Returns the youngest group of the cluster that was bootstrapped. `None` if there may be several without a
+    /// quorum.
     pub(super) fn current_group(&self) -> Option<&'a Ledger> {
-        let groups = self
-            .consensus
-            .groups()
-            .values()
-            .filter(|_| !self.consensus.is_broken());
-        groups.max_by_key(|ledger| ledger.created)
+        if self.consensus.is_broken() {
+            return None;
+        }
+        let groups = self.consensus.groups().values();
+        groups
+            .filter(|ledger| ledger.is_bootstrapped() && created_by_member(self.world, ledger.group))
+            .max_by_key(|ledger| ledger.created)
     }
 
-    /// Returns the group that a process belongs to, if it is the youngest one. The successor of an older group may answer
-    /// the calls of its members.
+    /// Returns the group that a process belongs to, unless another group has replaced it. That other group may answer
+    /// the calls of the process.
     pub(super) fn group_of(&self, node: NodeIndex) -> Option<&'a Ledger> {
         let group = self.world.process(node).node()?.replica().group()?;
-        self.current_group().filter(|ledger| ledger.group == group)
+        let current = self.current_group()?;
+        let is_stranger = !created_by_member(self.world, group);
+        self.ledger(group)
+            .filter(|_| is_stranger || current.group == group)
     }
 
     pub(super) fn newest_term(&self, group: GroupId) -> Term {
@@ -279,7 +286,7 @@ impl<'a> Judge<'a> {
         })
     }
 
-    /// **Abandon** Before a process continues as another replica, all local leases of the earlier replica have ended.
+    /// **Abandon** When a process continues as another replica, all holders of the earlier replica were told to stop.
     pub(super) fn check_replica_id<'b>(
         &self,
         node: NodeIndex,
@@ -287,11 +294,13 @@ impl<'a> Judge<'a> {
     ) -> Result<(), String> {
         let replica_id = self.world.process(node).node().map(|node| node.replica().id());
         let old = held.find(|local_lease| {
-            Some(local_lease.replica_id) != replica_id && local_lease.is_valid(self.world)
+            Some(local_lease.replica_id) != replica_id
+                && local_lease.is_valid(self.world)
+                && !local_lease.must_stop
         });
         ensure(old.is_none(), || {
             format!(
-                "{} has abandoned its group, but still has a local lease of it: {old:?}",
+                "{} has abandoned its group, but has not told a holder to stop: {old:?}",
                 describe(self.world, node)
             )
         })

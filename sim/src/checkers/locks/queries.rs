@@ -28,6 +28,9 @@ pub(super) enum Subject {
     Downgrade {
         token: u64,
     },
+    Run {
+        lock: LockId,
+    },
     Revoke {
         token: u64,
         at_once: bool,
@@ -167,6 +170,14 @@ impl Locks {
             LockError::Leaving => process.leaving.is_some(),
             LockError::Timeout => local >= query.deadline,
             LockError::Observer => is_barred(world, process),
+            LockError::UnknownId => {
+                let is_held = |lock| {
+                    self.clients
+                        .get(&node)
+                        .is_some_and(|client| client.held.contains_key(&lock))
+                };
+                matches!(query.subject, Subject::Run { lock } if !is_held(lock))
+            }
             LockError::Cancelled => {
                 let client = self.clients.get_mut(&node);
                 return ensure(client.is_some_and(|client| client.releasing.remove(&id)), || {
@@ -206,6 +217,13 @@ impl Locks {
                 "{} sent {late:?} and has no answer in its time",
                 describe(world, node)
             )
+        })
+    }
+
+    pub(super) fn on_run_read(&mut self, world: &World, node: NodeIndex, id: LockId) -> Result<(), String> {
+        let query = self.take_query(world, node, id)?;
+        ensure(matches!(query.subject, Subject::Run { .. }), || {
+            format!("{} has read no run", describe(world, node))
         })
     }
 

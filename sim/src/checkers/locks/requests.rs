@@ -97,8 +97,6 @@ impl Locks {
                 process.config.role == Role::Observer && same_ttl && ttl_ms > max_ms.into()
             }
             LockError::TableFull | LockError::TooManyRequests => true,
-            LockError::Due { due, .. } => request.due == Some(due),
-            LockError::RunFinished => request.due.is_some(),
             LockError::Observer => is_barred(world, process),
             _ => false,
         };

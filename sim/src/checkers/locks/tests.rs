@@ -344,7 +344,7 @@ fn renewal_is_reported_when_expiry_is_wrong() {
     let mut cluster = TestCluster::new();
     let (id, ..) = cluster.acquire(A, request_a());
     let ttl = Duration::ZERO;
-    let result = Ok(());
+    let result = Ok(Instant::ZERO);
     cluster.show_command(A, &Command::SetLockTtl { id, ttl, result });
     let event = renew(&cluster, id, secs(1));
     cluster.expect_event_violation(A, event, "the longest requested ttl");
@@ -387,7 +387,7 @@ fn expired_lease_is_reported_when_event_is_missing() {
     let mut cluster = TestCluster::new();
     let (id, ..) = cluster.acquire(A, request_a());
     let ttl = secs(1);
-    let result = Ok(());
+    let result = Ok(Instant::ZERO);
     cluster.show_command(A, &Command::SetLockTtl { id, ttl, result });
     cluster.0.run_for(Duration::from_millis(1_100));
     assert_eq!(cluster.0.violations(), []);

@@ -10,8 +10,6 @@ use quorate_core::{Duration, Instant, LockId, ReplicaId, Role};
 
 /// Maximum time between the end of a lease and the grant to the next waiter.
 const HANDOVER: Duration = Duration::from_millis(250);
-/// Number of uncommitted entries that a leader replicates within [`HANDOVER`], also when datagrams are reordered.
-const BACKLOG: u64 = 32;
 /// Additional time for which unused locks may stay in the table: releases may be retransmitted this late.
 const CLEANUP_TIME: Duration = Duration::from_secs(10);
 
@@ -91,7 +89,7 @@ impl Locks {
 
     /// **No endless wait** Without a disturbance, a lock does not stay free while a request waits. Within twice
     /// `waiter_ttl`, the next waiter gets it, or is dropped because it is silent. A waiter that is in contact with the
-    /// leader gets it within [`HANDOVER`], unless many earlier entries are still uncommitted.
+    /// leader gets it within [`HANDOVER`].
     pub(super) fn check_waiters(
         &mut self,
         world: &World,
@@ -120,7 +118,6 @@ impl Locks {
         // Time with disturbances does not count.
         let calm_since = self.truth.borrow().last_disturbance + waiter_ttl;
         let mut late = None;
-        let is_busy = replica.last().index > replica.commit() + BACKLOG;
         for (key, owner, request) in free {
             let slot = (group, key);
             let same = others
@@ -128,7 +125,6 @@ impl Locks {
                 .filter(|&&(process, number, _)| (process, number) == (owner, request));
             let since = same.map_or(now, |&(_, _, since)| since);
             let endless = world.healed().is_some() && since.max(calm_since) + 2 * waiter_ttl < now;
-            let since = if is_busy { now } else { since };
             if endless
                 || (since + HANDOVER < now && self.must_hand_over(world, leader, replica, owner, since))
             {

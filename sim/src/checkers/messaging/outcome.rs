@@ -149,13 +149,8 @@ impl Messaging {
         if !is_connected {
             return Ok(());
         }
-        let receiver = world.process(peer);
-        let host = receiver.host;
-        // It is unknown whether a program takes its messages.
-        let may_be_slow =
-            receiver.runs_program() && receiver.node().is_some_and(|node| node.stats().busy > 0);
-        let is_reading = !may_be_slow
-            && !self.unread.values().any(|&unread| unread == host)
+        let host = world.process(peer).host;
+        let is_reading = !self.unread.values().any(|&unread| unread == host)
             && self.read_since.get(&host).is_none_or(|&at| at + CLEAR <= now);
         let Some(channel) = self
             .states

@@ -15,6 +15,8 @@ const MAX_DRIFT_ONE_IN: u64 = 6;
 const ISOLATION_ONE_IN: u64 = 8;
 /// In one run in `QUORUM_LOSS_ONE_IN`, two events in a row can cost a group its quorum.
 const QUORUM_LOSS_ONE_IN: u64 = 12;
+/// In one run in `RESTARTS_ONE_IN` of those that can skip the grace, most voters restart together.
+const RESTARTS_ONE_IN: u64 = 2;
 /// Time after the start in which a group bootstraps, in milliseconds.
 const BOOTSTRAP_TIME: u64 = 4_000;
 
@@ -22,7 +24,7 @@ const BOOTSTRAP_TIME: u64 = 4_000;
 ///
 /// - a surge from the start;
 /// - clocks with the maximum allowed drift, some fast and some slow, which is the critical case for leases;
-/// - the faults of [`draw_isolations`] and [`draw_quorum_losses`];
+/// - the faults of [`draw_isolations`], [`draw_quorum_losses`] and [`draw_restarts`];
 /// - hosts that crash together and restart soon, sometimes during a bootstrap: one voter, a quorum, one fewer, or all.
 ///   In addition, datagrams are delayed or held back, or the cluster is split.
 pub(super) fn draw(run: &Schedule) -> Vec<Fault> {
@@ -50,7 +52,7 @@ pub(super) fn draw(run: &Schedule) -> Vec<Fault> {
             },
         }));
     }
-    for fault in draw_isolations(run).into_iter().chain(draw_quorum_losses(run)) {
+    for fault in [draw_isolations(run), draw_quorum_losses(run), draw_restarts(run)].concat() {
         if fault.end() <= run.chaos && faults.iter().all(|other| !excludes(&fault, other)) {
             faults.push(fault);
         }
@@ -185,6 +187,30 @@ fn draw_quorum_losses(run: &Schedule) -> Vec<Fault> {
             let downtime = random.scaled_millis(20, 20_000);
             let kind = FaultKind::Crash { host: Host(order[0]) };
             faults.push(fault(at + cut + random.millis(0, 2_000), downtime, kind));
+        }
+    }
+    faults
+}
+
+/// Draws restarts that end a group: all voters crash together, or all but one, and return at once. This is critical if
+/// the next group may open without a grace, so only such runs have them.
+fn draw_restarts(run: &Schedule) -> Vec<Fault> {
+    let mut random = Random::new(run.seed, "restarts", 0);
+    let may_skip = run.cluster_size > 0 && run.surge == 0 && !run.allow_observers;
+    if !may_skip || !random.one_in(RESTARTS_ONE_IN) {
+        return Vec::new();
+    }
+    let mut faults = Vec::new();
+    for _ in 0..random.between(1, 3) {
+        let at = random.millis(0, run.chaos.as_millis() as u64);
+        let survivors = random.choose(&[0, 1, 1]);
+        for host in shuffled(&mut random, run.hosts - run.observers)
+            .into_iter()
+            .skip(survivors)
+        {
+            let duration = random.scaled_millis(20, 1_000);
+            let kind = FaultKind::Crash { host: Host(host) };
+            faults.push(Fault { at, duration, kind });
         }
     }
     faults

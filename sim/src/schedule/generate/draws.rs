@@ -191,7 +191,8 @@ impl Plan {
             // Without `surge`, no additional voter is allowed.
             FaultKind::Surge => run.cluster_size == 0 || run.surge > 0,
             FaultKind::Rebind { host } => host.0 < run.hosts,
-            FaultKind::Swap { host, with } => host != with,
+            // As with `rebind`, a process has to stay at the first seed address.
+            FaultKind::Swap { host, with } => host != with && (run.by_name || (host.0 > 0 && with.0 > 0)),
             FaultKind::Dns { .. } => run.by_name,
             FaultKind::Split { .. } => run.hosts >= 2,
             FaultKind::Bridge { .. } => run.hosts >= 3,

@@ -178,7 +178,7 @@ fn number_of_faults_follows_its_distribution() {
     let at = |permille: usize| counts[permille * counts.len() / 1000];
     let percentiles = [at(0), at(50), at(100), at(500), at(900), at(940), at(999)];
     println!("faults in a run, 0 5 10 50 90 94 99.9 %: {percentiles:?}");
-    assert!(at(50) <= 5 && at(100) >= 5 && (9..=17).contains(&at(500)) && at(900) <= 25 && at(970) >= 40);
+    assert!(at(50) <= 5 && at(100) >= 5 && (9..=17).contains(&at(500)) && at(900) <= 30 && at(970) >= 40);
     assert!(at(999) <= 400);
 }
 
@@ -195,7 +195,9 @@ fn every_kind_occurs_in_some_runs_only() {
     println!("{runs:?}");
     for name in FaultKind::NAMES {
         let share = share(runs.get(name).copied().unwrap_or(0));
-        assert!((0.05..0.53).contains(&share), "{name} in {share} of the runs");
+        // Several combinations add crashes.
+        let most = if *name == "crash" { 0.62 } else { 0.53 };
+        assert!((0.05..most).contains(&share), "{name} in {share} of the runs");
     }
 }
 

@@ -224,7 +224,7 @@ fn unsent_acquire_is_not_cancelled() {
 }
 
 #[test]
-fn barred_observer_drops_locks_and_requests() {
+fn barred_observer_stops_holders_and_drops_requests() {
     let (mut client, held) = holder();
     let cancelled = client.acquire(at(60), spec(10_000), None).unwrap();
     let pending = client.acquire(at(60), spec(10_000), None).unwrap();
@@ -236,15 +236,15 @@ fn barred_observer_drops_locks_and_requests() {
     let watch = client.watch(at(80), Key::new("a").unwrap()).unwrap();
     let mut out = Actions::default();
     client.deny_access(at(90), &mut out);
-    let (id, token, reason) = (held, 101, LostReason::Abandoned);
+    let (id, until, reason) = (held, at(9900), LostReason::Abandoned);
     let failed = |id| LockEvent::Failed {
         id,
         error: LockError::Observer,
     };
-    let lost = LockEvent::Lost { id, token, reason };
+    let stop = LockEvent::Stop { id, reason, until };
     let changed = LockEvent::Changed { id: watch };
-    assert_eq!(out.events, [lost, failed(pending), failed(list), changed]);
-    assert_eq!((client.open_requests(), client.held().count()), (0, 0));
+    assert_eq!(out.events, [stop, failed(pending), failed(list), changed]);
+    assert_eq!((client.open_requests(), client.held().count()), (0, 1));
     assert_eq!(out.calls, []);
     let calls = timeout(&mut client, 5000).calls;
     assert!(matches!(calls[..], [LockCall::Watch { .. }]), "{calls:?}");

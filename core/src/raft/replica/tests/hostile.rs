@@ -170,7 +170,7 @@ fn grace_applies_when_member_is_not_pristine() {
         let mut replicas: Vec<Counter> = (1..=3).map(|name| replica(name, 3)).collect();
         let mut out = Vec::new();
         if was_used {
-            replicas[2].clear_pristine();
+            replicas[2].set_used();
         }
         replicas[0].start_bootstrap();
         for name in 2..=3 {

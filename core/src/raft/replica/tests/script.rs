@@ -463,7 +463,7 @@ impl World {
             "crash" => assert!(self.processes.remove(&names[0]).is_some()),
             "tick" => self.now += Duration::from_millis(numbers[0]),
             "floor" => self.process(names[0]).replica.raise_floor(numbers[0]),
-            "used" => self.process(names[0]).replica.clear_pristine(),
+            "used" => self.process(names[0]).replica.set_used(),
             "busy" => self.process(names[0]).hints.fresh = false,
             "fresh" => self.process(names[0]).hints.fresh = true,
             "heard" => self.process(names[0]).hints.leader_contact = true,

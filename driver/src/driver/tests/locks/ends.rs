@@ -223,3 +223,38 @@ fn stats_have_times_of_locks_and_present_values() {
     assert_eq!((stats.locks_held, stats.lock_holds.count()), (0, 2));
     assert!(stats.lock_holds.sum() - before >= Duration::from_secs(2));
 }
+
+#[test]
+fn lead_returns_output_when_work_finishes_after_lease() {
+    let mut node = TestNode::new();
+    let (cluster, io) = (node.cluster.clone(), node.io.clone());
+    let starts = Cell::new(0);
+    let output = node.run(cluster.elect("boss").lead(|lease| {
+        let (io, starts) = (io.clone(), &starts);
+        async move {
+            // The first run blocks its thread until the lease has ended.
+            if starts.replace(starts.get() + 1) == 0 {
+                let left = lease.remaining();
+                io.world().now += left;
+            }
+            starts.get()
+        }
+    }));
+    assert_eq!(output, Ok(1));
+}
+
+#[test]
+fn release_fails_after_stop_only_when_another_group_may_have_granted_lock() {
+    for (reason, result) in [
+        (LostReason::Abandoned, Ok(())),
+        (LostReason::Conflict, Err(NotHeld::Lost(LostReason::Conflict))),
+    ] {
+        let mut node = TestNode::new();
+        let guard = node.acquire("k");
+        let (id, until) = (guard.lease().id(), node.io.now() + guard.remaining());
+        node.handle_event(LockEvent::Stop { id, reason, until });
+        assert_eq!(guard.check(), Err(NotHeld::Lost(reason)));
+        assert!(guard.remaining() > TTL / 2);
+        assert_eq!(node.run(guard.release()), result);
+    }
+}

@@ -10,7 +10,8 @@ use tokio::signal::unix::{SignalKind, signal};
 pub(super) async fn run(process: usize, args: &Args) -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let mut terminate = signal(SignalKind::terminate())?;
-    let cluster = quorate::start(Config::from_env()?).await?;
+    // Other voters are agents, whose clients outlive them.
+    let cluster = quorate::start(Config::from_env()?.external_holders(true)).await?;
     let leave = async {
         tokio::select! {
             _ = terminate.recv() => cluster.shutdown().await,

@@ -1,13 +1,13 @@
 //! Records which clocks stay within the bound on drift.
 
-use crate::checkers::slot;
+use super::slot;
 use crate::fault::{FaultKind, Host};
 use quorate_core::Instant;
 use std::collections::BTreeMap;
 
 /// The clocks of all hosts.
 #[derive(Debug, Default)]
-pub(in crate::checkers) struct Clocks {
+pub(super) struct Clocks {
     /// Bound on drift, in millionths.
     bound: u32,
     /// Present faults of clocks, by number: the host, and the error of the rate in millionths. `u32::MAX` if the
@@ -45,7 +45,7 @@ impl Clocks {
     }
 
     /// Returns whether the clock of a host has been within the bound since then.
-    pub(in crate::checkers) fn within_bound_since(&self, host: Host, since: Instant) -> bool {
+    pub(super) fn within_bound_since(&self, host: Host, since: Instant) -> bool {
         let is_wrong = self
             .errors
             .values()

@@ -1,0 +1,156 @@
+//! The records of planned runs that this process knows, and their transfer to the group.
+//!
+//! One mechanism serves two purposes. It sends the record of a run that has just finished, and it hands all records
+//! over to a new group.
+
+#[cfg(test)]
+mod tests;
+
+use super::{Actions, MAX_RESEND_AFTER, RESEND_AFTER};
+use crate::base::{Duration, GroupId, Instant};
+use crate::locks::call::{LockCall, RunCall};
+use crate::locks::codec::MAX_BATCH_BYTES;
+use crate::locks::key::Key;
+use crate::locks::request::FinishedRun;
+use crate::locks::runs::{RunBatch, RunRecord, Runs};
+use crate::wire::Wire as _;
+use alloc::collections::BTreeMap;
+
+/// The records of this process. It sends one batch at a time, until the group has committed that batch.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
+pub(super) struct Records {
+    known: Runs,
+    /// Maximum size of `known`, in bytes.
+    room: usize,
+    /// The group that `pending` refers to.
+    group: Option<GroupId>,
+    /// Records that `group` has not committed.
+    pending: BTreeMap<Key, RunRecord>,
+    /// The batch that waits for its acknowledgement. Its number is `last_number`.
+    in_flight: Option<RunBatch>,
+    last_number: u64,
+    /// Whether calls can be sent to `group` now.
+    is_connected: bool,
+    /// Whether the leader waits for the news that this process has handed over all records.
+    is_awaited: bool,
+    send_at: Instant,
+    backoff: Duration,
+}
+
+impl Records {
+    pub(super) const fn set_room(&mut self, room: usize) {
+        self.room = room;
+    }
+
+    /// Merges the record that a leader has sent, and returns the record that this process has now.
+    pub(super) fn learn(&mut self, key: &Key, record: Option<RunRecord>) -> Option<RunRecord> {
+        match record {
+            Some(record) => Some(self.known.insert(key, record, self.room)),
+            None => self.known.get(key),
+        }
+    }
+
+    /// Adds the record of a run that this process has finished.
+    pub(super) fn finish(&mut self, now: Instant, run: &FinishedRun) {
+        let record = RunRecord::after(self.known.get(&run.key), run.token, run.due);
+        let record = self.known.insert(&run.key, record, self.room);
+        self.pending.insert(run.key.clone(), record);
+        if self.in_flight.is_none() {
+            self.resend(now);
+        }
+    }
+
+    /// Adds the records of a replica that ends. The next group gets all records, even if it is the same group again.
+    pub(super) fn keep(&mut self, batches: &[RunBatch]) {
+        for batch in batches {
+            self.known.merge(batch, self.room);
+        }
+        self.group = None;
+        self.is_connected = false;
+    }
+
+    /// Sets the group that receives the records; `None` while no group can receive them.
+    pub(super) fn set_target(&mut self, now: Instant, group: Option<GroupId>, is_awaited: bool) {
+        let is_new_group = group.is_some() && group != self.group;
+        if is_new_group {
+            self.group = group;
+            self.in_flight = None;
+            self.pending.extend(self.known.to_batch().records);
+        }
+        if is_new_group || (is_awaited && !self.is_awaited) {
+            self.resend(now);
+        }
+        self.is_connected = group.is_some();
+        self.is_awaited = is_awaited;
+    }
+
+    /// Makes the next call due at once.
+    pub(super) const fn resend(&mut self, now: Instant) {
+        self.send_at = now;
+        self.backoff = RESEND_AFTER;
+    }
+
+    /// Handles the reply that a group has committed a batch.
+    pub(super) fn acknowledge(&mut self, now: Instant, group: GroupId, number: u64) {
+        let is_current = self.group == Some(group) && number == self.last_number;
+        let Some(batch) = self.in_flight.take_if(|_| is_current) else {
+            return;
+        };
+        for (key, record) in batch.records {
+            // Another run of the job may have finished meanwhile.
+            if self.pending.get(&key) == Some(&record) {
+                self.pending.remove(&key);
+            }
+        }
+        self.resend(now);
+    }
+
+    pub(super) fn is_pending(&self, key: &Key) -> bool {
+        self.pending.contains_key(key)
+    }
+
+    pub(super) fn has_pending(&self) -> bool {
+        !self.pending.is_empty()
+    }
+
+    /// Sends the current batch if it is due. After the last batch, reports the end to a leader that waits for it.
+    pub(super) fn send_due(&mut self, now: Instant, out: &mut Actions) {
+        if self.next_timeout().is_none_or(|at| at > now) {
+            return;
+        }
+        self.send_at = now + self.backoff;
+        self.backoff = (self.backoff * 2).min(MAX_RESEND_AFTER);
+        if self.in_flight.is_none() && self.has_pending() {
+            self.last_number += 1;
+            self.in_flight = Some(self.next_batch());
+        }
+        let number = self.last_number;
+        out.calls.push(LockCall::Run(match self.in_flight.clone() {
+            Some(batch) => RunCall::Record { number, batch },
+            None => RunCall::HandedOver,
+        }));
+    }
+
+    /// Returns as many pending records as fit into a log entry.
+    fn next_batch(&self) -> RunBatch {
+        let mut batch = RunBatch {
+            forgotten: self.known.forgotten(),
+            ..RunBatch::default()
+        };
+        let mut bytes = batch.wire_len();
+        for (key, &record) in &self.pending {
+            bytes += key.wire_len() + record.wire_len();
+            if bytes > MAX_BATCH_BYTES {
+                break;
+            }
+            batch.records.push((key.clone(), record));
+        }
+        batch
+    }
+
+    /// Returns when [`send_due`](Self::send_due) should be called next.
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
+        let has_call = self.is_connected && (self.is_awaited || self.has_pending());
+        has_call.then_some(self.send_at)
+    }
+}

@@ -1,0 +1,135 @@
+//! Tests of the records of planned runs.
+
+use super::*;
+use alloc::string::ToString as _;
+use quickcheck::quickcheck;
+
+/// Size of a record whose key has one byte.
+const COST: usize = 65;
+
+const fn secs(secs: u64) -> WallTime {
+    WallTime::from_unix_micros(secs * 1_000_000)
+}
+
+fn key(name: &str) -> Key {
+    Key::new(name).unwrap()
+}
+
+fn run(due: u64, token: u64) -> RunRecord {
+    RunRecord::after(None, token, Some(secs(due)))
+}
+
+fn state(finished: Option<u64>, forgotten: Option<u64>) -> RunState {
+    RunState {
+        finished: finished.map(secs),
+        forgotten: forgotten.map(secs),
+        now: secs(1000),
+    }
+}
+
+#[test]
+fn later_due_wins_whatever_the_tokens() {
+    assert_eq!(run(20, 1).merge(run(10, 2)), run(20, 1));
+    assert_eq!(run(10, 1).merge(run(10, 2)), run(10, 2));
+}
+
+#[test]
+fn removal_cancels_only_records_with_lower_tokens() {
+    let removal = RunRecord::after(None, 5, None);
+    assert_eq!(run(99, 4).merge(removal).due, None);
+    assert_eq!(run(10, 6).merge(removal).due, Some(secs(10)));
+    // The next run carries the removal, so the removed record loses although it has the later `due`.
+    let next = RunRecord::after(Some(removal), 6, Some(secs(10)));
+    assert_eq!(run(99, 4).merge(next), next);
+}
+
+#[test]
+fn removal_and_next_run_count_when_tokens_have_fallen() {
+    let wrong = run(99, 1000);
+    let removal = RunRecord::after(Some(wrong), 5, None);
+    assert_eq!(wrong.merge(removal), removal);
+    let next = RunRecord::after(Some(removal), 6, Some(secs(10)));
+    assert_eq!(removal.merge(next).merge(wrong), next);
+    let again = RunRecord::after(Some(next), 7, None);
+    assert_eq!(next.merge(again), again);
+}
+
+quickcheck! {
+    /// Each record is written by a holder that has read the one before. Processes hand them over in any order.
+    fn last_record_wins_in_any_order(steps: Vec<(u8, bool)>, order: Vec<usize>) -> bool {
+        let mut records = Vec::from([run(0, 1)]);
+        for (number, (token, is_removal)) in (1..).zip(steps) {
+            let due = (!is_removal).then(|| secs(number));
+            records.push(RunRecord::after(records.last().copied(), token.into(), due));
+        }
+        let last = records[records.len() - 1];
+        let earlier = order.iter().map(|index| records[index % records.len()]);
+        earlier.clone().fold(last, RunRecord::merge) == last && earlier.fold(records[0], RunRecord::merge).merge(last) == last
+    }
+}
+
+#[test]
+fn oldest_due_is_dropped_when_room_is_short() {
+    let mut runs = Runs::default();
+    for (name, due) in [("a", 30), ("b", 10), ("c", 20), ("a", 40)] {
+        runs.insert(&key(name), run(due, 1), 3 * COST);
+    }
+    assert_eq!((runs.bytes(), runs.forgotten()), (3 * COST, None));
+    runs.insert(&key("d"), run(50, 1), 3 * COST);
+    assert_eq!((runs.get(&key("b")), runs.forgotten()), (None, Some(secs(10))));
+    assert_eq!(runs.bytes(), 3 * COST);
+
+    let mut next = Runs::default();
+    assert!(!next.covers(&runs.to_batch()));
+    next.merge(&runs.to_batch(), 3 * COST);
+    assert!(next.covers(&runs.to_batch()));
+    assert_eq!(next, runs);
+}
+
+#[test]
+fn finished_run_is_skipped_at_any_age() {
+    for due in [0, 10] {
+        let result = state(Some(10), Some(500)).check(secs(due), Duration::ZERO);
+        assert_eq!(result, Err(LockError::RunFinished));
+    }
+}
+
+#[test]
+fn run_begins_between_its_limits() {
+    let check = |due| state(Some(10), None).check(secs(due), Duration::from_secs(60));
+    assert_eq!((check(940), check(1005)), (Ok(()), Ok(())));
+    assert!(matches!(check(939), Err(LockError::RunTooLate { .. })));
+    assert_eq!(
+        check(1006).unwrap_err().retry_after(),
+        Some(Duration::from_secs(6))
+    );
+}
+
+#[test]
+fn record_in_the_future_is_named() {
+    for due in [1000, 2000, 3000] {
+        let error = state(Some(2000), None)
+            .check(secs(due), Duration::MAX)
+            .unwrap_err();
+        assert!(matches!(error, LockError::RunInFuture { .. }), "{error}");
+        assert!(error.to_string().contains("1970-01-01 00:33:20 UTC"), "{error}");
+    }
+}
+
+#[test]
+fn run_is_refused_when_it_may_be_forgotten() {
+    for finished in [None, Some(10)] {
+        let check = |due| state(finished, Some(500)).check(secs(due), Duration::MAX);
+        assert!(matches!(check(500), Err(LockError::RunForgotten { .. })));
+        assert_eq!(check(501), Ok(()));
+    }
+}
+
+#[test]
+fn median_is_the_earlier_middle_value() {
+    let median = |clocks: &[u64]| median(clocks.iter().copied().map(secs).collect());
+    assert_eq!(median(&[]), None);
+    assert_eq!(median(&[9, 1]), Some(secs(1)));
+    assert_eq!(median(&[9, 1, 5]), Some(secs(5)));
+    assert_eq!(median(&[9, 1, 5, 7]), Some(secs(5)));
+}

@@ -1,0 +1,233 @@
+//! The promise of a lease: no other holder gets the lock before its release, or the last end that was reported.
+//!
+//! This checker knows nothing about groups, logs or leaders, so it cannot share a mistake with the proof. It sees what
+//! holders were told and what they did, the faults, and the true time. It ignores the news that a lock is lost: the
+//! holder may be in a step of its work that it began earlier.
+//!
+//! Its exceptions are those of `docs/safety.md`: `revoke_unsafely`, a clock outside the bound on drift, too many
+//! voters, and best-effort locks.
+
+#[cfg(test)]
+mod tests;
+
+use super::clocks::Clocks;
+use super::{describe, ensure};
+use crate::observe::{Command, Observer, SimEvent};
+use crate::world::{NodeIndex, Process, World};
+use quorate_core::{Config, Duration, Event, Instant, LockEvent, LockId, LockKey, Role};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A lease, as its holder knows it.
+#[derive(Debug)]
+struct Promise {
+    key: LockKey,
+    token: u64,
+    request: Request,
+    /// The last reported end, on the clock of the holder's host.
+    until: Instant,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Request {
+    units: u32,
+    capacity: u32,
+    at: Instant,
+}
+
+/// Checks that the holders of a lock never have more units than its capacity.
+#[derive(Debug, Default)]
+pub(super) struct Promises {
+    requests: BTreeMap<(NodeIndex, LockId), Request>,
+    promises: BTreeMap<(NodeIndex, LockId), Promise>,
+    /// The entries of `promises` by key.
+    holders: BTreeMap<LockKey, BTreeSet<(NodeIndex, LockId)>>,
+    /// Tokens for which any process has called `revoke_unsafely`.
+    revoked_unsafely: BTreeSet<u64>,
+    clocks: Clocks,
+    /// The longest `max_ttl` of all voters.
+    max_ttl: Duration,
+    /// Whether locks are best effort, or too many voters were alive at some time.
+    is_void: bool,
+}
+
+impl Observer for Promises {
+    fn name(&self) -> &'static str {
+        "promises"
+    }
+
+    fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String> {
+        match *sim_event {
+            SimEvent::Started { node, config } => self.on_started(world, node, config),
+            SimEvent::Stopped { node } => self.on_stopped(world, node),
+            SimEvent::FaultBegan { number, kind } => self.clocks.record_begin(world.now(), number, kind),
+            SimEvent::FaultEnded { number } => self.clocks.record_end(world.now(), number),
+            SimEvent::Command { node, command } => self.on_command(world, node, command),
+            SimEvent::Event {
+                node,
+                event: Event::Lock(event),
+            } => return self.on_event(world, node, event),
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+fn is_voter(process: &Process) -> bool {
+    process.member && process.config.role == Role::Voter
+}
+
+impl Promises {
+    fn on_started(&mut self, world: &World, node: NodeIndex, config: &Config) {
+        if !is_voter(world.process(node)) {
+            return;
+        }
+        self.clocks.set_bound(config.drift_permille);
+        self.max_ttl = self.max_ttl.max(config.max_ttl);
+        let alive = world
+            .processes()
+            .filter(|(_, process)| process.ended.is_none() && is_voter(process));
+        // Without `cluster_size`, one voter is too many.
+        self.is_void |= alive.count() > usize::from(config.cluster_size + config.surge);
+    }
+
+    /// Ends the work of a process, unless other processes do that work.
+    fn on_stopped(&mut self, world: &World, node: NodeIndex) {
+        self.requests.retain(|&(process, _), _| process != node);
+        if !world.process(node).config.external_holders {
+            let held = self.promises.keys().filter(|&&(process, _)| process == node);
+            for holder in held.copied().collect::<Vec<_>>() {
+                self.end(holder);
+            }
+        }
+    }
+
+    fn on_command(&mut self, world: &World, node: NodeIndex, command: &Command) {
+        match *command {
+            Command::Lock {
+                ref request,
+                result: Ok(id),
+            } if world.process(node).member => {
+                let request = Request {
+                    units: request.units,
+                    capacity: request.capacity,
+                    at: world.now(),
+                };
+                self.requests.insert((node, id), request);
+            }
+            Command::Unlock { id, .. } | Command::FinishRun { id, .. } => self.end((node, id)),
+            Command::DowngradeLock { id, .. } => {
+                if let Some(promise) = self.promises.get_mut(&(node, id)) {
+                    promise.request.units = 1;
+                }
+            }
+            Command::SetLockTtl {
+                id,
+                result: Ok(until),
+                ..
+            } => self.set_end((node, id), until),
+            Command::RevokeLock {
+                token, at_once: true, ..
+            } => drop(self.revoked_unsafely.insert(token)),
+            _ => {}
+        }
+    }
+
+    fn on_event(&mut self, world: &World, node: NodeIndex, event: &LockEvent) -> Result<(), String> {
+        match *event {
+            LockEvent::Granted {
+                id,
+                ref key,
+                token,
+                until,
+                ..
+            } => {
+                let Some(request) = self.requests.remove(&(node, id)) else {
+                    return Ok(());
+                };
+                let promise = Promise {
+                    key: key.clone(),
+                    token,
+                    request,
+                    until,
+                };
+                self.promises.insert((node, id), promise);
+                self.holders.entry(key.clone()).or_default().insert((node, id));
+                self.check(world, key)
+            }
+            // A renewal needs no check of its own: a lease that has ended must not be renewed.
+            LockEvent::Renewed { id, until } => {
+                self.set_end((node, id), until);
+                Ok(())
+            }
+            LockEvent::Failed { id, .. } => {
+                self.requests.remove(&(node, id));
+                Ok(())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    fn set_end(&mut self, holder: (NodeIndex, LockId), until: Instant) {
+        if let Some(promise) = self.promises.get_mut(&holder) {
+            promise.until = until;
+        }
+    }
+
+    fn end(&mut self, holder: (NodeIndex, LockId)) {
+        if let Some(promise) = self.promises.remove(&holder)
+            && let Some(holders) = self.holders.get_mut(&promise.key)
+        {
+            holders.remove(&holder);
+            if holders.is_empty() {
+                self.holders.remove(&promise.key);
+            }
+        }
+    }
+
+    /// Returns how long a promise still lasts, on the clock of its holder's host.
+    fn time_left(&self, world: &World, holder: (NodeIndex, LockId)) -> Duration {
+        let now = world.clock(world.process(holder.0).host);
+        self.promises[&holder].until.saturating_since(now)
+    }
+
+    /// Returns whether no documented exception applies to a promise.
+    fn is_binding(&self, world: &World, holder: (NodeIndex, LockId)) -> bool {
+        let promise = &self.promises[&holder];
+        // The lease counts from a call that is less than two leases old. Any voter may have measured it since then.
+        let since = promise.request.at.max(world.now() - 2 * self.max_ttl);
+        let has_right_clock = world
+            .processes()
+            .filter(|&(index, process)| index == holder.0 || is_voter(process))
+            .all(|(_, process)| self.clocks.within_bound_since(process.host, since));
+        !self.is_void && has_right_clock && !self.revoked_unsafely.contains(&promise.token)
+    }
+
+    /// Checks the holders of a lock after a grant.
+    fn check(&mut self, world: &World, key: &LockKey) -> Result<(), String> {
+        let holders = self.holders.get(key).into_iter().flatten().copied();
+        let (mut holders, ended): (Vec<_>, Vec<_>) =
+            holders.partition(|&holder| !self.time_left(world, holder).is_zero());
+        for holder in ended {
+            self.end(holder);
+        }
+        let fit = |holders: &[(NodeIndex, LockId)]| {
+            let requests = holders.iter().map(|holder| self.promises[holder].request);
+            let units: u64 = requests.clone().map(|request| u64::from(request.units)).sum();
+            requests
+                .into_iter()
+                .all(|request| units <= request.capacity.into())
+        };
+        if fit(&holders) {
+            return Ok(());
+        }
+        holders.retain(|&holder| self.is_binding(world, holder));
+        ensure(fit(&holders), || {
+            let describe_holder = |&holder: &(NodeIndex, LockId)| {
+                let (token, left) = (self.promises[&holder].token, self.time_left(world, holder));
+                format!("{} with token {token} for {left:.3?}", describe(world, holder.0))
+            };
+            let names: Vec<_> = holders.iter().map(describe_holder).collect();
+            format!("{key} is promised to too many holders: {}", names.join(", and "))
+        })
+    }
+}

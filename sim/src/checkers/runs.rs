@@ -1,0 +1,386 @@
+//! Rules for planned runs. The checker counts a run when its holder reports that it has finished.
+//!
+//! - **Not repeated.** A run is not done again in a group that has confirmed its record. It is not done in a new group
+//!   either, if a process knew of it before that group was created, is still alive, and was a member for its leader.
+//! - **Not invented.** A holder reads only runs that have finished.
+//! - **Not early.** A run begins early only if most clocks that a leader can hear are ahead.
+
+#[cfg(test)]
+mod tests;
+
+use super::consensus::{self, Consensus};
+use super::{Interval, describe, ensure};
+use crate::clock::Clock;
+use crate::coverage::{Situation, Tally};
+use crate::fault::{FaultKind, Host};
+use crate::observe::{Command, Observer, SimEvent};
+use crate::world::{NodeIndex, Process, World};
+use quorate_core::{
+    Duration, Event, FinishedRun, GroupId, Instant, LockEvent, LockId, LockKey, MAX_EARLY_START, Role,
+    WallTime,
+};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The latest run of a job that a process or a group knows, and since when.
+#[derive(Clone, Copy, Debug)]
+struct Knowledge {
+    due: WallTime,
+    since: Instant,
+}
+
+/// The history of one job.
+#[derive(Debug, Default)]
+struct Job {
+    /// Each `due` that was ever finished.
+    finished: BTreeSet<WallTime>,
+    /// The highest token under which a record was written, and the highest token that a removal may have cancelled.
+    last_token: u64,
+    removed: u64,
+    /// What the live processes know, and what each group has confirmed, since the last removal.
+    processes: BTreeMap<NodeIndex, Knowledge>,
+    groups: BTreeMap<GroupId, Knowledge>,
+}
+
+/// Adds a run to the knowledge of a process or a group, unless a later run is known.
+fn learn<K: Ord>(knowledge: &mut BTreeMap<K, Knowledge>, who: K, due: WallTime, since: Instant) {
+    let known = knowledge.entry(who).or_insert(Knowledge { due, since });
+    if known.due < due {
+        *known = Knowledge { due, since };
+    }
+}
+
+/// A granted lock.
+#[derive(Debug)]
+struct Held {
+    key: LockKey,
+    token: u64,
+    since: Instant,
+    /// The latest run that the holder must not repeat, as of its read.
+    protected: Option<WallTime>,
+    /// The run that the holder has finished.
+    finished: Option<WallTime>,
+}
+
+/// The handover of records to one group, from the first read on.
+#[derive(Debug, Default)]
+struct Handover {
+    is_complete: bool,
+    /// Processes that a leader did not list meanwhile.
+    absent: BTreeSet<NodeIndex>,
+}
+
+/// A period in which the wall clock of a host is ahead.
+#[derive(Debug)]
+struct ClockAhead {
+    host: Host,
+    by: Duration,
+    from: Instant,
+    until: Instant,
+}
+
+/// Checks all planned runs.
+#[derive(Debug)]
+pub(super) struct Runs {
+    consensus: consensus::Shared,
+    tally: Tally,
+    jobs: BTreeMap<LockKey, Job>,
+    held: BTreeMap<(NodeIndex, LockId), Held>,
+    /// The lock of each open read.
+    reads: BTreeMap<(NodeIndex, LockId), LockId>,
+    handovers: BTreeMap<GroupId, Handover>,
+    /// By the number of the fault.
+    clocks_ahead: BTreeMap<usize, ClockAhead>,
+    sample_interval: Interval,
+}
+
+impl Observer for Runs {
+    fn name(&self) -> &'static str {
+        "runs"
+    }
+
+    fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String> {
+        match *sim_event {
+            SimEvent::Command { node, command } => return self.on_command(world, node, command),
+            SimEvent::Event {
+                node,
+                event: Event::Lock(event),
+            } => return self.on_event(world, node, event),
+            SimEvent::Settled { node } => {
+                self.follow_handover(world, node);
+                if self.sample_interval.is_due(world.now()) {
+                    self.sample_tables(world);
+                }
+            }
+            SimEvent::Stopped { node } => {
+                for job in self.jobs.values_mut() {
+                    job.processes.remove(&node);
+                }
+            }
+            SimEvent::FaultBegan {
+                number,
+                kind: FaultKind::Wall { host, by_ms },
+            } => {
+                let ahead = ClockAhead {
+                    host,
+                    by: Duration::from_millis(u64::try_from(by_ms).unwrap_or(0)),
+                    from: world.now(),
+                    until: Instant::FAR_FUTURE,
+                };
+                self.clocks_ahead.insert(number, ahead);
+            }
+            SimEvent::FaultEnded { number } => {
+                if let Some(ahead) = self.clocks_ahead.get_mut(&number) {
+                    ahead.until = world.now();
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+/// Returns the group that has granted a token, and when that group was created.
+fn group_of(consensus: &Consensus, token: u64) -> Option<(GroupId, Instant)> {
+    let ledger = consensus
+        .groups()
+        .values()
+        .find(|ledger| ledger.lease(token).is_some())?;
+    Some((ledger.group, ledger.created))
+}
+
+impl Runs {
+    pub(super) const fn new(consensus: consensus::Shared, tally: Tally) -> Self {
+        Self {
+            consensus,
+            tally,
+            jobs: BTreeMap::new(),
+            held: BTreeMap::new(),
+            reads: BTreeMap::new(),
+            handovers: BTreeMap::new(),
+            clocks_ahead: BTreeMap::new(),
+            sample_interval: Interval::new(Duration::from_millis(500)),
+        }
+    }
+
+    fn on_command(&mut self, world: &World, node: NodeIndex, command: &Command) -> Result<(), String> {
+        match *command {
+            Command::ReadRun { id, result: Ok(read) } => {
+                self.reads.insert((node, read), id);
+                let held = self.held.get(&(node, id));
+                if let Some((group, _)) = held.and_then(|held| group_of(&self.consensus.borrow(), held.token))
+                {
+                    self.handovers.entry(group).or_default();
+                }
+                Ok(())
+            }
+            Command::FinishRun { id, ref run, .. } => self.on_finished(world, node, id, run),
+            _ => Ok(()),
+        }
+    }
+
+    fn on_event(&mut self, world: &World, node: NodeIndex, event: &LockEvent) -> Result<(), String> {
+        match *event {
+            LockEvent::Granted {
+                id, ref key, token, ..
+            } => {
+                let held = Held {
+                    key: key.clone(),
+                    token,
+                    since: world.now(),
+                    protected: None,
+                    finished: None,
+                };
+                self.held.insert((node, id), held);
+            }
+            LockEvent::RunRead { id, state } => return self.on_read(world, node, id, state.finished),
+            LockEvent::Released { id } => self.on_released(world, node, id),
+            LockEvent::Lost { id, .. } => drop(self.held.remove(&(node, id))),
+            LockEvent::Failed { id, .. } => drop(self.reads.remove(&(node, id))),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    fn on_read(
+        &mut self,
+        world: &World,
+        node: NodeIndex,
+        read: LockId,
+        finished: Option<WallTime>,
+    ) -> Result<(), String> {
+        let lock = self.reads.remove(&(node, read));
+        let Some(held) = lock.and_then(|id| self.held.get_mut(&(node, id))) else {
+            return Err(format!("{} reads a run without its lock", describe(world, node)));
+        };
+        let job = self.jobs.entry(held.key.clone()).or_default();
+        let consensus = self.consensus.borrow();
+        if let Some((group, created)) = group_of(&consensus, held.token).filter(|_| !consensus.is_broken()) {
+            let confirmed = job.groups.get(&group).filter(|known| known.since <= held.since);
+            let is_absent = |process| {
+                self.handovers
+                    .get(&group)
+                    .is_some_and(|handover| handover.absent.contains(process))
+            };
+            let handed_over = job
+                .processes
+                .iter()
+                .filter(|(process, known)| known.since < created && !is_absent(process));
+            let handed_over = handed_over.map(|(_, known)| known.due).max();
+            held.protected = confirmed.map(|known| known.due).max(handed_over);
+            if handed_over.is_some() {
+                self.tally.count(Situation::RunHandedOver);
+            }
+        }
+        let Some(due) = finished else { return Ok(()) };
+        // After a removal it is unknown whether this record is cancelled, because the event has no token.
+        if job.removed == 0 {
+            learn(&mut job.processes, node, due, world.now());
+        }
+        ensure(job.finished.contains(&due), || {
+            format!(
+                "{} reads that the run of {} for {due} has finished, but no process has done it",
+                describe(world, node),
+                held.key
+            )
+        })
+    }
+
+    fn on_finished(
+        &mut self,
+        world: &World,
+        node: NodeIndex,
+        id: LockId,
+        run: &FinishedRun,
+    ) -> Result<(), String> {
+        let job = self.jobs.entry(run.key.clone()).or_default();
+        job.last_token = job.last_token.max(run.token);
+        let Some(due) = run.due else {
+            self.tally.count(Situation::RunRemoved);
+            job.removed = job.last_token;
+            job.processes.clear();
+            job.groups.clear();
+            return Ok(());
+        };
+        self.tally.count(Situation::RunDone);
+        job.finished.insert(due);
+        if run.token > job.removed {
+            learn(&mut job.processes, node, due, world.now());
+        }
+        if let Some(held) = self.held.get_mut(&(node, id)) {
+            held.finished = Some(due);
+            ensure(held.protected < Some(due), || {
+                format!(
+                    "{} repeats the run of {} for {due}, although it is known that this run or a later one has finished",
+                    describe(world, node),
+                    run.key
+                )
+            })?;
+        }
+        self.check_not_early(world, node, run, due)
+    }
+
+    /// The release of a lock whose run has finished confirms the record.
+    fn on_released(&mut self, world: &World, node: NodeIndex, id: LockId) {
+        if let Some(held) = self.held.remove(&(node, id))
+            && let Some(due) = held.finished
+            && let Some(job) = self
+                .jobs
+                .get_mut(&held.key)
+                .filter(|job| held.token > job.removed)
+            && let Some((group, _)) = group_of(&self.consensus.borrow(), held.token)
+        {
+            learn(&mut job.groups, group, due, world.now());
+        }
+    }
+
+    fn check_not_early(
+        &self,
+        world: &World,
+        node: NodeIndex,
+        run: &FinishedRun,
+        due: WallTime,
+    ) -> Result<(), String> {
+        let true_wall = Clock::default().wall(world.now());
+        let early = Duration::from_micros(due.as_unix_micros().saturating_sub(true_wall.as_unix_micros()));
+        let config = &world.process(node).config;
+        // A leader advances the clock of a peer with its own steady clock, for at most `heartbeat_timeout`.
+        let tolerance = MAX_EARLY_START + config.tuning.heartbeat_timeout;
+        if early <= tolerance {
+            return Ok(());
+        }
+        let consensus = self.consensus.borrow();
+        // An announcement can be delayed for long, so each error in the life of a process counts.
+        let was_ahead = |process: &Process| {
+            let is_relevant = |ahead: &ClockAhead| {
+                let overlaps =
+                    process.started <= ahead.until && process.ended.is_none_or(|ended| ahead.from <= ended);
+                ahead.host == process.host && overlaps && early <= ahead.by + tolerance
+            };
+            self.clocks_ahead.values().any(is_relevant)
+                || !consensus
+                    .clocks()
+                    .within_bound_since(process.host, process.started)
+        };
+        let voters = || {
+            world
+                .processes()
+                .map(|(_, process)| process)
+                .filter(|process| process.config.role == Role::Voter)
+        };
+        let quorum = voters()
+            .map(|process| process.config.quorum_size())
+            .min()
+            .unwrap_or(0);
+        // A leader hears at least a quorum of clocks.
+        ensure(
+            voters().filter(|process| was_ahead(process)).count() > quorum / 2,
+            || {
+                format!(
+                    "{} has done the run of {} for {due} at {true_wall}, although too few voters had clocks that far ahead",
+                    describe(world, node),
+                    run.key
+                )
+            },
+        )
+    }
+
+    /// Records the processes that a leader does not list, until its group has all records.
+    fn follow_handover(&mut self, world: &World, leader: NodeIndex) {
+        let Some(node) = world
+            .process(leader)
+            .node()
+            .filter(|node| node.replica().leadership().is_some())
+        else {
+            return;
+        };
+        let handover = node
+            .replica()
+            .group()
+            .and_then(|group| self.handovers.get_mut(&group));
+        let Some(handover) = handover.filter(|handover| !handover.is_complete) else {
+            return;
+        };
+        let absent = world
+            .processes()
+            .filter(|&(index, process)| index != leader && node.member(process.id).is_none());
+        handover.absent.extend(absent.map(|(index, _)| index));
+        handover.is_complete = node.locks().table().is_handed_over();
+    }
+
+    /// Records which runs each process has applied.
+    fn sample_tables(&mut self, world: &World) {
+        for (key, job) in &mut self.jobs {
+            for (index, process) in world.processes().filter(|(_, process)| process.ended.is_none()) {
+                let record = process
+                    .node()
+                    .and_then(|node| node.locks().table().run_record(key));
+                if let Some(due) = record
+                    .filter(|record| record.token > job.removed)
+                    .and_then(|record| record.due)
+                {
+                    learn(&mut job.processes, index, due, world.now());
+                }
+            }
+        }
+    }
+}

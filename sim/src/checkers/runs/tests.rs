@@ -1,0 +1,82 @@
+//! Tests of the checker of planned runs. The application of these tests ignores what it reads.
+
+use crate::checkers::testing::{A, B, C, cluster, expect_error, secs};
+use crate::sim::Sim;
+use crate::world::NodeIndex;
+use quorate_core::{Duration, Event, FinishedRun, LockEvent, LockRequest, WallTime};
+
+/// Takes the lock of a job, reads its record, and finishes the run for `due` in any case.
+fn force_run(sim: &mut Sim, node: NodeIndex, due: Option<WallTime>) -> Result<(), String> {
+    let request = LockRequest::new("job").wait(Duration::MAX);
+    let lock = sim.with(node, |cx| cx.lock(request)).unwrap();
+    sim.run_for(secs(1));
+    let run = sim.app(node).events.iter().find_map(|(_, event)| match *event {
+        Event::Lock(LockEvent::Granted {
+            id, ref key, token, ..
+        }) if id == lock => Some(FinishedRun {
+            key: key.clone(),
+            token,
+            due,
+        }),
+        _ => None,
+    });
+    sim.with(node, |cx| cx.node_mut(|node, now| node.read_run(now, lock)))
+        .unwrap();
+    sim.run_for(secs(2));
+    sim.with(node, |cx| {
+        cx.node_mut(|node, now| node.finish_run(now, lock, &run.unwrap()))
+    })
+    .unwrap();
+    sim.run_for(secs(2));
+    sim.violations()
+        .first()
+        .map_or(Ok(()), |violation| Err(violation.to_string()))
+}
+
+fn wall_after(sim: &mut Sim, secs: u64) -> Option<WallTime> {
+    let now = sim.with(A, |cx| cx.wall());
+    Some(WallTime::from_unix_micros(
+        now.as_unix_micros() + secs * 1_000_000,
+    ))
+}
+
+#[test]
+fn repeated_run_is_reported_unless_its_record_was_removed() {
+    let mut sim = cluster();
+    let due = wall_after(&mut sim, 0);
+    for (node, due) in [(A, due), (B, None), (C, due)] {
+        assert_eq!(force_run(&mut sim, node, due), Ok(()));
+    }
+    expect_error(force_run(&mut sim, B, due), "repeats the run of job");
+}
+
+#[test]
+fn repeated_run_is_reported_when_a_survivor_knew_it() {
+    for (crashed, is_violation) in [(&[A, B][..], true), (&[A, B, C][..], false)] {
+        let mut sim = cluster();
+        let due = wall_after(&mut sim, 0);
+        assert_eq!(force_run(&mut sim, A, due), Ok(()));
+        let mut last = A;
+        for &node in crashed {
+            let (addr, config) = (sim.addr(node), sim.config_of(node).clone());
+            sim.crash(node);
+            last = sim.start_at(addr, config);
+        }
+        sim.run_for(secs(60));
+        assert_eq!(
+            force_run(&mut sim, last, due).is_err(),
+            is_violation,
+            "{crashed:?}"
+        );
+    }
+}
+
+#[test]
+fn early_run_is_reported() {
+    let mut sim = cluster();
+    let due = wall_after(&mut sim, 60);
+    expect_error(
+        force_run(&mut sim, A, due),
+        "too few voters had clocks that far ahead",
+    );
+}

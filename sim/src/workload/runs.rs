@@ -1,0 +1,207 @@
+//! Users that do planned runs, by the wall clock of their host.
+
+use crate::app::Cx;
+use quorate_core::{
+    Duration, FinishedRun, Instant, LockError, LockEvent, LockId, LockRequest, RunState, WallTime,
+};
+use rand_chacha::ChaCha8Rng;
+use rand_core::{Rng as _, SeedableRng as _};
+
+/// The jobs, with their periods in seconds. The daily job has a single run, which each new group could repeat.
+const JOBS: &[(&str, u64)] = &[("job 0", 5), ("job 1", 60), ("job 2", 86_400)];
+/// Maximum time between two attempts of a member, in milliseconds.
+const MAX_PAUSE: u64 = 4_000;
+/// Maximum time that an attempt waits for the lock.
+const WAIT: Duration = Duration::from_secs(5);
+
+/// Progress of an attempt.
+#[derive(Clone, Debug)]
+enum Step {
+    /// Waits for the lock.
+    Lock,
+    /// Waits for the answer to this read.
+    Read(LockId, FinishedRun),
+    /// Works until this instant.
+    Work(Instant, FinishedRun),
+}
+
+/// An attempt to do one run.
+#[derive(Clone, Debug)]
+struct Attempt {
+    lock: LockId,
+    /// When the run is planned. `None` for a trial, which only has to read the record.
+    due: Option<WallTime>,
+    step: Step,
+}
+
+/// The planned runs of one member. It has one attempt at a time.
+#[derive(Debug)]
+pub(super) struct Runs {
+    rng: ChaCha8Rng,
+    /// When the next attempt begins.
+    next: Option<Instant>,
+    attempt: Option<Attempt>,
+    /// Why the trial has failed.
+    failure: Option<String>,
+}
+
+impl Runs {
+    pub(super) fn new() -> Self {
+        Self {
+            rng: ChaCha8Rng::from_seed([0; 32]),
+            next: None,
+            attempt: None,
+            failure: None,
+        }
+    }
+
+    /// Starts the load, with a random stream of its own.
+    pub(super) fn start(&mut self, cx: &Cx<'_>) {
+        let mut seed = [1; 32];
+        seed[..16].copy_from_slice(&cx.id().to_bytes());
+        self.rng = ChaCha8Rng::from_seed(seed);
+        self.next = Some(cx.now() + self.millis(MAX_PAUSE));
+    }
+
+    fn millis(&mut self, max: u64) -> Duration {
+        Duration::from_millis(self.rng.next_u64() % max)
+    }
+
+    fn one_in(&mut self, n: u64) -> bool {
+        self.rng.next_u64().is_multiple_of(n)
+    }
+
+    /// Reads the record of a job that no other member uses. That must succeed.
+    pub(super) fn start_trial(&mut self, cx: &mut Cx<'_>, wait: Duration) {
+        self.cancel(cx);
+        let request = LockRequest::new(format!("job {}", cx.id())).wait(wait);
+        if let Err(error) = self.begin(cx, request, None) {
+            self.failure = Some(format!("the lock of a job is refused: {error}"));
+        }
+    }
+
+    /// Returns whether a trial has no outcome yet.
+    pub(super) fn has_trial(&self) -> bool {
+        self.attempt.as_ref().is_some_and(|attempt| attempt.due.is_none())
+    }
+
+    pub(super) const fn failure(&self) -> Option<&String> {
+        self.failure.as_ref()
+    }
+
+    fn begin(
+        &mut self,
+        cx: &mut Cx<'_>,
+        request: LockRequest,
+        due: Option<WallTime>,
+    ) -> Result<(), LockError> {
+        let (lock, step) = (cx.lock(request)?, Step::Lock);
+        self.attempt = Some(Attempt { lock, due, step });
+        Ok(())
+    }
+
+    /// Ends the attempt without a record.
+    fn cancel(&mut self, cx: &mut Cx<'_>) {
+        if let Some(attempt) = self.attempt.take() {
+            // The lock may be lost already.
+            let _ = cx.unlock(attempt.lock);
+        }
+    }
+
+    fn fail(&mut self, cx: &mut Cx<'_>, reason: &dyn std::fmt::Display) {
+        if self.has_trial() {
+            self.failure = Some(format!("the record of a job is not read: {reason}"));
+        }
+        self.cancel(cx);
+    }
+
+    pub(super) fn event(&mut self, cx: &mut Cx<'_>, event: &LockEvent) {
+        let Some(attempt) = &mut self.attempt else { return };
+        match (event, attempt.step.clone()) {
+            (
+                &LockEvent::Granted {
+                    id, ref key, token, ..
+                },
+                Step::Lock,
+            ) if id == attempt.lock => {
+                let run = FinishedRun {
+                    key: key.clone(),
+                    token,
+                    due: attempt.due,
+                };
+                match cx.node_mut(|node, now| node.read_run(now, id)) {
+                    Ok(read) => attempt.step = Step::Read(read, run),
+                    Err(error) => self.fail(cx, &error),
+                }
+            }
+            (LockEvent::RunRead { id, state }, Step::Read(read, run)) if *id == read => {
+                self.decide(cx, state, run)
+            }
+            (LockEvent::Failed { id, error }, Step::Lock) if *id == attempt.lock => self.fail(cx, error),
+            (LockEvent::Failed { id, error }, Step::Read(read, _)) if *id == read => self.fail(cx, error),
+            // Work that has begun goes on after the loss of its lock, as a step that blocks its thread does.
+            _ => {}
+        }
+    }
+
+    /// Begins the work if the run may begin. Some users remove a record that lies in the future, and a few remove any
+    /// record.
+    fn decide(&mut self, cx: &mut Cx<'_>, state: &RunState, mut run: FinishedRun) {
+        let Some(due) = run.due else {
+            return self.cancel(cx);
+        };
+        match state.check(due, Duration::MAX) {
+            // One run in ten fails.
+            Ok(()) if !self.one_in(10) => {}
+            Err(LockError::RunInFuture { .. }) if self.one_in(3) => run.due = None,
+            Err(LockError::RunFinished) if self.one_in(200) => run.due = None,
+            _ => return self.cancel(cx),
+        }
+        let until = cx.now() + self.millis(1_000);
+        if let Some(attempt) = &mut self.attempt {
+            attempt.step = Step::Work(until, run);
+        }
+    }
+
+    /// Does everything that is due. If `has_stopped` is set, begins no new attempt, and ends the present one.
+    pub(super) fn run_due(&mut self, cx: &mut Cx<'_>, has_stopped: bool) {
+        let now = cx.now();
+        if let Some(attempt) = &self.attempt
+            && let Step::Work(until, run) = &attempt.step
+            && *until <= now
+        {
+            // The lock may be lost already.
+            let _ = cx.node_mut(|node, now| node.finish_run(now, attempt.lock, run));
+            self.attempt = None;
+        }
+        if has_stopped {
+            self.next = None;
+            if !self.has_trial() {
+                self.cancel(cx);
+            }
+        } else if self.next.is_some_and(|at| at <= now) {
+            self.next = Some(now + self.millis(MAX_PAUSE));
+            if self.attempt.is_none() {
+                let (key, period) = JOBS[self.rng.next_u32() as usize % JOBS.len()];
+                let micros = cx.wall().as_unix_micros();
+                let due = WallTime::from_unix_micros(micros - micros % (period * 1_000_000));
+                // A refusal is a valid result.
+                let _ = self.begin(cx, LockRequest::new(key).wait(WAIT), Some(due));
+            }
+        }
+    }
+
+    /// Returns when [`run_due`](Self::run_due) has something to do.
+    pub(super) fn next_at(&self) -> Option<Instant> {
+        let work_end = match self.attempt.as_ref().map(|attempt| &attempt.step) {
+            Some(&Step::Work(until, _)) => Some(until),
+            _ => None,
+        };
+        work_end.into_iter().chain(self.next).min()
+    }
+
+    /// Returns whether an attempt is in progress.
+    pub(super) const fn is_busy(&self) -> bool {
+        self.attempt.is_some()
+    }
+}

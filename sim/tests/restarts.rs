@@ -1,0 +1,231 @@
+//! Leases and outages when most voters restart, and when there are too many voters.
+
+use quorate_sim::quorate::{ClusterEvent, Config, ConsensusProblem, LostReason, NotHeld, Role};
+use quorate_sim::{Duration, FaultKind, Host, HostSet, Instant, Sim};
+use std::cell::{Cell, RefCell};
+use std::rc::Rc;
+
+const fn secs(secs: u64) -> Duration {
+    Duration::from_secs(secs)
+}
+
+fn cluster(seed: u64, adjust: impl Fn(Host, Config) -> Config + 'static) -> Sim {
+    Sim::builder().seed(seed).config(adjust).build()
+}
+
+/// What the holders of one lock have seen, in true time.
+#[derive(Debug, Default)]
+struct Log {
+    /// The last end that `remaining` has promised to the first holder.
+    promised: Cell<Option<Instant>>,
+    /// Why and when the first holder had to stop.
+    stopped: Cell<Option<(NotHeld, Instant)>>,
+    next_grant: Cell<Option<Instant>>,
+}
+
+/// The first process of host 0 holds a lock and never releases it. The second process of `next` requests that lock.
+fn add_holders(sim: &mut Sim, hosts: usize, ttl: Duration, next: Host) -> Rc<Log> {
+    let log = Rc::new(Log::default());
+    for _ in 0..hosts {
+        let log = log.clone();
+        sim.node(move |cluster, env| {
+            let log = log.clone();
+            async move {
+                if (env.host(), env.attempt()) == (Some(Host(0)), 1) {
+                    let guard = cluster.lock("k").ttl(ttl).await.unwrap();
+                    while guard.is_held() {
+                        log.promised.set(Some(env.true_time() + guard.remaining()));
+                        env.sleep(Duration::from_millis(100)).await;
+                    }
+                    log.stopped.set(guard.check().err().zip(Some(env.true_time())));
+                    env.sleep(secs(1000)).await;
+                } else if (env.host(), env.attempt()) == (Some(next), 2) {
+                    cluster.ready().await.unwrap();
+                    let _guard = cluster.lock("k").await.unwrap();
+                    log.next_grant.set(Some(env.true_time()));
+                }
+                let _ = cluster.closed().await;
+            }
+        });
+    }
+    log
+}
+
+#[test]
+fn next_holder_waits_for_remaining_time_when_other_voters_restart() {
+    for (size, ttl, is_graceful) in [
+        (2, 15, true),
+        (2, 30, false),
+        (3, 15, true),
+        (3, 30, false),
+        (5, 15, false),
+    ] {
+        for seed in 0..3 {
+            let mut sim = cluster(seed, move |_, config| config.cluster_size(size));
+            let log = add_holders(&mut sim, size.into(), secs(ttl), Host(1));
+            sim.run_for(secs(11 + seed));
+            for host in (1..size.into()).map(Host) {
+                let fault = if is_graceful {
+                    FaultKind::Leave { host }
+                } else {
+                    FaultKind::Crash { host }
+                };
+                sim.inject(fault, secs(1));
+            }
+            sim.run_for(secs(60));
+            assert!(
+                log.promised.get().unwrap() <= log.next_grant.get().unwrap(),
+                "{size} {ttl} {seed}: {log:?}"
+            );
+        }
+    }
+}
+
+/// The two new voters form a group without the holder's node, which then abandons its own group.
+#[test]
+fn holder_is_stopped_with_time_left_when_its_group_is_replaced() {
+    let mut sim = cluster(1, |_, config| config.cluster_size(3));
+    let log = add_holders(&mut sim, 3, secs(30), Host(1));
+    sim.run_for(secs(12));
+    for host in [Host(1), Host(2)] {
+        sim.inject(FaultKind::Crash { host }, secs(1));
+    }
+    sim.run_for(secs(60));
+    let (reason, at) = log.stopped.get().unwrap();
+    assert_eq!(reason, NotHeld::Lost(LostReason::Abandoned));
+    assert!(at + secs(5) < log.promised.get().unwrap(), "{log:?}");
+}
+
+#[test]
+fn next_holder_waits_after_restart_of_all_only_when_holders_are_external() {
+    for (size, external_holders) in [(1, true), (3, true), (3, false)] {
+        let mut sim = cluster(1, move |_, config| {
+            config.cluster_size(size).external_holders(external_holders)
+        });
+        let log = add_holders(&mut sim, size.into(), secs(15), Host(0));
+        sim.run_for(secs(45));
+        for host in (0..size.into()).map(Host) {
+            sim.inject(FaultKind::Crash { host }, Duration::from_millis(200));
+        }
+        sim.run_for(secs(60));
+        let has_waited = log.promised.get().unwrap() <= log.next_grant.get().unwrap();
+        assert_eq!(has_waited, external_holders, "{size}: {log:?}");
+    }
+}
+
+#[test]
+fn each_node_knows_time_until_locks_when_group_waits() {
+    let mut sim = cluster(1, |host, config| match host {
+        Host(3) => config.role(Role::Observer),
+        _ => config.cluster_size(3).external_holders(true),
+    });
+    for _ in 0..4 {
+        sim.node(|cluster, env| async move {
+            env.sleep(secs(10)).await;
+            let health = cluster.health().await.unwrap();
+            assert_eq!(health.problem, Some(ConsensusProblem::Grace));
+            env.sleep(health.grace_left.unwrap() - secs(1)).await;
+            assert!(!cluster.health().await.unwrap().grace_left.unwrap().is_zero());
+            env.sleep(secs(2)).await;
+            let health = cluster.health().await.unwrap();
+            assert_eq!((health.problem, health.grace_left), (None, None));
+            env.cover("checked");
+            let _ = cluster.closed().await;
+        });
+    }
+    sim.run_for(secs(40));
+    assert_eq!(sim.coverage()["checked"], 4);
+}
+
+/// The replacements have other addresses, so the survivor never learns that the old seats have ended.
+#[test]
+fn survivor_abandons_at_once_when_too_few_seats_can_be_alive() {
+    for seed in 0..6 {
+        let mut sim = cluster(seed, |_, config| config.cluster_size(3));
+        let is_granted = Rc::new(Cell::new(false));
+        let add_voter = |sim: &mut Sim| {
+            let is_granted = is_granted.clone();
+            sim.node(move |cluster, _| {
+                let is_granted = is_granted.clone();
+                async move {
+                    cluster.ready().await.unwrap();
+                    drop(cluster.lock("k").await.unwrap());
+                    is_granted.set(true);
+                    let _ = cluster.closed().await;
+                }
+            });
+        };
+        (0..3).for_each(|_| add_voter(&mut sim));
+        sim.run_for(secs(10));
+        for host in [Host(1), Host(2)] {
+            sim.inject(FaultKind::Crash { host }, secs(1000));
+        }
+        sim.run_for(secs(5));
+        is_granted.set(false);
+        (0..2).for_each(|_| add_voter(&mut sim));
+        sim.run_for(secs(3));
+        assert!(is_granted.get(), "seed {seed}");
+    }
+}
+
+/// A survivor that is only cut off must keep its log: it and the other seat are still a quorum.
+#[test]
+fn group_stays_when_one_voter_is_replaced_during_a_partition() {
+    let mut sim = cluster(1, |_, config| config.cluster_size(3));
+    for _ in 0..3 {
+        sim.node(|cluster, env| async move {
+            let mut events = cluster.events();
+            while let Some(event) = events.next().await {
+                assert!(!matches!(event, ClusterEvent::GroupAbandoned { .. }), "{event}");
+                env.cover("event");
+            }
+        });
+    }
+    sim.run_for(secs(10));
+    sim.inject(
+        FaultKind::Split {
+            left: HostSet::of([0]),
+        },
+        secs(6),
+    );
+    sim.inject(FaultKind::Crash { host: Host(2) }, secs(4));
+    sim.run_for(secs(30));
+    assert!(sim.coverage()["event"] > 0);
+}
+
+#[test]
+fn surplus_voters_are_reported_when_they_stay_for_a_minute() {
+    let mut sim = cluster(1, |_, config| config.cluster_size(3));
+    let clusters = Rc::new(RefCell::new(Vec::new()));
+    let add_voter = |sim: &mut Sim| {
+        let clusters = clusters.clone();
+        sim.node(move |cluster, env| {
+            clusters.borrow_mut().push(cluster.clone());
+            async move {
+                let mut events = cluster.events();
+                while let Some(event) = events.next().await {
+                    if event == (ClusterEvent::SurplusVoters { seen: 5, allowed: 3 }) {
+                        env.cover("reported");
+                    }
+                }
+            }
+        });
+    };
+    (0..3).for_each(|_| add_voter(&mut sim));
+    sim.run_for(secs(10));
+    (0..2).for_each(|_| add_voter(&mut sim));
+    let surplus = ConsensusProblem::SurplusVoters { seen: 5, allowed: 3 };
+    for (wait, problem, count) in [(55, None, 0), (100, Some(surplus), 2)] {
+        sim.run_for(secs(wait));
+        for cluster in clusters.borrow().clone() {
+            let (health, stats) =
+                sim.block_on(async { (cluster.health().await.unwrap(), cluster.stats().await.unwrap()) });
+            assert_eq!((health.problem, stats.surplus_voters), (problem, count));
+            assert!(
+                health.is_serving() && health.can_lock() && stats.can_decide == 1,
+                "{health:?}"
+            );
+        }
+    }
+    assert_eq!(sim.coverage()["reported"], 5);
+}
