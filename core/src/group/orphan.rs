@@ -75,6 +75,10 @@ impl Group {
         let Some(group) = self.locks.raft().group() else {
             return;
         };
+        // A group that this node has created in the same pass has no `last_quorum` yet.
+        if self.last_state.group != Some(group) {
+            return;
+        }
         let superseded = self
             .sightings
             .live(now, config)
