@@ -19,6 +19,9 @@ const TRIAL_KEY: &str = "trial";
 const WATCHED_KEY: &str = "lock 0";
 /// The other locks. Each is requested as often as it is listed here, relative to the others.
 const KEYS: &[u8] = &[0, 0, 0, 0, 1, 1, 2, 3, 3, 3, 4, 4, 5];
+/// Locks that are used like elections: each member always holds them or waits for them. So whenever a fault strikes, some
+/// member has a long lease that the other members want.
+const ELECTIONS: [&str; 2] = ["election 0", "election 1"];
 /// Capacity of the semaphore.
 const CAPACITY: u32 = 3;
 
@@ -28,7 +31,7 @@ const LIST_ONE_IN: u64 = 40;
 const REVOKE_ONE_IN: u64 = 6;
 
 /// Plan of a user for a lock, or for a lock request.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Plan {
     /// Time of the release, or of the cancellation while the request waits.
     release_at: Option<Instant>,
@@ -64,6 +67,8 @@ pub(super) struct Locks {
     /// The list of which a page was requested last, and the watch.
     listing: Option<(LockId, LockFilter)>,
     watch: Option<LockId>,
+    /// The latest request for each lock in `ELECTIONS`.
+    campaigns: BTreeMap<&'static str, LockId>,
     /// Trials that were refused because the lock had too many waiters, and when to retry them.
     retries: Vec<(Instant, Trial)>,
     /// Failed trials.
@@ -81,6 +86,7 @@ impl Locks {
             plans: BTreeMap::new(),
             listing: None,
             watch: None,
+            campaigns: BTreeMap::new(),
             retries: Vec::new(),
             failures: Vec::new(),
         }
@@ -190,6 +196,28 @@ impl Locks {
         }
     }
 
+    /// Requests each lock in `ELECTIONS` that this member neither holds nor waits for.
+    fn campaign(&mut self, cx: &mut Cx<'_>) {
+        for key in ELECTIONS {
+            if self
+                .campaigns
+                .get(key)
+                .is_some_and(|id| self.plans.contains_key(id))
+            {
+                continue;
+            }
+            let wait = Duration::from_millis(LONGEST_WAIT);
+            let plan = Plan {
+                hold_time: Some(self.millis(2_000, LONGEST_WAIT)),
+                ..Plan::default()
+            };
+            if let Ok(id) = cx.lock(LockRequest::new(key).ttl(self.max_ttl).wait(wait)) {
+                self.plans.insert(id, plan);
+                self.campaigns.insert(key, id);
+            }
+        }
+    }
+
     /// Sometimes requests a list of locks.
     fn list_locks(&mut self, cx: &mut Cx<'_>) {
         let filter = LockFilter::new();
@@ -232,13 +260,9 @@ impl Locks {
     fn attempt(&mut self, cx: &mut Cx<'_>, trial: Trial) {
         let request = LockRequest::new(trial.key).wait(trial.wait).ttl(MIN_TTL);
         let plan = Plan {
-            release_at: None,
             hold_time: Some(Duration::ZERO),
-            ttl_change: None,
-            ttl_change_at: None,
-            downgrade: None,
-            downgrade_at: None,
             trial: Some(trial),
+            ..Plan::default()
         };
         match cx.lock(request) {
             Ok(id) => drop(self.plans.insert(id, plan)),
@@ -307,6 +331,7 @@ impl Locks {
             self.next = None;
         } else if self.next.is_some_and(|at| at <= now) {
             self.request_lock(cx);
+            self.campaign(cx);
             self.list_locks(cx);
             self.next = self.draw_next(now);
         }
