@@ -32,9 +32,9 @@ pub mod checkers;
 mod clock;
 mod coverage;
 mod dns;
-pub mod explore;
 mod fault;
 pub mod html;
+#[path = "../../lab/src/mutant.rs"]
 mod mutant;
 mod network;
 mod observe;

@@ -284,7 +284,7 @@ fn violation_is_reported_and_reproduced() {
     );
     let repro = finding["repro"].as_str().expect("the command is a string");
     let line = repro
-        .strip_prefix("cargo run --release -p quorate-sim -- ")
+        .strip_prefix("cargo run --release -p quorate-lab -- ")
         .expect("the command can be copied");
     let reproduced = json(&format!("{line} --json"), 1);
     assert_eq!(

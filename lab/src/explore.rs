@@ -32,30 +32,30 @@ mod process;
 mod rules;
 mod state;
 
-pub use config::{Config, ScriptStep, Wall, configs};
-pub use rules::config_for;
+pub(crate) use config::{Config, configs};
+pub(crate) use rules::config_for;
 
 use pool::Pool;
 use state::{Space, State, Step};
 
 /// Result of a search.
 #[derive(Clone, Debug, Default)]
-pub struct Report {
+pub(crate) struct Report {
     /// Number of different states.
-    pub states: usize,
+    pub(crate) states: usize,
     /// Number of steps to the most distant state.
-    pub depth: usize,
+    pub(crate) depth: usize,
     /// Whether all states within the bounds were visited.
-    pub exhausted: bool,
+    pub(crate) exhausted: bool,
     /// Description of the violated rule.
-    pub violation: Option<String>,
+    pub(crate) violation: Option<String>,
     /// Steps to the violation, as text.
-    pub trace: Vec<String>,
+    pub(crate) trace: Vec<String>,
 }
 
 /// Visits all states within the bounds, and ends at the first violation. Calls `stop` after each level of the
 /// search, and ends if it returns true.
-pub fn explore(config: &Config, mut stop: impl FnMut() -> bool) -> Report {
+pub(crate) fn explore(config: &Config, mut stop: impl FnMut() -> bool) -> Report {
     let mut space = Space::new(config);
     let mut report = Report::default();
     let mut states = Pool::default();

@@ -8,7 +8,7 @@ use super::output::{Progress, json_line};
 use super::simulate::{simulate, simulate_with};
 use super::violation::repro_of_seed;
 use super::{hostile, scenario};
-use quorate_sim::explore::{config_for, explore};
+use crate::explore::{config_for, explore};
 use quorate_sim::{Schedule, Violation, plant};
 use serde::Serialize;
 use std::io::Write;

@@ -1,4 +1,4 @@
-//! Deliberate bugs, to measure whether the simulator finds them. They are data (`sim/mutants/*.toml`), so the product
+//! Deliberate bugs, to measure whether the simulator finds them. They are data (`lab/mutants/*.toml`), so the product
 //! does not contain them. Commands that need them run in a copy of the workspace, in which they are part of the code.
 
 mod source;
@@ -24,6 +24,7 @@ const EDITED: &[&str] = &[
     "runtime-smol/src",
     "runtime-tokio/src",
     "sim/src",
+    "lab/src",
 ];
 
 const FILES: &[&str] = &[
@@ -127,7 +128,7 @@ pub(crate) fn run_in_copy() -> anyhow::Result<Option<ExitCode>> {
         copy.display()
     );
     let built = cargo(&copy)
-        .args(["build", "--release", "--quiet", "--package", "quorate-sim"])
+        .args(["build", "--release", "--quiet", "--package", "quorate-lab"])
         .status()
         .context("cannot start cargo")?;
     anyhow::ensure!(built.success(), "the copy with deliberate bugs does not compile");
@@ -178,14 +179,14 @@ pub(crate) fn write_copy() -> anyhow::Result<PathBuf> {
     let current = env::current_dir()?;
     let root = current
         .ancestors()
-        .find(|dir| dir.join("sim/mutants").is_dir())
+        .find(|dir| dir.join("lab/mutants").is_dir())
         .context("deliberate bugs need the source of quorate: run this command in a checkout")?;
     let copy = root.join(COPY);
     let mut files = BTreeMap::new();
     read_dir(root, Path::new(""), &mut files)?;
     let switch = files
-        .get(Path::new("sim/src/mutant.rs"))
-        .context("sim/src/mutant.rs")?
+        .get(Path::new("lab/src/mutant.rs"))
+        .context("lab/src/mutant.rs")?
         .clone();
     edit(&mut files)?;
     files.insert("core/src/mutant.rs".into(), switch);
@@ -269,7 +270,7 @@ fn edit(files: &mut BTreeMap<PathBuf, Vec<u8>>) -> anyhow::Result<()> {
     }
     anyhow::ensure!(
         errors.is_empty(),
-        "edits in sim/mutants do not match the source:\n{}",
+        "edits in lab/mutants do not match the source:\n{}",
         errors.join("\n")
     );
     Ok(())

@@ -6,7 +6,7 @@ use quorate_core::raft::{Index, Term};
 
 /// Behaviour of the wall clock between the creation of two groups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wall {
+pub(crate) enum Wall {
     /// It advances with each new group.
     Advances,
     /// It stands still.
@@ -15,80 +15,80 @@ pub enum Wall {
 
 /// Bounds of a search. Limits on terms, rounds, ticks and the log include the script. All others start after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Config {
+pub(crate) struct Config {
     /// Name of the config.
-    pub name: &'static str,
+    pub(crate) name: &'static str,
     /// Subject of the search, in one line.
-    pub about: &'static str,
+    pub(crate) about: &'static str,
     /// `cluster_size`, the number of seats.
-    pub seats: u8,
+    pub(crate) seats: u8,
     /// Number of voters above `seats` that may be alive.
-    pub surge: u8,
+    pub(crate) surge: u8,
     /// Number of observers. If there are any, observers may take locks.
-    pub observers: u8,
+    pub(crate) observers: u8,
     /// Highest term in a group.
-    pub terms: Term,
+    pub(crate) terms: Term,
     /// Maximum number of bootstrap attempts.
-    pub bootstraps: u8,
+    pub(crate) bootstraps: u8,
     /// Hosts that may become bootstrap candidates.
-    pub bootstrap_hosts: &'static [usize],
+    pub(crate) bootstrap_hosts: &'static [usize],
     /// Hosts that may campaign.
-    pub candidates: &'static [usize],
+    pub(crate) candidates: &'static [usize],
     /// Maximum number of crashes. A new process starts after each.
-    pub crashes: u8,
+    pub(crate) crashes: u8,
     /// Hosts that may crash.
-    pub crashers: &'static [usize],
+    pub(crate) crashers: &'static [usize],
     /// Maximum number of times that a replica abandons its group.
-    pub abandons: u8,
+    pub(crate) abandons: u8,
     /// Maximum number of seat changes.
-    pub changes: u8,
+    pub(crate) changes: u8,
     /// Highest number of a quorum round that a leader may begin by itself.
-    pub rounds: u64,
+    pub(crate) rounds: u64,
     /// Maximum number of lock requests.
-    pub locks: u8,
+    pub(crate) locks: u8,
     /// Hosts that may request the lock.
-    pub owners: &'static [usize],
+    pub(crate) owners: &'static [usize],
     /// Whether clients retransmit requests and renew leases, and leaders end expired leases. Otherwise each request
     /// is sent once.
-    pub upkeep: bool,
+    pub(crate) upkeep: bool,
     /// Maximum number of releases and cancelled requests.
-    pub releases: u8,
+    pub(crate) releases: u8,
     /// Maximum number of client requests that arrive twice.
-    pub copies: u8,
+    pub(crate) copies: u8,
     /// Length of a lease, in ticks.
-    pub ttl: u8,
+    pub(crate) ttl: u8,
     /// Time that a waiter may be silent, in ticks.
-    pub waiter_ttl: u8,
+    pub(crate) waiter_ttl: u8,
     /// Deviation of the clocks, in permille. Leaders' clocks are fast, and clients' clocks are slow.
-    pub drift: u16,
+    pub(crate) drift: u16,
     /// Last tick of the clock. The grace is as long as a lease.
-    pub ticks: u8,
+    pub(crate) ticks: u8,
     /// Highest index of a log entry.
-    pub log: Index,
+    pub(crate) log: Index,
     /// Number of entries from which on logs are compacted.
-    pub compact: usize,
+    pub(crate) compact: usize,
     /// Behaviour of the wall clock.
-    pub wall: Wall,
+    pub(crate) wall: Wall,
     /// Whether a restarted process keeps its old identity. This is a deliberate mistake.
-    pub same_identity: bool,
+    pub(crate) same_identity: bool,
     /// Whether a process receives messages to its earlier replicas, which it must drop.
-    pub delivers_to_earlier: bool,
+    pub(crate) delivers_to_earlier: bool,
     /// Whether a replica with a group receives log entries of other groups, which it must drop.
-    pub second_groups: bool,
+    pub(crate) second_groups: bool,
     /// Whether the search works without its reductions. Tests use this to show that the reductions lose nothing.
-    pub plain: bool,
+    pub(crate) plain: bool,
     /// Steps before the search.
-    pub script: &'static [ScriptStep],
+    pub(crate) script: &'static [ScriptStep],
     /// Maximum number of steps after the script.
-    pub steps: usize,
+    pub(crate) steps: usize,
     /// Maximum number of states. At this limit, the search gives up.
-    pub limit: usize,
+    pub(crate) limit: usize,
 }
 
 impl Config {
     /// Returns wider bounds. Such a search takes minutes, and may end at its limit of states.
     #[must_use]
-    pub fn larger(self) -> Self {
+    pub(crate) fn larger(self) -> Self {
         let more = |count: u8| if count == 0 { 0 } else { count + 1 };
         Self {
             crashes: more(self.crashes),
@@ -105,7 +105,7 @@ impl Config {
 
 /// A step before the search. The first number is the host that acts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ScriptStep {
+pub(crate) enum ScriptStep {
     /// Becomes a bootstrap candidate.
     StartBootstrap(usize),
     /// Creates the group.
@@ -491,6 +491,6 @@ const CONSENSUS: &[Config] = &[
 ];
 
 /// Returns all configs.
-pub fn configs() -> impl Iterator<Item = &'static Config> {
+pub(crate) fn configs() -> impl Iterator<Item = &'static Config> {
     CONSENSUS.iter().chain(locks::ALL)
 }

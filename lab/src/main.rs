@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod command;
+mod explore;
 
 use std::process::ExitCode;
 

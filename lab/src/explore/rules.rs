@@ -44,7 +44,7 @@ const RULES: &[(&str, &str)] = &[
 ];
 
 /// Returns the config in which a search shows this bug. `None` if no search can show it, see docs/simulator.md.
-pub fn config_for(bug: &str) -> Option<Config> {
+pub(crate) fn config_for(bug: &str) -> Option<Config> {
     let &(_, name) = RULES.iter().find(|&&(rule, _)| rule == bug)?;
     configs().find(|config| config.name == name).cloned()
 }
@@ -54,7 +54,7 @@ impl Config {
     /// identity, or a replica receives messages that only correct replicas drop. The bug itself has to be planted
     /// separately.
     #[must_use]
-    pub fn with(mut self, bug: &str) -> Self {
+    pub(crate) fn with(mut self, bug: &str) -> Self {
         self.same_identity = bug == "forgotten-process-returns";
         self.second_groups = bug == "found-over-occupied-log";
         self.delivers_to_earlier = bug == "earlier-lives-answer";
