@@ -5,17 +5,17 @@ use super::config::{Config, configs};
 /// Deliberate bugs that leave out a rule, each with the config in which a search finds a violation.
 const RULES: &[(&str, &str)] = &[
     ("majority-of-filled-seats", "five"),
-    ("life-survives-abandon", "abandoning"),
+    ("replica-id-survives-abandon", "abandoning"),
     ("forgotten-process-returns", "founding"),
     ("two-seats-at-once", "seats"),
     ("refill-without-round", "refill"),
-    ("found-with-surplus-seats", "founding"),
-    ("found-over-occupied-log", "duel"),
-    ("vote-without-found", "founding"),
-    ("found-committed-by-quorum", "surge-refill"),
+    ("bootstrap-with-surplus-seats", "founding"),
+    ("bootstrap-over-occupied-log", "duel"),
+    ("vote-without-group", "founding"),
+    ("bootstrap-committed-by-quorum", "surge-refill"),
     ("grace-left-out", "succession"),
     ("skip-counted-on-votes", "succession"),
-    ("skip-with-non-virgin-seat", "unseated"),
+    ("skip-with-non-pristine-seat", "unseated"),
     ("skip-on-filled-seats", "late-seat"),
     ("skip-despite-surge", "surge-succession"),
     ("skip-despite-observers", "observers"),
@@ -38,8 +38,8 @@ const RULES: &[(&str, &str)] = &[
     ("renewals-extend-nothing", "locks-renewal"),
     ("grant-counts-from-later-signs", "locks-later-signs"),
     ("stale-release-frees", "locks-release"),
-    ("lapsed-belief-revives", "locks-renewal"),
-    ("belief-outlives-release", "locks-release"),
+    ("expired-lease-revives", "locks-renewal"),
+    ("lease-outlives-release", "locks-release"),
     ("abandon-ends-leases", "locks-succession"),
 ];
 
@@ -56,8 +56,8 @@ impl Config {
     #[must_use]
     pub(crate) fn with(mut self, bug: &str) -> Self {
         self.same_identity = bug == "forgotten-process-returns";
-        self.second_groups = bug == "found-over-occupied-log";
-        self.delivers_to_earlier = bug == "earlier-lives-answer";
+        self.second_groups = bug == "bootstrap-over-occupied-log";
+        self.delivers_to_earlier = bug == "other-replica-answers";
         self
     }
 }

@@ -98,7 +98,7 @@ fn reductions_lose_nothing() {
 #[ignore = "needs deliberate bugs: docs/simulator.md"]
 fn search_finds_violation_when_rule_is_left_out() {
     let cases = [
-        ("found-with-surplus-seats", "seats of"),
+        ("bootstrap-with-surplus-seats", "seats of"),
         ("vote-twice-in-a-term", "both lead"),
         ("duplicate-answers-counted", "which was committed before"),
         (
@@ -110,7 +110,7 @@ fn search_finds_violation_when_rule_is_left_out() {
         ("snapshot-loses-open", "their state machines differ"),
         ("abandon-ends-leases", "at the same time"),
         ("new-leader-cuts-leases", "does not wait"),
-        ("lapsed-belief-revives", "starts a local lease"),
+        ("expired-lease-revives", "starts a local lease"),
     ];
     for (bug, expected) in cases {
         let _planted = quorate_sim::plant(Some(bug));

@@ -48,7 +48,7 @@ fn scripts_detect_bugs() {
         ("locks-gives-up-while-grant-is-late", "woken-but-not-granted"),
         ("locks-holder-restarts-on-its-address", "failed-owners-freed"),
         ("locks-holder-restarts-on-its-address", "expiry-put-off-for-ever"),
-        ("locks-taken-while-grant-is-late", "taken-grant-believed"),
+        ("locks-taken-while-grant-is-late", "revoked-grant-accepted"),
         ("locks-replayed-join-and-leave", "departed-keep-their-seats"),
         ("locks-replayed-join-and-leave", "deadline-moves-back"),
         ("locks-stable-pages", "page-repeats-its-cursor"),
@@ -62,9 +62,9 @@ fn scripts_detect_bugs() {
         ("best-effort-leader-dies", "succession-forgets-table"),
         ("best-effort-leader-leaves", "succession-forgets-table"),
         ("best-effort-leader-pauses", "older-group-stays"),
-        ("best-effort-grant-not-learned", "moved-beliefs-untold"),
+        ("best-effort-grant-not-learned", "missing-lock-not-reported"),
         ("best-effort-halves-meet", "older-group-stays"),
-        ("best-effort-halves-meet", "moved-beliefs-untold"),
+        ("best-effort-halves-meet", "missing-lock-not-reported"),
         ("best-effort-latecomer", "older-group-stays"),
     ];
     for (name, bug) in cases {
