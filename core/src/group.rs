@@ -270,7 +270,7 @@ impl Group {
         kind: u8,
         body: &[u8],
     ) -> Result<(), BadFrame> {
-        if kind == kind::STATUS {
+        if kind == kind::ANNOUNCEMENT {
             let announcement = Announcement::read(from, body).ok_or(BadFrame)?;
             self.on_announcement(cx, announcement);
         } else if kind == kind::KEPT {

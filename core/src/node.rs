@@ -40,7 +40,7 @@ pub struct Node {
     discovery: Discovery,
     membership: Membership,
     messaging: Messaging,
-    group: Group,
+    participant: Group,
     gate: Gate,
     outbox: Outbox,
     events: VecDeque<Event>,
@@ -185,7 +185,7 @@ impl Node {
             discovery: Discovery::new(&config, Rng::new(&seed, Stream::Discovery), now),
             membership: Membership::new(id, &config, &seed, now),
             messaging: Messaging::new(&config, Rng::new(&seed, Stream::Messaging)),
-            group: Group::new(id, &config, &seed, now, wall),
+            participant: Group::new(id, &config, &seed, now, wall),
             gate: Gate::default(),
             outbox: Outbox::default(),
             events: VecDeque::new(),
@@ -289,11 +289,11 @@ impl Node {
                     .handle_frame(context!(self, now), peer, frame.kind, frame.body)
             }
             kind::LOCK_CALL..=kind::RELAYED => {
-                self.group
+                self.participant
                     .handle_lock_frame(context!(self, now), peer, frame.kind, frame.body)
             }
             kind::BOOTSTRAP_REQUEST..=kind::KEPT => {
-                self.group
+                self.participant
                     .handle_frame(context!(self, now), peer, frame.kind, frame.body)
             }
             _ => return self.stats.drop(DropReason::UnknownFrame),
@@ -315,7 +315,7 @@ impl Node {
         self.membership.handle_timeout(context!(self, now));
         self.sessions.handle_timeout(context!(self, now));
         self.messaging.handle_timeout(context!(self, now));
-        self.group.handle_timeout(context!(self, now));
+        self.participant.handle_timeout(context!(self, now));
         self.gate.handle_timeout(context!(self, now));
         let membership = &self.membership;
         self.discovery
@@ -334,7 +334,7 @@ impl Node {
     /// Sets the wall clock at `now`. Call this before each [`Node::handle_timeout`], so that the node follows
     /// corrections of the clock. Between two calls, the node advances the wall clock with the monotonic clock.
     pub const fn set_wall(&mut self, now: Instant, wall: WallTime) {
-        self.group.set_wall(now, wall);
+        self.participant.set_wall(now, wall);
     }
 
     /// Handles the answer to a request from [`Node::poll_resolve`]. An empty `addrs` means that the resolution
@@ -528,7 +528,7 @@ impl Node {
             self.state = State::Leaving;
             self.gate.close(context!(self, now));
             self.messaging.shutdown(context!(self, now));
-            self.group.leave(context!(self, now));
+            self.participant.leave(context!(self, now));
             self.settle(now);
         }
     }

@@ -331,7 +331,7 @@ impl Group {
                 continue;
             };
             peer.announced_at = cx.now;
-            cx.send(id, kind::STATUS, |buf| announcement.put(buf));
+            cx.send(id, kind::ANNOUNCEMENT, |buf| announcement.put(buf));
         }
     }
 

@@ -21,8 +21,8 @@ impl Node {
     /// - [`LockError::Leaving`]: this node is leaving.
     /// - [`LockError::Observer`]: this node is an observer, and `allow_observers` is off.
     pub fn lock(&mut self, now: Instant, request: LockRequest) -> Result<LockId, LockError> {
-        self.group.check_access(&self.config)?;
-        let (spec, deadline) = request.check(now, &self.config, self.group.locks().limits().max_ttl)?;
+        self.participant.check_access(&self.config)?;
+        let (spec, deadline) = request.check(now, &self.config, self.participant.locks().limits().max_ttl)?;
         self.with_client(now, |client, _| client.acquire(now, spec, deadline))
     }
 
@@ -55,7 +55,7 @@ impl Node {
     /// Nothing is requested then. [`LockError::UnknownId`] if this node does not hold the lock, and the errors of
     /// [`Node::revoke_lock`].
     pub fn read_run(&mut self, now: Instant, id: LockId) -> Result<LockId, LockError> {
-        self.group.check_access(&self.config)?;
+        self.participant.check_access(&self.config)?;
         let deadline = now + self.config.message_timeout;
         self.with_client(now, |client, _| client.read_run(now, id, deadline))
     }
@@ -98,7 +98,7 @@ impl Node {
     /// Nothing is requested then. [`LockError::UnknownId`] if this node does not hold the lock, and the errors of
     /// [`Node::revoke_lock`].
     pub fn downgrade_lock(&mut self, now: Instant, id: LockId) -> Result<LockId, LockError> {
-        self.group.check_access(&self.config)?;
+        self.participant.check_access(&self.config)?;
         let deadline = now + self.config.message_timeout;
         self.with_client(now, |client, _| client.downgrade(now, id, deadline))
     }
@@ -129,7 +129,7 @@ impl Node {
         filter: LockFilter,
         after: Option<LockCursor>,
     ) -> Result<LockId, LockError> {
-        self.group.check_access(&self.config)?;
+        self.participant.check_access(&self.config)?;
         if let Some(error) = filter.error {
             return Err(error);
         }
@@ -147,7 +147,7 @@ impl Node {
     /// [`LockError::TooManyRequests`] if 1,024 watches are open, and [`LockError::Leaving`] or
     /// [`LockError::Observer`] as for [`Node::lock`].
     pub fn watch_lock(&mut self, now: Instant, key: &str) -> Result<LockId, LockError> {
-        self.group.check_access(&self.config)?;
+        self.participant.check_access(&self.config)?;
         let key = Key::new(key).ok_or(LockError::Key { len: key.len() })?;
         self.with_client(now, |client, _| client.watch(now, key))
     }
@@ -167,13 +167,13 @@ impl Node {
     /// Nothing is requested then. [`LockError::TooManyRequests`] if 1,024 lists and revocations are open, and
     /// [`LockError::Leaving`] or [`LockError::Observer`] as for [`Node::lock`].
     pub fn revoke_lock(&mut self, now: Instant, token: u64, at_once: bool) -> Result<LockId, LockError> {
-        self.group.check_access(&self.config)?;
+        self.participant.check_access(&self.config)?;
         let deadline = now + self.config.message_timeout;
         self.with_client(now, |client, _| client.revoke(now, token, at_once, deadline))
     }
 
     fn with_client<T>(&mut self, now: Instant, command: impl FnOnce(&mut Client, &mut Actions) -> T) -> T {
-        self.group.with_client(context!(self, now), command)
+        self.participant.with_client(context!(self, now), command)
     }
 
     /// Clamps the expiry in queued events of this lock to `latest`, after a change of its TTL. It must not become

@@ -15,10 +15,10 @@ impl Node {
         self.drain_sessions(now);
         self.examine_events(now);
         // In an idle cluster, the heartbeats of Raft, those of membership, and announcements share their datagrams.
-        if self.group.take_heartbeat() {
+        if self.participant.take_heartbeat() {
             self.membership.expedite_heartbeats(context!(self, now));
         }
-        self.group
+        self.participant
             .announce_to(context!(self, now), self.membership.take_recipients());
         while let Some(Action::Dial { addr, expect }) = self.membership.poll_action() {
             self.sessions.dial(context!(self, now), addr, expect);
@@ -42,13 +42,13 @@ impl Node {
             voters: self.membership.voters_present(),
             quarantined: self.sessions.quarantined_voter(),
             leader_present: self
-                .group
+                .participant
                 .followed_leader()
                 .is_none_or(|leader| self.membership.get(leader).is_some()),
         };
-        self.group.set_view(context!(self, now), cluster);
-        if self.state == State::Leaving && self.group.can_leave() {
-            let leader = self.group.lock_leader();
+        self.participant.set_view(context!(self, now), cluster);
+        if self.state == State::Leaving && self.participant.can_leave() {
+            let leader = self.participant.lock_leader();
             self.membership.leave(context!(self, now), leader);
         }
         if self.state == State::Leaving && self.membership.has_left() {
@@ -82,14 +82,14 @@ impl Node {
                     .peer_up(context!(self, now), peer, addr, role, observed, expected);
                 self.messaging.link_up(peer);
                 let settings = self.sessions.settings();
-                self.group.apply_settings(context!(self, now), &settings);
-                self.group.peer_up(context!(self, now), peer, role);
+                self.participant.apply_settings(context!(self, now), &settings);
+                self.participant.peer_up(context!(self, now), peer, role);
                 self.awaiting_session.remove(&peer);
                 self.outbox.relist(peer);
             }
             SessionEvent::Down { peer } => {
                 self.membership.peer_down(context!(self, now), peer);
-                self.group.peer_down(context!(self, now), peer);
+                self.participant.peer_down(context!(self, now), peer);
                 self.drop_unroutable_frames(peer);
             }
             SessionEvent::Moved { peer, addr } => self.membership.peer_moved(context!(self, now), peer, addr),
@@ -138,7 +138,7 @@ impl Node {
     /// Returns why a process with a valid key cannot become a member.
     fn refusal(&mut self, peer: NodeId) -> Option<RejectReason> {
         // While a leaving node waits for its replacement, it is still useful to new members.
-        if self.state != State::Running && self.group.can_leave() {
+        if self.state != State::Running && self.participant.can_leave() {
             return Some(RejectReason::Leaving);
         }
         let full = self.membership.member_count() >= self.config.tuning.max_members;
@@ -176,7 +176,7 @@ impl Node {
                     let (peer, reason) = (member.id, *reason);
                     self.sessions.set_lost(peer, true);
                     self.messaging.member_left(context!(self, now), peer, reason);
-                    self.group.member_left(context!(self, now), peer, reason);
+                    self.participant.member_left(context!(self, now), peer, reason);
                     // A leaving node closes its sessions itself, once it has its acknowledgements.
                     if reason == LeaveReason::Replaced {
                         self.outbox.discard(peer);
@@ -188,7 +188,7 @@ impl Node {
                 Event::MemberJoined(member) => {
                     self.sessions.set_lost(member.id, false);
                     self.messaging.member_joined(member.id);
-                    self.group.member_joined(member.id, member.role);
+                    self.participant.member_joined(member.id, member.role);
                 }
                 // The peer may have missed a key rotation. Dialling it shows it the missing key before it becomes
                 // ready. Only seeds are dialled: a HELLO under an unknown key proves nothing about its source.

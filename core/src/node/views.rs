@@ -65,7 +65,7 @@ impl Node {
         self.discovery.usage(&self.config, &mut usage);
         self.membership.usage(&self.config, &mut usage);
         self.messaging.usage(&mut usage);
-        self.group.usage(&self.config, &mut usage);
+        self.participant.usage(&self.config, &mut usage);
         self.gate.usage(&self.config, &mut usage);
         self.outbox.usage(&self.config, &mut usage);
         usage
@@ -74,7 +74,7 @@ impl Node {
     /// Returns whether this voter has a seat in its group, or is ready to take one while live members have all seats.
     /// Always true for observers, and without `cluster_size`.
     pub fn is_settled(&self) -> bool {
-        self.group.is_settled()
+        self.participant.is_settled()
     }
 
     /// Returns why this node is not ready. `None` if it is ready, or if nothing is known yet. A node that found no
@@ -90,11 +90,11 @@ impl Node {
             return None;
         }
         let undecided = || {
-            let problem = self.group.status(now, &self.config).problem;
+            let problem = self.participant.status(now, &self.config).problem;
             problem.filter(ConsensusProblem::blocks_locks).map(NotReady::from)
         };
         // A node with a group has found the others before, so its seeds are not the problem.
-        let has_group = self.group.locks().raft().group().is_some();
+        let has_group = self.participant.locks().raft().group().is_some();
         if (self.has_quorum || has_group) && self.discovery.is_ready() {
             return undecided();
         }
@@ -110,7 +110,7 @@ impl Node {
     /// Returns the lock service, for the checkers of a simulator.
     #[cfg(feature = "simulation")]
     pub const fn locks(&self) -> &crate::locks::Service {
-        self.group.locks()
+        self.participant.locks()
     }
 
     /// Returns the state of the node at `now`.
@@ -141,7 +141,7 @@ impl Node {
             unknown_keys: self.sessions.unknown_keys(now),
             health: self.membership.health(),
             incarnation: self.membership.own_incarnation(),
-            consensus: self.group.status(now, &self.config),
+            consensus: self.participant.status(now, &self.config),
         }
     }
 }

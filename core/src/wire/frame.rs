@@ -53,7 +53,7 @@ kinds! {
     pub(crate) const SNAPSHOT: u8 = 0x48;
     pub(crate) const SNAPSHOT_REPLY: u8 = 0x49;
     pub(crate) const TIMEOUT_NOW: u8 = 0x4a;
-    pub(crate) const STATUS: u8 = 0x4b;
+    pub(crate) const ANNOUNCEMENT: u8 = 0x4b;
     pub(crate) const KEPT: u8 = 0x4c;
     pub(crate) const LOCK_CALL: u8 = 0x4e;
     pub(crate) const LOCK_REPLY: u8 = 0x4f;

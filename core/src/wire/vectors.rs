@@ -16,7 +16,7 @@ const FAMILIES: [&str; 9] = [
     "membership",
     "messaging",
     "consensus",
-    "status",
+    "announcement",
     "locks",
     "relay",
 ];

@@ -46,7 +46,7 @@ fn announcements_round_trip() {
         ..full.clone()
     };
     let mut vectors = Vec::new();
-    for (name, announcement) in [("status.full", full), ("status.bare", bare)] {
+    for (name, announcement) in [("announcement.full", full), ("announcement.bare", bare)] {
         let mut buf = Vec::new();
         announcement.put(&mut buf);
         vectors.push((name, buf.clone()));
@@ -57,7 +57,7 @@ fn announcements_round_trip() {
             assert_eq!(Announcement::read(me, &buf[..cut]), None, "cut at {cut}");
         }
     }
-    crate::wire::vectors::check("status", &vectors);
+    crate::wire::vectors::check("announcement", &vectors);
 }
 
 #[test]

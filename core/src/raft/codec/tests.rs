@@ -6,7 +6,7 @@ use alloc::vec;
 use core::ops::Range;
 use quickcheck::{Arbitrary, Gen, quickcheck};
 
-const KINDS: Range<u8> = BOOTSTRAP_REQUEST..STATUS + 1;
+const KINDS: Range<u8> = BOOTSTRAP_REQUEST..ANNOUNCEMENT + 1;
 
 /// Generates a valid number: often a small one or the maximum, rarely a random one.
 fn number(g: &mut Gen) -> u64 {
@@ -188,7 +188,7 @@ quickcheck! {
     /// bytes.
     fn accepted_bodies_have_one_encoding(bytes: Vec<u8>, kind: u8) -> bool {
         let (from, to) = (NodeId::from_bytes([1; 16]), NodeId::from_bytes([2; 16]));
-        let known = KINDS.contains(&kind) && kind != STATUS;
+        let known = KINDS.contains(&kind) && kind != ANNOUNCEMENT;
         match read_envelope(from, to, kind, &bytes) {
             Some(envelope) => known && bytes.starts_with(&body(&envelope)),
             None => true,
