@@ -29,7 +29,7 @@ use crate::crypto::{Rng, Stream};
 use crate::event::{AbandonReason, Event, LeaveReason};
 use crate::locks::{Actions, Client, DepartedOwners, LockLimits, Service, is_readable};
 use crate::outbox::{BadFrame, Context};
-use crate::raft::{Envelope, Hints, Message, Replica, Role, Rules, Seats, codec};
+use crate::raft::{Envelope, Gate, Hints, Message, Replica, Role, Rules, Seats, codec};
 use crate::wire::{Wire as _, kind};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -73,7 +73,7 @@ struct ReplicaState {
     leader: Option<ReplicaId>,
     leads: bool,
     committed: bool,
-    gate: Option<bool>,
+    gate: Gate,
     fresh: bool,
     seated: bool,
 }
@@ -462,7 +462,7 @@ impl Group {
             leader: self.locks.raft().leader(),
             leads: self.locks.raft().leadership().is_some(),
             committed: self.locks.raft().commit() > 0,
-            gate: self.locks.raft().machine().and_then(|machine| machine.gate()),
+            gate: self.locks.raft().gate(),
             fresh: self.is_fresh(now, cx.config),
             seated: self.locks.raft().is_seated(),
         };
@@ -541,7 +541,7 @@ impl Group {
         wake = earliest(wake, self.leases_timeout());
         wake = earliest(wake, self.repair.poll_timeout().map(|at| at.max(now)));
         wake = earliest(wake, self.departed_owners.poll_timeout(&self.locks));
-        if self.last_state.gate != Some(true) {
+        if self.last_state.gate != Gate::Open {
             wake = earliest(wake, self.locks.raft().opens_at().map(|at| at.max(now)));
         }
         wake = earliest(wake, self.leaving.as_ref().map(Leaving::next_timeout));

@@ -14,19 +14,19 @@
 //! `replica/tests/counter.rs` is a complete application.
 
 pub(crate) mod codec;
+mod decisions;
 mod entry;
 mod log;
-mod machine;
 mod message;
 mod replica;
 mod rules;
 mod seats;
 
+pub use decisions::{Decisions, Gate};
 pub use entry::{Bootstrap, Command, Committed, Entry, Index, Position, Term};
 #[cfg(feature = "simulation")]
 pub(crate) use log::MAX_KEPT_ENTRIES;
 pub use log::{Log, Snapshot};
-pub use machine::Machine;
 pub use message::{Envelope, Message};
 pub use replica::{BootstrapError, Candidacy, Flow, Hints, Leadership, Progress, Replica, Role};
 pub use rules::Rules;

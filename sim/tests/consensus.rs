@@ -45,7 +45,11 @@ fn is_open(stage: &Stage) -> bool {
 }
 
 fn are_open(stage: &Stage, voters: &[NodeIndex]) -> bool {
-    let open = |&node: &NodeIndex| stage.machine(node).is_ok_and(|machine| machine.open);
+    let open = |&node: &NodeIndex| {
+        stage
+            .decisions(node)
+            .is_ok_and(|decisions| decisions.gate.is_open())
+    };
     stage.leader_of(voters).is_some() && voters.iter().all(open)
 }
 

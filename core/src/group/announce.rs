@@ -12,8 +12,7 @@ use crate::base::{
 };
 use crate::event::Event;
 use crate::outbox::Context;
-use crate::raft::Position;
-use crate::raft::Seats;
+use crate::raft::{Gate, Position, Seats};
 use crate::wire::{Reader, Wire, kind, known_flags, put_flags, wire};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -34,8 +33,7 @@ pub(super) struct Sighting {
     /// Start of the newest round that a quorum answered, as far as this node can tell.
     pub(super) confirmed: Instant,
     pub(super) token_base: u64,
-    /// Whether the group was last opened (`true`) or closed (`false`); `None` during its grace period.
-    pub(super) gate: Option<bool>,
+    pub(super) gate: Gate,
     /// Time from `confirmed` until the group opens. Zero if it is open.
     pub(super) opens_after: Duration,
     /// Whether the leader waits for the members to hand over their records of planned runs.
@@ -82,7 +80,11 @@ impl Announcement {
                 leader,
                 confirmed: Instant::ZERO,
                 token_base,
-                gate: decided.then_some(open),
+                gate: match (decided, open) {
+                    (false, _) => Gate::Initial,
+                    (true, true) => Gate::Open,
+                    (true, false) => Gate::Closed,
+                },
                 opens_after: Duration::from_millis(opens_after.into()),
                 awaits_runs,
             };
@@ -112,8 +114,8 @@ impl Announcement {
         }
         if let Some((sighting, age)) = &self.sighting {
             (sighting.group, sighting.leader, *age, sighting.token_base).put(buf);
-            let open = sighting.gate == Some(true);
-            put_flags([open, sighting.gate.is_some(), sighting.awaits_runs], buf);
+            let open = sighting.gate == Gate::Open;
+            put_flags([open, sighting.gate != Gate::Initial, sighting.awaits_runs], buf);
             if !open {
                 u32::try_from(sighting.opens_after.as_millis())
                     .unwrap_or(u32::MAX)
@@ -395,14 +397,14 @@ impl Group {
     pub(super) fn own_sighting(&self, now: Instant, config: &Config) -> Option<Sighting> {
         let leader_times = self.leader_times.as_ref()?;
         let confirmed = leader_times.confirmed?;
-        let machine = self.locks.raft().machine()?;
+        let decisions = self.locks.raft().decisions()?;
         let has_committed = self.locks.raft().leadership()?.term_start() <= self.locks.raft().commit();
         (has_committed && now - confirmed < window(config)).then_some(Sighting {
-            group: machine.bootstrap.group,
+            group: decisions.bootstrap.group,
             leader: self.locks.raft().id(),
             confirmed,
-            token_base: machine.bootstrap.token_base,
-            gate: machine.gate(),
+            token_base: decisions.bootstrap.token_base,
+            gate: decisions.gate,
             opens_after: self
                 .locks
                 .raft()

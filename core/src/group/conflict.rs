@@ -5,6 +5,7 @@ use super::announce::Sighting;
 use crate::base::{GroupId, Instant};
 use crate::event::{AbandonReason, Event};
 use crate::outbox::Context;
+use crate::raft::Gate;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
@@ -12,8 +13,8 @@ use alloc::vec::Vec;
 pub(super) type OtherGroups = BTreeMap<GroupId, Instant>;
 
 /// Returns the rank of a group. The group with the lower rank yields: one in its grace period, else the older one.
-fn rank(gate: Option<bool>, token_base: u64, group: GroupId) -> (bool, u64, GroupId) {
-    (gate.is_some(), token_base, group)
+fn rank(gate: Gate, token_base: u64, group: GroupId) -> (bool, u64, GroupId) {
+    (gate != Gate::Initial, token_base, group)
 }
 
 impl Group {
@@ -56,18 +57,18 @@ impl Group {
     }
 
     fn yield_or_close(&mut self, cx: &mut Context<'_>, other: &Sighting) {
-        let Some(machine) = self.locks.raft().machine() else {
+        let Some(decisions) = self.locks.raft().decisions() else {
             return;
         };
         let own = rank(
-            machine.gate(),
-            machine.bootstrap.token_base,
-            machine.bootstrap.group,
+            decisions.gate,
+            decisions.bootstrap.token_base,
+            decisions.bootstrap.group,
         );
         let theirs = rank(other.gate, other.token_base, other.group);
         if own < theirs {
             // SAFETY (close): this group keeps its grants until the other one has stopped granting.
-            if other.gate == Some(false) {
+            if other.gate == Gate::Closed {
                 self.abandon(cx, AbandonReason::Conflict);
             }
             return;
@@ -128,12 +129,12 @@ mod tests {
             ..Peer::default()
         };
         member.peers.insert(NodeId::from_bytes([2; 16]), peer);
-        let gate = |member: &Group| member.locks.raft().machine().and_then(|machine| machine.gate());
+        let gate = |member: &Group| member.locks.raft().gate();
         step(&mut member, &config, at(10), false);
-        assert_eq!(gate(&member), Some(true));
+        assert_eq!(gate(&member), Gate::Open);
         step(&mut member, &config, at(20), true);
         step(&mut member, &config, at(21), true);
-        assert_eq!(gate(&member), Some(false));
+        assert_eq!(gate(&member), Gate::Closed);
         step(&mut member, &config, at(81), false);
         assert_eq!(
             member.locks.raft().opens_at(),

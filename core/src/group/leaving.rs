@@ -207,7 +207,7 @@ mod tests {
             ttl: 1000,
             metadata: Bytes::new(),
         };
-        let (sent_at, floor) = (0, 1);
+        let (sent_at, lowest_open) = (0, 1);
         let envelope = Envelope {
             group: member.locks.raft().group().unwrap(),
             from: ReplicaId::first(node(2)),
@@ -215,7 +215,7 @@ mod tests {
             message: LockMessage::Call(LockCall::Acquire {
                 sent_at,
                 request,
-                floor,
+                lowest_open,
                 spec,
             }),
         };

@@ -78,10 +78,13 @@ impl Group {
                 .records
                 .iter()
                 .all(|(_, record)| is_plausible_record(record)),
-            // `floor` is the lowest request that has not ended, so it is at most this one.
+            // The request of the call is open itself.
             LockMessage::Call(
-                LockCall::Acquire { request, floor, .. } | LockCall::Cancel { request, floor },
-            ) => floor <= request,
+                LockCall::Acquire {
+                    request, lowest_open, ..
+                }
+                | LockCall::Cancel { request, lowest_open },
+            ) => lowest_open <= request,
             LockMessage::Call(_) => true,
         }
     }

@@ -156,12 +156,12 @@ mod tests {
             creator: leader,
             attempt: 7,
         };
-        let (request, floor) = (5, 4);
+        let (request, lowest_open) = (5, 4);
         let envelope = Envelope {
             group,
             from: client,
             to: leader,
-            message: LockMessage::Call(LockCall::Cancel { request, floor }),
+            message: LockMessage::Call(LockCall::Cancel { request, lowest_open }),
         };
         let [mut relay, mut relayed] = [Vec::new(), Vec::new()];
         put_body(&mut relay, leader.node, &envelope);

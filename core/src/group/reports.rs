@@ -33,7 +33,7 @@ impl Group {
 
     /// Emits an event for each seat of the group that has changed since the last call.
     pub(super) fn report_seats(&mut self, cx: &mut Context<'_>, same_group: bool) {
-        let seats = self.locks.raft().machine().map(|machine| &machine.seats);
+        let seats = self.locks.raft().decisions().map(|decisions| &decisions.seats);
         if seats == self.last_seats.as_ref() {
             return;
         }

@@ -35,7 +35,7 @@ impl Group {
                     now - leader_times.silent_since(replica_id)
                 }),
         });
-        let machine = replica.machine();
+        let decisions = replica.decisions();
         let surplus = self
             .too_many_voters()
             .filter(|_| self.surplus == Surplus::Lasting);
@@ -49,7 +49,7 @@ impl Group {
             last: replica.last().index,
             commit: replica.commit(),
             applied: replica.applied(),
-            open: machine.is_some_and(|machine| machine.open),
+            open: decisions.is_some_and(|decisions| decisions.gate.is_open()),
             grace_left: self.grace_left(now, config),
             peers: peers.collect(),
             orphaned: self.is_orphan(now, config),
@@ -73,7 +73,7 @@ impl Group {
         }
         let is_relevant = |sighting: &&Sighting| replica.group().is_none_or(|group| group == sighting.group);
         let sighting = self.preferred(self.sightings.live(now, config).filter(is_relevant))?;
-        (sighting.gate != Some(true)).then(|| sighting.confirmed + sighting.opens_after - now)
+        (!sighting.gate.is_open()).then(|| sighting.confirmed + sighting.opens_after - now)
     }
 
     fn lock_counts(&self) -> LockCounts {
@@ -134,7 +134,7 @@ impl Group {
         if replica.leader().is_none() || replica.commit() == 0 {
             return Some(ConsensusProblem::InProgress);
         }
-        let open = replica.machine().is_some_and(|machine| machine.open);
+        let open = replica.gate().is_open();
         (!open).then_some(ConsensusProblem::Grace)
     }
 

@@ -41,7 +41,7 @@ pub enum LockCall {
         /// Request number.
         request: u64,
         /// Every lower request number of the client has ended or is queued.
-        floor: u64,
+        lowest_open: u64,
         /// Parameters of the request.
         spec: LockSpec,
     },
@@ -78,7 +78,7 @@ pub enum LockCall {
         /// Request number.
         request: u64,
         /// Every lower request number of the client has ended or is queued.
-        floor: u64,
+        lowest_open: u64,
     },
     /// Revokes a lock, which any process may hold.
     Revoke {
@@ -295,12 +295,12 @@ wire! { enum LockMessage { LOCK_CALL = Call(call), LOCK_REPLY = Reply(reply) } }
 wire! { struct LockSpec { key, units, capacity, priority, wait, ttl, metadata: metadata } }
 
 wire! { enum LockCall {
-    1 = Acquire { sent_at, request, floor, spec },
+    1 = Acquire { sent_at, request, lowest_open, spec },
     2 = Wait { sent_at, requests: list },
     3 = Renew { sent_at, tokens: list },
     4 = Raise { sent_at, token, ttl },
     5 = Release { tokens: list },
-    6 = Cancel { request, floor },
+    6 = Cancel { request, lowest_open },
     7 = Revoke { request, token, at_once },
     8 = List { request, filter, after },
     9 = Watch { request, key },

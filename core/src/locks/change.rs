@@ -20,7 +20,7 @@ pub enum Change {
         /// Request number.
         request: u64,
         /// Every lower request number of the owner has ended or is queued.
-        floor: u64,
+        lowest_open: u64,
         /// Parameters of the request. Shared, because the entry is copied for each follower.
         spec: Arc<LockSpec>,
     },
@@ -56,7 +56,7 @@ pub enum Change {
         /// Request number.
         request: u64,
         /// Every lower request number of the owner has ended or is queued.
-        floor: u64,
+        lowest_open: u64,
     },
     /// Ends a lease because its deadline has passed.
     Expire {
@@ -113,11 +113,11 @@ pub enum Change {
 }
 
 wire! { enum Change {
-    1 = Acquire { owner, request, floor, spec },
+    1 = Acquire { owner, request, lowest_open, spec },
     2 = Grant { key, owner, request },
     3 = Release { owner, token },
     4 = Raise { owner, token, ttl },
-    5 = Cancel { owner, request, floor },
+    5 = Cancel { owner, request, lowest_open },
     6 = Expire { token },
     7 = Revoke { by, token, at_once },
     8 = DropWaiter { owner, request },

@@ -42,7 +42,7 @@ pub struct LockLimits {
 
 /// Minimum length of a lease, in milliseconds.
 pub(super) const MIN_TTL: u32 = 1000;
-/// How far a request number may be above the floor of its client. This bounds the requests that the table remembers.
+/// How far a request number may be above `lowest_open`. This bounds the requests that the table remembers.
 pub(super) const MAX_OPEN: u64 = 4096;
 /// Maximum number of replicas of one process that may use locks in one group.
 ///

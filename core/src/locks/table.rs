@@ -137,31 +137,31 @@ pub(super) enum Request {
 
 /// Requests of one replica.
 ///
-/// A request below `floor` has ended, unless it is in `requests`.
+/// A request below `lowest_open` has ended, unless it is in `requests`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct Owner {
-    pub(super) floor: u64,
+    pub(super) lowest_open: u64,
     pub(super) requests: BTreeMap<u64, Request>,
 }
 
 impl Owner {
-    /// Raises the floor, and drops the ended requests below it. Waiting and granted requests stay.
-    fn raise_floor(&mut self, floor: u64) {
-        if floor > self.floor {
-            // There are no ended requests below the old floor.
-            let passed = self.requests.range(self.floor..floor);
+    /// Raises `lowest_open`, and drops the ended requests below it. Waiting and granted requests stay.
+    fn raise_lowest_open(&mut self, lowest_open: u64) {
+        if lowest_open > self.lowest_open {
+            // There are no ended requests below the old value.
+            let passed = self.requests.range(self.lowest_open..lowest_open);
             let ended = passed.filter(|(_, request)| **request == Request::Ended);
             let ended: Vec<u64> = ended.map(|(&id, _)| id).collect();
             for id in ended {
                 self.requests.remove(&id);
             }
-            self.floor = floor;
+            self.lowest_open = lowest_open;
         }
     }
 
-    /// Ends a request. Below the floor, ended requests are not stored.
+    /// Ends a request. Below `lowest_open`, ended requests are not stored.
     fn end(&mut self, request: u64) {
-        if request < self.floor {
+        if request < self.lowest_open {
             self.requests.remove(&request);
         } else {
             self.requests.insert(request, Request::Ended);
@@ -224,9 +224,9 @@ impl Table {
             &Change::Acquire {
                 owner,
                 request,
-                floor,
+                lowest_open,
                 ref spec,
-            } => effects.extend(self.acquire(owner, request, floor, spec, open)),
+            } => effects.extend(self.acquire(owner, request, lowest_open, spec, open)),
             Change::Grant { key, owner, request } => {
                 let granted = self.grant(key, *owner, *request, open);
                 effects.push(granted.unwrap_or_else(|| Effect::NotGranted {
@@ -261,8 +261,8 @@ impl Table {
             &Change::Cancel {
                 owner,
                 request,
-                floor,
-            } => self.cancel(owner, request, floor, &mut effects),
+                lowest_open,
+            } => self.cancel(owner, request, lowest_open, &mut effects),
             &Change::Downgrade { owner, token } => {
                 if self
                     .holder(token)
@@ -289,17 +289,17 @@ impl Table {
         &mut self,
         owner: ReplicaId,
         request: u64,
-        floor: u64,
+        lowest_open: u64,
         spec: &Arc<LockSpec>,
         open: bool,
     ) -> Option<Effect> {
         let entry = self.owners.entry(owner).or_default();
-        entry.raise_floor(floor);
+        entry.raise_lowest_open(lowest_open);
         // A late copy of a request that waits, is granted or has ended changes nothing.
         let state = entry.requests.get(&request);
         let has_ended = match state {
             Some(state) => matches!(state, Request::Ended),
-            None => request < entry.floor,
+            None => request < entry.lowest_open,
         };
         if has_ended {
             let key = None;
@@ -444,9 +444,9 @@ impl Table {
         }
     }
 
-    fn cancel(&mut self, owner: ReplicaId, request: u64, floor: u64, effects: &mut Vec<Effect>) {
+    fn cancel(&mut self, owner: ReplicaId, request: u64, lowest_open: u64, effects: &mut Vec<Effect>) {
         let entry = self.owners.entry(owner).or_default();
-        entry.raise_floor(floor);
+        entry.raise_lowest_open(lowest_open);
         match entry.requests.get(&request) {
             Some(Request::Waits(..)) => effects.extend(self.end_waiting(owner, request)),
             Some(&Request::Granted(token)) => effects.extend(self.free(token, |_| true)),

@@ -1,4 +1,4 @@
-//! Encoding of consensus messages, and of the state machine in snapshots (docs/wire.md).
+//! Encoding of consensus messages, and of Raft's decisions in snapshots (docs/wire.md).
 //!
 //! Reading checks all bounds and accepts only one encoding of each value: replicas in order, at most [`MAX_SEATS`] of
 //! them, and numbers below 2^62. It allocates no more than the frame holds: at most 15 replicas in a list, at
@@ -7,8 +7,8 @@
 #[cfg(test)]
 mod tests;
 
+use super::decisions::{Decisions, Gate};
 use super::entry::{Bootstrap, Command, Entry, Position};
-use super::machine::Machine;
 use super::message::{Envelope, Message};
 use super::seats::{SeatChange, Seats};
 use crate::base::{GroupId, MAX_CLUSTER_SIZE, NodeId, ReplicaId};
@@ -152,32 +152,31 @@ impl Wire for Seats {
 /// Version of the layout of a snapshot.
 const LAYOUT: u8 = 1;
 
-impl Wire for Machine {
+impl Wire for Decisions {
     fn put(&self, out: &mut impl Output) {
         out.bytes(&[LAYOUT]);
         self.bootstrap.put(out);
         self.seats.put(out);
-        out.bytes(&[match self.gate() {
-            None => 0,
-            Some(true) => OPEN,
-            Some(false) => CLOSE,
+        out.bytes(&[match self.gate {
+            Gate::Initial => 0,
+            Gate::Open => OPEN,
+            Gate::Closed => CLOSE,
         }]);
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
         reader.u8().filter(|&layout| layout == LAYOUT)?;
         let (bootstrap, seats) = Wire::read(reader)?;
-        let (open, decided) = match reader.u8()? {
-            0 => (false, false),
-            OPEN => (true, true),
-            CLOSE => (false, true),
+        let gate = match reader.u8()? {
+            0 => Gate::Initial,
+            OPEN => Gate::Open,
+            CLOSE => Gate::Closed,
             _ => return None,
         };
         Some(Self {
             bootstrap,
             seats,
-            open,
-            decided,
+            gate,
         })
     }
 }

@@ -1,7 +1,7 @@
 //! The log: entries, and a snapshot that replaces the applied entries that were dropped.
 
+use super::decisions::Decisions;
 use super::entry::{Entry, Index, Position, Term};
-use super::machine::Machine;
 use super::seats::Seats;
 use crate::wire::{Reader, Wire};
 use alloc::collections::VecDeque;
@@ -15,26 +15,26 @@ pub struct Snapshot {
     pub last: Position,
     /// The seats after that entry.
     pub seats: Seats,
-    /// The encoded [`Machine`], followed by the state of the application.
+    /// The encoded [`Decisions`], followed by the state of the application.
     pub data: Bytes,
 }
 
 impl Snapshot {
     /// Creates the snapshot after the entry `last`. `save` appends the state of the application.
-    pub(super) fn new(machine: &Machine, last: Position, save: impl FnOnce(&mut Vec<u8>)) -> Self {
-        let mut data = machine.encode();
+    pub(super) fn new(decisions: &Decisions, last: Position, save: impl FnOnce(&mut Vec<u8>)) -> Self {
+        let mut data = decisions.encode();
         save(&mut data);
         Self {
             last,
-            seats: machine.seats.clone(),
+            seats: decisions.seats.clone(),
             data: data.into(),
         }
     }
 
     /// Splits the data of a snapshot into Raft's state and the application's. `None` if it is malformed.
-    pub fn split(data: &[u8]) -> Option<(Machine, &[u8])> {
+    pub fn split(data: &[u8]) -> Option<(Decisions, &[u8])> {
         let mut reader = Reader::new(data);
-        Some((Machine::read(&mut reader)?, reader.rest()))
+        Some((Decisions::read(&mut reader)?, reader.rest()))
     }
 }
 

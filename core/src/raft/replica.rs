@@ -12,9 +12,9 @@ mod progress;
 #[cfg(test)]
 mod tests;
 
+use super::decisions::{Decisions, Gate};
 use super::entry::{Bootstrap, Command, Committed, Entry, Index, Position, Term};
 use super::log::{Log, MAX_KEPT_BYTES, Snapshot};
-use super::machine::Machine;
 use super::message::{Envelope, Message};
 use super::rules::Rules;
 use super::seats::Seats;
@@ -82,11 +82,11 @@ struct GroupState {
     /// The seats at the end of the log, and the last entry that changed them.
     seats: Seats,
     seats_index: Index,
-    /// Whether the last `Open` or `Close` in the log is an `Open`, applied or not. `None` if there is neither.
-    gate: Option<bool>,
+    /// The gate at the end of the log. It follows entries that are not applied yet, too.
+    gate: Gate,
     commit: Index,
     applied: Index,
-    machine: Machine,
+    decisions: Decisions,
     /// Start of the wait before the next `Open`: when this replica stored `Bootstrap` or the last `Close`, or later.
     grace_start: Instant,
     incoming: Option<IncomingSnapshot>,
@@ -225,7 +225,7 @@ impl Replica {
     pub fn poll_committed(&mut self) -> Option<Committed<'_>> {
         let state = self.state.as_mut().filter(|state| state.applied < state.commit)?;
         let entry = state.log.get(state.applied + 1)?;
-        state.machine.apply(entry);
+        state.decisions.apply(entry);
         state.applied += 1;
         Some(Committed {
             index: state.applied,
@@ -233,7 +233,7 @@ impl Replica {
                 Command::Data(data) => Some(data),
                 _ => None,
             },
-            open: state.machine.open,
+            open: state.decisions.gate.is_open(),
             own_term: entry.term == state.term && matches!(state.role, Role::Leader(_)),
         })
     }
@@ -295,9 +295,14 @@ impl Replica {
         self.promised = promised;
     }
 
+    /// Returns the gate after the last applied entry; [`Gate::Initial`] without a group.
+    pub fn gate(&self) -> Gate {
+        self.decisions().map_or(Gate::Initial, |decisions| decisions.gate)
+    }
+
     /// Returns whether the gate is open at the end of the log.
     pub fn is_open(&self) -> bool {
-        self.state.as_ref().is_some_and(|state| state.gate == Some(true))
+        self.state.as_ref().is_some_and(|state| state.gate == Gate::Open)
     }
 
     /// Returns whether too many entries wait for a quorum. The application should then propose only urgent ones.
@@ -385,8 +390,8 @@ impl Replica {
     }
 
     /// Returns the decisions of the group up to the last applied entry.
-    pub fn machine(&self) -> Option<&Machine> {
-        self.state.as_ref().map(|state| &state.machine)
+    pub fn decisions(&self) -> Option<&Decisions> {
+        self.state.as_ref().map(|state| &state.decisions)
     }
 }
 
@@ -412,7 +417,7 @@ impl GroupState {
             Command::Seat(change) => Some(change),
             _ => None,
         };
-        self.gate = gate_of(&entry).or(self.gate);
+        self.gate = self.gate.after(&entry);
         let index = self.log.append(entry);
         if let Some(change) = change {
             self.seats.apply(change);
@@ -468,7 +473,7 @@ impl GroupState {
                 .snapshot()
                 .is_none_or(|snapshot| snapshot.last.index < last.index)
             {
-                let snapshot = Snapshot::new(&self.machine, last, save);
+                let snapshot = Snapshot::new(&self.decisions, last, save);
                 self.log.compact(snapshot, limit.min(applied) / 2);
                 if let Role::Leader(leadership) = &mut self.role {
                     let (first, last) = (self.log.first_index(), self.log.last().index);
@@ -489,20 +494,10 @@ impl GroupState {
     }
 
     fn recompute_gate(&mut self) {
-        let mut unapplied = (self.applied + 1..=self.log.last().index).rev();
-        let gate = unapplied.find_map(|index| gate_of(self.log.get(index)?));
-        self.gate = gate.or(self.machine.gate());
+        let unapplied = (self.applied + 1..=self.log.last().index).filter_map(|index| self.log.get(index));
+        self.gate = unapplied.fold(self.decisions.gate, Gate::after);
     }
 }
 
 /// The followers and learners that receive the log.
 type Peers = BTreeMap<ReplicaId, Progress>;
-
-/// Returns whether an entry opens or closes the gate; `None` if it does neither.
-const fn gate_of(entry: &Entry) -> Option<bool> {
-    match entry.command {
-        Command::Open => Some(true),
-        Command::Close => Some(false),
-        _ => None,
-    }
-}

@@ -367,7 +367,7 @@ fn check_logs(a: &Process, b: &Process) -> Result<(), String> {
             ));
         }
     }
-    if a.commit() == b.commit() && (a.machine() != b.machine() || !same_table) {
+    if a.commit() == b.commit() && (a.decisions() != b.decisions() || !same_table) {
         return Err(format!(
             "{} and {} have applied {} entries of {group} each, but their state machines differ",
             replica_ids.0,

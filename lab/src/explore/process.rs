@@ -154,7 +154,7 @@ impl Process {
 
     /// Whether this process leads an open group, as far as it knows.
     pub(super) fn grants(&self) -> bool {
-        self.leads() && self.raft().machine().is_some_and(|machine| machine.open)
+        self.leads() && self.raft().gate().is_open()
     }
 
     /// Whether the client may send calls to this leader. It never returns to a leader of an earlier term. Otherwise

@@ -83,10 +83,10 @@ impl Recording {
         let Some(locks) = world.process(node).node().map(|node| node.locks()) else {
             return;
         };
-        let Some(machine) = locks.raft().machine().filter(|_| locks.leases().is_some()) else {
+        let Some(decisions) = locks.raft().decisions().filter(|_| locks.leases().is_some()) else {
             return;
         };
-        let (applied, group) = (locks.raft().applied(), machine.bootstrap.group);
+        let (applied, group) = (locks.raft().applied(), decisions.bootstrap.group);
         let newest = self.open_periods.applied.entry(group).or_default();
         if *newest >= applied {
             return;
@@ -96,7 +96,7 @@ impl Recording {
         // A group opens only when no lease of another group can still be valid.
         let is_released = |&(owner, token): &(GroupId, u64)| match owner == group {
             true => table.holder(token).is_none(),
-            false => machine.open,
+            false => decisions.gate.is_open(),
         };
         let mut ended = Vec::new();
         self.open_periods.leader_leases.retain(|at, &mut number| {

@@ -105,7 +105,7 @@ pub(super) fn unmet_requirement<A: App>(sim: &Sim<A>) -> Option<String> {
     let Some((leader, replica)) = leader else {
         return Some(format!("the group {group} has no leader"));
     };
-    if !replica.machine().is_some_and(|machine| machine.open) {
+    if !replica.gate().is_open() {
         return Some(format!("{leader} has not opened the group {group}"));
     }
     let seats = replica.seats()?;

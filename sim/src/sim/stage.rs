@@ -6,7 +6,7 @@ use crate::fault::{FaultKind, Host};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World};
 use quorate_core::locks::Table;
-use quorate_core::raft::{Machine, Replica};
+use quorate_core::raft::{Decisions, Replica};
 use quorate_core::{
     Config, Duration, Event, Instant, LeaveReason, LockError, LockEvent, LockId, LockRequest, NodeId, Role,
 };
@@ -248,9 +248,9 @@ impl<A: App> Stage<A> {
     }
 
     /// Returns the seats and the gate that the group of a node has decided.
-    pub fn machine(&self, node: NodeIndex) -> StepResult<&Machine> {
-        let machine = self.replica(node).machine();
-        machine.ok_or_else(|| format!("{node} has no group"))
+    pub fn decisions(&self, node: NodeIndex) -> StepResult<&Decisions> {
+        let decisions = self.replica(node).decisions();
+        decisions.ok_or_else(|| format!("{node} has no group"))
     }
 
     /// Returns all members that lead a group, even if they do not serve.
@@ -263,7 +263,9 @@ impl<A: App> Stage<A> {
     pub fn leader(&self) -> StepResult<NodeIndex> {
         let serves = |&node: &NodeIndex| {
             self.node_of(node).locks().leases().is_some()
-                && self.machine(node).is_ok_and(|machine| machine.open)
+                && self
+                    .decisions(node)
+                    .is_ok_and(|decisions| decisions.gate.is_open())
         };
         let leader = self.leaders().find(serves);
         leader.ok_or_else(|| "there is no leader".to_owned())

@@ -30,7 +30,7 @@ fn announcements_round_trip() {
                 leader: replica_id(1),
                 confirmed: Instant::ZERO,
                 token_base: 1 << 40,
-                gate: Some(false),
+                gate: Gate::Closed,
                 opens_after: Duration::ZERO,
                 awaits_runs: false,
             },
@@ -70,7 +70,7 @@ fn newest_sighting_counts_until_it_expires() {
         leader: creator,
         confirmed: Instant::ZERO,
         token_base: 0,
-        gate: None,
+        gate: Gate::Initial,
         opens_after: Duration::ZERO,
         awaits_runs: false,
     };

@@ -69,7 +69,7 @@ impl Client {
     ///
     /// The group remembers ended requests only above this number. So a request that waits for a long time must not
     /// hold it down.
-    pub(super) fn floor(&self) -> u64 {
+    pub(super) fn lowest_open(&self) -> u64 {
         let mut open = self.acquires.iter().filter(|(_, acquire)| !acquire.queued);
         let open = open.next().map(|(request, _)| request).into_iter();
         let all = open.copied().chain(self.cancels.first());
@@ -77,7 +77,7 @@ impl Client {
     }
 
     pub(super) fn send_acquires(&mut self, now: Instant, out: &mut Actions) {
-        let (sent_at, floor) = (now.as_nanos(), self.floor());
+        let (sent_at, lowest_open) = (now.as_nanos(), self.lowest_open());
         let due = |acquire: &PendingAcquire| acquire.send_at <= now;
         if self.leader.is_none() || !self.acquires.values().any(due) {
             let later = now + RESEND_AFTER;
@@ -95,9 +95,9 @@ impl Client {
             if acquire.queued && acquire.send_at <= now + Duration::from_millis(100) {
                 acquire.send_at = now + keepalive_interval(acquire.spec.ttl);
                 waiting.push(request);
-            } else if acquire.send_at <= now && request >= floor.saturating_add(MAX_OPEN) {
-                // The leader would refuse a number this high above the floor. It has to acknowledge earlier requests
-                // first.
+            } else if acquire.send_at <= now && request >= lowest_open.saturating_add(MAX_OPEN) {
+                // The leader would refuse a number this high above `lowest_open`. It has to acknowledge earlier
+                // requests first.
                 acquire.send_at = now + RESEND_AFTER;
             } else if acquire.send_at <= now {
                 acquire.send_at = now + acquire.backoff;
@@ -106,7 +106,7 @@ impl Client {
                 out.calls.push(LockCall::Acquire {
                     sent_at,
                     request,
-                    floor,
+                    lowest_open,
                     spec: acquire.spec.clone(),
                 });
             }

@@ -147,13 +147,13 @@ impl Client {
     }
 
     pub(super) fn send_releases(&mut self, now: Instant, out: &mut Actions) {
-        let floor = self.floor();
+        let lowest_open = self.lowest_open();
         for tokens in self.releases.take_due(now).chunks(MAX_LIST) {
             let tokens = tokens.to_vec();
             out.calls.push(LockCall::Release { tokens });
         }
         for request in self.cancels.take_due(now) {
-            out.calls.push(LockCall::Cancel { request, floor });
+            out.calls.push(LockCall::Cancel { request, lowest_open });
         }
     }
 

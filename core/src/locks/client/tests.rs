@@ -199,7 +199,10 @@ fn lock_is_released_when_request_has_timed_out() {
     let out = timeout(&mut client, 500);
     let error = LockError::Timeout;
     assert_eq!(out.events, [LockEvent::Failed { id, error }]);
-    assert!(out.calls.contains(&LockCall::Cancel { request: 1, floor: 1 }));
+    assert!(out.calls.contains(&LockCall::Cancel {
+        request: 1,
+        lowest_open: 1
+    }));
     // The grant was already in transit.
     assert_eq!(handle_reply(&mut client, 510, &granted(0, 10_000)), []);
     let tokens = vec![101];
@@ -406,43 +409,44 @@ fn waiting_requests_are_resent_to_new_leader() {
 
 /// A node that waits for a long time can still request any number of other locks.
 #[test]
-fn queued_requests_do_not_hold_floor_down() {
+fn queued_requests_do_not_hold_lowest_open_down() {
     let mut client = client();
     client.acquire(at(0), spec(10_000), None).unwrap();
     timeout(&mut client, 0);
     let second = client.acquire(at(1), spec(10_000), None).unwrap();
-    let floor = |client: &mut Client, millis| match timeout(client, millis).calls[..] {
+    let lowest_open = |client: &mut Client, millis| match timeout(client, millis).calls[..] {
         [
             LockCall::Acquire {
-                request: 2, floor, ..
+                request: 2,
+                lowest_open,
+                ..
             },
-        ] => Some(floor),
+        ] => Some(lowest_open),
         _ => None,
     };
     // The first acquire may not have arrived.
-    assert_eq!(floor(&mut client, 1), Some(1));
+    assert_eq!(lowest_open(&mut client, 1), Some(1));
     handle_reply(&mut client, 2, &LockReply::Queued { request: 1 });
-    assert_eq!(floor(&mut client, 202), Some(2));
-    // The leader does not have request 1, so the client sends it again. It is no longer below the floor.
+    assert_eq!(lowest_open(&mut client, 202), Some(2));
+    // The leader does not have request 1, so the client sends it again. It is no longer below `lowest_open`.
     let requests = vec![1];
     handle_reply(&mut client, 203, &LockReply::Unknown { requests });
     assert!(matches!(
         timeout(&mut client, 203).calls[..],
         [LockCall::Acquire {
             request: 1,
-            floor: 1,
+            lowest_open: 1,
             ..
         }]
     ));
-    // A cancelled request is not below the floor until the leader has acknowledged the cancel.
+    // A cancelled request is not below `lowest_open` until the leader has acknowledged the cancel.
     handle_reply(&mut client, 204, &LockReply::Queued { request: 1 });
     client.release(at(205), second, &mut Actions::default()).unwrap();
-    let floor = 2;
-    assert!(
-        timeout(&mut client, 205)
-            .calls
-            .contains(&LockCall::Cancel { request: 2, floor })
-    );
+    let lowest_open = 2;
+    assert!(timeout(&mut client, 205).calls.contains(&LockCall::Cancel {
+        request: 2,
+        lowest_open
+    }));
 }
 
 #[test]

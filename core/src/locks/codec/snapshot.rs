@@ -92,7 +92,7 @@ impl Wire for Table {
         put_count(self.owners.len(), out);
         for (replica_id, owner) in &self.owners {
             replica_id.put(out);
-            owner.floor.put(out);
+            owner.lowest_open.put(out);
             // Waiting requests are already in the queues.
             let rest = owner.requests.iter().filter_map(|(&id, request)| match request {
                 Request::Granted(token) => Some((id, *token)),
@@ -129,7 +129,7 @@ impl Wire for Table {
                 return None;
             }
             let owner: &mut Owner = table.owners.entry(replica_id).or_default();
-            owner.floor = reader.u64()?;
+            owner.lowest_open = reader.u64()?;
             let mut last = None;
             for _ in 0..reader.u32()? {
                 let (id, token) = <(u64, u64)>::read(reader)?;

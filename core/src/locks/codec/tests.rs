@@ -56,7 +56,7 @@ fn list(g: &mut Gen) -> Vec<u64> {
 
 fn change(g: &mut Gen) -> Change {
     let (owner, request) = (replica_id(g), u64::arbitrary(g) % 8);
-    let (token, floor) = (101 + u64::arbitrary(g) % 8, u64::arbitrary(g) % 4);
+    let (token, lowest_open) = (101 + u64::arbitrary(g) % 8, u64::arbitrary(g) % 4);
     match u8::arbitrary(g) % 16 {
         15 => Change::Downgrade { owner, token },
         14 => Change::HandedOver,
@@ -69,7 +69,7 @@ fn change(g: &mut Gen) -> Change {
         0..=3 => Change::Acquire {
             owner,
             request,
-            floor,
+            lowest_open,
             spec: Arc::new(spec(g)),
         },
         4 => Change::Grant {
@@ -86,7 +86,7 @@ fn change(g: &mut Gen) -> Change {
         7 => Change::Cancel {
             owner,
             request,
-            floor,
+            lowest_open,
         },
         8 => Change::Expire { token },
         9 => Change::Revoke {
@@ -138,7 +138,7 @@ fn call(g: &mut Gen) -> LockCall {
         0 => LockCall::Acquire {
             sent_at,
             request,
-            floor: u64::arbitrary(g),
+            lowest_open: u64::arbitrary(g),
             spec: spec(g),
         },
         1 => LockCall::Wait {
@@ -157,7 +157,7 @@ fn call(g: &mut Gen) -> LockCall {
         4 => LockCall::Release { tokens: list(g) },
         5 => LockCall::Cancel {
             request,
-            floor: u64::arbitrary(g),
+            lowest_open: u64::arbitrary(g),
         },
         _ => LockCall::Revoke {
             request,
@@ -294,13 +294,13 @@ fn sample_spec() -> LockSpec {
 /// Returns the changes, calls and replies that docs/wire.md shows as examples.
 fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
     let key = Key::new("jobs").unwrap();
-    let (request, floor, token, sent_at, ttl) = (6, 5, 0x1002, 1 << 32, 20_000);
+    let (request, lowest_open, token, sent_at, ttl) = (6, 5, 0x1002, 1 << 32, 20_000);
     let (by, node, at_once) = (owner.node, owner.node, true);
     let changes = vec![
         Change::Acquire {
             owner,
             request,
-            floor,
+            lowest_open,
             spec: Arc::new(sample_spec()),
         },
         Change::Grant { key, owner, request },
@@ -309,7 +309,7 @@ fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         Change::Cancel {
             owner,
             request,
-            floor,
+            lowest_open,
         },
         Change::Expire { token },
         Change::Revoke { by, token, at_once },
@@ -330,7 +330,7 @@ fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         LockCall::Acquire {
             sent_at,
             request,
-            floor,
+            lowest_open,
             spec,
         },
         LockCall::Wait {
@@ -345,7 +345,7 @@ fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         LockCall::Release {
             tokens: tokens.clone(),
         },
-        LockCall::Cancel { request, floor },
+        LockCall::Cancel { request, lowest_open },
         LockCall::Revoke {
             request,
             token,
@@ -452,7 +452,7 @@ fn history(owner: ReplicaId) -> Vec<Change> {
     let acquire = |request, units| Change::Acquire {
         owner,
         request,
-        floor: 1,
+        lowest_open: 1,
         spec: Arc::new(LockSpec {
             units,
             ..sample_spec()

@@ -34,11 +34,11 @@ impl Leases {
             LockCall::Acquire {
                 sent_at,
                 request,
-                floor,
+                lowest_open,
                 ref spec,
             } => {
                 if self.handle_retransmission(cx, from, request, receipt(sent_at), round, actions)
-                    || request < floor
+                    || request < lowest_open
                     || log.full
                 {
                     return;
@@ -49,7 +49,7 @@ impl Leases {
                         .replies
                         .push((from, LockReply::Denied { request, reason }));
                 }
-                self.acquire(cx, from, request, floor, spec, receipt(sent_at), actions);
+                self.acquire(cx, from, request, lowest_open, spec, receipt(sent_at), actions);
             }
             LockCall::Wait {
                 sent_at,
@@ -91,7 +91,7 @@ impl Leases {
             | LockCall::Downgrade { .. }
                 if log.full => {}
             LockCall::Release { ref tokens } => self.release(cx, from, tokens, actions),
-            LockCall::Cancel { request, floor } => self.cancel(cx, from, request, floor, actions),
+            LockCall::Cancel { request, lowest_open } => self.cancel(cx, from, request, lowest_open, actions),
             LockCall::Revoke {
                 request,
                 token,
@@ -134,12 +134,12 @@ impl Leases {
         cx: &LeaseContext<'_>,
         from: ReplicaId,
         request: u64,
-        floor: u64,
+        lowest_open: u64,
         spec: &LockSpec,
         receipt: Receipt,
         actions: &mut Actions,
     ) {
-        if let Some(reason) = self.denial(cx, from, request, floor, spec) {
+        if let Some(reason) = self.denial(cx, from, request, lowest_open, spec) {
             return actions
                 .replies
                 .push((from, LockReply::Denied { request, reason }));
@@ -150,7 +150,7 @@ impl Leases {
         actions.changes.push(Change::Acquire {
             owner: from,
             request,
-            floor,
+            lowest_open,
             spec,
         });
     }
@@ -161,7 +161,7 @@ impl Leases {
         cx: &LeaseContext<'_>,
         from: ReplicaId,
         request: u64,
-        floor: u64,
+        lowest_open: u64,
         spec: &LockSpec,
     ) -> Option<Denial> {
         let (table, limits) = (cx.table, cx.limits);
@@ -172,7 +172,7 @@ impl Leases {
         if !(MIN_TTL..=limits.max_ttl).contains(&spec.ttl) {
             return Some(Denial::Ttl(limits.max_ttl));
         }
-        if exceeds_limits(cx, from, request, floor) {
+        if exceeds_limits(cx, from, request, lowest_open) {
             return Some(Denial::TooManyRequests);
         }
         let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
@@ -358,12 +358,12 @@ impl Leases {
         cx: &LeaseContext<'_>,
         from: ReplicaId,
         request: u64,
-        floor: u64,
+        lowest_open: u64,
         actions: &mut Actions,
     ) {
         let is_appended = self.appended.contains_key(&(from, request));
         // An acquire beyond the same limit is not appended either, so there is no need to remember this cancel.
-        let has_ended = cx.table.has_ended(from, request) || exceeds_limits(cx, from, request, floor);
+        let has_ended = cx.table.has_ended(from, request) || exceeds_limits(cx, from, request, lowest_open);
         if has_ended && !is_appended {
             return actions.replies.push((from, LockReply::Cancelled { request }));
         }
@@ -376,7 +376,7 @@ impl Leases {
         actions.changes.push(Change::Cancel {
             owner: from,
             request,
-            floor,
+            lowest_open,
         });
         if let Some(token) = cx.table.granted(from, request) {
             self.end(cx, token);
@@ -385,13 +385,16 @@ impl Leases {
     }
 }
 
-/// Returns whether a request is beyond the memory of the table: its number is too far above its owner's floor, or its
+/// Returns whether a request is beyond the memory of the table: its number is too far above `lowest_open`, or its
 /// process has too many replicas.
 ///
 /// No replica is dropped to make room, because late copies of its requests would then be granted again.
-fn exceeds_limits(cx: &LeaseContext<'_>, owner: ReplicaId, request: u64, floor: u64) -> bool {
+fn exceeds_limits(cx: &LeaseContext<'_>, owner: ReplicaId, request: u64, lowest_open: u64) -> bool {
     let replica_ids = cx.table.owners_of(owner.node).take(MAX_REPLICAS_PER_NODE).count();
     let too_many = replica_ids == MAX_REPLICAS_PER_NODE && !cx.table.contains_replica(owner);
-    let too_far = request >= floor.max(cx.table.floor_of(owner)).saturating_add(MAX_OPEN);
+    let too_far = request
+        >= lowest_open
+            .max(cx.table.lowest_open_of(owner))
+            .saturating_add(MAX_OPEN);
     too_far || too_many
 }

@@ -94,7 +94,7 @@ impl Leader {
         let call = LockCall::Acquire {
             sent_at: now,
             request,
-            floor: 0,
+            lowest_open: 0,
             spec,
         };
         self.call(now, from, &call);
@@ -545,7 +545,7 @@ fn waiters_are_not_granted_while_group_is_closed() {
 /// The lock is granted to the next waiter when the cancel is appended. So the cancel has to free the lock when it is
 /// applied.
 #[test]
-fn late_cancel_frees_lock_below_floor() {
+fn late_cancel_frees_lock_below_lowest_open() {
     let mut leader = Leader::new(0);
     leader.acquire(0, 1, 1, spec("a"));
     leader.acquire(0, 2, 1, spec("a"));
@@ -553,11 +553,14 @@ fn late_cancel_frees_lock_below_floor() {
     let later = LockCall::Acquire {
         sent_at: 1,
         request: 9,
-        floor: 9,
+        lowest_open: 9,
         spec: spec("b"),
     };
     leader.call(1, 1, &later);
-    let cancel = LockCall::Cancel { request: 1, floor: 1 };
+    let cancel = LockCall::Cancel {
+        request: 1,
+        lowest_open: 1,
+    };
     leader.call(2, 1, &cancel);
     leader.wait(2, 2, 1);
     leader.commit(3);
@@ -576,8 +579,8 @@ fn unknown_request_is_reported_to_client() {
     );
 }
 
-/// Like [`Client`](crate::locks::Client), the waiter has a floor above its waiting request. So that request does not
-/// block later ones.
+/// Like [`Client`](crate::locks::Client), the waiter sends a `lowest_open` above its waiting request.
+/// So that request does not block later requests.
 #[test]
 fn long_waiter_can_request_other_locks() {
     let mut leader = Leader::new(0);
@@ -585,14 +588,14 @@ fn long_waiter_can_request_other_locks() {
     leader.acquire(0, 2, 1, spec("a"));
     leader.commit(0);
     for request in 2..=3 * MAX_OPEN {
-        let (sent_at, floor, spec) = (0, request, spec("b"));
+        let (sent_at, lowest_open, spec) = (0, request, spec("b"));
         leader.call(
             0,
             2,
             &LockCall::Acquire {
                 sent_at,
                 request,
-                floor,
+                lowest_open,
                 spec,
             },
         );
@@ -601,7 +604,7 @@ fn long_waiter_can_request_other_locks() {
         leader.release(0, 2, token);
         leader.commit(0);
     }
-    // A message with a lower floor has no effect on the floor.
+    // A message with a lower `lowest_open` has no effect on the table.
     leader.acquire(0, 2, 3 * MAX_OPEN + 1, spec("b"));
     leader.wait(1, 2, 1);
     leader.release(1, 1, 101);
@@ -614,7 +617,14 @@ fn long_waiter_can_request_other_locks() {
 fn cancels_of_unknown_requests_do_not_fill_table() {
     let mut leader = Leader::new(0);
     for request in MAX_OPEN - 1..=2 * MAX_OPEN {
-        leader.call(0, 1, &LockCall::Cancel { request, floor: 0 });
+        leader.call(
+            0,
+            1,
+            &LockCall::Cancel {
+                request,
+                lowest_open: 0,
+            },
+        );
     }
     assert_eq!(leader.appended.len(), 1);
     leader.commit(0);
@@ -623,16 +633,16 @@ fn cancels_of_unknown_requests_do_not_fill_table() {
 }
 
 #[test]
-fn late_acquire_below_floor_leaves_no_state() {
+fn late_acquire_below_lowest_open_leaves_no_state() {
     let mut leader = Leader::new(0);
-    let acquire = |request, floor| LockCall::Acquire {
+    let acquire = |request, lowest_open| LockCall::Acquire {
         sent_at: 0,
         request,
-        floor,
+        lowest_open,
         spec: spec("a"),
     };
     leader.call(0, 1, &acquire(5, 5));
-    // This copy is late. The table will have the floor 5 before the copy is applied.
+    // This copy is late. The table will have `lowest_open` = 5 before the copy is applied.
     leader.call(0, 1, &acquire(3, 0));
     leader.commit(0);
     assert!(leader.leases.appended.is_empty());

@@ -27,7 +27,7 @@ fn acquire(table: &mut Table, node: u8, request: u64, key: &str, priority: u8, p
     let change = Change::Acquire {
         owner: replica_id(node),
         request,
-        floor: 0,
+        lowest_open: 0,
         spec: Arc::new(spec),
     };
     table.last_token = 100 + table.tokens().max().unwrap_or(0);

@@ -69,7 +69,7 @@ fn acquire(request: u64, key: &str) -> LockCall {
     LockCall::Acquire {
         sent_at: 1,
         request,
-        floor: 1,
+        lowest_open: 1,
         spec,
     }
 }
@@ -187,7 +187,10 @@ fn renewals_and_keepalives_work_when_log_is_full() {
     for ignored in [
         acquire(3, "b"),
         LockCall::Release { tokens: vec![token] },
-        LockCall::Cancel { request: 2, floor: 1 },
+        LockCall::Cancel {
+            request: 2,
+            lowest_open: 1,
+        },
         LockCall::Revoke {
             request: 9,
             token,

@@ -51,7 +51,7 @@ impl World {
         self.apply(Change::Acquire {
             owner: replica_id(node),
             request,
-            floor: 0,
+            lowest_open: 0,
             spec: Arc::new(spec),
         })
     }
@@ -73,7 +73,7 @@ impl World {
         self.apply(Change::Cancel {
             owner: replica_id(node),
             request,
-            floor: 0,
+            lowest_open: 0,
         })
     }
 
@@ -286,11 +286,11 @@ fn late_acquire_is_not_granted_when_request_has_ended() {
     // The same holds for a request that was cancelled before it arrived.
     world.cancel(1, 2);
     assert_eq!(world.acquire(1, 2, spec("a")), [ended(2)]);
-    // The same holds for a request below the floor.
+    // The same holds for a request below `lowest_open`.
     world.apply(Change::Acquire {
         owner: replica_id(1),
         request: 9,
-        floor: 9,
+        lowest_open: 9,
         spec: Arc::new(spec("b")),
     });
     assert_eq!(world.acquire(1, 8, spec("a")), [ended(8)]);
@@ -299,14 +299,14 @@ fn late_acquire_is_not_granted_when_request_has_ended() {
 }
 
 #[test]
-fn ended_requests_below_floor_are_not_stored() {
+fn ended_requests_below_lowest_open_are_not_stored() {
     let mut world = World::new();
     for request in 1..=1000 {
-        let floor = request;
+        let lowest_open = request;
         world.apply(Change::Acquire {
             owner: replica_id(1),
             request,
-            floor,
+            lowest_open,
             spec: Arc::new(spec("a")),
         });
         world.release(1, 100 + request);
@@ -349,7 +349,7 @@ fn nothing_is_granted_while_group_is_closed() {
     let acquire = Change::Acquire {
         owner: replica_id(3),
         request: 1,
-        floor: 0,
+        lowest_open: 0,
         spec: Arc::new(spec("b")),
     };
     let closed = world.table.apply(&acquire, false);
@@ -443,7 +443,7 @@ fn owner_is_kept_while_it_holds_or_waits() {
 }
 
 #[test]
-fn open_requests_below_floor_are_kept() {
+fn open_requests_below_lowest_open_are_kept() {
     let mut world = World::new();
     world.acquire(1, 1, spec("a"));
     world.acquire(2, 1, spec("a"));
@@ -451,17 +451,17 @@ fn open_requests_below_floor_are_kept() {
         world.apply(Change::Acquire {
             owner: replica_id(node),
             request: 9,
-            floor: 9,
+            lowest_open: 9,
             spec: Arc::new(spec("b")),
         });
     }
     assert_eq!(world.table.granted(replica_id(1), 1), Some(101));
     assert!(world.table.waits_for(replica_id(2), 1).is_some());
-    // A cancel frees the lock, also below the floor. Requests that end below the floor are not stored.
+    // A cancel frees the lock, also below `lowest_open`. Requests that end below `lowest_open` are not stored.
     let effects = world.apply(Change::Cancel {
         owner: replica_id(1),
         request: 1,
-        floor: 9,
+        lowest_open: 9,
     });
     assert!(matches!(effects[0], Effect::Freed { token: 101, .. }));
     assert_eq!(granted(&world.grant(2, 1, "a")), Some(103));
@@ -481,11 +481,11 @@ fn replicas_of_process_are_distinct_and_leave_together() {
         ..replica_id(1)
     };
     world.acquire(1, 1, spec("a"));
-    let (request, floor) = (1, 0);
+    let (request, lowest_open) = (1, 0);
     world.apply(Change::Acquire {
         owner,
         request,
-        floor,
+        lowest_open,
         spec: Arc::new(spec("b")),
     });
     // A later replica cannot release the locks of an earlier one.
@@ -496,7 +496,7 @@ fn replicas_of_process_are_distinct_and_leave_together() {
 }
 
 #[test]
-fn newest_records_are_kept_and_floor_ends_requests() {
+fn newest_records_are_kept_and_lowest_open_ends_requests() {
     let mut world = World::new();
     let by = replica_id(2).node;
     for request in 1..=MAX_RECORDS as u64 + 1 {
@@ -506,23 +506,23 @@ fn newest_records_are_kept_and_floor_ends_requests() {
     }
     let tokens: Vec<u64> = world.table.records().map(|record| record.token).collect();
     assert_eq!(tokens, (102..=101 + MAX_RECORDS as u64).collect::<Vec<_>>());
-    let (owner, request, floor) = (replica_id(1), 900, 900);
+    let (owner, request, lowest_open) = (replica_id(1), 900, 900);
     world.apply(Change::Cancel {
         owner,
         request,
-        floor: 0,
+        lowest_open: 0,
     });
     world.apply(Change::Cancel {
         owner,
         request: 901,
-        floor,
+        lowest_open,
     });
     assert!(!world.table.has_ended(owner, 902) && world.table.has_ended(owner, 899));
-    let floor = 902;
+    let lowest_open = 902;
     world.apply(Change::Cancel {
         owner,
         request: 903,
-        floor,
+        lowest_open,
     });
     assert!(!world.table.has_ended(owner, 902) && world.table.has_ended(owner, 901));
 }

@@ -96,13 +96,13 @@ impl Table {
     pub fn has_ended(&self, owner: ReplicaId, request: u64) -> bool {
         self.owners.get(&owner).is_some_and(|entry| {
             let state = entry.requests.get(&request);
-            matches!(state, Some(Request::Ended)) || (state.is_none() && request < entry.floor)
+            matches!(state, Some(Request::Ended)) || (state.is_none() && request < entry.lowest_open)
         })
     }
 
-    /// Returns the floor of a replica. Every lower request number has ended, unless the table still has it.
-    pub fn floor_of(&self, owner: ReplicaId) -> u64 {
-        self.owners.get(&owner).map_or(0, |entry| entry.floor)
+    /// Returns the lowest open request of a replica. Every lower request has ended, unless the table still has it.
+    pub fn lowest_open_of(&self, owner: ReplicaId) -> u64 {
+        self.owners.get(&owner).map_or(0, |entry| entry.lowest_open)
     }
 
     /// Returns whether a process neither holds nor waits for a lock.

@@ -72,15 +72,13 @@ impl Arbitrary for Entry {
     }
 }
 
-impl Arbitrary for Machine {
+impl Arbitrary for Decisions {
     fn arbitrary(g: &mut Gen) -> Self {
         let bootstrap = bootstrap(g);
-        let decided = bool::arbitrary(g);
         Self {
             bootstrap,
             seats: seats(g),
-            open: decided && bool::arbitrary(g),
-            decided,
+            gate: *g.choose(&[Gate::Initial, Gate::Open, Gate::Closed]).unwrap(),
         }
     }
 }
@@ -172,10 +170,10 @@ quickcheck! {
         (0..body.len()).all(|len| read(&envelope, &body[..len]).is_none())
     }
 
-    fn machines_round_trip(machine: Machine) -> bool {
-        let data = machine.encode();
-        let shorter = (0..data.len()).any(|len| Machine::decode(&data[..len]).is_some());
-        Machine::decode(&data) == Some(machine) && !shorter
+    fn decisions_round_trip(decisions: Decisions) -> bool {
+        let data = decisions.encode();
+        let shorter = (0..data.len()).any(|len| Decisions::decode(&data[..len]).is_some());
+        Decisions::decode(&data) == Some(decisions) && !shorter
     }
 
     fn entry_len_matches_encoding(entry: Entry) -> bool {
@@ -203,14 +201,14 @@ quickcheck! {
         read(&envelope, &damaged).is_none_or(|read| in_bounds(&read))
     }
 
-    fn decoded_machines_stay_in_bounds(bytes: Vec<u8>, machine: Machine, offset: usize) -> bool {
-        let mut damaged = machine.encode();
+    fn decoded_decisions_stay_in_bounds(bytes: Vec<u8>, decisions: Decisions, offset: usize) -> bool {
+        let mut damaged = decisions.encode();
         let offset = offset % damaged.len();
         damaged[offset] ^= 0x55;
         [bytes, damaged].iter().all(|data| {
-            Machine::decode(data).is_none_or(|machine| {
-                list_in_bounds(&machine.seats)
-                    && list_in_bounds(&machine.bootstrap.seats)
+            Decisions::decode(data).is_none_or(|decisions| {
+                list_in_bounds(&decisions.seats)
+                    && list_in_bounds(&decisions.bootstrap.seats)
                                 })
         })
     }
@@ -346,10 +344,10 @@ fn unknown_commands_flags_and_versions_are_malformed() {
     *changed.last_mut().unwrap() = 2;
     assert_eq!(read(&sent, &changed), None);
 
-    let mut data = Machine::new(&sample_bootstrap()).encode();
-    assert!(Machine::decode(&data).is_some());
+    let mut data = Decisions::new(&sample_bootstrap()).encode();
+    assert!(Decisions::decode(&data).is_some());
     data[0] += 1;
-    assert_eq!(Machine::decode(&data), None);
+    assert_eq!(Decisions::decode(&data), None);
 }
 
 #[test]
@@ -449,10 +447,10 @@ fn frames_match_the_documented_vectors() {
         commit: 8,
         round,
     };
-    let mut machine = Machine::new(&sample_bootstrap());
-    machine.seats.apply(SeatChange::Fill(C));
-    (machine.open, machine.decided) = (true, true);
-    let machine = machine.encode();
+    let mut decisions = Decisions::new(&sample_bootstrap());
+    decisions.seats.apply(SeatChange::Fill(C));
+    decisions.gate = Gate::Open;
+    let decisions = decisions.encode();
     let reply = |matched, pristine| Message::AppendReply {
         term,
         index: 9,
@@ -497,8 +495,8 @@ fn frames_match_the_documented_vectors() {
                     term,
                     last,
                     offset: 2,
-                    total: machine.len() as u32,
-                    data: Bytes::copy_from_slice(&machine[2..6]),
+                    total: decisions.len() as u32,
+                    data: Bytes::copy_from_slice(&decisions[2..6]),
                     round,
                 }),
             ),
@@ -512,7 +510,7 @@ fn frames_match_the_documented_vectors() {
                 }),
             ),
             ("consensus.timeout_now", frame(Message::TimeoutNow { term })),
-            ("consensus.machine", machine.to_vec()),
+            ("consensus.decisions", decisions.to_vec()),
         ],
     );
 }

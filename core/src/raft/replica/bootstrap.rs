@@ -2,9 +2,9 @@
 
 use super::{GroupState, Hints, IncomingSnapshot, Leadership, Replica, Role};
 use crate::base::{GroupId, Instant, ReplicaId};
+use crate::raft::decisions::{Decisions, Gate};
 use crate::raft::entry::{Bootstrap, Command, Entry, MAX_TOKEN_BASE, Position, Term};
 use crate::raft::log::{Log, Snapshot};
-use crate::raft::machine::Machine;
 use crate::raft::message::{Envelope, Message};
 use crate::raft::seats::Seats;
 use alloc::collections::BTreeMap;
@@ -215,12 +215,13 @@ impl Replica {
             token_base,
         };
         let mut state = GroupState::new(bootstrap, 1, previous.pristine, now);
-        (state.machine.open, state.machine.decided, state.gate) = (true, true, Some(true));
+        state.gate = Gate::Open;
+        state.decisions.gate = Gate::Open;
         // `Bootstrap` cannot hold the state. So the group begins with this snapshot in place of its first entry.
         let last = Position { term: 1, index: 1 };
         state
             .log
-            .install(Snapshot::new(&state.machine, last, |buf| save(token_base, buf)));
+            .install(Snapshot::new(&state.decisions, last, |buf| save(token_base, buf)));
         (state.commit, state.applied) = (last.index, last.index);
         (self.state, self.incoming) = (Some(state), None);
         self.become_leader(now, out);
@@ -291,10 +292,10 @@ impl GroupState {
             log: Log::default(),
             seats: bootstrap.seats.clone(),
             seats_index: 1,
-            gate: None,
+            gate: Gate::Initial,
             commit: 0,
             applied: 0,
-            machine: Machine::new(&bootstrap),
+            decisions: Decisions::new(&bootstrap),
             grace_start: now,
             incoming: None,
             role: Role::Follower { leader: None },

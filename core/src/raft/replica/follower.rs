@@ -3,9 +3,9 @@
 use super::bootstrap::empty_log_reply;
 use super::{GroupState, Hints, IncomingSnapshot, Leadership, Replica, Role};
 use crate::base::{Instant, ReplicaId};
+use crate::raft::decisions::{Decisions, Gate};
 use crate::raft::entry::{Bootstrap, Command, Entry, Index, Position, Term};
 use crate::raft::log::Snapshot;
-use crate::raft::machine::Machine;
 use crate::raft::message::{Envelope, Message};
 use crate::raft::seats::Seats;
 use alloc::collections::BTreeSet;
@@ -108,11 +108,11 @@ impl Replica {
                 };
                 return self.send(from, message, out);
             };
-            let restored = Snapshot::split(&data).filter(|(machine, rest)| {
-                machine.bootstrap == state.bootstrap && restore(&machine.bootstrap, rest)
+            let restored = Snapshot::split(&data).filter(|(decisions, rest)| {
+                decisions.bootstrap == state.bootstrap && restore(&decisions.bootstrap, rest)
             });
-            let Some((machine, _)) = restored else { return };
-            state.install(now, *last, machine, data);
+            let Some((decisions, _)) = restored else { return };
+            state.install(now, *last, decisions, data);
         }
         let message = Message::AppendReply {
             term: *term,
@@ -157,19 +157,19 @@ impl Replica {
             };
             return self.send_to(group, from, message, out);
         };
-        let restored = Snapshot::split(&data).filter(|(Machine { bootstrap, .. }, rest)| {
+        let restored = Snapshot::split(&data).filter(|(Decisions { bootstrap, .. }, rest)| {
             last.index > 0
                 && bootstrap.group == group
                 && bootstrap.is_valid(&self.rules)
                 && restore(bootstrap, rest)
         });
-        let Some((machine, _)) = restored else {
+        let Some((decisions, _)) = restored else {
             return self.send_to(group, from, empty_log_reply(term), out);
         };
         self.withdraw();
-        let mut state = GroupState::new(machine.bootstrap.clone(), term, self.is_pristine(), now);
+        let mut state = GroupState::new(decisions.bootstrap.clone(), term, self.is_pristine(), now);
         state.become_follower(term, Some(from));
-        state.install(now, last, machine, data);
+        state.install(now, last, decisions, data);
         self.state = Some(state);
         let message = Message::AppendReply {
             term,
@@ -248,15 +248,15 @@ impl GroupState {
         self.append(entry.clone());
     }
 
-    /// Replaces the log and the state machine by a snapshot.
-    fn install(&mut self, now: Instant, last: Position, machine: Machine, data: Bytes) {
+    /// Replaces the log and the decisions by a snapshot.
+    fn install(&mut self, now: Instant, last: Position, decisions: Decisions, data: Bytes) {
         let log_matches = self.log.term(last.index) == Some(last.term);
-        if machine.gate() == Some(false) {
+        if decisions.gate == Gate::Closed {
             self.grace_start = now;
         }
         let snapshot = Snapshot {
             last,
-            seats: machine.seats.clone(),
+            seats: decisions.seats.clone(),
             data,
         };
         if log_matches {
@@ -266,7 +266,7 @@ impl GroupState {
             self.log.install(snapshot);
         }
         (self.commit, self.applied) = (last.index, last.index);
-        self.machine = machine;
+        self.decisions = decisions;
         self.recompute_seats();
         self.recompute_gate();
     }
@@ -422,7 +422,7 @@ impl Replica {
         let Some(state) = &mut self.state else { return };
         // SAFETY (close): this replica does not know when a former leader last detected the other group, so the wait
         // starts again.
-        if state.gate == Some(false) {
+        if state.gate == Gate::Closed {
             state.grace_start = now;
         }
         let last = state.log.last().index;

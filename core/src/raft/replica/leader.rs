@@ -4,6 +4,7 @@ use super::progress::{BATCH, Flow, MAX_BURST};
 use super::{GroupState, Peers, Progress, Replica, Role};
 use crate::base::{Instant, ReplicaId};
 use crate::raft::codec::{MAX_DATA_BYTES, MAX_ENTRY_BYTES, MAX_PIECE_BYTES};
+use crate::raft::decisions::Gate;
 use crate::raft::entry::{Command, Entry, Index, Position};
 use crate::raft::message::{Envelope, Message};
 use crate::raft::rules::Rules;
@@ -358,13 +359,13 @@ impl Replica {
     /// no entry of its own term is committed.
     pub fn opens_at(&self) -> Option<Instant> {
         let state = self.state.as_ref()?;
-        if !state.has_committed_own_term() || state.gate == Some(true) {
+        if !state.has_committed_own_term() || state.gate == Gate::Open {
             return None;
         }
         // Without a quorum it is unknown which promises earlier groups made, and for how long. Waiting would only cost
         // time.
         let skips_grace = self.rules.is_best_effort() || self.may_skip_grace();
-        if state.gate.is_none() && skips_grace {
+        if state.gate == Gate::Initial && skips_grace {
             return Some(Instant::ZERO);
         }
         Some(state.grace_start + self.rules.grace)
@@ -383,7 +384,7 @@ impl Replica {
         let Some(state) = self.state.as_mut().filter(|state| state.has_committed_own_term()) else {
             return false;
         };
-        if state.gate == Some(false) {
+        if state.gate == Gate::Closed {
             return false;
         }
         state.grace_start = now;
@@ -392,7 +393,11 @@ impl Replica {
 
     /// Restarts the wait for the next `Open`, because the other group still has a quorum.
     pub fn prolong_close(&mut self, now: Instant) {
-        if self.state.as_ref().is_some_and(|state| state.gate == Some(false)) {
+        if self
+            .state
+            .as_ref()
+            .is_some_and(|state| state.gate == Gate::Closed)
+        {
             self.wait_from(now);
         }
     }

@@ -11,7 +11,7 @@ pub(super) mod tests;
 use super::super::ensure;
 use super::view::{ReplicaRole, ReplicaSummary, View};
 use quorate_core::locks::{Change, Key, Table};
-use quorate_core::raft::{Bootstrap, Command, Index, SeatChange, Seats, Term};
+use quorate_core::raft::{Bootstrap, Command, Gate, Index, SeatChange, Seats, Term};
 use quorate_core::{Duration, GroupId, Instant, ReplicaId};
 use std::collections::BTreeMap;
 
@@ -98,8 +98,7 @@ struct StoredEntry {
 /// State of the replicated state machine after a committed entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct State {
-    open: bool,
-    decided: bool,
+    gate: Gate,
     counter: u64,
     /// Index of its seats in [`Ledger::seats`].
     seats: usize,
@@ -233,7 +232,7 @@ impl Ledger {
     pub(super) fn was_closed(&self) -> bool {
         self.committed
             .iter()
-            .any(|committed| committed.state.decided && !committed.state.open)
+            .any(|committed| committed.state.gate == Gate::Closed)
     }
 
     /// Returns when the entry was appended that first led to such a state.
@@ -249,10 +248,10 @@ impl Ledger {
     /// Returns whether this group may yield to another one that was closed: that one was open before, or this one was
     /// not open yet, as far as the other one could know.
     pub(super) fn may_yield_to(&self, other: &Self) -> bool {
-        let opened = self.first_time(|state| state.open);
-        let closed = other.first_time(|state| state.decided && !state.open);
+        let opened = self.first_time(|state| state.gate.is_open());
+        let closed = other.first_time(|state| state.gate == Gate::Closed);
         let knew = |(opened, closed): (Instant, Instant)| closed.saturating_since(opened) > NEWS;
-        other.first_time(|state| state.open).is_some() || !opened.zip(closed).is_some_and(knew)
+        other.first_time(|state| state.gate.is_open()).is_some() || !opened.zip(closed).is_some_and(knew)
     }
 
     /// Compares a replica that has changed with its earlier state `before`, which may belong to another group.
@@ -289,7 +288,7 @@ impl Ledger {
             self.check_leader(at, view, &mut diff)?;
         }
         self.check_commit(at, before, view, &mut diff)?;
-        self.check_machine(before, view)?;
+        self.check_state(before, view)?;
         self.check_candidate(view)?;
         Ok(diff)
     }
@@ -442,8 +441,7 @@ impl Ledger {
         })?;
         let mut state = self.committed.last().map_or(
             State {
-                open: false,
-                decided: false,
+                gate: Gate::Initial,
                 counter: self.bootstrap.token_base,
                 seats: 0,
             },
@@ -458,8 +456,8 @@ impl Ledger {
                 self.seats.push(seats);
                 state.seats = self.seats.len() - 1;
             }
-            Command::Open => (state.open, state.decided) = (true, true),
-            Command::Close => (state.open, state.decided) = (false, true),
+            Command::Open => state.gate = Gate::Open,
+            Command::Close => state.gate = Gate::Closed,
             Command::Data(ref data) => {
                 let change = Change::from_entry(data).ok_or_else(|| format!("entry {index} is malformed"))?;
                 let leader = self.leaders.get(&term).copied();
@@ -469,7 +467,7 @@ impl Ledger {
                     expired_by: leader.filter(|_| matches!(change, Change::Expire { .. })),
                     revoked_at_once: matches!(change, Change::Revoke { at_once: true, .. }),
                 };
-                self.apply_change((index, term), &change, end, state.open, diff)?;
+                self.apply_change((index, term), &change, end, state.gate.is_open(), diff)?;
                 state.counter = self.table.last_token();
             }
         }
@@ -490,9 +488,9 @@ impl Ledger {
     }
 
     /// Checks that the state of a replica follows from the committed entries.
-    fn check_machine(&self, before: Option<&ReplicaSummary>, view: &View<'_>) -> Result<(), String> {
+    fn check_state(&self, before: Option<&ReplicaSummary>, view: &View<'_>) -> Result<(), String> {
         let applied = view.summary.applied;
-        let machine = view.machine;
+        let decisions = view.decisions;
         if before.is_some_and(|before| before.applied == applied) {
             return Ok(());
         }
@@ -507,23 +505,16 @@ impl Ledger {
                 )
             });
         };
-        let State {
-            open,
-            decided: gate_decided,
-            counter,
-            seats,
-        } = committed.state;
-        let is_same = (machine.open, machine.decided, view.table.last_token())
-            == (open, gate_decided, counter)
-            && machine.seats == self.seats[seats];
+        let State { gate, counter, seats } = committed.state;
+        let is_same = (decisions.gate, view.table.last_token()) == (gate, counter)
+            && decisions.seats == self.seats[seats];
         ensure(is_same, || {
             format!(
-                "the state of {} after entry {applied} does not follow from the log: open {}, decided {}, counter {}, {} seats; expected {open}, {gate_decided}, {counter}, {}",
+                "the state of {} after entry {applied} does not follow from the log: gate {:?}, counter {}, {} seats; expected {gate:?}, {counter}, {}",
                 view.summary.replica_id,
-                machine.open,
-                machine.decided,
+                decisions.gate,
                 view.table.last_token(),
-                machine.seats.len(),
+                decisions.seats.len(),
                 self.seats[seats].len()
             )
         })?;
@@ -553,7 +544,7 @@ impl Ledger {
 
 /// Checks that the seats in force follow from the whole log: those after the last applied entry, and all later changes.
 fn check_seats(view: &View<'_>) -> Result<(), String> {
-    let mut seats = view.machine.seats.clone();
+    let mut seats = view.decisions.seats.clone();
     let unapplied = view.summary.applied + 1..=view.summary.last.index;
     for entry in unapplied.filter_map(|index| view.log.entry(index)) {
         if let Command::Seat(change) = entry.command {

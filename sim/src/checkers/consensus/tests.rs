@@ -174,8 +174,8 @@ impl TestCluster {
         let open = |node: NodeIndex| {
             sim.node_of(node)
                 .replica()
-                .machine()
-                .is_some_and(|machine| machine.open)
+                .decisions()
+                .is_some_and(|decisions| decisions.gate.is_open())
         };
         assert!([A, B, C].into_iter().all(open));
         Self(sim)

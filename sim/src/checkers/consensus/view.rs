@@ -1,7 +1,7 @@
 //! The part of a replica's state that the checkers read.
 
 use quorate_core::locks::{Service, Table};
-use quorate_core::raft::{Bootstrap, Entry, Index, Log, Machine, Position, Replica, Role, Seats, Term};
+use quorate_core::raft::{Bootstrap, Decisions, Entry, Index, Log, Position, Replica, Role, Seats, Term};
 use quorate_core::{GroupId, ReplicaId};
 
 /// Role of a replica inside its group.
@@ -50,7 +50,7 @@ pub(super) struct View<'a> {
     pub(super) group: GroupId,
     pub(super) bootstrap: &'a Bootstrap,
     pub(super) seats: &'a Seats,
-    pub(super) machine: &'a Machine,
+    pub(super) decisions: &'a Decisions,
     pub(super) table: &'a Table,
     pub(super) log: &'a dyn Entries,
 }
@@ -91,7 +91,7 @@ impl<'a> View<'a> {
             group: replica.group()?,
             bootstrap: replica.bootstrap()?,
             seats: replica.seats()?,
-            machine: replica.machine()?,
+            decisions: replica.decisions()?,
             table: locks.table(),
             log: replica.log()?,
         })

@@ -97,11 +97,11 @@ impl Locks {
         service: &Service,
     ) -> Result<(), String> {
         let replica = service.raft();
-        let (Some(group), Some(machine)) = (replica.group(), replica.machine()) else {
+        let (Some(group), Some(decisions)) = (replica.group(), replica.decisions()) else {
             return Ok(());
         };
         let now = world.now();
-        let locks = service.table().locks().filter(|_| machine.open);
+        let locks = service.table().locks().filter(|_| decisions.gate.is_open());
         let free = locks.filter_map(|(key, lock)| {
             let next = lock
                 .queue()

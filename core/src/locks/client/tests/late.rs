@@ -111,11 +111,11 @@ fn releases_and_cancels_are_sent_until_acknowledged() {
         unanswered.handle_timeout(next, &mut Actions::default());
     }
     unanswered.set_leader(at(60_000), Some((group(), replica_id(2))));
-    let (tokens, request, floor) = (vec![101], 2, 2);
+    let (tokens, request, lowest_open) = (vec![101], 2, 2);
     let released = LockCall::Release { tokens };
     assert_eq!(
         timeout(&mut unanswered, 60_000).calls,
-        [released, LockCall::Cancel { request, floor }]
+        [released, LockCall::Cancel { request, lowest_open }]
     );
 
     // A new leader receives them at once. The next replica does not send them.
@@ -250,9 +250,9 @@ fn barred_observer_stops_holders_and_drops_requests() {
     assert!(matches!(calls[..], [LockCall::Watch { .. }]), "{calls:?}");
 }
 
-/// The leader refuses request numbers that are too far above the floor.
+/// The leader refuses request numbers that are too far above `lowest_open`.
 #[test]
-fn acquire_is_delayed_when_far_above_floor() {
+fn acquire_is_delayed_when_far_above_lowest_open() {
     let mut client = client();
     let id = client.acquire(at(0), spec(10_000), None).unwrap();
     timeout(&mut client, 0);
@@ -266,7 +266,13 @@ fn acquire_is_delayed_when_far_above_floor() {
     client.set_leader(at(30), Some((group(), replica_id(2))));
     let mut calls = timeout(&mut client, 50).calls;
     assert!(
-        matches!(calls[..], [LockCall::Cancel { request: 1, floor: 1 }]),
+        matches!(
+            calls[..],
+            [LockCall::Cancel {
+                request: 1,
+                lowest_open: 1
+            }]
+        ),
         "{calls:?}"
     );
     handle_reply(&mut client, 60, &LockReply::Cancelled { request: 1 });
@@ -277,7 +283,7 @@ fn acquire_is_delayed_when_far_above_floor() {
     calls = out.calls;
     let far = MAX_OPEN + 1;
     assert!(
-        matches!(calls[..], [LockCall::Acquire { request, floor, .. }] if (request, floor) == (far, far)),
+        matches!(calls[..], [LockCall::Acquire { request, lowest_open, .. }] if (request, lowest_open) == (far, far)),
         "{calls:?}"
     );
 }

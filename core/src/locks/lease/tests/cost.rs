@@ -10,12 +10,12 @@ fn expiry_visits_no_other_holders_when_many_end() {
     for leaves in [false, true] {
         let mut leader = Leader::new(0);
         for request in 1..=READERS {
-            let (sent_at, floor) = (0, request);
+            let (sent_at, lowest_open) = (0, request);
             let spec = units(1, u32::MAX);
             let call = LockCall::Acquire {
                 sent_at,
                 request,
-                floor,
+                lowest_open,
                 spec,
             };
             leader.call(0, 1, &call);

@@ -245,7 +245,10 @@ fn table_never_exceeds_max_bytes() {
 fn cancel_appends_nothing_when_too_many_replicas_are_known() {
     let mut leader = Leader::new(0);
     let node = replica_id(1).node;
-    let cancel = LockCall::Cancel { request: 1, floor: 1 };
+    let cancel = LockCall::Cancel {
+        request: 1,
+        lowest_open: 1,
+    };
     for generation in 0..=MAX_REPLICAS_PER_NODE as u32 {
         leader.with(0, |leases, cx, actions| {
             leases.handle_call(

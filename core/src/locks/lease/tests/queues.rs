@@ -45,7 +45,14 @@ fn cancel_frees_lock_and_ends_its_renewals() {
     let mut leader = contested(&[2]);
     leader.replies();
     // The grant was lost, and the cancel overtook a copy of the acquire.
-    leader.call(10, 1, &LockCall::Cancel { request: 1, floor: 1 });
+    leader.call(
+        10,
+        1,
+        &LockCall::Cancel {
+            request: 1,
+            lowest_open: 1,
+        },
+    );
     leader.acquire(20, 1, 1, spec("a"));
     leader.round();
     let is_not_held = |(_, reply): &Reply| matches!(reply, LockReply::NotHeld { .. });
@@ -64,7 +71,14 @@ fn waiters_are_not_granted_before_first_waiter() {
     leader.wait(10, 3, 1);
     assert!(leader.appended.is_empty());
     // When the first waiter cancels its request, the next one is granted.
-    leader.call(20, 2, &LockCall::Cancel { request: 1, floor: 1 });
+    leader.call(
+        20,
+        2,
+        &LockCall::Cancel {
+            request: 1,
+            lowest_open: 1,
+        },
+    );
     leader.commit(20);
     assert!(leader.table.granted(replica_id(3), 1).is_some());
 
@@ -166,14 +180,14 @@ fn invalid_calls_are_not_appended() {
     let mut leader = contested(&[]);
     let (sent_at, token, ttl) = (0, 101, leader.limits.max_ttl + 1);
     leader.call(0, 1, &LockCall::Raise { sent_at, token, ttl });
-    let (request, floor, spec) = (2, 5, spec("b"));
+    let (request, lowest_open, spec) = (2, 5, spec("b"));
     leader.call(
         0,
         1,
         &LockCall::Acquire {
             sent_at,
             request,
-            floor,
+            lowest_open,
             spec,
         },
     );
@@ -188,7 +202,14 @@ fn no_state_remains_when_all_requests_have_ended() {
         ..spec("a")
     };
     leader.acquire(0, 4, 1, no_wait);
-    leader.call(0, 3, &LockCall::Cancel { request: 1, floor: 1 });
+    leader.call(
+        0,
+        3,
+        &LockCall::Cancel {
+            request: 1,
+            lowest_open: 1,
+        },
+    );
     let revoke = LockCall::Revoke {
         request: 9,
         token: 101,

@@ -156,10 +156,10 @@ quickcheck! {
         learner.receive(NOW, &envelope, HINTS, &mut out);
         learner.campaign(NOW, &mut out);
         learner.heartbeat(&mut out);
-        learner.machine().is_none_or(|machine| {
-            machine.bootstrap.group == leader.group().unwrap()
-                && machine.seats.len() <= 15
-                && machine.bootstrap.is_valid(learner.rules())
+        learner.decisions().is_none_or(|decisions| {
+            decisions.bootstrap.group == leader.group().unwrap()
+                && decisions.seats.len() <= 15
+                && decisions.bootstrap.is_valid(learner.rules())
         })
     }
 }

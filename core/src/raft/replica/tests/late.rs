@@ -61,7 +61,7 @@ fn follower(name: u8) -> Counter {
 /// Returns a snapshot of the initial state that claims to cover the log up to entry `index` of term 1.
 fn whole_snapshot(follower: &Counter, term: Term, index: Index) -> Message {
     let last = Position { term: 1, index };
-    let data = Snapshot::new(&Machine::new(follower.bootstrap().unwrap()), last, |buf| {
+    let data = Snapshot::new(&Decisions::new(follower.bootstrap().unwrap()), last, |buf| {
         buf.extend([0; 8])
     })
     .data;

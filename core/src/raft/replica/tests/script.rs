@@ -248,10 +248,10 @@ fn state(replica: &Counter) -> Vec<(&'static str, String)> {
         Some(Role::Leader(_)) => "leads".into(),
     };
     let log = replica.log();
-    let gate = match replica.machine().and_then(Machine::gate) {
-        None => "never opened",
-        Some(true) => "open",
-        Some(false) => "closed",
+    let gate = match replica.gate() {
+        Gate::Initial => "never opened",
+        Gate::Open => "open",
+        Gate::Closed => "closed",
     };
     Vec::from([
         ("replica", replica_id(replica.id())),

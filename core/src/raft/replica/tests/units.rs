@@ -340,7 +340,7 @@ fn snapshot_pieces_of_two_groups_are_not_combined() {
         exchange(&mut other, &mut learner, out);
     }
     assert_eq!(learner.group(), other.group());
-    assert_eq!(learner.machine(), other.machine());
+    assert_eq!(learner.decisions(), other.decisions());
 }
 
 /// The learner has no group yet, so its replies count for no quorum round. The leader still has to use the number of
@@ -360,7 +360,7 @@ fn transfer_restarts_when_learner_dropped_its_pieces() {
         one.heartbeat(&mut out);
         exchange(&mut one, &mut learner, out);
     }
-    assert_eq!(learner.machine(), one.machine());
+    assert_eq!(learner.decisions(), one.decisions());
 }
 
 /// The `Bootstrap` entry and its message name different groups.

@@ -153,7 +153,11 @@ fn time_to_recovery(
         let left = end.saturating_since(stage.now());
         stage.wait_until("an open group has a leader", left, |stage| {
             let leader = stage.leader_of(&stage.voters());
-            leader.is_some_and(|leader| stage.machine(leader).is_ok_and(|machine| machine.open))
+            leader.is_some_and(|leader| {
+                stage
+                    .decisions(leader)
+                    .is_ok_and(|decisions| decisions.gate.is_open())
+            })
         })?;
         let requester = stage.voters()[0];
         // A new key each time, so that no earlier lock delays the grant.
@@ -317,7 +321,7 @@ fn try_candidate(seed: u64, size: usize, step: Step) -> Result<Outcome, String> 
     };
     if let Step::Committed = step {
         let leader = await_commit(&mut stage)?;
-        if leader != candidate || stage.machine(leader)?.open {
+        if leader != candidate || stage.decisions(leader)?.gate.is_open() {
             return Err("another voter leads, or the group is open".into());
         }
     }

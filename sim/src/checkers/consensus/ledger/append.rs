@@ -3,7 +3,7 @@
 use super::{Ledger, Moment, RareEvent, ReplicaDiff, StoredEntry};
 use crate::checkers::consensus::view::{ReplicaSummary, View};
 use crate::checkers::ensure;
-use quorate_core::raft::{Command, Index, SeatChange, Term};
+use quorate_core::raft::{Command, Gate, Index, SeatChange, Term};
 use quorate_core::{Instant, ReplicaId};
 
 impl Ledger {
@@ -26,7 +26,7 @@ impl Ledger {
             } else {
                 RareEvent::Compacted
             });
-            if installed && view.machine.decided && !view.machine.open {
+            if installed && view.decisions.gate == Gate::Closed {
                 self.record_closed(summary.replica_id, at);
             }
         }
@@ -237,7 +237,7 @@ impl Ledger {
     fn is_open_at_base(&self, view: &View<'_>) -> Option<bool> {
         let at = (view.summary.base.index as usize).checked_sub(1)?;
         let state = self.committed.get(at)?.state;
-        state.decided.then_some(state.open)
+        (state.gate != Gate::Initial).then_some(state.gate.is_open())
     }
 
     /// Returns why the grace may not be skipped. `None` if it may.

@@ -3,7 +3,7 @@
 use super::{CommittedEntry, Lease, Ledger, State, StoredEntry};
 use crate::checkers::ensure;
 use quorate_core::locks::Table;
-use quorate_core::raft::{Command, Index};
+use quorate_core::raft::{Command, Gate, Index};
 
 impl Ledger {
     /// Begins with the state that the creator has from the previous group, of which it knew all entries up to
@@ -81,8 +81,7 @@ impl Ledger {
             term: 1,
             known_term: 1,
             state: State {
-                open: true,
-                decided: true,
+                gate: Gate::Open,
                 counter: table.last_token(),
                 seats: 0,
             },

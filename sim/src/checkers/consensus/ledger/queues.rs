@@ -136,7 +136,7 @@ mod tests {
         let change = Change::Acquire {
             owner,
             request,
-            floor: 0,
+            lowest_open: 0,
             spec: Arc::new(spec),
         };
         let effect = Effect::Queued { owner, request, key };

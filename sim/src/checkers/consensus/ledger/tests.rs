@@ -2,7 +2,7 @@ use super::*;
 use crate::checkers::consensus::view::Entries;
 use bytes::Bytes;
 use quorate_core::locks::{Key as LockKey, LockSpec, Table};
-use quorate_core::raft::{Entry, Machine, Position};
+use quorate_core::raft::{Decisions, Entry, Position};
 use quorate_core::{Duration, NodeId};
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ pub(in crate::checkers::consensus) struct FakeReplica {
     pub(in crate::checkers::consensus) summary: ReplicaSummary,
     pub(in crate::checkers::consensus) bootstrap: Bootstrap,
     seats: Seats,
-    machine: Machine,
+    decisions: Decisions,
     table: Table,
     entries: Vec<Entry>,
 }
@@ -66,11 +66,10 @@ impl FakeReplica {
                 floor: 0,
             },
             seats: bootstrap.seats.clone(),
-            machine: Machine {
+            decisions: Decisions {
                 bootstrap: bootstrap.clone(),
                 seats: bootstrap.seats.clone(),
-                open: false,
-                decided: false,
+                gate: Gate::Initial,
             },
             table: Table::new(token_base),
             entries: Vec::new(),
@@ -111,13 +110,14 @@ impl FakeReplica {
     /// Learns that all entries up to this one are committed.
     pub(in crate::checkers::consensus) fn commit(&mut self, index: Index) {
         for at in self.summary.commit + 1..=index {
-            let machine = &mut self.machine;
+            let decisions = &mut self.decisions;
             match self.entries[at as usize - 1].command {
-                Command::Open => (machine.open, machine.decided) = (true, true),
-                Command::Close => (machine.open, machine.decided) = (false, true),
-                Command::Seat(change) => machine.seats.apply(change),
+                Command::Open => decisions.gate = Gate::Open,
+                Command::Close => decisions.gate = Gate::Closed,
+                Command::Seat(change) => decisions.seats.apply(change),
                 Command::Data(ref data) => {
-                    self.table.apply(&Change::from_entry(data).unwrap(), machine.open);
+                    self.table
+                        .apply(&Change::from_entry(data).unwrap(), decisions.gate.is_open());
                 }
                 _ => {}
             }
@@ -142,7 +142,7 @@ impl FakeReplica {
             group: self.bootstrap.group,
             bootstrap: &self.bootstrap,
             seats: &self.seats,
-            machine: &self.machine,
+            decisions: &self.decisions,
             table: &self.table,
             log: self,
         }
@@ -235,7 +235,7 @@ pub(in crate::checkers) fn acquire(owner: ReplicaId) -> Command {
     let change = Change::Acquire {
         owner,
         request: 1,
-        floor: 0,
+        lowest_open: 0,
         spec: Arc::new(spec),
     };
     Command::Data(change.to_entry().into())
@@ -451,12 +451,12 @@ fn commit_is_reported_when_another_entry_was_committed() {
 
 #[test]
 fn state_is_reported_when_log_implies_another() {
-    type Corrupt = fn(&mut Machine, &mut Table);
+    type Corrupt = fn(&mut Decisions, &mut Table);
     let corruptions: [Corrupt; 4] = [
-        |machine, _| machine.open = false,
-        |machine, _| machine.decided = false,
+        |decisions, _| decisions.gate = Gate::Closed,
+        |decisions, _| decisions.gate = Gate::Initial,
         |_, table| *table = Table::new(100),
-        |machine, _| machine.seats = Seats::default(),
+        |decisions, _| decisions.seats = Seats::default(),
     ];
     for corrupt in corruptions {
         let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
@@ -464,7 +464,7 @@ fn state_is_reported_when_log_implies_another() {
         a.append(acquire(replica_id(1)));
         test.check_all(&[&a, &a.follower(2)]);
         a.commit(3);
-        corrupt(&mut a.machine, &mut a.table);
+        corrupt(&mut a.decisions, &mut a.table);
         test.expect_violation(&a, "does not follow from the log");
     }
     let (mut test, [_, mut b, _]) = bootstrapped_group(RULES);
