@@ -15,7 +15,6 @@ use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use clap::Args;
 use command::End;
-use core::str::FromStr;
 use hyper::Method;
 use lease::{Lease, Line, now_ms};
 use serde::Serialize;
@@ -55,10 +54,10 @@ pub(crate) struct Lock {
     #[arg(long = "try", conflicts_with = "wait")]
     try_once: bool,
     /// Wait at most this long for other holders. Default: no limit.
-    #[arg(long, value_name = "TIME", value_parser = duration)]
+    #[arg(long, value_name = "TIME", value_parser = quorate::parse_duration)]
     wait: Option<Duration>,
     /// Length of the lease: others wait this long if this machine dies. At least three times --kill-after.
-    #[arg(long, value_name = "TIME", default_value = "15s", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "15s", value_parser = quorate::parse_duration)]
     ttl: Duration,
     /// Share the lock with other commands that use --shared.
     #[arg(long, conflicts_with = "units")]
@@ -73,7 +72,7 @@ pub(crate) struct Lock {
     #[arg(long, value_enum, default_value = "term")]
     on_lost: OnLost,
     /// Time between SIGTERM and SIGKILL.
-    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = duration)]
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = quorate::parse_duration)]
     kill_after: Duration,
     /// Exit code if another holder kept the lock.
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = HELD)]
@@ -106,23 +105,6 @@ struct Request {
     ttl_ms: u64,
     mode: serde_json::Value,
     metadata: serde_json::Value,
-}
-
-fn duration(text: &str) -> anyhow::Result<Duration> {
-    let form = "write a number and a unit: 500ms, 15s, 2m or 1h";
-    let end = text.find(|c: char| !c.is_ascii_digit()).context(form)?;
-    let (number, unit) = text.split_at(end);
-    let millis = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => anyhow::bail!(form),
-    };
-    let number = u64::from_str(number).context(form)?;
-    Ok(Duration::from_millis(
-        number.checked_mul(millis).context("too long")?,
-    ))
 }
 
 fn millis(time: Duration) -> u64 {

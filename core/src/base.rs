@@ -3,6 +3,7 @@
 mod addr;
 mod config;
 mod congestion;
+mod duration;
 mod error;
 mod histogram;
 mod id;
@@ -20,6 +21,7 @@ mod timers;
 mod usage;
 
 pub use config::*;
+pub use duration::{ParseDurationError, parse_duration};
 pub use error::*;
 pub use histogram::Histogram;
 pub use id::*;

@@ -78,7 +78,8 @@ pub use quorate_core::{
     ConsensusStatus, DEFAULT_PORT, DeliveryError, DropReason, Duration, GroupId, Histogram, Instant, Key,
     KeyError, KeyId, KeyRing, KeyText, KeyUsage, LeaderLostReason, LeaveReason, LockCounts, LockCursor,
     LockError, LockFilter, LockKey, LockPage, LockRow, LostReason, MAX_CLUSTER_SIZE, MAX_METADATA, MAX_NAME,
-    Member, MemberState, Metric, MetricValue, NodeId, NotReady, PROTOCOL_VERSIONS, ParseNodeIdError,
-    QuarantineReason, Quarantined, RejectReason, ReplicaId, Replication, ReplyError, Role, Security, Seed,
-    SeedError, SendError, SendFailure, Settings, Stats, Status, Tuning, WallTime,
+    Member, MemberState, Metric, MetricValue, NodeId, NotReady, PROTOCOL_VERSIONS, ParseDurationError,
+    ParseNodeIdError, QuarantineReason, Quarantined, RejectReason, ReplicaId, Replication, ReplyError, Role,
+    Security, Seed, SeedError, SendError, SendFailure, Settings, Stats, Status, Tuning, WallTime,
+    parse_duration,
 };

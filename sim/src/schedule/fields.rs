@@ -2,7 +2,7 @@
 
 use super::{Crypto, MAX_CHAOS, Schedule, time};
 use crate::fault::{Corruption, Delay, Difference, DnsFault, FaultKind, Host, HostSet};
-use quorate_core::Duration;
+use quorate_core::{Duration, parse_duration};
 use std::fmt;
 use std::ops::RangeInclusive;
 
@@ -151,7 +151,7 @@ impl Field<'_> {
                 }
                 _ => false,
             },
-            Self::Time(time, _) => time::read(text).map(|value| **time = value).is_some(),
+            Self::Time(time, _) => parse_duration(text).map(|value| **time = value).is_ok(),
             Self::Delay(delay) => read_delay(text).map(|value| **delay = value).is_some(),
             Self::Flag(flag) => text.parse().map(|value| **flag = value).is_ok(),
             Self::Choice(choice) => choice.choose(text),
@@ -212,10 +212,10 @@ fn read_seed(text: &str) -> Option<u64> {
 
 fn read_delay(text: &str) -> Option<Delay> {
     let (shape, times) = text.split_once(':')?;
-    let first_time = || time::read(times);
+    let first_time = || parse_duration(times).ok();
     let both_times = || {
         let (a, b) = times.split_once('-')?;
-        Some((time::read(a)?, time::read(b)?))
+        Some((parse_duration(a).ok()?, parse_duration(b).ok()?))
     };
     match shape {
         "constant" => first_time().map(Delay::Constant),

@@ -1,7 +1,7 @@
 //! How people write the values of settings, in environment variables and in files.
 
 use super::Role;
-use crate::base::Duration;
+use crate::base::{Duration, parse_duration};
 use alloc::string::{String, ToString as _};
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -60,15 +60,7 @@ fn role(text: &str) -> Option<Role> {
 }
 
 fn duration(text: &str) -> Option<Duration> {
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit())?);
-    let number: u64 = number.parse().ok()?;
-    match unit {
-        "ms" => Some(Duration::from_millis(number)),
-        "s" => Some(Duration::from_secs(number)),
-        "m" => number.checked_mul(60).map(Duration::from_secs),
-        "h" => number.checked_mul(3600).map(Duration::from_secs),
-        _ => None,
-    }
+    parse_duration(text).ok()
 }
 
 fn optional<T>(text: &str, read: fn(&str) -> Option<T>) -> Option<Option<T>> {
@@ -83,34 +75,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_need_a_whole_number_and_a_unit() {
-        for (text, millis) in [
-            ("500ms", 500),
-            ("15s", 15_000),
-            ("2m", 120_000),
-            ("1h", 3_600_000),
-        ] {
-            assert_eq!(
-                Duration::read(text),
-                Some(Duration::from_millis(millis)),
-                "{text}"
-            );
-        }
-        for text in [
-            "",
-            "15",
-            "s",
-            "1.5s",
-            "-1s",
-            " 1s",
-            "1 s",
-            "1S",
-            "99999999999999999999s",
-            "9999999999999999999h",
-        ] {
-            assert_eq!(Duration::read(text), None, "{text}");
-        }
-        assert_eq!(Option::<Duration>::read("none"), Some(None));
-        assert_eq!(Option::<Duration>::read("off"), None);
+    fn optional_duration_is_none_or_has_a_unit() {
+        let read = Option::<Duration>::read;
+        assert_eq!(read("1.5s"), Some(Some(Duration::from_millis(1500))));
+        assert_eq!(read("none"), Some(None));
+        assert_eq!(read("off"), None);
     }
 }
