@@ -36,7 +36,7 @@
 //! # Features
 //!
 //! - `tokio` (default): [`start`], which runs a node on tokio.
-//! - `smol`: the module `smol` with its own `start`. It works inside any executor.
+//! - `smol`: the module `smol` with its own `start`. It works inside any executor, also under async-std.
 //! - `ring` (default): encrypts with ring, which needs a C compiler. Without it, a slower implementation in Rust is used.
 //! - `serde`: [`Config`] can be deserialized; [`Status`], [`Health`], [`Stats`], [`Member`] and [`ClusterEvent`] can be
 //!   serialized. Ids, tokens and durations are text.

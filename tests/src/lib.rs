@@ -14,6 +14,8 @@ pub mod outcomes;
 pub mod pending;
 mod runtime;
 pub mod security;
+#[cfg(feature = "simulated")]
+mod simulated;
 mod suite;
 #[cfg(test)]
 mod tests;
@@ -25,7 +27,9 @@ use core::sync::atomic::{AtomicBool, Ordering};
 use core::task::Poll;
 use core::time::Duration;
 use quorate::{Cluster, Config, Filter, Key, NodeId, StartError};
-pub use runtime::{Runtime, Simulated, Smol, Tokio};
+pub use runtime::{AsyncStd, Runtime, Smol, Tokio};
+#[cfg(feature = "simulated")]
+pub use simulated::Simulated;
 use std::sync::Arc;
 pub use suite::{Scenario, run, scenarios, scenarios_os};
 

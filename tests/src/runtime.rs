@@ -4,7 +4,6 @@ use core::net::SocketAddr;
 use core::time::Duration;
 use quorate::runtime::Clock;
 use quorate::{Cluster, Config, Filter, Instant, StartError};
-use quorate_sim::Env;
 
 /// A runtime under test. Scenarios use it for everything that `quorate` does not provide.
 ///
@@ -100,62 +99,29 @@ impl Runtime for Smol {
     }
 }
 
-/// The simulator, with virtual time, real encryption and all checkers. The network has only the faults that a
-/// scenario causes. Each test runs with eight seeds.
+/// async-std. The nodes are those of the feature `smol`, and the application runs in the tasks of async-std.
 #[derive(Debug)]
-pub struct Simulated;
+pub struct AsyncStd;
 
-impl Runtime for Simulated {
+impl Runtime for AsyncStd {
     fn block_on<F: Future>(future: F) -> F::Output {
-        quorate_sim::block_on(0, future)
+        async_std::task::block_on(future)
     }
 
     async fn start(config: Config) -> Result<Cluster, StartError> {
-        Env::current().start(config).await
+        quorate::smol::start(config).await
     }
 
     async fn start_filtered(config: Config, filter: Filter) -> Result<Cluster, StartError> {
-        Env::current().start_filtered(config, filter).await
+        quorate::smol::start_filtered(config, filter).await
     }
 
     async fn sleep(duration: Duration) {
-        Env::current().sleep(duration).await;
+        async_std::task::sleep(duration).await;
     }
 
     fn spawn(future: impl Future<Output = ()> + Send + 'static) {
         // The task continues without its handle.
-        drop(Env::current().spawn(future));
-    }
-
-    fn now() -> Instant {
-        Env::current().now()
-    }
-
-    fn seed_by_name(addr: SocketAddr) -> String {
-        let name = Env::current().name_of(addr).expect("a host has the address");
-        format!("{name}:{}", addr.port())
-    }
-
-    fn test<F: Future<Output = ()>>(scenario: impl Fn() -> F) {
-        let seeds = std::env::var("SIM_SEEDS")
-            .ok()
-            .and_then(|count| count.parse().ok());
-        for seed in 0..seeds.unwrap_or(u64::MAX).clamp(1, 8) {
-            let _guard = PrintSeedOnPanic(seed);
-            // The same key in every process. Otherwise a seed would not repeat the same run.
-            crate::SCENARIO.set(1);
-            quorate_sim::block_on(seed, scenario());
-        }
-    }
-}
-
-/// Prints the seed if the scenario panics.
-struct PrintSeedOnPanic(u64);
-
-impl Drop for PrintSeedOnPanic {
-    fn drop(&mut self) {
-        if std::thread::panicking() {
-            eprintln!("this was seed {}", self.0);
-        }
+        drop(async_std::task::spawn(future));
     }
 }

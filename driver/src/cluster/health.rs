@@ -33,7 +33,7 @@ pub struct Health {
     )]
     pub grace_left: Option<Duration>,
     /// Whether locks are best effort because `cluster_size` is unset. Two holders can then have the same lock when
-    /// members fail or are disconnected. See `docs/locks.md` in the repository.
+    /// members fail or are disconnected. See `docs/safety.md` in the repository.
     pub best_effort: bool,
     /// Whether the settings allow this node to take locks: it is a voter, or `allow_observers` is on. Also true for
     /// an observer that has not met a voter yet, because it gets these settings from the first one.

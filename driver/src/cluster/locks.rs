@@ -35,7 +35,7 @@ pub(crate) use lease::Hold;
 /// grant of a key has a higher token than the one before.
 ///
 /// Without `cluster_size`, all this is best effort: it holds only while no leader fails or is disconnected.
-/// `docs/locks.md` in the repository explains how to use locks safely.
+/// The guide `quorate::guide::locks` explains how to use locks safely.
 ///
 /// | to hold | use |
 /// |---|---|

@@ -2,6 +2,7 @@
 
 #[cfg(unix)]
 mod deploy;
+mod links;
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};

@@ -1,10 +1,11 @@
 //! The secret keys that all members share.
 
 use alloc::vec::Vec;
+use base64ct::{Base64, Base64Url, Encoding as _};
 use blake2::digest::Digest as _;
 use core::fmt;
 use core::str::FromStr;
-use zeroize::{Zeroize as _, Zeroizing};
+use zeroize::Zeroize as _;
 
 /// A 32-byte secret key that all members of a cluster share. It is wiped when it is dropped. `Debug` shows only its
 /// id.
@@ -83,13 +84,20 @@ impl Key {
     /// # Errors
     /// [`KeyError::Text`] if the text is neither.
     pub fn parse(text: &str) -> Result<Self, KeyError> {
-        let text = text.trim().as_bytes();
-        let key = match text.len() {
-            64 => hex(text),
-            44 => base64(text),
+        let text = text.trim();
+        let mut key = Self([0; 32]);
+        // These decoders use no tables, so their time does not reveal the digits of the key.
+        let len = match text.len() {
+            64 => base16ct::mixed::decode(text, &mut key.0).ok().map(<[u8]>::len),
+            44 if text.contains(['-', '_']) => Base64Url::decode(text, &mut key.0).ok().map(<[u8]>::len),
+            44 => Base64::decode(text, &mut key.0).ok().map(<[u8]>::len),
             _ => None,
         };
-        key.map(Self).ok_or(KeyError::Text { line: 1 })
+        if len == Some(32) {
+            Ok(key)
+        } else {
+            Err(KeyError::Text { line: 1 })
+        }
     }
 
     /// Returns the key as a line of a key file. Only the service should be able to read that file.
@@ -103,15 +111,8 @@ impl Key {
     /// ```
     pub fn to_text(&self) -> KeyText {
         let mut text = KeyText([b'\n'; 65]);
-        for (pair, byte) in text.0.chunks_exact_mut(2).zip(self.0) {
-            for (digit, value) in pair.iter_mut().zip([byte >> 4, byte & 15]) {
-                *digit = if value < 10 {
-                    b'0' + value
-                } else {
-                    b'a' + value - 10
-                };
-            }
-        }
+        let encoded = base16ct::lower::encode(&self.0, &mut text.0);
+        debug_assert!(encoded.is_ok(), "64 digits fit into 65 bytes");
         text
     }
 
@@ -172,41 +173,6 @@ impl fmt::Debug for KeyText {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("KeyText(..)")
     }
-}
-
-fn hex(text: &[u8]) -> Option<[u8; 32]> {
-    let mut out = Zeroizing::new([0; 32]);
-    for (byte, pair) in out.iter_mut().zip(text.chunks_exact(2)) {
-        let digit = |b: u8| char::from(b).to_digit(16);
-        *byte = u8::try_from(digit(pair[0])? << 4 | digit(pair[1])?).ok()?;
-    }
-    Some(*out)
-}
-
-fn base64(text: &[u8]) -> Option<[u8; 32]> {
-    let digits = text.strip_suffix(b"=")?;
-    let mut out = Zeroizing::new([0; 32]);
-    let (mut bits, mut bit_count, mut at) = (0_u32, 0_u32, 0);
-    for &digit in digits {
-        let value = match digit {
-            b'A'..=b'Z' => digit - b'A',
-            b'a'..=b'z' => digit - b'a' + 26,
-            b'0'..=b'9' => digit - b'0' + 52,
-            b'+' | b'-' => 62,
-            b'/' | b'_' => 63,
-            _ => return None,
-        };
-        bits = bits << 6 | u32::from(value);
-        bit_count += 6;
-        if bit_count >= 8 {
-            bit_count -= 8;
-            *out.get_mut(at)? = (bits >> bit_count & 0xff) as u8;
-            at += 1;
-        }
-    }
-    // 43 digits have 258 bits. The 2 spare bits must be zero: otherwise texts that differ only there would be the
-    // same key.
-    (at == 32 && bits & ((1 << bit_count) - 1) == 0).then_some(*out)
 }
 
 /// The 1 to 8 keys that a node accepts. The first one encrypts everything that the node sends.
