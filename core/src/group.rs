@@ -280,9 +280,6 @@ impl Group {
             let envelope = envelope
                 .filter(|envelope| is_readable(&envelope.message))
                 .ok_or(BadFrame)?;
-            // The entries that are applied next are no part of this frame.
-            #[cfg(feature = "simulation")]
-            crate::forged::end_frame();
             // SAFETY (observers): observers hold no seat, and their messages do not count.
             if self.is_voter(from) {
                 self.handle_message(cx, &envelope);

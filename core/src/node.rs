@@ -14,8 +14,6 @@ use crate::crypto::{AeadProvider, Crypto};
 use crate::crypto::{Rng, Stream};
 use crate::discovery::Discovery;
 use crate::event::{Event, ReplyTo, RequestId, ResolveId, SendId, Target};
-#[cfg(feature = "simulation")]
-use crate::forged;
 use crate::group::Group;
 use crate::membership::Membership;
 use crate::messaging::Messaging;
@@ -266,16 +264,6 @@ impl Node {
     }
 
     fn route_frame(&mut self, now: Instant, peer: NodeId, frame: Frame<'_>) {
-        #[cfg(feature = "simulation")]
-        if let Some(forger) = forged::forger(self.id, peer, frame.kind) {
-            self.deliver_frame(now, forger, frame);
-        }
-        self.deliver_frame(now, peer, frame);
-        #[cfg(feature = "simulation")]
-        forged::end_frame();
-    }
-
-    fn deliver_frame(&mut self, now: Instant, peer: NodeId, frame: Frame<'_>) {
         let handled = match frame.kind {
             kind::JOIN..=kind::DETAILS => {
                 self.membership

@@ -50,7 +50,7 @@ pub(crate) fn main() -> ExitCode {
 }
 
 fn run(command: &Command) -> anyhow::Result<ExitCode> {
-    if command.plants_bug()
+    if command.needs_copy()
         && let Some(code) = mutants::run_in_copy()?
     {
         return Ok(code);

@@ -3,7 +3,12 @@
 
 mod command;
 mod explore;
+mod forged;
+mod mutant;
 
+// `forged.rs` is also compiled as a part of the core, so it needs this name in the root of both crates.
+#[allow(unused_imports, reason = "unused in the copy")]
+use quorate_core::NodeId;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {

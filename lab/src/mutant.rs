@@ -1,21 +1,29 @@
 //! The switch for deliberate bugs, which measure whether the simulator finds them.
 //!
-//! The bugs themselves are not part of the product. `quorate-sim` puts them into a copy of its source, together with
-//! this module. See "Deliberate bugs" in docs/simulator.md.
+//! The product does not contain the bugs. The command `quorate-sim` puts them into a copy of the source, in which this
+//! module is a part of the core. See "Deliberate bugs" in lab/README.md.
+#![allow(
+    dead_code,
+    unreachable_pub,
+    reason = "only the copy of the core reads the switch"
+)]
 
 use std::cell::Cell;
 use std::marker::PhantomData;
+use std::string::String;
+use std::sync::LazyLock;
+
+/// The bug with which each thread starts. With this variable, any test can run with a bug.
+static FROM_ENV: LazyLock<Option<String>> = LazyLock::new(|| std::env::var("QUORATE_MUTANT").ok());
 
 std::thread_local! {
-    static PLANTED: Cell<Option<&'static str>> = const { Cell::new(None) };
+    static PLANTED: Cell<Option<&'static str>> = Cell::new(FROM_ENV.as_deref());
 }
 
 /// Returns whether the bug with this name is planted on this thread.
 #[inline]
 pub fn mutant(name: &str) -> bool {
-    // Unit tests of the core know nothing of deliberate bugs, so `plant` names one in their environment.
-    let is_named = || std::env::var_os("QUORATE_MUTANT").is_some_and(|named| named == name);
-    PLANTED.get().is_some_and(|planted| planted == name) || (cfg!(test) && is_named())
+    PLANTED.get() == Some(name)
 }
 
 /// Plants a bug on this thread, or none, until the guard is dropped. Then the previous state is restored.
@@ -31,7 +39,7 @@ pub fn plant(name: Option<&'static str>) -> Planted {
 #[must_use = "the bug is planted only while this value exists"]
 pub struct Planted {
     before: Option<&'static str>,
-    /// Keeps the guard on its thread. On another one, it would restore the wrong state.
+    /// Keeps the guard on its thread. On another thread, it would restore the wrong state.
     this_thread: PhantomData<*const ()>,
 }
 

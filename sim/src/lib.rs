@@ -34,6 +34,8 @@ mod coverage;
 mod dns;
 mod fault;
 pub mod html;
+// Tests of the checkers plant deliberate bugs.
+#[cfg(test)]
 #[path = "../../lab/src/mutant.rs"]
 mod mutant;
 mod network;
@@ -54,7 +56,6 @@ pub use app::{App, Cx, Idle, Recorder};
 pub use check::{Outcome, check};
 pub use coverage::only_beyond;
 pub use fault::{Corruption, Delay, Difference, DnsFault, Fault, FaultKind, Host, HostSet};
-pub use mutant::{Planted, mutant, plant};
 pub use network::{Captured, Link};
 pub use observe::{Command, Datagram, Fate, Observer, Provenance, SimEvent, Violation};
 pub use program::{Env, Sleep, Start, Task};
@@ -65,8 +66,10 @@ pub use quorate_core::{
 #[doc(no_inline)]
 pub use quorate_driver::{self as quorate, Cluster, Filter, StartError};
 pub use recording::Recording;
-pub use run::{Recovery, frames_of, run_forged};
 pub use run::{Report, group_bound, recovery_bound, run, run_observed, run_program, run_program_observed};
+/// Parts of a run, for `quorate-sim hostile`.
+#[doc(hidden)]
+pub use run::{await_recovery, build_with_users, check_operations};
 pub use schedule::{
     Crypto, Draw, Invalid, Kinds, MAX_CHAOS, MAX_FAULTS, MAX_HOSTS, ParseError, Schedule, Shrunk, Workload,
     scenario, shrink,

@@ -2,7 +2,6 @@
 
 mod bulk;
 mod drills;
-mod forged;
 mod groups;
 #[cfg(test)]
 mod tests;
@@ -23,7 +22,6 @@ use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-pub use forged::{Recovery, frames_of, run_forged};
 pub use groups::group_bound;
 
 /// Interval between two checks in the calm phase.
@@ -59,7 +57,7 @@ pub struct Report {
 /// # Panics
 /// If the schedule is not valid ([`Schedule::validate`]).
 pub fn run(schedule: &Schedule, checkers: bool) -> Report {
-    let build = |builder: Builder| users(schedule, builder);
+    let build = |builder: Builder| build_with_users(schedule, builder);
     let check = |sim: &mut Sim<Users>, config: &Config| check_users(sim, config, schedule);
     drive(schedule, checkers, Vec::new(), build, check).0
 }
@@ -69,7 +67,7 @@ pub fn run(schedule: &Schedule, checkers: bool) -> Report {
 /// # Panics
 /// If the schedule is not valid ([`Schedule::validate`]).
 pub fn run_observed<O: Observer>(schedule: &Schedule, checkers: bool, observer: O) -> (Report, O) {
-    let build = |builder: Builder| users(schedule, builder);
+    let build = |builder: Builder| build_with_users(schedule, builder);
     let check = |sim: &mut Sim<Users>, config: &Config| check_users(sim, config, schedule);
     observed(drive(schedule, checkers, vec![Box::new(observer)], build, check))
 }
@@ -158,7 +156,7 @@ fn observed<O: Observer>((report, observers): (Report, Vec<Box<dyn Observer>>)) 
 }
 
 /// Builds a simulation with the built-in users.
-fn users(schedule: &Schedule, builder: Builder) -> Sim<Users> {
+pub fn build_with_users(schedule: &Schedule, builder: Builder) -> Sim<Users> {
     let (workload, until, max_ttl) = (schedule.workload, START + schedule.chaos, schedule.max_ttl);
     builder.build_with(move |_| Users::new(workload, until, max_ttl))
 }
@@ -234,8 +232,7 @@ fn run_phases<A: App>(
         .processes()
         .next()
         .map(|(_, process)| process.config.clone())?;
-    let recovered = recover(sim, recovery_bound(&config))?;
-    groups::recover(sim, &config);
+    let recovered = await_recovery(sim, &config)?;
     // Silence from before the end of the faults can still remove a member, and then fail a message to it.
     sim.run_for(config.tuning.heartbeat_timeout);
     recover(sim, recovery_bound(&config))?;
@@ -276,6 +273,13 @@ fn run_phases<A: App>(
 pub fn recovery_bound(config: &Config) -> Duration {
     let refresh = config.tuning.refresh_interval.unwrap_or(Duration::ZERO);
     refresh + 4 * config.tuning.heal_interval + 4 * config.tuning.heartbeat_timeout
+}
+
+/// Runs until every member lists all others, and until a group is open. Returns the time until the lists were correct.
+pub fn await_recovery<A: App>(sim: &mut Sim<A>, config: &Config) -> Option<Duration> {
+    let recovered = recover(sim, recovery_bound(config))?;
+    groups::recover(sim, config);
+    Some(recovered)
 }
 
 fn recover<A: App>(sim: &mut Sim<A>, bound: Duration) -> Option<Duration> {
@@ -341,7 +345,7 @@ fn check_users(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {
 }
 
 /// Every member sends a message and a request to every other one, and requests locks. All of this must succeed.
-fn check_operations(sim: &mut Sim<Users>, config: &Config) {
+pub fn check_operations(sim: &mut Sim<Users>, config: &Config) {
     let members: Vec<_> = sim.apps().map(|(index, _)| index).collect();
     let lock_time = groups::lock_bound(config);
     for (number, &from) in members.iter().enumerate() {

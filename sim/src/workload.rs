@@ -93,7 +93,7 @@ impl Users {
     }
 
     /// Ends the load earlier than planned.
-    pub(crate) fn stop(&mut self, cx: &mut Cx<'_>) {
+    pub fn stop(&mut self, cx: &mut Cx<'_>) {
         self.until = self.until.min(cx.true_time());
         self.run_due(cx);
     }

@@ -1,7 +1,6 @@
 //! Reads untrusted bytes. Every read is bounds-checked and returns `None` past the end.
 
 use crate::base::NodeId;
-use crate::forged;
 
 /// A cursor over received bytes.
 #[derive(Clone, Copy, Debug)]
@@ -21,7 +20,7 @@ impl<'a> Reader<'a> {
 
     #[inline]
     pub(crate) fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
-        self.take(N)?.try_into().ok().map(forged::number)
+        self.take(N)?.try_into().ok()
     }
 
     #[inline]

@@ -88,16 +88,15 @@ pub(crate) enum Command {
 }
 
 impl Command {
-    /// Returns whether the command needs a deliberate bug.
-    pub(crate) const fn plants_bug(&self) -> bool {
+    /// Returns whether the command needs the copy of the source, because it plants a bug or forges frames.
+    pub(crate) const fn needs_copy(&self) -> bool {
         match self {
-            Self::Plant(_) => true,
+            Self::Plant(_) | Self::Hostile(_) => true,
             Self::Run(args) | Self::Coverage(args) => args.plant.is_some(),
             Self::Repro(args) => args.single.plant.is_some(),
             Self::Shrink(args) => args.single.plant.is_some(),
             Self::Show(args) => args.single.plant.is_some(),
             Self::Explore(args) => args.rules.is_some(),
-            Self::Hostile(args) => args.plant.is_some(),
             Self::Scenario(args) => args.plant.is_some(),
             Self::Bench(_) | Self::Liveness(_) => false,
         }

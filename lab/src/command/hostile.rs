@@ -3,12 +3,17 @@
 //! The frames come from recorded runs, and every number that their decoders read is forged. So new frames are
 //! covered without a list of fields.
 
+mod recovery;
+
 use super::Verdict;
 use super::args::{self, Seeds};
 use super::batch::{in_order, interrupted, stop_on_interrupt};
 use super::output::{Progress, json_line};
-use quorate_core::forged::{FRAME_KINDS, ForgedFrame, TakenFrame};
-use quorate_sim::{Duration, NodeId, Recovery, Schedule, frames_of, plant, run_forged};
+use crate::forged::{ForgedFrame, ReceivedFrame};
+use crate::mutant::plant;
+use quorate_core::FRAME_KINDS;
+use quorate_sim::{Duration, NodeId, Schedule};
+use recovery::{Recovery, frames_of, run_forged};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
@@ -181,7 +186,7 @@ fn with_size(story: &Schedule, cluster_size: u8) -> Schedule {
 }
 
 /// Returns the cases: the first frame of each shape, with each of its numbers replaced by absurd values.
-fn cases_of(cluster_size: u8, frames: &[TakenFrame]) -> Vec<Case> {
+fn cases_of(cluster_size: u8, frames: &[ReceivedFrame]) -> Vec<Case> {
     let mut shapes = BTreeMap::new();
     for (place, frame) in frames.iter().enumerate() {
         let shape: Vec<_> = frame

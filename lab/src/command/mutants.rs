@@ -1,5 +1,6 @@
 //! Deliberate bugs, to measure whether the simulator finds them. They are data (`lab/mutants/*.toml`), so the product
 //! does not contain them. Commands that need them run in a copy of the workspace, in which they are part of the code.
+//! The copy also has the hooks that forge frames.
 
 mod source;
 
@@ -26,9 +27,12 @@ const EDITED: &[&str] = &[
     "sim/src",
     "lab/src",
 ];
+/// Modules of this package that are modules of the core in the copy.
+const MOVED: &[&str] = &["forged", "mutant"];
 
 const FILES: &[&str] = &[
     include_str!("../../mutants/build.toml"),
+    include_str!("../../mutants/forged.toml"),
     include_str!("../../mutants/session.toml"),
     include_str!("../../mutants/membership.toml"),
     include_str!("../../mutants/messaging.toml"),
@@ -184,12 +188,15 @@ pub(crate) fn write_copy() -> anyhow::Result<PathBuf> {
     let copy = root.join(COPY);
     let mut files = BTreeMap::new();
     read_dir(root, Path::new(""), &mut files)?;
-    let switch = files
-        .get(Path::new("lab/src/mutant.rs"))
-        .context("lab/src/mutant.rs")?
-        .clone();
     edit(&mut files)?;
-    files.insert("core/src/mutant.rs".into(), switch);
+    for module in MOVED {
+        let (from, to) = (format!("lab/src/{module}.rs"), format!("core/src/{module}.rs"));
+        let export = format!("pub(crate) use quorate_core::{module}::*;\n");
+        let code = files
+            .insert(from.as_str().into(), export.into_bytes())
+            .context(from)?;
+        files.insert(to.into(), code);
+    }
     let mut old = BTreeMap::new();
     if copy.is_dir() {
         read_dir(&copy, Path::new(""), &mut old)?;

@@ -1,8 +1,9 @@
 //! Runs one simulation on the current thread. A panic becomes a violation with its location.
 
 use super::{mutants, program};
+use crate::mutant::plant;
 use quorate_sim::script::Script;
-use quorate_sim::{Observer, Report, Schedule, plant, run, run_observed};
+use quorate_sim::{Observer, Report, Schedule, run, run_observed};
 use std::cell::{Cell, RefCell};
 
 thread_local! {

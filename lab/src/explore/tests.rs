@@ -113,7 +113,7 @@ fn search_finds_violation_when_rule_is_left_out() {
         ("expired-lease-revives", "starts a local lease"),
     ];
     for (bug, expected) in cases {
-        let _planted = quorate_sim::plant(Some(bug));
+        let _planted = crate::mutant::plant(Some(bug));
         let config = config_for(bug).expect("a config shows the bug").with(bug);
         let report = search(&config);
         let violation = report.violation.unwrap_or_default();

@@ -185,7 +185,7 @@ fn message_of_maximum_size_must_arrive_in_the_calm() {
         ..busy(1, vec![fault(40, 20, FaultKind::Unread { host: Host(1) })])
     };
     assert_eq!(run(&schedule, true).violation, None);
-    let _planted = crate::plant(Some("expired-requests-keep-their-bytes"));
+    let _planted = crate::mutant::plant(Some("expired-requests-keep-their-bytes"));
     let violation = run(&schedule, true).violation.expect("a violation");
     assert!(violation.message.contains("was never delivered"), "{violation}");
 }

@@ -69,7 +69,7 @@ fn scripts_detect_bugs() {
     ];
     for (name, bug) in cases {
         let script = find(name).expect("there is such a script");
-        let _planted = crate::plant(Some(bug));
+        let _planted = crate::mutant::plant(Some(bug));
         let violation = script.run(false).violation;
         let source = violation.as_ref().map(|violation| violation.source);
         assert_eq!(source, Some(SOURCE), "{name} with {}: {violation:?}", bug);
@@ -87,7 +87,7 @@ fn short_contention_detects_bug() {
         steps: |cluster| contention::contention(cluster, secs(120)),
     };
     assert_eq!(script.run(false).violation, None);
-    let _planted = crate::plant(Some("woken-but-not-granted"));
+    let _planted = crate::mutant::plant(Some("woken-but-not-granted"));
     let violation = script.run(false).violation;
     assert_eq!(violation.map(|violation| violation.source), Some(SOURCE));
 }
@@ -110,7 +110,7 @@ fn checkers_detect_locks_forgotten_by_succession() {
     ];
     for (name, bug, rule) in cases {
         let script = find(name).expect("there is such a script");
-        let _planted = crate::plant(Some(bug));
+        let _planted = crate::mutant::plant(Some(bug));
         let violation = script.run(true).violation.expect("it is noticed");
         assert!(
             violation.source == "consensus" && violation.message.contains(rule),

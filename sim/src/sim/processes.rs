@@ -13,11 +13,6 @@ use rand_core::Rng as _;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-/// Returns whether all processes of a host start with the same random seed: a mistake that a runtime could make.
-fn forgotten_process_returns() -> bool {
-    crate::mutant::mutant("forgotten-process-returns")
-}
-
 /// Parameters of a new process.
 pub(super) struct StartParams {
     pub(super) host: Host,
@@ -117,15 +112,10 @@ impl<A: App> Sim<A> {
         let config = self.configs[host.0].clone();
         let host_state = &mut self.world.hosts[host.0];
         host_state.starts += 1;
-        let number = PROCESS_STREAMS * (1 + host.0 as u64) + 2 * u64::from(host_state.starts);
         // Each process has its own stream.
-        let drawn = if forgotten_process_returns() {
-            PROCESS_STREAMS * (1 + host.0 as u64)
-        } else {
-            number
-        };
+        let number = PROCESS_STREAMS * (1 + host.0 as u64) + 2 * u64::from(host_state.starts);
         let mut seed = [0; 32];
-        stream(self.seed, drawn).fill_bytes(&mut seed);
+        stream(self.seed, number).fill_bytes(&mut seed);
         let local = host_state.clock.read(self.world.now);
         let wall = host_state.clock.wall(self.world.now);
         StartParams {

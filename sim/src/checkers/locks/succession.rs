@@ -130,7 +130,7 @@ mod tests {
     #[ignore = "needs deliberate bugs: docs/simulator.md"]
     fn holder_is_informed_when_new_leader_lacks_grant() {
         assert_eq!(first_violation(), None);
-        let _planted = crate::plant(Some("missing-lock-not-reported"));
+        let _planted = crate::mutant::plant(Some("missing-lock-not-reported"));
         let result = first_violation().unwrap();
         assert!(
             result.starts_with("locks: ") && result.contains("receives no loss"),

@@ -635,7 +635,7 @@ fn lease_of_abandoned_replica_is_reported() {
 /// next holder.
 fn pass_lock_around(bug: Option<&'static str>) -> TestCluster {
     let mut cluster = TestCluster::new();
-    let _planted = crate::plant(bug);
+    let _planted = crate::mutant::plant(bug);
     for round in 0..60 {
         let nodes = [round % 3, (round + 1) % 3].map(NodeIndex);
         let ids = nodes.map(|node| {
@@ -664,7 +664,7 @@ fn first_lease_is_reported_when_too_long() {
 fn free_lock_is_reported_when_waiter_is_not_served() {
     for (bug, fits) in [(None, true), (Some("silent-waiters-stay"), false)] {
         let mut cluster = TestCluster::new();
-        let _planted = crate::plant(bug);
+        let _planted = crate::mutant::plant(bug);
         let (id, ..) = cluster.acquire(A, request_a());
         cluster
             .0
@@ -689,7 +689,7 @@ fn free_lock_is_reported_when_waiter_is_not_served() {
 fn free_lock_is_reported_when_granted_late() {
     for (bug, fits) in [(None, true), (Some("handover-waits-for-keepalive"), false)] {
         let mut cluster = TestCluster::new();
-        let _planted = crate::plant(bug);
+        let _planted = crate::mutant::plant(bug);
         let (id, ..) = cluster.acquire(A, request_a());
         cluster
             .0

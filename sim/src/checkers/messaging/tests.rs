@@ -64,7 +64,7 @@ fn acknowledged_message_is_reported_when_never_received() {
 #[ignore = "needs deliberate bugs: docs/simulator.md"]
 fn lost_message_is_reported_without_event() {
     for (bug, count) in [(None, 0), (Some("losses-untold"), 1)] {
-        let _planted = crate::plant(bug);
+        let _planted = crate::mutant::plant(bug);
         let mut sim = cluster();
         sim.cut(A, B);
         let id = sim.id(B);

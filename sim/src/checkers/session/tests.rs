@@ -152,7 +152,7 @@ fn repeated_unknown_key_event_is_reported() {
 #[test]
 #[ignore = "needs deliberate bugs: docs/simulator.md"]
 fn old_session_is_reported_when_never_rekeyed() {
-    use crate::plant;
+    use crate::mutant::plant;
     for (bug, expected) in [(None, false), (Some("sessions-never-rekeyed"), true)] {
         let _planted = plant(bug);
         let mut sim = Sim::builder().hosts(2).collect_violations().build();

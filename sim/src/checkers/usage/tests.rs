@@ -19,7 +19,7 @@ fn inbox_above_its_limit_is_reported() {
     use crate::checkers::testing::{B, secs};
     use quorate_core::Target;
 
-    let _planted = crate::plant(Some("back-pressure-ignored"));
+    let _planted = crate::mutant::plant(Some("back-pressure-ignored"));
     let mut sim = cluster();
     sim.set_reading(B, false);
     let to = Target::Node(sim.id(B));
@@ -44,7 +44,7 @@ fn expired_half_open_session_is_reported() {
     use crate::sim::Sim;
     use quorate_core::Duration;
 
-    let _planted = crate::plant(Some("half-open-never-expires"));
+    let _planted = crate::mutant::plant(Some("half-open-never-expires"));
     let mut sim = Sim::builder().seed(1).checkers(false).build();
     let a = sim.start(crate::config());
     let b = sim.start(crate::config().seed(sim.addr(a).to_string()));
@@ -61,8 +61,9 @@ fn expired_half_open_session_is_reported() {
 #[ignore = "needs deliberate bugs: docs/simulator.md"]
 fn half_open_sessions_are_reported_when_never_expired() {
     use crate::checkers::testing::secs;
+    use crate::mutant::plant;
     use crate::sim::Sim;
-    use crate::{FaultKind, HostSet, plant};
+    use crate::{FaultKind, HostSet};
 
     for (bug, expected) in [(None, false), (Some("half-open-never-expires"), true)] {
         let _planted = plant(bug);

@@ -245,7 +245,7 @@ mod tests {
                 "back after 4 s to its seat, voters of 3",
             ),
         ] {
-            let _planted = quorate_sim::plant(Some(bug));
+            let _planted = crate::mutant::plant(Some(bug));
             assert_eq!(failing(row, 4).len(), 1, "{bug}");
         }
     }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 #[track_caller]
 fn expect_violation_only_with(bug: &'static str, events: fn(&mut Sim), expected: &str) {
     for planted in [None, Some(bug)] {
-        let _planted = crate::plant(planted);
+        let _planted = crate::mutant::plant(planted);
         let mut sim = cluster();
         sim.run_for(secs(40));
         assert_eq!(sim.violations(), []);
@@ -92,7 +92,7 @@ fn candidate_is_reported_when_it_had_no_prevotes() {
 #[ignore = "needs deliberate bugs: docs/simulator.md"]
 fn departed_leader_is_reported_when_no_voter_takes_over() {
     for planted in [None, Some("departed-leader-awaited")] {
-        let _planted = crate::plant(planted);
+        let _planted = crate::mutant::plant(planted);
         let schedule = Schedule::calm(7, 3);
         let mut sim = Sim::builder().schedule(schedule).collect_violations().build();
         sim.run_for(secs(10));

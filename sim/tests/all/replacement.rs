@@ -90,6 +90,6 @@ fn replacement_is_seated_within_seconds_when_locks_are_busy() {
 #[test]
 #[ignore = "needs deliberate bugs: docs/simulator.md"]
 fn replacement_gets_no_seat_when_its_snapshot_is_replaced() {
-    let _planted = quorate_sim::plant(Some("snapshot-replaced-while-sent"));
+    let _planted = crate::mutant::plant(Some("snapshot-replaced-while-sent"));
     assert_eq!(replace().0, None);
 }

@@ -1,12 +1,9 @@
 //! Messages and requests between whole nodes on the virtual network.
 
+use crate::secs;
 use bytes::Bytes;
 use quorate_core::{DeliveryError, Event, ReplyTo, Target};
 use quorate_sim::{Duration, Link, NodeIndex, Sim, Stage, config};
-
-const fn secs(n: u64) -> Duration {
-    Duration::from_secs(n)
-}
 
 fn pair(seed: u64) -> (Stage, NodeIndex, NodeIndex) {
     let (sim, nodes) = Stage::with_members(seed, 2, config());

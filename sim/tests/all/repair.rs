@@ -1,12 +1,9 @@
 //! Each test causes one problem, and checks that it is repaired within the documented time.
 
+use crate::secs;
 use quorate_core::{LeaveReason, Role};
 use quorate_sim::{Duration, Link, NodeIndex, Sim, Stage, config};
 use std::net::SocketAddr;
-
-const fn secs(n: u64) -> Duration {
-    Duration::from_secs(n)
-}
 
 fn departures(sim: &Stage, nodes: &[NodeIndex]) -> usize {
     nodes.iter().map(|&node| sim.departures(node).len()).sum()
@@ -84,7 +81,7 @@ fn nodes_settle_after_address_swap() {
 #[test]
 #[ignore = "needs deliberate bugs: docs/simulator.md"]
 fn nodes_that_announce_old_address_do_not_settle() {
-    let _planted = quorate_sim::plant(Some("moved-node-stays-there"));
+    let _planted = crate::mutant::plant(Some("moved-node-stays-there"));
     assert!(!settles_after_swap(30));
 }
 

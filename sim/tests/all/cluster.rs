@@ -1,14 +1,11 @@
 //! Whole nodes on the virtual network: discovery, membership, the quorum gate and messages.
 
+use crate::secs;
 use bytes::Bytes;
 use quorate_core::{
     Config, DeliveryError, DropReason, Event, Key, KeyRing, LeaveReason, Role, SendError, Target,
 };
 use quorate_sim::{Crypto, Duration, Link, NodeIndex, Sim, Stage, config};
-
-const fn secs(n: u64) -> Duration {
-    Duration::from_secs(n)
-}
 
 fn has_member_count(sim: &Sim, node: NodeIndex, count: usize) -> bool {
     sim.node_of(node).members().count() == count

@@ -1,12 +1,11 @@
 //! Runs with one forged frame, to find damage that outlasts its sender.
 
-use super::{Sim, Users, check_operations, groups, recover, recovery_bound, users};
-use crate::fault::{FaultKind, Host};
-use crate::observe::{Observer, SimEvent, Violation};
-use crate::schedule::Schedule;
-use crate::world::{NodeIndex, World};
-use quorate_core::forged::{ForgedFrame, TakenFrame, forge, is_forged, record_frames, recorded_frames};
+use crate::forged::{ForgedFrame, ReceivedFrame, forge, is_forged, record_frames, recorded_frames};
 use quorate_core::{Config, Duration, Event, LockEvent, LockId, LockRequest, NodeId};
+use quorate_sim::{
+    FaultKind, Host, NodeIndex, Observer, Schedule, Sim, SimEvent, Users, Violation, World, await_recovery,
+    build_with_users, check_operations,
+};
 
 /// The lock that each process requests and never releases.
 const HELD_LOCK: &str = "kept";
@@ -22,10 +21,10 @@ const DOWNTIME: Duration = Duration::from_secs(1);
 const MAX_RATE: u64 = 20_000;
 
 /// Duration of the recovery after the restart of the sender, and after the restart of all hosts except the receiver's.
-pub type Recovery = [Duration; 2];
+pub(super) type Recovery = [Duration; 2];
 
 /// Returns all frames that nodes accept in a run of this schedule, in order.
-pub fn frames_of(schedule: &Schedule) -> Vec<TakenFrame> {
+pub(super) fn frames_of(schedule: &Schedule) -> Vec<ReceivedFrame> {
     record_frames();
     drop(begin(schedule, None));
     recorded_frames()
@@ -37,7 +36,7 @@ pub fn frames_of(schedule: &Schedule) -> Vec<TakenFrame> {
 ///
 /// # Errors
 /// The first violation, for example a recovery that takes too long, or two holders of one lock.
-pub fn run_forged(
+pub(super) fn run_forged(
     schedule: &Schedule,
     frame: ForgedFrame,
     receiver: NodeId,
@@ -83,7 +82,7 @@ fn begin(schedule: &Schedule, frame: Option<ForgedFrame>) -> Sim<Users> {
             exclusive: schedule.cluster_size > 0,
             ..Damage::default()
         });
-    let mut sim = users(schedule, builder);
+    let mut sim = build_with_users(schedule, builder);
     forge(frame);
     if !sim.run_until(REQUEST_AFTER, |_| is_forged()) {
         request_held_lock(&mut sim);
@@ -114,8 +113,7 @@ fn restart(sim: &mut Sim<Users>, faults: &[FaultKind]) -> Duration {
     }
     sim.run_for(DOWNTIME);
     sim.heal();
-    recover(sim, recovery_bound(&config));
-    groups::recover(sim, &config);
+    await_recovery(sim, &config);
     let elapsed = sim.now().saturating_since(since);
     request_held_lock(sim);
     let running: Vec<_> = sim.apps().map(|(index, _)| index).collect();

@@ -1,5 +1,6 @@
 //! Random traffic on a bad network between nodes that start and stop, and the rules that always hold.
 
+use crate::ms;
 use bytes::Bytes;
 use quorate_core::{
     Config, DeliveryError, DropReason, Event, Message, NodeId, ReplyTo, RequestId, SendId, Target,
@@ -11,10 +12,6 @@ use std::collections::{BTreeMap, BTreeSet};
 const SLACK: Duration = Duration::from_millis(10);
 /// Maximum number of datagrams, and of events, that an idle node may cause in a second.
 const MAX_IDLE_RATE: u64 = 400;
-
-const fn ms(n: u64) -> Duration {
-    Duration::from_millis(n)
-}
 
 /// Random numbers for the actions of the test, independent of the simulator's.
 struct Dice(u64);

@@ -129,7 +129,7 @@ fn next_holder_follows_at_once_when_node_leaves() {
 #[test]
 #[ignore = "needs deliberate bugs: docs/simulator.md"]
 fn next_holder_follows_late_when_successor_lacks_entries() {
-    let _planted = quorate_sim::plant(Some("leader-leaves-behind"));
+    let _planted = crate::mutant::plant(Some("leader-leaves-behind"));
     assert!(slowest(0) > Duration::from_millis(400));
 }
 

@@ -1,11 +1,8 @@
 //! Leases of observers, which adopt the settings of the cluster.
 
+use crate::secs;
 use quorate_core::LockRequest;
 use quorate_sim::{Config, Duration, Role, Stage, config};
-
-const fn secs(n: u64) -> Duration {
-    Duration::from_secs(n)
-}
 
 fn voter() -> Config {
     config().cluster_size(1).max_ttl(secs(2)).allow_observers(true)

@@ -2,7 +2,9 @@
 
 use quorate_sim::{Duration, Host, Sim};
 use std::collections::BTreeMap;
+use std::env;
 use std::fmt::Debug;
+use std::process::Command;
 use std::sync::{Arc, Mutex};
 use tracing::field::{Field, Visit};
 use tracing::span::{Attributes, Id};
@@ -115,10 +117,23 @@ impl Subscriber for Log {
 const CLUSTER: &str = "quorate::cluster";
 const LOCKS: &str = "quorate::locks";
 
+/// The scenario runs in a process of its own. `tracing` caches for the whole process whether a place in the code is
+/// logged, so a test without a subscriber on another thread could switch events off.
 #[test]
 fn log_has_events_of_cluster_and_locks() {
-    let log = Log::default();
-    subscriber::with_default(log.clone(), || scenario(&log));
+    const IS_ALONE: &str = "QUORATE_TEST_IS_ALONE";
+    if env::var_os(IS_ALONE).is_some() {
+        let log = Log::default();
+        return subscriber::with_default(log.clone(), || scenario(&log));
+    }
+    let output = Command::new(env::current_exe().unwrap())
+        .args(["--exact", "logs::log_has_events_of_cluster_and_locks"])
+        .env(IS_ALONE, "1")
+        .output()
+        .unwrap();
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(stdout.contains(" 1 passed;"), "{stdout}{stderr}");
 }
 
 fn scenario(log: &Log) {

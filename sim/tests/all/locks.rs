@@ -144,7 +144,7 @@ fn learner_hold_time(bug: Option<&'static str>) -> Option<Duration> {
         max_ttl: Duration::from_secs(30),
         ..Schedule::calm(1, 4)
     };
-    let _planted = quorate_sim::plant(bug);
+    let _planted = crate::mutant::plant(bug);
     let mut sim = Stage::from(Sim::builder().schedule(schedule));
     sim.run_for(Duration::from_secs(40));
     let seated = |node: &NodeIndex| sim.replica(*node).is_seated();
@@ -603,7 +603,7 @@ fn early_observer_gets_locks_when_voters_start() {
 #[test]
 #[ignore = "needs deliberate bugs: docs/simulator.md"]
 fn checkers_detect_observer_that_uses_own_settings() {
-    let _planted = quorate_sim::plant(Some("early-observer-refused"));
+    let _planted = crate::mutant::plant(Some("early-observer-refused"));
     let mut sim = Sim::builder().seed(3).collect_violations().build();
     let observer = sim.start(config().role(Role::Observer));
     let refused = sim.with(observer, |cx| cx.lock(LockRequest::new("k")));

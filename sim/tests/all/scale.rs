@@ -1,11 +1,8 @@
 //! Idle clusters are quiet, and large clusters work although each node talks only to its neighbours.
 
+use crate::secs;
 use quorate_core::{LockRequest, Role};
 use quorate_sim::{Duration, Link, NodeIndex, Stage, config};
-
-const fn secs(n: u64) -> Duration {
-    Duration::from_secs(n)
-}
 
 #[test]
 fn idle_voter_sends_at_most_ten_datagrams_a_second() {

@@ -1,5 +1,6 @@
 //! Planned runs of a job, while hosts crash and are cut off.
 
+use crate::secs;
 use quorate_sim::quorate::{AcquireError, Config, LockError, OnceError, Role};
 use quorate_sim::{Cluster, Duration, Env, FaultKind, Host, HostSet, NodeIndex, Sim};
 use std::cell::{Cell, RefCell};
@@ -113,10 +114,6 @@ fn each_run_finishes_once_while_hosts_fail() {
         situations.extend(coverage.keys().cloned());
     }
     assert_eq!(situations.len(), 4, "{situations:?}");
-}
-
-const fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
 }
 
 /// Returns the time that is this number of seconds after the start of the simulation.

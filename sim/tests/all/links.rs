@@ -1,11 +1,8 @@
 //! Locks on links that fail briefly or become slower.
 
+use crate::ms;
 use quorate_core::{DropReason, LockRequest};
 use quorate_sim::{Duration, Link, NodeIndex, Stage, config};
-
-const fn ms(n: u64) -> Duration {
-    Duration::from_millis(n)
-}
 
 /// Returns a leader and its only follower, so that each entry needs the link between them.
 fn two_voters(seed: u64) -> (Stage, NodeIndex, NodeIndex) {

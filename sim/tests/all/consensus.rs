@@ -1,19 +1,12 @@
 //! Groups: bootstrap, opening, elections, seats, and the loss of a quorum.
 
+use crate::{ms, secs};
 use quorate_core::{
     AbandonReason, BootstrapRefusal, ConsensusProblem, ConsensusStatus, GroupId, LeaderLostReason, LockError,
     LockRequest,
 };
 use quorate_sim::{Config, Duration, Event, FaultKind, Link, NodeIndex, Role, Sim, Stage, config};
 use std::collections::BTreeSet;
-
-const fn secs(n: u64) -> Duration {
-    Duration::from_secs(n)
-}
-
-const fn ms(n: u64) -> Duration {
-    Duration::from_millis(n)
-}
 
 /// The grace of a new group: the longest lease, extended by the allowed drift.
 const GRACE: Duration = Duration::from_millis(30_300);

@@ -1,13 +1,10 @@
 //! Leases and outages when most voters restart, and when there are too many voters.
 
+use crate::secs;
 use quorate_sim::quorate::{ClusterEvent, Config, ConsensusProblem, LostReason, NotHeld, Role};
 use quorate_sim::{Duration, FaultKind, Host, HostSet, Instant, Sim};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
-
-const fn secs(secs: u64) -> Duration {
-    Duration::from_secs(secs)
-}
 
 fn cluster(seed: u64, adjust: impl Fn(Host, Config) -> Config + 'static) -> Sim {
     Sim::builder().seed(seed).config(adjust).build()

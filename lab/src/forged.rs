@@ -1,0 +1,134 @@
+//! Copies of real frames with one number replaced, as a faulty member could send them.
+//!
+//! The number is replaced when a decoder reads it. So every number that a decoder reads can be forged, and no list of
+//! fields is needed. The product has no such hooks: in the copy of the source, this module is a part of the core, and
+//! the edits in `mutants/forged.toml` call it.
+#![allow(
+    dead_code,
+    unreachable_pub,
+    reason = "only the copy of the core calls the hooks"
+)]
+
+use crate::NodeId;
+use std::cell::{Cell, RefCell};
+use std::vec::Vec;
+
+/// A frame that a node received from a peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ReceivedFrame {
+    /// The node.
+    pub by: NodeId,
+    /// The peer.
+    pub from: NodeId,
+    /// Type of the frame.
+    pub kind: u8,
+    /// All numbers and ids that were read from the frame, in order.
+    pub numbers: Vec<Vec<u8>>,
+}
+
+/// A copy of a frame with one number replaced. The node receives it directly before the original frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ForgedFrame {
+    /// Position of the original frame among all frames that the nodes of this thread receive.
+    pub place: usize,
+    /// The peer that seems to send the copy.
+    pub from: NodeId,
+    /// Position of the number among those that are read from the frame, and the new value. A shorter number takes
+    /// only the last bytes of the value, and an id repeats the value. `None` makes no copy: only [`is_forged`]
+    /// shows whether the position was reached.
+    pub change: Option<(usize, u64)>,
+}
+
+std::thread_local! {
+    static PLAN: Cell<Option<ForgedFrame>> = const { Cell::new(None) };
+    /// Number of frames that were received.
+    static RECEIVED: Cell<usize> = const { Cell::new(0) };
+    /// How many numbers to read before the one that is replaced, and the new value.
+    static REPLACE: Cell<Option<(usize, u64)>> = const { Cell::new(None) };
+    /// Whether the frame that is being read is recorded.
+    static RECORDS: Cell<bool> = const { Cell::new(false) };
+    static RECORD: RefCell<Option<Vec<ReceivedFrame>>> = const { RefCell::new(None) };
+}
+
+/// Plans the forged frame, and counts the received frames from zero.
+pub fn forge(frame: Option<ForgedFrame>) {
+    RECEIVED.set(0);
+    REPLACE.set(None);
+    PLAN.set(frame);
+}
+
+/// Returns whether the planned frame was reached.
+pub fn is_forged() -> bool {
+    PLAN.get().is_some_and(|plan| plan.place < RECEIVED.get())
+}
+
+/// Starts to record all frames that the nodes of this thread receive.
+pub fn record_frames() {
+    RECORD.set(Some(Vec::new()));
+}
+
+/// Stops the recording, and returns the recorded frames.
+pub fn recorded_frames() -> Vec<ReceivedFrame> {
+    RECORD.take().unwrap_or_default()
+}
+
+/// Counts and records a frame before it is read. If it is the planned one, returns the peer that seems to send
+/// the copy.
+pub(crate) fn forger(by: NodeId, from: NodeId, kind: u8) -> Option<NodeId> {
+    let place = RECEIVED.replace(RECEIVED.get() + 1);
+    RECORD.with_borrow_mut(|record| {
+        RECORDS.set(record.is_some());
+        if let Some(frames) = record {
+            frames.push(ReceivedFrame {
+                by,
+                from,
+                kind,
+                numbers: Vec::new(),
+            });
+        }
+    });
+    let plan = PLAN.get().filter(|plan| plan.place == place)?;
+    REPLACE.set(Some(plan.change?));
+    Some(plan.from)
+}
+
+/// Ends the replacement and the recording after a frame was read.
+pub(crate) fn end_frame() {
+    REPLACE.set(None);
+    RECORDS.set(false);
+}
+
+/// Returns the number that was read, or its replacement.
+#[inline]
+pub(crate) fn number<const N: usize>(read: [u8; N]) -> [u8; N] {
+    if REPLACE.get().is_some() || RECORDS.get() {
+        replace_and_record(read)
+    } else {
+        read
+    }
+}
+
+#[cold]
+fn replace_and_record<const N: usize>(mut read: [u8; N]) -> [u8; N] {
+    match REPLACE.get() {
+        None => {}
+        Some((0, value)) => {
+            REPLACE.set(None);
+            let value = value.to_be_bytes();
+            let new = value.iter().rev().cycle();
+            read.iter_mut()
+                .rev()
+                .zip(new)
+                .for_each(|(byte, &new)| *byte = new);
+        }
+        Some((before, value)) => REPLACE.set(Some((before - 1, value))),
+    }
+    if RECORDS.get() {
+        RECORD.with_borrow_mut(|record| {
+            if let Some(frame) = record.as_mut().and_then(|frames| frames.last_mut()) {
+                frame.numbers.push(read.to_vec());
+            }
+        });
+    }
+    read
+}

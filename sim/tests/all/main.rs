@@ -1,0 +1,35 @@
+//! Tests of whole clusters in virtual time. They are one program, because each further program would compile the
+//! generic parts of the simulator again.
+
+mod cancel;
+mod cluster;
+mod consensus;
+mod handover;
+mod hostile;
+mod links;
+mod locks;
+mod logs;
+mod messages;
+mod observers;
+mod once;
+mod pictures;
+mod programs;
+mod repair;
+mod replacement;
+mod restarts;
+mod scale;
+mod traffic;
+
+// Some ignored tests plant deliberate bugs.
+#[path = "../../../lab/src/mutant.rs"]
+mod mutant;
+
+use quorate_sim::Duration;
+
+const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+const fn secs(secs: u64) -> Duration {
+    Duration::from_secs(secs)
+}
