@@ -190,7 +190,7 @@ mod tests {
     use super::super::testing::{run_timers, with_context};
     use super::*;
     use crate::base::{Duration, NodeId, WallTime};
-    use crate::locks::{Key, LockCall, LockMessage, LockSpec};
+    use crate::locks::{Key, LockCall, LockMessage, LockSpec, RequestNumber, SentAt};
     use crate::raft::{Envelope, codec};
     use crate::wire::kind;
     use bytes::Bytes;
@@ -207,14 +207,14 @@ mod tests {
             ttl: 1000,
             metadata: Bytes::new(),
         };
-        let (sent_at, lowest_open) = (0, 1);
+        let (sent_at, lowest_open) = (SentAt(0), RequestNumber(1));
         let envelope = Envelope {
             group: member.locks.raft().group().unwrap(),
             from: ReplicaId::first(node(2)),
             to: member.locks.raft().id(),
             message: LockMessage::Call(LockCall::Acquire {
                 sent_at,
-                request,
+                request: RequestNumber(request),
                 lowest_open,
                 spec,
             }),

@@ -80,7 +80,7 @@ impl Group {
             LockMessage::Call(call) => self.locks.handle_call(cx.now, group, from, call, &mut actions),
             LockMessage::Reply(reply) => {
                 if let Some(token) = reply.granted_token() {
-                    self.locks.record_token(token);
+                    self.locks.record_token(token.0);
                 }
                 self.client.handle_reply(cx.now, group, reply, &mut actions);
                 // A leaving node may have waited only for this reply.

@@ -73,7 +73,7 @@ impl Group {
             LockMessage::Reply(LockReply::RunRead { record, .. }) => record.iter().all(is_plausible_record),
             LockMessage::Reply(reply) => reply
                 .granted_token()
-                .is_none_or(|token| self.is_plausible_token(token, self.token_base_bound(group))),
+                .is_none_or(|token| self.is_plausible_token(token.0, self.token_base_bound(group))),
             LockMessage::Call(LockCall::Run(RunCall::Record { batch, .. })) => batch
                 .records
                 .iter()

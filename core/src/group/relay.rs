@@ -143,7 +143,7 @@ mod tests {
     use super::super::announce::Announcement;
     use super::*;
     use crate::base::{Config, ReplicaId, WallTime};
-    use crate::locks::LockCall;
+    use crate::locks::{LockCall, RequestNumber};
     use crate::raft::Position;
     use crate::raft::Seats;
     use crate::wire::Wire as _;
@@ -156,7 +156,7 @@ mod tests {
             creator: leader,
             attempt: 7,
         };
-        let (request, lowest_open) = (5, 4);
+        let (request, lowest_open) = (RequestNumber(5), RequestNumber(4));
         let envelope = Envelope {
             group,
             from: client,

@@ -8,7 +8,7 @@ use super::Group;
 use super::flight::{Flight, MAX_MESSAGES, content};
 use super::locks::send;
 use crate::base::{Duration, Instant, NodeId, ReplicaId, Timers, earliest};
-use crate::locks::LockMessage;
+use crate::locks::{LockMessage, Token};
 use crate::outbox::Context;
 use crate::raft::{Envelope, Message};
 use crate::wire::{Wire as _, kind};
@@ -25,8 +25,8 @@ pub(super) struct Repair {
     /// Entries that arrived behind a gap, by the index before them.
     early: BTreeMap<u64, Envelope>,
     /// Grants from a queue by token, with the number of copies sent. A waiter cannot know that its grant was lost.
-    grants: BTreeMap<u64, (Envelope<LockMessage>, u32)>,
-    grants_due: Timers<u64>,
+    grants: BTreeMap<Token, (Envelope<LockMessage>, u32)>,
+    grants_due: Timers<Token>,
 }
 
 impl Repair {
@@ -139,7 +139,7 @@ impl Group {
     }
 
     /// Stops the copies of grants, because their holder has used the tokens.
-    pub(super) fn confirm_grants(&mut self, tokens: &[u64]) {
+    pub(super) fn confirm_grants(&mut self, tokens: &[Token]) {
         for token in tokens {
             if self.repair.grants.remove(token).is_some() {
                 self.repair.grants_due.clear(*token);

@@ -3,6 +3,7 @@
 use super::codec::{list, metadata};
 use super::key::Key;
 use super::list::{LockCursor, LockFilter, LockPage};
+use super::numbers::{RequestNumber, SentAt, Token};
 use super::runs::{RunBatch, RunRecord};
 use crate::base::{NodeId, WallTime};
 use crate::wire::kind::{LOCK_CALL, LOCK_REPLY};
@@ -17,8 +18,8 @@ pub struct LockSpec {
     pub key: Key,
     /// Requested units, 1 to `capacity`.
     pub units: u32,
-    /// Total units of the lock, at least 1. A lock that is no semaphore has `u32::MAX`: a reader takes 1, an exclusive
-    /// holder all.
+    /// Total units of the lock, at least 1. A lock that is not a semaphore has `u32::MAX`: a reader takes 1, an
+    /// exclusive holder takes all.
     pub capacity: u32,
     /// Waiters with a higher priority get the lock first.
     pub priority: u8,
@@ -30,69 +31,69 @@ pub struct LockSpec {
     pub metadata: Bytes,
 }
 
-/// Message from a client to the leader. `sent_at` is the client's clock when it sent the message, in nanoseconds.
+/// Message from a client to the leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum LockCall {
     /// Requests a lock. A retransmission shows that the client still waits, or renews the lease of a lock that was
     /// granted.
     Acquire {
         /// When the message was sent.
-        sent_at: u64,
+        sent_at: SentAt,
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Every lower request number of the client has ended or is queued.
-        lowest_open: u64,
+        lowest_open: RequestNumber,
         /// Parameters of the request.
         spec: LockSpec,
     },
     /// Shows that the client still waits for requests that the leader has queued.
     Wait {
         /// When the message was sent.
-        sent_at: u64,
+        sent_at: SentAt,
         /// Request numbers.
-        requests: Vec<u64>,
+        requests: Vec<RequestNumber>,
     },
     /// Renews leases.
     Renew {
         /// When the message was sent.
-        sent_at: u64,
+        sent_at: SentAt,
         /// Tokens of the locks.
-        tokens: Vec<u64>,
+        tokens: Vec<Token>,
     },
     /// Requests a longer lease for a lock. A client shortens its leases without the leader.
     Raise {
         /// When the message was sent.
-        sent_at: u64,
+        sent_at: SentAt,
         /// Token of the lock.
-        token: u64,
+        token: Token,
         /// New length of the lease, in milliseconds.
         ttl: u32,
     },
     /// Releases locks, also those that were granted after the client had cancelled the request.
     Release {
         /// Tokens of the locks.
-        tokens: Vec<u64>,
+        tokens: Vec<Token>,
     },
     /// Cancels a request.
     Cancel {
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Every lower request number of the client has ended or is queued.
-        lowest_open: u64,
+        lowest_open: RequestNumber,
     },
     /// Revokes a lock, which any process may hold.
     Revoke {
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Token of the lock.
-        token: u64,
+        token: Token,
         /// Whether the lock becomes free before its holder has stopped.
         at_once: bool,
     },
     /// Requests one page of holders and waiters.
     List {
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Conditions for the rows of the page.
         filter: LockFilter,
         /// End of the previous page; `None` for the first page.
@@ -101,7 +102,7 @@ pub enum LockCall {
     /// Requests a notification for each change of a lock.
     Watch {
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Name of the lock.
         key: Key,
     },
@@ -110,7 +111,7 @@ pub enum LockCall {
     /// Releases all units of a lock but one. An exclusive holder becomes a reader.
     Downgrade {
         /// Token of the lock.
-        token: u64,
+        token: Token,
     },
 }
 
@@ -120,9 +121,9 @@ pub enum RunCall {
     /// Reads the record of the job whose lock the client holds.
     Read {
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Token of the lock.
-        token: u64,
+        token: Token,
     },
     /// Merges records into those of the group.
     Record {
@@ -140,8 +141,8 @@ pub enum RunCall {
 pub enum Denial {
     /// The lock is held or waited for, and the request does not wait.
     Held {
-        /// Token of the first holder; 0 if the lock has only waiters.
-        token: u64,
+        /// Token of the first holder; [`Token::NONE`] if the lock has only waiters.
+        token: Token,
         /// Process of the first holder, or of the first waiter if there is no holder.
         owner: NodeId,
         /// Maximum remaining time of the holder's lease, in milliseconds.
@@ -165,84 +166,88 @@ pub enum Denial {
     NotOpen,
 }
 
+/// The grant of a lock to a request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Grant {
+    /// Request number.
+    pub request: RequestNumber,
+    /// Token of the lock.
+    pub token: Token,
+    /// `sent_at` of the call from which the lease counts.
+    pub sent_at: SentAt,
+    /// Length of the lease, in milliseconds.
+    pub lease: u32,
+}
+
 /// Message from the leader to a client.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum LockReply {
     /// The lock is granted.
-    Granted {
-        /// Request number.
-        request: u64,
-        /// Token of the lock.
-        token: u64,
-        /// `sent_at` of the call from which the lease counts.
-        sent_at: u64,
-        /// Length of the lease, in milliseconds.
-        lease: u32,
-    },
+    Granted(Grant),
     /// The request waits in the queue.
     Queued {
         /// Request number.
-        request: u64,
+        request: RequestNumber,
     },
     /// The request is refused.
     Denied {
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Reason.
         reason: Denial,
     },
     /// The leader does not have these requests. The client has to send the whole acquires again.
     Unknown {
         /// Request numbers.
-        requests: Vec<u64>,
+        requests: Vec<RequestNumber>,
     },
     /// The leases are renewed.
     Renewed {
         /// `sent_at` of the call from which the leases count.
-        sent_at: u64,
+        sent_at: SentAt,
         /// Tokens, each with the length of its lease in milliseconds.
-        leases: Vec<(u64, u32)>,
+        leases: Vec<(Token, u32)>,
     },
     /// The client does not hold these locks.
     NotHeld {
         /// Tokens of the locks.
-        tokens: Vec<u64>,
+        tokens: Vec<Token>,
         /// Whether the locks were revoked before the client had released them.
         revoked: bool,
     },
     /// The client has to release these revoked locks. Their leases are not renewed.
     Stop {
         /// Tokens of the locks.
-        tokens: Vec<u64>,
+        tokens: Vec<Token>,
     },
     /// The locks are released.
     Released {
         /// Tokens of the locks.
-        tokens: Vec<u64>,
+        tokens: Vec<Token>,
     },
     /// The request has ended.
     Cancelled {
         /// Request number.
-        request: u64,
+        request: RequestNumber,
     },
     /// Result of [`LockCall::Revoke`].
     Revoked {
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Whether the lock was revoked; `false` if the token was not held.
         held: bool,
     },
     /// Result of [`LockCall::List`].
     Page {
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Holders and waiters, as many as fit into one frame.
         page: LockPage,
     },
     /// State of a watched lock, as a number.
     Watched {
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Differs whenever the holders or waiters have changed.
         version: u64,
     },
@@ -251,7 +256,7 @@ pub enum LockReply {
     /// Result of [`RunCall::Read`].
     RunRead {
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// The record of the job, if the group has one.
         record: Option<RunRecord>,
         /// The highest `due` of all records that were dropped for lack of room.
@@ -267,15 +272,15 @@ pub enum LockReply {
     /// The client holds at most one unit under this token.
     Downgraded {
         /// Token of the lock.
-        token: u64,
+        token: Token,
     },
 }
 
 impl LockReply {
     /// Returns the token, if this reply grants a lock.
-    pub const fn granted_token(&self) -> Option<u64> {
+    pub const fn granted_token(&self) -> Option<Token> {
         match *self {
-            Self::Granted { token, .. } => Some(token),
+            Self::Granted(grant) => Some(grant.token),
             _ => None,
         }
     }
@@ -314,8 +319,10 @@ wire! { enum RunCall {
     3 = HandedOver,
 } }
 
+wire! { struct Grant { request, token, sent_at, lease } }
+
 wire! { enum LockReply {
-    1 = Granted { request, token, sent_at, lease },
+    1 = Granted(grant),
     2 = Queued { request },
     3 = Denied { request, reason },
     4 = Unknown { requests: list },

@@ -2,6 +2,7 @@
 
 use super::call::{Denial, LockSpec};
 use super::key::Key;
+use super::numbers::{RequestNumber, Token};
 use super::runs::RunBatch;
 use super::table::Table;
 use crate::base::{NodeId, ReplicaId};
@@ -18,9 +19,9 @@ pub enum Change {
         /// Replica that sent the request.
         owner: ReplicaId,
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Every lower request number of the owner has ended or is queued.
-        lowest_open: u64,
+        lowest_open: RequestNumber,
         /// Parameters of the request. Shared, because the entry is copied for each follower.
         spec: Arc<LockSpec>,
     },
@@ -31,21 +32,21 @@ pub enum Change {
         /// Replica that waits.
         owner: ReplicaId,
         /// Request number.
-        request: u64,
+        request: RequestNumber,
     },
     /// **SAFETY (release names its token)** Ends a lease because its owner released it.
     Release {
         /// Replica that holds the lock. Only this replica can release it.
         owner: ReplicaId,
         /// Token of the lock.
-        token: u64,
+        token: Token,
     },
     /// Lengthens the lease of a lock.
     Raise {
         /// Replica that holds the lock.
         owner: ReplicaId,
         /// Token of the lock.
-        token: u64,
+        token: Token,
         /// New length of the lease, in milliseconds. A shorter one has no effect.
         ttl: u32,
     },
@@ -54,21 +55,21 @@ pub enum Change {
         /// Replica that sent the request.
         owner: ReplicaId,
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Every lower request number of the owner has ended or is queued.
-        lowest_open: u64,
+        lowest_open: RequestNumber,
     },
     /// Ends a lease because its deadline has passed.
     Expire {
         /// Token of the lock.
-        token: u64,
+        token: Token,
     },
     /// Revokes a lock.
     Revoke {
         /// Process that requested the revocation.
         by: NodeId,
         /// Token of the lock.
-        token: u64,
+        token: Token,
         /// Whether the lock becomes free before its holder has stopped.
         at_once: bool,
     },
@@ -77,7 +78,7 @@ pub enum Change {
         /// Replica that waits.
         owner: ReplicaId,
         /// Request number.
-        request: u64,
+        request: RequestNumber,
     },
     /// Ends all leases and requests of a process that has left.
     DropOwner {
@@ -106,7 +107,7 @@ pub enum Change {
         /// Replica that holds the lock.
         owner: ReplicaId,
         /// Token of the lock.
-        token: u64,
+        token: Token,
     },
     /// Records that each member has handed over its records of planned runs, or has failed.
     HandedOver,
@@ -162,11 +163,11 @@ pub enum Effect {
         /// Replica that holds the lock.
         owner: ReplicaId,
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Name of the lock.
         key: Key,
         /// Token of the lock.
-        token: u64,
+        token: Token,
         /// Whether the request had to wait.
         queued: bool,
     },
@@ -175,7 +176,7 @@ pub enum Effect {
         /// Replica that waits.
         owner: ReplicaId,
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Name of the lock.
         key: Key,
     },
@@ -184,7 +185,7 @@ pub enum Effect {
         /// Replica that sent the request.
         owner: ReplicaId,
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Reason.
         reason: Denial,
     },
@@ -193,7 +194,7 @@ pub enum Effect {
         /// Replica in the change.
         owner: ReplicaId,
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Name of the lock.
         key: Key,
     },
@@ -204,28 +205,28 @@ pub enum Effect {
         /// Name of the lock.
         key: Key,
         /// Token of the lock.
-        token: u64,
+        token: Token,
     },
     /// The lease of a lock has at least the requested length.
     Raised {
         /// Replica that holds the lock.
         owner: ReplicaId,
         /// Token of the lock.
-        token: u64,
+        token: Token,
     },
     /// A holder has only one unit left.
     Downgraded {
         /// Replica that holds the lock.
         owner: ReplicaId,
         /// Token of the lock.
-        token: u64,
+        token: Token,
     },
     /// A request has ended. A late copy of it will not be granted.
     Ended {
         /// Replica that sent the request.
         owner: ReplicaId,
         /// Request number.
-        request: u64,
+        request: RequestNumber,
         /// Name of the lock, if the request was waiting.
         key: Option<Key>,
     },
@@ -241,7 +242,7 @@ pub enum Effect {
         /// Replica that held the lock.
         owner: ReplicaId,
         /// Token of the lock.
-        token: u64,
+        token: Token,
     },
 }
 

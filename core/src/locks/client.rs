@@ -14,8 +14,9 @@ mod stopping;
 mod tests;
 
 use super::Actions;
-use super::call::{LockCall, LockReply, LockSpec};
+use super::call::{Grant, LockCall, LockReply, LockSpec};
 use super::key::Key;
+use super::numbers::{RequestNumber, Token};
 use super::outcome::{LockError, LockEvent, LockId, LostReason};
 use crate::base::{Duration, GroupId, Instant, ReplicaId, Rtt};
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -90,28 +91,28 @@ struct Held {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Client {
     /// Last number used. Lock ids and request numbers share this counter.
-    last_number: u64,
+    last_number: RequestNumber,
     drift_permille: u16,
     max_ttl: u32,
     /// Whether locks and requests move to the group that takes over. Only groups without `cluster_size` do this.
     may_move: bool,
     /// By request number.
-    acquires: BTreeMap<u64, PendingAcquire>,
+    acquires: BTreeMap<RequestNumber, PendingAcquire>,
     /// By token.
-    held: BTreeMap<u64, Held>,
+    held: BTreeMap<Token, Held>,
     /// Token of each held lock.
-    tokens: BTreeMap<LockId, u64>,
+    tokens: BTreeMap<LockId, Token>,
     /// Held locks by the time when each is due.
-    due: BTreeSet<(Instant, u64)>,
-    releases: PendingReleases,
-    cancels: PendingReleases,
+    due: BTreeSet<(Instant, Token)>,
+    releases: PendingReleases<Token>,
+    cancels: PendingReleases<RequestNumber>,
     queries: PendingQueries,
     records: Records,
     /// Held locks whose runs have finished. Each is released when the group has committed its record.
     finishing: BTreeSet<LockId>,
     /// Highest revoked token of a group, and when the latest revocation arrived. The grant of a revoked lock may
     /// arrive later.
-    highest_revoked: Option<(GroupId, u64, Instant)>,
+    highest_revoked: Option<(GroupId, Token, Instant)>,
     leader: Option<(GroupId, ReplicaId)>,
     /// When the first call was sent since the last direct reply of the leader.
     unanswered_since: Option<Instant>,
@@ -147,7 +148,11 @@ impl Client {
             // After a pause, the lease may have ended unnoticed. Then the lock was lost before it was released.
             let reason = held.end_reason.unwrap_or(LostReason::Expired);
             out.events.push(match held.until <= now {
-                true => LockEvent::Lost { id, token, reason },
+                true => LockEvent::Lost {
+                    id,
+                    token: token.0,
+                    reason,
+                },
                 false => LockEvent::Released { id },
             });
             return Ok(());
@@ -176,7 +181,7 @@ impl Client {
         }
         self.releases.clear();
         self.cancels.clear();
-        let requests: Vec<u64> = self.acquires.keys().copied().collect();
+        let requests: Vec<RequestNumber> = self.acquires.keys().copied().collect();
         self.renumber(now, &requests);
     }
 
@@ -201,14 +206,14 @@ impl Client {
         }
         // The new leader has received no keepalives yet. They are sent soon, but not all at the same time.
         for (request, acquire) in &mut self.acquires {
-            acquire.send_at = acquire.send_at.min(now + Duration::from_millis(request % 16));
+            acquire.send_at = acquire.send_at.min(now + Duration::from_millis(request.0 % 16));
             acquire.backoff = RESEND_AFTER;
         }
         self.releases.restart(now);
         self.cancels.restart(now);
         self.queries.resend(now);
         self.records.resend(now);
-        let overdue: Vec<u64> = self
+        let overdue: Vec<_> = self
             .held
             .iter()
             .filter(|(_, held)| held.renew_at <= now + held.resend_after())
@@ -226,7 +231,7 @@ impl Client {
         }
         self.unanswered_since = None;
         let (request, sent_at) = match *reply {
-            LockReply::Granted { request, sent_at, .. } => (request, Some(Instant::from_nanos(sent_at))),
+            LockReply::Granted(Grant { request, sent_at, .. }) => (request, Some(sent_at.instant())),
             LockReply::Queued { request } | LockReply::Denied { request, .. } => (request, None),
             _ => return,
         };
@@ -249,7 +254,7 @@ impl Client {
     /// Ends expired leases and requests, and sends the calls that are due.
     pub fn handle_timeout(&mut self, now: Instant, out: &mut Actions) {
         self.expire_leases(now, out);
-        let timed_out: Vec<u64> = self
+        let timed_out: Vec<_> = self
             .acquires
             .iter()
             .filter(|(_, acquire)| acquire.ends_at().is_some_and(|at| at <= now))

@@ -1,5 +1,6 @@
 //! Holders of one lock.
 
+use super::numbers::Token;
 use super::table::Holder;
 use crate::crypto::scramble;
 use alloc::collections::BTreeMap;
@@ -10,8 +11,8 @@ use alloc::collections::BTreeMap;
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct Holders {
     /// Nearly all locks have one holder. Without a tree, it takes a tenth of the memory.
-    first: Option<(u64, Holder)>,
-    rest: BTreeMap<u64, Holder>,
+    first: Option<(Token, Holder)>,
+    rest: BTreeMap<Token, Holder>,
     /// Sum of the units of all holders.
     units: u64,
     /// Sum of one number for each holder, see [`version`](Self::version).
@@ -24,12 +25,12 @@ std::thread_local! {
     pub(super) static VISITS: core::cell::Cell<u64> = const { core::cell::Cell::new(0) };
 }
 
-fn holder_hash(token: u64, holder: &Holder) -> u64 {
-    scramble(scramble(token << 1 | u64::from(holder.revoked)) ^ u64::from(holder.units))
+fn holder_hash(token: Token, holder: &Holder) -> u64 {
+    scramble(scramble(token.0 << 1 | u64::from(holder.revoked)) ^ u64::from(holder.units))
 }
 
 impl Holders {
-    pub(super) fn get(&self, token: u64) -> Option<&Holder> {
+    pub(super) fn get(&self, token: Token) -> Option<&Holder> {
         match &self.first {
             Some((first, holder)) if *first == token => Some(holder),
             _ => self.rest.get(&token),
@@ -37,7 +38,7 @@ impl Holders {
     }
 
     /// Changes a holder.
-    pub(super) fn change(&mut self, token: u64, change: impl FnOnce(&mut Holder)) {
+    pub(super) fn change(&mut self, token: Token, change: impl FnOnce(&mut Holder)) {
         let holder = match &mut self.first {
             Some((first, holder)) if *first == token => Some(holder),
             _ => self.rest.get_mut(&token),
@@ -54,16 +55,16 @@ impl Holders {
         }
     }
 
-    pub(super) fn first(&self) -> Option<(u64, &Holder)> {
+    pub(super) fn first(&self) -> Option<(Token, &Holder)> {
         self.iter().next()
     }
 
-    pub(super) fn last_token(&self) -> Option<u64> {
+    pub(super) fn last_token(&self) -> Option<Token> {
         let last = self.rest.last_key_value().map(|(&token, _)| token);
         last.or(self.first.as_ref().map(|&(token, _)| token))
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &Holder)> + Clone {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (Token, &Holder)> + Clone {
         let first = self.first.iter().map(|(token, holder)| (*token, holder));
         let all = first.chain(self.rest.iter().map(|(&token, holder)| (token, holder)));
         #[cfg(test)]
@@ -72,7 +73,7 @@ impl Holders {
     }
 
     /// Adds a holder. Its token has to be higher than all others.
-    pub(super) fn push(&mut self, token: u64, holder: Holder) {
+    pub(super) fn push(&mut self, token: Token, holder: Holder) {
         self.units += u64::from(holder.units);
         self.version = self.version.wrapping_add(holder_hash(token, &holder));
         if self.first.is_none() {
@@ -82,7 +83,7 @@ impl Holders {
         }
     }
 
-    pub(super) fn remove(&mut self, token: u64) -> Option<Holder> {
+    pub(super) fn remove(&mut self, token: Token) -> Option<Holder> {
         let removed = match self.first.take_if(|(first, _)| *first == token) {
             Some((_, holder)) => {
                 self.first = self.rest.pop_first();

@@ -10,10 +10,11 @@ mod tests;
 mod watches;
 
 use super::Actions;
-use super::call::{LockReply, LockSpec};
+use super::call::{Grant, LockReply, LockSpec};
 use super::change::Change;
 use super::key::Key;
 use super::list::{LockCursor, LockFilter, page};
+use super::numbers::{RequestNumber, SentAt, Token};
 use super::table::{Holder, Table};
 use crate::base::{Config, Duration, Instant, ReplicaId, Settings};
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -116,7 +117,7 @@ pub(crate) struct LeaseContext<'a> {
 }
 
 impl<'a> LeaseContext<'a> {
-    fn holder(&self, token: u64) -> Option<&'a Holder> {
+    fn holder(&self, token: Token) -> Option<&'a Holder> {
         self.table.holder(token).map(|(_, holder)| holder)
     }
 }
@@ -124,8 +125,7 @@ impl<'a> LeaseContext<'a> {
 /// When a client sent a message, and when the leader received it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct Receipt {
-    /// Nanoseconds on the client's clock.
-    sent_at: u64,
+    sent_at: SentAt,
     received_at: Instant,
 }
 
@@ -173,20 +173,20 @@ struct Pending {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 enum Query {
     Renew {
-        sent_at: u64,
+        sent_at: SentAt,
         /// Tokens, each with the length of its renewed lease in milliseconds; 0 if the client does not hold the lock.
-        leases: Vec<(u64, u32)>,
+        leases: Vec<(Token, u32)>,
         /// Request number, if the call was an acquire that had already been granted.
-        request: Option<u64>,
+        request: Option<RequestNumber>,
     },
     List {
-        request: u64,
+        request: RequestNumber,
         at: Instant,
         filter: LockFilter,
         after: Option<LockCursor>,
     },
     /// Result of a revocation.
-    Revoke { request: u64, token: u64 },
+    Revoke { request: RequestNumber, token: Token },
 }
 
 /// A reply and its recipient.
@@ -207,23 +207,23 @@ pub(super) struct LogState {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Leases {
     /// Latest end of each lease at its holder, by token.
-    deadlines: BTreeMap<u64, (Instant, KnownSince)>,
-    due: BTreeSet<(Instant, u64)>,
+    deadlines: BTreeMap<Token, (Instant, KnownSince)>,
+    due: BTreeSet<(Instant, Token)>,
     /// **SAFETY (ended)** Tokens whose end is appended, with their units. Their leases are never renewed again,
     /// although they are still in the table.
-    ended: BTreeMap<u64, u32>,
+    ended: BTreeMap<Token, u32>,
     /// Sum of the units in `ended`, by lock.
     ended_units: BTreeMap<Key, u64>,
     /// Acquires that are appended and not applied yet. The lease counts from the receipt.
-    appended: BTreeMap<(ReplicaId, u64), (Receipt, Arc<LockSpec>)>,
-    waiting: BTreeMap<(ReplicaId, u64), Waiting>,
+    appended: BTreeMap<(ReplicaId, RequestNumber), (Receipt, Arc<LockSpec>)>,
+    waiting: BTreeMap<(ReplicaId, RequestNumber), Waiting>,
     /// Waiters by the time at which they are dropped.
-    waiters_due: BTreeSet<(Instant, (ReplicaId, u64))>,
+    waiters_due: BTreeSet<(Instant, (ReplicaId, RequestNumber))>,
     pending: VecDeque<Pending>,
     /// Revoked tokens whose holders have not stopped, and when each revocation is sent again.
-    revoked: BTreeMap<u64, Instant>,
+    revoked: BTreeMap<Token, Instant>,
     /// Clients that wait for the result of a revocation, by token: replica, request number and `at_once`.
-    revokers: BTreeMap<u64, BTreeSet<(ReplicaId, u64, bool)>>,
+    revokers: BTreeMap<Token, BTreeSet<(ReplicaId, RequestNumber, bool)>>,
     watches: Watches,
     /// Whether the group grants locks, according to the applied entries.
     open: bool,
@@ -254,12 +254,12 @@ impl Leases {
     }
 
     /// Returns the latest end of a lease at its holder, on the leader's clock.
-    pub fn deadline(&self, token: u64) -> Option<Instant> {
+    pub fn deadline(&self, token: Token) -> Option<Instant> {
         self.deadlines.get(&token).map(|&(until, _)| until)
     }
 
     /// Returns since when this leader knows that a request waits or holds its lock.
-    fn since(&self, table: &Table, owner: ReplicaId, request: u64) -> Option<Instant> {
+    fn since(&self, table: &Table, owner: ReplicaId, request: RequestNumber) -> Option<Instant> {
         if let Some(waiting) = self.waiting.get(&(owner, request)) {
             return Some(waiting.since.0);
         }
@@ -268,7 +268,7 @@ impl Leases {
     }
 
     /// **SAFETY (never earlier)** Moves a deadline, but never to an earlier instant.
-    fn extend(&mut self, now: Instant, token: u64, until: Instant) {
+    fn extend(&mut self, now: Instant, token: Token, until: Instant) {
         let (before, since) = self.deadlines.get(&token).copied().unzip();
         if before.is_some_and(|before| before >= until) {
             return;
@@ -282,7 +282,7 @@ impl Leases {
     }
 
     /// Drops the state of a token that is free. Returns whether this leader had appended its end.
-    fn remove_token(&mut self, key: &Key, token: u64) -> bool {
+    fn remove_token(&mut self, key: &Key, token: Token) -> bool {
         if let Some((until, _)) = self.deadlines.remove(&token) {
             self.due.remove(&(until, token));
         }
@@ -301,7 +301,7 @@ impl Leases {
     }
 
     /// Records that the end of a token is appended. Returns `false` if the token is free or has an earlier end.
-    fn end(&mut self, cx: &LeaseContext<'_>, token: u64) -> bool {
+    fn end(&mut self, cx: &LeaseContext<'_>, token: Token) -> bool {
         let Some((key, holder)) = cx
             .table
             .holder(token)
@@ -315,7 +315,7 @@ impl Leases {
     }
 
     /// Returns whether a replica holds a token whose lease may be renewed.
-    fn may_hold(&self, cx: &LeaseContext<'_>, owner: ReplicaId, token: u64) -> bool {
+    fn may_hold(&self, cx: &LeaseContext<'_>, owner: ReplicaId, token: Token) -> bool {
         let holds = |holder: &Holder| holder.owner == owner && !holder.revoked;
         cx.holder(token).is_some_and(holds) && !self.ended.contains_key(&token)
     }
@@ -324,7 +324,7 @@ impl Leases {
         &mut self,
         cx: &LeaseContext<'_>,
         owner: ReplicaId,
-        request: u64,
+        request: RequestNumber,
         receipt: Option<Receipt>,
     ) {
         let until = cx.limits.deadline(cx.now, cx.limits.waiter_ttl);
@@ -343,7 +343,7 @@ impl Leases {
         self.waiters_due.insert((waiting.until, (owner, request)));
     }
 
-    fn end_waiting(&mut self, owner: ReplicaId, request: u64) -> Option<Waiting> {
+    fn end_waiting(&mut self, owner: ReplicaId, request: RequestNumber) -> Option<Waiting> {
         let waiting = self.waiting.remove(&(owner, request))?;
         self.waiters_due.remove(&(waiting.until, (owner, request)));
         Some(waiting)
@@ -406,9 +406,9 @@ impl Leases {
         &self,
         cx: &LeaseContext<'_>,
         to: ReplicaId,
-        sent_at: u64,
-        renewals: Vec<(u64, u32)>,
-        request: Option<u64>,
+        sent_at: SentAt,
+        renewals: Vec<(Token, u32)>,
+        request: Option<RequestNumber>,
         actions: &mut Actions,
     ) {
         let (mut leases, mut not_held, mut revoked) = (Vec::new(), Vec::new(), Vec::new());
@@ -436,12 +436,12 @@ impl Leases {
             return;
         };
         for (token, lease) in leases {
-            let granted = LockReply::Granted {
+            let granted = LockReply::Granted(Grant {
                 request,
                 token,
                 sent_at,
                 lease,
-            };
+            });
             actions.replies.push((to, granted));
         }
     }
@@ -474,7 +474,7 @@ impl Leases {
                 actions.changes.push(Change::DropWaiter { owner, request });
             }
         }
-        let due: Vec<u64> = self
+        let due: Vec<Token> = self
             .revoked
             .iter()
             .filter(|&(_, &at)| at <= cx.now)
@@ -492,7 +492,7 @@ impl Leases {
         &mut self,
         cx: &LeaseContext<'_>,
         owner: ReplicaId,
-        token: u64,
+        token: Token,
         actions: &mut Actions,
     ) {
         self.revoked.insert(token, cx.now + RESEND_AFTER);

@@ -5,6 +5,7 @@ mod tests;
 
 use super::codec::MAX_PAGE_BYTES;
 use super::key::Key;
+use super::numbers::{RequestNumber, Token};
 use super::outcome::LockError;
 use super::table::Table;
 use crate::base::{Duration, Instant, NodeId, ReplicaId};
@@ -216,8 +217,8 @@ pub(super) fn page(
     filter: &LockFilter,
     after: Option<&LockCursor>,
     now: Instant,
-    deadline: impl Fn(u64) -> Option<Instant>,
-    since: impl Fn(ReplicaId, u64) -> Option<Instant>,
+    deadline: impl Fn(Token) -> Option<Instant>,
+    since: impl Fn(ReplicaId, RequestNumber) -> Option<Instant>,
 ) -> LockPage {
     let age_ms = |owner, request| {
         let age = since(owner, request).map_or(Duration::ZERO, |since| now - since);
@@ -259,7 +260,7 @@ pub(super) fn page(
             let left = deadline(token).map_or(Duration::ZERO, |until| until - now);
             let row = LockRow {
                 owner: holder.owner,
-                token: Some(token),
+                token: Some(token.0),
                 units: holder.units,
                 ttl_ms: holder.ttl,
                 left_ms: Some(u32::try_from(left.as_millis()).unwrap_or(u32::MAX)),
@@ -268,7 +269,7 @@ pub(super) fn page(
                 metadata: holder.metadata.clone(),
                 ..row.clone()
             };
-            (cursor(false, (token, 0)), row)
+            (cursor(false, (token.0, 0)), row)
         });
         let waiters = lock.queue.iter().map(move |(place, waiter)| {
             let row = LockRow {

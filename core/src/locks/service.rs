@@ -147,7 +147,7 @@ impl Service {
         self.raft.set_promised(is_in_use);
     }
 
-    /// Records a token of any group. Later groups with this node begin above it.
+    /// Records a token or token base of any group. Later groups with this node begin above it.
     pub fn record_token(&mut self, token: u64) {
         self.raft.raise_floor(tokens::floor_of_token(token));
     }

@@ -10,6 +10,7 @@ use super::call::{Denial, LockSpec};
 use super::change::{Change, Effect};
 use super::holders::Holders;
 use super::key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
+use super::numbers::{RequestNumber, Token};
 use super::runs::Runs;
 use crate::base::{NodeId, ReplicaId};
 use alloc::collections::btree_map::Entry;
@@ -28,7 +29,7 @@ pub struct Holder {
     /// Replica that holds the lock.
     pub owner: ReplicaId,
     /// Request number.
-    pub request: u64,
+    pub request: RequestNumber,
     /// Held units.
     pub units: u32,
     /// Length of the lease, in milliseconds.
@@ -47,7 +48,7 @@ pub struct Waiter {
     /// Replica that waits.
     pub owner: ReplicaId,
     /// Request number.
-    pub request: u64,
+    pub request: RequestNumber,
     /// Parameters of the request.
     pub spec: Arc<LockSpec>,
 }
@@ -88,7 +89,7 @@ impl Lock {
     }
 
     /// Returns the holders with their tokens, in the order of their grants.
-    pub fn holders(&self) -> impl Iterator<Item = (u64, &Holder)> {
+    pub fn holders(&self) -> impl Iterator<Item = (Token, &Holder)> {
         self.holders.iter()
     }
 
@@ -131,7 +132,7 @@ pub(super) enum Request {
     /// Waits for this lock, at this place in the queue.
     Waits(Key, Place),
     /// Holds the lock with this token.
-    Granted(u64),
+    Granted(Token),
     Ended,
 }
 
@@ -140,18 +141,18 @@ pub(super) enum Request {
 /// A request below `lowest_open` has ended, unless it is in `requests`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct Owner {
-    pub(super) lowest_open: u64,
-    pub(super) requests: BTreeMap<u64, Request>,
+    pub(super) lowest_open: RequestNumber,
+    pub(super) requests: BTreeMap<RequestNumber, Request>,
 }
 
 impl Owner {
     /// Raises `lowest_open`, and drops the ended requests below it. Waiting and granted requests stay.
-    fn raise_lowest_open(&mut self, lowest_open: u64) {
+    fn raise_lowest_open(&mut self, lowest_open: RequestNumber) {
         if lowest_open > self.lowest_open {
             // There are no ended requests below the old value.
             let passed = self.requests.range(self.lowest_open..lowest_open);
             let ended = passed.filter(|(_, request)| **request == Request::Ended);
-            let ended: Vec<u64> = ended.map(|(&id, _)| id).collect();
+            let ended: Vec<_> = ended.map(|(&id, _)| id).collect();
             for id in ended {
                 self.requests.remove(&id);
             }
@@ -160,7 +161,7 @@ impl Owner {
     }
 
     /// Ends a request. Below `lowest_open`, ended requests are not stored.
-    fn end(&mut self, request: u64) {
+    fn end(&mut self, request: RequestNumber) {
         if request < self.lowest_open {
             self.requests.remove(&request);
         } else {
@@ -177,7 +178,7 @@ pub struct Record {
     /// Name of the lock.
     pub key: Key,
     /// Revoked token.
-    pub token: u64,
+    pub token: Token,
     /// Replica that held the lock.
     pub owner: ReplicaId,
     /// Whether the lock became free before its holder had stopped.
@@ -189,7 +190,7 @@ pub struct Record {
 pub struct Table {
     pub(super) locks: BTreeMap<Key, Lock>,
     /// Name of the lock of each held token.
-    pub(super) tokens: BTreeMap<u64, Key>,
+    pub(super) tokens: BTreeMap<Token, Key>,
     pub(super) owners: BTreeMap<ReplicaId, Owner>,
     pub(super) records: VecDeque<Record>,
     pub(super) runs: Runs,
@@ -288,8 +289,8 @@ impl Table {
     fn acquire(
         &mut self,
         owner: ReplicaId,
-        request: u64,
-        lowest_open: u64,
+        request: RequestNumber,
+        lowest_open: RequestNumber,
         spec: &Arc<LockSpec>,
         open: bool,
     ) -> Option<Effect> {
@@ -334,11 +335,11 @@ impl Table {
             entry.requests.insert(request, Request::Ended);
             let holder = lock.and_then(|lock| lock.holders.first());
             let first = lock.and_then(|lock| lock.queue.first_key_value());
-            let first_waiter = first.map(|(_, waiter)| (0, waiter.owner.node));
+            let first_waiter = first.map(|(_, waiter)| (Token::NONE, waiter.owner.node));
             let (token, owner) = holder
                 .map(|(token, holder)| (token, holder.owner.node))
                 .or(first_waiter)
-                .unwrap_or((0, owner.node));
+                .unwrap_or((Token::NONE, owner.node));
             return denied(Denial::Held {
                 token,
                 owner,
@@ -370,10 +371,16 @@ impl Table {
         })
     }
 
-    fn add_holder(&mut self, owner: ReplicaId, request: u64, spec: &LockSpec, queued: bool) -> Effect {
+    fn add_holder(
+        &mut self,
+        owner: ReplicaId,
+        request: RequestNumber,
+        spec: &LockSpec,
+        queued: bool,
+    ) -> Effect {
         // Never saturates: a group's tokens begin at most at 2^63 - 2^48.
         self.last_token = self.last_token.saturating_add(1);
-        let token = self.last_token;
+        let token = Token(self.last_token);
         let holder = Holder {
             owner,
             request,
@@ -402,7 +409,7 @@ impl Table {
         }
     }
 
-    fn grant(&mut self, key: &Key, owner: ReplicaId, request: u64, open: bool) -> Option<Effect> {
+    fn grant(&mut self, key: &Key, owner: ReplicaId, request: RequestNumber, open: bool) -> Option<Effect> {
         let lock = self.locks.get_mut(key).filter(|_| open)?;
         let first = lock.queue.first_entry()?;
         let waiter = first.get();
@@ -418,7 +425,7 @@ impl Table {
         Some(self.add_holder(owner, request, &spec, true))
     }
 
-    fn free(&mut self, token: u64, may_free: impl FnOnce(&Holder) -> bool) -> Option<Effect> {
+    fn free(&mut self, token: Token, may_free: impl FnOnce(&Holder) -> bool) -> Option<Effect> {
         let key = self.tokens.get(&token)?.clone();
         let Entry::Occupied(mut place) = self.locks.entry(key.clone()) else {
             return None;
@@ -444,7 +451,13 @@ impl Table {
         }
     }
 
-    fn cancel(&mut self, owner: ReplicaId, request: u64, lowest_open: u64, effects: &mut Vec<Effect>) {
+    fn cancel(
+        &mut self,
+        owner: ReplicaId,
+        request: RequestNumber,
+        lowest_open: RequestNumber,
+        effects: &mut Vec<Effect>,
+    ) {
         let entry = self.owners.entry(owner).or_default();
         entry.raise_lowest_open(lowest_open);
         match entry.requests.get(&request) {
@@ -461,7 +474,7 @@ impl Table {
         });
     }
 
-    fn end_waiting(&mut self, owner: ReplicaId, request: u64) -> Option<Effect> {
+    fn end_waiting(&mut self, owner: ReplicaId, request: RequestNumber) -> Option<Effect> {
         let entry = self.owners.get_mut(&owner)?;
         let Request::Waits(key, place) = entry.requests.get(&request)? else {
             return None;
@@ -478,7 +491,7 @@ impl Table {
         })
     }
 
-    fn revoke(&mut self, by: NodeId, token: u64, at_once: bool, effects: &mut Vec<Effect>) {
+    fn revoke(&mut self, by: NodeId, token: Token, at_once: bool, effects: &mut Vec<Effect>) {
         let Some((key, holder)) = self.holder(token) else {
             return;
         };
@@ -510,7 +523,7 @@ impl Table {
             for token in held {
                 effects.extend(self.free(token, |_| true));
             }
-            let requests: Vec<u64> = self
+            let requests: Vec<RequestNumber> = self
                 .owners
                 .get(&owner)
                 .map_or_else(Vec::new, |entry| entry.requests.keys().copied().collect());
@@ -530,7 +543,7 @@ impl Table {
             .take_while(move |replica_id| replica_id.node == node)
     }
 
-    fn change_holder(&mut self, token: u64, change: impl FnOnce(&mut Holder)) {
+    fn change_holder(&mut self, token: Token, change: impl FnOnce(&mut Holder)) {
         let key = self.tokens.get(&token);
         if let Some(lock) = key.and_then(|key| self.locks.get_mut(key)) {
             lock.holders.change(token, change);

@@ -5,6 +5,7 @@ use crate::base::{Duration, Instant};
 use crate::event::Event;
 use crate::locks::{
     Actions, Client, FinishedRun, Key, LockCursor, LockError, LockEvent, LockFilter, LockId, LockRequest,
+    Token,
 };
 use crate::outbox::Context;
 
@@ -169,7 +170,9 @@ impl Node {
     pub fn revoke_lock(&mut self, now: Instant, token: u64, at_once: bool) -> Result<LockId, LockError> {
         self.participant.check_access(&self.config)?;
         let deadline = now + self.config.message_timeout;
-        self.with_client(now, |client, _| client.revoke(now, token, at_once, deadline))
+        self.with_client(now, |client, _| {
+            client.revoke(now, Token(token), at_once, deadline)
+        })
     }
 
     fn with_client<T>(&mut self, now: Instant, command: impl FnOnce(&mut Client, &mut Actions) -> T) -> T {

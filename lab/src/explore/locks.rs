@@ -2,7 +2,9 @@
 
 use super::process::{Effects, LocalLease, Process, Tick};
 use bytes::Bytes;
-use quorate_core::locks::{Actions, Key, LockCall, LockError, LockEvent, LockReply, LockSpec, LostReason};
+use quorate_core::locks::{
+    Actions, Key, LockCall, LockError, LockEvent, LockReply, LockSpec, LostReason, Token,
+};
 use quorate_core::{Duration, GroupId, Instant, ReplicaId};
 
 /// Length of a tick in true time.
@@ -90,7 +92,8 @@ impl Process {
         reply: &LockReply,
         effects: &mut Effects,
     ) {
-        self.locks.record_token(reply.granted_token().unwrap_or(0));
+        self.locks
+            .record_token(reply.granted_token().map_or(0, |token| token.0));
         let mut actions = Actions::default();
         self.client
             .handle_reply(self.holder_clock(now), group, reply, &mut actions);
@@ -139,7 +142,7 @@ impl Process {
         let held: Vec<(u64, Tick)> = self
             .client
             .held()
-            .filter_map(|(_, _, token, until)| Some((token, expiry_tick(until)?)))
+            .filter_map(|(_, _, token, until)| Some((token.0, expiry_tick(until)?)))
             .filter(|&(_, until)| until > now)
             .collect();
         // A lease stays until its release or its end, whatever the client does with it.
@@ -187,7 +190,7 @@ impl Process {
         };
         let group = self.raft().group();
         for lease in holder.leases.iter().filter(|lease| Some(lease.group) == group) {
-            let deadline = leases.deadline(lease.token);
+            let deadline = leases.deadline(Token(lease.token));
             let last = self.leader_clock(lease.until - 1);
             if deadline.is_none_or(|deadline| deadline <= last) {
                 return Err(format!(
@@ -218,7 +221,7 @@ fn spec(ttl: u32) -> LockSpec {
 /// Returns the token of a grant, and the number of its request.
 pub(super) fn granted(reply: &LockReply) -> Option<(u64, u64)> {
     match *reply {
-        LockReply::Granted { token, request, .. } => Some((token, request)),
+        LockReply::Granted(grant) => Some((grant.token.0, grant.request.0)),
         _ => None,
     }
 }

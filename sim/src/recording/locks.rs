@@ -2,6 +2,7 @@
 
 use super::{LockPeriod, Recording, Wait};
 use crate::world::{NodeIndex, World};
+use quorate_core::locks::Token;
 use quorate_core::raft::Index;
 use quorate_core::{GroupId, LockEvent, LockId};
 use std::collections::BTreeMap;
@@ -95,7 +96,7 @@ impl Recording {
         let table = locks.table();
         // A group opens only when no lease of another group can still be valid.
         let is_released = |&(owner, token): &(GroupId, u64)| match owner == group {
-            true => table.holder(token).is_none(),
+            true => table.holder(Token(token)).is_none(),
             false => decisions.gate.is_open(),
         };
         let mut ended = Vec::new();
@@ -109,11 +110,11 @@ impl Recording {
         ended.into_iter().for_each(|number| self.end_period(Some(number)));
         for token in table.tokens() {
             if let Some((key, holder)) = table.holder(token)
-                && !self.open_periods.leader_leases.contains_key(&(group, token))
+                && !self.open_periods.leader_leases.contains_key(&(group, token.0))
                 && let Some(owner) = world.find(holder.owner.node)
             {
-                let number = self.start_period(key, token, owner, false);
-                self.open_periods.leader_leases.insert((group, token), number);
+                let number = self.start_period(key, token.0, owner, false);
+                self.open_periods.leader_leases.insert((group, token.0), number);
             }
         }
     }

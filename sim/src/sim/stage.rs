@@ -425,7 +425,7 @@ impl<A: App> Stage<A> {
     pub(crate) fn tokens(&self, key: &str) -> StepResult<Vec<u64>> {
         let lock = self.table(self.leader()?).lock(key);
         let tokens = lock.into_iter().flat_map(|lock| lock.holders());
-        Ok(tokens.map(|(token, _)| token).collect())
+        Ok(tokens.map(|(token, _)| token.0).collect())
     }
 
     /// Returns the leader's token counter.

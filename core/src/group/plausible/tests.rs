@@ -2,7 +2,7 @@ use super::super::Peer;
 use super::super::testing::{run_timers, with_context};
 use super::*;
 use crate::base::{Duration, GroupId, NodeId, ReplicaId, WallTime};
-use crate::locks::LockReply;
+use crate::locks::{Grant, LockReply, RequestNumber, SentAt, Token};
 use crate::raft::Seats;
 use crate::raft::{Command, Entry, Position};
 use crate::wire::Wire as _;
@@ -121,22 +121,22 @@ fn tokens_are_accepted_near_known_ones() {
     let mut member = Member::new(1);
     let known = member.state.locks.raft().floor();
     let granted = |token| {
-        LockMessage::Reply(LockReply::Granted {
-            request: 1,
+        LockMessage::Reply(LockReply::Granted(Grant {
+            request: RequestNumber(1),
             token,
-            sent_at: 0,
+            sent_at: SentAt(0),
             lease: 1,
-        })
+        }))
     };
     assert!(
         member
             .state
-            .is_plausible_lock_message(member.group, &granted(known + MAX_NEW_TOKENS))
+            .is_plausible_lock_message(member.group, &granted(Token(known + MAX_NEW_TOKENS)))
     );
     assert!(
         !member
             .state
-            .is_plausible_lock_message(member.group, &granted(known + MAX_NEW_TOKENS + 1))
+            .is_plausible_lock_message(member.group, &granted(Token(known + MAX_NEW_TOKENS + 1)))
     );
     // The tokens of the next group begin at the wall clock of another node.
     let group = GroupId {
@@ -145,13 +145,13 @@ fn tokens_are_accepted_near_known_ones() {
     };
     // A late grant arrives when this node has no sighting of the leader.
     let accepts = |token| member.state.is_plausible_lock_message(group, &granted(token));
-    assert!(accepts(2 * known + 1) && !accepts(MAX_CLOCK_BASE + MAX_NEW_TOKENS + 1));
+    assert!(accepts(Token(2 * known + 1)) && !accepts(Token(MAX_CLOCK_BASE + MAX_NEW_TOKENS + 1)));
     member.announce(group, Position { term: 1, index: 1 }, 2 * known);
     member.group = group;
     assert!(
         member
             .state
-            .is_plausible_lock_message(member.group, &granted(2 * known + 1))
+            .is_plausible_lock_message(member.group, &granted(Token(2 * known + 1)))
     );
 }
 
@@ -187,12 +187,12 @@ fn granted_token_raises_floor_of_its_addressee() {
     } = Member::new(1);
     let token = state.locks.raft().floor();
     for (generation, floor) in [(1, token), (0, token + crate::locks::FLOOR_AHEAD)] {
-        let message = LockMessage::Reply(LockReply::Granted {
-            request: 1,
-            token,
-            sent_at: 0,
+        let message = LockMessage::Reply(LockReply::Granted(Grant {
+            request: RequestNumber(1),
+            token: Token(token),
+            sent_at: SentAt(0),
             lease: 1,
-        });
+        }));
         let (from, to) = (
             replica_id(2),
             ReplicaId {

@@ -9,6 +9,7 @@ use crate::locks::call::{LockCall, LockSpec};
 use crate::locks::codec::MAX_LIST;
 use crate::locks::key::Key;
 use crate::locks::lease::MAX_OPEN;
+use crate::locks::numbers::{RequestNumber, SentAt};
 use crate::locks::outcome::{LockError, LockEvent, LockId};
 use alloc::vec::Vec;
 
@@ -31,8 +32,8 @@ impl Client {
             return Err(LockError::Units { units, capacity });
         }
         self.check_ttl(spec.ttl)?;
-        self.last_number += 1;
-        let id = LockId(self.last_number);
+        self.last_number = self.last_number.after(1);
+        let id = LockId(self.last_number.0);
         let acquire = PendingAcquire {
             id,
             spec,
@@ -48,10 +49,14 @@ impl Client {
         Ok(id)
     }
 
-    pub(super) fn request_of(&self, id: LockId) -> Option<u64> {
+    pub(super) fn request_of(&self, id: LockId) -> Option<RequestNumber> {
         // Most requests still have their first number.
-        if self.acquires.get(&id.0).is_some_and(|acquire| acquire.id == id) {
-            return Some(id.0);
+        if self
+            .acquires
+            .get(&RequestNumber(id.0))
+            .is_some_and(|acquire| acquire.id == id)
+        {
+            return Some(RequestNumber(id.0));
         }
         let mut acquires = self.acquires.iter();
         acquires
@@ -60,7 +65,7 @@ impl Client {
     }
 
     /// Returns the lock of a request, also if the request was cancelled.
-    pub(super) fn key_of(&self, request: u64) -> Option<Key> {
+    pub(super) fn key_of(&self, request: RequestNumber) -> Option<Key> {
         let acquire = self.acquires.get(&request).map(|acquire| &acquire.spec.key);
         acquire.or_else(|| self.cancels.key(request)).cloned()
     }
@@ -69,15 +74,15 @@ impl Client {
     ///
     /// The group remembers ended requests only above this number. So a request that waits for a long time must not
     /// hold it down.
-    pub(super) fn lowest_open(&self) -> u64 {
+    pub(super) fn lowest_open(&self) -> RequestNumber {
         let mut open = self.acquires.iter().filter(|(_, acquire)| !acquire.queued);
         let open = open.next().map(|(request, _)| request).into_iter();
         let all = open.copied().chain(self.cancels.first());
-        all.min().unwrap_or(self.last_number + 1)
+        all.min().unwrap_or(self.last_number.after(1))
     }
 
     pub(super) fn send_acquires(&mut self, now: Instant, out: &mut Actions) {
-        let (sent_at, lowest_open) = (now.as_nanos(), self.lowest_open());
+        let (sent_at, lowest_open) = (SentAt::new(now), self.lowest_open());
         let due = |acquire: &PendingAcquire| acquire.send_at <= now;
         if self.leader.is_none() || !self.acquires.values().any(due) {
             let later = now + RESEND_AFTER;
@@ -95,7 +100,7 @@ impl Client {
             if acquire.queued && acquire.send_at <= now + Duration::from_millis(100) {
                 acquire.send_at = now + keepalive_interval(acquire.spec.ttl);
                 waiting.push(request);
-            } else if acquire.send_at <= now && request >= lowest_open.saturating_add(MAX_OPEN) {
+            } else if acquire.send_at <= now && request >= lowest_open.after(MAX_OPEN) {
                 // The leader would refuse a number this high above `lowest_open`. It has to acknowledge earlier
                 // requests first.
                 acquire.send_at = now + RESEND_AFTER;
@@ -117,7 +122,7 @@ impl Client {
         }
     }
 
-    pub(super) fn cancel_request(&mut self, now: Instant, request: u64) {
+    pub(super) fn cancel_request(&mut self, now: Instant, request: RequestNumber) {
         let Some(acquire) = self.acquires.remove(&request) else {
             return;
         };
@@ -129,10 +134,10 @@ impl Client {
     }
 
     /// Sends requests again under new numbers, because the old numbers can no longer be granted.
-    pub(super) fn renumber(&mut self, now: Instant, requests: &[u64]) {
+    pub(super) fn renumber(&mut self, now: Instant, requests: &[RequestNumber]) {
         for request in requests {
             if let Some(mut acquire) = self.acquires.remove(request) {
-                self.last_number += 1;
+                self.last_number = self.last_number.after(1);
                 (acquire.numbered_at, acquire.send_at, acquire.queued) = (now, now, false);
                 (acquire.backoff, acquire.copies) = (RESEND_AFTER, 0);
                 self.acquires.insert(self.last_number, acquire);
@@ -162,7 +167,7 @@ impl Client {
         fails: impl Fn(&PendingAcquire) -> bool,
         out: &mut Actions,
     ) {
-        let requests: Vec<(u64, LockId)> = self
+        let requests: Vec<_> = self
             .acquires
             .iter()
             .filter(|(_, acquire)| fails(acquire))

@@ -6,6 +6,7 @@ use crate::locks::call::LockCall;
 use crate::locks::codec::MAX_LIST;
 use crate::locks::key::Key;
 use crate::locks::lease::MIN_TTL;
+use crate::locks::numbers::{SentAt, Token};
 use crate::locks::outcome::{LockError, LockEvent, LockId, LostReason};
 use alloc::vec::Vec;
 
@@ -49,7 +50,7 @@ impl Client {
     /// **SAFETY (expiry)** Ends local leases on time, before any other work.
     pub(super) fn expire_leases(&mut self, now: Instant, out: &mut Actions) {
         let due = self.due.iter().take_while(|&&(at, _)| at <= now);
-        let due: Vec<u64> = due.map(|&(_, token)| token).collect();
+        let due: Vec<Token> = due.map(|&(_, token)| token).collect();
         for token in due {
             let Some(held) = self.held.get(&token) else {
                 continue;
@@ -58,7 +59,11 @@ impl Client {
             if until <= now {
                 self.give_back(now, token);
                 let reason = end_reason.unwrap_or(LostReason::Expired);
-                out.events.push(LockEvent::Lost { id, token, reason });
+                out.events.push(LockEvent::Lost {
+                    id,
+                    token: token.0,
+                    reason,
+                });
             } else if held.risk_at <= now && !held.at_risk {
                 self.change(token, |held| held.at_risk = true);
                 out.events.push(LockEvent::AtRisk { id, until });
@@ -72,13 +77,13 @@ impl Client {
         if !due.any(|(_, token)| self.held.get(token).is_some_and(|held| held.renew_at <= now)) {
             return;
         }
-        let soon: Vec<u64> = self
+        let soon: Vec<Token> = self
             .held
             .iter()
             .filter(|(_, held)| held.renew_at <= now + held.resend_after())
             .map(|(&token, _)| token)
             .collect();
-        let sent_at = now.as_nanos();
+        let sent_at = SentAt::new(now);
         let mut tokens = Vec::new();
         for token in soon {
             self.change(token, |held| held.renew_at = now + held.resend_after());
@@ -101,7 +106,7 @@ impl Client {
     /// lost.
     pub(super) fn move_to(&mut self, now: Instant, group: GroupId) {
         let others = self.held.iter().filter(|(_, held)| held.group != group);
-        let others: Vec<u64> = others.map(|(&token, _)| token).collect();
+        let others: Vec<Token> = others.map(|(&token, _)| token).collect();
         for token in others {
             self.change(token, |held| {
                 (held.group, held.moved) = (group, true);
@@ -113,7 +118,7 @@ impl Client {
     }
 
     /// Changes a held lock, and updates `due`.
-    pub(super) fn change(&mut self, token: u64, change: impl FnOnce(&mut Held)) {
+    pub(super) fn change(&mut self, token: Token, change: impl FnOnce(&mut Held)) {
         let Some(held) = self.held.get_mut(&token) else {
             return;
         };
@@ -124,7 +129,7 @@ impl Client {
     }
 
     /// Removes a lock, which ends its local lease.
-    pub(super) fn end_local_lease(&mut self, token: u64) -> Option<Held> {
+    pub(super) fn end_local_lease(&mut self, token: Token) -> Option<Held> {
         let held = self.held.remove(&token)?;
         self.tokens.remove(&held.id);
         self.finishing.remove(&held.id);
@@ -133,7 +138,7 @@ impl Client {
     }
 
     /// Ends a local lease, and then releases the lock at its group.
-    pub(super) fn give_back(&mut self, now: Instant, token: u64) -> Option<Held> {
+    pub(super) fn give_back(&mut self, now: Instant, token: Token) -> Option<Held> {
         let held = self.end_local_lease(token)?;
         if !held.abandoned {
             self.release_token(now, token, Some(held.key.clone()));
@@ -141,16 +146,16 @@ impl Client {
         Some(held)
     }
 
-    pub(super) fn token_of(&self, id: LockId) -> Option<u64> {
+    pub(super) fn token_of(&self, id: LockId) -> Option<Token> {
         self.tokens.get(&id).copied()
     }
 
-    pub(super) fn held_tokens(&self) -> Vec<u64> {
+    pub(super) fn held_tokens(&self) -> Vec<Token> {
         self.held.keys().copied().collect()
     }
 
     /// Returns the held locks: id, key, token and end of the local lease.
-    pub fn held(&self) -> impl Iterator<Item = (LockId, &Key, u64, Instant)> {
+    pub fn held(&self) -> impl Iterator<Item = (LockId, &Key, Token, Instant)> {
         self.held
             .iter()
             .map(|(&token, held)| (held.id, &held.key, token, held.until))

@@ -6,6 +6,7 @@ use crate::base::{Duration, Instant};
 use crate::locks::call::{LockCall, LockReply, RunCall};
 use crate::locks::key::Key;
 use crate::locks::list::{LockCursor, LockFilter};
+use crate::locks::numbers::{RequestNumber, Token};
 use crate::locks::outcome::{LockError, LockEvent, LockId};
 use alloc::collections::BTreeMap;
 
@@ -22,7 +23,7 @@ struct PendingQuery {
 
 /// Open queries by request number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
-pub(super) struct PendingQueries(BTreeMap<u64, PendingQuery>);
+pub(super) struct PendingQueries(BTreeMap<RequestNumber, PendingQuery>);
 
 impl PendingQueries {
     /// Sends every query again, because a new leader does not have it.
@@ -37,7 +38,7 @@ impl PendingQueries {
         self.0.retain(|&request, query| {
             let timed_out = query.deadline.is_some_and(|deadline| deadline <= now);
             if timed_out {
-                let (id, error) = (LockId(request), LockError::Timeout);
+                let (id, error) = (LockId(request.0), LockError::Timeout);
                 out.events.push(LockEvent::Failed { id, error });
             }
             !timed_out
@@ -72,7 +73,7 @@ impl PendingQueries {
     /// case the cluster accepts them again.
     pub(super) fn fail_all(&mut self, error: LockError, out: &mut Actions) {
         self.0.retain(|&request, query| {
-            let (id, is_watch) = (LockId(request), query.deadline.is_none());
+            let (id, is_watch) = (LockId(request.0), query.deadline.is_none());
             query.last_version = None;
             out.events.push(match is_watch {
                 true => LockEvent::Changed { id },
@@ -83,7 +84,7 @@ impl PendingQueries {
     }
 
     /// Ends a [`RunCall::Read`], and returns the token of its lock. `None` if no such query is open.
-    pub(super) fn take_read(&mut self, request: u64) -> Option<u64> {
+    pub(super) fn take_read(&mut self, request: RequestNumber) -> Option<Token> {
         let LockCall::Run(RunCall::Read { token, .. }) = self.0.get(&request)?.call else {
             return None;
         };
@@ -93,7 +94,7 @@ impl PendingQueries {
 
     /// Cancels a query or a watch, and returns whether it was open. A watch ends without an event.
     pub(super) fn cancel(&mut self, id: LockId, out: &mut Actions) -> bool {
-        let query = self.0.remove(&id.0);
+        let query = self.0.remove(&RequestNumber(id.0));
         if query.as_ref().is_some_and(|query| query.deadline.is_some()) {
             let error = LockError::Cancelled;
             out.events.push(LockEvent::Failed { id, error });
@@ -122,7 +123,7 @@ impl Client {
     pub fn revoke(
         &mut self,
         now: Instant,
-        token: u64,
+        token: Token,
         at_once: bool,
         deadline: Instant,
     ) -> Result<LockId, LockError> {
@@ -148,7 +149,7 @@ impl Client {
         &mut self,
         now: Instant,
         deadline: Option<Instant>,
-        call: impl FnOnce(u64) -> LockCall,
+        call: impl FnOnce(RequestNumber) -> LockCall,
     ) -> Result<LockId, LockError> {
         // Watches stay open, so they have a limit of their own.
         let open = self.queries.0.values();
@@ -156,7 +157,7 @@ impl Client {
         if same_kind.count() >= MAX_OPEN_REQUESTS {
             return Err(LockError::TooManyRequests);
         }
-        self.last_number += 1;
+        self.last_number = self.last_number.after(1);
         let query = PendingQuery {
             call: call(self.last_number),
             deadline,
@@ -165,7 +166,7 @@ impl Client {
             last_version: None,
         };
         self.queries.0.insert(self.last_number, query);
-        Ok(LockId(self.last_number))
+        Ok(LockId(self.last_number.0))
     }
 
     /// Handles the reply to an open query.
@@ -179,14 +180,16 @@ impl Client {
                 let is_revoke = |query: &PendingQuery| matches!(query.call, LockCall::Revoke { .. });
                 if open.get(&request).is_some_and(is_revoke) {
                     open.remove(&request);
-                    let id = LockId(request);
+                    let id = LockId(request.0);
                     out.events.push(LockEvent::Revoked { id, revoked });
                 }
             }
             LockReply::Downgraded { token } => open.retain(|&request, query| {
                 let is_answered = query.call == LockCall::Downgrade { token };
                 if is_answered {
-                    out.events.push(LockEvent::Downgraded { id: LockId(request) });
+                    out.events.push(LockEvent::Downgraded {
+                        id: LockId(request.0),
+                    });
                 }
                 !is_answered
             }),
@@ -194,7 +197,7 @@ impl Client {
                 let is_list = |query: &PendingQuery| matches!(query.call, LockCall::List { .. });
                 if open.get(&request).is_some_and(is_list) {
                     open.remove(&request);
-                    let (id, page) = (LockId(request), page.clone());
+                    let (id, page) = (LockId(request.0), page.clone());
                     out.events.push(LockEvent::Listed { id, page });
                 }
             }
@@ -207,7 +210,7 @@ impl Client {
                 watch.send_at = now + MAX_RESEND_AFTER;
                 watch.backoff = RESEND_AFTER;
                 if watch.last_version.replace(version) != Some(version) {
-                    let id = LockId(request);
+                    let id = LockId(request.0);
                     out.events.push(LockEvent::Changed { id });
                 }
             }

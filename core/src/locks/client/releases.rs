@@ -3,6 +3,7 @@
 use super::{Actions, Client, Key, LockCall, MAX_RESEND_AFTER, PendingAcquire, RESEND_AFTER};
 use crate::base::{Duration, Instant, Timers};
 use crate::locks::codec::MAX_LIST;
+use crate::locks::numbers::Token;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
@@ -24,18 +25,18 @@ struct Release {
 /// Each is retransmitted until it is acknowledged, without a limit: after a change of leader the lock would otherwise
 /// stay taken for a whole lease.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
-pub(super) struct PendingReleases {
-    releases: BTreeMap<u64, Release>,
+pub(super) struct PendingReleases<N> {
+    releases: BTreeMap<N, Release>,
     /// Not sent to the current leader yet.
-    unsent: BTreeSet<u64>,
+    unsent: BTreeSet<N>,
     /// When the pending releases last changed.
     changed_at: Option<Instant>,
-    retransmissions: Timers<u64>,
-    by_key: BTreeSet<(Key, u64)>,
+    retransmissions: Timers<N>,
+    by_key: BTreeSet<(Key, N)>,
 }
 
-impl PendingReleases {
-    pub(super) fn insert(&mut self, now: Instant, id: u64, key: Option<Key>, backoff: Duration) {
+impl<N: Copy + Ord + Default> PendingReleases<N> {
+    pub(super) fn insert(&mut self, now: Instant, id: N, key: Option<Key>, backoff: Duration) {
         self.acknowledge(now, id);
         if self.releases.len() >= MAX_PENDING {
             return;
@@ -50,7 +51,7 @@ impl PendingReleases {
     }
 
     /// Removes a release. Returns whether it was pending.
-    pub(super) fn acknowledge(&mut self, now: Instant, id: u64) -> bool {
+    pub(super) fn acknowledge(&mut self, now: Instant, id: N) -> bool {
         let Some(release) = self.releases.remove(&id) else {
             return false;
         };
@@ -63,15 +64,15 @@ impl PendingReleases {
         true
     }
 
-    pub(super) fn key(&self, id: u64) -> Option<&Key> {
+    pub(super) fn key(&self, id: N) -> Option<&Key> {
         self.releases.get(&id)?.key.as_ref()
     }
 
-    pub(super) fn contains(&self, id: u64) -> bool {
+    pub(super) fn contains(&self, id: N) -> bool {
         self.releases.contains_key(&id)
     }
 
-    pub(super) fn first(&self) -> Option<u64> {
+    pub(super) fn first(&self) -> Option<N> {
         self.releases.keys().next().copied()
     }
 
@@ -97,8 +98,8 @@ impl PendingReleases {
     /// Sends the releases of `key` with the next message, regardless of their back-off. At most [`MAX_LIST`] are
     /// sent.
     pub(super) fn expedite(&mut self, now: Instant, key: &Key) {
-        let of_key = (key.clone(), 0)..=(key.clone(), u64::MAX);
-        for &(_, id) in self.by_key.range(of_key).take(MAX_LIST) {
+        let of_key = self.by_key.range((key.clone(), N::default())..);
+        for &(_, id) in of_key.take_while(|(other, _)| other == key).take(MAX_LIST) {
             if let Some(release) = self.releases.get_mut(&id) {
                 release.backoff = release.backoff.min(RESEND_AFTER);
                 self.unsent.remove(&id);
@@ -108,7 +109,7 @@ impl PendingReleases {
     }
 
     /// Returns the numbers to send now, in ascending order, and schedules their retransmission.
-    pub(super) fn take_due(&mut self, now: Instant) -> Vec<u64> {
+    pub(super) fn take_due(&mut self, now: Instant) -> Vec<N> {
         let mut due = Vec::new();
         while let Some(id) = self.retransmissions.pop_due(now) {
             due.push(id);
@@ -141,7 +142,7 @@ impl PendingReleases {
 }
 
 impl Client {
-    pub(super) fn release_token(&mut self, now: Instant, token: u64, key: Option<Key>) {
+    pub(super) fn release_token(&mut self, now: Instant, token: Token, key: Option<Key>) {
         let key = key.or_else(|| self.releases.key(token).cloned());
         self.releases.insert(now, token, key, self.resend_after());
     }
@@ -189,7 +190,7 @@ mod tests {
         Instant::from_millis(millis)
     }
 
-    fn releases(count: u64) -> PendingReleases {
+    fn releases(count: u64) -> PendingReleases<u64> {
         let mut releases = PendingReleases::default();
         for id in 0..count {
             releases.insert(at(0), id, None, RESEND_AFTER);

@@ -4,8 +4,9 @@ use super::acquires::keepalive_interval;
 use super::leases::two_thirds_after;
 use super::{Actions, Client, Held};
 use crate::base::{Duration, GroupId, Instant};
-use crate::locks::call::{Denial, LockReply};
+use crate::locks::call::{Denial, Grant, LockReply};
 use crate::locks::key::Key;
+use crate::locks::numbers::{RequestNumber, SentAt, Token};
 use crate::locks::outcome::{LockError, LockEvent, LostReason};
 
 impl Client {
@@ -14,14 +15,14 @@ impl Client {
         match *reply {
             // After a move to another group, these replies of the earlier group do not count. The client repeats its
             // requests and releases until the current group answers.
-            LockReply::Granted { .. } | LockReply::Released { .. }
+            LockReply::Granted(_) | LockReply::Released { .. }
                 if self.may_move && self.leader.is_none_or(|(current, _)| current != group) => {}
-            LockReply::Granted {
+            LockReply::Granted(Grant {
                 request,
                 token,
                 sent_at,
                 lease,
-            } => self.handle_granted(now, group, request, token, sent_at, lease, out),
+            }) => self.handle_granted(now, group, request, token, sent_at, lease, out),
             // Only the current group decides about open requests.
             LockReply::Queued { .. }
             | LockReply::Denied { .. }
@@ -60,7 +61,11 @@ impl Client {
                         };
                         let id = held.id;
                         key = Some(held.key);
-                        out.events.push(LockEvent::Lost { id, token, reason });
+                        out.events.push(LockEvent::Lost {
+                            id,
+                            token: token.0,
+                            reason,
+                        });
                     }
                     if revoked {
                         self.release_revoked(now, group, token, key);
@@ -100,7 +105,7 @@ impl Client {
     }
 
     /// Releases a revoked lock that this client does not hold. Its grant may be in transit, and arrive later.
-    fn release_revoked(&mut self, now: Instant, group: GroupId, token: u64, key: Option<Key>) {
+    fn release_revoked(&mut self, now: Instant, group: GroupId, token: Token, key: Option<Key>) {
         // A lock that moved to another group can only be revoked by that group.
         if self.held.contains_key(&token) {
             return;
@@ -121,9 +126,9 @@ impl Client {
         &mut self,
         now: Instant,
         group: GroupId,
-        request: u64,
-        token: u64,
-        sent_at: u64,
+        request: RequestNumber,
+        token: Token,
+        sent_at: SentAt,
         lease: u32,
         out: &mut Actions,
     ) {
@@ -152,7 +157,7 @@ impl Client {
             // The request is no longer open.
             return self.release_token(now, token, self.key_of(request));
         };
-        let sent_at = Instant::from_nanos(sent_at);
+        let sent_at = sent_at.instant();
         if sent_at < acquire.numbered_at || sent_at > now {
             return;
         }
@@ -183,7 +188,7 @@ impl Client {
         out.events.push(LockEvent::Granted {
             id: held.id,
             key: held.key.clone(),
-            token,
+            token: token.0,
             until,
             ttl: Duration::from_millis(held.ttl.into()),
         });
@@ -201,13 +206,13 @@ impl Client {
         &mut self,
         now: Instant,
         group: GroupId,
-        token: u64,
-        sent_at: u64,
+        token: Token,
+        sent_at: SentAt,
         lease: u32,
         out: &mut Actions,
     ) {
         let Some(held) = self.held.get(&token) else { return };
-        let sent_at = Instant::from_nanos(sent_at);
+        let sent_at = sent_at.instant();
         let has_expired = held.until <= now;
         // A lease that is no longer renewed keeps the end that the holder received.
         let is_ending = held.end_reason.is_some();
@@ -233,7 +238,7 @@ impl Client {
         out.events.push(LockEvent::Renewed { id, until });
     }
 
-    fn handle_denied(&mut self, now: Instant, request: u64, denial: Denial, out: &mut Actions) {
+    fn handle_denied(&mut self, now: Instant, request: RequestNumber, denial: Denial, out: &mut Actions) {
         let Some(acquire) = self.acquires.get_mut(&request) else {
             return;
         };
@@ -251,7 +256,7 @@ impl Client {
                 left,
                 waiting,
             } => LockError::Held {
-                token,
+                token: token.0,
                 owner,
                 left: Duration::from_millis(left.into()),
                 waiting,

@@ -3,6 +3,7 @@
 use super::{Actions, Client};
 use crate::base::{GroupId, Instant, WallTime};
 use crate::locks::call::{LockCall, RunCall};
+use crate::locks::numbers::RequestNumber;
 use crate::locks::outcome::{LockError, LockEvent, LockId};
 use crate::locks::request::FinishedRun;
 use crate::locks::runs::{RunBatch, RunRecord, RunState};
@@ -19,7 +20,7 @@ impl Client {
 
     pub(super) fn on_run_read(
         &mut self,
-        request: u64,
+        request: RequestNumber,
         record: Option<RunRecord>,
         forgotten: Option<WallTime>,
         now: WallTime,
@@ -28,7 +29,7 @@ impl Client {
         let Some(token) = self.queries.take_read(request) else {
             return;
         };
-        let id = LockId(request);
+        let id = LockId(request.0);
         let Some(held) = self.held.get(&token) else {
             let error = LockError::UnknownId;
             return out.events.push(LockEvent::Failed { id, error });

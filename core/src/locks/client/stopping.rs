@@ -2,6 +2,7 @@
 
 use super::{Actions, Client, Held};
 use crate::base::{Instant, NodeId};
+use crate::locks::numbers::Token;
 use crate::locks::outcome::{LockError, LockEvent, LockId, LostReason};
 
 impl Client {
@@ -12,7 +13,7 @@ impl Client {
         Ok(())
     }
 
-    pub(super) fn renewed_token(&self, id: LockId) -> Result<u64, LockError> {
+    pub(super) fn renewed_token(&self, id: LockId) -> Result<Token, LockError> {
         let token = self.token_of(id).ok_or(LockError::UnknownId)?;
         let is_renewed = self
             .held
@@ -22,7 +23,7 @@ impl Client {
     }
 
     /// Stops renewing a lock, and emits [`LockEvent::Stop`] so that its holder releases it.
-    pub(super) fn stop_holder(&mut self, token: u64, reason: LostReason, out: &mut Actions) {
+    pub(super) fn stop_holder(&mut self, token: Token, reason: LostReason, out: &mut Actions) {
         let was_notified = |held: &Held| held.end_reason.is_some_and(|cause| cause != LostReason::Expired);
         if let Some(held) = self.held.get(&token).filter(|held| !was_notified(held)) {
             let (id, until) = (held.id, held.until);
@@ -31,7 +32,7 @@ impl Client {
         }
     }
 
-    fn set_end_reason(&mut self, token: u64, reason: LostReason) {
+    fn set_end_reason(&mut self, token: Token, reason: LostReason) {
         self.change(token, |held| {
             held.end_reason = Some(reason);
             held.at_risk = true;

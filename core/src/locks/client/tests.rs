@@ -8,6 +8,7 @@ use super::*;
 use crate::base::NodeId;
 use crate::locks::call::{Denial, LockReply};
 use crate::locks::list::LockFilter;
+use crate::locks::{Grant, RequestNumber, SentAt, Token};
 use alloc::vec;
 use bytes::Bytes;
 
@@ -64,24 +65,24 @@ fn handle_reply(client: &mut Client, millis: u64, reply: &LockReply) -> Vec<Lock
 }
 
 const fn granted(sent_at: u64, lease: u32) -> LockReply {
-    LockReply::Granted {
-        request: 1,
-        token: 101,
-        sent_at: sent_at * 1_000_000,
+    LockReply::Granted(Grant {
+        request: RequestNumber(1),
+        token: Token(101),
+        sent_at: SentAt(sent_at * 1_000_000),
         lease,
-    }
+    })
 }
 
 fn renewed(sent_at: u64, lease: u32) -> LockReply {
     LockReply::Renewed {
-        sent_at: sent_at * 1_000_000,
-        leases: vec![(101, lease)],
+        sent_at: SentAt(sent_at * 1_000_000),
+        leases: vec![(Token(101), lease)],
     }
 }
 
 fn not_held(token: u64, revoked: bool) -> LockReply {
     LockReply::NotHeld {
-        tokens: vec![token],
+        tokens: vec![Token(token)],
         revoked,
     }
 }
@@ -140,7 +141,14 @@ fn request_fails_with_group_limit_when_ttl_is_too_long() {
     let id = client.acquire(at(0), spec(20_000), None).unwrap();
     timeout(&mut client, 0);
     let reason = Denial::Ttl(15_000);
-    let events = handle_reply(&mut client, 10, &LockReply::Denied { request: 1, reason });
+    let events = handle_reply(
+        &mut client,
+        10,
+        &LockReply::Denied {
+            request: RequestNumber(1),
+            reason,
+        },
+    );
     let error = LockError::Ttl {
         ttl_ms: 20_000,
         max_ms: 15_000,
@@ -157,7 +165,7 @@ fn lease_is_not_renewed_after_its_end() {
     let (token, reason) = (101, LostReason::Expired);
     assert_eq!(out.events, [LockEvent::Lost { id, token, reason }]);
     // The client releases the lock at the group.
-    let tokens = vec![101];
+    let tokens = vec![Token(101)];
     assert_eq!(out.calls, [LockCall::Release { tokens }]);
     assert_eq!(handle_reply(&mut client, 9950, &renewed(9000, 10_000)), []);
 }
@@ -167,7 +175,7 @@ fn lock_is_at_risk_when_renewals_are_unanswered() {
     let (mut client, id) = holder();
     assert_eq!(client.poll_timeout(), Some(at(3333)));
     let out = timeout(&mut client, 3333);
-    let (sent_at, tokens) = (3_333_000_000, vec![101]);
+    let (sent_at, tokens) = (SentAt(3_333_000_000), vec![Token(101)]);
     assert_eq!(out.calls, [LockCall::Renew { sent_at, tokens }]);
     let mut events = Vec::new();
     while let Some(next) = client.poll_timeout()
@@ -200,12 +208,12 @@ fn lock_is_released_when_request_has_timed_out() {
     let error = LockError::Timeout;
     assert_eq!(out.events, [LockEvent::Failed { id, error }]);
     assert!(out.calls.contains(&LockCall::Cancel {
-        request: 1,
-        lowest_open: 1
+        request: RequestNumber(1),
+        lowest_open: RequestNumber(1)
     }));
     // The grant was already in transit.
     assert_eq!(handle_reply(&mut client, 510, &granted(0, 10_000)), []);
-    let tokens = vec![101];
+    let tokens = vec![Token(101)];
     assert!(
         timeout(&mut client, 510)
             .calls
@@ -218,10 +226,16 @@ fn lease_from_queue_is_renewed_at_once() {
     let mut client = client();
     client.acquire(at(0), spec(10_000), None).unwrap();
     timeout(&mut client, 0);
-    handle_reply(&mut client, 10, &LockReply::Queued { request: 1 });
+    handle_reply(
+        &mut client,
+        10,
+        &LockReply::Queued {
+            request: RequestNumber(1),
+        },
+    );
     // A keepalive contains only the numbers of the waiting requests.
-    let sent_at = 1_010_000_000;
-    let requests = vec![1];
+    let sent_at = SentAt(1_010_000_000);
+    let requests = vec![RequestNumber(1)];
     assert_eq!(
         timeout(&mut client, 1010).calls,
         [LockCall::Wait { sent_at, requests }]
@@ -281,14 +295,20 @@ fn revoked_lock_is_lost_and_released() {
         handle_reply(&mut client, 100, &not_held(101, true)),
         [LockEvent::Lost { id, token, reason }]
     );
-    let tokens = vec![101];
+    let tokens = vec![Token(101)];
     assert_eq!(timeout(&mut client, 100).calls, [LockCall::Release { tokens }]);
 }
 
 /// Makes the holder of the client stop, and returns the events.
 fn stop_holder(client: &mut Client, reason: LostReason) -> Vec<LockEvent> {
     if reason == LostReason::Revoked {
-        return handle_reply(client, 100, &LockReply::Stop { tokens: vec![101] });
+        return handle_reply(
+            client,
+            100,
+            &LockReply::Stop {
+                tokens: vec![Token(101)],
+            },
+        );
     }
     let mut out = Actions::default();
     client.leave(at(100), &mut out);
@@ -316,7 +336,7 @@ fn lock_is_released_when_its_holder_has_stopped() {
         let mut out = Actions::default();
         client.release(at(5_000), id, &mut out).unwrap();
         assert_eq!(out.events, [LockEvent::Released { id }]);
-        let tokens = vec![101];
+        let tokens = vec![Token(101)];
         assert_eq!(timeout(&mut client, 5_000).calls, [LockCall::Release { tokens }]);
     }
 }
@@ -333,7 +353,7 @@ fn lock_is_released_at_lease_end_when_holder_continues() {
         }
         let still_renews = reason == LostReason::Revoked;
         assert_eq!(client.poll_timeout() < Some(at(9_900)), still_renews);
-        let (token, tokens) = (101, vec![101]);
+        let (token, tokens) = (101, vec![Token(101)]);
         let out = timeout(&mut client, 9_900);
         assert_eq!(out.events, [LockEvent::Lost { id, token, reason }]);
         assert_eq!(out.calls, [LockCall::Release { tokens }]);
@@ -345,9 +365,21 @@ fn request_gets_new_number_when_leader_ended_it() {
     let mut client = client();
     client.acquire(at(0), spec(10_000), None).unwrap();
     timeout(&mut client, 0);
-    handle_reply(&mut client, 10, &LockReply::Cancelled { request: 1 });
+    handle_reply(
+        &mut client,
+        10,
+        &LockReply::Cancelled {
+            request: RequestNumber(1),
+        },
+    );
     let calls = timeout(&mut client, 10).calls;
-    assert!(matches!(calls[..], [LockCall::Acquire { request: 2, .. }]));
+    assert!(matches!(
+        calls[..],
+        [LockCall::Acquire {
+            request: RequestNumber(2),
+            ..
+        }]
+    ));
 }
 
 #[test]
@@ -357,8 +389,8 @@ fn shorter_ttl_applies_at_once_and_longer_when_confirmed() {
     assert_eq!(until(&client), Some(1000 + 1980));
     client.set_ttl(at(1100), id, 20_000).unwrap();
     assert_eq!(until(&client), Some(1000 + 1980));
-    let sent_at = 1_100_000_000;
-    let (token, ttl) = (101, 20_000);
+    let sent_at = SentAt(1_100_000_000);
+    let (token, ttl) = (Token(101), 20_000);
     assert_eq!(
         timeout(&mut client, 1100).calls,
         [LockCall::Raise { sent_at, token, ttl }]
@@ -375,7 +407,7 @@ fn ttl_is_raised_when_earlier_raise_was_higher() {
     client.set_ttl(at(100), id, 30_000).unwrap();
     timeout(&mut client, 100);
     client.set_ttl(at(200), id, 20_000).unwrap();
-    let (sent_at, token, ttl) = (200_000_000, 101, 20_000);
+    let (sent_at, token, ttl) = (SentAt(200_000_000), Token(101), 20_000);
     assert_eq!(
         timeout(&mut client, 200).calls,
         [LockCall::Raise { sent_at, token, ttl }]
@@ -393,13 +425,19 @@ fn waiting_requests_are_resent_to_new_leader() {
     let mut client = client();
     client.acquire(at(0), spec(10_000), None).unwrap();
     timeout(&mut client, 0);
-    handle_reply(&mut client, 10, &LockReply::Queued { request: 1 });
+    handle_reply(
+        &mut client,
+        10,
+        &LockReply::Queued {
+            request: RequestNumber(1),
+        },
+    );
     client.set_leader(at(100), Some((group(), replica_id(2))));
     assert!(matches!(
         timeout(&mut client, 120).calls[..],
         [LockCall::Wait { .. }]
     ));
-    let requests = vec![1];
+    let requests = vec![RequestNumber(1)];
     handle_reply(&mut client, 130, &LockReply::Unknown { requests });
     assert!(matches!(
         timeout(&mut client, 130).calls[..],
@@ -417,34 +455,46 @@ fn queued_requests_do_not_hold_lowest_open_down() {
     let lowest_open = |client: &mut Client, millis| match timeout(client, millis).calls[..] {
         [
             LockCall::Acquire {
-                request: 2,
+                request: RequestNumber(2),
                 lowest_open,
                 ..
             },
-        ] => Some(lowest_open),
+        ] => Some(lowest_open.0),
         _ => None,
     };
     // The first acquire may not have arrived.
     assert_eq!(lowest_open(&mut client, 1), Some(1));
-    handle_reply(&mut client, 2, &LockReply::Queued { request: 1 });
+    handle_reply(
+        &mut client,
+        2,
+        &LockReply::Queued {
+            request: RequestNumber(1),
+        },
+    );
     assert_eq!(lowest_open(&mut client, 202), Some(2));
     // The leader does not have request 1, so the client sends it again. It is no longer below `lowest_open`.
-    let requests = vec![1];
+    let requests = vec![RequestNumber(1)];
     handle_reply(&mut client, 203, &LockReply::Unknown { requests });
     assert!(matches!(
         timeout(&mut client, 203).calls[..],
         [LockCall::Acquire {
-            request: 1,
-            lowest_open: 1,
+            request: RequestNumber(1),
+            lowest_open: RequestNumber(1),
             ..
         }]
     ));
     // A cancelled request is not below `lowest_open` until the leader has acknowledged the cancel.
-    handle_reply(&mut client, 204, &LockReply::Queued { request: 1 });
+    handle_reply(
+        &mut client,
+        204,
+        &LockReply::Queued {
+            request: RequestNumber(1),
+        },
+    );
     client.release(at(205), second, &mut Actions::default()).unwrap();
-    let lowest_open = 2;
+    let lowest_open = RequestNumber(2);
     assert!(timeout(&mut client, 205).calls.contains(&LockCall::Cancel {
-        request: 2,
+        request: RequestNumber(2),
         lowest_open
     }));
 }
@@ -453,17 +503,31 @@ fn queued_requests_do_not_hold_lowest_open_down() {
 fn queries_end_with_reply_or_timeout() {
     let mut client = client();
     let list = client.list(at(0), LockFilter::new(), None, at(5000)).unwrap();
-    let revoke = client.revoke(at(0), 7, false, at(5000)).unwrap();
+    let revoke = client.revoke(at(0), Token(7), false, at(5000)).unwrap();
     assert_eq!(timeout(&mut client, 0).calls.len(), 2);
     // A reply of another kind has no effect.
     let held = true;
     assert_eq!(
-        handle_reply(&mut client, 1, &LockReply::Revoked { request: 1, held }),
+        handle_reply(
+            &mut client,
+            1,
+            &LockReply::Revoked {
+                request: RequestNumber(1),
+                held
+            }
+        ),
         []
     );
     let (id, revoked) = (revoke, true);
     assert_eq!(
-        handle_reply(&mut client, 1, &LockReply::Revoked { request: 2, held }),
+        handle_reply(
+            &mut client,
+            1,
+            &LockReply::Revoked {
+                request: RequestNumber(2),
+                held
+            }
+        ),
         [LockEvent::Revoked { id, revoked }]
     );
     let (id, error) = (list, LockError::Timeout);
@@ -497,11 +561,11 @@ fn watch_reports_each_version_once_until_cancelled() {
     let mut client = client();
     let id = client.watch(at(0), Key::new("a").unwrap()).unwrap();
     let call = LockCall::Watch {
-        request: id.0,
+        request: RequestNumber(id.0),
         key: Key::new("a").unwrap(),
     };
     let watched = |version| LockReply::Watched {
-        request: id.0,
+        request: RequestNumber(id.0),
         version,
     };
     assert_eq!(timeout(&mut client, 0).calls, core::slice::from_ref(&call));
@@ -553,7 +617,7 @@ fn watches_do_not_count_as_queries() {
     }
     assert_eq!(client.watch(at(0), key()), Err(LockError::TooManyRequests));
     for token in 1..=MAX_OPEN_REQUESTS as u64 {
-        client.revoke(at(0), token, false, at(5000)).unwrap();
+        client.revoke(at(0), Token(token), false, at(5000)).unwrap();
     }
     let list = |client: &mut Client| client.list(at(0), LockFilter::new(), None, at(5000));
     assert_eq!(list(&mut client), Err(LockError::TooManyRequests));
@@ -566,7 +630,7 @@ fn cancelled_queries_make_room_for_new_ones() {
     let mut client = client();
     let mut ids = Vec::new();
     for token in 1..=MAX_OPEN_REQUESTS as u64 {
-        ids.push(client.revoke(at(0), token, false, at(5000)).unwrap());
+        ids.push(client.revoke(at(0), Token(token), false, at(5000)).unwrap());
     }
     assert_eq!(timeout(&mut client, 0).calls.len(), MAX_OPEN_REQUESTS);
     let list = |client: &mut Client| client.list(at(0), LockFilter::new(), None, at(5000));
@@ -577,7 +641,7 @@ fn cancelled_queries_make_room_for_new_ones() {
         let error = LockError::Cancelled;
         assert_eq!(out.events, [LockEvent::Failed { id, error }]);
         assert_eq!(client.release(at(10), id, &mut out), Err(LockError::UnknownId));
-        let (request, held) = (id.0, true);
+        let (request, held) = (RequestNumber(id.0), true);
         assert_eq!(
             handle_reply(&mut client, 20, &LockReply::Revoked { request, held }),
             []
@@ -595,7 +659,13 @@ fn request_is_unanswered_until_it_is_queued() {
     assert_eq!(client.unanswered_requests(at(1_000)), 0);
     assert_eq!(client.unanswered_requests(at(1_001)), 1);
     assert_eq!(
-        handle_reply(&mut client, 1_002, &LockReply::Queued { request: 1 }),
+        handle_reply(
+            &mut client,
+            1_002,
+            &LockReply::Queued {
+                request: RequestNumber(1)
+            }
+        ),
         []
     );
     assert_eq!(client.unanswered_requests(at(5_000)), 0);

@@ -4,6 +4,7 @@ use super::metadata;
 use crate::base::ReplicaId;
 use crate::locks::holders::Holders;
 use crate::locks::key::Key;
+use crate::locks::numbers::{RequestNumber, Token};
 use crate::locks::runs::{RunBatch, Runs};
 use crate::locks::table::{Holder, Lock, Owner, Place, Record, Request, Table, Waiter, cost};
 use crate::wire::{Output, Reader, Wire, put_flags, read_flags, wire};
@@ -96,7 +97,7 @@ impl Wire for Table {
             // Waiting requests are already in the queues.
             let rest = owner.requests.iter().filter_map(|(&id, request)| match request {
                 Request::Granted(token) => Some((id, *token)),
-                Request::Ended => Some((id, 0)),
+                Request::Ended => Some((id, Token::NONE)),
                 Request::Waits(..) => None,
             });
             put_count(rest.clone().count(), out);
@@ -129,15 +130,15 @@ impl Wire for Table {
                 return None;
             }
             let owner: &mut Owner = table.owners.entry(replica_id).or_default();
-            owner.lowest_open = reader.u64()?;
+            owner.lowest_open = Wire::read(reader)?;
             let mut last = None;
             for _ in 0..reader.u32()? {
-                let (id, token) = <(u64, u64)>::read(reader)?;
+                let (id, token) = <(RequestNumber, Token)>::read(reader)?;
                 if last.replace(id).is_some_and(|last| last >= id) {
                     return None;
                 }
                 let request = match token {
-                    0 => Request::Ended,
+                    Token::NONE => Request::Ended,
                     token => Request::Granted(token),
                 };
                 if owner.requests.insert(id, request).is_some() {
@@ -169,7 +170,7 @@ fn read_lock(reader: &mut Reader<'_>, key: &Key, table: &mut Table) -> Option<Lo
         queue: BTreeMap::new(),
     };
     for _ in 0..reader.u32()? {
-        let (token, holder) = <(u64, Holder)>::read(reader)?;
+        let (token, holder) = <(Token, Holder)>::read(reader)?;
         table.bytes += cost(key, &holder.metadata);
         let previous = table.tokens.insert(token, key.clone());
         if previous.is_some() || lock.holders.last_token().is_some_and(|last| last >= token) {

@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::base::{GroupId, NodeId, ReplicaId, WallTime};
-use crate::locks::RunCall;
 use crate::locks::call::{Denial, LockCall, LockMessage, LockReply, LockSpec};
 use crate::locks::change::Change;
 use crate::locks::table::{Request, Table};
+use crate::locks::{Grant, RequestNumber, RunCall, SentAt, Token};
 use crate::raft::{Envelope, codec::put_envelope};
 use crate::wire::{Tagged as _, put_frame, vectors};
 use alloc::string::String;
@@ -49,33 +49,36 @@ fn spec(g: &mut Gen) -> LockSpec {
     }
 }
 
-fn list(g: &mut Gen) -> Vec<u64> {
+fn list<N>(g: &mut Gen, number: fn(u64) -> N) -> Vec<N> {
     let len = usize::arbitrary(g) % (MAX_LIST + 1);
-    (0..len).map(|_| u64::arbitrary(g)).collect()
+    (0..len).map(|_| number(u64::arbitrary(g))).collect()
 }
 
 fn change(g: &mut Gen) -> Change {
-    let (owner, request) = (replica_id(g), u64::arbitrary(g) % 8);
-    let (token, lowest_open) = (101 + u64::arbitrary(g) % 8, u64::arbitrary(g) % 4);
+    let (owner, request) = (replica_id(g), RequestNumber(u64::arbitrary(g) % 8));
+    let (token, lowest_open) = (
+        Token(101 + u64::arbitrary(g) % 8),
+        RequestNumber(u64::arbitrary(g) % 4),
+    );
     match u8::arbitrary(g) % 16 {
         15 => Change::Downgrade { owner, token },
         14 => Change::HandedOver,
         13 => Change::Record {
             owner,
-            number: request,
+            number: request.0,
             room: *g.choose(&[150, 4096]).unwrap(),
             batch: batch(g),
         },
         0..=3 => Change::Acquire {
             owner,
-            request,
+            request: RequestNumber(request.0),
             lowest_open,
             spec: Arc::new(spec(g)),
         },
         4 => Change::Grant {
             key: key(g),
             owner,
-            request,
+            request: RequestNumber(request.0),
         },
         5 => Change::Release { owner, token },
         6 => Change::Raise {
@@ -85,7 +88,7 @@ fn change(g: &mut Gen) -> Change {
         },
         7 => Change::Cancel {
             owner,
-            request,
+            request: RequestNumber(request.0),
             lowest_open,
         },
         8 => Change::Expire { token },
@@ -94,7 +97,10 @@ fn change(g: &mut Gen) -> Change {
             token,
             at_once: bool::arbitrary(g),
         },
-        10 => Change::DropWaiter { owner, request },
+        10 => Change::DropWaiter {
+            owner,
+            request: RequestNumber(request.0),
+        },
         11 => Change::ForgetOwner { node: owner.node },
         _ => Change::DropOwner { node: owner.node },
     }
@@ -120,13 +126,17 @@ fn batch(g: &mut Gen) -> RunBatch {
 }
 
 fn call(g: &mut Gen) -> LockCall {
-    let (sent_at, request, token) = (u64::arbitrary(g), u64::arbitrary(g), u64::arbitrary(g));
+    let (sent_at, request, token) = (
+        SentAt(u64::arbitrary(g)),
+        RequestNumber(u64::arbitrary(g)),
+        Token(u64::arbitrary(g)),
+    );
     match u8::arbitrary(g) % 13 {
         12 => LockCall::Run(RunCall::HandedOver),
         11 => LockCall::Downgrade { token },
         10 => LockCall::Run(RunCall::Read { request, token }),
         9 => LockCall::Run(RunCall::Record {
-            number: request,
+            number: request.0,
             batch: batch(g),
         }),
         8 => LockCall::Watch { request, key: key(g) },
@@ -138,26 +148,28 @@ fn call(g: &mut Gen) -> LockCall {
         0 => LockCall::Acquire {
             sent_at,
             request,
-            lowest_open: u64::arbitrary(g),
+            lowest_open: RequestNumber(u64::arbitrary(g)),
             spec: spec(g),
         },
         1 => LockCall::Wait {
             sent_at,
-            requests: list(g),
+            requests: list(g, RequestNumber),
         },
         2 => LockCall::Renew {
             sent_at,
-            tokens: list(g),
+            tokens: list(g, Token),
         },
         3 => LockCall::Raise {
             sent_at,
             token,
             ttl: u32::arbitrary(g),
         },
-        4 => LockCall::Release { tokens: list(g) },
+        4 => LockCall::Release {
+            tokens: list(g, Token),
+        },
         5 => LockCall::Cancel {
             request,
-            lowest_open: u64::arbitrary(g),
+            lowest_open: RequestNumber(u64::arbitrary(g)),
         },
         _ => LockCall::Revoke {
             request,
@@ -196,7 +208,7 @@ fn denial(g: &mut Gen) -> Denial {
     let number = u32::arbitrary(g);
     match u8::arbitrary(g) % 9 {
         0 => Denial::Held {
-            token: u64::arbitrary(g),
+            token: Token(u64::arbitrary(g)),
             owner: replica_id(g).node,
             left: u32::arbitrary(g),
             waiting: number,
@@ -212,50 +224,60 @@ fn denial(g: &mut Gen) -> Denial {
 }
 
 fn reply(g: &mut Gen) -> LockReply {
-    let (sent_at, request, token) = (u64::arbitrary(g), u64::arbitrary(g), u64::arbitrary(g));
+    let (sent_at, request, token) = (
+        SentAt(u64::arbitrary(g)),
+        RequestNumber(u64::arbitrary(g)),
+        Token(u64::arbitrary(g)),
+    );
     match u8::arbitrary(g) % 15 {
         14 => LockReply::Downgraded { token },
         13 => LockReply::RunRead {
             request,
             record: bool::arbitrary(g).then(|| record(g)),
             forgotten: due(g),
-            now: WallTime::from_unix_micros(sent_at),
+            now: WallTime::from_unix_micros(sent_at.0),
         },
-        12 => LockReply::Recorded { number: request },
+        12 => LockReply::Recorded { number: request.0 },
         10 => LockReply::Watched {
             request,
-            version: token,
+            version: token.0,
         },
         9 => LockReply::Page {
             request,
             page: page(g),
         },
-        0 => LockReply::Granted {
+        0 => LockReply::Granted(Grant {
             request,
             token,
             sent_at,
             lease: u32::arbitrary(g),
-        },
+        }),
         1 => LockReply::Queued { request },
         2 => LockReply::Denied {
             request,
             reason: denial(g),
         },
-        3 => LockReply::Unknown { requests: list(g) },
+        3 => LockReply::Unknown {
+            requests: list(g, RequestNumber),
+        },
         4 => LockReply::Renewed {
-            sent_at,
-            leases: list(g)
+            sent_at: SentAt(sent_at.0),
+            leases: list(g, Token)
                 .into_iter()
                 .map(|token| (token, u32::arbitrary(g)))
                 .collect(),
         },
         5 => LockReply::NotHeld {
-            tokens: list(g),
+            tokens: list(g, Token),
             revoked: bool::arbitrary(g),
         },
         6 => match bool::arbitrary(g) {
-            true => LockReply::Released { tokens: list(g) },
-            false => LockReply::Stop { tokens: list(g) },
+            true => LockReply::Released {
+                tokens: list(g, Token),
+            },
+            false => LockReply::Stop {
+                tokens: list(g, Token),
+            },
         },
         7 => LockReply::Cancelled { request },
         8 => LockReply::Revoked {
@@ -294,7 +316,13 @@ fn sample_spec() -> LockSpec {
 /// Returns the changes, calls and replies that docs/wire.md shows as examples.
 fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
     let key = Key::new("jobs").unwrap();
-    let (request, lowest_open, token, sent_at, ttl) = (6, 5, 0x1002, 1 << 32, 20_000);
+    let (request, lowest_open, token, sent_at, ttl) = (
+        RequestNumber(6),
+        RequestNumber(5),
+        Token(0x1002),
+        SentAt(1 << 32),
+        20_000,
+    );
     let (by, node, at_once) = (owner.node, owner.node, true);
     let changes = vec![
         Change::Acquire {
@@ -362,7 +390,7 @@ fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
             after: Some(LockCursor {
                 key: Key::new("jobs").unwrap(),
                 is_waiter: false,
-                place: (token, 0),
+                place: (token.0, 0),
             }),
         },
         LockCall::Watch {
@@ -393,12 +421,12 @@ fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         Denial::Ttl(60_000),
     ];
     let mut replies = vec![
-        LockReply::Granted {
+        LockReply::Granted(Grant {
             request,
             token,
             sent_at,
             lease: 3000,
-        },
+        }),
         LockReply::Queued { request },
     ];
     replies.extend(denials.map(|reason| LockReply::Denied { request, reason }));
@@ -452,7 +480,7 @@ fn history(owner: ReplicaId) -> Vec<Change> {
     let acquire = |request, units| Change::Acquire {
         owner,
         request,
-        lowest_open: 1,
+        lowest_open: RequestNumber(1),
         spec: Arc::new(LockSpec {
             units,
             ..sample_spec()
@@ -460,11 +488,20 @@ fn history(owner: ReplicaId) -> Vec<Change> {
     };
     let revoke = Change::Revoke {
         by: owner.node,
-        token: 0x1001,
+        token: Token(0x1001),
         at_once: false,
     };
-    let release = Change::Release { owner, token: 0x1002 };
-    vec![acquire(1, 2), acquire(2, 1), acquire(3, 3), revoke, release]
+    let release = Change::Release {
+        owner,
+        token: Token(0x1002),
+    };
+    vec![
+        acquire(RequestNumber(1), 2),
+        acquire(RequestNumber(2), 1),
+        acquire(RequestNumber(3), 3),
+        revoke,
+        release,
+    ]
 }
 
 fn sample_batch() -> RunBatch {
@@ -599,7 +636,7 @@ quickcheck! {
             let effects = table.apply(change, *open);
             for effect in &effects {
                 if let crate::locks::Effect::Granted { token, .. } = effect
-                    && *token <= before
+                    && *token <= Token(before)
                 {
                     return Err(format!("token {token} was granted before"));
                 }

@@ -7,6 +7,7 @@ use crate::base::ReplicaId;
 use crate::locks::call::{Denial, LockCall, LockReply, LockSpec};
 use crate::locks::change::Change;
 use crate::locks::key::MAX_METADATA_BYTES;
+use crate::locks::numbers::{RequestNumber, SentAt, Token};
 use crate::locks::table::{Holder, Lock, MAX_COST, Table, cost};
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
@@ -133,8 +134,8 @@ impl Leases {
         &mut self,
         cx: &LeaseContext<'_>,
         from: ReplicaId,
-        request: u64,
-        lowest_open: u64,
+        request: RequestNumber,
+        lowest_open: RequestNumber,
         spec: &LockSpec,
         receipt: Receipt,
         actions: &mut Actions,
@@ -160,8 +161,8 @@ impl Leases {
         &self,
         cx: &LeaseContext<'_>,
         from: ReplicaId,
-        request: u64,
-        lowest_open: u64,
+        request: RequestNumber,
+        lowest_open: RequestNumber,
         spec: &LockSpec,
     ) -> Option<Denial> {
         let (table, limits) = (cx.table, cx.limits);
@@ -242,7 +243,7 @@ impl Leases {
         &mut self,
         cx: &LeaseContext<'_>,
         from: ReplicaId,
-        request: u64,
+        request: RequestNumber,
         receipt: Receipt,
         round: u64,
         actions: &mut Actions,
@@ -278,7 +279,7 @@ impl Leases {
         &mut self,
         cx: &LeaseContext<'_>,
         from: ReplicaId,
-        token: u64,
+        token: Token,
         receipt: Receipt,
         knows_grant: bool,
     ) -> u32 {
@@ -294,9 +295,9 @@ impl Leases {
     fn defer_renewal_reply(
         &mut self,
         to: ReplicaId,
-        sent_at: u64,
-        leases: Vec<(u64, u32)>,
-        request: Option<u64>,
+        sent_at: SentAt,
+        leases: Vec<(Token, u32)>,
+        request: Option<RequestNumber>,
         round: u64,
     ) {
         let query = Query::Renew {
@@ -312,8 +313,8 @@ impl Leases {
         &mut self,
         cx: &LeaseContext<'_>,
         from: ReplicaId,
-        request: u64,
-        token: u64,
+        request: RequestNumber,
+        token: Token,
         at_once: bool,
         actions: &mut Actions,
     ) {
@@ -333,7 +334,7 @@ impl Leases {
         }
     }
 
-    fn release(&mut self, cx: &LeaseContext<'_>, from: ReplicaId, tokens: &[u64], actions: &mut Actions) {
+    fn release(&mut self, cx: &LeaseContext<'_>, from: ReplicaId, tokens: &[Token], actions: &mut Actions) {
         let mut released = Vec::new();
         for &token in tokens {
             match cx.holder(token) {
@@ -357,8 +358,8 @@ impl Leases {
         &mut self,
         cx: &LeaseContext<'_>,
         from: ReplicaId,
-        request: u64,
-        lowest_open: u64,
+        request: RequestNumber,
+        lowest_open: RequestNumber,
         actions: &mut Actions,
     ) {
         let is_appended = self.appended.contains_key(&(from, request));
@@ -389,12 +390,14 @@ impl Leases {
 /// process has too many replicas.
 ///
 /// No replica is dropped to make room, because late copies of its requests would then be granted again.
-fn exceeds_limits(cx: &LeaseContext<'_>, owner: ReplicaId, request: u64, lowest_open: u64) -> bool {
+fn exceeds_limits(
+    cx: &LeaseContext<'_>,
+    owner: ReplicaId,
+    request: RequestNumber,
+    lowest_open: RequestNumber,
+) -> bool {
     let replica_ids = cx.table.owners_of(owner.node).take(MAX_REPLICAS_PER_NODE).count();
     let too_many = replica_ids == MAX_REPLICAS_PER_NODE && !cx.table.contains_replica(owner);
-    let too_far = request
-        >= lowest_open
-            .max(cx.table.lowest_open_of(owner))
-            .saturating_add(MAX_OPEN);
+    let too_far = request >= lowest_open.max(cx.table.lowest_open_of(owner)).after(MAX_OPEN);
     too_far || too_many
 }

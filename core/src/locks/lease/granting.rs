@@ -2,9 +2,10 @@
 
 use super::{Actions, LeaseContext, Leases, Receipt};
 use crate::base::{NodeId, ReplicaId};
-use crate::locks::call::{Denial, LockReply};
+use crate::locks::call::{Denial, Grant, LockReply};
 use crate::locks::change::{Change, Effect};
 use crate::locks::key::Key;
+use crate::locks::numbers::{RequestNumber, Token};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
@@ -30,7 +31,7 @@ impl Leases {
             .table
             .owners_of(node)
             .flat_map(|replica_id| cx.table.tokens_of(replica_id));
-        let ended: Vec<u64> = held.filter(|&token| self.end(cx, token)).collect();
+        let ended: Vec<Token> = held.filter(|&token| self.end(cx, token)).collect();
         let freed = ended.into_iter().filter_map(|token| cx.table.holder(token));
         for key in freed.map(|(key, _)| key).collect::<BTreeSet<_>>() {
             self.grant_next(cx, key, actions);
@@ -48,7 +49,7 @@ impl Leases {
         }
     }
 
-    pub(super) fn grant_next_of(&mut self, cx: &LeaseContext<'_>, token: u64, actions: &mut Actions) {
+    pub(super) fn grant_next_of(&mut self, cx: &LeaseContext<'_>, token: Token, actions: &mut Actions) {
         if let Some(key) = cx.table.tokens.get(&token) {
             self.grant_next(cx, key, actions);
         }
@@ -212,8 +213,8 @@ impl Leases {
         &mut self,
         cx: &LeaseContext<'_>,
         owner: ReplicaId,
-        request: u64,
-        token: u64,
+        request: RequestNumber,
+        token: Token,
         receipt: Option<Receipt>,
         actions: &mut Actions,
     ) {
@@ -224,12 +225,12 @@ impl Leases {
         };
         let lease = cx.limits.first_lease(holder.ttl, holder.queued);
         self.extend(cx.now, token, cx.limits.deadline(receipt.received_at, lease));
-        let granted = LockReply::Granted {
+        let granted = LockReply::Granted(Grant {
             request,
             token,
             sent_at: receipt.sent_at,
             lease,
-        };
+        });
         actions.replies.push((owner, granted));
     }
 }

@@ -92,33 +92,40 @@ impl Leader {
 
     fn acquire(&mut self, now: u64, from: u8, request: u64, spec: LockSpec) {
         let call = LockCall::Acquire {
-            sent_at: now,
-            request,
-            lowest_open: 0,
+            sent_at: SentAt(now),
+            request: RequestNumber(request),
+            lowest_open: RequestNumber(0),
             spec,
         };
         self.call(now, from, &call);
     }
 
     fn wait(&mut self, now: u64, from: u8, request: u64) {
-        let requests = vec![request];
+        let requests = vec![RequestNumber(request)];
         self.call(
             now,
             from,
             &LockCall::Wait {
-                sent_at: now,
+                sent_at: SentAt(now),
                 requests,
             },
         );
     }
 
     fn renew(&mut self, now: u64, from: u8, token: u64) {
-        let tokens = vec![token];
-        self.call(now, from, &LockCall::Renew { sent_at: now, tokens });
+        let tokens = vec![Token(token)];
+        self.call(
+            now,
+            from,
+            &LockCall::Renew {
+                sent_at: SentAt(now),
+                tokens,
+            },
+        );
     }
 
     fn release(&mut self, now: u64, from: u8, token: u64) {
-        let tokens = vec![token];
+        let tokens = vec![Token(token)];
         self.call(now, from, &LockCall::Release { tokens });
     }
 
@@ -150,25 +157,33 @@ impl Leader {
         core::mem::take(&mut self.replies)
     }
 
+    /// Returns the token of a request that is granted.
+    fn token_of(&self, from: u8, request: u64) -> Option<u64> {
+        Some(self.table.granted(replica_id(from), RequestNumber(request))?.0)
+    }
+
     /// Returns the latest end of a lease at its holder, in milliseconds.
     fn deadline(&self, token: u64) -> Option<u64> {
-        let deadline = self.leases.deadline(token)?;
+        let deadline = self.leases.deadline(Token(token))?;
         Some(deadline.as_nanos() / 1_000_000)
     }
 }
 
 const fn granted(request: u64, token: u64, sent_at: u64, lease: u32) -> LockReply {
-    LockReply::Granted {
-        request,
-        token,
-        sent_at,
+    LockReply::Granted(Grant {
+        request: RequestNumber(request),
+        token: Token(token),
+        sent_at: SentAt(sent_at),
         lease,
-    }
+    })
 }
 
 fn renewed(token: u64, sent_at: u64, lease: u32) -> LockReply {
-    let leases = vec![(token, lease)];
-    LockReply::Renewed { sent_at, leases }
+    let leases = vec![(Token(token), lease)];
+    LockReply::Renewed {
+        sent_at: SentAt(sent_at),
+        leases,
+    }
 }
 
 #[test]
@@ -235,8 +250,8 @@ fn lease_is_not_renewed_when_its_end_is_appended() {
                 5000,
                 2,
                 &LockCall::Revoke {
-                    request: 1,
-                    token: 101,
+                    request: RequestNumber(1),
+                    token: Token(101),
                     at_once: true,
                 },
             ),
@@ -247,7 +262,8 @@ fn lease_is_not_renewed_when_its_end_is_appended() {
         leader.renew(20_001, 1, 101);
         leader.round();
         let is_refused = |(to, reply): &Reply| {
-            *to == replica_id(2) || matches!(reply, LockReply::NotHeld { tokens, .. } if tokens == &[101])
+            *to == replica_id(2)
+                || matches!(reply, LockReply::NotHeld { tokens, .. } if tokens == &[Token(101)])
         };
         let replies = leader.replies();
         assert!(
@@ -310,7 +326,7 @@ fn list_contains_time_held_and_waited() {
     leader.wait(5000, 2, 1);
     let ages = |leader: &mut Leader, now| {
         let list = LockCall::List {
-            request: 9,
+            request: RequestNumber(9),
             filter: LockFilter::new(),
             after: None,
         };
@@ -346,10 +362,10 @@ fn silent_waiter_is_dropped_and_next_is_granted() {
     leader.wait(2500, 3, 1);
     leader.timeout(3031);
     leader.commit(3031);
-    assert_eq!(leader.table.waits_for(replica_id(2), 1), None);
+    assert_eq!(leader.table.waits_for(replica_id(2), RequestNumber(1)), None);
     leader.release(3100, 1, 101);
     leader.commit(3100);
-    assert_eq!(leader.table.granted(replica_id(3), 1), Some(102));
+    assert_eq!(leader.token_of(3, 1), Some(102));
 }
 
 #[test]
@@ -361,10 +377,10 @@ fn new_leader_grants_only_after_keepalive_of_waiter() {
     leader.serve(1000);
     leader.release(1100, 1, 101);
     leader.commit(1100);
-    assert_eq!(leader.table.granted(replica_id(2), 1), None);
+    assert_eq!(leader.token_of(2, 1), None);
     leader.wait(1200, 2, 1);
     leader.commit(1250);
-    assert_eq!(leader.table.granted(replica_id(2), 1), Some(102));
+    assert_eq!(leader.token_of(2, 1), Some(102));
     // The silence counts from the beginning of this leadership, regardless of earlier leaders.
     leader.acquire(1300, 3, 1, spec("a"));
     leader.commit(1300);
@@ -386,7 +402,7 @@ fn lease_expires_at_its_deadline() {
     assert_eq!(leader.appended, []);
     leader.timeout(10_101);
     leader.commit(10_101);
-    assert_eq!(leader.table.granted(replica_id(2), 1), Some(102));
+    assert_eq!(leader.token_of(2, 1), Some(102));
 }
 
 #[test]
@@ -397,14 +413,14 @@ fn longer_ttl_is_promised_when_committed() {
     leader.replies();
     let raise = |sent_at| LockCall::Raise {
         sent_at,
-        token: 101,
+        token: Token(101),
         ttl: 20_000,
     };
-    leader.call(1000, 1, &raise(1000));
+    leader.call(1000, 1, &raise(SentAt(1000)));
     leader.round();
     assert_eq!(leader.replies(), []);
     leader.commit(1500);
-    leader.call(2000, 1, &raise(2000));
+    leader.call(2000, 1, &raise(SentAt(2000)));
     leader.round();
     assert_eq!(leader.replies(), [(replica_id(1), renewed(101, 2000, 20_000))]);
     assert_eq!(leader.deadline(101), Some(22_200));
@@ -413,8 +429,8 @@ fn longer_ttl_is_promised_when_committed() {
 #[test]
 fn revoked_lock_is_granted_after_release_or_expiry() {
     let revoke = LockCall::Revoke {
-        request: 1,
-        token: 101,
+        request: RequestNumber(1),
+        token: Token(101),
         at_once: false,
     };
     for stops in [true, false] {
@@ -426,7 +442,9 @@ fn revoked_lock_is_granted_after_release_or_expiry() {
         leader.call(1000, 3, &revoke);
         leader.commit(1000);
         let replies = leader.replies();
-        let stop_reply = LockReply::Stop { tokens: vec![101] };
+        let stop_reply = LockReply::Stop {
+            tokens: vec![Token(101)],
+        };
         assert!(replies.contains(&(replica_id(1), stop_reply.clone())));
         // Renewals do not extend a revoked lease.
         leader.renew(1100, 1, 101);
@@ -437,12 +455,12 @@ fn revoked_lock_is_granted_after_release_or_expiry() {
             leader.release(1200, 1, 101);
         } else {
             leader.timeout(1300);
-            assert_eq!(leader.table.granted(replica_id(2), 1), None);
+            assert_eq!(leader.token_of(2, 1), None);
             leader.wait(9900, 2, 1);
             leader.timeout(10_101);
         }
         leader.commit(10_102);
-        assert_eq!(leader.table.granted(replica_id(2), 1), Some(102));
+        assert_eq!(leader.token_of(2, 1), Some(102));
     }
 }
 
@@ -463,29 +481,36 @@ fn every_revocation_is_answered_when_there_are_many() {
                 1000,
                 3,
                 &LockCall::Revoke {
-                    request,
-                    token,
+                    request: RequestNumber(request),
+                    token: Token(token),
                     at_once,
                 },
             );
         }
         leader.commit(1000);
         let replies = leader.replies();
-        let is_answered =
-            |&request: &u64| replies.contains(&(replica_id(3), LockReply::Revoked { request, held: true }));
+        let is_answered = |&request: &u64| {
+            replies.contains(&(
+                replica_id(3),
+                LockReply::Revoked {
+                    request: RequestNumber(request),
+                    held: true,
+                },
+            ))
+        };
         assert_eq!((1..=MANY).filter(is_answered).count() as u64, MANY);
         // A revocation `at_once` is answered when the lock is free, also if another client revoked the lock before.
         let revoked = LockReply::Revoked {
-            request: 9,
+            request: RequestNumber(9),
             held: true,
         };
         if !at_once {
             leader.acquire(1000, 2, 1, spec("b"));
             leader.commit(1000);
-            let token = leader.table.granted(replica_id(2), 1).unwrap();
+            let token = leader.token_of(2, 1).unwrap();
             let revoke = |at_once| LockCall::Revoke {
-                request: 9,
-                token,
+                request: RequestNumber(9),
+                token: Token(token),
                 at_once,
             };
             leader.call(1100, 3, &revoke(false));
@@ -508,8 +533,8 @@ fn every_revocation_is_answered_when_there_are_many() {
                 1200,
                 3,
                 &LockCall::Revoke {
-                    request: 1,
-                    token: 101,
+                    request: RequestNumber(1),
+                    token: Token(101),
                     at_once,
                 },
             );
@@ -517,7 +542,7 @@ fn every_revocation_is_answered_when_there_are_many() {
             assert!(leader.replies().contains(&(
                 replica_id(3),
                 LockReply::Revoked {
-                    request: 1,
+                    request: RequestNumber(1),
                     held: true
                 }
             )));
@@ -536,10 +561,10 @@ fn waiters_are_not_granted_while_group_is_closed() {
     leader.wait(1000, 2, 1);
     leader.release(1000, 1, 101);
     leader.commit(1000);
-    assert_eq!(leader.table.granted(replica_id(2), 1), None);
+    assert_eq!(leader.token_of(2, 1), None);
     leader.set_open(2000, true);
     leader.commit(2000);
-    assert_eq!(leader.table.granted(replica_id(2), 1), Some(102));
+    assert_eq!(leader.token_of(2, 1), Some(102));
 }
 
 /// The lock is granted to the next waiter when the cancel is appended. So the cancel has to free the lock when it is
@@ -551,28 +576,28 @@ fn late_cancel_frees_lock_below_lowest_open() {
     leader.acquire(0, 2, 1, spec("a"));
     leader.commit(0);
     let later = LockCall::Acquire {
-        sent_at: 1,
-        request: 9,
-        lowest_open: 9,
+        sent_at: SentAt(1),
+        request: RequestNumber(9),
+        lowest_open: RequestNumber(9),
         spec: spec("b"),
     };
     leader.call(1, 1, &later);
     let cancel = LockCall::Cancel {
-        request: 1,
-        lowest_open: 1,
+        request: RequestNumber(1),
+        lowest_open: RequestNumber(1),
     };
     leader.call(2, 1, &cancel);
     leader.wait(2, 2, 1);
     leader.commit(3);
-    assert!(leader.table.holder(101).is_none());
-    assert!(leader.table.granted(replica_id(2), 1).is_some());
+    assert!(leader.table.holder(Token(101)).is_none());
+    assert!(leader.token_of(2, 1).is_some());
 }
 
 #[test]
 fn unknown_request_is_reported_to_client() {
     let mut leader = Leader::new(0);
     leader.wait(0, 1, 7);
-    let requests = vec![7];
+    let requests = vec![RequestNumber(7)];
     assert_eq!(
         leader.replies(),
         [(replica_id(1), LockReply::Unknown { requests })]
@@ -588,19 +613,19 @@ fn long_waiter_can_request_other_locks() {
     leader.acquire(0, 2, 1, spec("a"));
     leader.commit(0);
     for request in 2..=3 * MAX_OPEN {
-        let (sent_at, lowest_open, spec) = (0, request, spec("b"));
+        let (sent_at, lowest_open, spec) = (SentAt(0), request, spec("b"));
         leader.call(
             0,
             2,
             &LockCall::Acquire {
                 sent_at,
-                request,
-                lowest_open,
+                request: RequestNumber(request),
+                lowest_open: RequestNumber(lowest_open),
                 spec,
             },
         );
         leader.commit(0);
-        let token = leader.table.granted(replica_id(2), request).unwrap();
+        let token = leader.token_of(2, request).unwrap();
         leader.release(0, 2, token);
         leader.commit(0);
     }
@@ -609,8 +634,8 @@ fn long_waiter_can_request_other_locks() {
     leader.wait(1, 2, 1);
     leader.release(1, 1, 101);
     leader.commit(1);
-    assert!(leader.table.granted(replica_id(2), 1).is_some());
-    assert!(leader.table.granted(replica_id(2), 3 * MAX_OPEN + 1).is_some());
+    assert!(leader.token_of(2, 1).is_some());
+    assert!(leader.token_of(2, 3 * MAX_OPEN + 1).is_some());
 }
 
 #[test]
@@ -621,8 +646,8 @@ fn cancels_of_unknown_requests_do_not_fill_table() {
             0,
             1,
             &LockCall::Cancel {
-                request,
-                lowest_open: 0,
+                request: RequestNumber(request),
+                lowest_open: RequestNumber(0),
             },
         );
     }
@@ -636,21 +661,22 @@ fn cancels_of_unknown_requests_do_not_fill_table() {
 fn late_acquire_below_lowest_open_leaves_no_state() {
     let mut leader = Leader::new(0);
     let acquire = |request, lowest_open| LockCall::Acquire {
-        sent_at: 0,
+        sent_at: SentAt(0),
         request,
         lowest_open,
         spec: spec("a"),
     };
-    leader.call(0, 1, &acquire(5, 5));
+    leader.call(0, 1, &acquire(RequestNumber(5), RequestNumber(5)));
     // This copy is late. The table will have `lowest_open` = 5 before the copy is applied.
-    leader.call(0, 1, &acquire(3, 0));
+    leader.call(0, 1, &acquire(RequestNumber(3), RequestNumber(0)));
     leader.commit(0);
     assert!(leader.leases.appended.is_empty());
-    assert!(
-        leader
-            .replies()
-            .contains(&(replica_id(1), LockReply::Cancelled { request: 3 }))
-    );
+    assert!(leader.replies().contains(&(
+        replica_id(1),
+        LockReply::Cancelled {
+            request: RequestNumber(3)
+        }
+    )));
     assert_eq!(leader.table.lock("a").unwrap().waiting(), 0);
 }
 
@@ -677,7 +703,7 @@ fn renewal_is_refused_when_sender_is_not_holder() {
     let before = leader.deadline(101);
     leader.renew(4000, 2, 101);
     leader.round();
-    let (tokens, revoked) = (vec![101], false);
+    let (tokens, revoked) = (vec![Token(101)], false);
     assert_eq!(
         leader.replies(),
         [(replica_id(2), LockReply::NotHeld { tokens, revoked })]

@@ -10,6 +10,7 @@ use crate::crypto::scramble;
 use crate::locks::call::LockReply;
 use crate::locks::change::Effect;
 use crate::locks::key::Key;
+use crate::locks::numbers::RequestNumber;
 use crate::locks::table::Table;
 use alloc::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ const MAX_WATCHES: usize = 4096;
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Last reported version and time of the last call, by lock, client and request number.
-pub(super) type Watches = BTreeMap<(Key, ReplicaId, u64), (u64, Instant)>;
+pub(super) type Watches = BTreeMap<(Key, ReplicaId, RequestNumber), (u64, Instant)>;
 
 impl Leases {
     /// Reports the current version of a lock, and from now on each change.
@@ -29,7 +30,7 @@ impl Leases {
         &mut self,
         cx: &LeaseContext<'_>,
         from: ReplicaId,
-        request: u64,
+        request: RequestNumber,
         key: &Key,
         actions: &mut Actions,
     ) {
@@ -55,7 +56,9 @@ impl Leases {
             return;
         };
         let lowest_id = ReplicaId::first(NodeId::from_bytes([0; 16]));
-        let watches = self.watches.range_mut((key.clone(), lowest_id, 0)..);
+        let watches = self
+            .watches
+            .range_mut((key.clone(), lowest_id, RequestNumber(0))..);
         let mut watches = watches
             .take_while(|((watched_key, ..), _)| watched_key == key)
             .peekable();

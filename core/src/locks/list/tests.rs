@@ -26,11 +26,11 @@ fn acquire(table: &mut Table, node: u8, request: u64, key: &str, priority: u8, p
     };
     let change = Change::Acquire {
         owner: replica_id(node),
-        request,
-        lowest_open: 0,
+        request: RequestNumber(request),
+        lowest_open: RequestNumber(0),
         spec: Arc::new(spec),
     };
-    table.last_token = 100 + table.tokens().max().unwrap_or(0);
+    table.last_token = 100 + table.tokens().max().map_or(0, |token| token.0);
     table.apply(&change, true);
 }
 
@@ -39,7 +39,7 @@ fn all(table: &Table, filter: &LockFilter) -> Vec<String> {
     let mut rows = Vec::new();
     let mut after = None;
     loop {
-        let deadline = |token| Some(Instant::from_millis(token));
+        let deadline = |token: Token| Some(Instant::from_millis(token.0));
         let page = page(table, filter, after.as_ref(), Instant::ZERO, deadline, |_, _| {
             None
         });

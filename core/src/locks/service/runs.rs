@@ -5,6 +5,7 @@ use crate::base::{ReplicaId, WallTime};
 use crate::locks::Actions;
 use crate::locks::call::LockReply;
 use crate::locks::change::Change;
+use crate::locks::numbers::{RequestNumber, Token};
 use crate::locks::runs::RunBatch;
 use crate::raft::Command;
 use alloc::vec::Vec;
@@ -17,8 +18,8 @@ impl Service {
     pub(crate) fn read_run(
         &self,
         from: ReplicaId,
-        request: u64,
-        token: u64,
+        request: RequestNumber,
+        token: Token,
         now: WallTime,
         actions: &mut Actions,
     ) {

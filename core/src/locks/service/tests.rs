@@ -1,6 +1,6 @@
 use super::*;
 use crate::base::Duration;
-use crate::locks::{Denial, FLOOR_AHEAD, Key, LockSpec, is_readable};
+use crate::locks::{Denial, FLOOR_AHEAD, Key, LockSpec, RequestNumber, SentAt, Token, is_readable};
 use crate::raft::{Command, Message, Rules};
 use alloc::collections::VecDeque;
 use alloc::{format, vec};
@@ -67,9 +67,9 @@ fn acquire(request: u64, key: &str) -> LockCall {
         metadata: Bytes::new(),
     };
     LockCall::Acquire {
-        sent_at: 1,
-        request,
-        lowest_open: 1,
+        sent_at: SentAt(1),
+        request: RequestNumber(request),
+        lowest_open: RequestNumber(1),
         spec,
     }
 }
@@ -88,7 +88,7 @@ fn call(service: &mut Service, now: Instant, call: &LockCall) -> Vec<LockReply> 
     actions.replies.into_iter().map(|(_, reply)| reply).collect()
 }
 
-fn lock(service: &mut Service, request: u64, key: &str) -> u64 {
+fn lock(service: &mut Service, request: u64, key: &str) -> Token {
     call(service, NOW, &acquire(request, key))[0]
         .granted_token()
         .unwrap()
@@ -112,7 +112,7 @@ fn teach(leader: &mut Service, learner: &mut Service, change: impl Fn(&mut Messa
 fn tokens_begin_above_clock_and_known_tokens() {
     let mut service = service(1, 1);
     assert_eq!(bootstrap(&mut service, 1_000), Ok(4_096_000));
-    assert_eq!(lock(&mut service, 1, "a"), 4_096_001);
+    assert_eq!(lock(&mut service, 1, "a"), Token(4_096_001));
     assert_eq!(bootstrap(&mut service, 0), Ok(4_096_001 + FLOOR_AHEAD));
     assert_eq!(service.table.locks().len(), 0);
     service.record_token(1 << 50);
@@ -134,7 +134,7 @@ fn acquire_is_denied_during_grace_and_after_close() {
     let mut closed = leader(1);
     step(&mut closed, |raft, _| raft.close(NOW));
     for mut service in [used, closed] {
-        let (request, reason) = (1, Denial::NotOpen);
+        let (request, reason) = (RequestNumber(1), Denial::NotOpen);
         assert_eq!(
             call(&mut service, NOW, &acquire(1, "a")),
             [LockReply::Denied { request, reason }]
@@ -164,7 +164,7 @@ fn renewals_and_keepalives_work_when_log_is_full() {
     let token = lock(&mut full, 1, "a");
     call(&mut full, NOW, &acquire(2, "a"));
     for _ in 0..LOG_LIMIT {
-        full.raft.propose(&Change::Expire { token: 0 }.to_entry());
+        full.raft.propose(&Change::Expire { token: Token(0) }.to_entry());
     }
     let send = |sent: LockCall, renews: bool| {
         let mut leader = full.clone();
@@ -174,25 +174,27 @@ fn renewals_and_keepalives_work_when_log_is_full() {
         assert_eq!(deadline(&leader) > deadline(&full), renews);
         replies
     };
-    let (sent_at, leases) = (2, vec![(token, 5_000)]);
+    let (sent_at, leases) = (SentAt(2), vec![(token, 5_000)]);
     let renewed = [LockReply::Renewed { sent_at, leases }];
-    let (tokens, ttl, requests) = (vec![token], 8_000, vec![2]);
+    let (tokens, ttl, requests) = (vec![token], 8_000, vec![RequestNumber(2)]);
     assert_eq!(send(LockCall::Renew { sent_at, tokens }, true), renewed);
     assert_eq!(send(LockCall::Raise { sent_at, token, ttl }, true), renewed);
     assert_eq!(send(acquire(1, "a"), true)[0].granted_token(), Some(token));
     assert_eq!(
         send(LockCall::Wait { sent_at, requests }, false),
-        [LockReply::Queued { request: 2 }]
+        [LockReply::Queued {
+            request: RequestNumber(2)
+        }]
     );
     for ignored in [
         acquire(3, "b"),
         LockCall::Release { tokens: vec![token] },
         LockCall::Cancel {
-            request: 2,
-            lowest_open: 1,
+            request: RequestNumber(2),
+            lowest_open: RequestNumber(1),
         },
         LockCall::Revoke {
-            request: 9,
+            request: RequestNumber(9),
             token,
             at_once: true,
         },
@@ -259,7 +261,7 @@ fn successor_keeps_locks_and_raises_tokens() {
     teach(&mut former, &mut next, |_| {});
     let group = next.create_successor(NOW, &mut Actions::default()).unwrap();
     assert_eq!(group.creator, replica_id(2));
-    assert!(next.table.holder(token).is_some() && next.table.last_token >= token + FLOOR_AHEAD);
+    assert!(next.table.holder(token).is_some() && next.table.last_token >= token.0 + FLOOR_AHEAD);
     // The lease starts again with its full length, extended by the clock drift.
     assert!(next.leases().unwrap().deadline(token) > Some(NOW + Duration::from_secs(5)));
     // A replica gets the whole state after each loss, even if the leader did not notice it. It keeps its id.
@@ -300,7 +302,7 @@ fn downgrade_admits_readers_up_to_first_writer() {
         }
         call(&mut leader, NOW, &sent);
     }
-    let token = leader.table.last_token;
+    let token = Token(leader.table.last_token);
     let downgrade = LockCall::Downgrade { token };
     let before = leader.clone();
     leader.handle_call(
@@ -321,11 +323,11 @@ fn downgrade_admits_readers_up_to_first_writer() {
         let lock = leader.table.lock("a").unwrap();
         let holders: Vec<_> = lock
             .holders()
-            .map(|(token, holder)| (token, holder.request, holder.units))
+            .map(|(token, holder)| (token.0, holder.request.0, holder.units))
             .collect();
         assert_eq!(
             (holders, lock.waiting()),
-            (vec![(token, 1, 1), (token + 1, 2, 1)], 2)
+            (vec![(token.0, 1, 1), (token.0 + 1, 2, 1)], 2)
         );
     }
     assert_eq!(Table::decode(&leader.table.encode()), Some(leader.table));

@@ -2,7 +2,7 @@
 
 use super::{Change, Effect, MAX_RECORDS, Table};
 use crate::base::{NodeId, ReplicaId};
-use crate::locks::{Denial, Key, LockSpec};
+use crate::locks::{Denial, Key, LockSpec, RequestNumber, Token};
 use crate::wire::{Reader, Wire as _};
 use alloc::sync::Arc;
 use alloc::vec;
@@ -50,8 +50,8 @@ impl World {
     fn acquire(&mut self, node: u8, request: u64, spec: LockSpec) -> Vec<Effect> {
         self.apply(Change::Acquire {
             owner: replica_id(node),
-            request,
-            lowest_open: 0,
+            request: RequestNumber(request),
+            lowest_open: RequestNumber(0),
             spec: Arc::new(spec),
         })
     }
@@ -60,33 +60,38 @@ impl World {
         self.apply(Change::Grant {
             key: Key::new(key).unwrap(),
             owner: replica_id(node),
-            request,
+            request: RequestNumber(request),
         })
     }
 
     fn release(&mut self, node: u8, token: u64) -> Vec<Effect> {
         let owner = replica_id(node);
-        self.apply(Change::Release { owner, token })
+        self.apply(Change::Release {
+            owner,
+            token: Token(token),
+        })
     }
 
     fn cancel(&mut self, node: u8, request: u64) -> Vec<Effect> {
         self.apply(Change::Cancel {
             owner: replica_id(node),
-            request,
-            lowest_open: 0,
+            request: RequestNumber(request),
+            lowest_open: RequestNumber(0),
         })
     }
 
     fn holders(&self, key: &str) -> Vec<u64> {
         let lock = self.table.lock(key);
-        lock.map_or_else(Vec::new, |lock| lock.holders().map(|(token, _)| token).collect())
+        lock.map_or_else(Vec::new, |lock| {
+            lock.holders().map(|(token, _)| token.0).collect()
+        })
     }
 
     fn queue(&self, key: &str) -> Vec<(ReplicaId, u64)> {
         let lock = self.table.lock(key);
         let queue = |lock: &super::Lock| {
             lock.queue()
-                .map(|waiter| (waiter.owner, waiter.request))
+                .map(|waiter| (waiter.owner, waiter.request.0))
                 .collect()
         };
         lock.map_or_else(Vec::new, queue)
@@ -95,7 +100,7 @@ impl World {
 
 fn granted(effects: &[Effect]) -> Option<u64> {
     match effects {
-        [Effect::Granted { token, .. }] => Some(*token),
+        [Effect::Granted { token, .. }] => Some(token.0),
         _ => None,
     }
 }
@@ -112,7 +117,10 @@ fn free_lock_is_granted_and_held_lock_is_queued() {
     assert!(matches!(world.grant(2, 1, "a")[..], [Effect::NotGranted { .. }]));
     assert!(matches!(
         world.release(1, 101)[..],
-        [Effect::Freed { token: 101, .. }]
+        [Effect::Freed {
+            token: Token(101),
+            ..
+        }]
     ));
     assert_eq!(world.holders("a"), []);
     assert_eq!(granted(&world.grant(2, 1, "a")), Some(102));
@@ -130,9 +138,9 @@ fn request_without_wait_is_denied_with_owner() {
     no_wait.wait = false;
     let held = |waiting| Effect::Denied {
         owner: replica_id(2),
-        request: 1 + u64::from(waiting),
+        request: RequestNumber(1 + u64::from(waiting)),
         reason: Denial::Held {
-            token: 101,
+            token: Token(101),
             owner: replica_id(1).node,
             left: 0,
             waiting,
@@ -144,12 +152,12 @@ fn request_without_wait_is_denied_with_owner() {
     world.acquire(4, 1, spec("a"));
     world.release(1, 101);
     let reason = Denial::Held {
-        token: 0,
+        token: Token(0),
         owner: replica_id(3).node,
         left: 0,
         waiting: 2,
     };
-    let (owner, request) = (replica_id(2), 3);
+    let (owner, request) = (replica_id(2), RequestNumber(3));
     let first = Effect::Denied {
         owner,
         request,
@@ -238,7 +246,7 @@ fn request_is_denied_when_capacity_differs() {
         ..spec("a")
     };
     let reason = Denial::OtherCapacity(1);
-    let (owner, request) = (replica_id(2), 1);
+    let (owner, request) = (replica_id(2), RequestNumber(1));
     assert_eq!(
         world.acquire(2, 1, other),
         [Effect::Denied {
@@ -282,20 +290,23 @@ fn late_acquire_is_not_granted_when_request_has_ended() {
     };
     world.acquire(1, 1, spec("a"));
     world.release(1, 101);
-    assert_eq!(world.acquire(1, 1, spec("a")), [ended(1)]);
+    assert_eq!(world.acquire(1, 1, spec("a")), [ended(RequestNumber(1))]);
     // The same holds for a request that was cancelled before it arrived.
     world.cancel(1, 2);
-    assert_eq!(world.acquire(1, 2, spec("a")), [ended(2)]);
+    assert_eq!(world.acquire(1, 2, spec("a")), [ended(RequestNumber(2))]);
     // The same holds for a request below `lowest_open`.
     world.apply(Change::Acquire {
         owner: replica_id(1),
-        request: 9,
-        lowest_open: 9,
+        request: RequestNumber(9),
+        lowest_open: RequestNumber(9),
         spec: Arc::new(spec("b")),
     });
-    assert_eq!(world.acquire(1, 8, spec("a")), [ended(8)]);
+    assert_eq!(world.acquire(1, 8, spec("a")), [ended(RequestNumber(8))]);
     assert_eq!(world.holders("a"), []);
-    assert!(world.table.has_ended(replica_id(1), 8) && !world.table.has_ended(replica_id(1), 10));
+    assert!(
+        world.table.has_ended(replica_id(1), RequestNumber(8))
+            && !world.table.has_ended(replica_id(1), RequestNumber(10))
+    );
 }
 
 #[test]
@@ -305,8 +316,8 @@ fn ended_requests_below_lowest_open_are_not_stored() {
         let lowest_open = request;
         world.apply(Change::Acquire {
             owner: replica_id(1),
-            request,
-            lowest_open,
+            request: RequestNumber(request),
+            lowest_open: RequestNumber(lowest_open),
             spec: Arc::new(spec("a")),
         });
         world.release(1, 100 + request);
@@ -324,7 +335,13 @@ fn cancel_ends_waiting_and_granted_requests() {
     world.cancel(2, 1);
     assert_eq!(world.queue("a"), [(replica_id(3), 1)]);
     let effects = world.cancel(1, 1);
-    assert!(matches!(effects[0], Effect::Freed { token: 101, .. }));
+    assert!(matches!(
+        effects[0],
+        Effect::Freed {
+            token: Token(101),
+            ..
+        }
+    ));
     assert_eq!(world.holders("a"), []);
     // A second cancel changes nothing, but is answered.
     assert!(matches!(
@@ -342,14 +359,14 @@ fn nothing_is_granted_while_group_is_closed() {
     let grant = Change::Grant {
         key: Key::new("a").unwrap(),
         owner: replica_id(2),
-        request: 1,
+        request: RequestNumber(1),
     };
     let closed = world.table.apply(&grant, false);
     assert!(matches!(closed[..], [Effect::NotGranted { .. }]));
     let acquire = Change::Acquire {
         owner: replica_id(3),
-        request: 1,
-        lowest_open: 0,
+        request: RequestNumber(1),
+        lowest_open: RequestNumber(0),
         spec: Arc::new(spec("b")),
     };
     let closed = world.table.apply(&acquire, false);
@@ -386,18 +403,27 @@ fn revoked_lock_is_held_until_holder_has_stopped() {
     let by = replica_id(9).node;
     let revoke = |at_once| Change::Revoke {
         by,
-        token: 101,
+        token: Token(101),
         at_once,
     };
     assert!(matches!(
         world.apply(revoke(false))[..],
-        [Effect::Revoked { token: 101, .. }]
+        [Effect::Revoked {
+            token: Token(101),
+            ..
+        }]
     ));
     assert_eq!(world.holders("a"), [101]);
-    assert!(world.table.holder(101).unwrap().1.revoked);
+    assert!(world.table.holder(Token(101)).unwrap().1.revoked);
     assert!(matches!(
         world.apply(revoke(true))[..],
-        [Effect::Revoked { .. }, Effect::Freed { token: 101, .. }]
+        [
+            Effect::Revoked { .. },
+            Effect::Freed {
+                token: Token(101),
+                ..
+            }
+        ]
     ));
     let records: Vec<_> = world.table.records().map(|record| record.at_once).collect();
     assert_eq!(records, [false, true]);
@@ -410,14 +436,14 @@ fn lease_is_lengthened_but_never_shortened() {
     for (ttl, expected) in [(5000, 5000), (1000, 5000)] {
         world.apply(Change::Raise {
             owner: replica_id(1),
-            token: 101,
+            token: Token(101),
             ttl,
         });
-        assert_eq!(world.table.holder(101).unwrap().1.ttl, expected);
+        assert_eq!(world.table.holder(Token(101)).unwrap().1.ttl, expected);
     }
     let other = Change::Raise {
         owner: replica_id(2),
-        token: 101,
+        token: Token(101),
         ttl: 9000,
     };
     assert_eq!(world.apply(other), []);
@@ -450,25 +476,38 @@ fn open_requests_below_lowest_open_are_kept() {
     for node in [1, 2] {
         world.apply(Change::Acquire {
             owner: replica_id(node),
-            request: 9,
-            lowest_open: 9,
+            request: RequestNumber(9),
+            lowest_open: RequestNumber(9),
             spec: Arc::new(spec("b")),
         });
     }
-    assert_eq!(world.table.granted(replica_id(1), 1), Some(101));
-    assert!(world.table.waits_for(replica_id(2), 1).is_some());
+    assert_eq!(
+        world.table.granted(replica_id(1), RequestNumber(1)),
+        Some(Token(101))
+    );
+    assert!(world.table.waits_for(replica_id(2), RequestNumber(1)).is_some());
     // A cancel frees the lock, also below `lowest_open`. Requests that end below `lowest_open` are not stored.
     let effects = world.apply(Change::Cancel {
         owner: replica_id(1),
-        request: 1,
-        lowest_open: 9,
+        request: RequestNumber(1),
+        lowest_open: RequestNumber(9),
     });
-    assert!(matches!(effects[0], Effect::Freed { token: 101, .. }));
+    assert!(matches!(
+        effects[0],
+        Effect::Freed {
+            token: Token(101),
+            ..
+        }
+    ));
     assert_eq!(granted(&world.grant(2, 1, "a")), Some(103));
     world.release(2, 103);
     for node in [1, 2] {
-        assert!(world.table.has_ended(replica_id(node), 1));
-        assert!(!world.table.owners[&replica_id(node)].requests.contains_key(&1));
+        assert!(world.table.has_ended(replica_id(node), RequestNumber(1)));
+        assert!(
+            !world.table.owners[&replica_id(node)]
+                .requests
+                .contains_key(&RequestNumber(1))
+        );
     }
     assert_eq!(world.holders("a"), []);
 }
@@ -481,7 +520,7 @@ fn replicas_of_process_are_distinct_and_leave_together() {
         ..replica_id(1)
     };
     world.acquire(1, 1, spec("a"));
-    let (request, lowest_open) = (1, 0);
+    let (request, lowest_open) = (RequestNumber(1), RequestNumber(0));
     world.apply(Change::Acquire {
         owner,
         request,
@@ -489,7 +528,13 @@ fn replicas_of_process_are_distinct_and_leave_together() {
         spec: Arc::new(spec("b")),
     });
     // A later replica cannot release the locks of an earlier one.
-    assert_eq!(world.apply(Change::Release { owner, token: 101 }), []);
+    assert_eq!(
+        world.apply(Change::Release {
+            owner,
+            token: Token(101)
+        }),
+        []
+    );
     world.apply(Change::DropOwner { node: owner.node });
     assert_eq!(world.table.locks().len(), 0);
     assert!(!world.table.contains_node(owner.node));
@@ -501,28 +546,32 @@ fn newest_records_are_kept_and_lowest_open_ends_requests() {
     let by = replica_id(2).node;
     for request in 1..=MAX_RECORDS as u64 + 1 {
         world.acquire(1, request, spec("a"));
-        let (token, at_once) = (100 + request, true);
+        let (token, at_once) = (Token(100 + request), true);
         world.apply(Change::Revoke { by, token, at_once });
     }
-    let tokens: Vec<u64> = world.table.records().map(|record| record.token).collect();
+    let tokens: Vec<u64> = world.table.records().map(|record| record.token.0).collect();
     assert_eq!(tokens, (102..=101 + MAX_RECORDS as u64).collect::<Vec<_>>());
-    let (owner, request, lowest_open) = (replica_id(1), 900, 900);
+    let (owner, request, lowest_open) = (replica_id(1), RequestNumber(900), RequestNumber(900));
     world.apply(Change::Cancel {
         owner,
         request,
-        lowest_open: 0,
+        lowest_open: RequestNumber(0),
     });
     world.apply(Change::Cancel {
         owner,
-        request: 901,
+        request: RequestNumber(901),
         lowest_open,
     });
-    assert!(!world.table.has_ended(owner, 902) && world.table.has_ended(owner, 899));
-    let lowest_open = 902;
+    assert!(
+        !world.table.has_ended(owner, RequestNumber(902)) && world.table.has_ended(owner, RequestNumber(899))
+    );
+    let lowest_open = RequestNumber(902);
     world.apply(Change::Cancel {
         owner,
-        request: 903,
+        request: RequestNumber(903),
         lowest_open,
     });
-    assert!(!world.table.has_ended(owner, 902) && world.table.has_ended(owner, 901));
+    assert!(
+        !world.table.has_ended(owner, RequestNumber(902)) && world.table.has_ended(owner, RequestNumber(901))
+    );
 }

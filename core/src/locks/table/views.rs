@@ -3,12 +3,13 @@
 use super::{Holder, Lock, Record, Request, Table, Waiter};
 use crate::base::{NodeId, ReplicaId};
 use crate::locks::key::Key;
+use crate::locks::numbers::{RequestNumber, Token};
 use crate::locks::runs::RunRecord;
 use alloc::vec::Vec;
 
 impl Table {
     /// Returns the tokens that a replica holds.
-    pub fn tokens_of(&self, owner: ReplicaId) -> Vec<u64> {
+    pub fn tokens_of(&self, owner: ReplicaId) -> Vec<Token> {
         let entry = self.owners.get(&owner).into_iter();
         let held = entry.flat_map(|entry| entry.requests.values());
         let held = held.filter_map(|request| match request {
@@ -19,7 +20,7 @@ impl Table {
     }
 
     /// Returns the holder of a token, and the name of its lock.
-    pub fn holder(&self, token: u64) -> Option<(&Key, &Holder)> {
+    pub fn holder(&self, token: Token) -> Option<(&Key, &Holder)> {
         let key = self.tokens.get(&token)?;
         Some((key, self.locks.get(key)?.holders.get(token)?))
     }
@@ -65,7 +66,7 @@ impl Table {
     }
 
     /// Returns all held tokens.
-    pub fn tokens(&self) -> impl Iterator<Item = u64> {
+    pub fn tokens(&self) -> impl Iterator<Item = Token> {
         self.tokens.keys().copied()
     }
 
@@ -77,7 +78,7 @@ impl Table {
     }
 
     /// Returns the token of a request, if it is granted and the lock is still held.
-    pub fn granted(&self, owner: ReplicaId, request: u64) -> Option<u64> {
+    pub fn granted(&self, owner: ReplicaId, request: RequestNumber) -> Option<Token> {
         match self.owners.get(&owner)?.requests.get(&request)? {
             &Request::Granted(token) => Some(token),
             Request::Waits(..) | Request::Ended => None,
@@ -85,7 +86,7 @@ impl Table {
     }
 
     /// Returns the lock that a request waits for.
-    pub fn waits_for(&self, owner: ReplicaId, request: u64) -> Option<&Key> {
+    pub fn waits_for(&self, owner: ReplicaId, request: RequestNumber) -> Option<&Key> {
         match self.owners.get(&owner)?.requests.get(&request)? {
             Request::Waits(key, _) => Some(key),
             Request::Granted(_) | Request::Ended => None,
@@ -93,7 +94,7 @@ impl Table {
     }
 
     /// Returns whether a request has ended, so that it will never be granted.
-    pub fn has_ended(&self, owner: ReplicaId, request: u64) -> bool {
+    pub fn has_ended(&self, owner: ReplicaId, request: RequestNumber) -> bool {
         self.owners.get(&owner).is_some_and(|entry| {
             let state = entry.requests.get(&request);
             matches!(state, Some(Request::Ended)) || (state.is_none() && request < entry.lowest_open)
@@ -101,8 +102,10 @@ impl Table {
     }
 
     /// Returns the lowest open request of a replica. Every lower request has ended, unless the table still has it.
-    pub fn lowest_open_of(&self, owner: ReplicaId) -> u64 {
-        self.owners.get(&owner).map_or(0, |entry| entry.lowest_open)
+    pub fn lowest_open_of(&self, owner: ReplicaId) -> RequestNumber {
+        self.owners
+            .get(&owner)
+            .map_or(RequestNumber(0), |entry| entry.lowest_open)
     }
 
     /// Returns whether a process neither holds nor waits for a lock.

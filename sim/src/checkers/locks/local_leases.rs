@@ -6,7 +6,7 @@ use crate::checkers::consensus::ledger::{Lease, Ledger};
 use crate::checkers::{describe, ensure};
 use crate::fault::Host;
 use crate::world::{NodeIndex, World};
-use quorate_core::locks::{Key, Service};
+use quorate_core::locks::{Key, Service, Token};
 use quorate_core::raft::Term;
 use quorate_core::{Duration, GroupId, Instant, NodeId, ReplicaId};
 
@@ -326,11 +326,11 @@ impl<'a> Judge<'a> {
         let drift = first * u32::from(process.config.drift_permille) / 1_000;
         let latest = self.world.clock(process.host) + first + drift + ROUNDED;
         let held = locks.table().tokens();
-        for token in held.filter(|&token| token > above && !is_reported(token)) {
+        for token in held.filter(|&token| token.0 > above && !is_reported(token.0)) {
             // A group that takes over from another one inherits leases with its first entry. They begin again, as
             // under every new leader.
             let in_this_term = |lease: &&Lease| lease.index > 1 && lease.term == locks.raft().term();
-            let lease = ledger.lease(token).filter(in_this_term);
+            let lease = ledger.lease(token.0).filter(in_this_term);
             let Some(lease) = lease.filter(|lease| lease.queued) else {
                 continue;
             };
@@ -371,7 +371,7 @@ impl<'a> Judge<'a> {
             {
                 continue;
             }
-            let deadline = leases.deadline(local_lease.token);
+            let deadline = leases.deadline(Token(local_lease.token));
             let leader_expiry = deadline.map_or(Some(Instant::ZERO), |at| clock(leader).due(at));
             let holder_expiry = clock(local_lease.node).due(local_lease.until);
             let is_covered =

@@ -5,7 +5,7 @@ use super::{Client, Locks, SLACK, UNDISTURBED, is_barred};
 use crate::checkers::{ago, describe, ensure};
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
-use quorate_core::locks::Table;
+use quorate_core::locks::{Table, Token};
 use quorate_core::{
     GroupId, Instant, LockCursor, LockError, LockFilter, LockId, LockPage, LockRow, ReplicaId,
 };
@@ -66,7 +66,7 @@ impl Listing {
         };
         let holders = self.before.tokens().filter_map(|token| {
             let (key, holder) = after.holder(token)?;
-            let count = self.rows.iter().filter(|row| row.token == Some(token)).count();
+            let count = self.rows.iter().filter(|row| row.token == Some(token.0)).count();
             (selects(holder.owner, true) && count != 1).then_some((key, holder.owner, count))
         });
         // Rows do not have the number of the request, so a process can have several equal ones.
@@ -235,7 +235,7 @@ impl Locks {
         self.tally.count(Situation::LockDowngraded);
         let consensus = self.consensus.borrow();
         let ledger = Judge::new(world, &consensus).group_of(node);
-        let holder = ledger.and_then(|ledger| ledger.table().holder(token));
+        let holder = ledger.and_then(|ledger| ledger.table().holder(Token(token)));
         let own = world.process(node).node().map(|node| node.replica().id());
         ensure(
             holder.is_none_or(|(_, holder)| holder.units == 1 || Some(holder.owner) != own),
@@ -268,12 +268,15 @@ impl Locks {
         let consensus = self.consensus.borrow();
         let ledger = Judge::new(world, &consensus).current_group();
         let mut records = ledger.into_iter().flat_map(|ledger| ledger.table().records());
-        ensure(revoked || !records.any(|record| record.token == token), || {
-            format!(
-                "{} revoked token {token}, which was held, and receives the reply that it was not",
-                describe(world, node)
-            )
-        })
+        ensure(
+            revoked || !records.any(|record| record.token == Token(token)),
+            || {
+                format!(
+                    "{} revoked token {token}, which was held, and receives the reply that it was not",
+                    describe(world, node)
+                )
+            },
+        )
     }
 
     /// **Linearizable** Each listed holder was granted the lock, and its lease had not ended before the listing was

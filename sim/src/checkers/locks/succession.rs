@@ -4,6 +4,7 @@ use super::{Locks, serving};
 use crate::checkers::truth::Truth;
 use crate::checkers::{describe, ensure};
 use crate::world::{NodeIndex, World};
+use quorate_core::locks::Token;
 use quorate_core::{Duration, GroupId, Instant, LockId};
 use std::collections::BTreeMap;
 
@@ -41,7 +42,7 @@ impl Locks {
                 .filter(|(_, local_lease)| local_lease.is_valid(world))
             {
                 let knows = table
-                    .holder(local_lease.token)
+                    .holder(Token(local_lease.token))
                     .is_some_and(|(_, holder)| holder.owner == local_lease.replica_id);
                 let lease = consensus
                     .groups()

@@ -122,7 +122,7 @@ impl Locks {
             let slot = (group, key);
             let same = others
                 .get(&slot)
-                .filter(|&&(process, number, _)| (process, number) == (owner, request));
+                .filter(|&&(process, number, _)| (process, number) == (owner, request.0));
             let since = same.map_or(now, |&(_, _, since)| since);
             let endless = world.healed().is_some() && since.max(calm_since) + 2 * waiter_ttl < now;
             if endless
@@ -130,7 +130,7 @@ impl Locks {
             {
                 late.get_or_insert((slot.1.clone(), owner, since));
             }
-            self.next_waiters.insert(slot, (owner, request, since));
+            self.next_waiters.insert(slot, (owner, request.0, since));
         }
         others.retain(|(process, _), _| *process != group);
         self.next_waiters.append(&mut others);

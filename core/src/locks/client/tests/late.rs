@@ -31,12 +31,12 @@ fn grant_for_earlier_replica_is_ignored() {
     client.acquire(at(0), spec(10_000), None).unwrap();
     timeout(&mut client, 0);
     client.abandon_group(at(1000), LostReason::Abandoned, &mut Actions::default());
-    let late = LockReply::Granted {
-        request: 2,
-        token: 101,
-        sent_at: 500_000_000,
+    let late = LockReply::Granted(Grant {
+        request: RequestNumber(2),
+        token: Token(101),
+        sent_at: SentAt(500_000_000),
         lease: 10_000,
-    };
+    });
     assert_eq!(handle_reply(&mut client, 1000, &late), []);
     assert_eq!(client.held().count(), 0);
 }
@@ -72,7 +72,7 @@ fn only_waiting_requests_wait_for_closed_group() {
         let spec = LockSpec { wait, ..spec(10_000) };
         client.acquire(at(0), spec, None).unwrap();
         timeout(&mut client, 0);
-        let (request, reason) = (1, Denial::NotOpen);
+        let (request, reason) = (RequestNumber(1), Denial::NotOpen);
         let events = handle_reply(&mut client, 10, &LockReply::Denied { request, reason });
         assert_eq!(
             (events.len(), client.open_requests()),
@@ -99,8 +99,20 @@ fn client_with_pending_releases() -> Client {
 fn releases_and_cancels_are_sent_until_acknowledged() {
     let mut acknowledged = client_with_pending_releases();
     assert!(acknowledged.poll_timeout().is_some());
-    handle_reply(&mut acknowledged, 200, &LockReply::Released { tokens: vec![101] });
-    handle_reply(&mut acknowledged, 200, &LockReply::Cancelled { request: 2 });
+    handle_reply(
+        &mut acknowledged,
+        200,
+        &LockReply::Released {
+            tokens: vec![Token(101)],
+        },
+    );
+    handle_reply(
+        &mut acknowledged,
+        200,
+        &LockReply::Cancelled {
+            request: RequestNumber(2),
+        },
+    );
     assert_eq!(acknowledged.poll_timeout(), None);
 
     // A later leader extends every lease again, also that of a grant which the client never received. So the client
@@ -111,7 +123,7 @@ fn releases_and_cancels_are_sent_until_acknowledged() {
         unanswered.handle_timeout(next, &mut Actions::default());
     }
     unanswered.set_leader(at(60_000), Some((group(), replica_id(2))));
-    let (tokens, request, lowest_open) = (vec![101], 2, 2);
+    let (tokens, request, lowest_open) = (vec![Token(101)], RequestNumber(2), RequestNumber(2));
     let released = LockCall::Release { tokens };
     assert_eq!(
         timeout(&mut unanswered, 60_000).calls,
@@ -136,12 +148,12 @@ fn number_of_pending_releases_is_bounded() {
         timeout(&mut client, 0);
         client.release(at(0), id, &mut Actions::default()).unwrap();
         // The request has ended, so the client releases this lock.
-        let stale = LockReply::Granted {
-            request: 1,
-            token,
-            sent_at: 0,
+        let stale = LockReply::Granted(Grant {
+            request: RequestNumber(1),
+            token: Token(token),
+            sent_at: SentAt(0),
             lease: 10_000,
-        };
+        });
         handle_reply(&mut client, 0, &stale);
     }
     assert_eq!(
@@ -175,12 +187,12 @@ fn renewals_are_split_into_messages_that_fit() {
     let mut client = client();
     for token in 1..=2 * MAX_LIST as u64 + 1 {
         client.acquire(at(0), spec(10_000), None).unwrap();
-        let reply = LockReply::Granted {
-            request: token,
-            token,
-            sent_at: 0,
+        let reply = LockReply::Granted(Grant {
+            request: RequestNumber(token),
+            token: Token(token),
+            sent_at: SentAt(0),
             lease: 10_000,
-        };
+        });
         assert_eq!(handle_reply(&mut client, 0, &reply).len(), 1);
     }
     let calls = timeout(&mut client, 3333).calls;
@@ -210,7 +222,10 @@ fn requests_fail_when_node_leaves() {
     assert_eq!(client.open_requests(), 0);
     assert!(matches!(
         timeout(&mut client, 10).calls[..],
-        [LockCall::Cancel { request: 1, .. }]
+        [LockCall::Cancel {
+            request: RequestNumber(1),
+            ..
+        }]
     ));
 }
 
@@ -269,13 +284,19 @@ fn acquire_is_delayed_when_far_above_lowest_open() {
         matches!(
             calls[..],
             [LockCall::Cancel {
-                request: 1,
-                lowest_open: 1
+                request: RequestNumber(1),
+                lowest_open: RequestNumber(1)
             }]
         ),
         "{calls:?}"
     );
-    handle_reply(&mut client, 60, &LockReply::Cancelled { request: 1 });
+    handle_reply(
+        &mut client,
+        60,
+        &LockReply::Cancelled {
+            request: RequestNumber(1),
+        },
+    );
     let next = client.poll_timeout().unwrap();
     assert!(next <= at(50) + RESEND_AFTER, "{next:?}");
     let mut out = Actions::default();
@@ -283,7 +304,7 @@ fn acquire_is_delayed_when_far_above_lowest_open() {
     calls = out.calls;
     let far = MAX_OPEN + 1;
     assert!(
-        matches!(calls[..], [LockCall::Acquire { request, lowest_open, .. }] if (request, lowest_open) == (far, far)),
+        matches!(calls[..], [LockCall::Acquire { request, lowest_open, .. }] if (request, lowest_open) == (RequestNumber(far), RequestNumber(far))),
         "{calls:?}"
     );
 }
@@ -299,13 +320,19 @@ fn refused_acquire_is_cancelled_when_sent_twice() {
         if copies == 2 {
             assert_eq!(timeout(&mut client, 200).calls.len(), 1);
         }
-        let (request, reason) = (1, Denial::TableFull);
+        let (request, reason) = (RequestNumber(1), Denial::TableFull);
         assert_eq!(
             handle_reply(&mut client, 210, &LockReply::Denied { request, reason }).len(),
             1
         );
         let calls = timeout(&mut client, 210).calls;
-        let cancelled = matches!(calls[..], [LockCall::Cancel { request: 1, .. }]);
+        let cancelled = matches!(
+            calls[..],
+            [LockCall::Cancel {
+                request: RequestNumber(1),
+                ..
+            }]
+        );
         assert_eq!(cancelled, copies == 2);
     }
 }
@@ -315,7 +342,7 @@ fn open_request_ignores_replies_of_other_groups() {
     let mut client = client();
     client.acquire(at(0), spec(10_000), None).unwrap();
     timeout(&mut client, 0);
-    let request = 1;
+    let request = RequestNumber(1);
     let reason = Denial::TableFull;
     let denied = LockReply::Denied { request, reason };
     for reply in [
@@ -339,7 +366,7 @@ fn grant_is_refused_when_revocation_arrived_first() {
         timeout(&mut client, 0);
         assert_eq!(handle_reply(&mut client, 50, &not_held(revoked, true)), []);
         let released = LockReply::Released {
-            tokens: vec![revoked],
+            tokens: vec![Token(revoked)],
         };
         assert_eq!(handle_reply(&mut client, 60, &released), []);
         let events = handle_reply(&mut client, 70, &granted(0, 10_000));
@@ -349,7 +376,13 @@ fn grant_is_refused_when_revocation_arrived_first() {
             let calls = timeout(&mut client, 70).calls;
             assert!(matches!(
                 calls[..],
-                [LockCall::Release { .. }, LockCall::Acquire { request: 2, .. }]
+                [
+                    LockCall::Release { .. },
+                    LockCall::Acquire {
+                        request: RequestNumber(2),
+                        ..
+                    }
+                ]
             ));
         }
     }
@@ -392,15 +425,34 @@ fn release_is_resent_before_acquire_of_same_lock() {
         let calls = timeout(&mut client, millis).calls;
         let expected = matches!(
             calls[..],
-            [LockCall::Release { .. }, .., LockCall::Acquire { request: 4, .. }]
+            [
+                LockCall::Release { .. },
+                ..,
+                LockCall::Acquire {
+                    request: RequestNumber(4),
+                    ..
+                }
+            ]
         );
         assert!(expected, "{calls:?}");
     }
     // A new leader may receive the acquire without the release, or the release without the acquire. So both are sent.
     client.set_leader(at(400), Some((group(), replica_id(2))));
     assert_eq!(timeout(&mut client, 410).calls.len(), 4);
-    handle_reply(&mut client, 420, &LockReply::Released { tokens: vec![101] });
-    handle_reply(&mut client, 420, &LockReply::Cancelled { request: 2 });
+    handle_reply(
+        &mut client,
+        420,
+        &LockReply::Released {
+            tokens: vec![Token(101)],
+        },
+    );
+    handle_reply(
+        &mut client,
+        420,
+        &LockReply::Cancelled {
+            request: RequestNumber(2),
+        },
+    );
     let calls = timeout(&mut client, 620).calls;
     assert!(
         calls.iter().all(|call| matches!(call, LockCall::Acquire { .. })),
@@ -431,7 +483,7 @@ fn grant_is_refused_when_higher_token_was_revoked() {
     for token in [101, 102] {
         assert_eq!(handle_reply(&mut client, 50, &not_held(token, true)), []);
     }
-    let tokens = vec![101, 102];
+    let tokens = vec![Token(101), Token(102)];
     handle_reply(&mut client, 60, &LockReply::Released { tokens });
     assert_eq!(handle_reply(&mut client, 70, &granted(0, 10_000)), []);
     assert_eq!(client.held().count(), 0);
@@ -450,12 +502,12 @@ fn grant_is_accepted_when_other_held_lock_was_revoked() {
         handle_reply(&mut client, millis, &not_held(101, true));
     }
     // The first reply with this grant was lost.
-    let reply = LockReply::Granted {
-        request: 2,
-        token: 100,
-        sent_at: 60_000_000,
+    let reply = LockReply::Granted(Grant {
+        request: RequestNumber(2),
+        token: Token(100),
+        sent_at: SentAt(60_000_000),
         lease: 10_000,
-    };
+    });
     assert_eq!(handle_reply(&mut client, 400, &reply).len(), 1);
 }
 
@@ -463,7 +515,7 @@ fn grant_is_accepted_when_other_held_lock_was_revoked() {
 fn request_is_repeated_every_second_while_group_is_closed() {
     let mut client = client();
     client.acquire(at(0), spec(10_000), None).unwrap();
-    let (request, reason, mut now) = (1, Denial::NotOpen, 0);
+    let (request, reason, mut now) = (RequestNumber(1), Denial::NotOpen, 0);
     while now < 30_000 {
         assert_eq!(timeout(&mut client, now).calls.len(), 1);
         handle_reply(&mut client, now + 1, &LockReply::Denied { request, reason });
@@ -487,7 +539,13 @@ fn renumbered_request_can_be_cancelled() {
     assert_eq!(client.open_requests(), 0);
     let calls = timeout(&mut client, 1010).calls;
     assert!(
-        matches!(calls[..], [LockCall::Cancel { request: 2, .. }]),
+        matches!(
+            calls[..],
+            [LockCall::Cancel {
+                request: RequestNumber(2),
+                ..
+            }]
+        ),
         "{calls:?}"
     );
 }

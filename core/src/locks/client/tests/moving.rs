@@ -1,6 +1,7 @@
 //! Tests of clients without a quorum, whose locks move to the group that takes over.
 
 use super::*;
+use crate::locks::{RequestNumber, SentAt, Token};
 
 fn next_group() -> GroupId {
     GroupId {
@@ -21,8 +22,8 @@ fn moved() -> (Client, LockId) {
     client.may_move = true;
     client.set_leader(at(1000), Some((next_group(), replica_id(2))));
     let calls = timeout(&mut client, 1000).calls;
-    let sent_at = at(1000).as_nanos();
-    let tokens = vec![101];
+    let sent_at = SentAt::new(at(1000));
+    let tokens = vec![Token(101)];
     assert_eq!(
         calls,
         [LockCall::Renew { sent_at, tokens }],
@@ -74,7 +75,13 @@ fn requests_move_and_ignore_grants_of_earlier_group() {
     );
     let calls = timeout(&mut client, 1100).calls;
     assert!(
-        matches!(calls[..], [LockCall::Acquire { request: 1, .. }]),
+        matches!(
+            calls[..],
+            [LockCall::Acquire {
+                request: RequestNumber(1),
+                ..
+            }]
+        ),
         "{calls:?}"
     );
     let events = handle_reply_of(&mut client, 1200, next_group(), &granted(1100, 10_000));
@@ -124,7 +131,9 @@ fn release_is_resent_until_next_group_acknowledges() {
         calls.iter().any(|call| matches!(call, LockCall::Release { .. }))
     };
     assert!(sends_release(&mut client, 1100));
-    let released = LockReply::Released { tokens: vec![101] };
+    let released = LockReply::Released {
+        tokens: vec![Token(101)],
+    };
     handle_reply_of(&mut client, 1150, group(), &released);
     assert!(sends_release(&mut client, 1300));
     handle_reply_of(&mut client, 1350, next_group(), &released);
@@ -137,9 +146,16 @@ fn release_is_resent_until_next_group_acknowledges() {
 fn revoked_lock_is_checked_at_once_by_next_group() {
     let (mut client, _) = holder();
     client.may_move = true;
-    handle_reply_of(&mut client, 500, group(), &LockReply::Stop { tokens: vec![101] });
+    handle_reply_of(
+        &mut client,
+        500,
+        group(),
+        &LockReply::Stop {
+            tokens: vec![Token(101)],
+        },
+    );
     client.set_leader(at(1000), Some((next_group(), replica_id(2))));
-    let (sent_at, tokens) = (at(1000).as_nanos(), vec![101]);
+    let (sent_at, tokens) = (SentAt::new(at(1000)), vec![Token(101)]);
     assert_eq!(
         timeout(&mut client, 1000).calls,
         [LockCall::Renew { sent_at, tokens }]

@@ -44,7 +44,7 @@ fn lock_is_released_when_its_run_is_recorded() {
         [LockEvent::Released { id }]
     );
     assert_eq!(handle_reply(&mut client, 400, &recorded), []);
-    let tokens = vec![101];
+    let tokens = vec![Token(101)];
     assert_eq!(timeout(&mut client, 400).calls, [LockCall::Release { tokens }]);
 }
 
@@ -82,7 +82,7 @@ fn read_returns_own_record_when_the_group_has_an_older_one() {
         removal: 0,
     };
     let reply = LockReply::RunRead {
-        request: read.0,
+        request: RequestNumber(read.0),
         record: Some(older),
         forgotten: None,
         now: DUE,

@@ -10,12 +10,12 @@ fn expiry_visits_no_other_holders_when_many_end() {
     for leaves in [false, true] {
         let mut leader = Leader::new(0);
         for request in 1..=READERS {
-            let (sent_at, lowest_open) = (0, request);
+            let (sent_at, lowest_open) = (SentAt(0), request);
             let spec = units(1, u32::MAX);
             let call = LockCall::Acquire {
                 sent_at,
-                request,
-                lowest_open,
+                request: RequestNumber(request),
+                lowest_open: RequestNumber(lowest_open),
                 spec,
             };
             leader.call(0, 1, &call);
@@ -23,7 +23,7 @@ fn expiry_visits_no_other_holders_when_many_end() {
         }
         // Another process waits for the lock and watches it.
         leader.acquire(9_000, 2, 1, units(u32::MAX, u32::MAX));
-        let (request, key) = (2, Key::new("a").unwrap());
+        let (request, key) = (RequestNumber(2), Key::new("a").unwrap());
         leader.call(9_000, 2, &LockCall::Watch { request, key });
         leader.commit(9_000);
         let before = VISITS.get();
@@ -34,7 +34,7 @@ fn expiry_visits_no_other_holders_when_many_end() {
             false => leader.timeout(10_200),
         }
         leader.commit(10_200);
-        assert!(leader.table.granted(replica_id(2), 1).is_some());
+        assert!(leader.token_of(2, 1).is_some());
         let visits = VISITS.get() - before;
         assert!(visits <= READERS, "{visits} visits, leaves: {leaves}");
     }

@@ -54,11 +54,11 @@ fn requests_beyond_limits_change_nothing() {
     assert_eq!(
         leader.replies(),
         [
-            denied(1, Denial::TooManyWaiters(1)),
-            denied(2, Denial::TableFull),
-            denied(3, Denial::Ttl(30_000)),
-            denied(4, Denial::Invalid),
-            denied(MAX_OPEN, Denial::TooManyRequests),
+            denied(RequestNumber(1), Denial::TooManyWaiters(1)),
+            denied(RequestNumber(2), Denial::TableFull),
+            denied(RequestNumber(3), Denial::Ttl(30_000)),
+            denied(RequestNumber(4), Denial::Invalid),
+            denied(RequestNumber(MAX_OPEN), Denial::TooManyRequests),
         ]
     );
     leader.commit(1);
@@ -74,7 +74,15 @@ fn appended_requests_count_for_limits() {
     }
     leader.limits.max_locks = 1;
     leader.acquire(0, 4, 1, spec("b"));
-    let denied = |client, reason| (replica_id(client), LockReply::Denied { request: 1, reason });
+    let denied = |client, reason| {
+        (
+            replica_id(client),
+            LockReply::Denied {
+                request: RequestNumber(1),
+                reason,
+            },
+        )
+    };
     assert_eq!(
         leader.replies(),
         [denied(3, Denial::TooManyWaiters(1)), denied(4, Denial::TableFull)]
@@ -232,7 +240,7 @@ fn table_never_exceeds_max_bytes() {
         "pending requests count"
     );
     leader.commit(0);
-    assert!(leader.table.granted(replica_id(2), 3).is_some());
+    assert!(leader.token_of(2, 3).is_some());
     leader.acquire(0, 3, 2, spec("a"));
     assert_eq!(
         refused(&mut leader),
@@ -246,8 +254,8 @@ fn cancel_appends_nothing_when_too_many_replicas_are_known() {
     let mut leader = Leader::new(0);
     let node = replica_id(1).node;
     let cancel = LockCall::Cancel {
-        request: 1,
-        lowest_open: 1,
+        request: RequestNumber(1),
+        lowest_open: RequestNumber(1),
     };
     for generation in 0..=MAX_REPLICAS_PER_NODE as u32 {
         leader.with(0, |leases, cx, actions| {

@@ -24,7 +24,7 @@ fn grant(client: u8) -> Change {
     Change::Grant {
         key: Key::new("a").unwrap(),
         owner: replica_id(client),
-        request: 1,
+        request: RequestNumber(1),
     }
 }
 
@@ -33,7 +33,7 @@ fn next_grant_is_appended_with_expiry() {
     let mut leader = contested(&[2]);
     leader.wait(9000, 2, 1);
     leader.timeout(10_101);
-    assert_eq!(leader.appended, [Change::Expire { token: 101 }, grant(2)]);
+    assert_eq!(leader.appended, [Change::Expire { token: Token(101) }, grant(2)]);
     // Only the holder can release the lock.
     let mut leader = contested(&[2]);
     leader.release(0, 2, 101);
@@ -49,8 +49,8 @@ fn cancel_frees_lock_and_ends_its_renewals() {
         10,
         1,
         &LockCall::Cancel {
-            request: 1,
-            lowest_open: 1,
+            request: RequestNumber(1),
+            lowest_open: RequestNumber(1),
         },
     );
     leader.acquire(20, 1, 1, spec("a"));
@@ -58,7 +58,7 @@ fn cancel_frees_lock_and_ends_its_renewals() {
     let is_not_held = |(_, reply): &Reply| matches!(reply, LockReply::NotHeld { .. });
     assert!(leader.replies().iter().all(is_not_held));
     leader.commit(30);
-    assert!(leader.table.granted(replica_id(2), 1).is_some());
+    assert!(leader.token_of(2, 1).is_some());
 }
 
 #[test]
@@ -75,12 +75,12 @@ fn waiters_are_not_granted_before_first_waiter() {
         20,
         2,
         &LockCall::Cancel {
-            request: 1,
-            lowest_open: 1,
+            request: RequestNumber(1),
+            lowest_open: RequestNumber(1),
         },
     );
     leader.commit(20);
-    assert!(leader.table.granted(replica_id(3), 1).is_some());
+    assert!(leader.token_of(3, 1).is_some());
 
     // The same holds if the first waiter has sent nothing to a new leader, until it counts as silent.
     let mut leader = contested(&[2, 3]);
@@ -88,11 +88,11 @@ fn waiters_are_not_granted_before_first_waiter() {
     leader.release(100, 1, 101);
     leader.wait(200, 3, 1);
     leader.commit(200);
-    assert!(leader.table.granted(replica_id(3), 1).is_none());
+    assert!(leader.token_of(3, 1).is_none());
     leader.wait(3100, 3, 1);
     leader.timeout(3200);
     leader.commit(3200);
-    assert!(leader.table.granted(replica_id(3), 1).is_some());
+    assert!(leader.token_of(3, 1).is_some());
 }
 
 #[test]
@@ -110,16 +110,16 @@ fn overtaken_waiter_is_granted_next_or_dropped_when_silent() {
         leader.timeout(3100);
         assert_eq!(leader.appended.back(), Some(&grant(2)));
         leader.commit(3100);
-        assert_eq!(leader.table.granted(replica_id(3), 1), Some(102));
+        assert_eq!(leader.token_of(3, 1), Some(102));
         if silent {
             leader.timeout(3100);
-            let (owner, request) = (replica_id(2), 1);
+            let (owner, request) = (replica_id(2), RequestNumber(1));
             assert_eq!(leader.appended, [Change::DropWaiter { owner, request }]);
         } else {
             leader.wait(3200, 2, 1);
             leader.release(3300, 3, 102);
             leader.commit(3300);
-            assert_eq!(leader.table.granted(replica_id(2), 1), Some(103));
+            assert_eq!(leader.token_of(2, 1), Some(103));
         }
     }
 }
@@ -135,7 +135,7 @@ fn lease_from_queue_counts_from_newest_keepalive() {
     leader.commit(0);
     leader.release(1500, 1, 101);
     leader.commit(1500);
-    assert!(leader.table.granted(replica_id(2), 1).is_none());
+    assert!(leader.token_of(2, 1).is_none());
     leader.wait(1600, 2, 1);
     leader.commit(1600);
     assert!(
@@ -147,7 +147,7 @@ fn lease_from_queue_counts_from_newest_keepalive() {
     // An older keepalive that arrives later does not count.
     let mut leader = contested(&[2]);
     leader.wait(2000, 2, 1);
-    let (sent_at, requests) = (1000, vec![1]);
+    let (sent_at, requests) = (SentAt(1000), vec![RequestNumber(1)]);
     leader.call(2100, 2, &LockCall::Wait { sent_at, requests });
     leader.release(2200, 1, 101);
     leader.commit(2200);
@@ -162,8 +162,8 @@ fn lease_from_queue_counts_from_newest_keepalive() {
 fn new_leader_repeats_revocation_to_holder() {
     let mut leader = contested(&[]);
     let revoke = LockCall::Revoke {
-        request: 9,
-        token: 101,
+        request: RequestNumber(9),
+        token: Token(101),
         at_once: false,
     };
     leader.call(0, 2, &revoke);
@@ -171,16 +171,16 @@ fn new_leader_repeats_revocation_to_holder() {
     leader.serve(100);
     leader.replies();
     leader.timeout(100);
-    let tokens = vec![101];
+    let tokens = vec![Token(101)];
     assert_eq!(leader.replies(), [(replica_id(1), LockReply::Stop { tokens })]);
 }
 
 #[test]
 fn invalid_calls_are_not_appended() {
     let mut leader = contested(&[]);
-    let (sent_at, token, ttl) = (0, 101, leader.limits.max_ttl + 1);
+    let (sent_at, token, ttl) = (SentAt(0), Token(101), leader.limits.max_ttl + 1);
     leader.call(0, 1, &LockCall::Raise { sent_at, token, ttl });
-    let (request, lowest_open, spec) = (2, 5, spec("b"));
+    let (request, lowest_open, spec) = (RequestNumber(2), RequestNumber(5), spec("b"));
     leader.call(
         0,
         1,
@@ -206,13 +206,13 @@ fn no_state_remains_when_all_requests_have_ended() {
         0,
         3,
         &LockCall::Cancel {
-            request: 1,
-            lowest_open: 1,
+            request: RequestNumber(1),
+            lowest_open: RequestNumber(1),
         },
     );
     let revoke = LockCall::Revoke {
-        request: 9,
-        token: 101,
+        request: RequestNumber(9),
+        token: Token(101),
         at_once: false,
     };
     leader.call(0, 4, &revoke);
@@ -228,7 +228,7 @@ fn no_state_remains_when_all_requests_have_ended() {
 #[test]
 fn revocation_is_repeated_until_holder_has_stopped() {
     let mut leader = contested(&[]);
-    let (request, token, at_once) = (9, 101, false);
+    let (request, token, at_once) = (RequestNumber(9), Token(101), false);
     let revoke = LockCall::Revoke {
         request,
         token,
@@ -239,6 +239,6 @@ fn revocation_is_repeated_until_holder_has_stopped() {
     leader.replies();
     assert_eq!(leader.leases.poll_timeout(), Some(at(250)));
     leader.timeout(250);
-    let tokens = vec![101];
+    let tokens = vec![Token(101)];
     assert_eq!(leader.replies(), [(replica_id(1), LockReply::Stop { tokens })]);
 }

@@ -11,7 +11,7 @@ fn notifications(leader: &mut Leader) -> Vec<(u8, u64)> {
 }
 
 fn watch(leader: &mut Leader, now: u64, from: u8, key: &str) {
-    let (request, key) = (1, Key::new(key).unwrap());
+    let (request, key) = (RequestNumber(1), Key::new(key).unwrap());
     leader.call(now, from, &LockCall::Watch { request, key });
 }
 
@@ -78,7 +78,7 @@ fn revocation_is_reported_before_holder_has_stopped() {
     leader.commit(0);
     watch(&mut leader, 0, 7, "a");
     let before = notifications(&mut leader);
-    let (request, token, at_once) = (9, 101, false);
+    let (request, token, at_once) = (RequestNumber(9), Token(101), false);
     let revoke = LockCall::Revoke {
         request,
         token,

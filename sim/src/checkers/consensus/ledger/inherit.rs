@@ -2,7 +2,7 @@
 
 use super::{CommittedEntry, Lease, Ledger, State, StoredEntry};
 use crate::checkers::ensure;
-use quorate_core::locks::Table;
+use quorate_core::locks::{Table, Token};
 use quorate_core::raft::{Command, Gate, Index};
 
 impl Ledger {
@@ -28,7 +28,7 @@ impl Ledger {
             .leases
             .iter()
             .find(|(token, lease)| {
-                lease.index <= known && lease.end.is_none() && table.holder(**token).is_none()
+                lease.index <= known && lease.end.is_none() && table.holder(Token(**token)).is_none()
             })
             .map(|(_, lease)| lease);
         ensure(missing.is_none(), || {
@@ -45,9 +45,9 @@ impl Ledger {
             for (token, holder) in lock.holders() {
                 // The creator may have granted the lock just before it created the new group, so that the grant was
                 // never observed.
-                let since = match before.leases.get(&token) {
+                let since = match before.leases.get(&token.0) {
                     Some(lease) => lease.since,
-                    None if token > last => before.created,
+                    None if token.0 > last => before.created,
                     None => {
                         return Err(violation(&format!(
                             "with token {token}, which the previous group never granted"
@@ -65,7 +65,7 @@ impl Ledger {
                     since,
                     end: None,
                 };
-                self.leases.insert(token, lease);
+                self.leases.insert(token.0, lease);
             }
         }
         self.table = table.clone();

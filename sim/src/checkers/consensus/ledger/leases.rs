@@ -94,12 +94,12 @@ impl Ledger {
                         since: now,
                         end: None,
                     };
-                    self.leases.insert(token, lease);
-                    self.tokens = Some((self.tokens.map_or(token, |(first, _)| first), token));
+                    self.leases.insert(token.0, lease);
+                    self.tokens = Some((self.tokens.map_or(token.0, |(first, _)| first), token.0));
                     self.last_grant = now;
                 }
                 Effect::Freed { token, .. } => {
-                    if let Some(lease) = self.leases.get_mut(&token) {
+                    if let Some(lease) = self.leases.get_mut(&token.0) {
                         lease.end = Some(end);
                     }
                     if end.expired_by.is_some() {
@@ -107,7 +107,7 @@ impl Ledger {
                     }
                 }
                 Effect::Ended { owner, request, .. } if matches!(change, Change::DropWaiter { .. }) => {
-                    diff.dropped_waiters.push((owner, request));
+                    diff.dropped_waiters.push((owner, request.0));
                     diff.rare_events.push(super::RareEvent::WaiterDropped);
                 }
                 _ => {}

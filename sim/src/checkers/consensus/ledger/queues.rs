@@ -5,14 +5,14 @@
 
 use crate::checkers::ensure;
 use quorate_core::ReplicaId;
-use quorate_core::locks::{Change, Effect, Key, Table};
+use quorate_core::locks::{Change, Effect, Key, RequestNumber, Table};
 use std::collections::BTreeMap;
 
 /// A request in the queue of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Waiter {
     owner: ReplicaId,
-    request: u64,
+    request: RequestNumber,
     priority: u8,
 }
 
@@ -97,7 +97,7 @@ impl Queues {
         waiting.iter().find(|waiter| waiter.priority == highest).copied()
     }
 
-    fn remove(&mut self, key: &Key, owner: ReplicaId, request: u64) {
+    fn remove(&mut self, key: &Key, owner: ReplicaId, request: RequestNumber) {
         if let Some(waiting) = self.waiting.get_mut(key) {
             waiting.retain(|waiter| (waiter.owner, waiter.request) != (owner, request));
             if waiting.is_empty() {
@@ -112,6 +112,7 @@ mod tests {
     use super::*;
     use quorate_core::NodeId;
     use quorate_core::locks::LockSpec;
+    use quorate_core::locks::Token;
     use std::sync::Arc;
 
     fn owner(n: u8) -> ReplicaId {
@@ -123,7 +124,7 @@ mod tests {
     }
 
     fn enqueue(queues: &mut Queues, n: u8, priority: u8) {
-        let (owner, request, key) = (owner(n), 1, key());
+        let (owner, request, key) = (owner(n), RequestNumber(1), key());
         let spec = LockSpec {
             key: key.clone(),
             units: 1,
@@ -136,7 +137,7 @@ mod tests {
         let change = Change::Acquire {
             owner,
             request,
-            lowest_open: 0,
+            lowest_open: RequestNumber(0),
             spec: Arc::new(spec),
         };
         let effect = Effect::Queued { owner, request, key };
@@ -144,7 +145,7 @@ mod tests {
     }
 
     fn grant(queues: &mut Queues, n: u8, queued: bool) -> Result<(), String> {
-        let (owner, request, key, token) = (owner(n), 1, key(), 7);
+        let (owner, request, key, token) = (owner(n), RequestNumber(1), key(), Token(7));
         let change = Change::Expire { token };
         let effect = Effect::Granted {
             owner,
@@ -190,7 +191,7 @@ mod tests {
         let mut queues = Queues::default();
         enqueue(&mut queues, 1, 0);
         enqueue(&mut queues, 2, 0);
-        let (owner, request) = (owner(1), 1);
+        let (owner, request) = (owner(1), RequestNumber(1));
         let change = Change::DropWaiter { owner, request };
         let effect = Effect::Ended {
             owner,

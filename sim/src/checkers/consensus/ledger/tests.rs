@@ -1,7 +1,7 @@
 use super::*;
 use crate::checkers::consensus::view::Entries;
 use bytes::Bytes;
-use quorate_core::locks::{Key as LockKey, LockSpec, Table};
+use quorate_core::locks::{Key as LockKey, LockSpec, RequestNumber, Table};
 use quorate_core::raft::{Decisions, Entry, Position};
 use quorate_core::{Duration, NodeId};
 use std::sync::Arc;
@@ -234,8 +234,8 @@ pub(in crate::checkers) fn acquire(owner: ReplicaId) -> Command {
     };
     let change = Change::Acquire {
         owner,
-        request: 1,
-        lowest_open: 0,
+        request: RequestNumber(1),
+        lowest_open: RequestNumber(0),
         spec: Arc::new(spec),
     };
     Command::Data(change.to_entry().into())

@@ -1,0 +1,66 @@
+//! The numbers in lock messages. Each has its own type, because a message often has several of them in a row.
+
+use crate::base::Instant;
+use crate::wire::wire;
+use core::fmt;
+
+macro_rules! number {
+    ($(#[$doc:meta])* $name:ident) => {
+        $(#[$doc])*
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+        pub struct $name(pub u64);
+
+        wire! { struct $name { 0 } }
+
+        impl fmt::Debug for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                self.0.fmt(f)
+            }
+        }
+
+        impl fmt::Display for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                self.0.fmt(f)
+            }
+        }
+    };
+}
+
+number! {
+    /// Fencing token of a grant. Applications get it as a `u64`.
+    Token
+}
+
+number! {
+    /// Number of a request or query. Each client counts from 1.
+    RequestNumber
+}
+
+number! {
+    /// When a client sent a call, in nanoseconds on the client's clock. The leader has another clock, so it only
+    /// repeats this number in its reply.
+    SentAt
+}
+
+impl Token {
+    /// Stands for no token. Every grant has a higher token.
+    pub const NONE: Self = Self(0);
+}
+
+impl RequestNumber {
+    /// Returns the number that is `count` requests later.
+    pub(super) const fn after(self, count: u64) -> Self {
+        Self(self.0.saturating_add(count))
+    }
+}
+
+impl SentAt {
+    pub(super) const fn new(now: Instant) -> Self {
+        Self(now.as_nanos())
+    }
+
+    /// Returns the instant on the clock of the client that sent the call.
+    pub(super) const fn instant(self) -> Instant {
+        Instant::from_nanos(self.0)
+    }
+}
