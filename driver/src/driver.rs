@@ -4,6 +4,7 @@ mod locks;
 mod metrics;
 mod problem;
 mod resolver;
+mod setup;
 #[cfg(feature = "simulation")]
 mod simulation;
 #[cfg(test)]
@@ -16,25 +17,20 @@ use crate::cluster::{
 use crate::error::DriverError;
 use crate::io::{Io, SendBatch};
 use crate::log;
-use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use bytes::Bytes;
 use core::fmt;
 use core::future::poll_fn;
-use core::mem;
 use core::task::{Context, Poll};
 pub(crate) use locks::LockCommand;
 use locks::Locks;
 use problem::ProblemLog;
-use quorate_core::{
-    AeadProvider, Config, ConfigError, DeliveryError, Duration, Event, Instant, MAX_DATAGRAM, NodeId,
-    WallTime,
-};
+use quorate_core::{ConfigError, DeliveryError, Duration, Event, Instant, MAX_DATAGRAM, NodeId};
 use resolver::Resolver;
+pub use setup::Setup;
 use view::ViewUpdater;
-use zeroize::Zeroizing;
 
 /// Maximum number of datagrams received in a pass.
 const RECEIVE_BOUND: usize = 256;
@@ -63,79 +59,6 @@ const LEAVE_GRACE: Duration = Duration::from_secs(1);
 type Node = crate::journal::Node;
 #[cfg(not(feature = "simulation"))]
 type Node = quorate_core::Node;
-
-/// Everything that a node needs, except for an [`Io`].
-pub struct Setup {
-    config: Config,
-    seed: Zeroizing<[u8; 32]>,
-    aead: Option<Box<dyn AeadProvider>>,
-    #[cfg(feature = "simulation")]
-    simulated: bool,
-    #[cfg(feature = "testing")]
-    filter: Option<crate::Filter>,
-}
-
-impl fmt::Debug for Setup {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The seed is as secret as the keys derived from it.
-        f.debug_struct("Setup")
-            .field("config", &self.config)
-            .field("aead", &self.aead)
-            .finish_non_exhaustive()
-    }
-}
-
-impl Setup {
-    /// Creates a setup from the settings and a random seed.
-    ///
-    /// The node's id, its keys and all other random values come from the seed, so it must be new at every start.
-    pub fn new(config: Config, seed: [u8; 32]) -> Self {
-        Self {
-            config,
-            seed: Zeroizing::new(seed),
-            aead: None,
-            #[cfg(feature = "simulation")]
-            simulated: false,
-            #[cfg(feature = "testing")]
-            filter: None,
-        }
-    }
-
-    /// Encrypts with this implementation of ChaCha20-Poly1305 instead of the core's own.
-    #[must_use]
-    pub fn aead(mut self, aead: Box<dyn AeadProvider>) -> Self {
-        self.aead = Some(aead);
-        self
-    }
-
-    /// Replaces encryption by a checksum, as [`Node::simulated`](quorate_core::Node::simulated) does. Exists only with the feature `simulation`.
-    #[cfg(feature = "simulation")]
-    #[must_use]
-    pub const fn simulated(mut self) -> Self {
-        self.simulated = true;
-        self
-    }
-
-    fn node(&mut self, now: Instant, wall: WallTime) -> Result<quorate_core::Node, ConfigError> {
-        let config = mem::take(&mut self.config);
-        #[cfg(feature = "simulation")]
-        if self.simulated {
-            return quorate_core::Node::simulated(config, *self.seed, now, wall);
-        }
-        match self.aead.take() {
-            Some(aead) => quorate_core::Node::with_aead(config, *self.seed, now, wall, aead),
-            None => quorate_core::Node::new(config, *self.seed, now, wall),
-        }
-    }
-
-    /// Passes every outgoing datagram through a filter. Exists only with the feature `testing`.
-    #[cfg(feature = "testing")]
-    #[must_use]
-    pub fn filter(mut self, filter: crate::Filter) -> Self {
-        self.filter = Some(filter);
-        self
-    }
-}
 
 /// Progress of a pass. Each step gives the node one input, or one batch of datagrams.
 #[derive(Clone, Copy, Debug)]
@@ -217,7 +140,7 @@ impl<I: Io> Driver<I> {
     pub fn new(setup: Setup, io: I) -> Result<(Cluster, Self), ConfigError> {
         let mut setup = setup;
         // `Cluster` removes the keys from this copy.
-        let copy = setup.config.clone();
+        let copy = setup.config().clone();
         let (now, wall) = (io.now(), io.wall());
         let node = setup.node(now, wall)?;
         #[cfg(feature = "simulation")]
@@ -264,7 +187,7 @@ impl<I: Io> Driver<I> {
             #[cfg(feature = "simulation")]
             unread: false,
             #[cfg(feature = "testing")]
-            filter: setup.filter,
+            filter: setup.into_filter(),
         };
         Ok((cluster, driver))
     }
@@ -460,7 +383,8 @@ impl<I: Io> Driver<I> {
     fn start_operation(&mut self, result: Result<OpKey, quorate_core::SendError>, slot: SlotWriter<Outcome>) {
         match result {
             Ok(key) if slot.set_operation(key) => {
-                self.ops.insert(key, slot);
+                let previous = self.ops.insert(key, slot);
+                debug_assert!(previous.is_none(), "the node has used an id twice");
             }
             Ok(key) => self.cancel(key),
             Err(error) => slot.finish(Some(Outcome::Refused(error))),

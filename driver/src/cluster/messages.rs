@@ -66,6 +66,7 @@ impl Inbox {
     }
 
     pub(crate) fn push(&self, message: InboxMessage) {
+        debug_assert!(self.sender.len() < INBOX, "the message would be lost");
         let len = message.payload.len();
         self.bytes.fetch_add(len, Ordering::SeqCst);
         // Only the driver adds messages, and only after `has_room`. So this fails only if the queue is closed, and

@@ -283,6 +283,7 @@ impl Locks {
                     self.waits.record(waited);
                     log::lock_granted(self.node_id, &span, &lease, waited);
                     let stop_at = lease.extend(now, until);
+                    debug_assert!(stop_at <= until, "work must stop before its lease ends");
                     self.alarms.insert((stop_at, id));
                     let hold = Hold::new(lease.clone());
                     let loss_reported = false;
@@ -384,6 +385,10 @@ impl Locks {
     pub(super) fn handle_timeout(&mut self, now: Instant) {
         while let Some((_, id)) = self.alarms.first().copied().filter(|&(at, _)| at <= now) {
             self.alarms.pop_first();
+            debug_assert!(
+                matches!(self.entries.get(&id), Some(Entry::Held { .. })),
+                "an alarm has no lock"
+            );
             if let Some(Entry::Held { lease, .. }) = self.entries.get(&id) {
                 lease.wake();
             }

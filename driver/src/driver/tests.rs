@@ -15,7 +15,7 @@ use core::pin::pin;
 use core::sync::atomic::{AtomicUsize, Ordering};
 use core::task::Waker;
 use futures_lite::future::{block_on, poll_once, zip};
-use quorate_core::{NodeId, Path, WallTime};
+use quorate_core::{Config, NodeId, Path, WallTime};
 use std::io;
 use std::sync::{Mutex, MutexGuard};
 

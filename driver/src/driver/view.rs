@@ -78,10 +78,12 @@ impl ViewUpdater {
         let reason = alone.then(|| node.not_ready(now)).flatten();
         let misconfigured = reason.filter(NotReady::is_lasting);
         if (self.ready, self.settled, &self.misconfigured) != (ready, settled, &misconfigured) {
-            (self.ready, self.settled) = (ready, settled);
+            self.ready = ready;
+            self.settled = settled;
             self.misconfigured.clone_from(&misconfigured);
             shared.update(|view| {
-                (view.ready, view.settled) = (ready, settled);
+                view.ready = ready;
+                view.settled = settled;
                 view.misconfigured = misconfigured;
             });
         }

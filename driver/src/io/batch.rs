@@ -124,6 +124,7 @@ impl SendBatch {
         run.segment = datagram.len();
         run.sent = 0;
         self.len += 1;
+        debug_assert!(self.front < self.len && self.len <= self.runs.len());
     }
 
     pub(crate) fn is_full(&self) -> bool {

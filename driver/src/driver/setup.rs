@@ -1,0 +1,91 @@
+//! The inputs of a new node.
+
+use alloc::boxed::Box;
+use core::{fmt, mem};
+use quorate_core::{AeadProvider, Config, ConfigError, Instant, WallTime};
+use zeroize::Zeroizing;
+
+/// Everything that a node needs, except for an [`Io`](crate::runtime::Io).
+pub struct Setup {
+    config: Config,
+    seed: Zeroizing<[u8; 32]>,
+    aead: Option<Box<dyn AeadProvider>>,
+    #[cfg(feature = "simulation")]
+    simulated: bool,
+    #[cfg(feature = "testing")]
+    filter: Option<crate::Filter>,
+}
+
+impl fmt::Debug for Setup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The seed is as secret as the keys derived from it.
+        f.debug_struct("Setup")
+            .field("config", &self.config)
+            .field("aead", &self.aead)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Setup {
+    /// Creates a setup from the settings and a random seed.
+    ///
+    /// The node's id, its keys and all other random values come from the seed, so it must be new at every start.
+    pub fn new(config: Config, seed: [u8; 32]) -> Self {
+        Self {
+            config,
+            seed: Zeroizing::new(seed),
+            aead: None,
+            #[cfg(feature = "simulation")]
+            simulated: false,
+            #[cfg(feature = "testing")]
+            filter: None,
+        }
+    }
+
+    /// Encrypts with this implementation of ChaCha20-Poly1305 instead of the core's own.
+    #[must_use]
+    pub fn aead(mut self, aead: Box<dyn AeadProvider>) -> Self {
+        self.aead = Some(aead);
+        self
+    }
+
+    /// Replaces encryption by a checksum, as [`Node::simulated`](quorate_core::Node::simulated) does. Exists
+    /// only with the feature `simulation`.
+    #[cfg(feature = "simulation")]
+    #[must_use]
+    pub const fn simulated(mut self) -> Self {
+        self.simulated = true;
+        self
+    }
+
+    /// Returns the settings.
+    pub(super) const fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// Creates the node. Afterwards, this setup has neither the settings nor the cipher.
+    pub(super) fn node(&mut self, now: Instant, wall: WallTime) -> Result<quorate_core::Node, ConfigError> {
+        let config = mem::take(&mut self.config);
+        #[cfg(feature = "simulation")]
+        if self.simulated {
+            return quorate_core::Node::simulated(config, *self.seed, now, wall);
+        }
+        match self.aead.take() {
+            Some(aead) => quorate_core::Node::with_aead(config, *self.seed, now, wall, aead),
+            None => quorate_core::Node::new(config, *self.seed, now, wall),
+        }
+    }
+
+    /// Passes every outgoing datagram through a filter. Exists only with the feature `testing`.
+    #[cfg(feature = "testing")]
+    #[must_use]
+    pub fn filter(mut self, filter: crate::Filter) -> Self {
+        self.filter = Some(filter);
+        self
+    }
+
+    #[cfg(feature = "testing")]
+    pub(super) fn into_filter(self) -> Option<crate::Filter> {
+        self.filter
+    }
+}
