@@ -3,17 +3,18 @@
 mod check;
 mod doctor;
 mod locks;
+mod table;
 
 use crate::client::answers::{Event, Member, Status};
 use crate::client::{Client, block_on, parse};
 use crate::output::json_line;
 use clap::{Args, Subcommand};
 use hyper::Method;
-use quorate_sim::Table;
 use serde_json::json;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 use std::time::{SystemTime, UNIX_EPOCH};
+use table::Table;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Inspect {
@@ -74,7 +75,7 @@ async fn status(view: &View) -> anyhow::Result<()> {
     let status: Status = view.client.get("/v1/status").await?;
     let members: Vec<Member> = view.client.get("/v1/members").await?;
     let node = &status.status;
-    let mut table = Table::with_text_from(1, &[]);
+    let mut table = Table::default();
     let mut row = |name: &str, text: String| table.row(vec![name.into(), text]);
     if let Some(this) = members.iter().find(|member| member.this) {
         let state = if status.health.ready { "ready" } else { "not ready" };
@@ -111,7 +112,7 @@ async fn members(view: &View) -> anyhow::Result<()> {
         return view.print_json(Method::GET, "/v1/members").await;
     }
     let members: Vec<Member> = view.client.get("/v1/members").await?;
-    let mut table = Table::with_text_from(1, &["node", "name", "address", "role", "state", "group"]);
+    let mut table = Table::with_header(&["node", "name", "address", "role", "state", "group"]);
     for member in members {
         let addr = member.addr.map(|addr| addr.to_string());
         let group = match (member.leader, member.seat) {
@@ -151,7 +152,7 @@ async fn keys(view: &View) -> anyhow::Result<()> {
         let keys = json!({ "key_usage": status.key_usage, "unknown_keys": status.unknown_keys });
         return json_line(&mut io::stdout(), &keys);
     }
-    let mut table = Table::with_text_from(1, &["key", "use", "peers"]);
+    let mut table = Table::with_header(&["key", "use", "peers"]);
     for usage in status.key_usage {
         let name = if usage.sealing { "encrypts" } else { "accepted" };
         table.row(vec![usage.key, name.into(), usage.peers.to_string()]);

@@ -1,15 +1,11 @@
-//! The `quorate` command: locks for shell scripts, a view of the cluster for operators, a demonstration and benchmarks.
+//! The `quorate` command: an agent, locks for shell scripts, and a view of the cluster for operators.
 #![forbid(unsafe_code)]
-
-extern crate alloc;
 
 #[cfg(unix)]
 mod agent;
 mod args;
-mod bench;
 #[cfg(unix)]
 mod client;
-mod demo;
 #[cfg(unix)]
 mod inspect;
 mod keygen;
@@ -18,9 +14,8 @@ mod lock;
 mod output;
 #[cfg(unix)]
 mod socket;
-mod task;
 
-use args::{Bench, Cli, Command};
+use args::{Cli, Command};
 use clap::{CommandFactory as _, Parser};
 use output::note;
 use std::io::{self, Write as _};
@@ -30,7 +25,7 @@ use std::process::ExitCode;
 const USAGE: i32 = 64;
 
 fn main() -> ExitCode {
-    let cli = Cli::try_parse_from(args::expanded()).unwrap_or_else(|error| {
+    let cli = Cli::try_parse().unwrap_or_else(|error| {
         // If this fails, there is nowhere to report it.
         let _ = error.print();
         std::process::exit(if error.use_stderr() { USAGE } else { 0 })
@@ -47,17 +42,10 @@ fn main() -> ExitCode {
         },
         Command::Keygen(args) => keygen::run(&args),
         Command::Completions { shell } => completions(shell),
-        Command::Demo(args) => demo::run(&args),
-        Command::Bench(Bench::Messages(args)) => bench::messages(&args),
-        Command::Bench(Bench::Locks(args)) => bench::locks(&args),
-        Command::Bench(Bench::Idle(args)) => bench::idle(&args),
-        Command::Bench(Bench::Members(args)) => bench::members::run(&args),
-        Command::Bench(Bench::Links(args)) => bench::links::run(&args),
-        Command::BenchNode(args) => bench::node(&args),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        // The reader of the output has closed the pipe, for example `quorate demo | head`. This needs
+        // The reader of the output has closed the pipe, for example `quorate events | head`. This needs
         // no error message.
         Err(error) if is_broken_pipe(&error) => ExitCode::FAILURE,
         Err(error) => {

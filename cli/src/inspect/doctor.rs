@@ -1,5 +1,6 @@
 //! `quorate doctor`: looks for the usual causes of a node or cluster that does not work.
 
+use super::table::Table;
 use super::{check, unix_ms, voters};
 use crate::agent::settings::{Settings, read_keys};
 use crate::client::Client;
@@ -7,7 +8,6 @@ use crate::client::answers::Status;
 use clap::Args;
 use quorate::runtime::{MAX_DATAGRAM, Udp};
 use quorate::{Config, ConfigError, KeyRing, Security, Seed};
-use quorate_sim::Table;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
@@ -53,7 +53,7 @@ impl Report {
 
 pub(super) async fn run(args: &Doctor) -> anyhow::Result<ExitCode> {
     let mut report = Report {
-        table: Table::with_text_from(1, &[]),
+        table: Table::default(),
         has_faults: false,
     };
     let agent = check::status(&args.client).await;

@@ -1,12 +1,12 @@
 //! `quorate locks`.
 
+use super::table::Table;
 use super::{View, time_of_day, unix_ms};
 use crate::client::answers::{LockInfo, LockRow};
 use crate::client::{encode, parse};
 use anyhow::{Context as _, bail};
 use clap::{Args, Subcommand};
 use hyper::Method;
-use quorate_sim::Table;
 use std::io::{self, Write as _};
 
 #[derive(Debug, Args)]
@@ -89,7 +89,7 @@ fn print(rows: impl IntoIterator<Item = LockRow>) -> anyhow::Result<()> {
     let header = [
         "key", "state", "for", "mode", "node", "address", "token", "ends in", "metadata",
     ];
-    let mut table = Table::with_text_from(1, &header);
+    let mut table = Table::with_header(&header);
     let mut is_empty = true;
     for row in rows {
         is_empty = false;

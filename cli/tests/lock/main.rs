@@ -2,6 +2,7 @@
 #![cfg(unix)]
 
 mod agent;
+mod arguments;
 mod command;
 mod document;
 mod handover;

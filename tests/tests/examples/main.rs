@@ -81,8 +81,8 @@ macro_rules! outputs {
         fn $name() {
             let source = include_str!(concat!("../../../examples/", $source));
             let lines = source.lines().skip_while(|line| *line != "//! ```text").skip(1);
-            let shown = lines.map_while(|line| line.strip_prefix("//! ").filter(|line| *line != "```"));
-            let shown: String = shown.flat_map(|line| [line, "\n"]).collect();
+            let shown = lines.take_while(|line| *line != "//! ```");
+            let shown: String = shown.flat_map(|line| [line.get("//! ".len()..).unwrap_or(""), "\n"]).collect();
             assert_eq!(mask(&run($program)), mask(&shown));
         }
     )+};
@@ -92,6 +92,7 @@ macro_rules! outputs {
 outputs! {
     leader_prints_its_documentation: "examples/leader", "leader.rs";
     messages_prints_its_documentation: "examples/messages", "messages.rs";
+    demo_prints_its_documentation: "demo", "demo/src/main.rs";
     cache_prints_its_documentation: "cache", "cache/src/main.rs";
     nightly_job_prints_its_documentation: "nightly_job", "nightly_job/src/main.rs";
     simulated_prints_its_documentation: "simulated", "simulated/src/main.rs";
@@ -102,6 +103,14 @@ fn lock_prints_output_in_readme() {
     let (_, shown) = README.split_once("```text\nholds ").unwrap();
     let (shown, _) = shown.split_once("```").unwrap();
     assert_eq!(mask(&run("examples/lock")), mask(&format!("holds {shown}")));
+}
+
+#[test]
+fn readme_quotes_output_of_demo() {
+    let (_, shown) = README.split_once("```text\n5. ").unwrap();
+    let (shown, _) = shown.split_once("```").unwrap();
+    let documented = include_str!("../../../examples/demo/src/main.rs").replace("//! ", "");
+    assert!(documented.contains(shown), "{shown}");
 }
 
 #[test]

@@ -1,0 +1,202 @@
+//! `quorate-bench locks --against` gives quorate and other systems the same work, in turns.
+//!
+//! A [`deployment`] is one running system: its [`servers`], and the processes of its [`clients`].
+
+mod clients;
+mod deployment;
+mod etcd;
+mod redis;
+mod results;
+mod sandbox;
+mod servers;
+mod zookeeper;
+
+use crate::args::{LockCase, Locks};
+use crate::locks::rates::{self, SLICES, Spec, Sum};
+use crate::output::note;
+use crate::report::Setup;
+use anyhow::Context as _;
+use clap::ValueEnum;
+pub(crate) use clients::{Clients, Step};
+use deployment::Deployment;
+use results::{Figures, Results};
+use sandbox::Sandbox;
+use serde::Serialize;
+use servers::Program;
+use std::io::{self, IsTerminal as _};
+
+/// Factor for the warm-up of ZooKeeper. Java compiles its code while it runs.
+const JAVA_WARM_UP: u32 = 12;
+/// Maximum length of a slice of the warm-up.
+const MAX_WARM_UP_MILLIS: u64 = 1_000;
+
+/// A value of `--against`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Product {
+    Etcd,
+    Redis,
+    Zookeeper,
+}
+
+impl Product {
+    const fn systems(self) -> &'static [System] {
+        match self {
+            Self::Etcd => &[System::Etcd],
+            Self::Redis => &[System::Redlock, System::Redis],
+            Self::Zookeeper => &[System::Zookeeper],
+        }
+    }
+}
+
+/// A column of the table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "snake_case")]
+enum System {
+    Quorate,
+    Etcd,
+    Redlock,
+    Redis,
+    Zookeeper,
+}
+
+impl System {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Quorate => "quorate",
+            Self::Etcd => "etcd",
+            Self::Redlock => "Redlock",
+            Self::Redis => "one Redis",
+            Self::Zookeeper => "ZooKeeper",
+        }
+    }
+
+    const fn has_leader(self) -> bool {
+        !matches!(self, Self::Redlock | Self::Redis)
+    }
+}
+
+pub(crate) fn run(args: &Locks) -> anyhow::Result<()> {
+    let cases = cases(args)?;
+    let sandbox = Sandbox::create(args.nodes)?;
+    let setup = Setup::new("against", args.runtime.name(), args.nodes.into(), args.seconds);
+    let mut results = Results::new(setup, sandbox.in_memory, args.json);
+    let mut deployments = vec![Deployment::quorate(args)?];
+    for &product in Product::value_variants()
+        .iter()
+        .filter(|product| args.against.contains(product))
+    {
+        match Program::find(product) {
+            Ok(program) => {
+                for &system in product.systems() {
+                    progress("starting", system.name());
+                    let deployment = Deployment::other(args, system, &program, &sandbox);
+                    deployments.push(deployment.with_context(|| format!("cannot start {}", system.name()))?);
+                }
+            }
+            Err(reason) => results.skip(product, reason)?,
+        }
+    }
+    for deployment in &mut deployments {
+        results
+            .versions
+            .insert(deployment.system, deployment.version.clone());
+        warm_up(args, deployment).context("warm-up")?;
+    }
+    for case in cases {
+        progress("measuring", case.name());
+        let figures = match rates::spec(case) {
+            Some(spec) => measure_rates(args, &mut deployments, spec),
+            None => measure_failovers(args, &mut deployments),
+        };
+        for (deployment, figures) in deployments.iter_mut().zip(figures.context(case.name())?) {
+            let retries = core::mem::take(&mut deployment.retries);
+            if let Some(figures) = figures {
+                results.add(case, deployment.system, figures, retries)?;
+            }
+        }
+    }
+    results.finish()
+}
+
+/// Returns the cases to run. `leader_killed` is last, because it undoes the warm-up.
+fn cases(args: &Locks) -> anyhow::Result<Vec<LockCase>> {
+    let known = results::CASES.map(|(case, _)| case);
+    if let Some(case) = args.cases.iter().find(|case| !known.contains(case)) {
+        let known = known.map(LockCase::name).join(", ");
+        anyhow::bail!(
+            "`--case {}` does not work with `--against`: choose from {known}",
+            case.name()
+        );
+    }
+    Ok(known.into_iter().filter(|&case| args.includes(case)).collect())
+}
+
+fn progress(action: &str, subject: &str) {
+    if io::stderr().is_terminal() {
+        note(format_args!("{action} {subject} ..."));
+    }
+}
+
+fn slice_millis(args: &Locks) -> u64 {
+    u64::from(args.seconds) * 1000 / u64::from(SLICES)
+}
+
+fn warm_up(args: &Locks, deployment: &mut Deployment<'_>) -> anyhow::Result<()> {
+    progress("warming up", deployment.system.name());
+    let factor = if deployment.system == System::Zookeeper {
+        JAVA_WARM_UP
+    } else {
+        1
+    };
+    let cases = LockCase::value_variants().iter().copied();
+    let specs = cases.filter_map(rates::spec);
+    for spec in specs.cycle().take((SLICES * factor) as usize) {
+        deployment.pairs(spec, slice_millis(args).min(MAX_WARM_UP_MILLIS))?;
+    }
+    deployment.retries = 0;
+    Ok(())
+}
+
+fn measure_rates(
+    args: &Locks,
+    deployments: &mut [Deployment<'_>],
+    spec: Spec,
+) -> anyhow::Result<Vec<Option<Figures>>> {
+    let mut totals = Vec::new();
+    for deployment in &mut *deployments {
+        let checked = (!spec.distinct)
+            .then(|| deployment.check_exclusion(spec))
+            .transpose()?;
+        totals.push((Sum::default(), Vec::new(), checked));
+    }
+    let millis = slice_millis(args);
+    for _ in 0..SLICES {
+        for (deployment, (sum, shares, _)) in deployments.iter_mut().zip(&mut totals) {
+            let done = deployment.pairs(spec, millis)?;
+            sum.add(&done, millis)?;
+            if !spec.distinct {
+                shares.push(results::max_share(&done));
+            }
+        }
+    }
+    let totals = totals.into_iter();
+    Ok(totals
+        .map(|(sum, shares, checked)| Figures::rate(&sum.slices, shares, checked))
+        .collect())
+}
+
+fn measure_failovers(
+    args: &Locks,
+    deployments: &mut [Deployment<'_>],
+) -> anyhow::Result<Vec<Option<Figures>>> {
+    let mut times = vec![Vec::new(); deployments.len()];
+    for repeat in 0..args.repeats {
+        for (deployment, times) in deployments.iter_mut().zip(&mut times) {
+            if deployment.system.has_leader() {
+                times.push(deployment.kill_leader(repeat).context(deployment.system.name())?);
+            }
+        }
+    }
+    Ok(times.iter().map(|times| Figures::failover(times)).collect())
+}

@@ -1,0 +1,207 @@
+//! The client loops that all systems share. They run in the child processes, on tokio.
+
+use super::{etcd, redis, zookeeper};
+use crate::child::ORDER_TIMEOUT;
+use crate::load::{Tally, Window};
+use crate::protocol::{PairsDone, Report};
+use anyhow::Context as _;
+use core::net::SocketAddr;
+use core::time::Duration;
+use quorate::{Cluster, LockBuilder, LockGuard};
+use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
+use std::time::Instant;
+use tokio::task::JoinSet;
+
+/// Number of holds of each client in the check of exclusion.
+const HOLDS: usize = 20;
+/// Length of such a hold. Without a pause, the holds of a wrong recipe would rarely overlap.
+const HOLD_TIME: Duration = Duration::from_millis(2);
+/// Interval between new clients during a failover.
+const ATTEMPT_INTERVAL: Duration = Duration::from_millis(25);
+/// Time limit for such a client. It bounds the number of open connections.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The servers that the clients of a process use.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Target {
+    Quorate,
+    Etcd(SocketAddr),
+    Redis(Vec<SocketAddr>),
+    Zookeeper(SocketAddr),
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Step {
+    /// Prepare one client per key for the next step. Answered by `Done`.
+    Connect(Target, Vec<String>),
+    /// Acquire and release without a pause. Answered by `Pairs`.
+    Pairs { millis: u64 },
+    /// Hold the lock several times. Answered by `Holds`, with times of the machine's monotonic clock.
+    Hold,
+    /// Ask for free locks until one is granted. Answered by `Done`.
+    FirstGrant(Target),
+}
+
+impl Step {
+    pub(super) fn timeout(&self) -> Duration {
+        match self {
+            Self::Pairs { millis } => ORDER_TIMEOUT + Duration::from_millis(*millis),
+            _ => ORDER_TIMEOUT,
+        }
+    }
+}
+
+/// The prepared clients of a process.
+#[derive(Default)]
+pub(crate) struct Clients(Vec<Lock>);
+
+impl Clients {
+    pub(crate) async fn execute(&mut self, step: Step, cluster: Option<&Cluster>) -> anyhow::Result<Report> {
+        let (locks, timeout) = (core::mem::take(&mut self.0), step.timeout());
+        let work = async {
+            match step {
+                Step::Connect(target, keys) => self.0 = connect(target, cluster, &keys).await?,
+                Step::Pairs { millis } => return pairs(locks, millis).await,
+                Step::Hold => return hold(locks).await,
+                Step::FirstGrant(target) => first_grant(target, cluster).await,
+            }
+            Ok(Report::Done)
+        };
+        let result = tokio::time::timeout(timeout, work).await;
+        result.with_context(|| format!("the clients did not finish within {timeout:?}"))?
+    }
+}
+
+enum Lock {
+    Quorate(LockBuilder, Option<LockGuard>),
+    Etcd(etcd::Lock),
+    Redis(redis::Lock),
+    Zookeeper(zookeeper::Lock),
+}
+
+impl Lock {
+    async fn acquire(&mut self) -> anyhow::Result<()> {
+        match self {
+            Self::Quorate(lock, guard) => {
+                *guard = Some(lock.clone().acquire().await?);
+                Ok(())
+            }
+            Self::Etcd(lock) => lock.acquire().await,
+            Self::Redis(lock) => lock.acquire().await,
+            Self::Zookeeper(lock) => lock.acquire().await,
+        }
+    }
+
+    /// Releases the lock. Fails if it was not held.
+    async fn release(&mut self) -> anyhow::Result<()> {
+        match self {
+            Self::Quorate(_, guard) => Ok(guard.take().context("the lock was not held")?.release().await?),
+            Self::Etcd(lock) => lock.release().await,
+            Self::Redis(lock) => lock.release().await,
+            Self::Zookeeper(lock) => lock.release().await,
+        }
+    }
+}
+
+/// Returns one client per key. They share their connections, as the clients of quorate share a node.
+async fn connect(target: Target, cluster: Option<&Cluster>, keys: &[String]) -> anyhow::Result<Vec<Lock>> {
+    Ok(match target {
+        Target::Quorate => {
+            let cluster = cluster.context("no node was started")?;
+            keys.iter()
+                .map(|key| Lock::Quorate(cluster.lock(key.as_str()), None))
+                .collect()
+        }
+        Target::Etcd(addr) => etcd::locks(addr, keys)
+            .await?
+            .into_iter()
+            .map(Lock::Etcd)
+            .collect(),
+        Target::Redis(addrs) => redis::locks(&addrs, keys)
+            .await?
+            .into_iter()
+            .map(Lock::Redis)
+            .collect(),
+        Target::Zookeeper(addr) => zookeeper::locks(addr, keys)
+            .await?
+            .into_iter()
+            .map(Lock::Zookeeper)
+            .collect(),
+    })
+}
+
+async fn pairs(locks: Vec<Lock>, millis: u64) -> anyhow::Result<Report> {
+    let window = Window::start(millis);
+    let client = |mut lock: Lock| async move {
+        let (mut tally, mut pairs, mut began) = (Tally::new(window), 0, Instant::now());
+        while !tally.is_complete(began) {
+            lock.acquire().await?;
+            lock.release().await?;
+            let now = Instant::now();
+            tally.record(began, now);
+            pairs += 1;
+            began = now;
+        }
+        anyhow::Ok((tally, pairs))
+    };
+    let mut tasks: JoinSet<_> = locks.into_iter().map(client).collect();
+    let (mut total, mut done) = (Tally::new(window), PairsDone::default());
+    while let Some(result) = tasks.join_next().await {
+        let (tally, pairs) = result??;
+        done.finished.push(tally.finished);
+        done.pairs += pairs;
+        total.merge(&tally);
+    }
+    done.times = total.times;
+    Ok(Report::Pairs(done))
+}
+
+async fn hold(locks: Vec<Lock>) -> anyhow::Result<Report> {
+    // Unlike an `Instant`, this time can be compared between processes.
+    let now = || Duration::try_from(clock_gettime(ClockId::Monotonic));
+    let client = |mut lock: Lock| async move {
+        let mut holds = Vec::new();
+        for _ in 0..HOLDS {
+            lock.acquire().await?;
+            let began = now()?;
+            tokio::time::sleep(HOLD_TIME).await;
+            holds.push(began..now()?);
+            lock.release().await?;
+        }
+        anyhow::Ok(holds)
+    };
+    let mut tasks: JoinSet<_> = locks.into_iter().map(client).collect();
+    let mut holds = Vec::new();
+    while let Some(result) = tasks.join_next().await {
+        holds.extend(result??);
+    }
+    Ok(Report::Holds { holds })
+}
+
+/// Starts clients until one gets a lock. A single client would measure its own timeout, because a request to a dead
+/// leader can remain without an answer.
+async fn first_grant(target: Target, cluster: Option<&Cluster>) {
+    let mut attempts = JoinSet::new();
+    let mut interval = tokio::time::interval(ATTEMPT_INTERVAL);
+    loop {
+        tokio::select! {
+            _ = interval.tick() => {
+                attempts.spawn(tokio::time::timeout(ATTEMPT_TIMEOUT, attempt(target.clone(), cluster.cloned())));
+            }
+            Some(result) = attempts.join_next() => {
+                if matches!(result, Ok(Ok(Ok(())))) {
+                    return;
+                }
+            }
+        }
+    }
+}
+
+async fn attempt(target: Target, cluster: Option<Cluster>) -> anyhow::Result<()> {
+    let key = format!("{:016x}", fastrand::u64(..));
+    for mut lock in connect(target, cluster.as_ref(), &[key]).await? {
+        lock.acquire().await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,205 @@
+//! One running system with its client processes, as the parent sees it.
+
+use super::clients::Target;
+use super::sandbox::Sandbox;
+use super::servers::{Program, Servers};
+use super::{Step, System};
+use crate::args::Locks;
+use crate::child::{Child, ORDER_TIMEOUT, Peers};
+use crate::locks::{rates::Spec, settings};
+use crate::output::note;
+use crate::protocol::{Order, PairsDone, Report};
+use anyhow::{Context as _, bail};
+use core::ops::Range;
+use core::time::Duration;
+use std::time::Instant;
+
+/// Maximum number of repeated measurements in a case. On a busy machine, an election can interrupt the clients.
+const MAX_RETRIES: u32 = 2;
+
+pub(super) struct Deployment<'a> {
+    pub(super) system: System,
+    pub(super) version: String,
+    /// Number of failed measurements in the current case.
+    pub(super) retries: u32,
+    nodes: usize,
+    processes: Processes<'a>,
+}
+
+enum Processes<'a> {
+    Quorate(Peers),
+    Other(Vec<Child>, Box<Servers<'a>>),
+}
+
+impl<'a> Deployment<'a> {
+    pub(super) fn quorate(args: &Locks) -> anyhow::Result<Self> {
+        Ok(Self {
+            system: System::Quorate,
+            version: env!("CARGO_PKG_VERSION").into(),
+            retries: 0,
+            nodes: args.nodes.into(),
+            processes: Processes::Quorate(Peers::start(args.nodes, args.nodes, settings(args))?),
+        })
+    }
+
+    pub(super) fn other(
+        args: &Locks,
+        system: System,
+        program: &Program,
+        sandbox: &'a Sandbox,
+    ) -> anyhow::Result<Self> {
+        let count = if system == System::Redis { 1 } else { args.nodes };
+        let mut servers = Servers::start(program.clone(), count, sandbox)?;
+        let (_, version) = servers.await_leader()?;
+        let clients = (1..=args.nodes).map(|number| Child::spawn(format!("client-{number}"), settings(args)));
+        Ok(Self {
+            system,
+            version,
+            retries: 0,
+            nodes: args.nodes.into(),
+            processes: Processes::Other(clients.collect::<Result<_, _>>()?, Box::new(servers)),
+        })
+    }
+
+    /// Measures one slice.
+    pub(super) fn pairs(&mut self, spec: Spec, millis: u64) -> anyhow::Result<Vec<PairsDone>> {
+        let pairs = |report| match report {
+            Report::Pairs(pairs) => Ok(pairs),
+            other => bail!("a client answered with {other:?}"),
+        };
+        self.run(spec, &Step::Pairs { millis })?
+            .into_iter()
+            .map(pairs)
+            .collect()
+    }
+
+    /// Fails if two clients hold the lock at the same time. Returns the number of checked holds.
+    pub(super) fn check_exclusion(&mut self, spec: Spec) -> anyhow::Result<usize> {
+        let mut all = Vec::new();
+        for report in self.run(spec, &Step::Hold)? {
+            match report {
+                Report::Holds { holds } => all.extend(holds),
+                other => bail!("a client answered with {other:?}"),
+            }
+        }
+        let name = self.system.name();
+        anyhow::ensure!(
+            !overlap(&mut all),
+            "two clients of {name} held the same lock at the same time"
+        );
+        Ok(all.len())
+    }
+
+    /// Kills the leader and starts it again. Returns the time from its end until a grant at another node.
+    pub(super) fn kill_leader(&mut self, repeat: u16) -> anyhow::Result<Duration> {
+        // The grants show that all servers have recovered from the last repeat.
+        self.await_leader()?;
+        (0..self.nodes).try_for_each(|node| self.await_grant(node))?;
+        let leader = self.await_leader()?;
+        let began = Instant::now();
+        match &mut self.processes {
+            Processes::Quorate(peers) => peers.peers[leader].child.kill()?,
+            Processes::Other(_, servers) => servers.kill(leader),
+        }
+        self.await_grant((leader + 1 + usize::from(repeat) % (self.nodes - 1)) % self.nodes)?;
+        let elapsed = began.elapsed();
+        match &mut self.processes {
+            Processes::Quorate(peers) => peers.replace(leader)?,
+            Processes::Other(_, servers) => servers.spawn(leader)?,
+        }
+        // A starting server would take processor time from the next system.
+        self.await_leader()?;
+        Ok(elapsed)
+    }
+
+    fn await_grant(&mut self, node: usize) -> anyhow::Result<()> {
+        self.order(node, Step::FirstGrant(self.target(node)))
+    }
+
+    fn run(&mut self, spec: Spec, step: &Step) -> anyhow::Result<Vec<Report>> {
+        let name = self.system.name();
+        loop {
+            let leader = self.await_leader().context(name)?;
+            match self.run_once(spec, leader, step) {
+                Err(error) if self.retries < MAX_RETRIES => {
+                    note(format_args!(
+                        "quorate-bench: repeating a measurement of {name}: {error:#}"
+                    ));
+                    self.retries += 1;
+                }
+                result => return result.context(name),
+            }
+        }
+    }
+
+    fn run_once(&mut self, spec: Spec, leader: usize, step: &Step) -> anyhow::Result<Vec<Report>> {
+        let clients = spec.clients_by_node(self.nodes, leader);
+        let busy: Vec<_> = (0..self.nodes).filter(|&node| clients[node] > 0).collect();
+        // A failed measurement may have left locks behind, so the keys are new.
+        let prefix = fastrand::u32(..);
+        for &node in &busy {
+            let key = |client| match spec.distinct {
+                true => format!("{prefix:08x}-{node}-{client}"),
+                false => format!("{prefix:08x}"),
+            };
+            self.order(
+                node,
+                Step::Connect(self.target(node), (0..clients[node]).map(key).collect()),
+            )?;
+        }
+        for &node in &busy {
+            self.child(node).send(&Order::Against { step: step.clone() })?;
+        }
+        // Reads all reports, also after an error. Otherwise the next order would get an old report.
+        let timeout = step.timeout() + ORDER_TIMEOUT;
+        let reports: Vec<_> = busy
+            .iter()
+            .map(|&node| self.child(node).receive(timeout))
+            .collect();
+        reports.into_iter().collect()
+    }
+
+    fn order(&mut self, node: usize, step: Step) -> anyhow::Result<()> {
+        let timeout = step.timeout() + ORDER_TIMEOUT;
+        self.child(node).order(&Order::Against { step }, timeout)
+    }
+
+    fn await_leader(&mut self) -> anyhow::Result<usize> {
+        match &mut self.processes {
+            Processes::Quorate(peers) => peers.await_group(),
+            Processes::Other(_, servers) => Ok(servers.await_leader()?.0),
+        }
+    }
+
+    fn target(&self, node: usize) -> Target {
+        match &self.processes {
+            Processes::Quorate(_) => Target::Quorate,
+            Processes::Other(_, servers) => servers.target(node),
+        }
+    }
+
+    fn child(&mut self, node: usize) -> &mut Child {
+        match &mut self.processes {
+            Processes::Quorate(peers) => &mut peers.peers[node].child,
+            Processes::Other(clients, _) => &mut clients[node],
+        }
+    }
+}
+
+fn overlap(holds: &mut [Range<Duration>]) -> bool {
+    holds.sort_by_key(|hold| hold.start);
+    holds.windows(2).any(|pair| pair[1].start < pair[0].end)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn overlaps_are_found_in_any_order() {
+        let hold = |start, end| Duration::from_millis(start)..Duration::from_millis(end);
+        assert!(!overlap(&mut [hold(4, 6), hold(0, 2), hold(2, 4)]));
+        assert!(overlap(&mut [hold(4, 6), hold(0, 2), hold(3, 5)]));
+        assert!(overlap(&mut [hold(4, 6), hold(10, 12), hold(0, 9)]));
+    }
+}

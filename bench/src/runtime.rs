@@ -1,0 +1,104 @@
+//! The functions that a process of a benchmark needs from its runtime.
+
+use crate::args;
+use crate::task::{self, Task};
+use core::sync::atomic::{AtomicU32, Ordering};
+use core::time::Duration;
+use quorate::{Cluster, Config, StartError};
+use std::sync::Arc;
+
+/// The runtime of this process.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Runtime {
+    Tokio,
+    Smol,
+}
+
+impl Runtime {
+    /// Runs a future on a new runtime until it completes.
+    ///
+    /// Without workers, tokio uses its current-thread runtime: the socket, the node and all tasks share one thread,
+    /// so nothing is passed between threads. For a service that mostly waits for its peers, this is the fastest
+    /// choice. The difference is large if the peers run on the same machine, as here.
+    pub(crate) fn block_on<F, T>(
+        chosen: args::Runtime,
+        workers: u8,
+        main: impl FnOnce(Self) -> F,
+    ) -> anyhow::Result<T>
+    where
+        F: Future<Output = anyhow::Result<T>> + Send + 'static,
+        T: Send + 'static,
+    {
+        match (chosen, workers) {
+            (args::Runtime::Smol, _) => {
+                // Runs on a thread of the executor, like the node, and not on this one.
+                smol::block_on(smol::spawn(main(Self::Smol)))
+            }
+            (args::Runtime::Tokio, 0) => {
+                let runtime = tokio::runtime::Builder::new_current_thread()
+                    .enable_all()
+                    .build()?;
+                runtime.block_on(main(Self::Tokio))
+            }
+            (args::Runtime::Tokio, workers) => {
+                let runtime = tokio::runtime::Builder::new_multi_thread()
+                    .worker_threads(workers.into())
+                    .enable_all()
+                    .build()?;
+                // Runs on a worker thread, like the node. `block_on` alone would keep it on this thread.
+                runtime.block_on(async { tokio::spawn(main(Self::Tokio)).await? })
+            }
+        }
+    }
+
+    /// Starts a task and returns the receiver of its result.
+    pub(crate) fn spawn<T: Send + 'static>(self, task: impl Future<Output = T> + Send + 'static) -> Task<T> {
+        let (task, result) = task::task(task);
+        match self {
+            Self::Tokio => drop(tokio::spawn(task)),
+            Self::Smol => smol::spawn(task).detach(),
+        }
+        result
+    }
+
+    pub(crate) async fn sleep(self, duration: Duration) {
+        match self {
+            Self::Tokio => tokio::time::sleep(duration).await,
+            Self::Smol => drop(smol::Timer::after(duration).await),
+        }
+    }
+
+    /// Returns the output of a future. After `duration`, drops it and returns `None`.
+    pub(crate) async fn timeout<T>(self, duration: Duration, future: impl Future<Output = T>) -> Option<T> {
+        let late = async {
+            self.sleep(duration).await;
+            None
+        };
+        smol::future::or(async { Some(future.await) }, late).await
+    }
+
+    /// Starts a node that loses outgoing datagrams at the given rate.
+    pub(crate) async fn start(self, config: Config, loss: &Loss) -> Result<Cluster, StartError> {
+        match self {
+            Self::Tokio => quorate::start_filtered(config, loss.filter()).await,
+            Self::Smol => quorate::smol::start_filtered(config, loss.filter()).await,
+        }
+    }
+}
+
+/// Packet loss in thousandths of the outgoing datagrams. It can change at any time.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Loss(Arc<AtomicU32>);
+
+impl Loss {
+    pub(crate) fn set(&self, permille: u32) {
+        self.0.store(permille, Ordering::Relaxed);
+    }
+
+    fn filter(&self) -> quorate::Filter {
+        let rate = Arc::clone(&self.0);
+        // The seed is fixed, so that each run has the same losses.
+        let mut random = fastrand::Rng::with_seed(1);
+        quorate::Filter::new(move |_, _| random.u32(..1000) >= rate.load(Ordering::Relaxed))
+    }
+}

@@ -1,0 +1,102 @@
+//! Starts a replica as a child process, and controls it through its standard input and output.
+
+use crate::{Result, TIMEOUT};
+use quorate::Key;
+use std::fmt::Display;
+use std::io::{BufRead as _, BufReader, Write as _};
+use std::process::{Child, ChildStdin, Command, Stdio};
+use std::str::FromStr;
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
+use std::time::Duration;
+
+/// Time to wait for an answer that must not come.
+const SILENCE: Duration = Duration::from_millis(300);
+
+/// A replica. It is killed when this value is dropped.
+pub struct Process {
+    number: usize,
+    addr: String,
+    child: Child,
+    orders: ChildStdin,
+    answers: Receiver<String>,
+}
+
+impl Process {
+    /// Starts this program again, as a replica that knows the addresses of `others`.
+    pub fn start(number: usize, bind: &str, others: &[Self], key: &Key) -> Result<Self> {
+        let mut child = Command::new(std::env::current_exe()?)
+            .args(["replica", bind])
+            .args(others.iter().map(Self::addr))
+            .env("DEMO_KEY", str::from_utf8(key.to_text().as_ref())?)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        let orders = child.stdin.take().ok_or("the replica has no input")?;
+        let output = child.stdout.take().ok_or("the replica has no output")?;
+        // Reading a pipe has no time limit, but reading a channel has.
+        let (sender, answers) = mpsc::channel();
+        let mut lines = BufReader::new(output).lines().map_while(std::io::Result::ok);
+        std::thread::spawn(move || lines.try_for_each(|line| sender.send(line)));
+        let mut process = Self {
+            number,
+            addr: String::new(),
+            child,
+            orders,
+            answers,
+        };
+        process.addr = process.answer()?;
+        Ok(process)
+    }
+
+    pub fn id(&self) -> u32 {
+        self.child.id()
+    }
+
+    pub fn addr(&self) -> &str {
+        &self.addr
+    }
+
+    /// Prints what this replica does.
+    pub fn say(&self, text: impl Display) {
+        println!("   replica {} {text}", self.number);
+    }
+
+    /// Sends an order, and waits for its answer.
+    pub fn ask<T: FromStr>(&mut self, order: &str) -> Result<T> {
+        writeln!(self.orders, "{order}")?;
+        self.answer()
+    }
+
+    /// Lets the replica ask for the lock. Its next answer is the token.
+    pub fn request_lock(&mut self, lease: Duration) -> Result {
+        Ok(writeln!(self.orders, "acquire {}", lease.as_secs())?)
+    }
+
+    pub fn answer<T: FromStr>(&self) -> Result<T> {
+        let number = self.number;
+        let line = self.answers.recv_timeout(TIMEOUT);
+        let line = line.map_err(|error| format!("replica {number} did not answer: {error}"))?;
+        line.parse()
+            .map_err(|_| format!("replica {number} answered {line:?}").into())
+    }
+
+    /// Waits briefly. Returns whether the replica still runs and has not answered.
+    pub fn is_silent(&self) -> bool {
+        self.answers.recv_timeout(SILENCE) == Err(RecvTimeoutError::Timeout)
+    }
+
+    /// Kills the process, as in a crash.
+    pub fn kill(&mut self) -> Result {
+        self.child.kill()?;
+        self.child.wait()?;
+        self.say("is killed");
+        Ok(())
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // An error means that the process has ended already.
+        let _ = self.child.kill().and_then(|()| self.child.wait());
+    }
+}

@@ -1,0 +1,118 @@
+//! One replica of the service. It reads orders from standard input, and answers each order with one line.
+
+use crate::{Result, TIMEOUT};
+use quorate::{Cluster, Config, Key, LockGuard, NodeId};
+use std::time::Duration;
+use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+pub fn run(bind: &str, seeds: &[String]) -> Result {
+    let key = Key::parse(&std::env::var("DEMO_KEY")?)?;
+    let mut config = Config::default().bind(bind).key(key).cluster_size(3);
+    for seed in seeds {
+        config = config.seed(seed);
+    }
+    // All tasks share one thread, so blocking that thread freezes the whole replica.
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()?;
+    runtime.block_on(async { serve(quorate::start(config).await?).await })
+}
+
+async fn serve(cluster: Cluster) -> Result {
+    println!("{}", cluster.local_addr());
+    tokio::spawn(reply_to_requests(cluster.clone()));
+    let mut orders = read_orders();
+    while let Some(order) = orders.recv().await {
+        match order.split_once(' ').unwrap_or((&order, "")) {
+            ("role", _) => println!("{}", role(&cluster).await?),
+            ("greet", _) => {
+                let replies = cluster.request_all("hello", TIMEOUT).await?;
+                println!("{}", replies.iter().filter(|reply| reply.result.is_ok()).count());
+            }
+            ("acquire", seconds) => {
+                let lease = Duration::from_secs(seconds.parse()?);
+                let guard = cluster.lock("jobs/nightly").ttl(lease).acquire().await?;
+                hold(&cluster, guard, &mut orders).await?;
+            }
+            _ => return Err(format!("unknown order {order:?}").into()),
+        }
+    }
+    Ok(())
+}
+
+/// Executes the orders for a holder, until it releases the lock.
+async fn hold(cluster: &Cluster, guard: LockGuard, orders: &mut UnboundedReceiver<String>) -> Result {
+    let first_leader = leader(cluster).await?;
+    println!("{}", guard.token());
+    while let Some(order) = orders.recv().await {
+        match order.as_str() {
+            // A write carries the token to the store.
+            "write" => println!("{}", guard.check()?),
+            "freeze" => {
+                // No check can be late enough: the process can always stop between the check and the write.
+                let token = guard.check()?;
+                println!("frozen");
+                while orders.try_recv().is_err() {
+                    std::thread::sleep(POLL_INTERVAL);
+                }
+                println!("{token}");
+            }
+            "is-held" => println!("{}", guard.is_held()),
+            "remaining-ms" => println!("{}", guard.remaining().as_millis()),
+            "await-new-leader" => {
+                while [None, first_leader].contains(&leader(cluster).await?) {
+                    tokio::time::sleep(POLL_INTERVAL).await;
+                }
+                println!("elected");
+            }
+            "release" => break,
+            _ => return Err(format!("unknown order {order:?}").into()),
+        }
+    }
+    guard.release().await?;
+    println!("released");
+    Ok(())
+}
+
+async fn reply_to_requests(cluster: Cluster) {
+    let mut messages = cluster.messages();
+    while let Some(message) = messages.next().await {
+        // The sender notices it if the reply fails.
+        let _ = message.reply("welcome").await;
+    }
+}
+
+async fn leader(cluster: &Cluster) -> Result<Option<NodeId>> {
+    Ok(cluster.status().await?.consensus.leader)
+}
+
+/// Returns `starting` until this replica knows a leader and three live voters, and is one of these voters.
+async fn role(cluster: &Cluster) -> Result<&'static str> {
+    let consensus = cluster.status().await?.consensus;
+    let is_alive = |node| node == cluster.id() || cluster.member(node).is_some();
+    let voters: Vec<_> = consensus
+        .seats
+        .iter()
+        .map(|seat| seat.node)
+        .filter(|&node| is_alive(node))
+        .collect();
+    let is_complete = consensus.open && voters.len() == 3 && voters.contains(&cluster.id());
+    Ok(match consensus.leader {
+        Some(leader) if is_complete && leader == cluster.id() => "leader",
+        Some(_) if is_complete => "follower",
+        _ => "starting",
+    })
+}
+
+/// Reads standard input in a thread. The replica ends with its input, so it does not outlive the demo.
+fn read_orders() -> UnboundedReceiver<String> {
+    let (sender, orders) = unbounded_channel();
+    std::thread::spawn(move || {
+        let mut lines = std::io::stdin().lines().map_while(std::io::Result::ok);
+        let _ = lines.try_for_each(|line| sender.send(line));
+        std::process::exit(0);
+    });
+    orders
+}
