@@ -144,7 +144,7 @@ async fn serve(agent: &Agent) -> anyhow::Result<()> {
     file.must_stay = true;
     let mut api = quorate_http::api(&cluster, Access::unix_socket());
     if agent.dev {
-        api = api.on_one_machine("this lock holds on this decisions only: the agent runs with --dev");
+        api = api.on_one_machine("this lock holds on this machine only: the agent runs with --dev");
     }
     note(format_args!(
         "quorate agent: node at {}, socket {}",
@@ -156,7 +156,7 @@ async fn serve(agent: &Agent) -> anyhow::Result<()> {
         tokio::spawn(serve_tcp(listener, api.with_access(access), cluster.clone()));
     }
     if agent.dev {
-        note("quorate agent: locks hold on this decisions only. Try: quorate lock hello -- sleep 5");
+        note("quorate agent: locks hold on this machine only. Try: quorate lock hello -- sleep 5");
     }
     let end = cluster.clone();
     let server =
