@@ -1,43 +1,57 @@
 //! Decides when a node acts in its group: when it bootstraps, campaigns, changes seats, abandons and leaves.
 //!
 //! No code here can make two groups commit entries side by side: the replica itself refuses each unsafe step.
+//!
+//! [`Participant`] owns the parts. A part keeps its own state, reads all other state through a [`View`](view::View),
+//! and returns the steps that it wants the replica to take. The participant takes these steps. This file has its
+//! inputs, `duties.rs` its timed steps, and `locks.rs` the path of lock calls.
 
 mod announce;
+mod announcement;
 mod bootstrap;
 mod conflict;
+mod duties;
 mod flight;
-mod leading;
+mod leader;
 mod leaving;
 mod locks;
-mod orphan;
+mod lost;
+mod monitor;
+mod peers;
 mod plausible;
 mod relay;
 mod repair;
 mod reports;
+mod rounds;
 mod runs;
+mod sightings;
+mod status;
 mod succession;
 mod surplus;
 #[cfg(test)]
 mod testing;
 mod view;
 
-use crate::base::{
-    BootstrapRefusal, Config, DropReason, Duration, GroupId, IdMap, Instant, NodeId, ReplicaId,
-    Role as Eligibility, Settings, WallTime, earliest,
-};
+use crate::base::{Config, ConsensusStatus, DropReason, Duration, Instant, NodeId, Role, Settings, WallTime};
 use crate::crypto::{Rng, Stream};
-use crate::event::{AbandonReason, Event, LeaveReason};
+use crate::event::LeaveReason;
 use crate::locks::{Actions, Client, DepartedOwners, LockLimits, Service, is_readable};
 use crate::outbox::{BadFrame, Context};
-use crate::raft::{Envelope, Gate, Hints, Message, Replica, Role, Rules, Seats, codec};
+use crate::raft::{Envelope, Hints, Message, Replica, Rules, codec};
 use crate::wire::{Wire as _, kind};
-use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
-use announce::{Announcement, Sightings};
-use bootstrap::Candidacy;
-use leading::LeaderTimes;
+use announce::Announcer;
+use announcement::Announcement;
+use bootstrap::Search;
+use leader::Leader;
 use leaving::Leaving;
-use surplus::Surplus;
+use monitor::Monitor;
+use peers::Peers;
+use relay::Routes;
+use repair::Repair;
+use reports::Reports;
+use sightings::Sightings;
+use view::{ReplicaState, View, view};
 
 /// State of discovery, sessions and membership that consensus depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,150 +62,113 @@ pub(crate) struct ClusterView {
     pub(crate) voters: usize,
     /// A voter of this cluster that is in quarantine, if there is one.
     pub(crate) quarantined: Option<NodeId>,
-    /// Whether the leader named by [`Group::followed_leader`] is a member; `true` if there is none.
+    /// Whether the leader named by [`Participant::followed_leader`] is a member; `true` if there is no such leader.
     pub(crate) leader_present: bool,
 }
 
-/// A peer with an open session or a recent announcement.
-#[derive(Debug, Default)]
-struct Peer {
-    voter: bool,
-    open: bool,
-    /// Its last announcement and when that arrived.
-    announcement: Option<(Instant, Announcement)>,
-    /// Whether its wall clock is far from this node's.
-    skewed: bool,
-    /// When this node last sent it an announcement.
-    announced_at: Instant,
+/// What a node does, with the state that it needs only for that. [`Participant::handle_changes`] selects the phase.
+#[derive(Debug)]
+enum Phase {
+    /// The node has no group.
+    Searching(Search),
+    /// The node has a group, and follows or campaigns.
+    Following,
+    Leading(Leader),
 }
 
-/// State of the replica at the last call of `handle_changes`, which reacts to changes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct ReplicaState {
-    group: Option<GroupId>,
-    term: u64,
-    leader: Option<ReplicaId>,
-    leads: bool,
-    committed: bool,
-    gate: Gate,
-    fresh: bool,
-    seated: bool,
+impl Phase {
+    fn begin(view: &View<'_>) -> Self {
+        match view.raft.leadership() {
+            Some(leadership) => Self::Leading(Leader::new(view, leadership)),
+            None if view.raft.group().is_some() => Self::Following,
+            None => Self::Searching(Search::default()),
+        }
+    }
+
+    const fn leader(&self) -> Option<&Leader> {
+        match self {
+            Self::Leading(leader) => Some(leader),
+            Self::Searching(_) | Self::Following => None,
+        }
+    }
 }
 
 /// One node's part in its group: the lock service, the lock client, and the timers around them.
 #[derive(Debug)]
-pub(crate) struct Group {
+pub(crate) struct Participant {
     locks: Service,
-    rng: Rng,
+    client: Client,
+    departed_owners: DepartedOwners,
     started: Instant,
+    rng: Rng,
     cluster: ClusterView,
-    peers: IdMap<NodeId, Peer>,
-    /// The other members, and the voters among them.
-    members: BTreeSet<NodeId>,
-    voters: BTreeSet<NodeId>,
-    /// Processes with a seat that left or were replaced.
-    departed_seats: BTreeSet<NodeId>,
+    peers: Peers,
     sightings: Sightings,
-    /// Those that this node passes on.
-    first_hand: Sightings,
+    announcer: Announcer,
+    routes: Routes,
+    reports: Reports,
+    leaving: Option<Leaving>,
+    /// State of the replica at the last call of `handle_changes`. The next three fields belong to that state.
     last_state: ReplicaState,
-    /// The decided seats at the last call of `handle_changes`.
-    last_seats: Option<Seats>,
-    announce_at: Instant,
-    /// Whether the next announcement reports a change.
-    has_news: bool,
-    /// Whether a heartbeat of Raft was just sent or answered.
-    has_heartbeat: bool,
-    /// Start of the next announcement in the list of peers without a seat.
-    next_recipient: usize,
+    monitor: Monitor,
+    phase: Phase,
+    repair: Repair,
     /// When this replica campaigns, or becomes a bootstrap candidate.
     election_at: Instant,
-    /// When the last message of the leader arrived.
-    leader_contact: Option<Instant>,
+    /// Whether a heartbeat of Raft was just sent or answered.
+    has_heartbeat: bool,
     /// Whether a wait for the next `Open` began in the last `handle_timeout`.
     wait_began: bool,
-    /// The last bootstrap candidate that this replica voted for, and when.
-    bootstrap_vote: Option<(ReplicaId, Instant)>,
-    candidacy: Option<Candidacy>,
-    /// Whether its last candidacy failed for lack of votes. Other nodes then get the next chance.
-    was_candidate: bool,
-    reported_refusal: Option<BootstrapRefusal>,
-    surplus: Surplus,
-    leader_times: Option<LeaderTimes>,
-    /// When the `Bootstrap` entry of the group has to be committed.
-    bootstrap_deadline: Option<Instant>,
-    /// Extension of that deadline. It begins when the node notices that the deadline has passed.
-    bootstrap_extension: Option<Duration>,
-    /// When the group last had a leader with a quorum, as far as this node can tell. At first, when it was joined.
-    last_quorum: Instant,
-    /// Since when the group is lost and enough voters are ready for a new one.
-    replaceable_since: Option<Instant>,
-    other_groups: conflict::OtherGroups,
-    leaving: Option<Leaving>,
-    client: Client,
-    routes: relay::Routes,
-    repair: repair::Repair,
-    departed_owners: DepartedOwners,
     /// Whether `handle_timeout` has to run at once, because a change may have made further steps due.
     wake_now: bool,
-    wake: Option<Instant>,
+    wake_at: Instant,
 }
 
-impl Group {
+/// Draws an election timeout, one to two times the configured timeout.
+fn election_timeout(rng: &mut Rng, config: &Config) -> Duration {
+    let base = config.tuning.election_timeout;
+    base + Duration::from_nanos(rng.below(base.as_nanos() as u64))
+}
+
+impl Participant {
     pub(crate) fn new(me: NodeId, config: &Config, seed: &[u8; 32], now: Instant, wall: WallTime) -> Self {
         let settings = Settings::of(config);
         let (rules, limits) = (Rules::new(&settings), LockLimits::new(&settings, config));
-        let raft = Replica::new(rules, me, config.role == Eligibility::Voter);
+        let raft = Replica::new(rules, me, config.role == Role::Voter);
         let mut client = Client::default();
         client.apply_settings(limits.max_ttl, limits.drift_permille, rules.is_best_effort());
         client.set_room_for_runs(limits.room_for_runs());
-        let mut group = Self {
+        let mut participant = Self {
             locks: Service::new(raft, limits, now, wall),
-            rng: Rng::new(seed, Stream::Consensus),
+            client,
+            departed_owners: DepartedOwners::default(),
             started: now,
+            rng: Rng::new(seed, Stream::Consensus),
             cluster: ClusterView {
                 ready: false,
                 voters: 0,
                 quarantined: None,
                 leader_present: true,
             },
-            peers: IdMap::default(),
-            members: BTreeSet::new(),
-            voters: BTreeSet::new(),
-            departed_seats: BTreeSet::new(),
+            peers: Peers::default(),
             sightings: Sightings::default(),
-            first_hand: Sightings::default(),
-            last_state: ReplicaState::default(),
-            last_seats: None,
-            announce_at: now,
-            has_news: false,
-            has_heartbeat: false,
-            next_recipient: 0,
-            election_at: now,
-            leader_contact: None,
-            wait_began: false,
-            bootstrap_vote: None,
-            candidacy: None,
-            was_candidate: false,
-            reported_refusal: None,
-            surplus: Surplus::None,
-            leader_times: None,
-            bootstrap_deadline: None,
-            bootstrap_extension: None,
-            last_quorum: now,
-            replaceable_since: None,
-            other_groups: conflict::OtherGroups::default(),
+            announcer: Announcer::new(now),
+            routes: Routes::default(),
+            reports: Reports::default(),
             leaving: None,
-            client,
-            routes: relay::Routes::default(),
-            repair: repair::Repair::default(),
-            departed_owners: DepartedOwners::default(),
+            last_state: ReplicaState::default(),
+            monitor: Monitor::without_group(now),
+            phase: Phase::Searching(Search::default()),
+            repair: Repair::default(),
+            election_at: now,
+            has_heartbeat: false,
+            wait_began: false,
             wake_now: false,
-            wake: None,
+            // The first announcement is due.
+            wake_at: now,
         };
-        group.update_pristine(config);
-        group.rearm(now, config);
-        group
+        participant.update_pristine(config);
+        participant
     }
 
     /// Applies the cluster's settings, which an observer takes over from its peers. They may forbid it to use locks.
@@ -201,16 +178,22 @@ impl Group {
             .apply_settings(limits.max_ttl, limits.drift_permille, rules.is_best_effort());
         self.locks.set_limits(limits);
         self.drive(cx, |raft, _| raft.set_rules(rules));
-        if !self.may_use_locks(self.locks.raft().id().node) {
+        if !self
+            .peers
+            .may_use_locks(self.locks.raft(), self.locks.raft().id().node)
+        {
             self.with_client(cx, |client, actions| client.deny_access(now, actions));
         }
     }
 
+    /// Sets the wall clock at `now`.
+    pub(crate) const fn set_wall(&mut self, now: Instant, wall: WallTime) {
+        self.locks.set_wall(now, wall);
+    }
+
     /// Handles the opening of a session with a peer.
-    pub(crate) fn peer_up(&mut self, cx: &mut Context<'_>, id: NodeId, role: Eligibility) {
-        let peer = self.peers.get_or_insert_with(id, Peer::default);
-        peer.open = true;
-        peer.voter = role == Eligibility::Voter;
+    pub(crate) fn peer_up(&mut self, cx: &mut Context<'_>, id: NodeId, role: Role) {
+        self.peers.session_opened(id, role);
         // The peer may be waiting only for the news that there is a group.
         self.announce_to(cx, [id]);
     }
@@ -218,48 +201,43 @@ impl Group {
     /// Handles the end of the last session with a peer.
     pub(crate) fn peer_down(&mut self, cx: &mut Context<'_>, id: NodeId) {
         self.departed_owners.session_ended(cx.now, &self.locks, id);
-        if let Some(peer) = self.peers.get_mut(&id) {
-            peer.open = false;
-            if peer.announcement.is_none() {
-                self.peers.remove(&id);
-            }
-            self.wake_now = true;
-        }
+        self.wake_now |= self.peers.session_ended(id);
+    }
+
+    /// Handles a member that joins or returns.
+    pub(crate) fn member_joined(&mut self, id: NodeId, role: Role) {
+        self.peers.member_joined(id, role);
+        self.monitor.record_return(id);
+        self.departed_owners.remove(id);
     }
 
     /// Handles the departure of a member.
     pub(crate) fn member_left(&mut self, cx: &mut Context<'_>, id: NodeId, reason: LeaveReason) {
-        self.members.remove(&id);
-        self.voters.remove(&id);
+        self.peers.member_left(id, reason);
         self.departed_owners
             .insert(cx.now, &self.locks, id, reason == LeaveReason::Left);
-        if !reason.is_final() {
-            return;
+        if reason.is_final() && view!(self, cx).is_node_seated(id) {
+            self.monitor.record_departure(id);
         }
-        let seats = self.locks.raft().seats();
-        if seats.is_some_and(|seats| seats.iter().any(|seat| seat.node == id)) {
-            self.departed_seats.insert(id);
-        }
-        if let Some(peer) = self.peers.get_mut(&id) {
-            peer.announcement = None;
-        }
-        self.wake_now = true;
-    }
-
-    /// Handles a member that joins or returns. A process that counted as replaced may only have changed its address.
-    pub(crate) fn member_joined(&mut self, id: NodeId, role: Eligibility) {
-        self.members.insert(id);
-        self.voters.extend((role == Eligibility::Voter).then_some(id));
-        self.departed_seats.remove(&id);
-        self.departed_owners.remove(id);
+        self.wake_now |= reason.is_final();
     }
 
     /// Updates the view of the cluster, and the time of the next `handle_timeout`. The node calls this once after each
-    /// input, however many frames it had.
+    /// input, however many frames the input had.
     pub(crate) fn set_view(&mut self, cx: &mut Context<'_>, cluster: ClusterView) {
         self.wake_now |= core::mem::replace(&mut self.cluster, cluster) != cluster;
-        self.update_surplus(cx);
-        self.rearm(cx.now, cx.config);
+        self.reports.report_surplus(cx, view!(self, cx));
+        self.rearm(cx);
+    }
+
+    /// Sends this node's announcement to these peers.
+    pub(crate) fn announce_to(&mut self, cx: &mut Context<'_>, to: impl IntoIterator<Item = NodeId>) {
+        let mut own = None;
+        for id in to {
+            let own =
+                own.get_or_insert_with(|| self.announcer.announcement(view!(self, cx), self.phase.leader()));
+            self.peers.announce_to(cx, id, own);
+        }
     }
 
     /// Handles an announcement or a message of Raft, from a peer with an open session.
@@ -271,19 +249,18 @@ impl Group {
         body: &[u8],
     ) -> Result<(), BadFrame> {
         if kind == kind::ANNOUNCEMENT {
-            let announcement = Announcement::read(from, body).ok_or(BadFrame)?;
-            self.on_announcement(cx, announcement);
+            self.handle_announcement(cx, Announcement::read(from, body).ok_or(BadFrame)?);
         } else if kind == kind::KEPT {
-            self.on_kept(cx.now, from, u64::decode(body).ok_or(BadFrame)?);
+            let end = u64::decode(body).ok_or(BadFrame)?;
+            self.repair.on_kept(cx.now, &mut self.locks, from, end);
         } else {
-            let envelope = codec::read_envelope(from, self.locks.raft().id().node, kind, body);
-            let envelope = envelope
+            let envelope = codec::read_envelope(from, self.locks.raft().id().node, kind, body)
                 .filter(|envelope| is_readable(&envelope.message))
                 .ok_or(BadFrame)?;
             // SAFETY (observers): observers hold no seat, and their messages do not count.
-            if self.is_voter(from) {
+            if self.peers.is_voter(from) {
                 self.handle_message(cx, &envelope);
-                while let Some(early) = self.take_early() {
+                while let Some(early) = self.repair.take_early(self.locks.raft()) {
                     self.handle_message(cx, &early);
                 }
             }
@@ -292,61 +269,90 @@ impl Group {
         Ok(())
     }
 
-    fn is_voter(&self, peer: NodeId) -> bool {
-        self.peers.get(&peer).is_some_and(|peer| peer.voter)
+    fn handle_announcement(&mut self, cx: &mut Context<'_>, announcement: Announcement) {
+        if !plausible::is_plausible_announcement(self.locks.raft(), &announcement) {
+            return cx.stats.drop(DropReason::ImplausibleNumber);
+        }
+        if !self.peers.is_peer(announcement.replica_id.node) {
+            return;
+        }
+        if let Some((sighting, age)) = announcement.sighting {
+            let ours = self.locks.raft().group();
+            self.sightings.learn(cx.now, cx.config, sighting, age);
+            self.announcer.hear(cx, ours, &announcement);
+            self.wake_now |= sighting.awaits_runs;
+            if self.locks.raft().rules().is_best_effort() {
+                self.locks.record_token(sighting.token_base);
+            }
+            if Some(sighting.group) == ours
+                && let Some(newest) = self.sightings.get(sighting.group)
+            {
+                self.monitor.record_quorum(newest.confirmed);
+            }
+        }
+        self.wake_now |= self.peers.record(cx, self.locks.wall(cx.now), announcement);
     }
 
     fn handle_message(&mut self, cx: &mut Context<'_>, envelope: &Envelope) {
-        let now = cx.now;
-        if self.is_outranked(now, cx.config, envelope) {
+        let view = view!(self, cx);
+        if succession::is_outranked(view, envelope) {
             return;
         }
-        if !self.is_plausible(now, cx.config, envelope) {
+        if !plausible::is_plausible_message(view, envelope) {
             return cx.stats.drop(DropReason::ImplausibleNumber);
         }
-        let bootstrap = envelope.message == Message::BootstrapRequest;
+        let is_recent = |at| cx.now - at < cx.config.tuning.election_timeout;
         let hints = Hints {
-            fresh: bootstrap && self.would_vote_for(cx, envelope.from),
-            leader_contact: self
-                .leader_contact
-                .is_some_and(|at| now - at < cx.config.tuning.election_timeout),
+            fresh: envelope.message == Message::BootstrapRequest
+                && matches!(&self.phase, Phase::Searching(search) if search.would_vote_for(view, envelope.from)),
+            leader_contact: self.monitor.leader_contact().is_some_and(is_recent),
         };
-        let before = self.locks.raft().term();
+        let term_before = view.raft.term();
         let mut actions = Actions::default();
-        self.locks.receive(now, envelope, hints, &mut actions);
-        if self.locks.raft().group() == Some(envelope.group) {
-            match envelope.message {
-                Message::Append { .. } | Message::Snapshot { .. }
-                    if self.locks.raft().leader() == Some(envelope.from) =>
-                {
-                    (self.leader_contact, self.last_quorum) = (Some(now), now);
-                    self.has_heartbeat |= flight::content(&envelope.message).is_none();
-                    self.election_at = now + self.election_timeout(cx.config);
-                }
-                Message::AppendReply { term, .. } | Message::SnapshotReply { term, .. } if term >= before => {
-                    self.record_ack(now, envelope);
-                    self.record_reply(now, cx.config, envelope.from);
-                    self.wake_now |= self.is_handing_over();
-                }
-                _ => {}
+        self.locks.receive(cx.now, envelope, hints, &mut actions);
+        let raft = self.locks.raft();
+        let is_ours = raft.group() == Some(envelope.group);
+        match envelope.message {
+            Message::Append { .. } | Message::Snapshot { .. }
+                if is_ours && raft.leader() == Some(envelope.from) =>
+            {
+                self.monitor.record_leader_contact(cx.now);
+                self.has_heartbeat |= flight::content(&envelope.message).is_none();
+                self.restart_election_timer(cx);
             }
+            Message::AppendReply { term, .. } | Message::SnapshotReply { term, .. }
+                if is_ours && term >= term_before =>
+            {
+                self.on_follower_reply(cx, envelope);
+            }
+            Message::BootstrapVote { .. } => {
+                if let Phase::Searching(search) = &mut self.phase {
+                    self.wake_now |= search.on_vote_received(cx.now, raft, envelope.from);
+                }
+            }
+            _ => {}
         }
         for sent in &actions.sends {
-            match sent.message {
-                Message::BootstrapVote { .. } => {
-                    self.candidacy = None;
-                    self.bootstrap_vote = Some((sent.to, now));
+            match (&sent.message, &mut self.phase) {
+                (Message::BootstrapVote { .. }, Phase::Searching(search)) => {
+                    search.on_vote_sent(cx.now, sent.to)
                 }
-                Message::Vote { granted: true, .. } => {
-                    self.election_at = now + self.election_timeout(cx.config);
-                }
-                ref reply => self.keep_if_early(cx, envelope, reply),
+                (Message::Vote { granted: true, .. }, _) => self.restart_election_timer(cx),
+                (reply, _) => self.repair.keep_if_early(cx, self.locks.raft(), envelope, reply),
             }
         }
-        if let Message::BootstrapVote { .. } = envelope.message {
-            self.record_vote(now, envelope);
-        }
         self.apply(cx, actions);
+    }
+
+    fn on_follower_reply(&mut self, cx: &Context<'_>, reply: &Envelope) {
+        self.repair.on_reply(cx.now, &mut self.locks, reply);
+        if let Phase::Leading(leader) = &mut self.phase {
+            if let Some(began) = leader.on_reply(view!(self, cx), reply.from) {
+                self.monitor.record_quorum(began);
+            }
+            // A change of the seats or of the leader should not wait for the next heartbeat.
+            self.wake_now |= leader.awaits_seat_change(view!(self, cx)) || self.is_handing_over();
+        }
     }
 
     /// Lets the replica take a step, and applies the actions that follow.
@@ -361,203 +367,78 @@ impl Group {
         result
     }
 
-    /// Performs all steps that are due.
-    pub(crate) fn handle_timeout(&mut self, cx: &mut Context<'_>) {
-        if self.wake.is_none_or(|wake| wake > cx.now) {
-            return;
-        }
-        let now = cx.now;
-        self.wake_now = false;
-        // **SAFETY (grace)** The clock reading of the call that created the entry may be much older than the entry.
-        // The reading for this call is newer, so the wait counts from here.
-        if core::mem::take(&mut self.wait_began) {
-            self.drive(cx, |raft, _| raft.wait_from(now));
-        }
-        self.sightings.expire(cx.now, cx.config);
-        self.first_hand.expire(cx.now, cx.config);
-        self.other_groups
-            .retain(|&group, _| self.sightings.get(group).is_some());
-        if self.locks.raft().rules().is_best_effort() {
-            self.merge_groups(cx);
-        }
-        self.repair_due(cx);
-        match self.locks.raft().role() {
-            None => self.bootstrap(cx),
-            Some(Role::Leader(_)) => self.lead(cx),
-            Some(_) => self.follow(cx),
-        }
-        if !self.locks.raft().rules().is_best_effort() {
-            self.resolve_conflicts(cx);
-            self.abandon_if_lost(cx);
-        }
-        self.client_due(cx);
-        self.leases_due(cx);
-        self.leave_due(cx);
-        // All entries and commits of this pass share their messages.
-        self.drive(cx, Replica::flush);
-        self.handle_changes(cx);
-        if self.announce_at <= cx.now {
-            self.prune_departed();
-            self.expire_announcements(cx.now, cx.config);
-            self.announce(cx);
-        }
-    }
-
-    /// Campaigns if the leader is silent. In a best-effort group, takes over from a departed leader instead.
-    fn follow(&mut self, cx: &mut Context<'_>) {
-        if self.bootstrap_failed(cx.now) {
-            return self.abandon(cx, AbandonReason::NotBootstrapped);
-        }
-        if self.locks.raft().rules().is_best_effort() {
-            return self.take_over(cx);
-        }
-        if self.election_at > cx.now {
-            return;
-        }
-        let now = cx.now;
-        self.election_at = now + self.election_timeout(cx.config);
-        self.drive(cx, |raft, out| raft.pre_campaign(now, out));
-    }
-
-    /// Returns whether the `Bootstrap` entry was not committed in time. The second half of that time begins when the
-    /// node notices the end of the first half. So a process that was paused can still handle the messages that
-    /// arrived meanwhile.
-    fn bootstrap_failed(&mut self, now: Instant) -> bool {
-        if self.bootstrap_deadline.is_none_or(|deadline| deadline > now) {
-            return false;
-        }
-        let extension = self.bootstrap_extension.take();
-        self.bootstrap_deadline =
-            extension.map_or(self.bootstrap_deadline, |extension| Some(now + extension));
-        extension.is_none()
-    }
-
-    /// Abandons the group and continues with an empty log. The holders of its locks have to stop.
-    fn abandon(&mut self, cx: &mut Context<'_>, reason: AbandonReason) {
-        let Some(group) = self.locks.raft().group() else {
-            return;
-        };
-        // In a best-effort group, the local leases move to the next group.
-        if !self.locks.raft().rules().is_best_effort() {
-            self.stop_holders(cx, reason);
-        }
-        self.client.keep_runs(&self.locks.known_runs());
-        cx.events.push_back(Event::GroupAbandoned { group, reason });
-        cx.stats.groups_abandoned += 1;
-        self.drive(cx, |raft, _| raft.abandon());
-        self.bootstrap_vote = None;
-        self.election_at = cx.now + self.election_timeout(cx.config);
-        self.handle_changes(cx);
-    }
-
-    /// Reacts to changes of the replica since the last call: emits events, sets timers and announces the new state.
+    /// Reacts to changes of the replica since the last call. Each part whose lifetime has ended is replaced as a whole.
     fn handle_changes(&mut self, cx: &mut Context<'_>) {
-        let now = cx.now;
-        let state = ReplicaState {
-            group: self.locks.raft().group(),
-            term: self.locks.raft().term(),
-            leader: self.locks.raft().leader(),
-            leads: self.locks.raft().leadership().is_some(),
-            committed: self.locks.raft().commit() > 0,
-            gate: self.locks.raft().gate(),
-            fresh: self.is_fresh(now, cx.config),
-            seated: self.locks.raft().is_seated(),
-        };
+        let state = ReplicaState::of(view!(self, cx));
         let before = core::mem::replace(&mut self.last_state, state);
-        if before.group != state.group {
-            self.last_quorum = now;
-            self.departed_seats.clear();
-            self.candidacy = None;
-            self.leader_contact = None;
-            self.replaceable_since = None;
-            self.other_groups = conflict::OtherGroups::default();
-            self.bootstrap_extension = state.group.map(|_| self.election_timeout(cx.config));
-            self.bootstrap_deadline = self.bootstrap_extension.map(|extension| now + extension);
-            self.election_at = now + self.election_timeout(cx.config);
+        if state.group != before.group {
+            self.monitor = match state.group {
+                Some(_) => Monitor::of_group(cx.now, election_timeout(&mut self.rng, cx.config)),
+                None => Monitor::without_group(cx.now),
+            };
+            self.restart_election_timer(cx);
         }
-        if (before.group, before.term, before.leads) != (state.group, state.term, state.leads) {
-            self.repair = repair::Repair::default();
+        if !state.has_phase_of(&before) {
+            self.phase = Phase::begin(view!(self, cx));
+            self.repair = Repair::default();
         }
         if state.committed {
-            self.bootstrap_deadline = None;
+            self.monitor.record_commit();
         }
-        if state.fresh && !before.fresh {
-            self.was_candidate = false;
-            self.election_at = now + self.election_timeout(cx.config);
-        }
-        if state.leads && (!before.leads || before.term != state.term || before.group != state.group) {
-            self.begin_leadership(now, cx.config);
-        } else if !state.leads {
-            self.leader_times = None;
-        }
-        if (before.leader, before.term) != (state.leader, state.term) && before.leader != state.leader {
-            cx.events.push_back(Event::LeaderChanged {
-                leader: state.leader.map(|leader| leader.node),
-                term: state.term,
-                reason: state.leader.is_none().then(|| self.leader_lost_reason(&before)),
-            });
-        }
-        self.report_seats(cx, before.group == state.group);
-        let announced =
-            |state: &ReplicaState| (state.group, state.leads, state.committed, state.gate, state.fresh);
-        if announced(&before) != announced(&state) {
-            // Other nodes may be waiting for this change, so it is announced at once.
-            self.announce_news(now);
-        }
-        if before != state {
-            self.wake_now = true;
-        }
-    }
-
-    /// Drops the records of nodes that left the group.
-    fn prune_departed(&mut self) {
-        let Some(seats) = self.locks.raft().seats() else {
-            return;
-        };
-        self.departed_seats
-            .retain(|&id| seats.iter().any(|seat| seat.node == id));
-        if let (Some(leader_times), Some(leadership)) =
-            (&mut self.leader_times, self.locks.raft().leadership())
+        if state.fresh
+            && !before.fresh
+            && let Phase::Searching(search) = &mut self.phase
         {
-            leader_times.prune_departed(leadership);
+            search.on_fresh();
+            self.restart_election_timer(cx);
         }
+        self.reports.report_changes(cx, view!(self, cx), &before);
+        if state.is_news_after(&before) {
+            self.announcer.announce_news(cx.now);
+        }
+        self.wake_now |= state != before;
     }
 
-    /// Draws an election timeout, one to two times the configured one.
-    fn election_timeout(&mut self, config: &Config) -> Duration {
-        let base = config.tuning.election_timeout;
-        base + Duration::from_nanos(self.rng.below(base.as_nanos() as u64))
+    fn restart_election_timer(&mut self, cx: &Context<'_>) {
+        self.election_at = cx.now + election_timeout(&mut self.rng, cx.config);
     }
 
     /// Updates the time of the next `handle_timeout`.
-    fn rearm(&mut self, now: Instant, config: &Config) {
-        let wake_now = self.wake_now || self.locks.raft().has_unsent();
-        let mut wake = Some(if wake_now { now } else { self.announce_at });
-        wake = earliest(wake, self.bootstrap_deadline);
-        wake = earliest(wake, self.client.poll_timeout());
-        wake = earliest(wake, self.leases_timeout());
-        wake = earliest(wake, self.repair.poll_timeout().map(|at| at.max(now)));
-        wake = earliest(wake, self.departed_owners.poll_timeout(&self.locks));
-        if self.last_state.gate != Gate::Open {
-            wake = earliest(wake, self.locks.raft().opens_at().map(|at| at.max(now)));
-        }
-        wake = earliest(wake, self.leaving.as_ref().map(Leaving::next_timeout));
-        let role = match self.locks.raft().role() {
-            None => self.bootstrap_timeout(now, config),
-            Some(Role::Leader(_)) => self
-                .leader_times
-                .as_ref()
-                .map(|leader_times| leader_times.heartbeat_at),
+    fn rearm(&mut self, cx: &Context<'_>) {
+        let (now, view) = (cx.now, view!(self, cx));
+        let phase = match &self.phase {
+            Phase::Searching(search) => search.poll_timeout(view, self.election_at),
             // Best-effort groups have no elections.
-            Some(_) if self.locks.raft().rules().is_best_effort() => None,
-            Some(_) => self.locks.raft().is_seated().then_some(self.election_at),
+            Phase::Following => (view.raft.is_seated() && !view.is_best_effort()).then_some(self.election_at),
+            Phase::Leading(leader) => Some(leader.poll_timeout()),
         };
-        self.wake = earliest(wake, role);
+        let opens_at = if self.last_state.gate.is_open() {
+            None
+        } else {
+            view.raft.opens_at()
+        };
+        let deadlines = [
+            phase,
+            opens_at.map(|at| at.max(now)),
+            self.monitor.poll_timeout(),
+            self.client.poll_timeout(),
+            self.leases_timeout(),
+            self.repair.poll_timeout().map(|at| at.max(now)),
+            self.departed_owners.poll_timeout(&self.locks),
+            self.leaving.as_ref().and_then(Leaving::poll_timeout),
+        ];
+        let is_due = self.wake_now || view.raft.has_unsent();
+        let latest = if is_due {
+            now
+        } else {
+            self.announcer.poll_timeout()
+        };
+        self.wake_at = deadlines.into_iter().flatten().fold(latest, Instant::min);
     }
 
     /// Returns when to call `handle_timeout` next.
     pub(crate) const fn poll_timeout(&self) -> Option<Instant> {
-        self.wake
+        Some(self.wake_at)
     }
 
     /// Returns whether a heartbeat of Raft was sent or answered since the last call.
@@ -569,24 +450,30 @@ impl Group {
         &self.locks
     }
 
-    /// Returns the last announcement of a peer, unless it is older than `heartbeat_timeout`.
-    fn announcement_of(&self, now: Instant, config: &Config, id: NodeId) -> Option<&Announcement> {
-        let (at, announcement) = self.peers.get(&id)?.announcement.as_ref()?;
-        (now - *at < config.tuning.heartbeat_timeout).then_some(announcement)
+    /// Returns the leader whose departure this node has to notice, because this node may have to take over.
+    pub(crate) fn followed_leader(&self) -> Option<NodeId> {
+        succession::followed_leader(self.locks.raft())
     }
 
-    /// Returns the last announcement of each voter, unless it is older than `heartbeat_timeout`.
-    fn voter_announcements<'a>(
-        &'a self,
-        now: Instant,
-        config: &'a Config,
-    ) -> impl Iterator<Item = (&'a Peer, &'a Announcement)> {
-        self.peers
-            .values()
-            .filter(|peer| peer.voter)
-            .filter_map(move |peer| {
-                let (at, announcement) = peer.announcement.as_ref()?;
-                (now - *at < config.tuning.heartbeat_timeout).then_some((peer, announcement))
-            })
+    /// Returns whether a voter has fully joined its group: it has a seat, or live members hold all seats.
+    pub(crate) fn is_settled(&self) -> bool {
+        status::is_settled(self.locks.raft(), &self.peers)
+    }
+
+    pub(crate) fn status(&self, now: Instant, config: &Config) -> ConsensusStatus {
+        status::status(view!(self, now, config), &self.phase, &self.client, &self.reports)
+    }
+
+    #[cfg(feature = "simulation")]
+    pub(crate) fn usage(&self, config: &Config, usage: &mut crate::base::Usage) {
+        let max_seats = usize::from(crate::base::MAX_CLUSTER_SIZE);
+        self.peers.usage(config, usage);
+        self.sightings.usage(usage);
+        self.routes.usage(usage);
+        self.repair.usage(usage);
+        usage.row("ended processes", self.monitor.departed_count(), max_seats);
+        let followers = self.phase.leader().map_or(0, Leader::follower_count);
+        usage.row("followers", followers, max_seats * 2 + leader::MAX_LEARNERS);
+        status::log_usage(&self.locks, usage);
     }
 }

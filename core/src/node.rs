@@ -14,7 +14,7 @@ use crate::crypto::{AeadProvider, Crypto};
 use crate::crypto::{Rng, Stream};
 use crate::discovery::Discovery;
 use crate::event::{Event, ReplyTo, RequestId, ResolveId, SendId, Target};
-use crate::group::Group;
+use crate::group::Participant;
 use crate::membership::Membership;
 use crate::messaging::Messaging;
 use crate::outbox::{Context, Outbox};
@@ -38,7 +38,7 @@ pub struct Node {
     discovery: Discovery,
     membership: Membership,
     messaging: Messaging,
-    participant: Group,
+    participant: Participant,
     gate: Gate,
     outbox: Outbox,
     events: VecDeque<Event>,
@@ -183,7 +183,7 @@ impl Node {
             discovery: Discovery::new(&config, Rng::new(&seed, Stream::Discovery), now),
             membership: Membership::new(id, &config, &seed, now),
             messaging: Messaging::new(&config, Rng::new(&seed, Stream::Messaging)),
-            participant: Group::new(id, &config, &seed, now, wall),
+            participant: Participant::new(id, &config, &seed, now, wall),
             gate: Gate::default(),
             outbox: Outbox::default(),
             events: VecDeque::new(),

@@ -372,6 +372,6 @@ fn search_finds_violation_when_rule_is_left_out() {
         trace.contains("creates a group") && trace.contains("VIOLATION"),
         "{trace}"
     );
-    expect_error("explore --break orphans-stay-for-ever", "no search covers");
+    expect_error("explore --break lost-group-kept-for-ever", "no search covers");
     expect_error("explore --break all --config five", "each rule has its own");
 }

@@ -384,7 +384,7 @@ pub struct ConsensusStatus {
     pub peers: Vec<Replication>,
     /// Whether the group counts as lost: it had no leader with a quorum for `max_ttl`, or too few of its seats are
     /// left for a quorum. This node is then ready to bootstrap another group.
-    pub orphaned: bool,
+    pub group_lost: bool,
     /// Numbers of locks, according to the entries that are applied here.
     pub locks: LockCounts,
     /// Number of live voters above `cluster_size` plus `surge`, once there have been too many for a minute. Otherwise

@@ -1,285 +1,273 @@
-//! Decides when this node bootstraps a group, and which candidate it votes for.
+//! Decides when a node without a group bootstraps one, and which candidate it votes for.
 
-use super::Group;
-use crate::base::{BootstrapRefusal, Config, Duration, Instant, ReplicaId};
-use crate::event::Event;
-use crate::locks::Actions;
-use crate::outbox::Context;
-use crate::raft::BootstrapError;
-use crate::raft::Envelope;
+use super::election_timeout;
+use super::succession;
+use super::view::View;
+use crate::base::{BootstrapRefusal, Duration, Instant, ReplicaId};
+use crate::crypto::Rng;
+use crate::raft::Replica;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
+/// Returns whether this node can take part in a bootstrap: it has searched for a group without success, and nothing
+/// forbids a new group.
+pub(super) fn is_fresh(view: &View<'_>) -> bool {
+    view.raft.group().is_none()
+        && needs_group(view)
+        && view.now - view.started >= view.config.tuning.bootstrap_delay
+        && view.takes_part()
+        && !succession::awaits_successor(view)
+        && refusal(view).is_none()
+}
+
+/// Returns whether this node is a voter that stays, has tried all seeds, and has heard of no leader.
+pub(super) fn needs_group(view: &View<'_>) -> bool {
+    view.raft.is_eligible() && !view.is_leaving && view.cluster.ready && !view.has_sighting()
+}
+
+/// Returns the reason why no group may be bootstrapped, if there is one.
+pub(super) fn refusal(view: &View<'_>) -> Option<BootstrapRefusal> {
+    if let Some(id) = view.cluster.quarantined {
+        return Some(BootstrapRefusal::OtherSettings { id });
+    }
+    let (seen, allowed) = too_many_voters(view)?;
+    Some(BootstrapRefusal::TooManyVoters { seen, allowed })
+}
+
+/// Returns the number of voters present and its maximum, if there are too many.
+pub(super) fn too_many_voters(view: &View<'_>) -> Option<(usize, usize)> {
+    let (seen, allowed) = (view.cluster.voters, view.raft.rules().max_voters());
+    (!view.is_best_effort() && seen > allowed).then_some((seen, allowed))
+}
+
+/// Returns the peers that can take part in a bootstrap.
+pub(super) fn fresh_peers(view: &View<'_>) -> impl Iterator<Item = ReplicaId> {
+    let fresh = view.connected_voters().filter(|voter| voter.fresh);
+    fresh.map(|voter| voter.replica_id)
+}
+
+/// A step that a [`Search`] wants the replica to take.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    BecomeCandidate,
+    RequestVote(ReplicaId),
+    /// Remove the vote of a voter that has become silent.
+    RemoveVote(ReplicaId),
+    /// Withdraw for lack of votes.
+    GiveUp,
+    CreateGroup,
+}
+
 /// An attempt of this replica to bootstrap a group.
 #[derive(Debug)]
-pub(super) struct Candidacy {
+struct Candidacy {
     since: Instant,
-    /// When the candidate withdraws if it lacks votes.
+    /// When the candidate gives up if it lacks votes.
     until: Instant,
     /// When the next requests for votes are sent.
-    heartbeat_at: Instant,
+    request_at: Instant,
     /// Since when the candidate has enough votes.
     quorum_since: Option<Instant>,
     /// When the last vote of each voter arrived.
     voters: BTreeMap<ReplicaId, Instant>,
 }
 
-impl Group {
-    /// Returns whether this node can take part in a bootstrap: it has searched for a group and found none, and
-    /// nothing forbids a new one.
-    pub(super) fn is_fresh(&self, now: Instant, config: &Config) -> bool {
-        let has_leader = self.sightings.live(now, config).next().is_some();
-        self.locks.raft().is_eligible()
-            && self.locks.raft().group().is_none()
-            && self.leaving.is_none()
-            && self.cluster.ready
-            && now - self.started >= config.tuning.bootstrap_delay
-            && !has_leader
-            && self.takes_part()
-            && !self.awaits_successor(now, config)
-            && self.refusal().is_none()
-    }
-
-    /// Returns the reason why no group may be bootstrapped, if there is one.
-    pub(super) fn refusal(&self) -> Option<BootstrapRefusal> {
-        if let Some(id) = self.cluster.quarantined {
-            return Some(BootstrapRefusal::OtherSettings { id });
+impl Candidacy {
+    /// Returns how long a candidate with enough votes waits for the remaining votes. With all votes, the new group
+    /// opens without a grace period. So the wait is longer if more voters are present: they may first have to abandon
+    /// a group that has ended.
+    fn wait_for_all_votes(&self, view: &View<'_>) -> Duration {
+        let (rules, tuning) = (view.raft.rules(), &view.config.tuning);
+        let others_present = view.cluster.voters > self.voters.len() + 1;
+        let may_skip_grace = rules.surge == 0 && !rules.allow_observers && !view.config.external_holders;
+        if others_present && may_skip_grace {
+            tuning.bootstrap_wait + tuning.heartbeat_timeout * 2
+        } else {
+            tuning.bootstrap_wait
         }
-        let (seen, allowed) = self.too_many_voters()?;
-        Some(BootstrapRefusal::TooManyVoters { seen, allowed })
     }
 
-    /// Returns the number of voters present and its maximum, if there are too many.
-    pub(super) fn too_many_voters(&self) -> Option<(usize, usize)> {
-        let rules = self.locks.raft().rules();
-        let (seen, allowed) = (self.cluster.voters, rules.max_voters());
-        (!rules.is_best_effort() && seen > allowed).then_some((seen, allowed))
-    }
-
-    /// Reports surplus voters once they have stayed for long. This needs no timer: a node announces itself regularly.
-    pub(super) fn update_surplus(&mut self, cx: &mut Context<'_>) {
-        let too_many = self.too_many_voters();
-        if self.surplus.update(cx.now, too_many.is_some())
-            && let Some((seen, allowed)) = too_many
-        {
-            cx.events.push_back(Event::SurplusVoters { seen, allowed });
+    /// Counts the votes. Returns the step that ends the candidacy, if the result is certain.
+    fn count_votes(&mut self, view: &View<'_>) -> Option<Step> {
+        let (votes, rules) = (self.voters.len() + 1, view.raft.rules());
+        if votes < rules.bootstrap_quorum() {
+            self.quorum_since = None;
+            return (self.until <= view.now).then_some(Step::GiveUp);
         }
+        let waited = view.now - *self.quorum_since.get_or_insert(view.now);
+        (votes >= rules.seats() || waited >= self.wait_for_all_votes(view)).then_some(Step::CreateGroup)
+    }
+}
+
+/// The state of a node while it has no group.
+#[derive(Debug, Default)]
+pub(super) struct Search {
+    candidacy: Option<Candidacy>,
+    /// The last candidate that this replica voted for, and the time of the vote.
+    vote: Option<(ReplicaId, Instant)>,
+    /// Whether the last candidacy failed for lack of votes. Other nodes then get the next chance.
+    has_given_up: bool,
+}
+
+impl Search {
+    pub(super) const fn is_candidate(&self) -> bool {
+        self.candidacy.is_some()
+    }
+
+    pub(super) fn withdraw(&mut self) {
+        self.candidacy = None;
+    }
+
+    /// Handles that this node has become [fresh](is_fresh).
+    pub(super) const fn on_fresh(&mut self) {
+        self.has_given_up = false;
     }
 
     /// Returns the candidate that this replica is bound to by its vote. The candidate repeats its requests, and each
     /// new vote binds for another `election_timeout`.
-    fn voted_candidate(&self, now: Instant, config: &Config) -> Option<ReplicaId> {
-        let (candidate, voted_at) = self.bootstrap_vote?;
-        (now - voted_at < config.tuning.election_timeout).then_some(candidate)
+    fn voted_candidate(&self, view: &View<'_>) -> Option<ReplicaId> {
+        let (candidate, voted_at) = self.vote?;
+        (view.now - voted_at < view.config.tuning.election_timeout).then_some(candidate)
     }
 
-    /// Returns whether this replica votes for a bootstrap candidate now.
-    pub(super) fn would_vote_for(&self, cx: &Context<'_>, candidate: ReplicaId) -> bool {
-        if !self.is_fresh(cx.now, cx.config) {
+    /// Returns whether this replica votes for a candidate now.
+    pub(super) fn would_vote_for(&self, view: &View<'_>, candidate: ReplicaId) -> bool {
+        if !is_fresh(view) {
             return false;
         }
-        match (&self.candidacy, self.voted_candidate(cx.now, cx.config)) {
-            // A candidate without enough votes votes for another one with a lower id. It also votes for one with a
-            // higher id if no vote arrived within two heartbeats: in that case the other one has enough votes.
-            (Some(candidacy), _) => {
-                let due = cx.now - candidacy.since >= cx.config.tuning.consensus_heartbeat * 2;
-                let outvoted = due && candidacy.voters.is_empty();
-                candidacy.quorum_since.is_none() && (candidate < self.locks.raft().id() || outvoted)
-            }
-            (None, Some(voted)) => candidate == voted,
-            (None, None) => true,
-        }
-    }
-
-    /// Records the arrival of a vote for this replica's candidacy.
-    pub(super) fn record_vote(&mut self, now: Instant, envelope: &Envelope) {
-        let counted = |(_, mut voters): (u64, _)| Iterator::any(&mut voters, |voter| voter == envelope.from);
-        if let Some(candidacy) = &mut self.candidacy
-            && self.locks.raft().candidacy().current().is_some_and(counted)
-        {
-            candidacy.voters.insert(envelope.from, now);
-            self.wake_now = true;
-        }
-    }
-
-    pub(super) fn fresh_peers(&self, now: Instant, config: &Config) -> Vec<ReplicaId> {
-        let announcements = self.voter_announcements(now, config);
-        announcements
-            .filter(|(peer, announcement)| peer.open && announcement.fresh)
-            .map(|(_, announcement)| announcement.replica_id)
-            .collect()
-    }
-
-    /// Returns the number of nodes that are ready for a bootstrap, including this one.
-    pub(super) fn fresh_count(&self, now: Instant, config: &Config) -> usize {
-        self.fresh_peers(now, config).len() + usize::from(self.is_fresh(now, config))
-    }
-
-    /// Runs the bootstrap of a node without a group: becomes a candidate, continues as one, or withdraws.
-    pub(super) fn bootstrap(&mut self, cx: &mut Context<'_>) {
-        self.update_refusal(cx);
-        if !self.is_fresh(cx.now, cx.config) {
-            self.candidacy = None;
-            self.drive(cx, |raft, _| raft.withdraw());
-            return;
-        }
-        if !self.last_state.fresh {
-            // `handle_changes` first has to announce that this node is fresh, and to start its election timeout.
-            return;
-        }
-        let fresh = self.fresh_peers(cx.now, cx.config);
-        if self.candidacy.is_some() {
-            return self.continue_candidacy(cx, &fresh);
-        }
-        let enough = fresh.len() + 1 >= self.locks.raft().rules().bootstrap_quorum();
-        if !enough || self.voted_candidate(cx.now, cx.config).is_some() {
-            return;
-        }
-        // Once all N voters are ready, the one with the lowest id becomes the candidate. Before that, nodes may
-        // disagree on which id is the lowest. Then, or after a failed attempt, a node becomes a candidate when its
-        // election timeout has passed.
-        let lowest = fresh.iter().all(|&peer| self.locks.raft().id() < peer);
-        let timed_out = self.election_at <= cx.now;
-        let may_start = if self.locks.raft().rules().is_best_effort() {
-            // The number of voters is unknown. The election timeout gives nodes that start together the time to find
-            // each other.
-            lowest && timed_out
-        } else {
-            let all = fresh.len() + 1 >= self.locks.raft().rules().seats();
-            (all && !self.was_candidate && lowest) || timed_out
+        let Some(own) = &self.candidacy else {
+            return self.voted_candidate(view).is_none_or(|voted| voted == candidate);
         };
-        if may_start && self.drive(cx, |raft, _| raft.start_bootstrap()) {
+        // A candidate without enough votes votes for a rival with a lower id. It also votes for a rival with a higher
+        // id if it has received no vote within two heartbeats, because the rival then has the votes.
+        let is_late = view.now - own.since >= view.config.tuning.consensus_heartbeat * 2;
+        let is_outvoted = is_late && own.voters.is_empty();
+        own.quorum_since.is_none() && (candidate < view.raft.id() || is_outvoted)
+    }
+
+    /// Records that this replica has voted for a candidate.
+    pub(super) fn on_vote_sent(&mut self, now: Instant, candidate: ReplicaId) {
+        self.candidacy = None;
+        self.vote = Some((candidate, now));
+    }
+
+    /// Records a vote for this replica, if the replica has counted it. Returns whether it has.
+    pub(super) fn on_vote_received(&mut self, now: Instant, raft: &Replica, voter: ReplicaId) -> bool {
+        if let Some(candidacy) = &mut self.candidacy
+            && counted_voters(raft).any(|counted| counted == voter)
+        {
+            candidacy.voters.insert(voter, now);
+            return true;
+        }
+        false
+    }
+
+    /// Lets a fresh node become a candidate, continue as a candidate, or end its candidacy.
+    pub(super) fn handle_timeout(
+        &mut self,
+        view: &View<'_>,
+        election_at: Instant,
+        rng: &mut Rng,
+    ) -> Vec<Step> {
+        debug_assert!(is_fresh(view));
+        let (now, tuning) = (view.now, &view.config.tuning);
+        let mut steps = Vec::new();
+        if let Some(candidacy) = &self.candidacy {
+            debug_assert!(candidacy.voters.keys().copied().eq(counted_voters(view.raft)));
+        } else if self.should_become_candidate(view, election_at) {
+            steps.push(Step::BecomeCandidate);
             self.candidacy = Some(Candidacy {
-                since: cx.now,
-                until: cx.now + self.election_timeout(cx.config) * 2,
-                heartbeat_at: cx.now,
+                since: now,
+                until: now + election_timeout(rng, view.config) * 2,
+                request_at: now,
                 quorum_since: None,
                 voters: BTreeMap::new(),
             });
-            self.continue_candidacy(cx, &fresh);
-        }
-    }
-
-    /// Drops silent voters and counts the votes. Then creates the group, or repeats the requests.
-    fn continue_candidacy(&mut self, cx: &mut Context<'_>, fresh: &[ReplicaId]) {
-        let (now, rules) = (cx.now, *self.locks.raft().rules());
-        let stale = now - cx.config.tuning.election_timeout;
-        let voters = self.candidacy.iter().flat_map(|candidacy| &candidacy.voters);
-        let silent: Vec<ReplicaId> = voters
-            .filter(|&(_, &at)| at <= stale)
-            .map(|(&voter, _)| voter)
-            .collect();
-        for voter in silent {
-            self.drive(cx, |raft, _| raft.remove_vote(voter));
         }
         let Some(candidacy) = &mut self.candidacy else {
-            return;
+            return steps;
         };
-        candidacy.voters.retain(|_, &mut at| at > stale);
-        let votes = candidacy.voters.len() + 1;
-        if votes < rules.bootstrap_quorum() {
-            candidacy.quorum_since = None;
-            if candidacy.until <= now {
-                (self.candidacy, self.was_candidate) = (None, true);
-                self.drive(cx, |raft, _| raft.withdraw());
-                self.election_at = now + self.election_timeout(cx.config);
-                return;
-            }
+        candidacy.voters.retain(|&voter, &mut voted_at| {
+            let is_silent = voted_at <= now - tuning.election_timeout;
+            steps.extend(is_silent.then_some(Step::RemoveVote(voter)));
+            !is_silent
+        });
+        if let Some(end) = candidacy.count_votes(view) {
+            self.candidacy = None;
+            self.has_given_up |= end == Step::GiveUp;
+            steps.push(end);
+        } else if candidacy.request_at <= now {
+            candidacy.request_at = now + tuning.consensus_heartbeat;
+            steps.extend(fresh_peers(view).map(Step::RequestVote));
+        }
+        steps
+    }
+
+    /// Once all N voters are fresh, the voter with the lowest id becomes the candidate. Before that, nodes may disagree
+    /// on which id is the lowest. Then, and after a failed attempt, a node waits for its election timeout.
+    fn should_become_candidate(&self, view: &View<'_>, election_at: Instant) -> bool {
+        let (fresh, rules) = (fresh_peers(view).count() + 1, view.raft.rules());
+        if fresh < rules.bootstrap_quorum() || self.voted_candidate(view).is_some() {
+            return false;
+        }
+        let is_lowest = fresh_peers(view).all(|peer| view.raft.id() < peer);
+        let has_timed_out = election_at <= view.now;
+        if rules.is_best_effort() {
+            // The number of voters is unknown. The timeout lets nodes that start together find each other.
+            is_lowest && has_timed_out
         } else {
-            let since = *candidacy.quorum_since.get_or_insert(now);
-            let may_wait = |candidacy: &Candidacy| now - since < self.bootstrap_wait(candidacy, cx.config);
-            if votes >= rules.seats() || !self.candidacy.as_ref().is_some_and(may_wait) {
-                return self.create_group(cx);
-            }
-        }
-        if let Some(candidacy) = self
-            .candidacy
-            .as_mut()
-            .filter(|candidacy| candidacy.heartbeat_at <= now)
-        {
-            candidacy.heartbeat_at = now + cx.config.tuning.consensus_heartbeat;
-            for &peer in fresh {
-                self.drive(cx, |raft, out| raft.request_bootstrap_vote(peer, out));
-            }
+            (fresh >= rules.seats() && is_lowest && !self.has_given_up) || has_timed_out
         }
     }
 
-    /// Returns how long a candidate with enough votes waits for the remaining ones. With all votes, the new group
-    /// opens without a grace period. So the wait is longer if more voters are present: they may first have to abandon
-    /// a group that has ended.
-    fn bootstrap_wait(&self, candidacy: &Candidacy, config: &Config) -> Duration {
-        let rules = self.locks.raft().rules();
-        let others_present = self.cluster.voters > candidacy.voters.len() + 1;
-        let may_skip = rules.surge == 0 && !rules.allow_observers && !config.external_holders;
-        if others_present && may_skip {
-            config.tuning.bootstrap_wait + config.tuning.heartbeat_timeout * 2
-        } else {
-            config.tuning.bootstrap_wait
-        }
-    }
-
-    fn create_group(&mut self, cx: &mut Context<'_>) {
-        let wall = self.locks.wall(cx.now);
-        let mut actions = Actions::default();
-        match self.locks.create_group(cx.now, wall, &mut actions) {
-            Ok(_) => {
-                cx.stats.groups_bootstrapped += 1;
-                self.wait_began = true;
-            }
-            Err(BootstrapError::TooFewVotes) => self.drive(cx, |raft, _| raft.withdraw()),
-            Err(BootstrapError::TokensExhausted) => {
-                self.drive(cx, |raft, _| raft.withdraw());
-                self.set_refusal(cx, Some(BootstrapRefusal::TokensExhausted));
-            }
-        }
-        self.candidacy = None;
-        self.election_at = cx.now + self.election_timeout(cx.config);
-        self.apply(cx, actions);
-    }
-
-    /// Reports the reason for a refusal once, if this node could otherwise take part in a bootstrap.
-    fn update_refusal(&mut self, cx: &mut Context<'_>) {
-        let can_bootstrap = self.locks.raft().is_eligible() && self.leaving.is_none() && self.cluster.ready;
-        let has_leader = self.sightings.live(cx.now, cx.config).next().is_some();
-        let refusal = self.refusal().filter(|_| can_bootstrap && !has_leader);
-        if refusal.is_some() || self.reported_refusal != Some(BootstrapRefusal::TokensExhausted) {
-            self.set_refusal(cx, refusal);
-        }
-    }
-
-    pub(super) fn set_refusal(&mut self, cx: &mut Context<'_>, refusal: Option<BootstrapRefusal>) {
-        if self.reported_refusal != refusal {
-            self.reported_refusal = refusal;
-            cx.events
-                .extend(refusal.map(|reason| Event::BootstrapRefused { reason }));
-        }
-    }
-
-    /// Returns when a node without a group has to act next.
-    pub(super) fn bootstrap_timeout(&self, now: Instant, config: &Config) -> Option<Instant> {
+    pub(super) fn poll_timeout(&self, view: &View<'_>, election_at: Instant) -> Option<Instant> {
         if let Some(candidacy) = &self.candidacy {
-            let wait = self.bootstrap_wait(candidacy, config);
-            let enough = candidacy.quorum_since.map(|since| since + wait);
-            return Some(candidacy.heartbeat_at.min(enough.unwrap_or(candidacy.until)));
+            let create_at = candidacy
+                .quorum_since
+                .map(|since| since + candidacy.wait_for_all_votes(view));
+            return Some(candidacy.request_at.min(create_at.unwrap_or(candidacy.until)));
         }
-        let delay_end = self.started + config.tuning.bootstrap_delay;
-        if delay_end > now {
-            return Some(delay_end);
-        }
-        let vote_end = self
-            .bootstrap_vote
-            .map(|(_, voted_at)| voted_at + config.tuning.election_timeout);
-        match vote_end.filter(|&until| until > now) {
-            Some(until) => Some(until),
-            None => (self.is_fresh(now, config) && self.election_at > now).then_some(self.election_at),
-        }
+        let tuning = &view.config.tuning;
+        let delay_end = Some(view.started + tuning.bootstrap_delay);
+        let vote_end = self.vote.map(|(_, voted_at)| voted_at + tuning.election_timeout);
+        let waits = [delay_end, vote_end, is_fresh(view).then_some(election_at)];
+        waits.into_iter().flatten().find(|&end| end > view.now)
     }
+}
 
-    pub(super) const fn is_bootstrap_candidate(&self) -> bool {
-        self.candidacy.is_some()
-    }
+/// Returns the voters that the replica has counted for its candidacy.
+fn counted_voters(raft: &Replica) -> impl Iterator<Item = ReplicaId> {
+    raft.candidacy()
+        .current()
+        .into_iter()
+        .flat_map(|(_, voters)| voters)
+}
 
-    pub(super) const fn reported_refusal(&self) -> Option<BootstrapRefusal> {
-        self.reported_refusal
+#[cfg(test)]
+mod tests {
+    use super::super::announcement::Announcement;
+    use super::super::testing::{NOW, Tested, announcement, replica};
+    use super::super::view::view;
+    use super::*;
+
+    #[test]
+    fn lowest_of_all_fresh_voters_becomes_candidate_unless_it_has_voted() {
+        let mut node = Tested::new(1, 3);
+        for name in [2, 3] {
+            node.hear(
+                NOW,
+                Announcement {
+                    fresh: true,
+                    ..announcement(name)
+                },
+            );
+        }
+        let (view, mut search) = (view!(node.state, NOW, &node.config), Search::default());
+        search.on_vote_sent(NOW, replica(3));
+        assert!(search.would_vote_for(view, replica(3)) && !search.would_vote_for(view, replica(2)));
+        assert_eq!(search.handle_timeout(view, NOW, &mut node.state.rng), []);
+        let steps = Search::default().handle_timeout(view, Instant::FAR_FUTURE, &mut node.state.rng);
+        let [second, third] = [2, 3].map(|name| Step::RequestVote(replica(name)));
+        assert_eq!(steps, [Step::BecomeCandidate, second, third]);
     }
 }

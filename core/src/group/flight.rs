@@ -6,7 +6,7 @@
 mod tests;
 
 use crate::base::{Congestion, Duration, Instant, Rtt};
-use crate::raft::{Envelope, Flow, Message, Position};
+use crate::raft::{Envelope, Flow, Index, Message, Position};
 use crate::wire::Wire as _;
 use alloc::collections::VecDeque;
 
@@ -20,19 +20,56 @@ const MAX_BURST: usize = 16;
 /// Approximate size of a frame without its message, in bytes.
 const OVERHEAD: usize = 40;
 
-/// A place in the log (an index), or in the snapshot that ends at the position (an offset).
-pub(super) type Place = (Option<Position>, u64);
+/// A place in what a leader sends to a follower.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Place {
+    /// The place after this entry.
+    Log(Index),
+    /// An offset in bytes, in the snapshot that ends at this position.
+    Snapshot(Position, u64),
+}
+
+impl Place {
+    /// Returns the index or the offset, which is all that the frame KEPT carries.
+    pub(super) const fn number(self) -> u64 {
+        match self {
+            Self::Log(number) | Self::Snapshot(_, number) => number,
+        }
+    }
+
+    /// Returns whether a follower that has reached this place needs nothing before `other`.
+    fn covers(self, other: Self) -> bool {
+        match (self, other) {
+            (Self::Log(index), Self::Log(other)) => other <= index,
+            (Self::Log(index), Self::Snapshot(last, _)) => last.index <= index,
+            (Self::Snapshot(last, offset), Self::Snapshot(other_last, other)) => {
+                last == other_last && other <= offset
+            }
+            (Self::Snapshot(..), Self::Log(_)) => false,
+        }
+    }
+}
 
 /// Returns the places before and after the content of a message; `None` if it has none.
 pub(super) fn content(message: &Message) -> Option<(Place, Place)> {
-    let (snapshot, start, len) = match message {
-        Message::Append { prev, entries, .. } => (None, prev.index, entries.len()),
+    match *message {
+        Message::Append {
+            prev, ref entries, ..
+        } if !entries.is_empty() => Some((
+            Place::Log(prev.index),
+            Place::Log(prev.index + entries.len() as u64),
+        )),
         Message::Snapshot {
-            last, offset, data, ..
-        } => (Some(*last), u64::from(*offset), data.len()),
-        _ => return None,
-    };
-    (len > 0).then_some(((snapshot, start), (snapshot, start + len as u64)))
+            last,
+            offset,
+            ref data,
+            ..
+        } if !data.is_empty() => {
+            let after = |len: usize| Place::Snapshot(last, u64::from(offset) + len as u64);
+            Some((after(0), after(data.len())))
+        }
+        _ => None,
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,7 +93,7 @@ struct Sent {
 impl Sent {
     /// Returns a key in the order of transmission.
     const fn order(&self) -> (Instant, u64) {
-        (self.sent_at, self.end.1)
+        (self.sent_at, self.end.number())
     }
 }
 
@@ -125,26 +162,24 @@ impl Flight {
         for sent in self.sent.drain(..).filter(|sent| sent.state == State::InFlight) {
             self.congestion.discard(sent.bytes);
         }
-        (self.probes, self.repair_at) = (0, None);
+        self.probes = 0;
+        self.repair_at = None;
     }
 
     /// Handles a reply that the follower has everything up to `place`.
     pub(super) fn on_ack(&mut self, now: Instant, place: Place) {
-        let covers = |sent: &Sent| match (sent.end, place) {
-            ((Some(snapshot), _), (None, index)) => snapshot.index <= index,
-            (end, place) => end.0 == place.0 && end.1 <= place.1,
-        };
-        while let Some(sent) = self.sent.front().filter(|sent| covers(sent)) {
+        while let Some(sent) = self.sent.front().filter(|sent| place.covers(sent.end)) {
             self.on_arrival(now, 0, sent.end == place);
             self.sent.pop_front();
-            (self.progress_at, self.has_ack) = (now, true);
+            self.progress_at = now;
+            self.has_ack = true;
         }
         self.arm_repair(now);
     }
 
     /// Handles a report that the follower keeps the message that ends at this index or offset.
     pub(super) fn on_kept(&mut self, now: Instant, end: u64) {
-        if let Ok(index) = self.sent.binary_search_by_key(&end, |sent| sent.end.1) {
+        if let Ok(index) = self.sent.binary_search_by_key(&end, |sent| sent.end.number()) {
             self.on_arrival(now, index, true);
             self.arm_repair(now);
         }
@@ -237,7 +272,9 @@ impl Flight {
             sent.state = State::InFlight;
             self.congestion.on_sent(now, sent.bytes);
         }
-        (sent.sent_at, sent.retransmitted, self.sent_at) = (now, true, now);
+        sent.sent_at = now;
+        sent.retransmitted = true;
+        self.sent_at = now;
         &sent.envelope
     }
 }

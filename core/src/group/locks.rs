@@ -1,18 +1,21 @@
-//! Connects lock clients with the service of their leader. Only the group knows which node leads and which may call.
+//! Connects lock clients with the service of their leader. Only the participant knows which node leads, and which
+//! nodes may call.
 
-use super::Group;
+use super::leader::Leader;
+use super::view::{View, view};
+use super::{Participant, Phase, plausible, relay, runs};
 use crate::base::{Config, DropReason, GroupId, Instant, NodeId, ReplicaId};
 use crate::event::{AbandonReason, Event};
 use crate::locks::codec::MAX_LIST;
 use crate::locks::{
-    Actions, Client, LockCall, LockError, LockEvent, LockMessage, LockReply, LostReason, Reply,
+    Actions, Client, LockCall, LockError, LockEvent, LockMessage, LockReply, LostReason, Reply, RunCall,
 };
 use crate::outbox::{BadFrame, Context};
 use crate::raft::{Envelope, codec};
 use crate::wire::{Tagged, kind};
 use alloc::vec::Vec;
 
-impl Group {
+impl Participant {
     /// Passes a command to this node's client. The next `handle_timeout` sends its calls, together with others.
     pub(crate) fn with_client<T>(
         &mut self,
@@ -23,8 +26,8 @@ impl Group {
         let result = command(&mut self.client, &mut actions);
         self.apply(cx, actions);
         // Many commands often come together. Only the first has to search for the next timer.
-        if self.wake.is_none_or(|wake| wake > cx.now) {
-            self.rearm(cx.now, cx.config);
+        if self.wake_at > cx.now {
+            self.rearm(cx);
         }
         result
     }
@@ -39,17 +42,21 @@ impl Group {
     ) -> Result<(), BadFrame> {
         // SAFETY (observers): only the calls of observers count, neither their replies nor the messages that they relay.
         match kind {
-            kind::RELAY => self.on_relay(cx, from, body)?,
-            kind::LOCK_CALL if !self.may_use_locks(from) => {}
-            kind::LOCK_REPLY | kind::RELAYED if !self.is_voter(from) => {}
-            kind::RELAYED => self.on_relayed(cx, from, body)?,
+            kind::RELAY => relay::on_relay(cx, view!(self, cx), from, body)?,
+            kind::LOCK_CALL if !self.peers.may_use_locks(self.locks.raft(), from) => {}
+            kind::LOCK_REPLY | kind::RELAYED if !self.peers.is_voter(from) => {}
+            kind::RELAYED => {
+                if let Some(envelope) = self.routes.on_relayed(view!(self, cx), from, body)? {
+                    self.handle_lock_message(cx, &envelope);
+                }
+            }
             _ => {
                 let me = self.locks.raft().id().node;
                 let envelope = codec::read_envelope(from, me, kind, body).ok_or(BadFrame)?;
                 match &envelope.message {
                     LockMessage::Reply(reply) => self.client.on_direct_reply(cx.now, envelope.from, reply),
                     LockMessage::Call(LockCall::Renew { tokens, .. } | LockCall::Release { tokens }) => {
-                        self.confirm_grants(tokens)
+                        self.repair.confirm_grants(tokens)
                     }
                     LockMessage::Call(_) => {}
                 }
@@ -60,7 +67,7 @@ impl Group {
     }
 
     pub(super) fn handle_lock_message(&mut self, cx: &mut Context<'_>, envelope: &Envelope<LockMessage>) {
-        if !self.is_plausible_lock_message(envelope.group, &envelope.message) {
+        if !plausible::is_plausible_lock_message(view!(self, cx), envelope.group, &envelope.message) {
             return cx.stats.drop(DropReason::ImplausibleNumber);
         }
         // SAFETY (addressed replicas): a message for a replica that has ended does not count for the next one.
@@ -90,15 +97,49 @@ impl Group {
         self.apply(cx, actions);
     }
 
+    /// Handles a call about planned runs, if this node leads `group` and answers calls.
+    fn on_run_call(
+        &mut self,
+        cx: &Context<'_>,
+        group: GroupId,
+        from: ReplicaId,
+        call: &RunCall,
+        actions: &mut Actions,
+    ) {
+        let view = view!(self, cx);
+        let serves = view.raft.group() == Some(group) && self.locks.leases().is_some();
+        let (true, Some(time)) = (serves, runs::cluster_time(view)) else {
+            return;
+        };
+        match *call {
+            RunCall::Read { request, token } => {
+                if let Phase::Leading(leader) = &mut self.phase
+                    && leader.handover().begin(view)
+                {
+                    self.announcer.announce_news(cx.now);
+                }
+                self.locks.read_run(from, request, token, time, actions);
+            }
+            RunCall::Record { number, ref batch } => {
+                self.locks.record_runs(from, number, batch, time, actions)
+            }
+            RunCall::HandedOver => {
+                if let Phase::Leading(leader) = &mut self.phase {
+                    self.wake_now |= leader.handover().record(view, from.node);
+                }
+            }
+        }
+    }
+
     /// Emits the events and sends the messages.
     pub(super) fn apply(&mut self, cx: &mut Context<'_>, actions: Actions) {
         self.update_pristine(cx.config);
         self.emit(cx, actions.events);
         for envelope in actions.sends {
-            self.send_raft_message(cx, envelope);
+            self.repair.send(cx, &mut self.locks, envelope);
         }
         if !actions.calls.is_empty()
-            && let Some((group, leader)) = self.leader_for_calls(cx.now, cx.config)
+            && let Some((group, leader)) = leader_for_calls(view!(self, cx))
         {
             for call in actions.calls {
                 // A call about planned runs leads to no lease.
@@ -113,11 +154,8 @@ impl Group {
                 self.send_lock_message(cx, group, to, LockMessage::Reply(reply));
             }
         }
-        if self.locks.needs_round()
-            && let Some(leader_times) = &mut self.leader_times
-        {
-            // The round begins at the end of this pass, so that many renewals share it.
-            leader_times.heartbeat_at = cx.now;
+        if self.locks.needs_round() {
+            self.expedite_round(cx);
         }
     }
 
@@ -146,43 +184,24 @@ impl Group {
             return self.deliver(cx, &envelope);
         }
         send(cx, &envelope);
-        self.send_via_relay(cx, &envelope);
-        self.repeat_if_granted(cx.now, envelope);
+        // The message also goes through a relay if the direct path may be broken.
+        let relay = match envelope.message {
+            LockMessage::Call(_) if self.client.needs_relay(cx.now) => {
+                relay::choose(&self.peers, &mut self.rng, group, to.node)
+            }
+            LockMessage::Call(_) => None,
+            LockMessage::Reply(_) => self.routes.relay_for(cx.now, to.node),
+        };
+        if let Some(relay) = relay {
+            relay::send(cx, relay, &envelope);
+        }
+        self.repair
+            .repeat_if_granted(cx.now, self.locks.table(), envelope);
     }
 
-    /// Returns whether a process may use locks: each voter may, an observer only if `allow_observers` is set.
-    pub(super) fn may_use_locks(&self, id: NodeId) -> bool {
-        let voter = if id == self.locks.raft().id().node {
-            self.locks.raft().is_eligible()
-        } else {
-            self.is_voter(id)
-        };
-        voter || self.locks.raft().rules().allow_observers
-    }
-
-    /// Returns the leader that answers this node's lock calls, and its group.
-    ///
-    /// A node without a group uses the [`preferred`](Self::preferred) leader.
-    pub(super) fn leader_for_calls(&self, now: Instant, config: &Config) -> Option<(GroupId, ReplicaId)> {
-        if !self.may_use_locks(self.locks.raft().id().node) {
-            return None;
-        }
-        let own = self.locks.raft().group().zip(self.locks.raft().leader());
-        let Some((group, leader)) = own else {
-            let preferred = self.preferred(self.sightings.live(now, config))?;
-            return Some((preferred.group, preferred.leader));
-        };
-        // A replica without a seat takes no part in elections. It learns of a new leader from that leader's messages,
-        // or from the announcements of other nodes if the link to the leader is cut.
-        let unseated = !self.locks.raft().is_seated() && self.locks.raft().leadership().is_none();
-        // A node that can send but not receive would not notice that it was granted a lock. Its keepalives would
-        // extend the lease, and no other node could get the lock.
-        if unseated && self.is_leaderless(now, config) {
-            return None;
-        }
-        let sighting = self.sightings.get(group).filter(|_| unseated);
-        let newer = sighting.filter(|sighting| Some(sighting.confirmed) > self.leader_contact);
-        Some((group, newer.map_or(leader, |sighting| sighting.leader)))
+    /// Returns the leader, which frees the locks of this node when it receives LEAVE.
+    pub(crate) fn lock_leader(&self) -> Option<NodeId> {
+        self.client.leader()
     }
 
     /// Checks that this node may send new requests.
@@ -190,7 +209,10 @@ impl Group {
         if config.cluster_size == 0 && !config.best_effort_locks && self.locks.raft().is_eligible() {
             return Err(LockError::NoClusterSize);
         }
-        if !self.may_use_locks(self.locks.raft().id().node) {
+        if !self
+            .peers
+            .may_use_locks(self.locks.raft(), self.locks.raft().id().node)
+        {
             return Err(LockError::Observer);
         }
         if self.leaving.is_some() {
@@ -199,37 +221,21 @@ impl Group {
         Ok(())
     }
 
-    /// Returns whether this node has recently heard of a leader with a quorum that can take its calls.
-    pub(super) fn is_served(&self, now: Instant, config: &Config) -> bool {
-        match self.locks.raft().group() {
-            Some(_) => !self.is_leaderless(now, config),
-            None => self.sightings.live(now, config).next().is_some(),
-        }
-    }
-
-    /// Returns the error for lock requests if this node knows too few voters.
-    fn missing_quorum(&self, now: Instant, config: &Config) -> Option<LockError> {
-        let rules = self.locks.raft().rules();
-        if self.is_served(now, config) || rules.is_best_effort() {
-            return None;
-        }
-        // Members that belong to another group, or to none, can soon form a group with this node.
-        let answering = self.cluster.voters;
-        let needed = match self.locks.raft().group() {
-            Some(_) => rules.quorum(),
-            None => rules.bootstrap_quorum(),
-        };
-        (answering < needed).then_some(LockError::NoQuorum { answering, needed })
-    }
-
     /// Updates the leader of this node's lock client, and runs the client's timers.
     pub(super) fn client_due(&mut self, cx: &mut Context<'_>) {
-        let leader = self.leader_for_calls(cx.now, cx.config);
+        let view = view!(self, cx);
+        let leader = leader_for_calls(view);
         self.client.set_leader(cx.now, leader);
-        self.update_handover(cx.now, leader.map(|(group, _)| group));
+        // A replica of another group has records of runs that the client gets only when the replica ends.
+        let group = leader.map(|(group, _)| group);
+        let group = group.filter(|&group| view.raft.group().is_none_or(|ours| ours == group));
+        let sighting = group.and_then(|group| self.sightings.get(group));
+        let is_announced = sighting.is_some_and(|sighting| sighting.awaits_runs);
+        let is_awaited = self.phase.leader().map_or(is_announced, Leader::awaits_runs);
+        self.client.hand_over_to(cx.now, group, is_awaited);
         if self.client.poll_timeout().is_some_and(|at| at <= cx.now) {
             let mut actions = Actions::default();
-            if let Some(error) = self.missing_quorum(cx.now, cx.config) {
+            if let Some(error) = missing_quorum(view) {
                 // Before all seeds have answered, the other voters may still be found.
                 let certain = self.cluster.ready;
                 self.client.quorum_missing(cx.now, error, certain, &mut actions);
@@ -239,8 +245,8 @@ impl Group {
         }
     }
 
-    /// Returns when the next lease or waiter may expire. During a handover none expires, because the leader ignores
-    /// keepalives and renewals. The next leader restarts all leases with their whole length.
+    /// Returns when the next lease or waiter may expire. Nothing expires while the leader hands over, because it
+    /// ignores keepalives and renewals. The next leader restarts all leases with their whole length.
     pub(super) fn leases_timeout(&self) -> Option<Instant> {
         self.locks.poll_timeout().filter(|_| !self.is_handing_over())
     }
@@ -281,28 +287,63 @@ impl Group {
     /// Runs the timers of a leader for leases, waiters and departed owners.
     pub(super) fn leases_due(&mut self, cx: &mut Context<'_>) {
         let now = cx.now;
-        let Some(leader_times) = self
-            .leader_times
-            .as_mut()
-            .filter(|_| self.locks.leases().is_some())
-        else {
+        let (Phase::Leading(leader), Some(_)) = (&mut self.phase, self.locks.leases()) else {
             return;
         };
         // A leader that begins to answer calls has applied all grants of earlier leaders.
-        if !core::mem::replace(&mut leader_times.serves, true) {
-            let is_present = |node| node == self.locks.raft().id().node || self.peers.contains_key(&node);
+        if leader.begin_to_serve() {
+            let is_present = |node| node == self.locks.raft().id().node || self.peers.is_peer(node);
             self.departed_owners.insert_absent(now, &self.locks, is_present);
         }
         let mut actions = Actions::default();
         if self.leases_timeout().is_some_and(|at| at <= now) {
             self.locks.handle_timeout(now, &mut actions);
         }
-        let has_session = |node| self.peers.get(&node).is_some_and(|peer| peer.open);
+        let has_session = |node| self.peers.has_session(node);
         let retry = cx.config.tuning.consensus_heartbeat;
         self.departed_owners
             .handle_timeout(now, &mut self.locks, retry, has_session, &mut actions);
         self.apply(cx, actions);
     }
+}
+
+/// Returns the leader that answers this node's lock calls, and its group. A node without a group uses the
+/// [`preferred`](View::preferred) leader.
+pub(super) fn leader_for_calls(view: &View<'_>) -> Option<(GroupId, ReplicaId)> {
+    if !view.peers.may_use_locks(view.raft, view.raft.id().node) {
+        return None;
+    }
+    let Some((group, leader)) = view.raft.group().zip(view.raft.leader()) else {
+        let preferred = view.preferred(view.live_sightings())?;
+        return Some((preferred.group, preferred.leader));
+    };
+    if view.raft.is_seated() || view.raft.leadership().is_some() {
+        return Some((group, leader));
+    }
+    // A node that can send but not receive would not notice that it was granted a lock. Its keepalives would extend the
+    // lease, and no other node could get the lock.
+    if view.is_leaderless() {
+        return None;
+    }
+    // A replica without a seat takes no part in elections. It learns of a new leader from that leader's messages, or
+    // from the announcements of other nodes if the link to the leader is cut.
+    let sighting = view.sightings.get(group);
+    let newer = sighting.filter(|sighting| Some(sighting.confirmed) > view.monitor.leader_contact());
+    Some((group, newer.map_or(leader, |sighting| sighting.leader)))
+}
+
+/// Returns the error for lock requests if this node knows too few voters.
+fn missing_quorum(view: &View<'_>) -> Option<LockError> {
+    if view.is_served() || view.is_best_effort() {
+        return None;
+    }
+    // Members that belong to another group, or to no group, can soon form a group with this node.
+    let answering = view.cluster.voters;
+    let needed = match view.raft.group() {
+        Some(_) => view.raft.rules().quorum(),
+        None => view.raft.rules().bootstrap_quorum(),
+    };
+    (answering < needed).then_some(LockError::NoQuorum { answering, needed })
 }
 
 pub(super) fn send(cx: &mut Context<'_>, envelope: &Envelope<impl Tagged>) {

@@ -8,11 +8,11 @@
 #[cfg(test)]
 mod tests;
 
-use super::Group;
-use super::announce::Announcement;
-use crate::base::{Config, GroupId, Instant};
+use super::announcement::Announcement;
+use super::view::View;
+use crate::base::GroupId;
 use crate::locks::{LockCall, LockMessage, LockReply, MAX_CLOCK_BASE, RunCall, RunRecord};
-use crate::raft::{Envelope, Index, Message, Term};
+use crate::raft::{Envelope, Index, Message, Replica, Term};
 
 /// Size of a block of terms, or of attempts to bootstrap. A number may lie in the block of the known one, or in the
 /// next. Members whose known numbers differ slightly accept the same ones, so they always agree on the next term.
@@ -26,113 +26,105 @@ const fn is_in_reach(number: u64, known: u64) -> bool {
     number / BLOCK <= known / BLOCK + 1
 }
 
-impl Group {
-    /// Returns whether an honest peer can have sent this message.
-    pub(super) fn is_plausible(&self, now: Instant, config: &Config, envelope: &Envelope) -> bool {
-        let Envelope { group, from, .. } = *envelope;
-        // A member that lags, or has no log yet, takes the group's numbers from the log that the sender announced.
-        let announcement = self.announcement_of(now, config, from.node);
-        let log = announcement.and_then(|announcement| announcement.log.as_ref());
-        let mut known = log
-            .filter(|log| log.group == group)
-            .map_or((0, 0), |log| (log.last.term, log.last.index));
-        if self.locks.raft().group() == Some(group) {
-            known.0 = known.0.max(self.locks.raft().term());
-            known.1 = known.1.max(self.locks.raft().last().index);
+/// Returns whether an honest peer can have sent this message.
+pub(super) fn is_plausible_message(view: &View<'_>, envelope: &Envelope) -> bool {
+    let (raft, group) = (view.raft, envelope.group);
+    // A member that lags, or has no log yet, takes the group's numbers from the log that the sender announced.
+    let log = view
+        .announcement_of(envelope.from.node)
+        .and_then(|last| last.log_of(group));
+    let mut known = log.map(|log| log.last).unwrap_or_default();
+    if raft.group() == Some(group) {
+        known.term = known.term.max(raft.term());
+        known.index = known.index.max(raft.last().index);
+    }
+    match envelope.message {
+        Message::Append {
+            term,
+            prev,
+            ref entries,
+            ..
+        } => {
+            let mut before = prev.term;
+            let is_rising = |entry: Term| core::mem::replace(&mut before, entry) <= entry && entry <= term;
+            may_lead(raft, envelope, term, known.term)
+                && entries.iter().map(|entry| entry.term).all(is_rising)
         }
-        match envelope.message {
-            Message::Append {
-                term,
-                prev,
-                ref entries,
-                ..
-            } => {
-                let mut before = prev.term;
-                let is_rising =
-                    |entry: Term| core::mem::replace(&mut before, entry) <= entry && entry <= term;
-                self.may_lead(envelope, term, known.0)
-                    && entries.iter().map(|entry| entry.term).all(is_rising)
+        Message::Snapshot { term, last, .. } => {
+            let near = last.index <= known.index.saturating_add(MAX_NEW_ENTRIES);
+            may_lead(raft, envelope, term, known.term) && last.term <= term && near
+        }
+        Message::BootstrapVote { floor } => is_plausible_token(raft, floor, MAX_CLOCK_BASE),
+        ref message => message
+            .term()
+            .is_none_or(|term| is_plausible_term(raft, term, known.term)),
+    }
+}
+
+/// Returns whether an honest peer can have sent this call or reply.
+pub(super) fn is_plausible_lock_message(view: &View<'_>, group: GroupId, message: &LockMessage) -> bool {
+    let raft = view.raft;
+    // A record can come from any earlier group.
+    let is_plausible_record =
+        |record: &RunRecord| is_plausible_token(raft, record.token.max(record.removal), MAX_CLOCK_BASE);
+    match message {
+        LockMessage::Reply(LockReply::RunRead { record, .. }) => record.iter().all(is_plausible_record),
+        LockMessage::Reply(reply) => reply
+            .granted_token()
+            .is_none_or(|token| is_plausible_token(raft, token.0, token_base_bound(view, group))),
+        LockMessage::Call(LockCall::Run(RunCall::Record { batch, .. })) => batch
+            .records
+            .iter()
+            .all(|(_, record)| is_plausible_record(record)),
+        // The request of the call is open itself.
+        LockMessage::Call(
+            LockCall::Acquire {
+                request, lowest_open, ..
             }
-            Message::Snapshot { term, last, .. } => {
-                let near = last.index <= known.1.saturating_add(MAX_NEW_ENTRIES);
-                self.may_lead(envelope, term, known.0) && last.term <= term && near
-            }
-            Message::BootstrapVote { floor } => self.is_plausible_token(floor, MAX_CLOCK_BASE),
-            ref message => message
-                .term()
-                .is_none_or(|term| self.is_plausible_term(term, known.0)),
-        }
+            | LockCall::Cancel { request, lowest_open },
+        ) => lowest_open <= request,
+        LockMessage::Call(_) => true,
     }
+}
 
-    /// Returns whether an honest peer can have sent this call or reply.
-    pub(super) fn is_plausible_lock_message(&self, group: GroupId, message: &LockMessage) -> bool {
-        // A record can come from any earlier group.
-        let is_plausible_record =
-            |record: &RunRecord| self.is_plausible_token(record.token.max(record.removal), MAX_CLOCK_BASE);
-        match message {
-            LockMessage::Reply(LockReply::RunRead { record, .. }) => record.iter().all(is_plausible_record),
-            LockMessage::Reply(reply) => reply
-                .granted_token()
-                .is_none_or(|token| self.is_plausible_token(token.0, self.token_base_bound(group))),
-            LockMessage::Call(LockCall::Run(RunCall::Record { batch, .. })) => batch
-                .records
-                .iter()
-                .all(|(_, record)| is_plausible_record(record)),
-            // The request of the call is open itself.
-            LockMessage::Call(
-                LockCall::Acquire {
-                    request, lowest_open, ..
-                }
-                | LockCall::Cancel { request, lowest_open },
-            ) => lowest_open <= request,
-            LockMessage::Call(_) => true,
-        }
+/// Returns an upper bound for the first token of a group, unless this node's floor is higher.
+fn token_base_bound(view: &View<'_>, group: GroupId) -> u64 {
+    match view.sightings.get(group) {
+        Some(sighting) => sighting.token_base,
+        None if view.raft.group() == Some(group) => 0,
+        // A late grant can arrive after the sighting of its leader has expired.
+        None => MAX_CLOCK_BASE,
     }
+}
 
-    /// Returns an upper bound for the first token of a group, unless this node's floor is higher.
-    fn token_base_bound(&self, group: GroupId) -> u64 {
-        match self.sightings.get(group) {
-            Some(sighting) => sighting.token_base,
-            None if self.locks.raft().group() == Some(group) => 0,
-            // A late grant can arrive after the sighting of its leader has expired.
-            None => MAX_CLOCK_BASE,
-        }
+fn is_plausible_term(raft: &Replica, term: Term, known: Term) -> bool {
+    if raft.rules().is_best_effort() {
+        // A best-effort group has no elections, and one leader, in the first term.
+        return term <= 1;
     }
+    is_in_reach(term, known)
+}
 
-    fn is_plausible_term(&self, term: Term, known: Term) -> bool {
-        if self.locks.raft().rules().is_best_effort() {
-            // A best-effort group has no elections, and one leader, in the first term.
-            return term <= 1;
-        }
-        is_in_reach(term, known)
-    }
+/// Returns whether the sender can be the leader of its group in this term: no other leader of that term is known.
+fn may_lead(raft: &Replica, envelope: &Envelope, term: Term, known: Term) -> bool {
+    let is_current = raft.group() == Some(envelope.group) && raft.term() == term;
+    let has_other_leader = is_current && raft.leader().is_some_and(|leader| leader != envelope.from);
+    is_plausible_term(raft, term, known) && !has_other_leader
+}
 
-    /// Returns whether the sender can be the leader of its group in this term: no other leader of that term is known.
-    fn may_lead(&self, envelope: &Envelope, term: Term, known: Term) -> bool {
-        let same = self.locks.raft().group() == Some(envelope.group) && self.locks.raft().term() == term;
-        let other = self
-            .locks
-            .raft()
-            .leader()
-            .filter(|&leader| same && leader != envelope.from);
-        self.is_plausible_term(term, known) && other.is_none()
-    }
+/// Returns whether an honest peer can send this token. `announced` is an upper bound for its group's first token.
+fn is_plausible_token(raft: &Replica, token: u64, announced: u64) -> bool {
+    let known = raft.floor().max(announced);
+    token <= known.saturating_add(MAX_NEW_TOKENS)
+}
 
-    /// Returns whether an honest peer can send this token. `announced` is an upper bound for its group's first token.
-    fn is_plausible_token(&self, token: u64, announced: u64) -> bool {
-        let known = self.locks.raft().floor().max(announced);
-        token <= known.saturating_add(MAX_NEW_TOKENS)
-    }
-
-    /// Returns whether an honest peer can have sent this announcement. Only best-effort groups need this check: their
-    /// members follow the youngest group that is announced, and begin their own tokens above those of that group.
-    pub(super) fn is_plausible_announcement(&self, announcement: &Announcement) -> bool {
-        let Some((leader, _)) = announcement.sighting else {
-            return true;
-        };
-        let known = self.locks.raft().group().map_or(0, |group| group.attempt);
-        let near = is_in_reach(leader.group.attempt, known);
-        !self.locks.raft().rules().is_best_effort()
-            || (near && self.is_plausible_token(leader.token_base, MAX_CLOCK_BASE))
-    }
+/// Returns whether an honest peer can have sent this announcement. Only best-effort groups need this check: their
+/// members follow the youngest group that is announced, and begin their own tokens above those of that group.
+pub(super) fn is_plausible_announcement(raft: &Replica, announcement: &Announcement) -> bool {
+    let Some((leader, _)) = announcement.sighting else {
+        return true;
+    };
+    let known = raft.group().map_or(0, |group| group.attempt);
+    let near = is_in_reach(leader.group.attempt, known);
+    !raft.rules().is_best_effort() || (near && is_plausible_token(raft, leader.token_base, MAX_CLOCK_BASE))
 }

@@ -3,8 +3,10 @@
 //! A relayed message is never relayed again, so there are no loops. For the client and the leader, it is only a
 //! datagram that took longer.
 
-use super::Group;
-use crate::base::{Duration, GroupId, Instant, NodeId, SMALL_CLUSTER};
+use super::peers::Peers;
+use super::view::View;
+use crate::base::{Duration, GroupId, Instant, NodeId, Role, SMALL_CLUSTER};
+use crate::crypto::Rng;
 use crate::locks::LockMessage;
 use crate::outbox::{BadFrame, Context};
 use crate::raft::{Envelope, codec};
@@ -31,11 +33,35 @@ impl Routes {
         if self.relays.contains_key(&client) || self.relays.len() < MAX_ROUTES {
             self.relays.insert(client, (relay, now));
         }
+        debug_assert!(self.relays.len() <= MAX_ROUTES);
     }
 
-    fn relay_for(&self, now: Instant, client: NodeId) -> Option<NodeId> {
+    /// Returns the relay for replies to a client, if the client has recently needed a relay.
+    pub(super) fn relay_for(&self, now: Instant, client: NodeId) -> Option<NodeId> {
         let &(relay, at) = self.relays.get(&client)?;
         (now - at < ROUTE_TTL).then_some(relay)
+    }
+
+    /// Unpacks a message that another member relayed, and records the relay of a call. Returns `None` for a call
+    /// that is dropped.
+    pub(super) fn on_relayed(
+        &mut self,
+        view: &View<'_>,
+        relay: NodeId,
+        body: &[u8],
+    ) -> Result<Option<Envelope<LockMessage>>, BadFrame> {
+        let (origin, inner, rest) = read(body).ok_or(BadFrame)?;
+        let envelope = codec::read_envelope(origin, view.raft.id().node, inner, rest).ok_or(BadFrame)?;
+        if let LockMessage::Call(_) = envelope.message {
+            // The lock table keeps every client. A relay could invent a client that is not a member, and its departure
+            // would never be noticed.
+            let known = view.peers.members().contains(&origin) || view.locks.table().contains_node(origin);
+            if !known {
+                return Ok(None);
+            }
+            self.learn(view.now, origin, relay);
+        }
+        Ok(Some(envelope))
     }
 
     #[cfg(feature = "simulation")]
@@ -44,83 +70,58 @@ impl Routes {
     }
 }
 
-impl Group {
-    /// Sends a lock message also through a relay, if the direct path may be broken.
-    pub(super) fn send_via_relay(&mut self, cx: &mut Context<'_>, envelope: &Envelope<LockMessage>) {
-        let to = envelope.to.node;
-        let relay = match envelope.message {
-            LockMessage::Call(_) if self.client.needs_relay(cx.now) => self.next_relay(envelope.group, to),
-            LockMessage::Reply(_) => self.routes.relay_for(cx.now, to),
-            _ => None,
-        };
-        if let Some(relay) = relay {
-            cx.send(relay, kind::RELAY, |buf| put_body(buf, to, envelope));
-        }
+/// Selects a relay for a call: a voter of the group that may reach its leader. The choice is random: round-robin could
+/// send every renewal to a relay that cannot reach the leader.
+pub(super) fn choose(peers: &Peers, rng: &mut Rng, group: GroupId, leader: NodeId) -> Option<NodeId> {
+    let is_in_group = |id| {
+        peers
+            .last_announcement(id)
+            .is_some_and(|last| last.group() == Some(group))
+    };
+    let relays = || {
+        peers
+            .connected(Role::Voter)
+            .filter(|&id| id != leader && is_in_group(id))
+    };
+    let count = relays().count();
+    if count == 0 && peers.members().len() >= SMALL_CLUSTER {
+        // In a large cluster, most nodes have no voter as their neighbour.
+        let index = rng.below(peers.voters().len().min(SMALL_CLUSTER) as u64) as usize;
+        return peers
+            .voters()
+            .iter()
+            .nth(index)
+            .copied()
+            .filter(|&id| id != leader);
     }
+    relays().nth(rng.below(count as u64) as usize)
+}
 
-    /// Selects a relay: a voter of the group that may reach its leader. If calls took turns, all renewals could go
-    /// through one that cannot.
-    fn next_relay(&mut self, group: GroupId, leader: NodeId) -> Option<NodeId> {
-        let can_relay = |&(&id, peer): &(&NodeId, &super::Peer)| {
-            let log = peer
-                .announcement
-                .as_ref()
-                .and_then(|(_, announcement)| announcement.log.as_ref());
-            let same = log.is_some_and(|log| log.group == group);
-            peer.open && peer.voter && same && id != leader
-        };
-        let count = self.peers.iter().filter(can_relay).count();
-        if count == 0 && self.members.len() >= SMALL_CLUSTER {
-            // In a large cluster, most nodes have no voter as their neighbour.
-            let index = self.rng.below(self.voters.len().min(SMALL_CLUSTER) as u64) as usize;
-            return self.voters.iter().nth(index).copied().filter(|&id| id != leader);
-        }
-        let index = self.rng.below(count as u64) as usize;
-        self.peers.iter().filter(can_relay).nth(index).map(|(&id, _)| id)
-    }
+/// Sends a message through a relay.
+pub(super) fn send(cx: &mut Context<'_>, relay: NodeId, envelope: &Envelope<LockMessage>) {
+    cx.send(relay, kind::RELAY, |buf| {
+        put_body(buf, envelope.to.node, envelope)
+    });
+}
 
-    /// Relays a message of one peer to another one, or drops it if there is no session with the recipient.
-    pub(super) fn on_relay(
-        &mut self,
-        cx: &mut Context<'_>,
-        from: NodeId,
-        body: &[u8],
-    ) -> Result<(), BadFrame> {
-        let (to, inner, rest) = read(body).ok_or(BadFrame)?;
-        let reachable = self.peers.get(&to).is_some_and(|peer| peer.open);
-        // The recipient may have no session with the sender, and then cannot check whether it may use locks.
-        if reachable && to != from && (inner == kind::LOCK_REPLY || self.may_use_locks(from)) {
-            cx.send(to, kind::RELAYED, |buf| {
-                buf.extend_from_slice(&from.to_bytes());
-                buf.push(inner);
-                buf.extend_from_slice(rest);
-            });
-        }
-        Ok(())
+/// Relays a message of one peer to another peer, or drops it if there is no session with the recipient.
+pub(super) fn on_relay(
+    cx: &mut Context<'_>,
+    view: &View<'_>,
+    from: NodeId,
+    body: &[u8],
+) -> Result<(), BadFrame> {
+    let (to, inner, rest) = read(body).ok_or(BadFrame)?;
+    // The recipient may have no session with the sender, and then cannot check whether the sender may use locks.
+    let is_allowed = inner == kind::LOCK_REPLY || view.peers.may_use_locks(view.raft, from);
+    if is_allowed && to != from && view.peers.has_session(to) {
+        cx.send(to, kind::RELAYED, |buf| {
+            buf.extend_from_slice(&from.to_bytes());
+            buf.push(inner);
+            buf.extend_from_slice(rest);
+        });
     }
-
-    /// Handles a message that another member relayed.
-    pub(super) fn on_relayed(
-        &mut self,
-        cx: &mut Context<'_>,
-        relay: NodeId,
-        body: &[u8],
-    ) -> Result<(), BadFrame> {
-        let (origin, inner, rest) = read(body).ok_or(BadFrame)?;
-        let me = self.locks.raft().id().node;
-        let envelope = codec::read_envelope(origin, me, inner, rest).ok_or(BadFrame)?;
-        if let LockMessage::Call(_) = envelope.message {
-            // The lock table keeps every client. A relay could invent a client that is no member, and its departure
-            // would never be noticed.
-            let known = self.members.contains(&origin) || self.locks.table().contains_node(origin);
-            if !known {
-                return Ok(());
-            }
-            self.routes.learn(cx.now, origin, relay);
-        }
-        self.handle_lock_message(cx, &envelope);
-        Ok(())
-    }
+    Ok(())
 }
 
 /// Writes the body of a relayed envelope. `other` is its recipient (`RELAY`) or its sender (`RELAYED`).
@@ -139,19 +140,16 @@ fn read(body: &[u8]) -> Option<(NodeId, u8, &[u8])> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Peer;
-    use super::super::announce::Announcement;
+    use super::super::announcement::Announcement;
+    use super::super::testing::{NOW, Tested, announcement, group_of, log, node, replica};
     use super::*;
-    use crate::base::{Config, ReplicaId, WallTime};
     use crate::locks::{LockCall, RequestNumber};
     use crate::raft::Position;
-    use crate::raft::Seats;
-    use crate::wire::Wire as _;
     use crate::wire::vectors::check;
 
     #[test]
     fn only_lock_messages_are_relayed() {
-        let [client, leader] = [1, 2].map(|name| ReplicaId::first(NodeId::from_bytes([name; 16])));
+        let [client, leader] = [1, 2].map(replica);
         let group = GroupId {
             creator: leader,
             attempt: 7,
@@ -199,32 +197,19 @@ mod tests {
 
     #[test]
     fn calls_of_one_kind_use_all_relays() {
-        let node = |name: u8| NodeId::from_bytes([name; 16]);
-        let creator = ReplicaId::first(node(9));
-        let attempt = 1;
-        let group = GroupId { creator, attempt };
-        let seats: Seats = [creator].into_iter().collect();
-        let announcement = |name: u8| {
-            // Generation and wall clock, then the flag for a group.
-            let mut body = Vec::from([0; 12]);
-            body.push(8);
-            group.put(&mut body);
-            Position::default().put(&mut body);
-            seats.put(&mut body);
-            Announcement::read(node(name), &body).unwrap()
-        };
-        let config = Config::default();
-        let mut client = Group::new(node(1), &config, &[0; 32], Instant::ZERO, WallTime::default());
+        let (mut client, group) = (Tested::new(1, 0), group_of(9));
         for name in [2, 3, 9] {
-            let peer = Peer {
-                voter: true,
-                open: true,
-                announcement: Some((Instant::ZERO, announcement(name))),
-                ..Peer::default()
-            };
-            client.peers.insert(node(name), peer);
+            let log = Some(log(group, Position::default()));
+            client.hear(
+                NOW,
+                Announcement {
+                    log,
+                    ..announcement(name)
+                },
+            );
         }
-        let relays: Vec<_> = (0..40).map(|_| client.next_relay(group, creator.node)).collect();
+        let (peers, rng) = (&client.state.peers, &mut client.state.rng);
+        let relays: Vec<_> = (0..40).map(|_| choose(peers, rng, group, node(9))).collect();
         // Every other call is a renewal.
         for node in [node(2), node(3)] {
             assert!(relays.iter().step_by(2).any(|&relay| relay == Some(node)));

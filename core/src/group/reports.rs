@@ -1,53 +1,106 @@
-//! Events about the leader and the seats of the group.
+//! Events about the leader, the seats and the bootstrap of the group. Each change is reported once.
 
-use super::{Group, ReplicaState};
-use crate::base::ReplicaId;
+use super::bootstrap;
+use super::surplus::Surplus;
+use super::view::{ReplicaState, View};
+use crate::base::{BootstrapRefusal, ReplicaId};
 use crate::event::{Event, LeaderLostReason};
 use crate::outbox::Context;
+use crate::raft::Seats;
 
-impl Group {
-    /// Returns why the leader of the state `before` is no longer known.
-    pub(super) fn leader_lost_reason(&self, before: &ReplicaState) -> LeaderLostReason {
-        let is_leaving = |leader: ReplicaId| {
-            let peer = self.peers.get(&leader.node);
-            let announcement = peer.and_then(|peer| peer.announcement.as_ref());
-            self.departed_seats.contains(&leader.node)
-                || announcement.is_some_and(|(_, announcement)| announcement.leaving)
-        };
-        let is_new_term = before.term != self.locks.raft().term();
-        // A follower campaigns without a pre-vote only if its leader leaves and hands over to it.
-        let hands_over = is_new_term && self.locks.raft().vote() == Some(self.locks.raft().id());
-        let leaves = before.leader.is_some_and(is_leaving) || (before.leads && self.leaving.is_some());
-        if before.group != self.locks.raft().group() {
-            LeaderLostReason::Abandoned
-        } else if leaves || hands_over {
-            LeaderLostReason::Left
-        } else if is_new_term {
-            LeaderLostReason::Election
-        } else if before.leads {
-            LeaderLostReason::NoQuorum
-        } else {
-            LeaderLostReason::Silent
+/// What the application was last told.
+#[derive(Debug, Default)]
+pub(super) struct Reports {
+    /// The seats after the last applied entry.
+    seats: Option<Seats>,
+    refusal: Option<BootstrapRefusal>,
+    surplus: Surplus,
+}
+
+impl Reports {
+    /// Reports the changes of the leader and of the seats since the state `before`.
+    pub(super) fn report_changes(&mut self, cx: &mut Context<'_>, view: &View<'_>, before: &ReplicaState) {
+        let leader = view.raft.leader();
+        if leader != before.leader {
+            cx.events.push_back(Event::LeaderChanged {
+                leader: leader.map(|leader| leader.node),
+                term: view.raft.term(),
+                reason: leader.is_none().then(|| leader_lost_reason(view, before)),
+            });
+        }
+        let seats = view.raft.decisions().map(|decisions| &decisions.seats);
+        if seats == self.seats.as_ref() {
+            return;
+        }
+        if let (Some(old), Some(new)) = (core::mem::replace(&mut self.seats, seats.cloned()), seats)
+            && before.group == view.raft.group()
+        {
+            let emptied = old.iter().filter(|&replica| !new.contains(replica));
+            let filled = new.iter().filter(|&replica| !old.contains(replica));
+            cx.events.extend(emptied.chain(filled).map(|replica| {
+                let has_seat = new.contains(replica);
+                Event::SeatChanged { replica, has_seat }
+            }));
         }
     }
 
-    /// Emits an event for each seat of the group that has changed since the last call.
-    pub(super) fn report_seats(&mut self, cx: &mut Context<'_>, same_group: bool) {
-        let seats = self.locks.raft().decisions().map(|decisions| &decisions.seats);
-        if seats == self.last_seats.as_ref() {
-            return;
-        }
-        let before = core::mem::replace(&mut self.last_seats, seats.cloned());
-        let (Some(before), Some(seats), true) = (&before, &self.last_seats, same_group) else {
-            return;
+    /// Reports why no group may be bootstrapped, if this node could otherwise take part in a bootstrap.
+    pub(super) fn update_refusal(&mut self, cx: &mut Context<'_>, view: &View<'_>) {
+        let refusal = if bootstrap::needs_group(view) {
+            bootstrap::refusal(view)
+        } else {
+            None
         };
-        for replica in before.iter().filter(|&replica| !seats.contains(replica)) {
-            let has_seat = false;
-            cx.events.push_back(Event::SeatChanged { replica, has_seat });
+        if refusal.is_some() || self.refusal != Some(BootstrapRefusal::TokensExhausted) {
+            self.report_refusal(cx, refusal);
         }
-        for replica in seats.iter().filter(|&replica| !before.contains(replica)) {
-            let has_seat = true;
-            cx.events.push_back(Event::SeatChanged { replica, has_seat });
+    }
+
+    pub(super) fn report_refusal(&mut self, cx: &mut Context<'_>, refusal: Option<BootstrapRefusal>) {
+        if core::mem::replace(&mut self.refusal, refusal) != refusal {
+            cx.events
+                .extend(refusal.map(|reason| Event::BootstrapRefused { reason }));
         }
+    }
+
+    pub(super) const fn refusal(&self) -> Option<BootstrapRefusal> {
+        self.refusal
+    }
+
+    /// Reports surplus voters once they have stayed for long. This needs no timer: a node announces itself regularly.
+    pub(super) fn report_surplus(&mut self, cx: &mut Context<'_>, view: &View<'_>) {
+        let too_many = bootstrap::too_many_voters(view);
+        if self.surplus.update(cx.now, too_many.is_some())
+            && let Some((seen, allowed)) = too_many
+        {
+            cx.events.push_back(Event::SurplusVoters { seen, allowed });
+        }
+    }
+
+    pub(super) fn has_lasting_surplus(&self) -> bool {
+        self.surplus == Surplus::Lasting
+    }
+}
+
+/// Returns why the leader of the state `before` is no longer known.
+fn leader_lost_reason(view: &View<'_>, before: &ReplicaState) -> LeaderLostReason {
+    let is_leaving = |leader: ReplicaId| {
+        let announcement = view.peers.last_announcement(leader.node);
+        view.monitor.has_departed(leader.node) || announcement.is_some_and(|last| last.leaving)
+    };
+    let is_new_term = before.term != view.raft.term();
+    // A follower campaigns without a pre-vote only if its leader leaves and hands over to it.
+    let hands_over = is_new_term && view.raft.vote() == Some(view.raft.id());
+    let leaves = before.leader.is_some_and(is_leaving) || (before.leads && view.is_leaving);
+    if before.group != view.raft.group() {
+        LeaderLostReason::Abandoned
+    } else if leaves || hands_over {
+        LeaderLostReason::Left
+    } else if is_new_term {
+        LeaderLostReason::Election
+    } else if before.leads {
+        LeaderLostReason::NoQuorum
+    } else {
+        LeaderLostReason::Silent
     }
 }

@@ -1,9 +1,63 @@
-//! Helpers for the tests of a group.
+//! Helpers for the tests of a participant and its parts.
 
-use super::{ClusterView, Group};
-use crate::base::{Config, Instant, Stats};
+use super::Participant;
+use super::announcement::{AnnouncedLog, Announcement};
+use super::sightings::Sighting;
+use crate::base::{Config, Duration, GroupId, Instant, NodeId, ReplicaId, Role, Stats, WallTime};
 use crate::outbox::{Context, Outbox};
+use crate::raft::{Gate, Position, Replica};
 use alloc::collections::VecDeque;
+
+pub(super) const NOW: Instant = Instant::from_millis(10_000);
+const WALL: WallTime = WallTime::from_unix_micros(1_800_000_000_000_000);
+
+pub(super) fn node(name: u8) -> NodeId {
+    NodeId::from_bytes([name; 16])
+}
+
+pub(super) fn replica(name: u8) -> ReplicaId {
+    ReplicaId::first(node(name))
+}
+
+/// Returns the first group that a node creates.
+pub(super) fn group_of(name: u8) -> GroupId {
+    GroupId {
+        creator: replica(name),
+        attempt: 1,
+    }
+}
+
+/// Returns the announcement of a node that has no group and is not fresh.
+pub(super) fn announcement(name: u8) -> Announcement {
+    Announcement {
+        replica_id: replica(name),
+        wall: WALL,
+        fresh: false,
+        lost: false,
+        leaving: false,
+        log: None,
+        sighting: None,
+    }
+}
+
+/// Returns a log in which only the creator of the group has a seat.
+pub(super) fn log(group: GroupId, last: Position) -> AnnouncedLog {
+    let seats = [group.creator].into_iter().collect();
+    AnnouncedLog { group, last, seats }
+}
+
+/// Returns a sighting of the creator of a group that was never opened.
+pub(super) fn sighting(group: GroupId, token_base: u64) -> Sighting {
+    Sighting {
+        group,
+        leader: group.creator,
+        confirmed: Instant::ZERO,
+        token_base,
+        gate: Gate::Initial,
+        opens_after: Duration::ZERO,
+        awaits_runs: false,
+    }
+}
 
 /// Calls a function with a context at this time. Messages and events are dropped.
 pub(super) fn with_context<T>(config: &Config, now: Instant, run: impl FnOnce(&mut Context<'_>) -> T) -> T {
@@ -17,16 +71,49 @@ pub(super) fn with_context<T>(config: &Config, now: Instant, run: impl FnOnce(&m
     })
 }
 
-/// Runs all due timers of a node, in a cluster that is ready and has a leader.
-pub(super) fn run_timers(member: &mut Group, cx: &mut Context<'_>) {
-    let cluster = ClusterView {
-        ready: true,
-        voters: 1,
-        quarantined: None,
-        leader_present: true,
-    };
-    for _ in 0..8 {
-        member.set_view(cx, cluster);
-        member.handle_timeout(cx);
+/// A voter that has tried all its seeds.
+pub(super) struct Tested {
+    pub(super) config: Config,
+    pub(super) state: Participant,
+}
+
+impl Tested {
+    pub(super) fn new(name: u8, cluster_size: u8) -> Self {
+        let config = Config::default().cluster_size(cluster_size);
+        let mut state = Participant::new(node(name), &config, &[0; 32], Instant::ZERO, WALL);
+        state.cluster.ready = true;
+        state.cluster.voters = 1;
+        Self { config, state }
+    }
+
+    /// Returns node 1 at [`NOW`], as the leader of a group with one seat.
+    pub(super) fn leader(cluster_size: u8) -> Self {
+        let mut leader = Self::new(1, cluster_size);
+        leader.run_timers(Instant::from_millis(5_000));
+        leader.run_timers(NOW);
+        leader
+    }
+
+    pub(super) fn raft(&self) -> &Replica {
+        self.state.locks.raft()
+    }
+
+    pub(super) fn at(&mut self, now: Instant, run: impl FnOnce(&mut Participant, &mut Context<'_>)) {
+        with_context(&self.config, now, |cx| run(&mut self.state, cx));
+    }
+
+    pub(super) fn run_timers(&mut self, now: Instant) {
+        for _ in 0..8 {
+            self.at(now, |state, cx| state.set_view(cx, state.cluster));
+            self.at(now, Participant::handle_timeout);
+        }
+    }
+
+    /// Opens a session with a voter, and handles its announcement.
+    pub(super) fn hear(&mut self, now: Instant, announcement: Announcement) {
+        self.state
+            .peers
+            .session_opened(announcement.replica_id.node, Role::Voter);
+        self.at(now, |state, cx| state.handle_announcement(cx, announcement));
     }
 }

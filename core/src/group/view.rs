@@ -1,210 +1,186 @@
-//! The status of consensus, for applications and for tests.
+//! What the parts of a participant read when they decide.
 
-use super::Group;
-use super::announce::Sighting;
-use super::surplus::Surplus;
-#[cfg(feature = "simulation")]
-use crate::base::Usage;
-use crate::base::{
-    Config, ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, Instant, LockCounts, ReplicaId,
-    Replication,
-};
-use crate::raft::Role;
-use alloc::vec::Vec;
+use super::announcement::Announcement;
+use super::monitor::Monitor;
+use super::peers::Peers;
+use super::sightings::{Sighting, Sightings, max_age};
+use super::{ClusterView, bootstrap, succession};
+use crate::base::{Config, GroupId, Instant, NodeId, ReplicaId, SMALL_CLUSTER};
+use crate::locks::Service;
+use crate::raft::{Gate, Replica, Term};
 
-impl Group {
-    pub(crate) fn status(&self, now: Instant, config: &Config) -> ConsensusStatus {
-        let replica = self.locks.raft();
-        let seats: Vec<_> = replica
-            .seats()
-            .into_iter()
-            .flat_map(|seats| seats.iter())
-            .collect();
-        let peers = replica
-            .leadership()
-            .into_iter()
-            .flat_map(|leadership| leadership.peers());
-        let peers = peers.map(|(replica_id, progress)| Replication {
-            replica_id,
-            seated: seats.contains(&replica_id),
-            matched: progress.matched(),
-            silent_for: self
-                .leader_times
-                .as_ref()
-                .map_or_else(Default::default, |leader_times| {
-                    now - leader_times.silent_since(replica_id)
-                }),
-        });
-        let decisions = replica.decisions();
-        let surplus = self
-            .too_many_voters()
-            .filter(|_| self.surplus == Surplus::Lasting);
-        ConsensusStatus {
-            best_effort: replica.rules().is_best_effort(),
-            replica_id: replica.id(),
-            role: self.role(),
-            group: replica.group(),
-            term: replica.term(),
-            leader: replica.leader().map(|leader| leader.node),
-            last: replica.last().index,
-            commit: replica.commit(),
-            applied: replica.applied(),
-            open: decisions.is_some_and(|decisions| decisions.gate.is_open()),
-            grace_left: self.grace_left(now, config),
-            peers: peers.collect(),
-            orphaned: self.is_orphan(now, config),
-            locks: LockCounts {
-                own_unanswered: self.client.unanswered_requests(now),
-                ..self.lock_counts()
-            },
-            surplus_voters: surplus.map_or(0, |(seen, allowed)| seen - allowed),
-            problem: self
-                .problem(now, config)
-                .or(surplus.map(|(seen, allowed)| ConsensusProblem::SurplusVoters { seen, allowed })),
-            seats,
+/// All that a node knows about its group at one instant. A view cannot change anything.
+#[derive(Debug)]
+pub(super) struct View<'a> {
+    pub(super) now: Instant,
+    pub(super) config: &'a Config,
+    /// When the node started.
+    pub(super) started: Instant,
+    pub(super) is_leaving: bool,
+    pub(super) cluster: &'a ClusterView,
+    pub(super) locks: &'a Service,
+    pub(super) raft: &'a Replica,
+    pub(super) peers: &'a Peers,
+    pub(super) sightings: &'a Sightings,
+    pub(super) monitor: &'a Monitor,
+}
+
+/// Borrows the [`View`] of a participant. Unlike a method, it leaves the other fields free to be changed.
+macro_rules! view {
+    ($participant:expr, $cx:expr) => {
+        view!($participant, $cx.now, $cx.config)
+    };
+    ($participant:expr, $now:expr, $config:expr) => {
+        &$crate::group::view::View {
+            now: $now,
+            config: $config,
+            started: $participant.started,
+            is_leaving: $participant.leaving.is_some(),
+            cluster: &$participant.cluster,
+            locks: &$participant.locks,
+            raft: $participant.locks.raft(),
+            peers: &$participant.peers,
+            sightings: &$participant.sightings,
+            monitor: &$participant.monitor,
         }
+    };
+}
+pub(super) use view;
+
+impl<'a> View<'a> {
+    pub(super) fn is_best_effort(&self) -> bool {
+        self.raft.rules().is_best_effort()
     }
 
-    /// Returns the time until the group opens, if its leader waits for the leases of another group to end.
-    fn grace_left(&self, now: Instant, config: &Config) -> Option<Duration> {
-        let replica = self.locks.raft();
-        if replica.leadership().is_some() || replica.is_open() {
-            return replica.opens_at().map(|at| at - now);
-        }
-        let is_relevant = |sighting: &&Sighting| replica.group().is_none_or(|group| group == sighting.group);
-        let sighting = self.preferred(self.sightings.live(now, config).filter(is_relevant))?;
-        (!sighting.gate.is_open()).then(|| sighting.confirmed + sighting.opens_after - now)
+    /// Returns the replicas that have a seat at the end of this node's log.
+    pub(super) fn seats(&self) -> impl Iterator<Item = ReplicaId> {
+        self.raft.seats().into_iter().flat_map(|seats| seats.iter())
     }
 
-    fn lock_counts(&self) -> LockCounts {
-        let table = self.locks.table();
-        LockCounts {
-            own_held: self.client.held().count(),
-            own_waiting: self.client.open_requests(),
-            locks: table.locks().len(),
-            held: table.tokens().count(),
-            waiting: table.waiters().count(),
-            bytes: table.bytes(),
-            ..LockCounts::default()
-        }
+    pub(super) fn is_seated(&self, replica: ReplicaId) -> bool {
+        self.raft.seats().is_some_and(|seats| seats.contains(replica))
     }
 
-    fn role(&self) -> ConsensusRole {
-        let seated = self.locks.raft().is_seated();
-        match self.locks.raft().role() {
-            None if self.is_bootstrap_candidate() => ConsensusRole::BootstrapCandidate,
-            None => ConsensusRole::None,
-            Some(Role::Leader(_)) => ConsensusRole::Leader,
-            Some(Role::PreCandidate { .. } | Role::Candidate { .. }) => ConsensusRole::Candidate,
-            Some(Role::Follower { .. }) if seated => ConsensusRole::Follower,
-            Some(Role::Follower { .. }) => ConsensusRole::Learner,
-        }
+    /// Returns whether any replica of a node has a seat.
+    pub(super) fn is_node_seated(&self, node: NodeId) -> bool {
+        self.seats().any(|seat| seat.node == node)
     }
 
-    /// Returns why the group cannot grant locks now, if it cannot.
-    fn problem(&self, now: Instant, config: &Config) -> Option<ConsensusProblem> {
-        let (replica, rules) = (self.locks.raft(), self.locks.raft().rules());
-        if replica.group().is_none() {
-            if self.sightings.live(now, config).next().is_some() {
-                return self.grace_left(now, config).map(|_| ConsensusProblem::Grace);
-            }
-            let refusal = self.reported_refusal().or_else(|| self.refusal());
-            if let Some(refusal) = refusal {
-                return Some(ConsensusProblem::Refused(refusal));
-            }
-            let (ready, needed) = (self.fresh_count(now, config), rules.bootstrap_quorum());
-            return Some(if ready < needed {
-                ConsensusProblem::TooFewVoters { ready, needed }
-            } else {
-                ConsensusProblem::InProgress
-            });
-        }
-        if self.is_leaderless(now, config) && rules.is_best_effort() {
-            return Some(ConsensusProblem::InProgress);
-        }
-        if self.is_leaderless(now, config) {
-            let answering = self.seats_answering(now, config);
-            let needed = rules.quorum();
-            return Some(if answering < needed {
-                ConsensusProblem::NoQuorum { answering, needed }
-            } else {
-                ConsensusProblem::InProgress
-            });
-        }
-        if replica.leader().is_none() || replica.commit() == 0 {
-            return Some(ConsensusProblem::InProgress);
-        }
-        let open = replica.gate().is_open();
-        (!open).then_some(ConsensusProblem::Grace)
+    /// Returns the last announcement of a peer, unless it is older than `heartbeat_timeout`.
+    pub(super) fn announcement_of(&self, id: NodeId) -> Option<&'a Announcement> {
+        self.peers.recent_announcement(self.now, self.config, id)
     }
 
-    /// Returns whether a voter has fully joined its group: it has a seat, or live members hold all seats.
-    pub(crate) fn is_settled(&self) -> bool {
-        let replica = self.locks.raft();
-        if replica.rules().is_best_effort() || !replica.is_eligible() {
-            return true;
-        }
-        let holds = |seat: ReplicaId| {
-            let announcement = self
-                .peers
-                .get(&seat.node)
-                .and_then(|peer| peer.announcement.as_ref());
-            announcement
-                .is_some_and(|(_, announcement)| announcement.replica_id == seat && !announcement.leaving)
+    /// Returns the last announcement of each voter, unless it is older than `heartbeat_timeout`.
+    pub(super) fn voters(&self) -> impl Iterator<Item = &'a Announcement> {
+        let announcements = self.peers.voter_announcements(self.now, self.config);
+        announcements.map(|(_, announcement)| announcement)
+    }
+
+    /// Returns the [`voters`](Self::voters) that have a session.
+    pub(super) fn connected_voters(&self) -> impl Iterator<Item = &'a Announcement> {
+        self.voters()
+            .filter(|voter| self.peers.has_session(voter.replica_id.node))
+    }
+
+    /// Returns whether a replica has ended: its process left, was replaced, or continues as another replica.
+    pub(super) fn has_ended(&self, replica: ReplicaId) -> bool {
+        let announcement = self.announcement_of(replica.node);
+        self.monitor.has_departed(replica.node) || announcement.is_some_and(|last| last.replica_id > replica)
+    }
+
+    /// Returns the lowest id that is not among the first voters, if the cluster has that many voters.
+    pub(super) fn bound_of_first_voters(&self) -> Option<NodeId> {
+        self.peers.voters().iter().nth(SMALL_CLUSTER - 1).copied()
+    }
+
+    /// Returns whether this node takes part in consensus. Without `cluster_size` there can be many voters. Then only
+    /// the first voters by id take part, and the voters that have a log. The others behave like observers.
+    pub(super) fn takes_part(&self) -> bool {
+        let is_first = || {
+            self.bound_of_first_voters()
+                .is_none_or(|bound| self.raft.id().node < bound)
         };
-        let held = replica
-            .seats()
-            .map(|seats| seats.iter().filter(|&seat| holds(seat)).count());
-        let full = held.is_some_and(|held| held >= replica.rules().seats());
-        replica.commit() > 0 && replica.leader().is_some() && (replica.is_seated() || full)
+        self.raft.is_eligible() && (self.raft.group().is_some() || is_first())
     }
 
-    #[cfg(feature = "simulation")]
-    pub(crate) fn usage(&self, config: &Config, usage: &mut Usage) {
-        use super::announce::max_sightings;
-        use super::leading::max_learners;
-        use crate::base::MAX_CLUSTER_SIZE;
-        let sessions = config.tuning.max_sessions + config.tuning.max_members;
-        usage.row("consensus peers", self.peers.len(), sessions);
-        usage.row("listed members", self.members.len(), config.tuning.max_members);
-        usage.row("sightings", self.sightings.len(), max_sightings());
-        self.routes.usage(usage);
-        self.repair.usage(usage);
-        usage.row(
-            "ended processes",
-            self.departed_seats.len(),
-            MAX_CLUSTER_SIZE.into(),
-        );
-        let followers = self
-            .leader_times
-            .as_ref()
-            .map_or(0, |leader_times| leader_times.follower_count());
-        usage.row(
-            "followers",
-            followers,
-            usize::from(MAX_CLUSTER_SIZE) * 2 + max_learners(),
-        );
-        let entries = self.locks.raft().log().map_or(0, |log| log.len());
-        // Entries that are not applied cannot be compacted. As many as `limit` may wait for a quorum. In addition,
-        // each lease and each waiter may have an entry for its end, which is never delayed.
-        let limit = self.locks.raft().rules().log_limit;
-        let replica_ids = self.locks.table().most_replicas();
-        // The leader counts only the replicas in applied entries.
-        let undecided = self.locks.raft().rules().max_uncommitted() as usize;
-        usage.row(
-            "worst replicas of a lock owner",
-            replica_ids,
-            crate::locks::MAX_REPLICAS_PER_NODE + undecided,
-        );
-        let counts = self.lock_counts();
-        // One message may end many leases.
-        let ends = counts.held + counts.waiting + crate::locks::codec::MAX_LIST;
-        // A leader keeps more entries for peers that catch up.
-        let kept = crate::raft::MAX_KEPT_ENTRIES;
-        usage.row(
-            "log entries",
-            entries,
-            limit.max(counts.locks) + limit + ends + kept,
-        );
+    pub(super) fn live_sightings(&self) -> impl Iterator<Item = &'a Sighting> {
+        self.sightings.live(self.now, self.config)
+    }
+
+    /// Returns the live sightings of all groups except this node's group.
+    pub(super) fn other_groups(&self) -> impl Iterator<Item = &'a Sighting> {
+        self.live_sightings()
+            .filter(|sighting| Some(sighting.group) != self.raft.group())
+    }
+
+    /// Returns whether this node has recently heard that the leader of any group has a quorum.
+    pub(super) fn has_sighting(&self) -> bool {
+        self.live_sightings().next().is_some()
+    }
+
+    /// Returns the sighting that was confirmed last, or in best-effort groups the sighting of the youngest group.
+    pub(super) fn preferred<'s>(
+        &self,
+        sightings: impl Iterator<Item = &'s Sighting>,
+    ) -> Option<&'s Sighting> {
+        if self.is_best_effort() {
+            sightings.max_by_key(|sighting| succession::order(sighting.group, sighting.token_base))
+        } else {
+            sightings.max_by_key(|sighting| sighting.confirmed)
+        }
+    }
+
+    /// Returns whether this node's group has no leader with a quorum, as far as this node can tell.
+    pub(super) fn is_leaderless(&self) -> bool {
+        self.monitor.time_without_quorum(self.now) >= max_age(self.config)
+    }
+
+    /// Returns whether this node has recently heard of a leader with a quorum that can take its calls.
+    pub(super) fn is_served(&self) -> bool {
+        match self.raft.group() {
+            Some(_) => !self.is_leaderless(),
+            None => self.has_sighting(),
+        }
+    }
+}
+
+/// The facts about a replica whose changes the participant reacts to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct ReplicaState {
+    pub(super) group: Option<GroupId>,
+    pub(super) term: Term,
+    pub(super) leader: Option<ReplicaId>,
+    pub(super) leads: bool,
+    /// Whether the `Bootstrap` entry is committed.
+    pub(super) committed: bool,
+    pub(super) gate: Gate,
+    pub(super) fresh: bool,
+    seated: bool,
+}
+
+impl ReplicaState {
+    pub(super) fn of(view: &View<'_>) -> Self {
+        Self {
+            group: view.raft.group(),
+            term: view.raft.term(),
+            leader: view.raft.leader(),
+            leads: view.raft.leadership().is_some(),
+            committed: view.raft.commit() > 0,
+            gate: view.raft.gate(),
+            fresh: bootstrap::is_fresh(view),
+            seated: view.raft.is_seated(),
+        }
+    }
+
+    /// Returns whether both states belong to one phase. A phase ends with its group, its term or its leadership.
+    pub(super) fn has_phase_of(&self, other: &Self) -> bool {
+        (self.group, self.term, self.leads) == (other.group, other.term, other.leads)
+    }
+
+    /// Returns whether other nodes may be waiting for the change from the state `before` to this state.
+    pub(super) fn is_news_after(&self, before: &Self) -> bool {
+        let announced = |it: &Self| (it.group, it.leads, it.committed, it.gate, it.fresh);
+        announced(self) != announced(before)
     }
 }

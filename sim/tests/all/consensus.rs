@@ -314,7 +314,7 @@ fn group_survives_isolation_of_all_members() {
                 needed: 2
             })
         );
-        assert!(status.orphaned);
+        assert!(status.group_lost);
     }
     cluster.heal();
     assert!(cluster.run_until(secs(90), is_open));

@@ -1,216 +1,140 @@
-use super::super::Peer;
-use super::super::testing::{run_timers, with_context};
+use super::super::testing::{NOW, Tested, announcement, group_of, log, replica, sighting};
+use super::super::view::view;
 use super::*;
-use crate::base::{Duration, GroupId, NodeId, ReplicaId, WallTime};
-use crate::locks::{Grant, LockReply, RequestNumber, SentAt, Token};
-use crate::raft::Seats;
+use crate::base::{Duration, ReplicaId};
+use crate::locks::{FLOOR_AHEAD, Grant, RequestNumber, SentAt, Token};
 use crate::raft::{Command, Entry, Position};
-use crate::wire::Wire as _;
-use alloc::vec::Vec;
 
-const NOW: Instant = Instant::from_millis(10_000);
+const FIRST: Position = Position { term: 1, index: 1 };
 
-fn replica_id(name: u8) -> ReplicaId {
-    ReplicaId::first(NodeId::from_bytes([name; 16]))
+/// Returns a message of node 2 to the leader.
+fn envelope<M>(leader: &Tested, message: M) -> Envelope<M> {
+    Envelope {
+        group: leader.raft().group().unwrap(),
+        from: replica(2),
+        to: replica(1),
+        message,
+    }
 }
 
-/// A member that leads a group and has one peer.
-struct Member {
-    config: Config,
-    state: Group,
-    group: GroupId,
+fn accepts(leader: &Tested, message: Message) -> bool {
+    is_plausible_message(
+        view!(leader.state, NOW, &leader.config),
+        &envelope(leader, message),
+    )
 }
 
-impl Member {
-    fn new(cluster_size: u8) -> Self {
-        let config = Config::default().cluster_size(cluster_size);
-        let wall = WallTime::from_unix_micros(1_800_000_000_000_000);
-        let mut state = Group::new(replica_id(1).node, &config, &[0; 32], Instant::ZERO, wall);
-        for seconds in [1, 10] {
-            let now = Instant::ZERO + Duration::from_secs(seconds);
-            with_context(&config, now, |cx| run_timers(&mut state, cx));
-        }
-        let peer = Peer {
-            voter: true,
-            open: true,
-            ..Peer::default()
-        };
-        state.peers.insert(replica_id(2).node, peer);
-        let group = state.locks.raft().group().unwrap();
-        Self { config, state, group }
-    }
+fn accepts_term(leader: &Tested, term: Term) -> bool {
+    accepts(leader, Message::Vote { term, granted: false })
+}
 
-    fn accepts(&self, message: Message) -> bool {
-        let (group, from, to) = (self.group, replica_id(2), replica_id(1));
-        let envelope = Envelope {
-            group,
-            from,
-            to,
-            message,
-        };
-        self.state.is_plausible(NOW, &self.config, &envelope)
-    }
+fn granted(token: u64) -> LockMessage {
+    LockMessage::Reply(LockReply::Granted(Grant {
+        request: RequestNumber(1),
+        token: Token(token),
+        sent_at: SentAt(0),
+        lease: 1,
+    }))
+}
 
-    fn accepts_term(&self, term: Term) -> bool {
-        self.accepts(Message::Vote { term, granted: false })
-    }
-
-    /// Handles an announcement of the peer: the end of its log, and a leader whose tokens begin at `token_base`.
-    fn announce(&mut self, group: GroupId, last: Position, token_base: u64) {
-        let mut body = Vec::from([0; 12]);
-        body.push(8 | 16);
-        group.put(&mut body);
-        last.put(&mut body);
-        Seats::from_iter([replica_id(2)]).put(&mut body);
-        group.put(&mut body);
-        replica_id(2).put(&mut body);
-        body.extend_from_slice(&[0; 4]);
-        body.extend_from_slice(&token_base.to_be_bytes());
-        // The flags, and the rest of the grace.
-        body.extend_from_slice(&[0; 5]);
-        let received = Announcement::read(replica_id(2).node, &body).unwrap();
-        with_context(&self.config, NOW, |cx| self.state.on_announcement(cx, received));
-    }
+/// Handles an announcement of node 2: the end of its log, and a leader whose tokens begin at `token_base`.
+fn announce(leader: &mut Tested, group: GroupId, last: Position, token_base: u64) {
+    let announcement = Announcement {
+        log: Some(log(group, last)),
+        sighting: Some((sighting(group, token_base), Duration::ZERO)),
+        ..announcement(2)
+    };
+    leader.hear(NOW, announcement);
 }
 
 #[test]
 fn terms_are_accepted_near_known_ones() {
-    let mut member = Member::new(1);
+    let mut leader = Tested::leader(1);
     let near = 2 * BLOCK - 1;
-    assert!(member.accepts_term(1) && member.accepts_term(near) && !member.accepts_term(near + 1));
+    assert!(accepts_term(&leader, 1) && accepts_term(&leader, near) && !accepts_term(&leader, near + 1));
     // A new voter joins a group that already has a high term.
-    let last = Position {
-        term: 7 * BLOCK,
-        index: 3,
-    };
-    member.announce(member.group, last, 0);
-    assert!(member.accepts_term(7 * BLOCK + 1) && !member.accepts_term(9 * BLOCK));
+    let (group, term) = (leader.raft().group().unwrap(), 7 * BLOCK);
+    announce(&mut leader, group, Position { term, index: 3 }, 0);
+    assert!(accepts_term(&leader, 7 * BLOCK + 1) && !accepts_term(&leader, 9 * BLOCK));
 }
 
 #[test]
 fn best_effort_group_accepts_only_first_term() {
-    let member = Member::new(0);
-    assert!(member.accepts_term(1) && !member.accepts_term(2));
+    let leader = Tested::leader(0);
+    assert!(accepts_term(&leader, 1) && !accepts_term(&leader, 2));
 }
 
 #[test]
 fn second_leader_and_falling_terms_are_refused() {
-    let member = Member::new(1);
+    let leader = Tested::leader(1);
+    let noop = |&term: &Term| Entry {
+        term,
+        command: Command::Noop,
+    };
     let append = |term, terms: &[Term]| Message::Append {
         term,
-        prev: Position { term: 1, index: 1 },
-        entries: terms
-            .iter()
-            .map(|&term| Entry {
-                term,
-                command: Command::Noop,
-            })
-            .collect(),
+        prev: FIRST,
+        entries: terms.iter().map(noop).collect(),
         commit: 0,
         round: 1,
     };
-    let own = member.state.locks.raft().term();
-    assert!(!member.accepts(append(own, &[])));
-    assert!(member.accepts(append(own + 3, &[1, 1, own + 3])));
-    assert!(!member.accepts(append(own + 3, &[own + 4])));
-    assert!(!member.accepts(append(own + 3, &[own + 1, own])));
+    let own = leader.raft().term();
+    assert!(!accepts(&leader, append(own, &[])));
+    assert!(accepts(&leader, append(own + 3, &[1, 1, own + 3])));
+    assert!(!accepts(&leader, append(own + 3, &[own + 4])));
+    assert!(!accepts(&leader, append(own + 3, &[own + 1, own])));
 }
 
 #[test]
 fn tokens_are_accepted_near_known_ones() {
-    let mut member = Member::new(1);
-    let known = member.state.locks.raft().floor();
-    let granted = |token| {
-        LockMessage::Reply(LockReply::Granted(Grant {
-            request: RequestNumber(1),
-            token,
-            sent_at: SentAt(0),
-            lease: 1,
-        }))
+    let mut leader = Tested::leader(1);
+    let (ours, known) = (leader.raft().group().unwrap(), leader.raft().floor());
+    let accepts = |leader: &Tested, group, token| {
+        is_plausible_lock_message(view!(leader.state, NOW, &leader.config), group, &granted(token))
     };
-    assert!(
-        member
-            .state
-            .is_plausible_lock_message(member.group, &granted(Token(known + MAX_NEW_TOKENS)))
-    );
-    assert!(
-        !member
-            .state
-            .is_plausible_lock_message(member.group, &granted(Token(known + MAX_NEW_TOKENS + 1)))
-    );
-    // The tokens of the next group begin at the wall clock of another node.
-    let group = GroupId {
-        creator: replica_id(2),
-        attempt: 1,
-    };
-    // A late grant arrives when this node has no sighting of the leader.
-    let accepts = |token| member.state.is_plausible_lock_message(group, &granted(token));
-    assert!(accepts(Token(2 * known + 1)) && !accepts(Token(MAX_CLOCK_BASE + MAX_NEW_TOKENS + 1)));
-    member.announce(group, Position { term: 1, index: 1 }, 2 * known);
-    member.group = group;
-    assert!(
-        member
-            .state
-            .is_plausible_lock_message(member.group, &granted(Token(2 * known + 1)))
-    );
+    assert!(accepts(&leader, ours, known + MAX_NEW_TOKENS));
+    assert!(!accepts(&leader, ours, known + MAX_NEW_TOKENS + 1));
+    // The tokens of the next group begin at the wall clock of another node. A late grant arrives when this node has no
+    // sighting of the leader.
+    let next = group_of(2);
+    assert!(accepts(&leader, next, 2 * known + 1));
+    assert!(!accepts(&leader, next, MAX_CLOCK_BASE + MAX_NEW_TOKENS + 1));
+    announce(&mut leader, next, FIRST, 2 * known);
+    assert!(accepts(&leader, next, 2 * known + 1));
 }
 
 #[test]
 fn vote_floors_are_accepted_for_any_wall_clock() {
-    let member = Member::new(1);
+    let leader = Tested::leader(1);
     let vote = |floor| Message::BootstrapVote { floor };
-    assert!(member.accepts(vote(MAX_CLOCK_BASE + BLOCK)));
-    assert!(!member.accepts(vote(u64::MAX)));
+    assert!(accepts(&leader, vote(MAX_CLOCK_BASE + BLOCK)));
+    assert!(!accepts(&leader, vote(u64::MAX)));
 }
 
 #[test]
 fn absurd_announcements_are_refused_in_best_effort_groups() {
     for (cluster_size, is_refused) in [(0, true), (1, false)] {
         for (attempt, token_base) in [((1 << 62) - 1, 0), (2, u64::MAX)] {
-            let mut member = Member::new(cluster_size);
-            let group = GroupId {
-                creator: replica_id(2),
-                attempt,
-            };
-            member.announce(group, Position { term: 1, index: 1 }, token_base);
-            assert_eq!(member.state.sightings.get(group).is_none(), is_refused);
+            let mut leader = Tested::leader(cluster_size);
+            let creator = replica(2);
+            let group = GroupId { creator, attempt };
+            announce(&mut leader, group, FIRST, token_base);
+            assert_eq!(leader.state.sightings.get(group).is_none(), is_refused);
         }
     }
 }
 
 #[test]
 fn granted_token_raises_floor_of_its_addressee() {
-    let Member {
-        config,
-        mut state,
-        group,
-    } = Member::new(1);
-    let token = state.locks.raft().floor();
-    for (generation, floor) in [(1, token), (0, token + crate::locks::FLOOR_AHEAD)] {
-        let message = LockMessage::Reply(LockReply::Granted(Grant {
-            request: RequestNumber(1),
-            token: Token(token),
-            sent_at: SentAt(0),
-            lease: 1,
-        }));
-        let (from, to) = (
-            replica_id(2),
-            ReplicaId {
-                generation,
-                ..replica_id(1)
-            },
-        );
-        with_context(&config, NOW, |cx| {
-            state.handle_lock_message(
-                cx,
-                &Envelope {
-                    group,
-                    from,
-                    to,
-                    message,
-                },
-            )
-        });
-        assert_eq!(state.locks.raft().floor(), floor);
+    let mut leader = Tested::leader(1);
+    let token = leader.raft().floor();
+    for (generation, floor) in [(1, token), (0, token + FLOOR_AHEAD)] {
+        let mut envelope = envelope(&leader, granted(token));
+        envelope.to = ReplicaId {
+            generation,
+            ..envelope.to
+        };
+        leader.at(NOW, |state, cx| state.handle_lock_message(cx, &envelope));
+        assert_eq!(leader.raft().floor(), floor);
     }
 }

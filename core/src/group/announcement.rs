@@ -1,0 +1,169 @@
+//! The frame ANNOUNCEMENT: the state of a node, and its latest sighting of a leader.
+
+use super::sightings::Sighting;
+use crate::base::{Duration, GroupId, Instant, NodeId, ReplicaId, WallTime};
+use crate::raft::{Gate, Position, Replica, Seats};
+use crate::wire::{Reader, Wire, known_flags, put_flags, wire};
+use alloc::vec::Vec;
+
+/// The sender's group, with the end of its log and the seats there.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct AnnouncedLog {
+    pub(super) group: GroupId,
+    pub(super) last: Position,
+    pub(super) seats: Seats,
+}
+
+wire! { struct AnnouncedLog { group, last, seats } }
+
+impl AnnouncedLog {
+    /// Returns the log of a replica, if the replica has a group.
+    pub(super) fn of(raft: &Replica) -> Option<Self> {
+        Some(Self {
+            group: raft.group()?,
+            last: raft.last(),
+            seats: raft.seats()?.clone(),
+        })
+    }
+}
+
+/// The state that a node announces.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Announcement {
+    pub(super) replica_id: ReplicaId,
+    pub(super) wall: WallTime,
+    /// Whether the sender is ready for a bootstrap.
+    pub(super) fresh: bool,
+    /// Whether the sender's group is lost.
+    pub(super) lost: bool,
+    pub(super) leaving: bool,
+    pub(super) log: Option<AnnouncedLog>,
+    /// The latest sighting of a leader, and its age. The recipient computes `confirmed` from the age.
+    pub(super) sighting: Option<(Sighting, Duration)>,
+}
+
+impl Announcement {
+    pub(super) fn group(&self) -> Option<GroupId> {
+        self.log.as_ref().map(|log| log.group)
+    }
+
+    /// Returns the sender's log, if the log belongs to this group.
+    pub(super) fn log_of(&self, group: GroupId) -> Option<&AnnouncedLog> {
+        self.log.as_ref().filter(|log| log.group == group)
+    }
+
+    /// Returns whether both announcements agree in the fields that other nodes react to at once.
+    pub(super) fn has_state_of(&self, other: &Self) -> bool {
+        let state = |it: &Self| (it.replica_id, it.fresh, it.lost, it.leaving, it.log.is_some());
+        state(self) == state(other)
+    }
+
+    pub(super) fn read(node: NodeId, body: &[u8]) -> Option<Self> {
+        let reader = &mut Reader::new(body);
+        let (generation, micros) = <(u32, u64)>::read(reader)?;
+        let [fresh, lost, leaving, has_log, has_sighting] = known_flags(reader.u8()?);
+        Some(Self {
+            replica_id: ReplicaId { node, generation },
+            wall: WallTime::from_unix_micros(micros),
+            fresh,
+            lost,
+            leaving,
+            log: if has_log { Some(Wire::read(reader)?) } else { None },
+            sighting: if has_sighting {
+                Some(read_sighting(reader)?)
+            } else {
+                None
+            },
+        })
+    }
+
+    pub(super) fn put(&self, buf: &mut Vec<u8>) {
+        (self.replica_id.generation, self.wall.as_unix_micros()).put(buf);
+        let (has_log, has_sighting) = (self.log.is_some(), self.sighting.is_some());
+        put_flags([self.fresh, self.lost, self.leaving, has_log, has_sighting], buf);
+        if let Some(log) = &self.log {
+            log.put(buf);
+        }
+        if let Some((sighting, age)) = self.sighting {
+            let millis = |duration: Duration| u32::try_from(duration.as_millis()).unwrap_or(u32::MAX);
+            (sighting.group, sighting.leader, millis(age), sighting.token_base).put(buf);
+            let open = sighting.gate.is_open();
+            put_flags([open, sighting.gate != Gate::Initial, sighting.awaits_runs], buf);
+            if !open {
+                millis(sighting.opens_after).put(buf);
+            }
+        }
+    }
+}
+
+fn read_sighting(reader: &mut Reader<'_>) -> Option<(Sighting, Duration)> {
+    let duration = |millis: u32| Duration::from_millis(millis.into());
+    let (group, leader, age, token_base) = Wire::read(reader)?;
+    let [open, decided, awaits_runs] = known_flags(reader.u8()?);
+    let sighting = Sighting {
+        group,
+        leader,
+        confirmed: Instant::ZERO,
+        token_base,
+        gate: match (decided, open) {
+            (false, _) => Gate::Initial,
+            (true, true) => Gate::Open,
+            (true, false) => Gate::Closed,
+        },
+        opens_after: duration(if open { 0 } else { reader.u32()? }),
+        awaits_runs,
+    };
+    Some((sighting, duration(age)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{node, sighting};
+    use super::*;
+
+    #[test]
+    fn announcements_round_trip() {
+        let [creator, sender] = [1, 2].map(|name| ReplicaId {
+            node: node(name),
+            generation: name.into(),
+        });
+        let group = GroupId { creator, attempt: 7 };
+        let bare = Announcement {
+            replica_id: sender,
+            wall: WallTime::from_unix_micros(1 << 50),
+            fresh: true,
+            lost: false,
+            leaving: false,
+            log: None,
+            sighting: None,
+        };
+        let closed = Sighting {
+            gate: Gate::Closed,
+            ..sighting(group, 1 << 40)
+        };
+        let full = Announcement {
+            fresh: false,
+            lost: true,
+            leaving: true,
+            log: Some(AnnouncedLog {
+                group,
+                last: Position { term: 3, index: 9 },
+                seats: [creator, sender].into_iter().collect(),
+            }),
+            sighting: Some((closed, Duration::from_millis(123))),
+            ..bare
+        };
+        let mut vectors = Vec::new();
+        for (name, announcement) in [("announcement.full", full), ("announcement.bare", bare)] {
+            let mut buf = Vec::new();
+            announcement.put(&mut buf);
+            assert!(buf.len() <= 423);
+            assert_eq!(Announcement::read(sender.node, &buf), Some(announcement));
+            for cut in 0..buf.len() {
+                assert_eq!(Announcement::read(sender.node, &buf[..cut]), None, "cut at {cut}");
+            }
+            vectors.push((name, buf));
+        }
+        crate::wire::vectors::check("announcement", &vectors);
+    }
+}

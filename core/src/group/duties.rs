@@ -1,0 +1,359 @@
+//! The timed steps of a participant. The parts decide which steps are due, and the methods here take them.
+
+use super::conflict::{self, Resolution};
+use super::leader::{self, Leader};
+use super::leaving::{self, Leaving};
+use super::sightings::Sighting;
+use super::view::{View, view};
+use super::{Participant, Phase, bootstrap, lost, succession};
+use crate::base::BootstrapRefusal;
+use crate::event::{AbandonReason, Event};
+use crate::locks::Actions;
+use crate::outbox::Context;
+use crate::raft::{BootstrapError, Replica};
+use alloc::vec::Vec;
+
+impl Participant {
+    /// Performs all steps that are due.
+    pub(crate) fn handle_timeout(&mut self, cx: &mut Context<'_>) {
+        let now = cx.now;
+        if self.wake_at > now {
+            return;
+        }
+        self.wake_now = false;
+        // **SAFETY (grace)** The clock reading of the call that created the entry may be much older than the entry.
+        // The reading for this call is newer, so the wait counts from here.
+        if core::mem::take(&mut self.wait_began) {
+            self.drive(cx, |raft, _| raft.wait_from(now));
+        }
+        self.sightings.expire(now, cx.config);
+        self.announcer.expire(now, cx.config);
+        self.monitor.prune_groups(&self.sightings);
+        let is_best_effort = self.locks.raft().rules().is_best_effort();
+        if is_best_effort {
+            self.merge_groups(cx);
+        }
+        self.repair.handle_timeout(cx, &mut self.locks);
+        debug_assert_eq!(self.last_state.group, self.locks.raft().group());
+        debug_assert_eq!(
+            self.phase.leader().is_some(),
+            self.locks.raft().leadership().is_some()
+        );
+        match self.phase {
+            Phase::Searching(_) => self.search(cx),
+            Phase::Following => self.follow(cx),
+            Phase::Leading(_) => self.lead(cx),
+        }
+        if !is_best_effort {
+            self.resolve_conflicts(cx);
+            self.abandon_if_lost(cx);
+        }
+        self.client_due(cx);
+        self.leases_due(cx);
+        self.leave_due(cx);
+        // All entries and commits of this pass share their messages.
+        self.drive(cx, Replica::flush);
+        self.handle_changes(cx);
+        self.announce_if_due(cx);
+    }
+
+    /// Runs the bootstrap of a node without a group.
+    fn search(&mut self, cx: &mut Context<'_>) {
+        let view = view!(self, cx);
+        self.reports.update_refusal(cx, view);
+        if !bootstrap::is_fresh(view) {
+            return self.withdraw(cx);
+        }
+        // `handle_changes` first has to announce that this node is fresh, and to start its election timer.
+        let (true, Phase::Searching(search)) = (self.last_state.fresh, &mut self.phase) else {
+            return;
+        };
+        for step in search.handle_timeout(view, self.election_at, &mut self.rng) {
+            match step {
+                bootstrap::Step::BecomeCandidate => {
+                    let has_started = self.drive(cx, |raft, _| raft.start_bootstrap());
+                    debug_assert!(has_started, "a fresh node is a voter without a group");
+                }
+                bootstrap::Step::RequestVote(to) => {
+                    self.drive(cx, |raft, out| raft.request_bootstrap_vote(to, out))
+                }
+                bootstrap::Step::RemoveVote(voter) => self.drive(cx, |raft, _| raft.remove_vote(voter)),
+                bootstrap::Step::GiveUp => {
+                    self.withdraw(cx);
+                    self.restart_election_timer(cx);
+                }
+                bootstrap::Step::CreateGroup => self.create_group(cx),
+            }
+        }
+    }
+
+    /// Ends this node's candidacy for a bootstrap, if it is a candidate.
+    fn withdraw(&mut self, cx: &mut Context<'_>) {
+        if let Phase::Searching(search) = &mut self.phase {
+            search.withdraw();
+        }
+        self.drive(cx, |raft, _| raft.withdraw());
+    }
+
+    fn create_group(&mut self, cx: &mut Context<'_>) {
+        let mut actions = Actions::default();
+        match self
+            .locks
+            .create_group(cx.now, self.locks.wall(cx.now), &mut actions)
+        {
+            Ok(_) => {
+                cx.stats.groups_bootstrapped += 1;
+                self.wait_began = true;
+            }
+            Err(BootstrapError::TooFewVotes) => self.withdraw(cx),
+            Err(BootstrapError::TokensExhausted) => {
+                self.withdraw(cx);
+                self.reports
+                    .report_refusal(cx, Some(BootstrapRefusal::TokensExhausted));
+            }
+        }
+        self.restart_election_timer(cx);
+        self.apply(cx, actions);
+    }
+
+    /// Campaigns if the leader is silent. In a best-effort group, takes over from a departed leader instead.
+    fn follow(&mut self, cx: &mut Context<'_>) {
+        let now = cx.now;
+        if self.monitor.has_bootstrap_failed(now) {
+            self.abandon(cx, AbandonReason::NotBootstrapped);
+        } else if self.locks.raft().rules().is_best_effort() {
+            if succession::should_take_over(view!(self, cx), self.election_at) {
+                self.create_successor_group(cx);
+            }
+        } else if self.election_at <= now {
+            self.restart_election_timer(cx);
+            self.drive(cx, |raft, out| raft.pre_campaign(now, out));
+        }
+    }
+
+    /// Performs the duties of a leader that are due. Each duty sees the replica as the previous duty has left it.
+    fn lead(&mut self, cx: &mut Context<'_>) {
+        let now = cx.now;
+        if self
+            .phase
+            .leader()
+            .is_some_and(|leader| leader.has_lost_quorum(view!(self, cx)))
+        {
+            self.drive(cx, |raft, _| raft.step_down());
+            return self.restart_election_timer(cx);
+        }
+        if self.monitor.is_bootstrapped() {
+            self.perform(cx, Leader::update_learners);
+            // Another entry would delay the successor, which needs the whole log.
+            if !self.is_handing_over() {
+                self.perform(cx, Leader::update_seats);
+                self.perform(cx, Leader::end_handover_if_complete);
+            }
+        }
+        self.drive(cx, |raft, _| raft.open(now));
+        self.perform(cx, Leader::resend_snapshots_if_due);
+        self.perform(cx, Leader::begin_round_if_due);
+        if self.monitor.has_bootstrap_failed(now) {
+            self.abandon(cx, AbandonReason::NotBootstrapped);
+        }
+    }
+
+    /// Asks the leader for the steps of one duty, and lets the replica take them.
+    fn perform<Steps>(&mut self, cx: &mut Context<'_>, duty: fn(&mut Leader, &View<'_>) -> Steps)
+    where
+        Steps: IntoIterator<Item = leader::Step>,
+    {
+        let Phase::Leading(leader) = &mut self.phase else {
+            return;
+        };
+        for step in duty(leader, view!(self, cx)) {
+            match step {
+                leader::Step::AddLearner(id) => self.drive(cx, |raft, out| raft.add_learner(id, out)),
+                leader::Step::RemoveLearner(id) => self.drive(cx, |raft, _| raft.remove_learner(id)),
+                leader::Step::FillSeat(id) => _ = self.drive(cx, |raft, _| raft.fill_seat(id)),
+                leader::Step::EmptySeat(id) => {
+                    // A learner can take the empty seat only after the other seats have answered another round.
+                    if self.drive(cx, |raft, out| raft.empty_seat(id, out)) {
+                        self.expedite_round(cx);
+                    }
+                }
+                leader::Step::EndHandover => self.locks.end_handover(),
+                leader::Step::ResendSnapshots => self.drive(cx, |raft, _| raft.resend_snapshots()),
+                leader::Step::BeginRound => self.begin_round(cx),
+            }
+        }
+    }
+
+    fn begin_round(&mut self, cx: &mut Context<'_>) {
+        let round = self.drive(cx, Replica::heartbeat);
+        self.has_heartbeat = true;
+        if let Phase::Leading(leader) = &mut self.phase
+            && leader.on_round_begun(view!(self, cx), round)
+        {
+            self.monitor.record_quorum(cx.now);
+        }
+    }
+
+    /// Lets a leader begin its next round at the end of this pass, so that all steps of the pass share the round.
+    pub(super) const fn expedite_round(&mut self, cx: &Context<'_>) {
+        if let Phase::Leading(leader) = &mut self.phase {
+            leader.expedite_round(cx.now);
+        }
+    }
+
+    /// Resolves conflicts with all other groups that have a quorum.
+    fn resolve_conflicts(&mut self, cx: &mut Context<'_>) {
+        let (now, view) = (cx.now, view!(self, cx));
+        // A group without a quorum is not in conflict: `abandon_if_lost` handles it.
+        let (Some(ours), false) = (view.raft.group(), view.is_leaderless()) else {
+            return;
+        };
+        let others: Vec<Sighting> = view.other_groups().copied().collect();
+        for other in others {
+            let detected = self.monitor.report_group(cx, ours, other.group);
+            match conflict::resolve(view!(self, cx), self.phase.leader(), &other, detected) {
+                Some(Resolution::Yield) => return self.abandon(cx, AbandonReason::Conflict),
+                Some(Resolution::Close) => {
+                    if !self.drive(cx, |raft, _| raft.close(now)) {
+                        self.drive(cx, |raft, _| raft.prolong_close(now));
+                    }
+                    self.wait_began = true;
+                }
+                None => {}
+            }
+        }
+    }
+
+    /// Moves to a younger best-effort group, if one is announced. If the other group is older, its holders and
+    /// resources move to this group. So a leader makes sure that its tokens are above those of the older group.
+    fn merge_groups(&mut self, cx: &mut Context<'_>) {
+        let view = view!(self, cx);
+        let (Some(ours), Some(&other)) = (view.raft.bootstrap(), view.preferred(view.other_groups())) else {
+            return;
+        };
+        let is_conflict = succession::is_conflict(view, &other);
+        let is_younger =
+            succession::order(other.group, other.token_base) > succession::order(ours.group, ours.token_base);
+        // All open lock calls are first committed and answered in the present group.
+        let is_idle = view.raft.leadership().is_some() && !view.raft.has_unsent();
+        let raises_tokens = is_idle && succession::may_have_higher_tokens(view, &other);
+        if is_conflict {
+            self.monitor.report_group(cx, ours.group, other.group);
+        }
+        if is_younger {
+            self.abandon(
+                cx,
+                if is_conflict {
+                    AbandonReason::Conflict
+                } else {
+                    AbandonReason::Superseded
+                },
+            );
+        } else if raises_tokens {
+            self.create_successor_group(cx);
+        }
+    }
+
+    fn create_successor_group(&mut self, cx: &mut Context<'_>) {
+        let mut actions = Actions::default();
+        match self.locks.create_successor(cx.now, &mut actions) {
+            Ok(_) => cx.stats.groups_bootstrapped += 1,
+            Err(_) => self
+                .reports
+                .report_refusal(cx, Some(BootstrapRefusal::TokensExhausted)),
+        }
+        self.apply(cx, actions);
+        self.handle_changes(cx);
+    }
+
+    /// Abandons the group if another group has replaced it, or if it is lost and enough voters are ready for a new one.
+    fn abandon_if_lost(&mut self, cx: &mut Context<'_>) {
+        let view = view!(self, cx);
+        // The monitor does not yet belong to a group that this node has created in the same pass.
+        if view.raft.group().is_none() || view.raft.group() != self.last_state.group {
+            return;
+        }
+        if lost::is_superseded(view) {
+            return self.abandon(cx, AbandonReason::Superseded);
+        }
+        let is_outnumbered = lost::is_outnumbered(view);
+        let is_replaceable = lost::is_lost(view) && lost::is_replaceable(view);
+        let has_waited = self.monitor.record_replaceable(cx.now, cx.config, is_replaceable);
+        // A holder would have to stop early, and its lease would make the next group wait for the whole grace.
+        if !self.client.is_holder() && (has_waited || is_outnumbered) {
+            self.abandon(cx, AbandonReason::QuorumLost);
+        }
+    }
+
+    /// Abandons the group and continues with an empty log. The holders of its locks have to stop.
+    fn abandon(&mut self, cx: &mut Context<'_>, reason: AbandonReason) {
+        let Some(group) = self.locks.raft().group() else {
+            return;
+        };
+        // In a best-effort group, the local leases move to the next group.
+        if !self.locks.raft().rules().is_best_effort() {
+            self.stop_holders(cx, reason);
+        }
+        self.client.keep_runs(&self.locks.known_runs());
+        cx.events.push_back(Event::GroupAbandoned { group, reason });
+        cx.stats.groups_abandoned += 1;
+        self.drive(cx, |raft, _| raft.abandon());
+        self.restart_election_timer(cx);
+        self.handle_changes(cx);
+        debug_assert!(matches!(self.phase, Phase::Searching(_)));
+    }
+
+    /// Begins to leave. The node may send LEAVE once [`can_leave`](Self::can_leave) returns `true`.
+    pub(crate) fn leave(&mut self, cx: &mut Context<'_>) {
+        let now = cx.now;
+        self.leaving = Some(Leaving::new(now));
+        self.withdraw(cx);
+        self.with_client(cx, |client, actions| client.leave(now, actions));
+        self.client_due(cx);
+        self.announcer.announce_news(now);
+        self.rearm(cx);
+        self.leave_due(cx);
+    }
+
+    /// Returns whether the group no longer needs this node, or the node has waited for long enough.
+    pub(crate) fn can_leave(&self) -> bool {
+        self.leaving.as_ref().is_some_and(Leaving::is_done)
+    }
+
+    /// Returns whether this replica leads, is leaving and refuses new requests.
+    pub(super) fn is_handing_over(&self) -> bool {
+        self.leaving.as_ref().is_some_and(Leaving::hands_over) && self.locks.raft().leadership().is_some()
+    }
+
+    fn leave_due(&mut self, cx: &mut Context<'_>) {
+        let view = view!(self, cx);
+        let Some(leaving) = &mut self.leaving else {
+            return;
+        };
+        match leaving.check(view, self.phase.leader(), &self.client) {
+            Some(leaving::Step::Transfer(to)) => _ = self.drive(cx, |raft, out| raft.transfer(&to, out)),
+            Some(leaving::Step::StepDown) => {
+                self.drive(cx, |raft, _| raft.step_down());
+                self.handle_changes(cx);
+            }
+            None => {}
+        }
+    }
+
+    /// Sends the announcement that is due. At the same interval, drops the records of nodes that are gone.
+    pub(super) fn announce_if_due(&mut self, cx: &mut Context<'_>) {
+        if self.announcer.poll_timeout() > cx.now {
+            return;
+        }
+        let raft = self.locks.raft();
+        if let Some(seats) = raft.seats() {
+            self.monitor.prune_departed(seats);
+        }
+        if let (Phase::Leading(leader), Some(leadership)) = (&mut self.phase, raft.leadership()) {
+            leader.prune(leadership);
+        }
+        self.peers.expire(cx.now, cx.config);
+        let to = self.announcer.next_recipients(cx, view!(self, cx));
+        self.announce_to(cx, to);
+    }
+}

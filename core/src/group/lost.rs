@@ -1,0 +1,69 @@
+//! The rules by which a node finds that its group is lost, and that a new group could replace it.
+
+use super::announcement::AnnouncedLog;
+use super::bootstrap;
+use super::view::View;
+use crate::base::ReplicaId;
+use alloc::vec::Vec;
+
+/// Returns whether the group is lost, as far as this node can tell: it has had no leader with a quorum for `max_ttl`,
+/// or fewer than Q of its seats remain.
+pub(super) fn is_lost(view: &View<'_>) -> bool {
+    if view.is_best_effort() || view.raft.group().is_none() {
+        return false;
+    }
+    let remaining = view.seats().filter(|&seat| !view.has_ended(seat));
+    remaining.count() < view.raft.rules().quorum()
+        || view.monitor.time_without_quorum(view.now) >= view.config.max_ttl
+        || (!view.raft.is_seated() && seats_announce_loss(view))
+}
+
+/// Returns whether all seats that still send announcements find the group lost. A replica that joined after the loss
+/// of the quorum does not know which other seats have departed, so it cannot detect the loss itself.
+fn seats_announce_loss(view: &View<'_>) -> bool {
+    let mut seats = view
+        .voters()
+        .filter(|voter| view.is_seated(voter.replica_id))
+        .peekable();
+    seats.peek().is_some() && seats.all(|seat| seat.lost)
+}
+
+/// Returns whether the group has no leader, while another group has a leader with a quorum.
+pub(super) fn is_superseded(view: &View<'_>) -> bool {
+    view.is_leaderless() && view.other_groups().next().is_some()
+}
+
+/// Returns whether the group has no leader, and N + s - Q + 1 voters without a log are alive. At most N + s voters are
+/// alive, so fewer than Q seats remain, and waiting for them is useless.
+pub(super) fn is_outnumbered(view: &View<'_>) -> bool {
+    // If too many voters are present, some of the voters without a log may have ended.
+    if !view.is_leaderless() || bootstrap::refusal(view).is_some() {
+        return false;
+    }
+    // A replica that `Bootstrap` names can still join the group.
+    let outsiders = bootstrap::fresh_peers(view).filter(|&replica| !view.is_seated(replica));
+    outsiders.count() > view.raft.rules().max_voters() - view.raft.rules().quorum()
+}
+
+/// Returns whether Q + s voters, including this node, are fresh or have a lost group, and could not elect a leader of
+/// this group. To be elected, a candidate needs a seat and the votes of Q seats. Its own log decides which replicas
+/// have a seat, and replicas with a newer log do not vote for it.
+pub(super) fn is_replaceable(view: &View<'_>) -> bool {
+    let Some(own) = AnnouncedLog::of(view.raft) else {
+        return false;
+    };
+    let mut ready = 1;
+    let mut logs = Vec::from([(view.raft.id(), &own)]);
+    for voter in view.voters().filter(|voter| voter.fresh || voter.lost) {
+        ready += 1;
+        logs.extend(voter.log_of(own.group).map(|log| (voter.replica_id, log)));
+    }
+    let rules = view.raft.rules();
+    let is_electable = |&(candidate, log): &(ReplicaId, &AnnouncedLog)| {
+        let votes = logs
+            .iter()
+            .filter(|(voter, theirs)| log.seats.contains(*voter) && theirs.last <= log.last);
+        log.seats.contains(candidate) && votes.count() >= rules.quorum()
+    };
+    ready >= rules.bootstrap_quorum() && !logs.iter().any(is_electable)
+}

@@ -1,0 +1,172 @@
+//! What a node has observed since it joined its group.
+
+use super::sightings::Sightings;
+use crate::base::{Config, Duration, GroupId, Instant, NodeId};
+use crate::event::Event;
+use crate::outbox::Context;
+use crate::raft::Seats;
+use alloc::collections::{BTreeMap, BTreeSet};
+
+/// The wait for the commit of the group's `Bootstrap` entry. Its second half begins when the node notices the end of
+/// the first half, so a process that was paused can still handle the messages that arrived meanwhile.
+#[derive(Clone, Copy, Debug, Default)]
+enum BootstrapWait {
+    FirstHalf {
+        until: Instant,
+        length: Duration,
+    },
+    SecondHalf {
+        until: Instant,
+    },
+    #[default]
+    Over,
+}
+
+/// The observations about one group, or about the time between two groups. A new value begins with each change.
+#[derive(Debug, Default)]
+pub(super) struct Monitor {
+    bootstrap: BootstrapWait,
+    /// When the group last had a leader with a quorum, as far as this node can tell. At first, when it was joined.
+    last_quorum: Instant,
+    /// When the last message of the leader arrived.
+    leader_contact: Option<Instant>,
+    /// Processes with a seat that left or were replaced.
+    departed: BTreeSet<NodeId>,
+    /// Since when the group is lost and enough voters are ready for a new group.
+    replaceable_since: Option<Instant>,
+    /// Other groups, each with the time of its first detection.
+    other_groups: BTreeMap<GroupId, Instant>,
+}
+
+impl Monitor {
+    /// Begins to observe a group. Its `Bootstrap` entry has to be committed within twice this `timeout`.
+    pub(super) fn of_group(now: Instant, timeout: Duration) -> Self {
+        let bootstrap = BootstrapWait::FirstHalf {
+            until: now + timeout,
+            length: timeout,
+        };
+        Self {
+            bootstrap,
+            ..Self::without_group(now)
+        }
+    }
+
+    pub(super) fn without_group(now: Instant) -> Self {
+        Self {
+            last_quorum: now,
+            ..Self::default()
+        }
+    }
+
+    /// Returns when to call [`has_bootstrap_failed`](Self::has_bootstrap_failed) next.
+    pub(super) const fn poll_timeout(&self) -> Option<Instant> {
+        match self.bootstrap {
+            BootstrapWait::FirstHalf { until, .. } | BootstrapWait::SecondHalf { until } => Some(until),
+            BootstrapWait::Over => None,
+        }
+    }
+
+    /// Advances the wait for the `Bootstrap` entry. Returns whether the entry was not committed in time.
+    pub(super) fn has_bootstrap_failed(&mut self, now: Instant) -> bool {
+        match self.bootstrap {
+            BootstrapWait::FirstHalf { until, length } if until <= now => {
+                self.bootstrap = BootstrapWait::SecondHalf { until: now + length };
+                false
+            }
+            BootstrapWait::SecondHalf { until } => until <= now,
+            BootstrapWait::FirstHalf { .. } | BootstrapWait::Over => false,
+        }
+    }
+
+    pub(super) const fn record_commit(&mut self) {
+        self.bootstrap = BootstrapWait::Over;
+    }
+
+    pub(super) const fn is_bootstrapped(&self) -> bool {
+        matches!(self.bootstrap, BootstrapWait::Over)
+    }
+
+    /// Records that the leader had a quorum at this instant.
+    pub(super) fn record_quorum(&mut self, at: Instant) {
+        self.last_quorum = self.last_quorum.max(at);
+    }
+
+    pub(super) fn time_without_quorum(&self, now: Instant) -> Duration {
+        now - self.last_quorum
+    }
+
+    /// Records a message of the leader. A leader without a quorum steps down, so the message also shows a quorum.
+    pub(super) fn record_leader_contact(&mut self, now: Instant) {
+        self.leader_contact = Some(now);
+        self.record_quorum(now);
+    }
+
+    pub(super) const fn leader_contact(&self) -> Option<Instant> {
+        self.leader_contact
+    }
+
+    /// Records that a process with a seat left or was replaced.
+    pub(super) fn record_departure(&mut self, node: NodeId) {
+        self.departed.insert(node);
+    }
+
+    /// Records that a process is a member. A process that counted as replaced may only have changed its address.
+    pub(super) fn record_return(&mut self, node: NodeId) {
+        self.departed.remove(&node);
+    }
+
+    /// Drops the departed processes that no longer have a seat.
+    pub(super) fn prune_departed(&mut self, seats: &Seats) {
+        self.departed
+            .retain(|&node| seats.iter().any(|seat| seat.node == node));
+        debug_assert!(self.departed.len() <= seats.len());
+    }
+
+    pub(super) fn has_departed(&self, node: NodeId) -> bool {
+        self.departed.contains(&node)
+    }
+
+    pub(super) fn departed_count(&self) -> usize {
+        self.departed.len()
+    }
+
+    /// Records whether a new group could replace this group now. Returns whether that has been so for long enough.
+    pub(super) fn record_replaceable(&mut self, now: Instant, config: &Config, is_replaceable: bool) -> bool {
+        if !is_replaceable {
+            self.replaceable_since = None;
+            return false;
+        }
+        now - *self.replaceable_since.get_or_insert(now) >= config.tuning.heartbeat_timeout * 2
+    }
+
+    /// Reports another group when it is first detected. Returns the time of that detection.
+    pub(super) fn report_group(&mut self, cx: &mut Context<'_>, ours: GroupId, theirs: GroupId) -> Instant {
+        debug_assert_ne!(ours, theirs);
+        *self.other_groups.entry(theirs).or_insert_with(|| {
+            cx.stats.conflicts += 1;
+            cx.events.push_back(Event::ConflictDetected { ours, theirs });
+            cx.now
+        })
+    }
+
+    /// Drops the other groups whose sighting has expired.
+    pub(super) fn prune_groups(&mut self, sightings: &Sightings) {
+        self.other_groups
+            .retain(|&group, _| sightings.get(group).is_some());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bootstrap_gets_second_half_of_its_time_when_node_was_paused() {
+        let at = Instant::from_millis;
+        let mut monitor = Monitor::of_group(at(0), Duration::from_millis(500));
+        let failed = [499, 9_000, 9_499, 9_500].map(|millis| monitor.has_bootstrap_failed(at(millis)));
+        assert_eq!(failed, [false, false, false, true]);
+        monitor.record_commit();
+        assert!(!monitor.has_bootstrap_failed(at(9_500)) && monitor.poll_timeout().is_none());
+    }
+}

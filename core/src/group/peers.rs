@@ -1,0 +1,225 @@
+//! The other nodes: which are members, which have a session, and what each has announced.
+
+use super::announcement::Announcement;
+use crate::base::{Config, Duration, IdMap, Instant, NodeId, Role, WallTime};
+use crate::event::{Event, LeaveReason};
+use crate::outbox::Context;
+use crate::raft::Replica;
+use crate::wire::kind;
+use alloc::collections::BTreeSet;
+
+/// Larger differences between wall clocks are reported, because tokens could fall when all nodes restart.
+const MAX_SKEW: Duration = Duration::from_secs(3600);
+
+/// A node with an open session or a recent announcement.
+#[derive(Debug, Default)]
+struct Peer {
+    is_voter: bool,
+    has_session: bool,
+    /// Its last announcement, and when that announcement arrived.
+    announcement: Option<(Instant, Announcement)>,
+    /// Whether its wall clock is far from this node's.
+    is_skewed: bool,
+    /// When this node last sent it an announcement.
+    announced_at: Instant,
+}
+
+impl Peer {
+    /// Returns the last announcement and its age, unless it is older than `heartbeat_timeout`.
+    fn recent(&self, now: Instant, config: &Config) -> Option<(Duration, &Announcement)> {
+        let (at, announcement) = self.announcement.as_ref()?;
+        (now - *at < config.tuning.heartbeat_timeout).then_some((now - *at, announcement))
+    }
+}
+
+/// The other nodes. In a large cluster, most members are not peers.
+#[derive(Debug, Default)]
+pub(super) struct Peers {
+    peers: IdMap<NodeId, Peer>,
+    members: BTreeSet<NodeId>,
+    /// The members that are voters.
+    voters: BTreeSet<NodeId>,
+}
+
+impl Peers {
+    pub(super) fn session_opened(&mut self, id: NodeId, role: Role) {
+        let peer = self.peers.get_or_insert_with(id, Peer::default);
+        peer.has_session = true;
+        peer.is_voter = role == Role::Voter;
+    }
+
+    /// Handles the end of the last session with a node. Returns whether the node was a peer.
+    pub(super) fn session_ended(&mut self, id: NodeId) -> bool {
+        let Some(peer) = self.peers.get_mut(&id) else {
+            return false;
+        };
+        peer.has_session = false;
+        if peer.announcement.is_none() {
+            self.peers.remove(&id);
+        }
+        true
+    }
+
+    pub(super) fn member_joined(&mut self, id: NodeId, role: Role) {
+        self.members.insert(id);
+        if role == Role::Voter {
+            self.voters.insert(id);
+        }
+        debug_assert!(self.voters.len() <= self.members.len());
+    }
+
+    pub(super) fn member_left(&mut self, id: NodeId, reason: LeaveReason) {
+        self.members.remove(&id);
+        self.voters.remove(&id);
+        if reason.is_final()
+            && let Some(peer) = self.peers.get_mut(&id)
+        {
+            peer.announcement = None;
+        }
+    }
+
+    /// Stores the announcement of a peer, and reports a wall clock that is far from `wall`. Returns whether the state
+    /// of the peer has changed.
+    pub(super) fn record(
+        &mut self,
+        cx: &mut Context<'_>,
+        wall: WallTime,
+        announcement: Announcement,
+    ) -> bool {
+        let id = announcement.replica_id.node;
+        let Some(peer) = self.peers.get_mut(&id) else {
+            return false;
+        };
+        let before = peer.announcement.as_ref().map(|(_, before)| before);
+        if before.is_some_and(|before| before.replica_id > announcement.replica_id) {
+            return false;
+        }
+        let has_changed = before.is_none_or(|before| !before.has_state_of(&announcement));
+        let skew = Duration::from_micros(announcement.wall.as_unix_micros().abs_diff(wall.as_unix_micros()));
+        if skew > MAX_SKEW && !peer.is_skewed {
+            cx.events.push_back(Event::ClockSkewed { id, by: skew });
+        }
+        peer.is_skewed = skew > MAX_SKEW;
+        peer.announcement = Some((cx.now, announcement));
+        has_changed
+    }
+
+    /// Sends an announcement if the session is open. It would become stale while it waits for a session.
+    pub(super) fn announce_to(&mut self, cx: &mut Context<'_>, id: NodeId, announcement: &Announcement) {
+        if let Some(peer) = self.peers.get_mut(&id).filter(|peer| peer.has_session) {
+            peer.announced_at = cx.now;
+            cx.send(id, kind::ANNOUNCEMENT, |buf| announcement.put(buf));
+        }
+    }
+
+    /// Drops announcements that are older than `heartbeat_timeout`, and peers that have no session either.
+    pub(super) fn expire(&mut self, now: Instant, config: &Config) {
+        self.peers.retain(|peer| {
+            if peer.recent(now, config).is_none() {
+                peer.announcement = None;
+            }
+            peer.has_session || peer.announcement.is_some()
+        });
+    }
+
+    pub(super) const fn members(&self) -> &BTreeSet<NodeId> {
+        &self.members
+    }
+
+    pub(super) const fn voters(&self) -> &BTreeSet<NodeId> {
+        &self.voters
+    }
+
+    pub(super) fn is_peer(&self, id: NodeId) -> bool {
+        self.peers.contains_key(&id)
+    }
+
+    /// Returns whether a node is a peer and a voter.
+    pub(super) fn is_voter(&self, id: NodeId) -> bool {
+        self.peers.get(&id).is_some_and(|peer| peer.is_voter)
+    }
+
+    pub(super) fn has_session(&self, id: NodeId) -> bool {
+        self.peers.get(&id).is_some_and(|peer| peer.has_session)
+    }
+
+    /// Returns whether a peer or this node may use locks: each voter may, an observer only with `allow_observers`.
+    pub(super) fn may_use_locks(&self, raft: &Replica, id: NodeId) -> bool {
+        let is_voter = if id == raft.id().node {
+            raft.is_eligible()
+        } else {
+            self.is_voter(id)
+        };
+        is_voter || raft.rules().allow_observers
+    }
+
+    /// Returns the peers with this role that have a session, in order of their ids.
+    pub(super) fn connected(&self, role: Role) -> impl Iterator<Item = NodeId> {
+        let is_match = move |peer: &Peer| peer.has_session && peer.is_voter == (role == Role::Voter);
+        self.peers
+            .iter()
+            .filter(move |(_, peer)| is_match(peer))
+            .map(|(&id, _)| id)
+    }
+
+    /// Returns when this node last sent an announcement to a peer.
+    pub(super) fn announced_at(&self, id: NodeId) -> Option<Instant> {
+        Some(self.peers.get(&id)?.announced_at)
+    }
+
+    /// Returns the last announcement of a peer, whatever its age.
+    pub(super) fn last_announcement(&self, id: NodeId) -> Option<&Announcement> {
+        Some(&self.peers.get(&id)?.announcement.as_ref()?.1)
+    }
+
+    /// Returns the last announcement of a peer, unless it is older than `heartbeat_timeout`.
+    pub(super) fn recent_announcement(
+        &self,
+        now: Instant,
+        config: &Config,
+        id: NodeId,
+    ) -> Option<&Announcement> {
+        Some(self.peers.get(&id)?.recent(now, config)?.1)
+    }
+
+    /// Returns the [recent announcement](Self::recent_announcement) of each voter, with its age.
+    pub(super) fn voter_announcements<'a>(
+        &'a self,
+        now: Instant,
+        config: &'a Config,
+    ) -> impl Iterator<Item = (Duration, &'a Announcement)> {
+        let voters = self.peers.values().filter(|peer| peer.is_voter);
+        voters.filter_map(move |peer| peer.recent(now, config))
+    }
+
+    #[cfg(feature = "simulation")]
+    pub(super) fn usage(&self, config: &Config, usage: &mut crate::base::Usage) {
+        let max_peers = config.tuning.max_sessions + config.tuning.max_members;
+        usage.row("consensus peers", self.peers.len(), max_peers);
+        usage.row("listed members", self.members.len(), config.tuning.max_members);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{NOW, announcement, node, with_context};
+    use super::*;
+
+    #[test]
+    fn newest_announcement_outlasts_session_until_it_expires() {
+        let (config, mut peers) = (Config::default(), Peers::default());
+        peers.session_opened(node(2), Role::Voter);
+        let mut record = |generation| {
+            let mut announcement = announcement(2);
+            announcement.replica_id.generation = generation;
+            with_context(&config, NOW, |cx| {
+                peers.record(cx, WallTime::default(), announcement)
+            })
+        };
+        assert_eq!([1, 1, 0, 2].map(&mut record), [true, false, false, true]);
+        peers.session_ended(node(2));
+        assert_eq!(peers.voter_announcements(NOW, &config).count(), 1);
+        peers.expire(NOW + config.tuning.heartbeat_timeout, &config);
+        assert!(!peers.is_peer(node(2)));
+    }
+}

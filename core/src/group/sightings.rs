@@ -1,0 +1,99 @@
+//! The leaders that this node has heard of, and when each last had a quorum.
+
+use crate::base::{Config, Duration, GroupId, Instant, ReplicaId};
+use crate::raft::Gate;
+use alloc::collections::BTreeMap;
+
+/// Maximum number of groups with a recorded sighting. A healthy cluster has one group.
+const MAX_SIGHTINGS: usize = 8;
+
+/// A leader, and when it last had a quorum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Sighting {
+    pub(super) group: GroupId,
+    pub(super) leader: ReplicaId,
+    /// Start of the newest round that a quorum answered, as far as this node can tell.
+    pub(super) confirmed: Instant,
+    pub(super) token_base: u64,
+    pub(super) gate: Gate,
+    /// Time from `confirmed` until the group opens. Zero if it is open.
+    pub(super) opens_after: Duration,
+    /// Whether the leader waits for the members to hand over their records of planned runs.
+    pub(super) awaits_runs: bool,
+}
+
+/// Returns the age at which a sighting expires: two election timeouts of maximum length, and two announcement
+/// intervals.
+pub(super) fn max_age(config: &Config) -> Duration {
+    config.tuning.election_timeout * 4 + config.tuning.heartbeat_interval * 2
+}
+
+/// The newest sighting of each group's leader.
+#[derive(Debug, Default)]
+pub(super) struct Sightings(BTreeMap<GroupId, Sighting>);
+
+impl Sightings {
+    /// Records a sighting of this age, unless a newer sighting is known. The age keeps growing on this node's clock,
+    /// so a sighting never becomes newer when it is passed on.
+    pub(super) fn learn(&mut self, now: Instant, config: &Config, mut sighting: Sighting, age: Duration) {
+        // The sender rounds the age down.
+        let age = age + Duration::from_millis(1);
+        if age >= max_age(config) || now.as_nanos() < age.as_nanos() as u64 {
+            return;
+        }
+        sighting.confirmed = now - age;
+        let has_room = self.0.len() < MAX_SIGHTINGS;
+        match self.0.get_mut(&sighting.group) {
+            Some(known) if sighting.confirmed > known.confirmed => *known = sighting,
+            // A leader can begin to wait between two quorum rounds.
+            Some(known) => known.awaits_runs |= sighting.awaits_runs,
+            None if has_room => {
+                self.0.insert(sighting.group, sighting);
+            }
+            None => {}
+        }
+        debug_assert!(self.0.len() <= MAX_SIGHTINGS);
+    }
+
+    pub(super) fn expire(&mut self, now: Instant, config: &Config) {
+        self.0
+            .retain(|_, sighting| now - sighting.confirmed < max_age(config));
+    }
+
+    /// Returns the sightings that have not expired.
+    pub(super) fn live<'a>(&'a self, now: Instant, config: &'a Config) -> impl Iterator<Item = &'a Sighting> {
+        let is_live = move |sighting: &&Sighting| now - sighting.confirmed < max_age(config);
+        self.0.values().filter(is_live)
+    }
+
+    pub(super) fn get(&self, group: GroupId) -> Option<&Sighting> {
+        self.0.get(&group)
+    }
+
+    #[cfg(feature = "simulation")]
+    pub(super) fn usage(&self, usage: &mut crate::base::Usage) {
+        usage.row("sightings", self.0.len(), MAX_SIGHTINGS);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{group_of, sighting};
+    use super::*;
+
+    #[test]
+    fn newest_sighting_counts_until_it_expires() {
+        let (config, mut sightings) = (Config::default(), Sightings::default());
+        let (at, ms) = (Instant::from_millis, Duration::from_millis);
+        let sighting = sighting(group_of(1), 0);
+        sightings.learn(at(10_000), &config, sighting, ms(500));
+        sightings.learn(at(10_100), &config, sighting, ms(900));
+        assert_eq!(sightings.get(sighting.group).unwrap().confirmed, at(9_499));
+        let until = at(9_499) + max_age(&config);
+        assert_eq!(sightings.live(until - ms(1), &config).count(), 1);
+        assert_eq!(sightings.live(until, &config).count(), 0);
+        sightings.learn(at(20_000), &config, sighting, max_age(&config));
+        sightings.expire(at(20_000), &config);
+        assert!(sightings.0.is_empty());
+    }
+}

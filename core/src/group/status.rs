@@ -1,0 +1,150 @@
+//! The status of consensus, for applications and for tests.
+
+use super::peers::Peers;
+use super::reports::Reports;
+use super::view::View;
+use super::{Phase, bootstrap, lost};
+use crate::base::{
+    ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, LockCounts, ReplicaId, Replication,
+};
+use crate::locks::Client;
+use crate::raft::{Leadership, Replica, Role};
+
+pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &Reports) -> ConsensusStatus {
+    let (raft, table) = (view.raft, view.locks.table());
+    let peers = raft.leadership().into_iter().flat_map(Leadership::peers);
+    let peers = peers.map(|(replica_id, progress)| Replication {
+        replica_id,
+        seated: view.is_seated(replica_id),
+        matched: progress.matched(),
+        silent_for: phase
+            .leader()
+            .map_or(Duration::ZERO, |leader| leader.silence(view.now, replica_id)),
+    });
+    let surplus = if reports.has_lasting_surplus() {
+        bootstrap::too_many_voters(view)
+    } else {
+        None
+    };
+    ConsensusStatus {
+        best_effort: view.is_best_effort(),
+        replica_id: raft.id(),
+        role: role(raft, phase),
+        group: raft.group(),
+        term: raft.term(),
+        leader: raft.leader().map(|leader| leader.node),
+        last: raft.last().index,
+        commit: raft.commit(),
+        applied: raft.applied(),
+        open: raft.gate().is_open(),
+        grace_left: grace_left(view),
+        seats: view.seats().collect(),
+        peers: peers.collect(),
+        group_lost: lost::is_lost(view),
+        locks: LockCounts {
+            own_held: client.held().count(),
+            own_waiting: client.open_requests(),
+            own_unanswered: client.unanswered_requests(view.now),
+            locks: table.locks().len(),
+            held: table.tokens().count(),
+            waiting: table.waiters().count(),
+            bytes: table.bytes(),
+        },
+        surplus_voters: surplus.map_or(0, |(seen, allowed)| seen - allowed),
+        problem: problem(view, reports)
+            .or(surplus.map(|(seen, allowed)| ConsensusProblem::SurplusVoters { seen, allowed })),
+    }
+}
+
+/// Returns the time until the group opens, if its leader waits for the leases of another group to end.
+fn grace_left(view: &View<'_>) -> Option<Duration> {
+    if view.raft.leadership().is_some() || view.raft.is_open() {
+        return view.raft.opens_at().map(|at| at - view.now);
+    }
+    let is_relevant = |group| view.raft.group().is_none_or(|ours| ours == group);
+    let sighting = view.preferred(
+        view.live_sightings()
+            .filter(|sighting| is_relevant(sighting.group)),
+    )?;
+    (!sighting.gate.is_open()).then(|| sighting.confirmed + sighting.opens_after - view.now)
+}
+
+fn role(raft: &Replica, phase: &Phase) -> ConsensusRole {
+    let is_candidate = matches!(phase, Phase::Searching(search) if search.is_candidate());
+    match raft.role() {
+        None if is_candidate => ConsensusRole::BootstrapCandidate,
+        None => ConsensusRole::None,
+        Some(Role::Leader(_)) => ConsensusRole::Leader,
+        Some(Role::PreCandidate { .. } | Role::Candidate { .. }) => ConsensusRole::Candidate,
+        Some(Role::Follower { .. }) if raft.is_seated() => ConsensusRole::Follower,
+        Some(Role::Follower { .. }) => ConsensusRole::Learner,
+    }
+}
+
+/// Returns why the group cannot grant locks now, if it cannot.
+fn problem(view: &View<'_>, reports: &Reports) -> Option<ConsensusProblem> {
+    let (raft, rules) = (view.raft, view.raft.rules());
+    if raft.group().is_none() {
+        if view.has_sighting() {
+            return grace_left(view).map(|_| ConsensusProblem::Grace);
+        }
+        if let Some(refusal) = reports.refusal().or_else(|| bootstrap::refusal(view)) {
+            return Some(ConsensusProblem::Refused(refusal));
+        }
+        let ready = bootstrap::fresh_peers(view).count() + usize::from(bootstrap::is_fresh(view));
+        let needed = rules.bootstrap_quorum();
+        if ready < needed {
+            return Some(ConsensusProblem::TooFewVoters { ready, needed });
+        }
+    } else if view.is_leaderless() && !rules.is_best_effort() {
+        let seats = view
+            .voters()
+            .filter(|voter| voter.group() == raft.group() && view.is_seated(voter.replica_id));
+        let (answering, needed) = (seats.count() + usize::from(raft.is_seated()), rules.quorum());
+        if answering < needed {
+            return Some(ConsensusProblem::NoQuorum { answering, needed });
+        }
+    }
+    if raft.leader().is_none() || raft.commit() == 0 || view.is_leaderless() {
+        return Some(ConsensusProblem::InProgress);
+    }
+    (!raft.gate().is_open()).then_some(ConsensusProblem::Grace)
+}
+
+pub(super) fn is_settled(raft: &Replica, peers: &Peers) -> bool {
+    if raft.rules().is_best_effort() || !raft.is_eligible() {
+        return true;
+    }
+    let is_held = |&seat: &ReplicaId| {
+        let announcement = peers.last_announcement(seat.node);
+        announcement.is_some_and(|last| last.replica_id == seat && !last.leaving)
+    };
+    let held = raft
+        .seats()
+        .map_or(0, |seats| seats.iter().filter(is_held).count());
+    raft.commit() > 0 && raft.leader().is_some() && (raft.is_seated() || held >= raft.rules().seats())
+}
+
+/// Adds the sizes of the lock table and of the log.
+#[cfg(feature = "simulation")]
+pub(super) fn log_usage(locks: &crate::locks::Service, usage: &mut crate::base::Usage) {
+    let (rules, table) = (locks.raft().rules(), locks.table());
+    // The leader counts only the replicas in applied entries.
+    let max_replicas = crate::locks::MAX_REPLICAS_PER_NODE + rules.max_uncommitted() as usize;
+    usage.row(
+        "worst replicas of a lock owner",
+        table.most_replicas(),
+        max_replicas,
+    );
+    // Entries that are not applied cannot be compacted. As many as `log_limit` may wait for a quorum. In addition, each
+    // lease and each waiter may have an entry for its end, which is never delayed. One message may end many leases.
+    let ends = table.tokens().count() + table.waiters().count() + crate::locks::codec::MAX_LIST;
+    // A leader keeps more entries for peers that catch up.
+    let kept = crate::raft::MAX_KEPT_ENTRIES;
+    let max_entries = rules.log_limit.max(table.locks().len()) + rules.log_limit + ends + kept;
+    usage.row(
+        "log entries",
+        locks.raft().log().map_or(0, |log| log.len()),
+        max_entries,
+    );
+}
