@@ -28,6 +28,6 @@ pub use entry::{Bootstrap, Command, Committed, Entry, Index, Position, Term};
 pub(crate) use log::MAX_KEPT_ENTRIES;
 pub use log::{Log, Snapshot};
 pub use message::{Envelope, Message};
-pub use replica::{BootstrapError, Candidacy, Flow, Hints, Leadership, Progress, Replica, Role};
+pub use replica::{BootstrapError, Candidacy, Flow, Hints, Leadership, Progress, RaftRole, Replica};
 pub use rules::Rules;
 pub use seats::{SeatChange, Seats};

@@ -8,7 +8,7 @@ use crate::base::{
     ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, LockCounts, ReplicaId, Replication,
 };
 use crate::locks::Client;
-use crate::raft::{Leadership, Replica, Role};
+use crate::raft::{Leadership, RaftRole, Replica};
 
 pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &Reports) -> ConsensusStatus {
     let (raft, table) = (view.raft, view.locks.table());
@@ -74,10 +74,10 @@ fn role(raft: &Replica, phase: &Phase) -> ConsensusRole {
     match raft.role() {
         None if is_candidate => ConsensusRole::BootstrapCandidate,
         None => ConsensusRole::None,
-        Some(Role::Leader(_)) => ConsensusRole::Leader,
-        Some(Role::PreCandidate { .. } | Role::Candidate { .. }) => ConsensusRole::Candidate,
-        Some(Role::Follower { .. }) if raft.is_seated() => ConsensusRole::Follower,
-        Some(Role::Follower { .. }) => ConsensusRole::Learner,
+        Some(RaftRole::Leader(_)) => ConsensusRole::Leader,
+        Some(RaftRole::PreCandidate { .. } | RaftRole::Candidate { .. }) => ConsensusRole::Candidate,
+        Some(RaftRole::Follower { .. }) if raft.is_seated() => ConsensusRole::Follower,
+        Some(RaftRole::Follower { .. }) => ConsensusRole::Learner,
     }
 }
 

@@ -39,7 +39,7 @@ pub struct Hints {
 
 /// The role of a replica in its group.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum Role {
+pub enum RaftRole {
     /// Follows the leader.
     Follower {
         /// The leader of the current term, if it is known.
@@ -90,7 +90,7 @@ struct GroupState {
     /// Start of the wait before the next `Open`: when this replica stored `Bootstrap` or the last `Close`, or later.
     grace_start: Instant,
     incoming: Option<IncomingSnapshot>,
-    role: Role,
+    role: RaftRole,
 }
 
 /// One replica.
@@ -234,7 +234,7 @@ impl Replica {
                 _ => None,
             },
             open: state.decisions.gate.is_open(),
-            own_term: entry.term == state.term && matches!(state.role, Role::Leader(_)),
+            own_term: entry.term == state.term && matches!(state.role, RaftRole::Leader(_)),
         })
     }
 
@@ -336,23 +336,23 @@ impl Replica {
     }
 
     /// Returns the role in the group.
-    pub fn role(&self) -> Option<&Role> {
+    pub fn role(&self) -> Option<&RaftRole> {
         self.state.as_ref().map(|state| &state.role)
     }
 
     /// Returns the leader of the current term, if it is known. It can be this replica.
     pub fn leader(&self) -> Option<ReplicaId> {
         match self.role()? {
-            Role::Leader(_) => Some(self.replica_id),
-            Role::Follower { leader } => *leader,
-            Role::PreCandidate { .. } | Role::Candidate { .. } => None,
+            RaftRole::Leader(_) => Some(self.replica_id),
+            RaftRole::Follower { leader } => *leader,
+            RaftRole::PreCandidate { .. } | RaftRole::Candidate { .. } => None,
         }
     }
 
     /// Returns the state that a leader keeps, if this replica leads.
     pub fn leadership(&self) -> Option<&Leadership> {
         match self.role()? {
-            Role::Leader(leadership) => Some(leadership),
+            RaftRole::Leader(leadership) => Some(leadership),
             _ => None,
         }
     }
@@ -402,13 +402,13 @@ impl GroupState {
             self.term = term;
             self.vote = None;
         }
-        self.role = Role::Follower { leader };
+        self.role = RaftRole::Follower { leader };
     }
 
     /// Whether this replica leads and has committed an entry of its own term. Only then does its commit index cover all
     /// entries that earlier leaders committed.
     fn has_committed_own_term(&self) -> bool {
-        matches!(&self.role, Role::Leader(leadership) if self.commit >= leadership.term_start())
+        matches!(&self.role, RaftRole::Leader(leadership) if self.commit >= leadership.term_start())
     }
 
     /// Appends an entry. A seat change is in force at once.
@@ -475,7 +475,7 @@ impl GroupState {
             {
                 let snapshot = Snapshot::new(&self.decisions, last, save);
                 self.log.compact(snapshot, limit.min(applied) / 2);
-                if let Role::Leader(leadership) = &mut self.role {
+                if let RaftRole::Leader(leadership) = &mut self.role {
                     let (first, last) = (self.log.first_index(), self.log.last().index);
                     let peers = leadership.peers.values_mut();
                     peers.for_each(|progress| progress.on_compaction(first, last));
@@ -487,7 +487,7 @@ impl GroupState {
     /// Whether the log must not be compacted, because a peer catches up. Above [`MAX_KEPT_BYTES`] it is compacted all
     /// the same, and the peer starts again with a newer snapshot. Such a slow peer could not follow the log either.
     fn must_keep_log(&self) -> bool {
-        let Role::Leader(leadership) = &self.role else {
+        let RaftRole::Leader(leadership) = &self.role else {
             return false;
         };
         self.log.bytes() < MAX_KEPT_BYTES && leadership.peers.values().any(Progress::is_catching_up)

@@ -2,7 +2,7 @@
 
 use super::locks::{LockAction, granted};
 use quorate_core::locks::{Actions, Change, Client, LockId, LockLimits, LockMessage, LockReply, Service};
-use quorate_core::raft::{Command, Entry, Envelope, Hints, Message, Replica, Role, Rules, Term};
+use quorate_core::raft::{Command, Entry, Envelope, Hints, Message, RaftRole, Replica, Rules, Term};
 use quorate_core::{GroupId, Instant, NodeId, ReplicaId, WallTime};
 
 /// Time in ticks of the search.
@@ -303,13 +303,13 @@ impl Process {
         let is_current_term = term == replica.term();
         match envelope.message {
             Message::Vote { granted, .. } => match role {
-                Role::Candidate { granted: voters } => {
+                RaftRole::Candidate { granted: voters } => {
                     is_old_term || is_current_term && (!granted || voters.contains(&from))
                 }
                 _ => is_old_term || is_current_term,
             },
             Message::AppendReply { .. } | Message::SnapshotReply { .. } => {
-                is_old_term || is_current_term && !matches!(role, Role::Leader(_))
+                is_old_term || is_current_term && !matches!(role, RaftRole::Leader(_))
             }
             // The replica has already sent its vote.
             Message::RequestVote { .. } => is_current_term && replica.vote() == Some(from),

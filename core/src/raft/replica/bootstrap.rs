@@ -1,6 +1,6 @@
 //! The bootstrap of a group (docs/safety.md): votes of replicas with empty logs, and the first entry of the new log.
 
-use super::{GroupState, Hints, IncomingSnapshot, Leadership, Replica, Role};
+use super::{GroupState, Hints, IncomingSnapshot, Leadership, RaftRole, Replica};
 use crate::base::{GroupId, Instant, ReplicaId};
 use crate::raft::decisions::{Decisions, Gate};
 use crate::raft::entry::{Bootstrap, Command, Entry, MAX_TOKEN_BASE, Position, Term};
@@ -161,7 +161,7 @@ impl Replica {
         };
         let mut state = GroupState::new(bootstrap, 1, self.is_pristine(), now);
         state.log.append(entry);
-        state.role = Role::Leader(Leadership::new(1, &state.seats, self.replica_id, 0));
+        state.role = RaftRole::Leader(Leadership::new(1, &state.seats, self.replica_id, 0));
         self.withdraw();
         self.incoming = None;
         self.state = Some(state);
@@ -298,7 +298,7 @@ impl GroupState {
             decisions: Decisions::new(&bootstrap),
             grace_start: now,
             incoming: None,
-            role: Role::Follower { leader: None },
+            role: RaftRole::Follower { leader: None },
             bootstrap,
         }
     }

@@ -1,7 +1,7 @@
 //! Replicas that do not lead: they store the entries and snapshots of a leader, and elect the next one.
 
 use super::bootstrap::empty_log_reply;
-use super::{GroupState, Hints, IncomingSnapshot, Leadership, Replica, Role};
+use super::{GroupState, Hints, IncomingSnapshot, Leadership, RaftRole, Replica};
 use crate::base::{Instant, ReplicaId};
 use crate::raft::decisions::{Decisions, Gate};
 use crate::raft::entry::{Bootstrap, Command, Entry, Index, Position, Term};
@@ -276,7 +276,7 @@ impl GroupState {
 impl Replica {
     /// Whether this replica may campaign: it does not lead, and has a seat according to its own log.
     fn may_campaign(&self) -> bool {
-        let leads = matches!(self.role(), Some(Role::Leader(_)));
+        let leads = matches!(self.role(), Some(RaftRole::Leader(_)));
         !leads && self.is_seated()
     }
 
@@ -288,7 +288,7 @@ impl Replica {
         }
         let (replica_id, rules) = (self.replica_id, self.rules);
         let Some(state) = &mut self.state else { return };
-        state.role = Role::PreCandidate {
+        state.role = RaftRole::PreCandidate {
             granted: BTreeSet::from([replica_id]),
         };
         if rules.quorum() <= 1 {
@@ -310,7 +310,7 @@ impl Replica {
         let Some(state) = &mut self.state else { return };
         state.term += 1;
         state.vote = Some(replica_id);
-        state.role = Role::Candidate {
+        state.role = RaftRole::Candidate {
             granted: BTreeSet::from([replica_id]),
         };
         let message = Message::RequestVote {
@@ -337,7 +337,7 @@ impl Replica {
         out: &mut Vec<Envelope>,
     ) {
         let Some(state) = &self.state else { return };
-        let leads = matches!(state.role, Role::Leader(_));
+        let leads = matches!(state.role, RaftRole::Leader(_));
         let granted = term > state.term && last >= state.log.last() && !hints.leader_contact && !leads;
         let message = Message::PreVoteReply {
             term: if granted { term } else { state.term },
@@ -356,7 +356,7 @@ impl Replica {
     ) {
         let rules = self.rules;
         let Some(state) = &mut self.state else { return };
-        let Role::PreCandidate { granted: voters } = &mut state.role else {
+        let RaftRole::PreCandidate { granted: voters } = &mut state.role else {
             return;
         };
         if granted && term == state.term + 1 && state.seats.contains(from) {
@@ -398,7 +398,7 @@ impl Replica {
         out: &mut Vec<Envelope>,
     ) {
         let Some(state) = &mut self.state else { return };
-        if let Role::Candidate { granted: voters } = &mut state.role
+        if let RaftRole::Candidate { granted: voters } = &mut state.role
             && granted
             && term == state.term
             && state.seats.contains(from)
@@ -410,7 +410,7 @@ impl Replica {
 
     fn count_votes(&mut self, now: Instant, out: &mut Vec<Envelope>) {
         let Some(state) = &self.state else { return };
-        if let Role::Candidate { granted } = &state.role
+        if let RaftRole::Candidate { granted } = &state.role
             && granted.len() >= self.rules.quorum()
         {
             self.become_leader(now, out);
@@ -426,7 +426,7 @@ impl Replica {
             state.grace_start = now;
         }
         let last = state.log.last().index;
-        state.role = Role::Leader(Leadership::new(last + 1, &state.seats, replica_id, last));
+        state.role = RaftRole::Leader(Leadership::new(last + 1, &state.seats, replica_id, last));
         let entry = Entry {
             term: state.term,
             command: Command::Noop,
@@ -468,7 +468,7 @@ impl Replica {
     /// Stops leading or campaigning, and becomes a follower without a leader.
     pub fn step_down(&mut self) {
         if let Some(state) = &mut self.state {
-            state.role = Role::Follower { leader: None };
+            state.role = RaftRole::Follower { leader: None };
         }
     }
 }

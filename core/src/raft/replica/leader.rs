@@ -1,7 +1,7 @@
 //! The leader: replication, quorum rounds, the commit index, the gate, and seat changes.
 
 use super::progress::{BATCH, Flow, MAX_BURST};
-use super::{GroupState, Peers, Progress, Replica, Role};
+use super::{GroupState, Peers, Progress, RaftRole, Replica};
 use crate::base::{Instant, ReplicaId};
 use crate::raft::codec::{MAX_DATA_BYTES, MAX_ENTRY_BYTES, MAX_PIECE_BYTES};
 use crate::raft::decisions::Gate;
@@ -141,7 +141,7 @@ impl Replica {
 
     fn leadership_mut(&mut self) -> Option<&mut Leadership> {
         match &mut self.state.as_mut()?.role {
-            Role::Leader(leadership) => Some(leadership),
+            RaftRole::Leader(leadership) => Some(leadership),
             _ => None,
         }
     }
@@ -217,7 +217,7 @@ impl Replica {
         let piece_len = self.rules.snapshot_piece.clamp(1, MAX_PIECE_BYTES) as u32;
         let Some(state) = &mut self.state else { return };
         let (group, term, commit) = (state.group, state.term, state.commit);
-        let Role::Leader(leadership) = &mut state.role else {
+        let RaftRole::Leader(leadership) = &mut state.role else {
             return;
         };
         let round = leadership.round;
@@ -276,7 +276,7 @@ impl Replica {
         let (first, last, commit) = (state.log.first_index(), state.log.last().index, state.commit);
         let own_term_committed = state.has_committed_own_term();
         let seated = state.seats.contains(from);
-        let Role::Leader(leadership) = &mut state.role else {
+        let RaftRole::Leader(leadership) = &mut state.role else {
             return;
         };
         if message.term() != Some(state.term) {
@@ -350,7 +350,7 @@ impl Replica {
         let is_urgent = (state.commit + 1..=commit)
             .any(|index| state.log.get(index).is_none_or(|entry| !can_wait(&entry.command)));
         state.commit = commit;
-        if let Role::Leader(leadership) = &mut state.role {
+        if let RaftRole::Leader(leadership) = &mut state.role {
             leadership.unsent |= is_urgent;
         }
     }
@@ -438,7 +438,7 @@ impl GroupState {
     /// **SAFETY (own term)** An entry of an earlier term is committed only by a later entry of the current term (Ongaro
     /// 2014, section 3.6.2).
     fn committable(&self, me: ReplicaId, rules: &Rules) -> Option<Index> {
-        let Role::Leader(leadership) = &self.role else {
+        let RaftRole::Leader(leadership) = &self.role else {
             return None;
         };
         let matched = |seat: ReplicaId| match leadership.peers.get(&seat) {
@@ -475,7 +475,7 @@ impl Replica {
             return;
         };
         let last = state.log.last().index;
-        if let Role::Leader(leadership) = &mut state.role
+        if let RaftRole::Leader(leadership) = &mut state.role
             && replica_id != me
             && !leadership.peers.contains_key(&replica_id)
         {
@@ -487,7 +487,7 @@ impl Replica {
     /// Stops sending the log to a replica that has no seat.
     pub fn remove_learner(&mut self, replica_id: ReplicaId) {
         if let Some(GroupState {
-            role: Role::Leader(leadership),
+            role: RaftRole::Leader(leadership),
             seats,
             ..
         }) = &mut self.state

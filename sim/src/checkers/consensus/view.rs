@@ -1,7 +1,7 @@
 //! The part of a replica's state that the checkers read.
 
 use quorate_core::locks::{Service, Table};
-use quorate_core::raft::{Bootstrap, Decisions, Entry, Index, Log, Position, Replica, Role, Seats, Term};
+use quorate_core::raft::{Bootstrap, Decisions, Entry, Index, Log, Position, RaftRole, Replica, Seats, Term};
 use quorate_core::{GroupId, ReplicaId};
 
 /// Role of a replica inside its group.
@@ -62,9 +62,9 @@ impl ReplicaSummary {
             group: replica.group(),
             role: match replica.role() {
                 None => ReplicaRole::None,
-                Some(Role::Follower { .. }) => ReplicaRole::Follower,
-                Some(Role::PreCandidate { .. } | Role::Candidate { .. }) => ReplicaRole::Candidate,
-                Some(Role::Leader(_)) => ReplicaRole::Leader,
+                Some(RaftRole::Follower { .. }) => ReplicaRole::Follower,
+                Some(RaftRole::PreCandidate { .. } | RaftRole::Candidate { .. }) => ReplicaRole::Candidate,
+                Some(RaftRole::Leader(_)) => ReplicaRole::Leader,
             },
             term: replica.term(),
             vote: replica.vote(),

@@ -239,13 +239,15 @@ fn state(replica: &Counter) -> Vec<(&'static str, String)> {
     let candidacy = replica.candidacy().current();
     let role = match replica.role() {
         None => none(),
-        Some(Role::Follower { leader: None }) => "follows nobody".into(),
-        Some(Role::Follower { leader: Some(leader) }) => format!("follows {}", replica_id(*leader)),
-        Some(Role::PreCandidate { granted }) => {
+        Some(RaftRole::Follower { leader: None }) => "follows nobody".into(),
+        Some(RaftRole::Follower { leader: Some(leader) }) => format!("follows {}", replica_id(*leader)),
+        Some(RaftRole::PreCandidate { granted }) => {
             format!("pre-candidate ({})", replica_ids(granted.iter().copied()))
         }
-        Some(Role::Candidate { granted }) => format!("candidate ({})", replica_ids(granted.iter().copied())),
-        Some(Role::Leader(_)) => "leads".into(),
+        Some(RaftRole::Candidate { granted }) => {
+            format!("candidate ({})", replica_ids(granted.iter().copied()))
+        }
+        Some(RaftRole::Leader(_)) => "leads".into(),
     };
     let log = replica.log();
     let gate = match replica.gate() {
