@@ -1,6 +1,7 @@
 //! Rules for member lists: which processes a node may list, and for which reasons it may remove them.
 
 mod evidence;
+mod leaving;
 mod lists;
 mod readiness;
 #[cfg(test)]
@@ -13,6 +14,7 @@ use crate::fault::{DnsFault, FaultKind};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World, home_of};
 use evidence::{check_failure, check_goodbye, check_source};
+use leaving::Leaving;
 use quorate_core::{Config, Duration, Event, Instant, LeaveReason, LockEvent, Member, NodeId, Role};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,13 +32,7 @@ struct NodeState {
     ready: bool,
     /// When one of its datagrams last arrived at an address without a process.
     undelivered_at: Instant,
-    leaving: Option<Instant>,
-    /// Whether it led a group when it was requested to leave. Without a quorum, only a leader has to wait.
-    led: bool,
-    /// Whether it was requested to leave and has received no input since.
-    no_input: bool,
-    /// Number of locks that it holds.
-    locks: usize,
+    leaving: Leaving,
     /// Whether its present input is a datagram, not a timer.
     handles_datagram: bool,
     left: bool,
@@ -51,24 +47,6 @@ struct NodeState {
     cleared_at: Instant,
     /// Members that it must remove before it settles, because it was isolated for too long.
     must_remove: Vec<NodeIndex>,
-    /// Whether it may have records of planned runs to send: it has used them, or has abandoned a group.
-    may_have_runs: bool,
-}
-
-impl NodeState {
-    /// Returns the maximum time that leaving may take.
-    fn max_leave_duration(&self, config: &Config) -> Duration {
-        let is_needed = match config.cluster_size {
-            0 => self.led,
-            1 | 2 => false,
-            _ => config.role == Role::Voter,
-        };
-        if is_needed || self.may_have_runs {
-            config.max_leave_duration()
-        } else {
-            config.tuning.leave_timeout
-        }
-    }
 }
 
 /// Checks the member lists of all processes.
@@ -97,7 +75,8 @@ impl Observer for Membership {
             SimEvent::Event { node, event } => self.on_event(world, node, event),
             SimEvent::Arrived { node, opened, .. } => {
                 let state = slot(&mut self.states, node.0);
-                (state.no_input, state.handles_datagram) = (false, true);
+                state.leaving.on_input();
+                state.handles_datagram = true;
                 if opened {
                     state.last_contact = world.clock(world.process(node).host);
                 }
@@ -105,7 +84,8 @@ impl Observer for Membership {
             }
             SimEvent::Woke { node, .. } => {
                 let state = slot(&mut self.states, node.0);
-                (state.no_input, state.handles_datagram) = (false, false);
+                state.leaving.on_input();
+                state.handles_datagram = false;
                 self.on_woke(world, node);
                 Ok(())
             }
@@ -132,7 +112,8 @@ impl Observer for Membership {
             SimEvent::Started { node, .. } => {
                 let now = world.clock(world.process(node).host);
                 let state = slot(&mut self.states, node.0);
-                (state.last_contact, state.started) = (now, now);
+                state.started = now;
+                state.last_contact = now;
                 Ok(())
             }
             SimEvent::Stopped { node } => {
@@ -148,15 +129,7 @@ impl Observer for Membership {
                 node,
                 command: crate::observe::Command::Leave,
             } => {
-                let now = world.clock(world.process(node).host);
-                let process = world.process(node);
-                let leads = process
-                    .node()
-                    .is_some_and(|it| it.status(now).consensus.leader == Some(process.id));
-                let state = slot(&mut self.states, node.0);
-                state.led |= leads && state.leaving.is_none();
-                state.no_input = state.leaving.is_none();
-                state.leaving.get_or_insert(now);
+                slot(&mut self.states, node.0).leaving.on_request(world, node);
                 Ok(())
             }
             _ => Ok(()),
@@ -203,21 +176,22 @@ impl Membership {
                     format!("{} reports twice that it is ready", describe(world, node))
                 })
             }
-            Event::LeaveDone => self.on_leave_done(world, node),
+            Event::LeaveDone => {
+                let state = slot(&mut self.states, node.0);
+                state.left = true;
+                state.leaving.check_done(world, &self.truth.borrow(), node)
+            }
             Event::GroupAbandoned { .. } | Event::Lock(LockEvent::RunRead { .. }) => {
-                slot(&mut self.states, node.0).may_have_runs = true;
+                slot(&mut self.states, node.0).leaving.on_runs_used();
                 Ok(())
             }
             Event::Lock(LockEvent::Granted { .. }) => {
-                slot(&mut self.states, node.0).locks += 1;
+                slot(&mut self.states, node.0).leaving.on_lock_granted();
                 Ok(())
             }
             Event::Lock(LockEvent::Released { .. } | LockEvent::Lost { .. }) => {
                 let now = world.clock(world.process(node).host);
-                let state = slot(&mut self.states, node.0);
-                state.locks = state.locks.saturating_sub(1);
-                // A node that leaves waits for the holders of its locks first.
-                state.leaving = state.leaving.map(|_| now);
+                slot(&mut self.states, node.0).leaving.on_lock_ended(now);
                 Ok(())
             }
             Event::Quarantined { id, .. } => self.on_quarantined(world, node, *id),
@@ -490,71 +464,6 @@ impl Membership {
         state.unwrap_or_else(|| usize::from(config.role == Role::Voter) >= config.quorum_size())
     }
 
-    fn on_leave_done(&mut self, world: &World, node: NodeIndex) -> Result<(), String> {
-        let process = world.process(node);
-        let now = world.clock(process.host);
-        let state = slot(&mut self.states, node.0);
-        state.left = true;
-        let leaving = state.leaving.ok_or_else(|| {
-            format!(
-                "{} reports that it has left, but it was not asked to leave",
-                describe(world, node)
-            )
-        })?;
-        let elapsed = now.saturating_since(leaving);
-        let truth = self.truth.borrow();
-        let since = world.now() - elapsed;
-        let alone = truth.node(node).member_count == 0;
-        ensure(!state.no_input || alone, || {
-            format!(
-                "{} reports that it has left before any member could receive its goodbye",
-                describe(world, node)
-            )
-        })?;
-        let undisturbed = truth.undisturbed_since(node, since);
-        let config = &process.config;
-        // Without delays, a round trip takes less than this. Before the goodbye, a node with a seat waits for its
-        // replacement.
-        let limit = state.max_leave_duration(config);
-        let replacement_time = limit - config.tuning.leave_timeout;
-        let is_prompt =
-            elapsed < replacement_time + config.tuning.probe_timeout.max(config.tuning.leave_timeout / 2);
-        // After simultaneous handshakes, it takes a moment until both sides use the same session.
-        let handshake_time = truth.node(node).interval * 2;
-        let all_received_goodbye = || {
-            truth.node(node).members.iter().all(|(&other, listed)| {
-                if listed.present {
-                    // No datagram is lost if the goodbye goes to an old address, or waits for a session. But it is late.
-                    let due = since + replacement_time + config.tuning.probe_timeout / 2;
-                    let is_late = truth
-                        .member_entry(other, node)
-                        .is_some_and(|entry| entry.left && entry.until > due);
-                    !is_late
-                        && listed.since + handshake_time < since
-                        && truth.received_goodbye(world, node, other, since)
-                } else {
-                    // The process may have waited for the answer of a member that departed meanwhile.
-                    listed.until < since
-                }
-            })
-        };
-        ensure(is_prompt || !undisturbed || !all_received_goodbye(), || {
-            format!(
-                "{} took {:.3} s to leave, though all members received its goodbye at once: it ignores their acks",
-                describe(world, node),
-                elapsed.as_secs_f64()
-            )
-        })?;
-        ensure(!undisturbed || elapsed <= limit + SLACK, || {
-            format!(
-                "{} took {:.3} s to leave; its settings allow {:.3} s",
-                describe(world, node),
-                elapsed.as_secs_f64(),
-                limit.as_secs_f64()
-            )
-        })
-    }
-
     fn on_quarantined(&mut self, world: &World, node: NodeIndex, id: NodeId) -> Result<(), String> {
         slot(&mut self.states, node.0).quarantined.insert(id);
         let subject = world
@@ -585,7 +494,7 @@ impl Membership {
             return;
         }
         state.last_contact = local;
-        if state.leaving.is_some() {
+        if state.leaving.is_requested() {
             return;
         }
         let truth = self.truth.borrow();

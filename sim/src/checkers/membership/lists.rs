@@ -120,27 +120,20 @@ impl Membership {
             return Ok(());
         };
         let local = world.clock(process.host);
-        let leaving = self.states.get(self.next_process).and_then(|state| state.leaving);
-        let elapsed = leaving.map_or(Duration::ZERO, |since| local.saturating_since(since));
-        let limit = self
-            .states
-            .get(self.next_process)
-            .map_or(Duration::ZERO, |state| state.max_leave_duration(&process.config));
-        let holds_lock = self
-            .states
-            .get(self.next_process)
-            .is_some_and(|state| state.locks > 0);
-        let overdue = elapsed > limit + SLACK && process.ended.is_none() && !holds_lock;
-        ensure(
-            !overdue || !truth.undisturbed_since(index, world.now() - elapsed - SLACK),
-            || {
-                format!(
-                    "{} was asked to leave {:.3} s ago and has not left",
-                    describe(world, index),
-                    elapsed.as_secs_f64()
-                )
-            },
-        )?;
+        let state = self.states.get(self.next_process);
+        let overdue = state.and_then(|state| state.leaving.overdue(local, &process.config));
+        if let (Some(elapsed), None) = (overdue, process.ended) {
+            ensure(
+                !truth.undisturbed_since(index, world.now() - elapsed - SLACK),
+                || {
+                    format!(
+                        "{} was asked to leave {:.3} s ago and has not left",
+                        describe(world, index),
+                        elapsed.as_secs_f64()
+                    )
+                },
+            )?;
+        }
         let own = truth.node(index);
         let mut count = 0;
         for member in node.members() {
