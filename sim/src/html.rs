@@ -14,7 +14,6 @@
 //! assert!(page.starts_with("<!doctype html>"));
 //! ```
 
-mod json;
 #[cfg(test)]
 mod tests;
 
@@ -24,8 +23,8 @@ use crate::recording::{
     Cause, Change, Class, Flight, FlightOutcome, MemberStatus, Process, Recording, Update,
 };
 use crate::world::NodeIndex;
-use json::Json;
-use quorate_core::Role;
+use quorate_core::{Duration, Role};
+use serde_json::{Value, json};
 
 #[doc(hidden)]
 pub use crate::recording::Observation;
@@ -59,7 +58,7 @@ pub struct About<'a> {
 
 /// Returns the page. The same recording gives the same page, byte for byte.
 pub fn page(recording: &Recording, about: &About<'_>) -> String {
-    let data = data(recording, about);
+    let data = escape(&data(recording, about).to_string());
     let mut page = String::with_capacity(data.len() + 100_000);
     // The template is split before anything is inserted. So a marker in the data has no effect.
     let (before, rest) = split(VIEWER, "/*STYLE*/");
@@ -80,84 +79,116 @@ fn split<'a>(text: &'a str, marker: &str) -> (&'a str, &'a str) {
     text.split_once(marker).unwrap_or((text, ""))
 }
 
-/// Returns the data of the page as one JSON object. Times are in nanoseconds, at most 2^53. -1 means none.
-fn data(recording: &Recording, about: &About<'_>) -> String {
-    let mut json = Json::new();
-    json.open('{');
-    json.key("title").text(about.title);
-    json.key("seed").text(&format!("{:#x}", about.seed));
-    json.key("traceHash").text(&format!("{:016x}", about.trace_hash));
-    json.key("real").flag(recording.is_real);
-    json.key("schedule").text(about.schedule);
-    json.key("end").time(recording.end);
-    json.key("hosts").number(recording.hosts as u64);
-    let names = [
-        ("outcomes", &FlightOutcome::NAMES[..]),
-        ("classes", &Class::NAMES[..]),
-        ("kinds", &KINDS[..]),
-        ("fates", &FATES[..]),
-        ("provenances", &PROVENANCES[..]),
-    ];
-    for (key, names) in names {
-        json.key(key).list(names, |json, name| {
-            json.text(name);
-        });
+/// Makes JSON safe inside a `script` element: no text can end the element or begin a comment in it. Characters that
+/// some readers treat as a line break are escaped too. In JSON, all these characters occur only inside strings.
+fn escape(json: &str) -> String {
+    let mut escaped = String::with_capacity(json.len());
+    for c in json.chars() {
+        match c {
+            '<' | '>' | '&' | '\u{2028}' | '\u{2029}' => {
+                escaped.push_str(&format!("\\u{:04x}", u32::from(c)))
+            }
+            c => escaped.push(c),
+        }
     }
-    json.key("leftOut").open('{');
-    json.key("datagrams").number(recording.flights.removed_count());
-    json.key("happenings").number(recording.events.removed_count());
-    json.key("happenings of messages")
-        .number(recording.traffic.removed_count());
-    json.key("changes").number(recording.changes.removed_count());
-    json.key("faults").number(recording.faults.removed_count());
-    json.key("locks").number(recording.locks.removed_count());
-    json.key("waits").number(recording.waits.removed_count());
-    json.close('}');
-    json.key("violations").list(about.violations, violation);
-    json.key("lives").list(&recording.processes, write_process);
-    json.key("faults").list(recording.faults.iter(), |json, period| {
-        json.open('[').time(period.began).maybe_time(period.ended);
-        json.text(&period.cause.text());
-        let hosts = (0..recording.hosts).map(Host);
-        let affected = hosts.filter(|&host| match &period.cause {
-            Cause::Simulated(kind) => affects(kind, host),
-            Cause::Real { hosts, .. } => hosts.contains(&host),
-        });
-        json.list(affected, |json, host| {
-            json.number(host.0 as u64);
-        });
-        json.close(']');
+    escaped
+}
+
+/// Returns the data of the page, which `html/model.js` reads. Rows of long lists are arrays, to keep the page small.
+fn data(recording: &Recording, about: &About<'_>) -> Value {
+    let violations = about
+        .violations
+        .iter()
+        .map(|violation| json!([time(violation.at), violation.source, violation.message]));
+    let faults = recording.faults.iter().map(|period| {
+        let is_affected = |&host: &usize| match &period.cause {
+            Cause::Simulated(kind) => affects(kind, Host(host)),
+            Cause::Real { hosts, .. } => hosts.contains(&Host(host)),
+        };
+        let hosts: Vec<_> = (0..recording.hosts).filter(is_affected).collect();
+        json!([
+            time(period.began),
+            period.ended.map(time),
+            period.cause.text(),
+            hosts
+        ])
     });
-    json.key("pauses").list(recording.pauses.iter(), |json, pause| {
-        json.open('[').number(pause.node.0 as u64);
-        json.time(pause.from).maybe_time(pause.to).close(']');
-    });
-    json.key("locks").list(recording.locks.iter(), |json, period| {
-        json.open('[').time(period.from).maybe_time(period.to);
-        json.number(period.node.0 as u64).flag(period.is_local_lease);
+    let pauses = recording
+        .pauses
+        .iter()
+        .map(|pause| json!([pause.node.0, time(pause.from), pause.to.map(time)]));
+    let locks = recording.locks.iter().map(|lock| {
         // A token can have more digits than a JavaScript number.
-        json.text(&period.key).text(&period.token.to_string()).close(']');
+        let token = lock.token.to_string();
+        json!([
+            time(lock.from),
+            lock.to.map(time),
+            lock.node.0,
+            lock.is_local_lease,
+            *lock.key,
+            token
+        ])
     });
-    json.key("waits").list(recording.waits.iter(), |json, wait| {
-        json.open('[').time(wait.from).maybe_time(wait.to);
-        json.number(wait.node.0 as u64).text(&wait.key).close(']');
-    });
-    json.key("gaps")
-        .list(recording.flights.gaps(), |json, (from, to)| {
-            json.open('[').time(from).time(to).close(']');
+    let waits = recording
+        .waits
+        .iter()
+        .map(|wait| json!([time(wait.from), wait.to.map(time), wait.node.0, *wait.key]));
+    let gaps = recording
+        .flights
+        .gaps()
+        .map(|(from, to)| json!([time(from), time(to)]));
+    let events = recording
+        .events
+        .iter()
+        .chain(recording.traffic.iter())
+        .map(|event| {
+            let node = event.node.map(|node| node.0);
+            json!([
+                time(event.at),
+                node,
+                event.class as u64,
+                *event.label,
+                *event.detail
+            ])
         });
-    json.key("changes").list(recording.changes.iter(), change);
-    let events = recording.events.iter().chain(recording.traffic.iter());
-    json.key("happenings").list(events, |json, event| {
-        json.open('[').time(event.at).maybe(event.node.map(|node| node.0));
-        json.number(event.class as u64)
-            .text(&event.label)
-            .text(&event.detail);
-        json.close(']');
-    });
-    json.key("flights").list(recording.flights.iter(), flight);
-    json.close('}');
-    json.finish()
+    json!({
+        "title": about.title,
+        "seed": format!("{:#x}", about.seed),
+        "traceHash": format!("{:016x}", about.trace_hash),
+        "real": recording.is_real,
+        "schedule": about.schedule,
+        "end": time(recording.end),
+        "hosts": recording.hosts,
+        "outcomes": FlightOutcome::NAMES,
+        "classes": Class::NAMES,
+        "kinds": KINDS,
+        "fates": FATES,
+        "provenances": PROVENANCES,
+        "leftOut": {
+            "datagrams": recording.flights.removed_count(),
+            "events": recording.events.removed_count(),
+            "events of messages": recording.traffic.removed_count(),
+            "changes": recording.changes.removed_count(),
+            "faults": recording.faults.removed_count(),
+            "locks": recording.locks.removed_count(),
+            "waits": recording.waits.removed_count(),
+        },
+        "violations": Value::from_iter(violations),
+        "processes": Value::from_iter(recording.processes.iter().map(process)),
+        "faults": Value::from_iter(faults),
+        "pauses": Value::from_iter(pauses),
+        "locks": Value::from_iter(locks),
+        "waits": Value::from_iter(waits),
+        "gaps": Value::from_iter(gaps),
+        "changes": Value::from_iter(recording.changes.iter().map(change)),
+        "events": Value::from_iter(events),
+        "flights": Value::from_iter(recording.flights.iter().map(flight)),
+    })
+}
+
+/// Returns a time in nanoseconds. JavaScript numbers are exact up to 2^53, which is 104 days.
+const fn time(time: Duration) -> u64 {
+    time.as_nanos() as u64
 }
 
 /// Names of datagram kinds by their second byte, see `docs/wire.md`. The last name is for all other bytes.
@@ -177,29 +208,24 @@ const PROVENANCES: [&str; 5] = [
     "forged",
 ];
 
-fn violation(json: &mut Json, violation: &Violation) {
-    json.open('[').time(violation.at);
-    json.text(violation.source).text(&violation.message).close(']');
+fn process((node, process): (&NodeIndex, &Process)) -> Value {
+    json!({
+        "node": node.0,
+        "host": process.host.0,
+        "label": process.label,
+        "name": process.name,
+        "id": process.id,
+        "addr": process.addr,
+        "observer": process.role == Role::Observer,
+        "member": process.member,
+        "started": time(process.started),
+        "leaving": process.leaving.map(time),
+        "ended": process.ended.map(time),
+        "view": Value::from_iter(view(*node, process).iter().map(change)),
+    })
 }
 
-fn write_process(json: &mut Json, (node, process): (&NodeIndex, &Process)) {
-    json.open('{');
-    json.key("node").number(node.0 as u64);
-    json.key("host").number(process.host.0 as u64);
-    json.key("label").text(&process.label);
-    json.key("name").text(&process.name);
-    json.key("id").text(&process.id);
-    json.key("addr").text(&process.addr);
-    json.key("observer").flag(process.role == Role::Observer);
-    json.key("member").flag(process.member);
-    json.key("started").time(process.started);
-    json.key("leaving").maybe_time(process.leaving);
-    json.key("ended").maybe_time(process.ended);
-    // The view before the first recorded change, as changes at the start of the process.
-    json.key("view").list(view(*node, process), change);
-    json.close('}');
-}
-
+/// Returns the view before the first recorded change, as changes at the start of the process.
 fn view(node: NodeIndex, process: &Process) -> Vec<Change> {
     let listed = process.before.listed.iter();
     let listed = listed.map(|(&subject, &status)| Update::Listed(subject, status));
@@ -208,10 +234,9 @@ fn view(node: NodeIndex, process: &Process) -> Vec<Change> {
     updates.map(|update| Change { at, node, update }).collect()
 }
 
-/// Writes the time of a change, the process whose view changes, the process that it lists, and the new state. If both
-/// processes are the same, the state is that of the quorum.
-fn change(json: &mut Json, change: impl std::borrow::Borrow<Change>) {
-    let change = change.borrow();
+/// Returns the time of a change, the process whose view changes, the process that it lists, and the new state. If
+/// both processes are the same, the state is that of the quorum.
+fn change(change: &Change) -> Value {
     let (subject, state) = match change.update {
         Update::Unlisted(subject) => (subject, 0),
         Update::Listed(subject, MemberStatus::Alive) => (subject, 1),
@@ -220,52 +245,61 @@ fn change(json: &mut Json, change: impl std::borrow::Borrow<Change>) {
         Update::Quorum(Some(true)) => (change.node, 1),
         Update::Quorum(Some(false)) => (change.node, 2),
     };
-    json.open('[').time(change.at).number(change.node.0 as u64);
-    json.number(subject.0 as u64).number(state).close(']');
+    json!([time(change.at), change.node.0, subject.0, state])
 }
 
-fn flight(json: &mut Json, flight: &Flight) {
+fn flight(flight: &Flight) -> Value {
     let datagram = &flight.datagram;
-    json.open('[').time(flight.sent);
-    json.maybe_time(flight.arrival.as_ref().map(|arrival| arrival.at));
-    json.maybe(flight.from.map(|host| host.0));
-    json.maybe(flight.to.map(|host| host.0));
-    json.number(kind(datagram.head)).number(flight.outcome() as u64);
-    json.number(datagram.number).number(datagram.len as u64);
-    json.maybe(datagram.sender.map(|node| node.0));
-    let receiver = flight.arrival.as_ref().and_then(|arrival| arrival.node);
-    json.maybe(receiver.map(|node| node.0));
-    json.number(match datagram.provenance {
+    let arrival = flight.arrival.as_ref();
+    let provenance = match datagram.provenance {
         Provenance::Original => 0,
         Provenance::Duplicate => 1,
         Provenance::Altered => 2,
         Provenance::Replayed => 3,
         Provenance::Foreign => 4,
-    });
-    json.number(match flight.fate {
+    };
+    let fate = match flight.fate {
         Fate::Arrives(_) => 0,
         Fate::Waits => 1,
         Fate::Lost => 2,
         Fate::Cut => 3,
         Fate::TooLong => 4,
-    });
-    json.text(&datagram.from.to_string())
-        .text(&datagram.to.to_string());
-    let note = flight.arrival.as_ref().filter(|arrival| arrival.node.is_some());
-    json.text(&note.map_or_else(String::new, |arrival| {
-        let mut notes = Vec::new();
-        if arrival.received_before {
-            notes.push("this process already received a copy".to_owned());
-        }
-        if !arrival.dropped.is_empty() {
-            let names: Vec<_> = arrival.dropped.iter().map(|reason| reason.name()).collect();
-            notes.push(format!("dropped: {}", names.join(", ")));
-        } else if arrival.opened {
-            notes.push("taken".to_owned());
-        }
-        notes.join("; ")
-    }));
-    json.close(']');
+    };
+    json!([
+        time(flight.sent),
+        arrival.map(|arrival| time(arrival.at)),
+        flight.from.map(|host| host.0),
+        flight.to.map(|host| host.0),
+        kind(datagram.head),
+        flight.outcome() as u64,
+        datagram.number,
+        datagram.len,
+        datagram.sender.map(|node| node.0),
+        arrival.and_then(|arrival| arrival.node).map(|node| node.0),
+        provenance,
+        fate,
+        datagram.from.to_string(),
+        datagram.to.to_string(),
+        note(flight),
+    ])
+}
+
+/// Describes what the receiver did with a datagram. The text is empty if no process received it.
+fn note(flight: &Flight) -> String {
+    let Some(arrival) = flight.arrival.as_ref().filter(|arrival| arrival.node.is_some()) else {
+        return String::new();
+    };
+    let mut notes = Vec::new();
+    if arrival.received_before {
+        notes.push("this process already received a copy".to_owned());
+    }
+    if !arrival.dropped.is_empty() {
+        let names: Vec<_> = arrival.dropped.iter().map(|reason| reason.name()).collect();
+        notes.push(format!("dropped: {}", names.join(", ")));
+    } else if arrival.opened {
+        notes.push("taken".to_owned());
+    }
+    notes.join("; ")
 }
 
 fn kind(head: [u8; 2]) -> u64 {

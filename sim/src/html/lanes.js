@@ -3,11 +3,11 @@
 /** What is most worth a sign, where there is room for one only. */
 const CLASS_RANK = ["quorum", "left", "trouble", "process", "joined", "fault", "failure", "message", "outcome"];
 const classRank = run.classes.map((name) => CLASS_RANK.indexOf(name));
-/** From this rank on there may be so many that only what stands alone gets a label. */
+/** From this rank on there may be so many that only a single event gets a label. */
 const COMMON = CLASS_RANK.indexOf("failure");
 const HATCH = 5;
 
-/** Draws the sign of a class of happenings at a place. */
+/** Draws the sign of a class of events at a place. */
 function sign(ctx, name, x, y, r, colours) {
   ctx.fillStyle = ctx.strokeStyle = colours[name];
   ctx.lineWidth = 2;
@@ -47,22 +47,22 @@ function cross(ctx, x, y, r) {
 /** Draws the processes of a lane. `at` gives the x of a time. */
 function drawLives(ctx, lane, place, at, colours) {
   const { y, left, right } = place;
-  for (const life of run.lives) {
-    if (life.host !== lane) continue;
-    const [from, to] = [at(life.started), at(endOf(life))];
+  for (const process of run.processes) {
+    if (process.host !== lane) continue;
+    const [from, to] = [at(process.started), at(endOf(process))];
     if (to < left || from > right) continue;
-    for (const stretch of life.stretches) {
+    for (const stretch of process.stretches) {
       const [a, b] = [Math.max(left, at(stretch.from)), Math.min(right, at(stretch.to))];
       if (b < a) continue;
       const width = Math.max(1, b - a);
-      ctx.fillStyle = life.member ? colours.process : colours.foreign;
+      ctx.fillStyle = process.member ? colours.process : colours.foreign;
       const thick = stretch.quorum === 2 ? 2 : 6;
       ctx.fillRect(a, y - thick / 2, width, thick);
       ctx.fillStyle = colours[`view-${stretch.view}`];
       ctx.fillRect(a, y + 8, width, 5);
     }
-    for (const pause of life.pauses) drawPause(ctx, Math.max(left, at(pause.from)), Math.min(right, at(pause.to)), y, colours);
-    drawEnds(ctx, life, from, to, place, colours);
+    for (const pause of process.pauses) drawPause(ctx, Math.max(left, at(pause.from)), Math.min(right, at(pause.to)), y, colours);
+    drawEnds(ctx, process, from, to, place, colours);
   }
 }
 
@@ -100,22 +100,22 @@ function drawPause(ctx, a, b, y, colours) {
   ctx.restore();
 }
 
-function drawEnds(ctx, life, from, to, { y, left, right }, colours) {
+function drawEnds(ctx, process, from, to, { y, left, right }, colours) {
   if (from >= left && from <= right) {
     ctx.fillStyle = colours.process;
     ctx.fillRect(from - 1, y - 8, 3, 16);
   }
-  if (life.ended !== NONE && to >= left && to <= right) {
-    ctx.strokeStyle = life.leaving === NONE ? colours.bad : colours.process;
+  if (process.ended !== NONE && to >= left && to <= right) {
+    ctx.strokeStyle = process.leaving === NONE ? colours.bad : colours.process;
     ctx.lineWidth = 2.5;
     ctx.beginPath();
-    if (life.leaving === NONE) cross(ctx, to, y, 6);
+    if (process.leaving === NONE) cross(ctx, to, y, 6);
     else { ctx.moveTo(to, y - 8); ctx.lineTo(to, y + 8); }
     ctx.stroke();
   }
   const room = Math.min(to, right) - Math.max(from, left);
   ctx.font = "600 11px system-ui, sans-serif";
-  const name = life.member ? life.label : `${life.label} (stranger)`;
+  const name = process.member ? process.label : `${process.label} (stranger)`;
   if (room > ctx.measureText(name).width + 8) {
     ctx.fillStyle = colours.text;
     ctx.textBaseline = "top";
@@ -123,7 +123,7 @@ function drawEnds(ctx, life, from, to, { y, left, right }, colours) {
   }
 }
 
-/** Puts happenings that are less than a sign apart together; returns the groups of a lane. */
+/** Puts events that are less than a sign apart together; returns the groups of a lane. */
 function groupSigns(list, at, left, right) {
   const groups = [];
   for (const entry of list) {
@@ -138,7 +138,7 @@ function groupSigns(list, at, left, right) {
   return groups;
 }
 
-/** Draws the happenings of a lane, with as many labels as there is room for; returns the groups. */
+/** Draws the events of a lane, with as many labels as there is room for; returns the groups. */
 function drawSigns(ctx, list, place, at, colours, selected) {
   const groups = groupSigns(list, at, place.left, place.right);
   for (const group of groups) {
@@ -159,7 +159,7 @@ function drawSigns(ctx, list, place, at, colours, selected) {
   return groups;
 }
 
-/** Labels stand above the line in rows; the most important ones choose first. */
+/** Labels are above the line in rows; the most important ones choose first. */
 function drawLabels(ctx, groups, place, colours, selected) {
   const rows = Array.from({ length: Math.max(1, Math.floor((place.above - 12) / 13)) }, () => []);
   ctx.font = "11px system-ui, sans-serif";

@@ -1,40 +1,41 @@
-// The run as data: what happened in order, and what each process believed at any time.
+// The run as data: what happened in order, and the view of each process at any time.
 
-const run = JSON.parse(document.getElementById("data").textContent);
+/** A missing time, host or process. */
 const NONE = -1;
+const run = JSON.parse(document.getElementById("data").textContent, (_, value) => value ?? NONE);
 /** The lane of whoever is on no host of the run, drawn below the others. */
 const OUTSIDE = run.hosts;
 
-const lives = new Map(run.lives.map((life) => [life.node, life]));
-for (const life of run.lives) {
-  life.changes = life.view.map(([at, , about, what]) => ({ at, about, what }));
-  life.pauses = [];
+const processes = new Map(run.processes.map((process) => [process.node, process]));
+for (const process of run.processes) {
+  process.changes = process.view.map(([at, , about, what]) => ({ at, about, what }));
+  process.pauses = [];
 }
-for (const [at, node, about, what] of run.changes) lives.get(node)?.changes.push({ at, about, what });
+for (const [at, node, about, what] of run.changes) processes.get(node)?.changes.push({ at, about, what });
 for (const [node, from, to] of run.pauses) {
-  lives.get(node)?.pauses.push({ from, to: to === NONE ? run.end : to });
+  processes.get(node)?.pauses.push({ from, to: to === NONE ? run.end : to });
 }
 const lockPeriod = (type, at, end, node, key) => ({
   type, at, key,
   end: end === NONE ? run.end : end,
-  lane: lives.get(node)?.host ?? OUTSIDE,
-  who: lives.get(node)?.label ?? "?",
+  lane: processes.get(node)?.host ?? OUTSIDE,
+  who: processes.get(node)?.label ?? "?",
 });
 /** The holders of locks, by their local leases and by the tables of their leaders. */
 const locks = run.locks.map(([at, end, node, isLocal, key, token]) => ({
   ...lockPeriod("hold", at, end, node, key),
   name: "Holder",
   token,
-  isLocal: isLocal === 1,
-  pauses: lives.get(node)?.pauses ?? [],
+  isLocal,
+  pauses: processes.get(node)?.pauses ?? [],
   text: `${key} #${token}`,
 }));
 const waits = run.waits.map((wait) => lockPeriod("wait", ...wait));
 /** Returns the processes that wait for a lock at a time, in the order of their requests. */
 const waitersAt = (key, t) => waits.filter((w) => w.key === key && w.at <= t && t < w.end).map((w) => w.who).join(", ");
-const labelOf = (node) => lives.get(node)?.label ?? "?";
-const endOf = (life) => (life.ended === NONE ? run.end : life.ended);
-const isThere = (life, t) => life.started <= t && (life.ended === NONE || t < life.ended);
+const labelOf = (node) => processes.get(node)?.label ?? "?";
+const endOf = (process) => (process.ended === NONE ? run.end : process.ended);
+const isThere = (process, t) => process.started <= t && (process.ended === NONE || t < process.ended);
 
 const faults = run.faults.map(([from, to, text, hosts], number) => ({
   type: "fault",
@@ -56,12 +57,12 @@ const flights = run.flights.map((f) => {
   };
 });
 
-const happenings = run.happenings.map(([at, node, cls, label, detail]) => ({
-  type: "happening",
+const events = run.events.map(([at, node, cls, label, detail]) => ({
+  type: "event",
   at,
   end: at,
   node,
-  lane: node === NONE ? NONE : lives.get(node)?.host ?? OUTSIDE,
+  lane: node === NONE ? NONE : processes.get(node)?.host ?? OUTSIDE,
   cls,
   label,
   detail,
@@ -81,21 +82,21 @@ const usualTravel = (() => {
 })();
 
 /** Everything that can be stepped to, in order; at the same time as it was recorded, violations last. */
-const entries = [...happenings, ...flights, ...violations];
+const entries = [...events, ...flights, ...violations];
 entries.sort((a, b) => a.at - b.at);
 
 const touches = (entry, lane) => {
   if (entry.type === "flight") return entry.from === lane || entry.to === lane;
-  return entry.type === "happening" ? entry.lane === lane || entry.lane === NONE : true;
+  return entry.type === "event" ? entry.lane === lane || entry.lane === NONE : true;
 };
 
 /** Returns whom a process listed, and its quorum (0 no gate, 1 there, 2 lost). */
-function viewAt(life, t) {
+function viewAt(process, t) {
   const listed = new Map();
   let quorum = 0;
-  for (const { at, about, what } of life.changes) {
+  for (const { at, about, what } of process.changes) {
     if (at > t) break;
-    if (about === life.node) quorum = what;
+    if (about === process.node) quorum = what;
     else if (what === 0) listed.delete(about);
     else listed.set(about, what);
   }
@@ -108,14 +109,14 @@ const VIEW_TEXTS = {
   right: "lists exactly the members that live",
   suspects: "lists the right ones, and suspects some",
   ghost: "lists somebody who is gone, or is no member",
-  misses: "misses somebody who lives",
+  misses: "misses a running member",
   alone: "lists nobody",
 };
 
 /** Judges one entry of a view against the truth; `what` is 0 if `other` is not listed. */
-function judge(life, other, what, t) {
-  if (other === life) return "self";
-  const there = isThere(other, t) && other.member && life.member;
+function judge(process, other, what, t) {
+  if (other === process) return "self";
+  const there = isThere(other, t) && other.member && process.member;
   // Whoever is saying goodbye may be listed, and need not be.
   const stays = other.leaving === NONE || t < other.leaving;
   if (what === 0) return there && stays ? "misses" : "absent";
@@ -123,40 +124,40 @@ function judge(life, other, what, t) {
   return what === 2 ? "suspect" : "right";
 }
 
-function judgeAll(life, listed, t) {
-  if (listed.size === 0) return run.lives.some((other) => judge(life, other, 0, t) === "misses") ? "alone" : "right";
-  const found = new Set(run.lives.map((other) => judge(life, other, listed.get(other.node) ?? 0, t)));
+function judgeAll(process, listed, t) {
+  if (listed.size === 0) return run.processes.some((other) => judge(process, other, 0, t) === "misses") ? "alone" : "right";
+  const found = new Set(run.processes.map((other) => judge(process, other, listed.get(other.node) ?? 0, t)));
   for (const worst of ["misses", "ghost", "suspect"]) {
     if (found.has(worst)) return worst === "suspect" ? "suspects" : worst;
   }
   return "right";
 }
 
-/** Returns the stretches of a process's life in which its view was as right, and its quorum the same. */
-function stretches(life) {
-  const times = new Set([life.started, ...life.changes.map((change) => change.at)]);
-  for (const other of run.lives) for (const t of [other.started, other.leaving, other.ended]) times.add(t);
-  const sorted = [...times].filter((t) => t >= life.started && t <= endOf(life)).sort((a, b) => a - b);
+/** Returns the stretches in which the correctness of a process's view and its quorum did not change. */
+function stretches(process) {
+  const times = new Set([process.started, ...process.changes.map((change) => change.at)]);
+  for (const other of run.processes) for (const t of [other.started, other.leaving, other.ended]) times.add(t);
+  const sorted = [...times].filter((t) => t >= process.started && t <= endOf(process)).sort((a, b) => a - b);
   const found = [];
   const listed = new Map();
   let quorum = 0;
   let next = 0;
   for (const t of sorted) {
-    for (; next < life.changes.length && life.changes[next].at <= t; next++) {
-      const { about, what } = life.changes[next];
-      if (about === life.node) quorum = what;
+    for (; next < process.changes.length && process.changes[next].at <= t; next++) {
+      const { about, what } = process.changes[next];
+      if (about === process.node) quorum = what;
       else if (what === 0) listed.delete(about);
       else listed.set(about, what);
     }
-    const view = judgeAll(life, listed, t);
+    const view = judgeAll(process, listed, t);
     const last = found[found.length - 1];
     if (last && last.view === view && last.quorum === quorum) continue;
     if (last) last.to = t;
-    found.push({ from: t, to: endOf(life), view, quorum });
+    found.push({ from: t, to: endOf(process), view, quorum });
   }
   return found;
 }
-for (const life of run.lives) life.stretches = stretches(life);
+for (const process of run.processes) process.stretches = stretches(process);
 
 /** Writes a time, with as many digits as a step of `step` nanoseconds needs. */
 function timeText(t, step = 1_000_000) {
@@ -175,7 +176,7 @@ const endText = (node, lane) => (node === NONE ? laneName(lane) : labelOf(node))
 
 /** Returns whom an entry is about. */
 function who(entry) {
-  if (entry.type === "happening" && entry.node !== NONE) return labelOf(entry.node);
+  if (entry.type === "event" && entry.node !== NONE) return labelOf(entry.node);
   if (entry.type !== "flight") return entry.who ?? "all";
   const from = entry.from === OUTSIDE ? "outside" : endText(entry.sender, entry.from);
   return `${from} → ${endText(entry.receiver, entry.to)}`;
@@ -188,7 +189,7 @@ function line(entry) {
       const outcome = run.outcomes[entry.outcome];
       return outcome === "delivered" ? flightText(entry) : `${flightText(entry)}, ${outcome}`;
     }
-    case "happening":
+    case "event":
       return entry.detail === "" ? entry.label : `${entry.label}: ${entry.detail}`;
     case "violation":
       return `VIOLATION, found by ${entry.by}: ${entry.what}`;
@@ -204,7 +205,7 @@ function line(entry) {
 /** Returns everything there is to say about an entry. */
 function particulars(entry) {
   const at = timeText(entry.at, 1_000);
-  if (entry.type === "happening") {
+  if (entry.type === "event") {
     return [["at", at], ["process", entry.node === NONE ? "all" : labelOf(entry.node)], ["particulars", entry.detail || "none"]];
   }
   if (entry.type === "violation") return [["at", at], ["found by", entry.by], ["what", entry.what]];

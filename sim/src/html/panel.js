@@ -1,4 +1,4 @@
-// What stands beside the timeline. All texts of the run go in as text, never as markup.
+// The panel beside the timeline. All texts of the run go in as text, never as markup.
 
 const $ = (id) => document.getElementById(id);
 
@@ -19,7 +19,7 @@ function showHeader() {
   const fact = (name, value) => make("span", "", `${name} `, make("b", "", String(value)));
   $("facts").append(
     fact("seed", run.seed), run.real ? fact("hosts", "real") : fact("trace hash", run.traceHash), fact("lasted", timeText(run.end)),
-    fact("processes", run.lives.length), fact("datagrams", flights.length), fact("happenings", happenings.length),
+    fact("processes", run.processes.length), fact("datagrams", flights.length), fact("events", events.length),
   );
   for (const violation of violations.slice(0, MAX_VERDICTS)) {
     $("verdict").append(make("p", "", `Violation at ${timeText(violation.at)}, found by ${violation.by}: ${violation.what}`));
@@ -38,7 +38,7 @@ function showHeader() {
   for (const view of [...VIEWS].reverse()) {
     const swatch = make("i");
     swatch.style.background = `var(--view-${view})`;
-    $("beliefs").append(make("li", "", "", swatch, VIEW_TEXTS[view]));
+    $("view-legend").append(make("li", "", "", swatch, VIEW_TEXTS[view]));
   }
 }
 
@@ -78,7 +78,7 @@ function showLegend(colours, hidden, changed) {
     return [stripe];
   });
   group("Kinds", "kinds", run.kinds, tally(flights, "kind"), () => []);
-  group("Happenings", "classes", run.classes, tally(happenings, "cls"), (name) => {
+  group("Events", "classes", run.classes, tally(events, "cls"), (name) => {
     const canvas = make("canvas");
     canvas.width = canvas.height = 24;
     const ctx = canvas.getContext("2d");
@@ -90,7 +90,7 @@ function showLegend(colours, hidden, changed) {
 
 const CELLS = { self: "·", right: "●", suspect: "◐", misses: "○", ghost: "✝", absent: "" };
 const CELL_TEXTS = {
-  self: "itself", right: "lists it", suspect: "lists it, and suspects it", misses: "does not list it, though it lives",
+  self: "itself", right: "lists it", suspect: "lists it, and suspects it", misses: "does not list it, although it runs",
   ghost: "lists it, though it is gone or no member", absent: "does not list it, rightly",
 };
 /** More processes than these have no room in a table. */
@@ -99,10 +99,10 @@ const MAX_TABLE = 16;
 /** Shows who lists whom at a time. */
 function showViews(t) {
   $("now").textContent = `Views at ${timeText(t, 1_000)}`;
-  const rows = run.lives.filter((life) => isThere(life, t)).map((life) => ({ life, ...viewAt(life, t) }));
-  rows.sort((a, b) => a.life.host - b.life.host || a.life.node - b.life.node);
+  const rows = run.processes.filter((process) => isThere(process, t)).map((process) => ({ process, ...viewAt(process, t) }));
+  rows.sort((a, b) => a.process.host - b.process.host || a.process.node - b.process.node);
   const listed = new Set(rows.flatMap((row) => [...row.listed.keys()]));
-  const columns = run.lives.filter((life) => isThere(life, t) || listed.has(life.node));
+  const columns = run.processes.filter((process) => isThere(process, t) || listed.has(process.node));
   columns.sort((a, b) => a.host - b.host || a.node - b.node);
   if (rows.length === 0) return $("views").replaceChildren(make("p", "", "No process is running."));
   const wide = columns.length > MAX_TABLE;
@@ -110,13 +110,13 @@ function showViews(t) {
   if (!wide) for (const { label, ended } of columns) head.append(make("th", ended !== NONE && ended <= t ? "down" : "", label));
   const table = make("table", "", "", make("thead", "", "", head));
   const body = table.appendChild(make("tbody"));
-  for (const { life, listed, quorum } of rows) {
-    const tr = body.appendChild(make("tr", "", "", make("th", "", life.label)));
-    const judged = columns.map((other) => [other, judge(life, other, listed.get(other.node) ?? 0, t)]);
+  for (const { process, listed, quorum } of rows) {
+    const tr = body.appendChild(make("tr", "", "", make("th", "", process.label)));
+    const judged = columns.map((other) => [other, judge(process, other, listed.get(other.node) ?? 0, t)]);
     if (!wide) {
       for (const [other, verdict] of judged) {
         const td = tr.appendChild(make("td", verdict, CELLS[verdict]));
-        td.title = `${life.label}: ${other.label}: ${CELL_TEXTS[verdict]}`;
+        td.title = `${process.label}: ${other.label}: ${CELL_TEXTS[verdict]}`;
       }
     }
     const notes = [];
@@ -128,12 +128,12 @@ function showViews(t) {
       }
     }
     if (quorum > 0) notes.push(quorum === 1 ? "quorum" : "no quorum");
-    if (life.observer) notes.push("observer");
-    if (!life.member) notes.push("stranger");
-    if (life.pauses.some((pause) => pause.from <= t && t < pause.to)) notes.push("paused");
-    if (life.leaving !== NONE && life.leaving <= t) notes.push("leaving");
+    if (process.observer) notes.push("observer");
+    if (!process.member) notes.push("stranger");
+    if (process.pauses.some((pause) => pause.from <= t && t < pause.to)) notes.push("paused");
+    if (process.leaving !== NONE && process.leaving <= t) notes.push("leaving");
     tr.append(make("td", quorum === 2 ? "note bad" : "note", notes.join(", ")));
-    tr.firstChild.title = life.name ? `${life.name}, ${life.id}` : life.id;
+    tr.firstChild.title = process.name ? `${process.name}, ${process.id}` : process.id;
   }
   const had = (isLocal) => {
     const there = locks.filter((lock) => lock.isLocal === isLocal && lock.at <= t && t < lock.end);

@@ -8,7 +8,7 @@ const MAX_UNCOMMON = 500;
 const MAX_LABELLED = 60;
 /** Where on its way something ends that never arrives: not on half of it, where other lanes are. */
 const LOST_AT = 0.38;
-/** Where on an arrow its label may stand. */
+/** Where on an arrow its label may be. */
 const LABEL_AT = [0.3, 0.7, 0.5, 0.2, 0.8];
 const FAMILIES = {
   host: ["rebind", "swap", "crash", "blackout", "pause", "slow", "leave", "rolling-update", "surge", "stranger", "rotate", "unread", "kill", "rolling", "hasty"],
@@ -84,7 +84,7 @@ class Picture {
     this.drawArrows(state, at, colours);
     const lists = this.lanes.map(() => []);
     for (const entry of state.shown) {
-      if (entry.type === "happening" && entry.lane !== NONE && lists[entry.lane]) lists[entry.lane].push(entry);
+      if (entry.type === "event" && entry.lane !== NONE && lists[entry.lane]) lists[entry.lane].push(entry);
     }
     this.lanes.forEach((y, lane) => {
       const place = { y, left: this.left, right: this.right, above: this.laneHeight * 0.62 };
@@ -243,7 +243,7 @@ class Picture {
       if (ends !== "head" || x2 < this.left - 10 || x2 > this.right + 10) continue;
       const angle = Math.atan2(y2 - y1, x2 - x1);
       const [c, s] = [Math.cos(angle), Math.sin(angle)];
-      // The tip stands a little before the line of the lane, so that it is not hidden behind signs.
+      // The tip is a little before the line of the lane, so that it is not hidden behind signs.
       const [tx, ty] = [x2 - 4 * c, y2 - 4 * s];
       ctx.moveTo(tx, ty);
       ctx.lineTo(tx - 8 * c + 3.2 * s, ty - 8 * s - 3.2 * c);
@@ -343,7 +343,7 @@ class Picture {
     ctx.strokeRect(this.left - 0.5, 0, 0, this.height);
   }
 
-  /** Returns what is at a place: a happening before a fault before a lock before an arrow. */
+  /** Returns what is at a place: an event before a fault before a lock before an arrow. */
   find(x, y) {
     if (x < this.left) return null;
     const sign = this.hits.groups.find((group) => Math.abs(group.x - x) < 8 && Math.abs(group.y - y) < 10);

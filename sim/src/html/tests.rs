@@ -190,15 +190,8 @@ fn datagrams_are_named_by_second_byte() {
 }
 
 #[test]
-fn json_has_commas_and_escapes() {
-    let mut json = Json::new();
-    json.open('{').key("a").open('[').number(1).maybe(None).close(']');
-    json.key("b").list(["x\n\u{7f}", "é"], |json, text| {
-        json.text(text);
-    });
-    json.key("c").open('{').close('}').close('}');
-    assert_eq!(
-        json.finish(),
-        "{\"a\":[1,-1],\"b\":[\"x\\u000a\\u007f\",\"é\"],\"c\":{}}"
-    );
+fn escaped_json_has_same_value() {
+    let value = json!({ NASTY: [NASTY, "x\n\u{7f}é\\<"] });
+    let escaped = escape(&value.to_string());
+    assert_eq!(serde_json::from_str::<Value>(&escaped).unwrap(), value);
 }

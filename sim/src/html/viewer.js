@@ -30,7 +30,7 @@ function filter() {
   const passes = (entry) => {
     if (entry.type === "violation") return true;
     if (entry.type === "flight" && (HIDDEN.outcomes.has(entry.outcome) || HIDDEN.kinds.has(entry.kind))) return false;
-    if (entry.type === "happening" && HIDDEN.classes.has(entry.cls)) return false;
+    if (entry.type === "event" && HIDDEN.classes.has(entry.cls)) return false;
     if (state.lane !== NONE && !touches(entry, state.lane)) return false;
     return words.every((word) => haystack(entry).includes(word));
   };
