@@ -62,27 +62,6 @@ fn members_receive_names_metadata_and_roles() {
 }
 
 #[test]
-fn all_members_detect_crash_in_time() {
-    for seed in 0..20 {
-        let (mut sim, nodes) = Stage::with_members(seed, 5, config());
-        sim.run_for(secs(2));
-        let crashed = nodes[4];
-        sim.crash(crashed);
-        let rest = &nodes[..4];
-        let timeout = config().tuning.heartbeat_timeout;
-        assert!(
-            sim.run_until(timeout + secs(1), |w| rest
-                .iter()
-                .all(|&n| has_member_count(w, n, 3))),
-            "seed {seed}"
-        );
-        for &node in rest {
-            assert_eq!(sim.departures(node), [(sim.id(crashed), LeaveReason::Failed)]);
-        }
-    }
-}
-
-#[test]
 fn leaving_node_is_removed_at_once() {
     let (mut sim, nodes) = Stage::with_members(3, 3, config());
     sim.with(nodes[2], |node| node.leave());

@@ -1,11 +1,13 @@
 //! Groups: bootstrap, opening, elections, seats, and the loss of a quorum.
+//!
+//! Cold starts, total restarts and rolling updates are tested with their trials, in `lab/src/command/liveness`.
 
 use crate::{ms, secs};
 use quorate_core::{
     AbandonReason, BootstrapRefusal, ConsensusProblem, ConsensusStatus, GroupId, LeaderLostReason, LockError,
     LockRequest,
 };
-use quorate_sim::{Config, Duration, Event, FaultKind, Link, NodeIndex, Role, Sim, Stage, config};
+use quorate_sim::{Config, Duration, Event, FaultKind, NodeIndex, Role, Sim, Stage, config};
 use std::collections::BTreeSet;
 
 /// The grace of a new group: the longest lease, extended by the allowed drift.
@@ -91,17 +93,6 @@ fn lock(stage: &mut Stage, holder: NodeIndex) -> Result<u64, LockError> {
     Ok(grant.token)
 }
 
-#[test]
-fn group_opens_within_seconds_when_all_start() {
-    for size in 1..=7 {
-        for seed in 0..20 {
-            let mut cluster = start(seed, size, voter(size));
-            assert!(cluster.run_until(secs(2), is_open), "{size} voters, seed {seed}");
-            assert!(token(&mut cluster) < token(&mut cluster));
-        }
-    }
-}
-
 /// A new group opens once the last voter has stored its first entry. It does not wait for the next heartbeat.
 #[test]
 fn group_opens_when_all_have_stored_first_entry() {
@@ -149,21 +140,6 @@ fn pause_during_bootstrap_costs_no_grace() {
                     "seed {seed}, {early} ms, {pause} ms"
                 );
             }
-        }
-    }
-}
-
-#[test]
-fn competing_bootstraps_end_under_loss() {
-    for (size, loss) in [(2, 100), (3, 100), (3, 300), (5, 100), (5, 300)] {
-        for seed in 0..10 {
-            let mut cluster = Stage::new(seed);
-            cluster.set_link(Link::default().loss(loss));
-            cluster.join_all(size.into(), voter(size));
-            assert!(
-                cluster.run_until(secs(100), is_open),
-                "{size} voters, {loss} of 1,000 lost, seed {seed}"
-            );
         }
     }
 }
@@ -263,20 +239,6 @@ fn new_group_begins_after_loss_of_quorum() {
 }
 
 #[test]
-fn tokens_rise_after_total_restart() {
-    for size in 1..=5 {
-        let mut cluster = open(4, size);
-        let before = token(&mut cluster);
-        for node in cluster.voters() {
-            cluster.crash(node);
-            cluster.join_at(node, voter(size));
-        }
-        assert!(cluster.run_until(secs(20), is_open), "{size} voters");
-        assert!(before < token(&mut cluster));
-    }
-}
-
-#[test]
 fn cluster_recovers_from_many_restarts() {
     for seed in 0..3 {
         let mut cluster = open(seed, 5);
@@ -296,31 +258,6 @@ fn cluster_recovers_from_many_restarts() {
         assert!(cluster.run_until(secs(30), is_seated), "seed {seed}");
         assert!(before < token(&mut cluster));
     }
-}
-
-#[test]
-fn group_survives_isolation_of_all_members() {
-    let mut cluster = open(6, 3);
-    let (group, before) = (current_group(&cluster), token(&mut cluster));
-    let nodes = cluster.voters();
-    cluster.isolate_all();
-    cluster.run_for(secs(600));
-    for &node in &nodes {
-        let status = status(&cluster, node);
-        assert_eq!(
-            status.problem,
-            Some(ConsensusProblem::NoQuorum {
-                answering: 1,
-                needed: 2
-            })
-        );
-        assert!(status.group_lost);
-    }
-    cluster.heal();
-    assert!(cluster.run_until(secs(90), is_open));
-    assert_eq!(current_group(&cluster), group);
-    let next = token(&mut cluster);
-    assert!(before < next && next < before + 10, "the counter went on");
 }
 
 #[test]
@@ -532,46 +469,6 @@ fn voters_do_not_wait_when_all_leave() {
 }
 
 #[test]
-fn rolling_updates_keep_group() {
-    for (size, surge, slow) in [
-        (3, 0, false),
-        (3, 0, true),
-        (3, 1, false),
-        (3, 1, true),
-        (5, 0, false),
-        (5, 1, true),
-    ] {
-        let voter = voter(size).surge(surge);
-        let mut cluster = start(7, size, voter.clone());
-        assert!(cluster.run_until(secs(60), is_open));
-        let (group, mut before) = (current_group(&cluster), token(&mut cluster));
-        for old in cluster.voters() {
-            if surge > 0 {
-                // The first member may leave before the new one has reached it.
-                let seeds = cluster.voters().into_iter().map(|node| cluster.addr(node));
-                let voter = seeds.fold(voter.clone(), |voter, seed| voter.seed(seed.to_string()));
-                let new = cluster.join(voter);
-                cluster.run_until(secs(20), |sim| !slow || sim.node_of(new).is_settled());
-            }
-            leave(&mut cluster, old);
-            if surge == 0 {
-                // The first member may leave before the new one has reached it.
-                let seeds = cluster.voters().into_iter().map(|node| cluster.addr(node));
-                let voter = seeds.fold(voter.clone(), |voter, seed| voter.seed(seed.to_string()));
-                let new = cluster.join(voter);
-                cluster.run_until(secs(20), |sim| !slow || sim.node_of(new).is_settled());
-            }
-        }
-        assert!(cluster.run_until(secs(20), is_seated), "{size}, {surge}, {slow}");
-        assert_eq!(current_group(&cluster), group, "{size}, {surge}, {slow}");
-        let after = token(&mut cluster);
-        assert!(before < after);
-        before = after;
-        assert!(before < token(&mut cluster));
-    }
-}
-
-#[test]
 fn surge_needs_extra_vote_and_grace() {
     let mut cluster = start(2, 2, voter(3).surge(1));
     cluster.run_for(secs(40));
@@ -734,22 +631,6 @@ fn two_groups_become_one_when_they_meet() {
         let survivor = if group == ours.0 { ours } else { theirs };
         assert_eq!(group, survivor.0);
         assert!(token(&mut cluster) > survivor.1, "seed {seed}");
-    }
-}
-
-#[test]
-fn bootstrap_succeeds_when_candidate_crashes() {
-    for seed in 0..10 {
-        let mut cluster = start(seed, 3, voter(3));
-        let candidate = cluster.await_value("a candidate exists", secs(5), |cluster| {
-            let campaigns = |&node: &NodeIndex| cluster.replica(node).candidacy().current().is_some();
-            cluster.voters().into_iter().find(campaigns)
-        });
-        let crashed = candidate.unwrap_or_else(|error| panic!("seed {seed}: {error}"));
-        cluster.crash(crashed);
-        cluster.join_at(crashed, voter(3));
-        assert!(cluster.run_until(secs(10), is_open), "seed {seed}");
-        assert!(token(&mut cluster) < token(&mut cluster));
     }
 }
 

@@ -1,4 +1,4 @@
-//! The trials of `liveness`. Each measures one run per seed.
+//! The trials of `liveness`. Each measures one run per seed. Tests run the same trials with stricter limits.
 
 mod groups;
 mod locks;
@@ -6,7 +6,7 @@ mod membership;
 mod restarts;
 
 use quorate_core::{Event, LockEvent};
-use quorate_sim::{App, Config, Cx, Duration, Sim, Stage, config};
+use quorate_sim::{App, Builder, Config, Cx, Duration, Sim, Stage, config};
 
 /// Longer than any trial.
 const FOREVER: Duration = Duration::from_secs(6 * 3600);
@@ -17,8 +17,8 @@ pub(super) struct Outcome {
     /// Measured time. `None` if it exceeds the bound.
     pub(super) recovered: Option<Duration>,
     /// The run recovered, but with a wrong result: a group with a quorum ended, a group that had lost its quorum
-    /// continued, tokens did not rise, or a lock was granted while the local lease of an earlier holder was still
-    /// valid.
+    /// continued, tokens did not rise, a running member was reported as departed, or a lock was granted while the local
+    /// lease of an earlier holder was still valid.
     pub(super) wrong: bool,
     /// For rates: number of events, and the node-hours in which they occurred.
     pub(super) count: u64,
@@ -87,10 +87,17 @@ fn voter(size: usize, surge: usize) -> Config {
         .seed("cluster.sim")
 }
 
+/// Returns the builder of a run. Tests use the checkers. The command does not, because it runs many more seeds.
+fn builder(seed: u64) -> Builder {
+    Sim::builder().seed(seed).checkers(cfg!(test))
+}
+
 /// Starts voters on separate hosts within 300 ms. They find each other by a DNS name.
-fn start_voters<A: App + Clone + 'static>(seed: u64, hosts: usize, voter: Config, app: A) -> Stage<A> {
-    let builder = Sim::builder().seed(seed).checkers(false).hosts(hosts);
-    Stage::build(builder.config(move |_, _| voter.clone()), move |_| app.clone())
+fn start_voters<A: App + Clone + 'static>(builder: Builder, hosts: usize, voter: Config, app: A) -> Stage<A> {
+    Stage::build(
+        builder.hosts(hosts).config(move |_, _| voter.clone()),
+        move |_| app.clone(),
+    )
 }
 
 /// An application that can release each lock at once.
@@ -107,5 +114,16 @@ impl App for Client {
             // The lock may have ended already. The next event reports that.
             let _ = cx.unlock(id);
         }
+    }
+}
+
+/// Asserts that a trial recovers correctly within `limit` for the first `seeds` seeds.
+#[cfg(test)]
+#[track_caller]
+fn assert_recovers(seeds: u64, limit: Duration, trial: impl Fn(u64) -> Result<Outcome, String>) {
+    for seed in 0..seeds {
+        let outcome = trial(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
+        let is_in_time = outcome.recovered.is_some_and(|after| after <= limit);
+        assert!(is_in_time && !outcome.wrong, "seed {seed}: {outcome:?}");
     }
 }

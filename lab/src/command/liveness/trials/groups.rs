@@ -1,8 +1,8 @@
 //! Trials of groups. Each measures the time until an open group, whose leader all running voters know, has granted
 //! a free lock.
 
-use super::{Client, FOREVER, Outcome, Trial, lease, recovery_bound, start_voters, voter};
-use quorate_core::{GroupId, LockRequest};
+use super::{Client, FOREVER, Outcome, Trial, builder, lease, recovery_bound, start_voters, voter};
+use quorate_core::{ConsensusProblem, GroupId, LockRequest};
 use quorate_sim::{Duration, FaultKind, Host, Instant, Link, NodeIndex, config};
 
 type Stage = quorate_sim::Stage<Client>;
@@ -138,7 +138,7 @@ fn start(seed: u64, size: usize, surge: usize) -> Stage {
     let app = Client {
         releases_at_once: true,
     };
-    start_voters(seed, size, voter(size, surge), app)
+    start_voters(builder(seed), size, voter(size, surge), app)
 }
 
 /// Runs until an open group, whose leader all running voters know, has granted a lock. Returns the time from `since` to
@@ -383,14 +383,23 @@ fn isolation(seed: u64, size: usize) -> Result<Outcome, String> {
     let (group, highest) = settle(&mut stage)?;
     stage.isolate_all();
     stage.run_for(CUT);
-    if stage.leaders().next().is_some() {
-        return Err("the voters were not isolated".into());
+    let no_quorum = ConsensusProblem::NoQuorum {
+        answering: 1,
+        needed: (size / 2 + 1) as _,
+    };
+    let is_isolated = |node| {
+        let status = stage.node_of(node).status(stage.now()).consensus;
+        status.group_lost && status.problem == Some(no_quorum)
+    };
+    if stage.leaders().next().is_some() || !stage.voters().into_iter().all(is_isolated) {
+        return Err("a voter does not report its isolation".into());
     }
     let healed_at = stage.now();
     stage.heal();
     let bound = recovery_bound() + election_bound();
     outcome(&mut stage, healed_at, bound, |new, token| {
-        new == group && token > highest
+        // The counter of tokens continues.
+        new == group && (highest + 1..highest + 10).contains(&token)
     })
 }
 
@@ -428,10 +437,67 @@ fn rolling_update(seed: u64, size: usize, surge: usize, slow: bool) -> Result<Ou
             await_settled(&mut stage, new);
         }
     }
-    outcome(
-        &mut stage,
-        begin,
-        update_step_bound() * size as u32,
-        |new, token| new == group && token > highest,
-    )
+    let bound = update_step_bound() * size as u32;
+    let outcome = outcome(&mut stage, begin, bound, |new, token| {
+        new == group && token > highest
+    })?;
+    stage.wait_until("all voters have seats", Duration::from_secs(20), |stage| {
+        stage
+            .voters()
+            .into_iter()
+            .all(|node| stage.replica(node).is_seated())
+    })?;
+    Ok(outcome)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::assert_recovers;
+    use super::*;
+
+    const fn secs(secs: u64) -> Duration {
+        Duration::from_secs(secs)
+    }
+
+    #[test]
+    fn group_opens_within_seconds_when_all_start() {
+        for size in 1..=7 {
+            assert_recovers(20, secs(2), |seed| cold_start(seed, size, 0, 0));
+        }
+    }
+
+    #[test]
+    fn competing_bootstraps_end_under_loss() {
+        for (size, loss) in [(2, 100), (3, 100), (3, 300), (5, 100), (5, 300)] {
+            assert_recovers(10, secs(100), |seed| cold_start(seed, size, 0, loss));
+        }
+    }
+
+    #[test]
+    fn bootstrap_succeeds_when_candidate_crashes() {
+        assert_recovers(10, secs(10), |seed| candidate_killed(seed, 3, Step::NoVotes));
+    }
+
+    #[test]
+    fn tokens_rise_after_total_restart() {
+        for size in 1..=5 {
+            assert_recovers(1, secs(20), |seed| kill(seed, size, Victims::Any(size), size));
+        }
+    }
+
+    #[test]
+    fn group_survives_isolation_of_all_members() {
+        assert_recovers(1, secs(90), |seed| isolation(seed, 3));
+    }
+
+    #[test]
+    fn rolling_updates_keep_group() {
+        for size in [3, 5] {
+            for (surge, slow) in [(0, false), (0, true), (1, false), (1, true)] {
+                assert_recovers(1, secs(20) * size as u32, |seed| {
+                    rolling_update(seed, size, surge, slow)
+                });
+            }
+        }
+    }
 }

@@ -1,7 +1,7 @@
 //! Trials of locks. Most measure the time until a waiter gets the lock of an earlier holder.
 
 use super::groups::{RESTART_WITHIN, bootstrap_bound, election_bound, new_group_bound};
-use super::{Client, FOREVER, Outcome, Trial, lease, start_voters, voter};
+use super::{Client, FOREVER, Outcome, Trial, builder, lease, start_voters, voter};
 use quorate_core::{LockEvent, LockId, LockRequest};
 use quorate_sim::{Duration, Instant, NodeIndex, config, takeover_bound};
 
@@ -85,7 +85,12 @@ fn start(seed: u64, cluster_size: usize) -> Stage {
     let app = Client {
         releases_at_once: false,
     };
-    start_voters(seed, SIZE, voter(cluster_size, 0).max_waiters(WAITERS), app)
+    start_voters(
+        builder(seed),
+        SIZE,
+        voter(cluster_size, 0).max_waiters(WAITERS),
+        app,
+    )
 }
 
 /// Starts three voters and waits for an open group. Returns at a random moment between two heartbeats.

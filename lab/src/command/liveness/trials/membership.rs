@@ -1,10 +1,8 @@
 //! Trials of membership. Most measure the time until all members have the correct list.
 
-use super::{Outcome, Trial, heartbeat_timeouts, recovery_bound};
+use super::{Outcome, Trial, builder, heartbeat_timeouts, recovery_bound};
 use quorate_core::{Event, LeaveReason, NodeId};
-use quorate_sim::{
-    DnsFault, Duration, FaultKind, Host, HostSet, Instant, Link, NodeIndex, Sim, Stage, config,
-};
+use quorate_sim::{DnsFault, Duration, FaultKind, Host, HostSet, Instant, Link, NodeIndex, Stage, config};
 use std::collections::BTreeSet;
 
 const CRASH_TIMEOUTS: u32 = 10;
@@ -67,7 +65,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Starts this number of members on hosts of their own, which find each other by a DNS name.
 fn start_by_name(seed: u64, members: usize) -> Stage {
-    Stage::from(Sim::builder().seed(seed).checkers(false).hosts(members))
+    Stage::from(builder(seed).hosts(members))
 }
 
 /// Starts members that find each other by the address of the first. Waits until all list each other and have settled.
@@ -148,7 +146,11 @@ fn crash(seed: u64, members: usize) -> Result<Outcome, String> {
         times.collect::<Option<Vec<_>>>()
     })?;
     let last = times.into_iter().max().ok_or("no other member runs")?;
-    Ok(Outcome::after(last.saturating_since(crashed_at), bound))
+    let reports_only_crash = |(node, _)| stage.departures(node) == [(id, LeaveReason::Failed)];
+    Ok(Outcome {
+        wrong: !stage.apps().all(reports_only_crash),
+        ..Outcome::after(last.saturating_since(crashed_at), bound)
+    })
 }
 
 /// Simulated time in which false reports are counted.
@@ -240,4 +242,16 @@ fn rejoin(seed: u64, crashing: usize, members: usize) -> Result<Outcome, String>
     let moment = Duration::from_millis(1);
     stage.wait_until("all run", moment, |stage| stage.apps().count() == members)?;
     reunite(&mut stage, restarted_at)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::assert_recovers;
+    use super::*;
+
+    #[test]
+    fn all_members_detect_crash_in_time() {
+        let limit = heartbeat_timeouts(1) + Duration::from_secs(1);
+        assert_recovers(20, limit, |seed| crash(seed, 5));
+    }
 }

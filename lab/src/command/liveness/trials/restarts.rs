@@ -1,6 +1,6 @@
 //! Trials with restarts and cuts that leave a quorum. Most measure the longest time without a grant.
 
-use super::{FOREVER, Outcome, Trial, start_voters, voter};
+use super::{FOREVER, Outcome, Trial, builder, start_voters, voter};
 use quorate_core::{Event, LockEvent, LockRequest};
 use quorate_sim::{App, Cx, Duration, Instant, NodeIndex};
 
@@ -83,7 +83,8 @@ pub(super) fn rows() -> Vec<Trial> {
 
 /// Runs a trial on a settled cluster. The result is wrong if the group changed.
 fn outcome(seed: u64, size: usize, bound: Duration, run: Run) -> Result<Outcome, String> {
-    let mut stage = start_voters(seed, size, voter(size, 0), User);
+    // Without checkers, so that tests show that the trial itself detects deliberate bugs.
+    let mut stage = start_voters(builder(seed).checkers(false), size, voter(size, 0), User);
     stage.run_for(Duration::from_secs(5));
     let moment = stage.random_time(Duration::from_secs(1));
     stage.run_for(moment);
@@ -232,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "needs deliberate bugs: docs/simulator.md"]
+    #[ignore = "needs deliberate bugs: lab/README.md"]
     fn grants_stop_with_seat_bugs() {
         for (bug, row) in [
             ("needed-voters-leave", "polite stop after a crash, voters of 3"),
