@@ -38,7 +38,7 @@ impl Verdict {
 /// Exit code for wrong usage, an unreadable file or a closed output.
 const EXIT_ERROR: u8 = 2;
 
-/// Runs the command. The exit code is 0 if all is clean, 1 after a violation, and 2 if the command could not do its work.
+/// Runs the command. The exit code is 0 without a violation, 1 after a violation, and 2 if the command could not run.
 pub(crate) fn main() -> ExitCode {
     run(&Cli::parse().command).unwrap_or_else(|error| {
         // The reader of the output has closed it, for example `head`.
@@ -55,7 +55,10 @@ fn run(command: &Command) -> anyhow::Result<ExitCode> {
     {
         return Ok(code);
     }
-    simulate::install_panic_hook();
+    if !cfg!(debug_assertions) {
+        eprintln!("quorate-sim: this build runs without assertions, so it finds fewer bugs: use `cargo sim`");
+    }
+    crate::panics::install_hook();
     let mut out = io::BufWriter::new(io::stdout().lock());
     let verdict = match command {
         Command::Run(args) => run::run(args, &mut out),

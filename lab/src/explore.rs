@@ -35,6 +35,7 @@ mod state;
 pub(crate) use config::{Config, configs};
 pub(crate) use rules::config_for;
 
+use crate::panics;
 use pool::Pool;
 use state::{Space, State, Step};
 
@@ -60,7 +61,7 @@ pub(crate) fn explore(config: &Config, mut stop: impl FnMut() -> bool) -> Report
     let mut report = Report::default();
     let mut states = Pool::default();
     let mut script = Vec::new();
-    let initial = match space.run_script(&mut script) {
+    let initial = match or_panic(|| space.run_script(&mut script)) {
         Ok(initial) => initial,
         Err(violation) => {
             (report.violation, report.trace) = (Some(violation), script);
@@ -90,7 +91,7 @@ pub(crate) fn explore(config: &Config, mut stop: impl FnMut() -> bool) -> Report
         let state: State = *states.get(index as u32);
         space.steps(&state, &mut steps);
         for &step in &steps {
-            match space.take(&state, step) {
+            match or_panic(|| space.take(&state, step)) {
                 Ok(None) => {}
                 Ok(Some(next)) => {
                     if states.intern(next) as usize == parents.len() {
@@ -115,6 +116,11 @@ pub(crate) fn explore(config: &Config, mut stop: impl FnMut() -> bool) -> Report
     report.states = states.len();
     report.exhausted = true;
     report
+}
+
+/// Takes steps. A panic, such as a failed assertion, counts as a violation.
+fn or_panic<T>(steps: impl FnOnce() -> Result<T, String>) -> Result<T, String> {
+    panics::catch(steps)?
 }
 
 /// Returns the steps to a state. Only the predecessors of states are stored, so each step between two states is

@@ -5,6 +5,7 @@ mod command;
 mod explore;
 mod forged;
 mod mutant;
+mod panics;
 
 // `forged.rs` is also compiled as a part of the core, so it needs this name in the root of both crates.
 #[allow(unused_imports, reason = "unused in the copy")]

@@ -21,7 +21,7 @@ fn json(line: &str, code: i32) -> Value {
     let output = quorate_sim(line);
     let (out, err) = (text(&output.stdout), text(&output.stderr));
     assert_eq!(output.status.code(), Some(code), "{line}\n{out}\n{err}");
-    assert!(err.is_empty(), "{line}: {err}");
+    assert_eq!(without_note(&err), "", "{line}");
     let values: Vec<Value> = out
         .lines()
         .map(|line| serde_json::from_str(line).expect("every line is JSON"))
@@ -30,6 +30,16 @@ fn json(line: &str, code: i32) -> Value {
         .into_iter()
         .next_back()
         .expect("the output has a last line")
+}
+
+/// Removes the note that the command must print if, and only if, it was built without assertions.
+fn without_note(stderr: &str) -> &str {
+    if cfg!(debug_assertions) {
+        return stderr;
+    }
+    let (note, rest) = stderr.split_once('\n').expect("there is a note");
+    assert!(note.contains("without assertions"), "{note}");
+    rest
 }
 
 fn text(bytes: &[u8]) -> String {
@@ -154,7 +164,7 @@ fn closed_output_causes_no_error() {
     let mut child = child.expect("the command starts");
     drop(child.stdout.take());
     let output = child.wait_with_output().expect("the command ends");
-    assert_eq!(text(&output.stderr), "");
+    assert_eq!(without_note(&text(&output.stderr)), "");
 }
 
 #[test]
@@ -168,18 +178,6 @@ fn scenarios_are_listed_printed_and_run() {
     assert_eq!(run["event"], "scenario");
     assert_eq!(run["scenarios"][0]["name"], "calm");
     assert_eq!(run["scenarios"][0]["trace_hash"], file_report["trace_hash"]);
-}
-
-#[test]
-fn scripts_are_scenarios_without_text() {
-    let list = text(&quorate_sim("scenario").stdout);
-    let named = |line: &str| line.starts_with("locks-lost-grant ");
-    assert!(list.lines().any(named), "{list}");
-    let run = json("scenario locks-lost-grant --json", 0);
-    assert_eq!(run["scenarios"][0]["name"], "locks-lost-grant");
-    let print = quorate_sim("scenario locks-lost-grant --text");
-    assert_eq!(print.status.code(), Some(2));
-    assert!(text(&print.stderr).contains("it has no text"));
 }
 
 #[test]
@@ -251,7 +249,7 @@ fn liveness_row_has_documented_fields() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn bugs_are_reported_when_not_caught() {
     // A single node without faults shows no bug.
     let line = "plant suspicion-never-refuted --nodes 1 --minutes 0 --faults none --budget 1 --json";
@@ -260,7 +258,10 @@ fn bugs_are_reported_when_not_caught() {
     let rows = report["planted"].as_array().expect("rows");
     assert!(rows.iter().any(|row| row["caught"] == false), "{report}");
     for row in rows {
-        assert!(row["name"].is_string() && row["seeds"].is_u64(), "{row}");
+        assert!(
+            row["name"].is_string() && row["seeds"].is_u64() && row["assertion"].is_boolean(),
+            "{row}"
+        );
     }
 }
 
@@ -268,7 +269,7 @@ fn bugs_are_reported_when_not_caught() {
 const BUGGY_RUN: &str = "--nodes 4 --minutes 0.5 --plant suspicion-never-refuted";
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn violation_is_reported_and_reproduced() {
     let summary = json(&format!("run --seeds 1 {BUGGY_RUN} --json"), 1);
     assert_eq!(
@@ -284,7 +285,7 @@ fn violation_is_reported_and_reproduced() {
     );
     let repro = finding["repro"].as_str().expect("the command is a string");
     let line = repro
-        .strip_prefix("cargo run --release -p quorate-lab -- ")
+        .strip_prefix("cargo sim ")
         .expect("the command can be copied");
     let reproduced = json(&format!("{line} --json"), 1);
     assert_eq!(
@@ -309,7 +310,7 @@ fn violation_is_reported_and_reproduced() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn shrunk_schedule_fails_only_with_bug() {
     let file = temp_path("shrunk.txt");
     let name = file.display();
@@ -352,7 +353,7 @@ fn expect_error(line: &str, hint: &str) {
 
 /// With a rule left out, a violation is the expected result, and no violation is an error.
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn search_finds_violation_when_rule_is_left_out() {
     let rule = "majority-of-filled-seats";
     let broken = json(&format!("explore --break {rule} --json"), 0);

@@ -44,7 +44,6 @@ mod program;
 mod recording;
 mod run;
 mod schedule;
-pub mod script;
 mod sim;
 mod table;
 mod trace;
@@ -75,9 +74,9 @@ pub use schedule::{
     scenario, shrink,
 };
 pub use sim::{Builder, Sim, block_on};
-/// Shared by the scripts, the trials of `quorate-sim liveness`, and the tests.
+/// Shared by the tests and the trials of `quorate-sim liveness`.
 #[doc(hidden)]
-pub use sim::{Stage, takeover_bound};
+pub use sim::{Grant, SOON, Stage, StepResult, takeover_bound};
 /// Shared by the commands `quorate-sim` and `quorate`.
 #[doc(hidden)]
 pub use table::Table;

@@ -1,7 +1,7 @@
 //! Runs a whole schedule: first the chaos, then a calm phase in which everything must work again.
 
+mod aimed;
 mod bulk;
-mod drills;
 mod groups;
 #[cfg(test)]
 mod tests;
@@ -195,7 +195,7 @@ fn drive<A: App>(
 }
 
 /// Returns the report of a run.
-pub(crate) fn report<A: App>(sim: &Sim<A>, seed: u64, violation: Option<Violation>) -> Report {
+fn report<A: App>(sim: &Sim<A>, seed: u64, violation: Option<Violation>) -> Report {
     let mut coverage = sim.coverage().clone();
     if let Some(counter) = sim.observer::<Coverage>() {
         coverage.extend(counter.counts());
@@ -339,8 +339,8 @@ fn list_errors<A: App>(sim: &Sim<A>) -> Vec<String> {
 fn check_users(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {
     check_operations(sim, config);
     bulk::check(sim, config, schedule);
-    if schedule.drill {
-        drills::run(sim, schedule);
+    if schedule.aimed_fault {
+        aimed::run(sim, schedule);
     }
 }
 

@@ -77,7 +77,7 @@ pub struct Schedule {
     /// Whether members find each other by a DNS name. Otherwise, their seeds are the addresses of the first two hosts.
     pub by_name: bool,
     /// Whether the built-in users may meet one more, aimed fault after the recovery. The seed chooses it.
-    pub drill: bool,
+    pub aimed_fault: bool,
     /// Duration of the faults and the load, at most 24 h. Afterwards all faults end, and the cluster has to recover.
     pub chaos: Duration,
     /// The load.
@@ -103,7 +103,7 @@ impl Default for Schedule {
             small: false,
             crypto: Crypto::Simulated,
             by_name: true,
-            drill: false,
+            aimed_fault: false,
             chaos: Duration::from_secs(60),
             workload: Workload::default(),
             faults: Vec::new(),

@@ -12,8 +12,7 @@ mod tests;
 
 pub use builder::Builder;
 pub use programs::block_on;
-pub(crate) use stage::{Grant, SOON, StepResult};
-pub use stage::{Stage, takeover_bound};
+pub use stage::{Grant, SOON, Stage, StepResult, takeover_bound};
 
 use crate::app::{App, Cx, Recorder, Reports};
 use crate::dns::Dns;

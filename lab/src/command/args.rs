@@ -330,7 +330,7 @@ pub(crate) struct Explore {
     #[arg(long, value_name = "N")]
     pub(crate) max_states: Option<usize>,
     /// Search one config by its name, `locks` (all configs about leases), `ci` (all configs, the default) or
-    /// `large` (all, with wider bounds). See docs/simulator.md.
+    /// `large` (all, with wider bounds). See lab/README.md.
     #[arg(long, value_name = "NAME")]
     pub(crate) config: Option<String>,
     /// Leave out one rule, named after its deliberate bug, or `all` rules one after another. The search must then find

@@ -72,7 +72,7 @@ fn search_without(
         Some(name) => (name.to_owned(), select_configs(name)?),
         None => {
             let config = config_for(&rule.name)
-                .with_context(|| format!("--break: no search covers {}, see docs/simulator.md", rule.name))?;
+                .with_context(|| format!("--break: no search covers {}, see lab/README.md", rule.name))?;
             (config.name.to_owned(), vec![config])
         }
     };

@@ -11,6 +11,7 @@ use super::batch::{in_order, interrupted, stop_on_interrupt};
 use super::output::{Progress, json_line};
 use crate::forged::{ForgedFrame, ReceivedFrame};
 use crate::mutant::plant;
+use crate::panics;
 use quorate_core::FRAME_KINDS;
 use quorate_sim::{Duration, NodeId, Schedule};
 use recovery::{Recovery, frames_of, run_forged};
@@ -98,7 +99,7 @@ pub(crate) fn run(args: &args::Hostile, out: &mut dyn Write) -> anyhow::Result<V
     };
     let (mut cases, mut sent) = (Vec::new(), BTreeSet::new());
     for cluster_size in [3, 0] {
-        let frames = frames_of(&with_size(&story, cluster_size));
+        let frames = record(&story, cluster_size)?;
         sent.extend(frames.iter().map(|frame| frame.kind));
         cases.extend(cases_of(cluster_size, &frames));
     }
@@ -149,7 +150,7 @@ pub(crate) fn run(args: &args::Hostile, out: &mut dyn Write) -> anyhow::Result<V
 /// Returns the first lasting damage that a frame of this type does only with the bug.
 pub(super) fn detect(frame: &str, bug: &'static str) -> anyhow::Result<Option<String>> {
     let story: Schedule = STORY.parse()?;
-    let mut cases = cases_of(3, &frames_of(&with_size(&story, 3)));
+    let mut cases = cases_of(3, &record(&story, 3)?);
     cases.retain(|case| case.kind == frame);
     // High values do the most damage.
     cases.sort_by_key(|case| std::cmp::Reverse(case.frame.change.map(|(_, value)| value)));
@@ -176,6 +177,12 @@ fn print(summary: &Summary, out: &mut dyn Write) -> anyhow::Result<()> {
         summary.failed.len()
     )?;
     Ok(())
+}
+
+/// Returns all frames that nodes receive in a run of the story.
+fn record(story: &Schedule, cluster_size: u8) -> anyhow::Result<Vec<ReceivedFrame>> {
+    let frames = panics::catch(|| frames_of(&with_size(story, cluster_size)));
+    frames.map_err(|panic| anyhow::anyhow!("the story fails without a forged frame: {panic}"))
 }
 
 fn with_size(story: &Schedule, cluster_size: u8) -> Schedule {
@@ -248,7 +255,10 @@ fn absurd_values(old: &[u8]) -> Vec<u64> {
 /// than without the forged number.
 fn run_case(story: &Schedule, case: &Case) -> Option<String> {
     let schedule = with_size(story, case.cluster_size);
-    let run = |frame| run_forged(&schedule, frame, case.receiver, case.leaves);
+    let run = |frame| {
+        let result = panics::catch(|| run_forged(&schedule, frame, case.receiver, case.leaves))?;
+        result.map_err(|violation| violation.to_string())
+    };
     let baseline = ForgedFrame {
         change: None,
         ..case.frame
@@ -259,7 +269,7 @@ fn run_case(story: &Schedule, case: &Case) -> Option<String> {
     };
     let forged = match run(case.frame) {
         Ok(recovery) => recovery,
-        Err(violation) => return Some(violation.to_string()),
+        Err(violation) => return Some(violation),
     };
     let too_slow = |recovery: Recovery| {
         recovery

@@ -7,12 +7,13 @@ use super::Verdict;
 use super::args::{self, Seeds};
 use super::batch::{in_order, interrupted, stop_on_interrupt};
 use super::output::{Progress, grouped, json_line, significant};
+use crate::panics;
 use distribution::Distribution;
 use quorate_sim::Table;
 use serde::Serialize;
 use std::io::Write;
 use std::ops::ControlFlow;
-use trials::Trial;
+use trials::{Outcome, Trial};
 
 /// One trial over many seeds. The field names are part of the command's interface.
 #[derive(Debug, Serialize)]
@@ -27,6 +28,8 @@ struct Row {
     never: u64,
     /// Number of seeds that recovered with a wrong result, see `trials::Outcome::wrong`.
     wrong: u64,
+    /// Number of seeds with a panic, such as a failed assertion. They also count as `never`.
+    violations: u64,
     bound_ms: f64,
     /// For rates: number of events per member and simulated hour.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -59,6 +62,7 @@ pub(crate) fn run(args: &args::Liveness, out: &mut dyn Write) -> anyhow::Result<
         }
     }
     progress.clear();
+    let verdict = Verdict::bad_if(rows.iter().any(|row| row.violations > 0));
     match args.json {
         true => json_line(
             out,
@@ -69,7 +73,7 @@ pub(crate) fn run(args: &args::Liveness, out: &mut dyn Write) -> anyhow::Result<
         )?,
         false => print(&rows, out)?,
     }
-    Ok(Verdict::Clean)
+    Ok(verdict)
 }
 
 fn names(rows: &[Trial]) -> String {
@@ -80,12 +84,19 @@ fn names(rows: &[Trial]) -> String {
 fn measure(row: &Trial, args: &args::Liveness, progress: &mut Progress) -> anyhow::Result<Row> {
     let mut times = Distribution::default();
     let (mut seeds, mut never, mut wrong, mut count, mut node_hours) = (0, 0, 0, 0, 0.0);
+    let mut violations = 0;
     let all = Seeds::from(0, u64::from(args.seeds));
     in_order(
         all,
         args.jobs.count(),
-        |seed| (row.run)(seed),
-        |_, outcome| {
+        |seed| panics::catch(|| (row.run)(seed)),
+        |seed, outcome| {
+            let outcome = outcome.unwrap_or_else(|panic| {
+                progress.clear();
+                eprintln!("VIOLATION with seed {seed:#x} of \"{}\": {panic}", row.name);
+                violations += 1;
+                Outcome::default()
+            });
             seeds += 1;
             match outcome.recovered {
                 Some(after) => times.add(after.as_secs_f64() * 1e3),
@@ -111,6 +122,7 @@ fn measure(row: &Trial, args: &args::Liveness, progress: &mut Progress) -> anyho
         p999_ms: quantile(&mut times, 0.999),
         never,
         wrong,
+        violations,
         bound_ms: row.bound.as_secs_f64() * 1e3,
         per_node_hour: is_rate.then(|| significant(count as f64 / node_hours, 3)),
     })
@@ -149,7 +161,8 @@ fn print(rows: &[Row], out: &mut dyn Write) -> anyhow::Result<()> {
     writeln!(
         out,
         "Default settings: heartbeat_timeout is {timeout} ms. 'never': not within the bound. 'wrong': a group with a \
-         quorum was lost, tokens did not rise, or a lock was granted before the local lease of its holder had ended."
+         quorum was lost, tokens did not rise, a running member was reported as departed, or a lock was granted \
+         before the local lease of its holder had ended."
     )?;
     Ok(())
 }

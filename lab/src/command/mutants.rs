@@ -61,6 +61,8 @@ pub(crate) struct Mutant {
     pub(crate) hostile: Option<String>,
     /// The unit test of the core that fails with it, if no simulation is made for it.
     pub(crate) test: Option<String>,
+    /// The test in `sim/tests/all/stories` that fails with it.
+    pub(crate) story: Option<String>,
     #[serde(default, rename = "edit")]
     edits: Vec<Edit>,
 }
@@ -132,43 +134,61 @@ pub(crate) fn run_in_copy() -> anyhow::Result<Option<ExitCode>> {
         copy.display()
     );
     let built = cargo(&copy)
-        .args(["build", "--release", "--quiet", "--package", "quorate-lab"])
+        .args(["build", "--quiet", "--profile=sim", "--package=quorate-lab"])
         .status()
         .context("cannot start cargo")?;
     anyhow::ensure!(built.success(), "the copy with deliberate bugs does not compile");
-    let status = Command::new(copy.join("target/release/quorate-sim"))
+    let status = Command::new(copy.join("target/sim/quorate-sim"))
         .args(env::args_os().skip(1))
         .status()?;
     let code = status.code().and_then(|code| u8::try_from(code).ok());
     Ok(Some(code.map_or(ExitCode::FAILURE, ExitCode::from)))
 }
 
-/// Returns whether a unit test of the core passes, and fails with the bug. Only for the program of the copy.
-pub(crate) fn fails_test(test: &str, bug: &str) -> anyhow::Result<bool> {
+/// A program with tests.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Suite {
+    /// The unit tests of the core.
+    Core,
+    /// The tests in `sim/tests`.
+    Simulator,
+}
+
+/// Runs a test without the bug and with it. Returns where it fails with the bug. Only for the program of the copy.
+pub(crate) fn test_failure(suite: Suite, test: &str, bug: &str) -> anyhow::Result<Option<String>> {
     let run = |bug| {
         let mut cargo = cargo(Path::new(env!("CARGO_MANIFEST_DIR")));
-        cargo.args([
-            "test",
-            "--package",
-            "quorate-core",
-            "--lib",
-            "--all-features",
-            test,
-        ]);
-        // Without optimisation, the tests compile several times faster.
-        cargo.args(["--config", "profile.dev.package.quorate-core.opt-level=0"]);
-        cargo
-            .env("QUORATE_MUTANT", bug)
-            .output()
-            .context("cannot start cargo")
+        cargo.args(["test", test]).env("QUORATE_MUTANT", bug);
+        match suite {
+            Suite::Core => cargo
+                .args(["--package=quorate-core", "--lib", "--all-features"])
+                // Without optimisation, the tests compile several times faster.
+                .arg("--config=profile.dev.package.quorate-core.opt-level=0"),
+            // With the same packages as for the ignored tests, cargo can use their build.
+            Suite::Simulator => cargo.args([
+                "--profile=sim",
+                "--package=quorate-sim",
+                "--package=quorate-lab",
+                "--test=all",
+            ]),
+        };
+        cargo.output().context("cannot start cargo")
     };
     let plain = run("")?;
     anyhow::ensure!(
         plain.status.success(),
-        "the test {test} fails without a bug:\n{}",
+        "the test {test} fails without a bug:\n{}{}",
+        String::from_utf8_lossy(&plain.stdout),
         String::from_utf8_lossy(&plain.stderr)
     );
-    Ok(!run(bug)?.status.success())
+    let planted = run(bug)?;
+    if planted.status.success() {
+        return Ok(None);
+    }
+    let output = String::from_utf8_lossy(&planted.stdout);
+    let location = output.lines().find_map(|line| line.split_once(" panicked at "));
+    let location = location.map_or("an unknown place", |(_, at)| at.trim_end_matches(':'));
+    Ok(Some(format!("the test {test} fails at {location}")))
 }
 
 fn cargo(dir: &Path) -> Command {

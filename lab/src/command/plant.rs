@@ -3,13 +3,14 @@
 use super::Verdict;
 use super::args::{self, DrawArgs, Seeds};
 use super::batch::{in_order, interrupted, stop_on_interrupt};
-use super::mutants::{self, Mutant};
+use super::mutants::{self, Mutant, Suite};
 use super::output::{Progress, json_line};
 use super::simulate::{simulate, simulate_with};
 use super::violation::repro_of_seed;
 use super::{hostile, scenario};
 use crate::explore::{config_for, explore};
 use crate::mutant::plant;
+use crate::panics::is_assertion;
 use quorate_sim::{Schedule, Violation};
 use serde::Serialize;
 use std::io::Write;
@@ -33,6 +34,8 @@ struct Row {
     seeds: u64,
     /// The command that detected it: `run`, or else `explore`, `scenario`, `hostile` or `test`.
     by: Option<&'static str>,
+    /// Whether a `debug_assert` reported the first violation, before any checker.
+    assertion: bool,
     /// First violation found.
     what: Option<String>,
     repro: Option<String>,
@@ -56,7 +59,7 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
             ..args.draw.clone()
         };
         let mut catches = Vec::new();
-        let is_aimed = [&bug.scenario, &bug.hostile, &bug.test]
+        let is_aimed = [&bug.scenario, &bug.hostile, &bug.test, &bug.story]
             .iter()
             .any(|way| way.is_some())
             || config_for(&bug.name).is_some();
@@ -83,9 +86,12 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
         if !row.caught
             && let Some((by, repro, what)) = aimed_search(bug)?
         {
-            (row.caught, row.by, row.what) = (true, Some(by), Some(what));
+            row.caught = true;
+            row.by = Some(by);
+            row.what = Some(what);
             row.repro = Some(format!("quorate-sim {repro}"));
         }
+        row.assertion = row.what.as_deref().is_some_and(is_assertion);
         if !args.json {
             progress.clear();
             print(&row, out)?;
@@ -101,10 +107,11 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
         json_line(out, &Summary { event, planted: rows })?;
         return Ok(verdict);
     }
+    let by_assertion = rows.iter().filter(|row| row.caught && row.assertion).count();
     let (budget, times) = (args.budget, args.repetitions);
     writeln!(
         out,
-        "{caught} of {} caught (at most {budget} seeds, {times} times each)",
+        "{caught} of {} caught (at most {budget} seeds, {times} times each), {by_assertion} by an assertion",
         rows.len()
     )?;
     if let [
@@ -134,7 +141,10 @@ fn aimed_search(bug: &'static Mutant) -> anyhow::Result<Option<(&'static str, St
             hostile::detect(frame, name)?,
         )
     } else if let Some(test) = &bug.test {
-        let what = mutants::fails_test(test, name)?.then(|| format!("the unit test {test} fails"));
+        let what = mutants::test_failure(Suite::Core, test, name)?;
+        ("test", format!("plant {name} --quick"), what)
+    } else if let Some(story) = &bug.story {
+        let what = mutants::test_failure(Suite::Simulator, story, name)?;
         ("test", format!("plant {name} --quick"), what)
     } else {
         let _planted = plant(Some(name));
@@ -195,6 +205,7 @@ fn row(args: &args::Plant, draw: &DrawArgs, bug: &'static Mutant, catches: &[Opt
     Row {
         name: &bug.name,
         by: first.map(|_| "run"),
+        assertion: false,
         caught: first.is_some() && found().count() == catches.len(),
         seeds: seeds.get(seeds.len() / 2).copied().unwrap_or_default(),
         what: first.map(|caught| format!("{}: {}", caught.violation.source, caught.violation.message)),
@@ -211,6 +222,11 @@ fn print(row: &Row, out: &mut dyn Write) -> anyhow::Result<()> {
         (_, None) => ("-".to_owned(), "NOT CAUGHT"),
     };
     let violation: String = row.what.iter().flat_map(|what| what.chars()).take(100).collect();
-    writeln!(out, "{seeds:>8}  {:<36}  {missed}{violation}", row.name)?;
+    let assertion = if row.assertion { "ASSERTION: " } else { "" };
+    writeln!(
+        out,
+        "{seeds:>8}  {:<36}  {missed}{assertion}{violation}",
+        row.name
+    )?;
     Ok(out.flush()?)
 }

@@ -2,28 +2,8 @@
 
 use super::{mutants, program};
 use crate::mutant::plant;
-use quorate_sim::script::Script;
+use crate::panics;
 use quorate_sim::{Observer, Report, Schedule, run, run_observed};
-use std::cell::{Cell, RefCell};
-
-thread_local! {
-    static SIMULATING: Cell<bool> = const { Cell::new(false) };
-    /// Location of the panic in the last run.
-    static PANICKED_AT: RefCell<Option<String>> = const { RefCell::new(None) };
-}
-
-/// Installs a panic hook. It stores the location of panics inside a simulation, and prints all others.
-pub(crate) fn install_panic_hook() {
-    let print = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |info| {
-        if SIMULATING.get() {
-            let location = info.location().map(ToString::to_string);
-            PANICKED_AT.with(|at| at.replace(location));
-        } else {
-            print(info);
-        }
-    }));
-}
 
 /// Runs a schedule with all checkers, and with `planted` in the code.
 pub(crate) fn simulate(schedule: &Schedule, planted: Option<&'static str>) -> Report {
@@ -61,21 +41,13 @@ pub(crate) fn simulate_observed<O: Observer + 'static>(
     run_planted(planted, run, |(report, _)| report)
 }
 
-/// As [`simulate`], for a script.
-pub(crate) fn run_script(script: Script, planted: Option<&'static str>) -> Report {
-    run_planted(planted, || script.run(true), |report| report)
-}
-
 fn run_planted<T>(
     planted: Option<&'static str>,
     run: impl FnOnce() -> T,
     report: impl FnOnce(&mut T) -> &mut Report,
 ) -> T {
     let _planted = plant(planted);
-    SIMULATING.set(true);
-    let mut result = run();
-    SIMULATING.set(false);
-    let location = PANICKED_AT.take();
+    let (mut result, location) = panics::locate(run);
     if let (Some(violation), Some(location)) = (&mut report(&mut result).violation, location) {
         violation.message.push_str(&format!(" ({location})"));
     }

@@ -34,12 +34,6 @@ impl Finding {
         }
     }
 
-    /// Returns the finding of a script. It has no schedule, so its seed and its number of faults are 0.
-    pub(crate) fn of_script(violation: &Violation, name: &str) -> Self {
-        let repro = format!("cargo run --release -p quorate-lab -- scenario {name}");
-        Self::new(violation, &Schedule::calm(0, 0), repro)
-    }
-
     pub(crate) fn print(&self, out: &mut dyn Write) -> io::Result<()> {
         writeln!(
             out,
@@ -58,7 +52,7 @@ pub(crate) fn repro_of_seed(seed: u64, draw: &DrawArgs, planted: Option<&str>) -
 
 /// Returns the command that reproduces `subject`: a seed with its options, a file or a scenario.
 pub(crate) fn repro(subject: &str, planted: Option<&str>) -> String {
-    let mut command = format!("cargo run --release -p quorate-lab -- repro {subject}");
+    let mut command = format!("cargo sim repro {subject}");
     if let Some(bug) = planted {
         command.push_str(&format!(" --plant {bug}"));
     }

@@ -239,7 +239,7 @@ const TWO_OF_THREE: &[ScriptStep] = &[
 /// Configs about bootstrap, elections, seats, snapshots and the end of groups.
 const CONSENSUS: &[Config] = &[
     Config {
-        name: "founding",
+        name: "bootstrap",
         about: "no group yet: two bootstrap candidates, a crash and an election",
         script: &[StartBootstrap(0)],
         bootstraps: 1,

@@ -6,12 +6,12 @@ use super::config::{Config, configs};
 const RULES: &[(&str, &str)] = &[
     ("majority-of-filled-seats", "five"),
     ("replica-id-survives-abandon", "abandoning"),
-    ("forgotten-process-returns", "founding"),
+    ("forgotten-process-returns", "bootstrap"),
     ("two-seats-at-once", "seats"),
     ("refill-without-round", "refill"),
-    ("bootstrap-with-surplus-seats", "founding"),
+    ("bootstrap-with-surplus-seats", "bootstrap"),
     ("bootstrap-over-occupied-log", "duel"),
-    ("vote-without-group", "founding"),
+    ("vote-without-group", "bootstrap"),
     ("bootstrap-committed-by-quorum", "surge-refill"),
     ("grace-left-out", "succession"),
     ("skip-counted-on-votes", "succession"),
@@ -43,7 +43,7 @@ const RULES: &[(&str, &str)] = &[
     ("abandon-ends-leases", "locks-succession"),
 ];
 
-/// Returns the config in which a search shows this bug. `None` if no search can show it, see docs/simulator.md.
+/// Returns the config in which a search shows this bug. `None` if no search can show it, see lab/README.md.
 pub(crate) fn config_for(bug: &str) -> Option<Config> {
     let &(_, name) = RULES.iter().find(|&&(rule, _)| rule == bug)?;
     configs().find(|config| config.name == name).cloned()

@@ -15,7 +15,7 @@ fn small_systems_are_exhausted() {
     let quiet = Config {
         crashes: 0,
         terms: 1,
-        ..config("founding")
+        ..config("bootstrap")
     };
     for config in [quiet, config("five"), config("surge"), config("locks-drift")] {
         let report = search(&config);
@@ -38,7 +38,7 @@ fn repeated_search_visits_same_states() {
 fn search_ends_at_state_limit() {
     let report = search(&Config {
         limit: 100,
-        ..config("founding")
+        ..config("bootstrap")
     });
     assert!(!report.exhausted && report.violation.is_none());
 }
@@ -66,13 +66,13 @@ fn reductions_lose_nothing() {
     let quiet = Config {
         crashes: 0,
         terms: 1,
-        ..config("founding")
+        ..config("bootstrap")
     };
     let crash = Config {
         bootstraps: 0,
         terms: 1,
         ticks: 1,
-        ..config("founding")
+        ..config("bootstrap")
     };
     let election = Config {
         terms: 2,
@@ -95,7 +95,7 @@ fn reductions_lose_nothing() {
 
 /// One deliberate bug for each rule.
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn search_finds_violation_when_rule_is_left_out() {
     let cases = [
         ("bootstrap-with-surplus-seats", "seats of"),
@@ -128,7 +128,7 @@ fn mismatching_logs_are_detected() {
     use process::{Action, Process, Target};
     use quorate_core::raft::{Envelope, Message};
     use quorate_core::{GroupId, ReplicaId};
-    let rules = state::rules(&config("founding"));
+    let rules = state::rules(&config("bootstrap"));
     let creator = |voter: u8| {
         let mut process = Process::new(rules, 0, true);
         process.perform(0, Action::StartBootstrap, &Target::None);

@@ -45,8 +45,8 @@ struct ObservedReplica {
     /// Since when it leads with the present seats, and the learners that could get one.
     leads_since: Instant,
     learners: Learners,
-    /// The last term in which it stood for election, and the end of its log at that time.
-    stood: (Term, Position),
+    /// The last term in which it campaigned, and the end of its log at that time.
+    campaign: (Term, Position),
     /// Groups with which it reported a conflict.
     conflicting_groups: Vec<GroupId>,
 }
@@ -61,7 +61,7 @@ impl ObservedReplica {
             must_not_bootstrap: false,
             leads_since: Instant::ZERO,
             learners: Learners::default(),
-            stood: (0, Position::default()),
+            campaign: (0, Position::default()),
             conflicting_groups: Vec::new(),
         }
     }
@@ -208,7 +208,7 @@ impl Consensus {
             observed.summary = summary;
             let vote_changed = (summary.term, summary.vote) != (before.term, before.vote);
             if vote_changed && summary.vote == Some(summary.replica_id) {
-                observed.stood = (summary.term, summary.last);
+                observed.campaign = (summary.term, summary.last);
             }
             if summary.leads() && !(before.leads() && before.term == summary.term) {
                 observed.leads_since = world.now();

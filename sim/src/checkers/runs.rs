@@ -309,7 +309,7 @@ impl Runs {
             return Ok(());
         }
         let consensus = self.consensus.borrow();
-        // An announcement can be delayed for long, so each error in the life of a process counts.
+        // An announcement can be delayed for long, so each error since the start of a process counts.
         let was_ahead = |process: &Process| {
             let is_relevant = |ahead: &ClockAhead| {
                 let overlaps =

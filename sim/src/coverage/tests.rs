@@ -24,7 +24,7 @@ fn situations_are_counted_when_they_occur() {
                 "member-suspected",
                 "false-death",
                 "lost-everybody",
-                "found-again-after-false-death",
+                "rejoined-after-false-death",
             ][..],
         ),
         (
@@ -52,7 +52,7 @@ fn situations_are_counted_when_they_occur() {
             "5s +20s mtu from=* to=* bytes=100\nmessages 600\nmax_size 1000",
             &["datagram-too-long-for-the-way"],
         ),
-        ("5s +20s crash host=1", &["died-and-found-out"]),
+        ("5s +20s crash host=1", &["failure-detected"]),
         ("5s +1s crash host=1", &["replaced-at-its-address"]),
         ("5s +20s leave host=1", &["left-and-told"]),
         ("5s +5s blackout wall_back=0s", &["all-dead-and-back"]),

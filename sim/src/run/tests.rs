@@ -174,7 +174,7 @@ fn invalid_schedules_are_refused_by_all_functions() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn message_of_maximum_size_must_arrive_in_the_calm() {
     // The users send only requests, so the message is one of the trial.
     let schedule = Schedule {

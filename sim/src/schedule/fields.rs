@@ -274,7 +274,7 @@ impl Schedule {
         visit("small", Field::Flag(&mut self.small));
         visit("crypto", Field::Choice(&mut self.crypto));
         visit("by_name", Field::Flag(&mut self.by_name));
-        visit("drill", Field::Flag(&mut self.drill));
+        visit("aimed_fault", Field::Flag(&mut self.aimed_fault));
         visit("chaos", Field::Time(&mut self.chaos, MAX_CHAOS));
         visit("messages", Field::Number(&mut self.workload.messages, 0..=60_000));
         visit("requests", Field::Number(&mut self.workload.requests, 0..=60_000));

@@ -109,7 +109,7 @@ impl Schedule {
                 false => Crypto::Simulated,
             },
             by_name: !Random::new(seed, "by_name", 0).one_in(4),
-            drill: options.kinds == Kinds::ALL,
+            aimed_fault: options.kinds == Kinds::ALL,
             chaos: options.chaos.min(MAX_CHAOS),
             workload: draw_workload(seed),
             faults: Vec::new(),

@@ -1,4 +1,4 @@
-//! A simulation together with the steps and views that scripts, trials and tests share.
+//! A simulation together with the steps and views that trials and tests share.
 
 use super::{Builder, Sim};
 use crate::app::{App, Recorder};
@@ -16,10 +16,10 @@ use std::collections::BTreeSet;
 use std::ops::{Deref, DerefMut};
 
 /// Bound on everything that nothing delays: some deliveries and quorum rounds.
-pub(crate) const SOON: Duration = Duration::from_millis(100);
+pub const SOON: Duration = Duration::from_millis(100);
 
 /// Result of a step. The error is a sentence that describes what went wrong.
-pub(crate) type StepResult<T = ()> = Result<T, String>;
+pub type StepResult<T = ()> = Result<T, String>;
 
 /// Returns the bound on replacing a leader without a quorum. It has to count as failed, hearsay about it has to expire,
 /// and the next leader has to announce itself.
@@ -66,7 +66,7 @@ pub struct Grant {
     pub until: Instant,
 }
 
-/// A [`Sim`] with the steps and views that scripts, trials and tests share. It can be used like the `Sim` itself.
+/// A [`Sim`] with the steps and views that trials and tests share. It can be used like the `Sim` itself.
 #[derive(Debug)]
 pub struct Stage<A: App = Recorder> {
     sim: Sim<A>,
@@ -386,27 +386,24 @@ impl<A: App> Stage<A> {
         let until = renewed.fold(grant.until, Instant::max);
         self.now() + until.saturating_since(self.world().clock(self.host(grant.node)))
     }
-}
 
-/// Steps and views that only scripts need.
-impl<A: App> Stage<A> {
     /// Returns the settings that all members share.
-    pub(crate) fn config(&self) -> &Config {
+    pub fn config(&self) -> &Config {
         &self.world().process(NodeIndex(0)).config
     }
 
     /// Returns the maximum length of a lease on the leader's clock.
-    pub(crate) fn lease(&self, ttl: Duration) -> Duration {
+    pub fn lease(&self, ttl: Duration) -> Duration {
         ttl + ttl * u32::from(self.config().drift_permille) / 1_000 + Duration::from_millis(10)
     }
 
     /// Returns the bound on replacing a lost leader: four of the longest election timeouts.
-    pub(crate) fn election_bound(&self) -> Duration {
+    pub fn election_bound(&self) -> Duration {
         self.config().tuning.election_timeout * 2 * 4
     }
 
     /// Waits until all hosts have voters with seats in an open group, and all follow its leader.
-    pub(crate) fn settle(&mut self) -> StepResult {
+    pub fn settle(&mut self) -> StepResult {
         self.run_for(Duration::from_millis(500));
         let description = "all voters are in one open group";
         self.wait_until(description, Duration::from_secs(60), |stage| {
@@ -422,19 +419,19 @@ impl<A: App> Stage<A> {
     }
 
     /// Returns the tokens of a lock's holders in the leader's table.
-    pub(crate) fn tokens(&self, key: &str) -> StepResult<Vec<u64>> {
+    pub fn tokens(&self, key: &str) -> StepResult<Vec<u64>> {
         let lock = self.table(self.leader()?).lock(key);
         let tokens = lock.into_iter().flat_map(|lock| lock.holders());
         Ok(tokens.map(|(token, _)| token.0).collect())
     }
 
     /// Returns the leader's token counter.
-    pub(crate) fn counter(&self) -> StepResult<u64> {
+    pub fn counter(&self) -> StepResult<u64> {
         Ok(self.table(self.leader()?).last_token())
     }
 
     /// Returns whether a granted lock was neither released nor lost.
-    pub(crate) fn is_held(&self, grant: Grant) -> bool {
+    pub fn is_held(&self, grant: Grant) -> bool {
         let ended = self.lock_events(grant.node).iter().any(|(_, event)| {
             matches!(*event, LockEvent::Lost { id, .. } | LockEvent::Released { id } if id == grant.id)
         });
@@ -442,18 +439,13 @@ impl<A: App> Stage<A> {
     }
 
     /// Runs until a request fails.
-    pub(crate) fn await_failure(
-        &mut self,
-        node: NodeIndex,
-        id: LockId,
-        within: Duration,
-    ) -> StepResult<LockError> {
+    pub fn await_failure(&mut self, node: NodeIndex, id: LockId, within: Duration) -> StepResult<LockError> {
         let description = format!("the request {id:?} of {node} fails");
         self.await_value(&description, within, |stage| stage.failure(node, id))
     }
 
     /// Runs until the leader's table has neither holders nor waiters of a lock.
-    pub(crate) fn await_cleanup(&mut self, key: &str, within: Duration) -> StepResult {
+    pub fn await_cleanup(&mut self, key: &str, within: Duration) -> StepResult {
         let description = format!("{key} has no holder or waiter");
         self.wait_until(&description, within, |stage| {
             stage

@@ -127,7 +127,7 @@ fn next_holder_follows_at_once_when_node_leaves() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn next_holder_follows_late_when_successor_lacks_entries() {
     let _planted = crate::mutant::plant(Some("leader-leaves-behind"));
     assert!(slowest(0) > Duration::from_millis(400));

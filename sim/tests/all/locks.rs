@@ -169,7 +169,7 @@ fn learner_hold_time(bug: Option<&'static str>) -> Option<Duration> {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn unreachable_learner_loses_lock_within_seconds() {
     let kept = learner_hold_time(None).expect("the next waiter has the lock");
     assert!(kept < Duration::from_secs(12), "{kept:?}");
@@ -601,7 +601,7 @@ fn early_observer_gets_locks_when_voters_start() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn checkers_detect_observer_that_uses_own_settings() {
     let _planted = crate::mutant::plant(Some("early-observer-refused"));
     let mut sim = Sim::builder().seed(3).collect_violations().build();

@@ -18,6 +18,7 @@ mod repair;
 mod replacement;
 mod restarts;
 mod scale;
+mod stories;
 mod traffic;
 
 // Some ignored tests plant deliberate bugs.

@@ -80,7 +80,7 @@ fn run_under_faults(seed: u64, hosts: usize) -> Sim {
         sim.node(move |cluster, env| replica(cluster, env, log.clone()));
     }
     sim.run_for(Duration::from_secs(8));
-    // A quorum lives all the time. Each host is hit, so each leader and many holders are.
+    // A quorum runs all the time. Each host is hit, so each leader and many holders are.
     for round in 0..10 {
         let host = Host(round % hosts);
         let fault = match round % 3 {

@@ -79,7 +79,7 @@ fn nodes_settle_after_address_swap() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn nodes_that_announce_old_address_do_not_settle() {
     let _planted = crate::mutant::plant(Some("moved-node-stays-there"));
     assert!(!settles_after_swap(30));

@@ -212,7 +212,7 @@ pub(super) fn check_wait(config: &Config, uptime: Duration, filled: usize) -> Re
     })
 }
 
-/// Checks a new vote: the candidate must have stood for election in this term, and its log must have ended no earlier
+/// Checks a new vote: the candidate must have campaigned in this term, and its log must have ended no earlier
 /// than that of the voter (section 3.6.1).
 pub(super) fn check_vote(
     world: &World,
@@ -231,13 +231,13 @@ pub(super) fn check_vote(
     let Some(candidate) = candidate.filter(|candidate| candidate.summary.replica_id == vote) else {
         return Ok(());
     };
-    let (term, last) = candidate.stood;
-    // The candidate may also have stood in a later term since then.
+    let (term, last) = candidate.campaign;
+    // The candidate may also have campaigned in a later term since then.
     ensure(
         term >= summary.term || candidate.summary.term > summary.term,
         || {
             format!(
-                "{} votes for {vote} in term {}, but that replica last stood for election in term {term}",
+                "{} votes for {vote} in term {}, but that replica last campaigned in term {term}",
                 summary.replica_id, summary.term
             )
         },

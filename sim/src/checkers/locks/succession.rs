@@ -128,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    #[ignore = "needs deliberate bugs: docs/simulator.md"]
+    #[ignore = "needs deliberate bugs: lab/README.md"]
     fn holder_is_informed_when_new_leader_lacks_grant() {
         assert_eq!(first_violation(), None);
         let _planted = crate::mutant::plant(Some("missing-lock-not-reported"));

@@ -652,7 +652,7 @@ fn pass_lock_around(bug: Option<&'static str>) -> TestCluster {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn first_lease_is_reported_when_too_long() {
     assert_eq!(pass_lock_around(None).0.violations(), []);
     let cluster = pass_lock_around(Some("whole-lease-from-the-queue"));
@@ -660,7 +660,7 @@ fn first_lease_is_reported_when_too_long() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn free_lock_is_reported_when_waiter_is_not_served() {
     for (bug, fits) in [(None, true), (Some("silent-waiters-stay"), false)] {
         let mut cluster = TestCluster::new();
@@ -685,7 +685,7 @@ fn free_lock_is_reported_when_waiter_is_not_served() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn free_lock_is_reported_when_granted_late() {
     for (bug, fits) in [(None, true), (Some("handover-waits-for-keepalive"), false)] {
         let mut cluster = TestCluster::new();

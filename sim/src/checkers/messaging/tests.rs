@@ -61,7 +61,7 @@ fn acknowledged_message_is_reported_when_never_received() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn lost_message_is_reported_without_event() {
     for (bug, count) in [(None, 0), (Some("losses-untold"), 1)] {
         let _planted = crate::mutant::plant(bug);

@@ -150,7 +150,7 @@ fn repeated_unknown_key_event_is_reported() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn old_session_is_reported_when_never_rekeyed() {
     use crate::mutant::plant;
     for (bug, expected) in [(None, false), (Some("sessions-never-rekeyed"), true)] {

@@ -14,7 +14,7 @@ fn usage_above_limit_is_reported() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn inbox_above_its_limit_is_reported() {
     use crate::checkers::testing::{B, secs};
     use quorate_core::Target;
@@ -38,7 +38,7 @@ fn inbox_above_its_limit_is_reported() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn expired_half_open_session_is_reported() {
     use crate::checkers::testing::{B, CheckerSet, secs};
     use crate::sim::Sim;
@@ -58,7 +58,7 @@ fn expired_half_open_session_is_reported() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn half_open_sessions_are_reported_when_never_expired() {
     use crate::checkers::testing::secs;
     use crate::mutant::plant;

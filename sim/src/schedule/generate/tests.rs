@@ -133,7 +133,7 @@ fn excluded_kind_changes_no_other_faults() {
             };
             let without = Schedule::draw(seed, &options);
             let mut expected = all.clone();
-            expected.drill = false;
+            expected.aimed_fault = false;
             expected.faults.retain(|fault| fault.kind.name() != *name);
             assert_eq!(without, expected, "seed {seed} without {name}");
         }

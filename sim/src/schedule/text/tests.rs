@@ -134,7 +134,7 @@ fn schedule_is_parsed_from_text() {
     assert_eq!(
         schedule.to_string(),
         "seed 0x2a\nhosts 3\nobservers 0\ncluster_size 0\nsurge 0\nmax_ttl 30s\nallow_observers false\nexternal_holders false\n\
-         fast false\nsmall false\ncrypto real\nby_name true\ndrill false\nchaos 120s\n\
+         fast false\nsmall false\ncrypto real\nby_name true\naimed_fault false\nchaos 120s\n\
          messages 60\nrequests 0\nlocks 0\nmax_size 0\n\
          1.5s +3s loss from=* to=0,1 permille=300\n\
          10s crash host=2\n\
@@ -198,7 +198,7 @@ fn error_has_position_and_allowed_values() {
         (
             "host 3",
             "line 1, column 1: 'host' is neither a time, where a fault begins, nor a setting: must be one of seed, \
-             hosts, observers, cluster_size, surge, max_ttl, allow_observers, external_holders, fast, small, crypto, by_name, drill, chaos, messages, requests, locks, max_size",
+             hosts, observers, cluster_size, surge, max_ttl, allow_observers, external_holders, fast, small, crypto, by_name, aimed_fault, chaos, messages, requests, locks, max_size",
         ),
         (
             "1 crash host=0",

@@ -40,7 +40,7 @@ fn leader_first(sim: &Sim) -> [NodeIndex; 3] {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn leader_is_reported_when_no_seat_answers() {
     let cut_off = |sim: &mut Sim| {
         let [leader, one, other] = leader_first(sim);
@@ -52,7 +52,7 @@ fn leader_is_reported_when_no_seat_answers() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn emptied_seat_is_reported_when_no_learner_waits() {
     let cut = |sim: &mut Sim| {
         let [leader, one, _] = leader_first(sim);
@@ -63,7 +63,7 @@ fn emptied_seat_is_reported_when_no_learner_waits() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn emptied_seat_is_reported_when_others_lack_quorum() {
     let leave = |sim: &mut Sim| {
         let [_, one, other] = leader_first(sim);
@@ -77,7 +77,7 @@ fn emptied_seat_is_reported_when_others_lack_quorum() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn candidate_is_reported_when_it_had_no_prevotes() {
     let cut_off = |sim: &mut Sim| {
         let [leader, one, other] = leader_first(sim);
@@ -89,7 +89,7 @@ fn candidate_is_reported_when_it_had_no_prevotes() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn departed_leader_is_reported_when_no_voter_takes_over() {
     for planted in [None, Some("departed-leader-awaited")] {
         let _planted = crate::mutant::plant(planted);
@@ -106,7 +106,7 @@ fn departed_leader_is_reported_when_no_voter_takes_over() {
 }
 
 #[test]
-fn vote_is_reported_when_candidate_did_not_stand_or_lacks_entries() {
+fn vote_is_reported_when_candidate_did_not_campaign_or_lacks_entries() {
     let sim = cluster();
     let start = |(_, process): (_, &Process)| {
         let replica = process.node().expect("it runs").replica();
@@ -123,8 +123,8 @@ fn vote_is_reported_when_candidate_did_not_stand_or_lacks_entries() {
         let summary = ReplicaSummary { vote, last, ..before };
         check_vote(sim.world(), observed, &before, &summary)
     };
-    expect_error(vote(&observed, position(4)), "last stood for election in term 0");
-    observed[B.0].as_mut().expect("it is there").stood = (7, position(4));
+    expect_error(vote(&observed, position(4)), "last campaigned in term 0");
+    observed[B.0].as_mut().expect("it is there").campaign = (7, position(4));
     assert_eq!(vote(&observed, position(4)), Ok(()));
     expect_error(vote(&observed, position(5)), "its own log ends at");
 }
@@ -156,7 +156,7 @@ fn abandoned_group_is_reported_when_voters_are_out_of_reach() {
 }
 
 #[test]
-#[ignore = "needs deliberate bugs: docs/simulator.md"]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn round_is_reported_when_answered_without_bootstrap() {
     let restart = |sim: &mut Sim| {
         let [_, one, other] = leader_first(sim);

@@ -1,7 +1,7 @@
 //! One aimed fault in a cluster that has recovered.
 //!
 //! During the chaos, other faults excuse almost any lost lock or message. Here nothing else happens, so the rules are
-//! stricter. A drill can also wait for the right moment, which a schedule cannot.
+//! stricter. An aimed fault can also wait for the right moment, which a schedule cannot.
 
 use super::bulk::expect;
 use super::{await_trials, groups, recover, recovery_bound};
@@ -12,6 +12,8 @@ use crate::workload::Users;
 use crate::world::NodeIndex;
 use quorate_core::{Config, Duration, LockRequest, Role};
 
+/// Key of the locks. It is a part of the datagrams, so another key changes the trace hashes.
+const KEY: &str = "drill";
 /// Duration of a fault.
 const FAULT: Duration = Duration::from_secs(8);
 /// Number of leaders that are cut off.
@@ -19,7 +21,7 @@ const LEADERS: u32 = 20;
 /// Number of observers that join. The list of members then has more than one page.
 const CROWD: usize = 32;
 
-/// Runs the drill of this seed, if it has one that suits the cluster.
+/// Injects the aimed fault of this seed, if the seed has a fault that suits the cluster.
 pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule) {
     let voters = sim.apps().map(|(index, _)| index);
     let voters = voters.filter(|&index| sim.node_of(index).replica().group().is_some());
@@ -52,7 +54,7 @@ pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule) {
 
 /// Cuts the link between a holder and its leader. Other voters relay the renewals, and refuse to elect another leader.
 fn cut_link(sim: &mut Sim<Users>, config: &Config, leader: NodeIndex, holder: NodeIndex) {
-    let request = LockRequest::new("drill").ttl(config.max_ttl.min(FAULT / 2));
+    let request = LockRequest::new(KEY).ttl(config.max_ttl.min(FAULT / 2));
     let lock = sim.with(holder, |cx| cx.lock(request));
     expect(sim, holder, "does not get a free lock", |own| own.own_held == 1);
     let term = sim.node_of(leader).replica().term();
@@ -75,20 +77,17 @@ fn cut_link(sim: &mut Sim<Users>, config: &Config, leader: NodeIndex, holder: No
 /// A writer becomes a reader. A waiting reader must get the lock at once, not only with its next keepalive.
 fn downgrade(sim: &mut Sim<Users>, writer: NodeIndex, reader: NodeIndex) {
     let step = Duration::from_millis(100);
-    let locks = [
-        (writer, LockRequest::new("drill")),
-        (reader, LockRequest::read("drill")),
-    ]
-    .map(|(index, request)| {
-        let lock = sim.with(index, |cx| cx.lock(request.wait(FAULT)));
-        sim.run_for(step);
-        (index, lock)
-    });
+    let locks =
+        [(writer, LockRequest::new(KEY)), (reader, LockRequest::read(KEY))].map(|(index, request)| {
+            let lock = sim.with(index, |cx| cx.lock(request.wait(FAULT)));
+            sim.run_for(step);
+            (index, lock)
+        });
     let result = locks[0]
         .1
         .and_then(|id| sim.with(writer, |cx| cx.node_mut(|node, now| node.downgrade_lock(now, id))));
     sim.run_for(step);
-    let lock = sim.node_of(writer).locks().table().lock("drill");
+    let lock = sim.node_of(writer).locks().table().lock(KEY);
     if lock.is_none_or(|lock| lock.holders().count() != 2) {
         sim.violate(
             "calm",
@@ -146,7 +145,7 @@ fn depose_leaders(sim: &mut Sim<Users>, config: &Config, first: NodeIndex, follo
         // The followers get the first entries, but their answers are lost. They never get the later ones.
         for (from, to) in [(all, one), (one, all)] {
             sim.inject(FaultKind::OneWay { from, to }, 8 * timeout);
-            let lock = sim.with(index, |cx| cx.lock(LockRequest::new("drill")));
+            let lock = sim.with(index, |cx| cx.lock(LockRequest::new(KEY)));
             sim.run_for(Duration::from_millis(1));
             let _ = lock.and_then(|id| sim.with(index, |cx| cx.unlock(id)));
         }

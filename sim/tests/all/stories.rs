@@ -1,0 +1,44 @@
+//! Stories about locks in a cluster of three, whose steps depend on what happens. Each checks its results and how long
+//! they take.
+
+mod bugs;
+mod contention;
+mod faults;
+mod succession;
+mod table;
+
+use crate::secs;
+use contention::Contender;
+use quorate_sim::{Schedule, Sim, StepResult};
+
+type Stage = quorate_sim::Stage<Contender>;
+type Steps = fn(&mut Stage) -> StepResult;
+
+/// Number of voters.
+const NODES: usize = 3;
+/// `cluster_size` with a quorum.
+const QUORUM: u8 = NODES as u8;
+/// `cluster_size` without a quorum.
+const BEST_EFFORT: u8 = 0;
+
+/// Runs a story without the checkers, and then with them. The checkers must not change the run.
+fn run(cluster_size: u8, steps: Steps) {
+    let trace_hash = run_once(cluster_size, false, steps);
+    assert_eq!(run_once(cluster_size, true, steps), trace_hash);
+}
+
+/// Runs the steps on a settled cluster, and then a minute in which nothing may go wrong. Returns the trace hash.
+fn run_once(cluster_size: u8, checkers: bool, steps: Steps) -> u64 {
+    let schedule = Schedule {
+        cluster_size,
+        ..Schedule::calm(0, NODES)
+    };
+    let builder = Sim::builder().schedule(schedule).checkers(checkers);
+    let mut cluster = Stage::build(builder, |_| Contender::default());
+    cluster.settle().unwrap();
+    steps(&mut cluster).unwrap();
+    cluster.heal();
+    cluster.run_for(secs(60));
+    cluster.finish();
+    cluster.trace_hash()
+}
