@@ -14,6 +14,7 @@ mod run;
 mod scenario;
 mod simulate;
 mod single;
+mod table;
 mod violation;
 
 use args::{Cli, Command};

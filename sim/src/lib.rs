@@ -45,7 +45,6 @@ mod recording;
 mod run;
 mod schedule;
 mod sim;
-mod table;
 mod trace;
 mod witness;
 mod workload;
@@ -77,9 +76,6 @@ pub use sim::{Builder, Sim, block_on};
 /// Shared by the tests and the trials of `quorate-sim liveness`.
 #[doc(hidden)]
 pub use sim::{Grant, SOON, Stage, StepResult, takeover_bound};
-/// Shared by the commands `quorate-sim` and `quorate`.
-#[doc(hidden)]
-pub use table::Table;
 pub use workload::Users;
 pub use world::{NodeIndex, Process, World};
 

@@ -7,8 +7,9 @@ mod locks;
 use super::Verdict;
 use super::args::{self, BenchCase};
 use super::output::{Progress, grouped, json_line, significant};
+use super::table::Table;
 use quorate_sim::{
-    Draw, Duration, Idle, Observer, Schedule, Sim, SimEvent, Table, Workload, World, run, run_observed,
+    Draw, Duration, Idle, Observer, Schedule, Sim, SimEvent, Workload, World, run, run_observed,
 };
 use serde::Serialize;
 use std::io::Write;

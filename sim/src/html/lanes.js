@@ -61,7 +61,9 @@ function drawLives(ctx, lane, place, at, colours) {
       ctx.fillStyle = colours[`view-${stretch.view}`];
       ctx.fillRect(a, y + 8, width, 5);
     }
-    for (const pause of process.pauses) drawPause(ctx, Math.max(left, at(pause.from)), Math.min(right, at(pause.to)), y, colours);
+    for (const pause of process.pauses) {
+      drawPause(ctx, Math.max(left, at(pause.from)), Math.min(right, at(pause.to)), y, colours);
+    }
     drawEnds(ctx, process, from, to, place, colours);
   }
 }

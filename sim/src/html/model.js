@@ -125,7 +125,9 @@ function judge(process, other, what, t) {
 }
 
 function judgeAll(process, listed, t) {
-  if (listed.size === 0) return run.processes.some((other) => judge(process, other, 0, t) === "misses") ? "alone" : "right";
+  if (listed.size === 0) {
+    return run.processes.some((other) => judge(process, other, 0, t) === "misses") ? "alone" : "right";
+  }
   const found = new Set(run.processes.map((other) => judge(process, other, listed.get(other.node) ?? 0, t)));
   for (const worst of ["misses", "ghost", "suspect"]) {
     if (found.has(worst)) return worst === "suspect" ? "suspects" : worst;

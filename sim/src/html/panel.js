@@ -99,7 +99,8 @@ const MAX_TABLE = 16;
 /** Shows who lists whom at a time. */
 function showViews(t) {
   $("now").textContent = `Views at ${timeText(t, 1_000)}`;
-  const rows = run.processes.filter((process) => isThere(process, t)).map((process) => ({ process, ...viewAt(process, t) }));
+  const rows = run.processes.filter((process) => isThere(process, t))
+    .map((process) => ({ process, ...viewAt(process, t) }));
   rows.sort((a, b) => a.process.host - b.process.host || a.process.node - b.process.node);
   const listed = new Set(rows.flatMap((row) => [...row.listed.keys()]));
   const columns = run.processes.filter((process) => isThere(process, t) || listed.has(process.node));

@@ -1,8 +1,9 @@
 //! Measures how the load of a node, and the cost of a join and of a failure, grow with the cluster.
 
 use crate::command::output::{grouped, significant};
+use crate::command::table::Table;
 use quorate_core::{Config, Node, Role};
-use quorate_sim::{Duration, Idle, NodeIndex, Sim, Table, config};
+use quorate_sim::{Duration, Idle, NodeIndex, Sim, config};
 use serde::Serialize;
 use std::io::Write;
 

@@ -1,8 +1,9 @@
 //! Measures messages and snapshots on links with a limited rate.
 
 use crate::command::output::{grouped, significant};
+use crate::command::table::Table;
 use quorate_core::{LockEvent, LockRequest, Message, Target};
-use quorate_sim::{App, Cx, Duration, Event, Link, NodeIndex, Sim, Table, config};
+use quorate_sim::{App, Cx, Duration, Event, Link, NodeIndex, Sim, config};
 use serde::Serialize;
 use std::io::Write;
 

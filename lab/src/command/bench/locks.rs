@@ -1,8 +1,8 @@
 //! Measures how many locks a second three voters grant while datagrams are lost or reordered.
 
 use crate::command::output::grouped;
+use crate::command::table::Table;
 use quorate_core::{LockEvent, LockRequest};
-use quorate_sim::Table;
 use quorate_sim::{App, Cx, Duration, Event, Host, Link, Sim, config};
 use serde::Serialize;
 use std::io::Write;

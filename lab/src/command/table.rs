@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 /// A text table. An empty header is not printed. The first column is aligned left, and numbers are aligned right.
 #[derive(Debug)]
-pub struct Table {
+pub(crate) struct Table {
     rows: Vec<Vec<String>>,
     /// First of the last columns, which are aligned left again.
     text_from: usize,
@@ -12,12 +12,12 @@ pub struct Table {
 
 impl Table {
     /// Creates a table with numbers in all columns but the first.
-    pub fn new(header: &[&str]) -> Self {
+    pub(crate) fn new(header: &[&str]) -> Self {
         Self::with_text_from(usize::MAX, header)
     }
 
     /// Creates a table with text from `column` on.
-    pub fn with_text_from(column: usize, header: &[&str]) -> Self {
+    pub(crate) fn with_text_from(column: usize, header: &[&str]) -> Self {
         Self {
             rows: vec![header.iter().map(|&name| name.into()).collect()],
             text_from: column,
@@ -25,7 +25,7 @@ impl Table {
     }
 
     /// Adds a row.
-    pub fn row(&mut self, cells: Vec<String>) {
+    pub(crate) fn row(&mut self, cells: Vec<String>) {
         self.rows.push(cells);
     }
 
@@ -33,7 +33,7 @@ impl Table {
     ///
     /// # Errors
     /// Those of `out`.
-    pub fn print(&self, out: &mut dyn Write) -> io::Result<()> {
+    pub(crate) fn print(&self, out: &mut dyn Write) -> io::Result<()> {
         let columns = self.rows.iter().map(Vec::len).max().unwrap_or(0);
         let width = |column: usize| {
             let cells = self.rows.iter().filter_map(|row| row.get(column));
