@@ -66,7 +66,7 @@ pub(crate) struct ClusterView {
     pub(crate) leader_present: bool,
 }
 
-/// What a node does, with the state that it needs only for that. [`Participant::handle_changes`] selects the phase.
+/// The activity of a node, with the state that only this activity needs. `handle_changes` selects the phase.
 #[derive(Debug)]
 enum Phase {
     /// The node has no group.
@@ -178,10 +178,8 @@ impl Participant {
             .apply_settings(limits.max_ttl, limits.drift_permille, rules.is_best_effort());
         self.locks.set_limits(limits);
         self.drive(cx, |raft, _| raft.set_rules(rules));
-        if !self
-            .peers
-            .may_use_locks(self.locks.raft(), self.locks.raft().id().node)
-        {
+        let raft = self.locks.raft();
+        if !self.peers.may_use_locks(raft, raft.id().node) {
             self.with_client(cx, |client, actions| client.deny_access(now, actions));
         }
     }

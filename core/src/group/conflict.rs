@@ -6,7 +6,7 @@ use super::view::View;
 use crate::base::{GroupId, Instant};
 use crate::raft::Gate;
 
-/// What a node does about a conflict.
+/// The reaction of a node to a conflict.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Resolution {
     /// Abandon this group.

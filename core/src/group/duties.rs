@@ -4,9 +4,8 @@ use super::conflict::{self, Resolution};
 use super::leader::{self, Leader};
 use super::leaving::{self, Leaving};
 use super::sightings::Sighting;
-use super::view::{View, view};
+use super::view::{ReplicaState, View, view};
 use super::{Participant, Phase, bootstrap, lost, succession};
-use crate::base::BootstrapRefusal;
 use crate::event::{AbandonReason, Event};
 use crate::locks::Actions;
 use crate::outbox::Context;
@@ -34,11 +33,7 @@ impl Participant {
             self.merge_groups(cx);
         }
         self.repair.handle_timeout(cx, &mut self.locks);
-        debug_assert_eq!(self.last_state.group, self.locks.raft().group());
-        debug_assert_eq!(
-            self.phase.leader().is_some(),
-            self.locks.raft().leadership().is_some()
-        );
+        debug_assert!(ReplicaState::of(view!(self, cx)).has_phase_of(&self.last_state));
         match self.phase {
             Phase::Searching(_) => self.search(cx),
             Phase::Following => self.follow(cx),
@@ -96,11 +91,9 @@ impl Participant {
     }
 
     fn create_group(&mut self, cx: &mut Context<'_>) {
+        let wall = self.locks.wall(cx.now);
         let mut actions = Actions::default();
-        match self
-            .locks
-            .create_group(cx.now, self.locks.wall(cx.now), &mut actions)
-        {
+        match self.locks.create_group(cx.now, wall, &mut actions) {
             Ok(_) => {
                 cx.stats.groups_bootstrapped += 1;
                 self.wait_began = true;
@@ -108,8 +101,7 @@ impl Participant {
             Err(BootstrapError::TooFewVotes) => self.withdraw(cx),
             Err(BootstrapError::TokensExhausted) => {
                 self.withdraw(cx);
-                self.reports
-                    .report_refusal(cx, Some(BootstrapRefusal::TokensExhausted));
+                self.reports.report_exhausted_tokens(cx);
             }
         }
         self.restart_election_timer(cx);
@@ -134,11 +126,10 @@ impl Participant {
     /// Performs the duties of a leader that are due. Each duty sees the replica as the previous duty has left it.
     fn lead(&mut self, cx: &mut Context<'_>) {
         let now = cx.now;
-        if self
-            .phase
-            .leader()
-            .is_some_and(|leader| leader.has_lost_quorum(view!(self, cx)))
-        {
+        let Phase::Leading(leader) = &self.phase else {
+            return;
+        };
+        if leader.has_lost_quorum(view!(self, cx)) {
             self.drive(cx, |raft, _| raft.step_down());
             return self.restart_election_timer(cx);
         }
@@ -258,9 +249,7 @@ impl Participant {
         let mut actions = Actions::default();
         match self.locks.create_successor(cx.now, &mut actions) {
             Ok(_) => cx.stats.groups_bootstrapped += 1,
-            Err(_) => self
-                .reports
-                .report_refusal(cx, Some(BootstrapRefusal::TokensExhausted)),
+            Err(_) => self.reports.report_exhausted_tokens(cx),
         }
         self.apply(cx, actions);
         self.handle_changes(cx);

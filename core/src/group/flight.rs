@@ -20,7 +20,7 @@ const MAX_BURST: usize = 16;
 /// Approximate size of a frame without its message, in bytes.
 const OVERHEAD: usize = 40;
 
-/// A place in what a leader sends to a follower.
+/// A place in the log or in a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Place {
     /// The place after this entry.

@@ -40,7 +40,7 @@ impl Participant {
         kind: u8,
         body: &[u8],
     ) -> Result<(), BadFrame> {
-        // SAFETY (observers): only the calls of observers count, neither their replies nor the messages that they relay.
+        // SAFETY (observers): only the calls of observers count, not their replies or the messages that they relay.
         match kind {
             kind::RELAY => relay::on_relay(cx, view!(self, cx), from, body)?,
             kind::LOCK_CALL if !self.peers.may_use_locks(self.locks.raft(), from) => {}
@@ -206,13 +206,11 @@ impl Participant {
 
     /// Checks that this node may send new requests.
     pub(crate) fn check_access(&self, config: &Config) -> Result<(), LockError> {
-        if config.cluster_size == 0 && !config.best_effort_locks && self.locks.raft().is_eligible() {
+        let raft = self.locks.raft();
+        if config.cluster_size == 0 && !config.best_effort_locks && raft.is_eligible() {
             return Err(LockError::NoClusterSize);
         }
-        if !self
-            .peers
-            .may_use_locks(self.locks.raft(), self.locks.raft().id().node)
-        {
+        if !self.peers.may_use_locks(raft, raft.id().node) {
             return Err(LockError::Observer);
         }
         if self.leaving.is_some() {
@@ -248,7 +246,10 @@ impl Participant {
     /// Returns when the next lease or waiter may expire. Nothing expires while the leader hands over, because it
     /// ignores keepalives and renewals. The next leader restarts all leases with their whole length.
     pub(super) fn leases_timeout(&self) -> Option<Instant> {
-        self.locks.poll_timeout().filter(|_| !self.is_handing_over())
+        if self.is_handing_over() {
+            return None;
+        }
+        self.locks.poll_timeout()
     }
 
     /// Emits lock events and counts them.

@@ -1,4 +1,4 @@
-//! What a node has observed since it joined its group.
+//! The observations of a node since it joined its group: quorums, departed seats and other groups.
 
 use super::sightings::Sightings;
 use crate::base::{Config, Duration, GroupId, Instant, NodeId};

@@ -1,4 +1,4 @@
-//! The other nodes: which are members, which have a session, and what each has announced.
+//! The other nodes: members, sessions, and the last announcement of each peer.
 
 use super::announcement::Announcement;
 use crate::base::{Config, Duration, IdMap, Instant, NodeId, Role, WallTime};

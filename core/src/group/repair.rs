@@ -162,3 +162,30 @@ impl Repair {
         usage.row("early appends", self.early.len(), MAX_MESSAGES);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{NOW, Tested, append};
+    use super::*;
+
+    #[test]
+    fn append_behind_gap_is_kept_until_gap_is_closed() {
+        let (mut node, mut repair) = (Tested::leader(1), Repair::default());
+        let mut early = append(node.raft().last().index + 2);
+        early.group = node.raft().group().unwrap();
+        let reply = Message::AppendReply {
+            term: 1,
+            index: 0,
+            matched: false,
+            round: 1,
+            pristine: false,
+        };
+        node.at(NOW, |state, cx| {
+            repair.keep_if_early(cx, state.locks.raft(), &early, &reply);
+            assert_eq!(repair.take_early(state.locks.raft()), None);
+            // Any entry closes the gap.
+            state.locks.end_handover();
+            assert_eq!(repair.take_early(state.locks.raft()), Some(early));
+        });
+    }
+}

@@ -8,7 +8,7 @@ use crate::event::{Event, LeaderLostReason};
 use crate::outbox::Context;
 use crate::raft::Seats;
 
-/// What the application was last told.
+/// The facts that were last reported to the application.
 #[derive(Debug, Default)]
 pub(super) struct Reports {
     /// The seats after the last applied entry.
@@ -56,7 +56,12 @@ impl Reports {
         }
     }
 
-    pub(super) fn report_refusal(&mut self, cx: &mut Context<'_>, refusal: Option<BootstrapRefusal>) {
+    /// Reports that this node could not create a group, because the group would run out of tokens.
+    pub(super) fn report_exhausted_tokens(&mut self, cx: &mut Context<'_>) {
+        self.report_refusal(cx, Some(BootstrapRefusal::TokensExhausted));
+    }
+
+    fn report_refusal(&mut self, cx: &mut Context<'_>, refusal: Option<BootstrapRefusal>) {
         if core::mem::replace(&mut self.refusal, refusal) != refusal {
             cx.events
                 .extend(refusal.map(|reason| Event::BootstrapRefused { reason }));
@@ -102,5 +107,24 @@ fn leader_lost_reason(view: &View<'_>, before: &ReplicaState) -> LeaderLostReaso
         LeaderLostReason::NoQuorum
     } else {
         LeaderLostReason::Silent
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{NOW, Tested};
+    use super::super::view::view;
+    use super::*;
+
+    #[test]
+    fn refusal_is_reported_once_while_it_lasts() {
+        let (mut node, mut reports) = (Tested::new(1, 3), Reports::default());
+        for (voters, events) in [(3, 0), (4, 1), (4, 0), (3, 0), (4, 1)] {
+            node.state.cluster.voters = voters;
+            node.at(NOW, |state, cx| {
+                reports.update_refusal(cx, view!(state, cx));
+                assert_eq!(cx.events.len(), events);
+            });
+        }
     }
 }

@@ -80,3 +80,23 @@ impl Handover {
         is_complete
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{NOW, Tested, node};
+    use super::super::view::view;
+    use super::*;
+    use crate::base::Role;
+
+    #[test]
+    fn handover_ends_when_all_voters_have_answered() {
+        let (mut leader, mut handover) = (Tested::leader(1), Handover::default());
+        leader.state.member_joined(node(2), Role::Voter);
+        leader.state.member_joined(node(3), Role::Observer);
+        let view = view!(leader.state, NOW, &leader.config);
+        assert!(!handover.record(view, node(2)) && handover.begin(view));
+        assert!(handover.record(view, node(1)) && !handover.end_if_complete(view));
+        assert!(handover.record(view, node(2)) && handover.end_if_complete(view));
+        assert!(!handover.begin(view));
+    }
+}

@@ -5,7 +5,7 @@ use super::announcement::{AnnouncedLog, Announcement};
 use super::sightings::Sighting;
 use crate::base::{Config, Duration, GroupId, Instant, NodeId, ReplicaId, Role, Stats, WallTime};
 use crate::outbox::{Context, Outbox};
-use crate::raft::{Gate, Position, Replica};
+use crate::raft::{Command, Entry, Envelope, Gate, Index, Message, Position, Replica};
 use alloc::collections::VecDeque;
 
 pub(super) const NOW: Instant = Instant::from_millis(10_000);
@@ -56,6 +56,27 @@ pub(super) fn sighting(group: GroupId, token_base: u64) -> Sighting {
         gate: Gate::Initial,
         opens_after: Duration::ZERO,
         awaits_runs: false,
+    }
+}
+
+/// Returns a message of the first term with the entry at this index.
+pub(super) fn append(index: Index) -> Envelope {
+    let (term, command) = (1, Command::Data([0; 900].into()));
+    let message = Message::Append {
+        term,
+        prev: Position {
+            term,
+            index: index - 1,
+        },
+        entries: [Entry { term, command }].into(),
+        commit: 0,
+        round: 1,
+    };
+    Envelope {
+        group: group_of(1),
+        from: replica(1),
+        to: replica(2),
+        message,
     }
 }
 

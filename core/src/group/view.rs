@@ -1,4 +1,4 @@
-//! What the parts of a participant read when they decide.
+//! The state that the parts of a participant read when they decide.
 
 use super::announcement::Announcement;
 use super::monitor::Monitor;

@@ -1,37 +1,9 @@
+use super::super::testing::append;
 use super::*;
-use crate::base::{GroupId, NodeId, ReplicaId};
-use crate::raft::{Command, Entry};
 use alloc::vec::Vec;
 
 const fn at(millis: u64) -> Instant {
     Instant::from_millis(millis)
-}
-
-fn append(index: u64) -> Envelope {
-    let id = ReplicaId::first(NodeId::MIN);
-    let message = Message::Append {
-        term: 1,
-        prev: Position {
-            term: 1,
-            index: index - 1,
-        },
-        entries: [Entry {
-            term: 1,
-            command: Command::Data([0; 900].into()),
-        }]
-        .into(),
-        commit: 0,
-        round: 1,
-    };
-    Envelope {
-        group: GroupId {
-            creator: id,
-            attempt: 1,
-        },
-        from: id,
-        to: id,
-        message,
-    }
 }
 
 /// Returns a flight with a round trip of 10 ms, which has sent the entries 101 to 105 at 2 s.
