@@ -3,6 +3,7 @@
 //! No generator stores these bytes. Each one starts with a key that is derived from them one-way. So the memory of a
 //! generator reveals nothing about the other ones, above all nothing about ephemeral keys.
 
+use crate::base::Duration;
 use crate::crypto::derive;
 use rand_chacha::{ChaCha8Rng, ChaCha20Rng};
 use rand_core::{Rng as _, SeedableRng as _};
@@ -53,6 +54,11 @@ impl Rng {
     /// step: the bias is below 2^-32 for every bound used here.
     pub(crate) fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.u64()) * u128::from(bound)) >> 64) as u64
+    }
+
+    /// Draws a duration below `bound`.
+    pub(crate) fn duration_below(&mut self, bound: Duration) -> Duration {
+        Duration::from_nanos(self.below(u64::try_from(bound.as_nanos()).unwrap_or(u64::MAX)))
     }
 
     pub(crate) fn bytes<const N: usize>(&mut self) -> [u8; N] {

@@ -1,39 +1,84 @@
 //! Evidence that one member is alive: the probes sent to it and their echoes.
 
+use super::scope::Scope;
 use crate::base::{Config, Duration, Instant, NodeId};
+use crate::wire::{Wire as _, kind, wire};
+use alloc::vec::Vec;
 
 /// Number of probes per member whose echoes are accepted. The echo of an older probe proves too little.
 const PROBES_KEPT: usize = 8;
-/// Maximum number of members that receive a request for an indirect probe.
-pub(super) const HELPERS: usize = 3;
+/// HEARTBEAT flag: the receiver answers at once.
+pub(super) const FLAG_ECHO: u8 = 1;
 
-/// Returns whether probe number `a` comes after `b` (serial number arithmetic, RFC 1982, section 3.2).
-pub(super) const fn is_newer(a: u32, b: u32) -> bool {
-    (a.wrapping_sub(b) as i32) > 0
+/// The number of a probe, or of a request for indirect probes. It wraps around.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct ProbeNumber(u32);
+
+wire! { struct ProbeNumber { 0 } }
+
+impl ProbeNumber {
+    /// The number of a HEARTBEAT that requests no echo.
+    pub(super) const NONE: Self = Self(0);
+
+    /// Returns whether this number comes after `other` (serial number arithmetic, RFC 1982, section 3.2).
+    pub(super) const fn is_after(self, other: Self) -> bool {
+        (self.0.wrapping_sub(other.0) as i32) > 0
+    }
 }
 
-/// Returns the duration of silence after which two heartbeats are missing.
-pub(super) fn missing_after(config: &Config) -> Duration {
-    config.tuning.heartbeat_interval * 2 + config.tuning.probe_timeout
+/// Numbers and sends all HEARTBEAT frames.
+#[derive(Debug, Default)]
+pub(super) struct Prober {
+    /// All members share one sequence, so that an old echo never matches after a member was removed and added again.
+    last: ProbeNumber,
+    /// Recipients of the frames that were just queued.
+    recipients: Vec<NodeId>,
 }
 
-/// A SWIM probe in progress.
+impl Prober {
+    pub(super) fn next_number(&mut self) -> ProbeNumber {
+        self.last = ProbeNumber(self.last.0.wrapping_add(1).max(1));
+        self.last
+    }
+
+    /// Sends a probe, which also echoes the newest probe of its recipient.
+    pub(super) fn probe(
+        &mut self,
+        cx: &mut Scope<'_>,
+        to: NodeId,
+        contact: &mut Contact,
+        flags: u8,
+    ) -> ProbeNumber {
+        let number = self.next_number();
+        contact.record_probe(cx.now, number);
+        cx.send(to, kind::HEARTBEAT, |buf| {
+            (number, contact.received, flags).put(buf)
+        });
+        self.recipients.push(to);
+        number
+    }
+
+    /// Echoes a probe. An echo has no number of its own, so echoes are never echoed.
+    pub(super) fn echo(&mut self, cx: &mut Scope<'_>, to: NodeId, number: ProbeNumber) {
+        if number != ProbeNumber::NONE {
+            cx.send(to, kind::HEARTBEAT, |buf| {
+                (ProbeNumber::NONE, number, 0_u8).put(buf)
+            });
+            self.recipients.push(to);
+        }
+    }
+
+    pub(super) fn pop_recipient(&mut self) -> Option<NodeId> {
+        self.recipients.pop()
+    }
+}
+
+/// An accepted echo.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Probe {
-    /// Number of its HEARTBEAT.
-    pub(super) number: u32,
-    /// Whether indirect probes were requested.
-    pub(super) indirect: bool,
-    /// Whether the deadline was extended once because timers ran late.
-    pub(super) extended: bool,
-}
-
-/// The newest request for indirect probes.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct ProbeRequest {
-    pub(super) number: u32,
-    /// Helpers that have not answered.
-    pub(super) silent: [Option<NodeId>; HELPERS],
+struct Echo {
+    number: ProbeNumber,
+    probe_sent_at: Instant,
+    received_at: Instant,
 }
 
 /// Probes to one member and their echoes.
@@ -42,83 +87,105 @@ pub(super) struct ProbeRequest {
 #[derive(Debug, Default)]
 #[repr(C)]
 pub(super) struct Contact {
+    /// The next entry of `sent` to overwrite.
     next: usize,
-    /// Newest probe number that the member has echoed.
-    echoed: Option<u32>,
-    /// When that probe was sent and when its echo arrived.
-    echo: Option<(Instant, Instant)>,
-    /// Newest probe number received from the member; 0 for none.
-    pub(super) received_number: u32,
+    /// The newest echo of the member.
+    echo: Option<Echo>,
+    /// Newest probe number received from the member.
+    received: ProbeNumber,
+    /// Whether the silence was reset because timers ran late. The next answer allows that again.
+    extended: bool,
     /// When the last handshake or heartbeat of the member arrived. Either proves that the member has a session.
-    pub(super) received_at: Option<Instant>,
-    /// Whether the member is a direct partner.
-    pub(super) is_partner: bool,
-    /// When the silence of a direct partner began, if no evidence of life is newer.
-    pub(super) reset_at: Instant,
+    heard_at: Option<Instant>,
+    /// Silence before this time does not count against a direct partner.
+    reset_at: Instant,
     /// When a helper last reported an answer of the member.
-    pub(super) indirect_answer_at: Option<Instant>,
-    /// Whether this node itself has suspected the direct partner since the last evidence of life.
-    pub(super) suspected: bool,
-    /// Whether the deadline of the direct partner was extended because timers ran late. Reset by the next answer.
-    pub(super) extended: bool,
-    pub(super) probe: Option<Probe>,
-    /// Newest probe numbers and when they were sent, as a ring buffer. Number 0 marks an empty entry.
-    sent: [(u32, Instant); PROBES_KEPT],
-    pub(super) probe_request: Option<ProbeRequest>,
+    indirect_answer_at: Option<Instant>,
+    /// Newest probes and when they were sent, as a ring buffer.
+    sent: [(ProbeNumber, Instant); PROBES_KEPT],
 }
 
 impl Contact {
-    /// Returns whether the member may have lost its session, because it has sent nothing for two heartbeat intervals
-    /// and a `probe_timeout`. A missing echo alone does not prove that: it may be lost or late.
-    pub(super) fn may_have_lost_session(&self, now: Instant, config: &Config) -> bool {
-        let received_at = self.received_at.map_or(self.reset_at, |at| at.max(self.reset_at));
-        now - received_at > missing_after(config)
+    /// Counts the silence of a new direct partner from `now`.
+    pub(super) const fn reset(&mut self, now: Instant) {
+        self.reset_at = now;
+        self.extended = false;
     }
 
-    /// Records that a probe is being sent.
-    pub(super) fn record_probe(&mut self, now: Instant, number: u32) {
+    /// Counts the silence from `now`, because timers ran late. Returns `false`, and changes nothing, if the member has
+    /// not answered since the last extension.
+    pub(super) const fn extend(&mut self, now: Instant) -> bool {
+        if self.extended {
+            return false;
+        }
+        self.reset_at = now;
+        self.extended = true;
+        true
+    }
+
+    const fn record_probe(&mut self, now: Instant, number: ProbeNumber) {
         // `next` stays below the length of the array.
         self.sent[self.next] = (number, now);
         self.next = (self.next + 1) % PROBES_KEPT;
+    }
+
+    /// Records a heartbeat of the member, or with [`ProbeNumber::NONE`] a handshake.
+    pub(super) fn hear(&mut self, now: Instant, number: ProbeNumber) {
+        self.heard_at = Some(now);
+        if number != ProbeNumber::NONE
+            && (self.received == ProbeNumber::NONE || number.is_after(self.received))
+        {
+            self.received = number;
+        }
     }
 
     /// Handles an echo. Returns whether it is new evidence of life.
     ///
     /// The echo must name a probe that was sent to this member within `horizon`, and that is newer than all echoed
     /// before. This excludes replayed, invented and long-delayed echoes.
-    pub(super) fn accept_echo(&mut self, now: Instant, number: u32, horizon: Duration) -> bool {
-        if number == 0 || self.echoed.is_some_and(|last| !is_newer(number, last)) {
+    pub(super) fn accept_echo(&mut self, now: Instant, number: ProbeNumber, horizon: Duration) -> bool {
+        if number == ProbeNumber::NONE || self.echo.is_some_and(|last| !number.is_after(last.number)) {
             return false;
         }
-        let Some(&(_, sent_at)) = self.sent.iter().find(|&&(sent, _)| sent == number) else {
+        let Some(&(_, probe_sent_at)) = self.sent.iter().find(|&&(sent, _)| sent == number) else {
             return false;
         };
-        if now - sent_at > horizon {
+        self.extended = false;
+        if now - probe_sent_at > horizon {
             // The echo may have waited because this node was paused. It proves neither life nor silence.
-            self.extended = false;
             return false;
         }
-        self.echoed = Some(number);
-        self.echo = Some((sent_at, now));
-        self.extended = false;
-        self.probe_request = None;
+        self.echo = Some(Echo {
+            number,
+            probe_sent_at,
+            received_at: now,
+        });
         true
     }
 
     /// Records that a helper received an answer from the member.
-    pub(super) fn record_indirect_answer(&mut self, now: Instant) {
+    pub(super) const fn record_indirect_answer(&mut self, now: Instant) {
         self.indirect_answer_at = Some(now);
         self.extended = false;
     }
 
+    pub(super) const fn heard_at(&self) -> Option<Instant> {
+        self.heard_at
+    }
+
     /// Returns when the newest echoed probe was sent. The member was alive at some time after that.
     pub(super) fn echoed_probe_sent_at(&self) -> Option<Instant> {
-        self.echo.map(|(sent, _)| sent)
+        self.echo.map(|echo| echo.probe_sent_at)
     }
 
     /// Returns when the newest echo arrived.
     pub(super) fn echo_received_at(&self) -> Option<Instant> {
-        self.echo.map(|(_, received)| received)
+        self.echo.map(|echo| echo.received_at)
+    }
+
+    /// Returns when the newest answer arrived, directly or through a helper.
+    pub(super) fn answered_at(&self) -> Option<Instant> {
+        self.echo_received_at().max(self.indirect_answer_at)
     }
 
     /// Returns when the silence of a direct partner began.
@@ -126,7 +193,65 @@ impl Contact {
     /// It begins when the last echo arrived, not when its probe was sent. The partner sends the echo with its next
     /// heartbeat, up to an interval later, and one lost datagram must not cause a suspicion.
     pub(super) fn silent_since(&self) -> Instant {
-        let evidence = self.echo_received_at().max(self.indirect_answer_at);
-        evidence.map_or(self.reset_at, |at| at.max(self.reset_at))
+        self.answered_at().unwrap_or_default().max(self.reset_at)
+    }
+
+    /// Returns whether the member has answered this node recently. That outweighs reports of its failure.
+    pub(super) fn is_responsive(&self, now: Instant, config: &Config) -> bool {
+        self.echo
+            .is_some_and(|echo| now - echo.received_at < config.tuning.suspect_timeout)
+    }
+
+    /// Returns whether the echoes of two heartbeats are missing.
+    pub(super) fn misses_echoes(&self, now: Instant, config: &Config) -> bool {
+        self.is_overdue(self.echo_received_at(), now, config)
+    }
+
+    /// Returns whether the member may have lost its session, because two of its heartbeats are missing. A missing echo
+    /// alone does not prove that: it may be lost or late.
+    pub(super) fn may_have_lost_session(&self, now: Instant, config: &Config) -> bool {
+        self.is_overdue(self.heard_at, now, config)
+    }
+
+    fn is_overdue(&self, last: Option<Instant>, now: Instant, config: &Config) -> bool {
+        let since = last.unwrap_or_default().max(self.reset_at);
+        now - since > config.tuning.heartbeat_interval * 2 + config.tuning.probe_timeout
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn echo_counts_once_in_order_and_in_time() {
+        let at = Instant::from_millis;
+        let echo = |contact: &mut Contact, ms, number| {
+            contact.accept_echo(at(ms), ProbeNumber(number), Duration::from_secs(3))
+        };
+        let mut contact = Contact::default();
+        for (ms, number) in [(0, 5), (500, 6), (1000, 7)] {
+            contact.record_probe(at(ms), ProbeNumber(number));
+        }
+        assert!(!echo(&mut contact, 1001, 0), "zero is not a valid probe number");
+        assert!(!echo(&mut contact, 1001, 8), "never sent");
+        assert!(echo(&mut contact, 1001, 6));
+        assert!(!echo(&mut contact, 1002, 6), "a replay");
+        assert!(!echo(&mut contact, 1002, 5), "older than the last");
+        contact.extended = true;
+        assert!(!echo(&mut contact, 4001, 7), "delayed beyond the horizon");
+        assert!(
+            !contact.extended,
+            "after a second pause, the replies may be read too late"
+        );
+        assert_eq!(contact.echoed_probe_sent_at(), Some(at(500)));
+        assert_eq!(contact.echo_received_at(), Some(at(1001)));
+        for number in 8..16 {
+            contact.record_probe(at(4100), ProbeNumber(number));
+        }
+        assert!(
+            !contact.accept_echo(at(4200), ProbeNumber(7), Duration::from_secs(9)),
+            "forgotten"
+        );
     }
 }

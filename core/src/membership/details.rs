@@ -1,12 +1,11 @@
 //! Requests the names and metadata of members that were learnt by gossip, because gossip records do not contain them.
 
-use super::Membership;
-use super::join::{Introduction, OWN_DETAILS};
-use super::timers::Timer;
-use crate::base::{Duration, Instant, NodeId};
-use crate::outbox::{BadFrame, Context};
-use crate::wire::{FRAME_HEADER_LEN, MAX_FRAME_BODY, Reader, Wire as _, kind};
-use alloc::collections::{BTreeMap, BTreeSet};
+use super::scope::{Scope, Timer};
+use super::table::Entry;
+use crate::base::{Config, Duration, MAX_METADATA, MAX_NAME, NodeId, Timers};
+use crate::outbox::BadFrame;
+use crate::wire::{FRAME_HEADER_LEN, MAX_FRAME_BODY, Reader, Wire as _, kind, wire};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 /// Maximum number of members per request. Bounds the answer to about 10 KB.
@@ -15,37 +14,117 @@ const PER_REQUEST: usize = 16;
 const PER_PASS: usize = 64;
 /// Minimum time between two passes.
 const PASS_INTERVAL: Duration = Duration::from_millis(100);
-/// Time until the details of a member are requested for the second time. Doubles with each further request, up to 16 s.
+/// Time until the details of a member are requested for the second time. Doubles with each request, up to 16 s.
 const RETRY: Duration = Duration::from_millis(500);
 const MAX_DOUBLINGS: u8 = 5;
-/// Number of the first request that goes to the member itself. Earlier ones go to the member that sent its record: at
-/// the start, a thousand members that all ask each other would open a million sessions.
+/// Number of the first request that goes to the member itself. Earlier requests go to the member that sent its record:
+/// at the start, a thousand members that all ask each other would open a million sessions.
 const FIRST_DIRECT: u8 = 5;
+
+/// The version of the name and metadata of a process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DetailsVersion(pub(super) u32);
+
+wire! { struct DetailsVersion { 0 } }
+
+impl DetailsVersion {
+    pub(super) const NONE: Self = Self(0);
+    /// The version of this node, whose name and metadata do not change while it runs.
+    pub(super) const OWN: Self = Self(1);
+}
+
+/// Name and metadata of a process. In a frame, other fields may lie between the version and the name.
+pub(super) struct Details<'a> {
+    pub(super) version: DetailsVersion,
+    pub(super) name: &'a str,
+    pub(super) metadata: &'a [u8],
+}
+
+impl<'a> Details<'a> {
+    pub(super) fn own(config: &'a Config) -> Self {
+        Self {
+            version: DetailsVersion::OWN,
+            name: &config.name,
+            metadata: &config.metadata,
+        }
+    }
+
+    pub(super) fn read(reader: &mut Reader<'a>, version: DetailsVersion) -> Option<Self> {
+        let name = core::str::from_utf8(reader.short_bytes()?).ok()?;
+        let metadata = reader.long_bytes()?;
+        let fits = name.len() <= MAX_NAME && metadata.len() <= MAX_METADATA;
+        fits.then_some(Self {
+            version,
+            name,
+            metadata,
+        })
+    }
+
+    /// Writes name and metadata.
+    pub(super) fn put(&self, buf: &mut Vec<u8>) {
+        // The validation of the config and `read` limit both.
+        debug_assert!(self.name.len() <= MAX_NAME && self.metadata.len() <= MAX_METADATA);
+        buf.push(self.name.len() as u8);
+        buf.extend_from_slice(self.name.as_bytes());
+        (self.metadata.len() as u16).put(buf);
+        buf.extend_from_slice(self.metadata);
+    }
+}
+
+/// Answers a DETAILS_REQUEST.
+pub(super) fn handle_request(cx: &mut Scope<'_>, from: NodeId, body: &[u8]) -> Result<(), BadFrame> {
+    let mut reader = Reader::new(body);
+    let count = usize::from(reader.u8().ok_or(BadFrame)?);
+    let mut frame = Vec::with_capacity(MAX_FRAME_BODY);
+    for _ in 0..count.min(PER_REQUEST) {
+        let id = reader.node_id().ok_or(BadFrame)?;
+        let own = (id == cx.table.me()).then(|| Details::own(cx.config));
+        let Some(details) = own.or_else(|| cx.table.get(id)?.details()) else {
+            continue;
+        };
+        let start = frame.len();
+        (id, details.version).put(&mut frame);
+        details.put(&mut frame);
+        if frame.len() > MAX_FRAME_BODY - FRAME_HEADER_LEN {
+            // An entry has at most 599 bytes. So the earlier entries fit into this frame, and this one into the next.
+            cx.send(from, kind::DETAILS, |buf| buf.extend(frame.drain(..start)));
+        }
+    }
+    if !frame.is_empty() {
+        cx.send(from, kind::DETAILS, |buf| buf.extend_from_slice(&frame));
+    }
+    Ok(())
+}
+
+#[derive(Debug)]
+struct Missing {
+    /// The member that sent the record.
+    source: NodeId,
+    /// Number of requests so far.
+    tries: u8,
+}
 
 /// Members whose details are needed.
 #[derive(Debug, Default)]
 pub(super) struct MissingDetails {
-    /// Time of the next request, sender of the member's record, and number of requests so far.
-    by_id: BTreeMap<NodeId, (Instant, NodeId, u8)>,
-    due: BTreeSet<(Instant, NodeId)>,
+    by_id: BTreeMap<NodeId, Missing>,
+    /// Time of the next request for each member.
+    due: Timers<NodeId>,
 }
 
 impl MissingDetails {
-    fn set(&mut self, id: NodeId, at: Instant, from: NodeId, tries: u8) {
-        self.remove(id);
-        self.by_id.insert(id, (at, from, tries));
-        self.due.insert((at, id));
-    }
-
-    pub(super) fn remove(&mut self, id: NodeId) {
-        if let Some((at, ..)) = self.by_id.remove(&id) {
-            self.due.remove(&(at, id));
+    /// Requests the details of a member in the next pass if they are outdated, at first from `source`.
+    pub(super) fn request(&mut self, cx: &mut Scope<'_>, id: NodeId, source: NodeId) {
+        if cx.table.get(id).is_some_and(Entry::lacks_details) && !self.by_id.contains_key(&id) {
+            self.by_id.insert(id, Missing { source, tries: 0 });
+            self.due.set(id, cx.now);
+            cx.timers.set_if_unset(Timer::Details, cx.now + PASS_INTERVAL);
         }
     }
 
-    pub(super) fn clear(&mut self) {
-        self.by_id.clear();
-        self.due.clear();
+    pub(super) fn remove(&mut self, id: NodeId) {
+        self.by_id.remove(&id);
+        self.due.clear(id);
     }
 
     #[cfg(feature = "simulation")]
@@ -53,129 +132,51 @@ impl MissingDetails {
         self.by_id.len()
     }
 
-    fn next(&self) -> Option<Instant> {
-        self.due.first().map(|&(at, _)| at)
-    }
-}
-
-impl Membership {
-    /// Requests the details of a member in the next pass, at first from `from`.
-    pub(super) fn request_details(&mut self, cx: &Context<'_>, id: NodeId, from: NodeId) {
-        if self
-            .table
-            .get(id)
-            .is_some_and(|entry| entry.received_details < entry.details)
-            && !self.details.by_id.contains_key(&id)
-        {
-            self.details.set(id, cx.now, from, 0);
-            self.timers.set_if_unset(Timer::Details, cx.now + PASS_INTERVAL);
-        }
-    }
-
-    pub(super) fn details_due(&mut self, cx: &mut Context<'_>) {
+    /// Sends the requests that are due.
+    pub(super) fn handle_timeout(&mut self, cx: &mut Scope<'_>) {
         let mut batches: BTreeMap<NodeId, Vec<NodeId>> = BTreeMap::new();
         for _ in 0..PER_PASS {
-            let Some(&(at, id)) = self.details.due.first() else {
-                break;
-            };
-            if at > cx.now {
-                break;
-            }
-            let Some(&(_, from, tries)) = self.details.by_id.get(&id) else {
-                break;
-            };
-            if self.table.get(id).is_none() {
-                self.details.remove(id);
+            let Some(id) = self.due.pop_due(cx.now) else { break };
+            debug_assert!(cx.table.get(id).is_some_and(Entry::lacks_details));
+            let Some(Missing { source, tries }) = self.by_id.get_mut(&id) else {
                 continue;
-            }
-            let tries = tries.saturating_add(1);
-            let source = if tries < FIRST_DIRECT { from } else { id };
-            let wait = RETRY * (1 << (tries - 1).min(MAX_DOUBLINGS));
-            self.details.set(id, cx.now + wait, from, tries);
-            batches.entry(source).or_default().push(id);
+            };
+            self.due
+                .set(id, cx.now + RETRY * (1 << MAX_DOUBLINGS.min(*tries)));
+            *tries = tries.saturating_add(1);
+            let to = if *tries < FIRST_DIRECT { *source } else { id };
+            batches.entry(to).or_default().push(id);
         }
-        for (source, ids) in batches {
+        debug_assert_eq!(self.by_id.len(), self.due.len());
+        for (to, ids) in batches {
             for ids in ids.chunks(PER_REQUEST) {
-                cx.send(source, kind::DETAILS_REQUEST, |buf| {
+                cx.send(to, kind::DETAILS_REQUEST, |buf| {
                     buf.push(ids.len() as u8);
                     ids.iter().for_each(|id| id.put(buf));
                 });
             }
         }
-        if let Some(at) = self.details.next() {
-            self.timers.set(Timer::Details, at.max(cx.now + PASS_INTERVAL));
+        if let Some(at) = self.due.next() {
+            cx.timers.set(Timer::Details, at.max(cx.now + PASS_INTERVAL));
         }
     }
+}
 
-    pub(super) fn handle_details_request(
-        &mut self,
-        cx: &mut Context<'_>,
-        from: NodeId,
-        body: &[u8],
-    ) -> Result<(), BadFrame> {
-        let mut reader = Reader::new(body);
-        let count = usize::from(reader.u8().ok_or(BadFrame)?);
-        let mut frame = Vec::with_capacity(MAX_FRAME_BODY);
-        for _ in 0..count.min(PER_REQUEST) {
-            let id = reader.node_id().ok_or(BadFrame)?;
-            let (version, name, metadata) = if id == self.me {
-                (
-                    OWN_DETAILS,
-                    cx.config.name.as_str(),
-                    cx.config.metadata.as_slice(),
-                )
-            } else if let Some(entry) = self.table.get(id).filter(|entry| entry.received_details > 0) {
-                (
-                    entry.received_details,
-                    entry.member.name.as_str(),
-                    &entry.member.metadata[..],
-                )
-            } else {
-                continue;
-            };
-            let start = frame.len();
-            (id, version).put(&mut frame);
-            Introduction::write(&mut frame, name, metadata);
-            if frame.len() > MAX_FRAME_BODY - FRAME_HEADER_LEN {
-                // An entry has at most 599 bytes. So the earlier ones fit into this frame, and this one into the next.
-                cx.send(from, kind::DETAILS, |buf| buf.extend_from_slice(&frame[..start]));
-                frame.drain(..start);
-            }
-        }
-        if !frame.is_empty() {
-            cx.send(from, kind::DETAILS, |buf| buf.extend_from_slice(&frame));
-        }
-        Ok(())
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::tests::{Bench, id, secs};
 
-    /// Handles DETAILS: a list of id, version, name and metadata up to the end of the frame. The version from the
-    /// member itself is always the newest.
-    pub(super) fn handle_details(
-        &mut self,
-        cx: &mut Context<'_>,
-        from: NodeId,
-        body: &[u8],
-    ) -> Result<(), BadFrame> {
-        let mut reader = Reader::new(body);
-        while !reader.is_empty() {
-            let (id, version) = <(NodeId, u32)>::read(&mut reader).ok_or(BadFrame)?;
-            let introduction = Introduction::read(&mut reader).ok_or(BadFrame)?;
-            let Some(entry) = self.table.get_mut(id) else {
-                continue;
-            };
-            if id == from {
-                entry.details = version;
-            } else if version <= entry.received_details {
-                continue;
-            }
-            let changed = introduction.apply(entry, version);
-            if entry.received_details >= entry.details {
-                self.details.remove(id);
-            }
-            if changed {
-                self.emit_update(cx, id);
-            }
+    #[test]
+    fn member_itself_is_asked_when_source_does_not_answer() {
+        let mut bench = Bench::with_members(2);
+        let mut missing = MissingDetails::default();
+        bench.call(|cx| missing.request(cx, id(2), id(1)));
+        for asked in [1, 1, 1, 1, 2] {
+            bench.advance(secs(16));
+            bench.call(|cx| missing.handle_timeout(cx));
+            let request = (1_u8, id(2)).encode();
+            assert_eq!(bench.take_frames(kind::DETAILS_REQUEST), [(id(asked), request)]);
         }
-        Ok(())
     }
 }

@@ -1,592 +1,565 @@
 //! The failure detector: heartbeats between direct partners, and SWIM with Lifeguard for all other members.
 //!
 //! The first 24 voters by id are direct partners of each other. They exchange echoed heartbeats each interval, so that
-//! consensus has first-hand information. In a small cluster, these are all nodes. Other members are covered by
-//! probes of their neighbours, whose load per node does not depend on the size of the cluster (SWIM, sections 3 and 4.3).
+//! consensus has first-hand information. In a small cluster, these are all nodes. Other members are covered by probes
+//! of their neighbours, whose load per node does not depend on the size of the cluster (SWIM, sections 3 and 4.3).
 
-use super::contact::{HELPERS, Probe, ProbeRequest, is_newer, missing_after};
-use super::record::State;
-use super::relay::Relays;
-use super::suspicion::{self, MAX_HEALTH, Suspicion};
-use super::timers::Timer;
-use super::{Action, Membership};
-use crate::base::{Duration, MemberState, NodeId, SMALL_CLUSTER};
-use crate::event::LeaveReason;
-use crate::outbox::{BadFrame, Context};
-use crate::wire::{Wire as _, kind};
+#[cfg(test)]
+mod tests;
+
+use super::contact::{Contact, FLAG_ECHO, ProbeNumber, Prober};
+use super::indirect::{FLAG_ALIVE, HelpRequest, IndirectProbes, MAX_INDIRECT, Requester};
+use super::neighbours::Neighbours;
+use super::peers::Peers;
+use super::scope::{Scope, Timer};
+use super::suspicion::{Health, Suspicion};
+use crate::base::{Config, IdMap, Instant, NodeId, SMALL_CLUSTER};
+use crate::outbox::BadFrame;
+use crate::wire::Wire as _;
 use alloc::vec::Vec;
 
-/// Maximum number of voters that are direct partners of each other. Each one costs all others two datagrams per
+/// Maximum number of voters that are direct partners of each other. Each partner costs all others two datagrams per
 /// interval, and SWIM is nearly as fast.
 const PARTNERS: usize = SMALL_CLUSTER;
 /// Number of members probed in each protocol period.
 const TARGETS: usize = 3;
-/// HEARTBEAT flag: the receiver answers at once.
-pub(super) const FLAG_ECHO: u8 = 1;
 
-/// State of the failure detector, apart from the `Contact` of each member.
+/// What the detector has found out about a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Suspect(NodeId),
+    Failed(NodeId),
+    /// Another member has reported that this member left, and it no longer answers.
+    Left(NodeId),
+    /// A heartbeat came from a process that is not a member.
+    Unknown(NodeId),
+}
+
+/// How a member is checked at present.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+enum Check {
+    /// The member waits for its turn to be probed.
+    #[default]
+    Idle,
+    /// A SWIM probe is in progress.
+    Probe {
+        number: ProbeNumber,
+        /// Whether indirect probes were requested.
+        indirect: bool,
+        /// Whether the deadline was extended once because timers ran late.
+        extended: bool,
+    },
+    /// The member is a direct partner.
+    Partner {
+        /// Whether this node itself has suspected it since the last evidence of life.
+        suspected: bool,
+    },
+}
+
+/// The state of the detector for one member. The fields that every heartbeat uses come first.
+#[derive(Debug, Default)]
+#[repr(C)]
+struct Watch {
+    check: Check,
+    contact: Contact,
+    /// The newest request for indirect probes.
+    help: Option<HelpRequest>,
+    /// Set while the member is suspected. Direct partners have deadlines of their own instead.
+    suspicion: Option<Suspicion>,
+    /// When another member first reported that this member has left. Set while this node checks the report.
+    leave_report: Option<Instant>,
+}
+
+impl Watch {
+    const fn is_partner(&self) -> bool {
+        matches!(self.check, Check::Partner { .. })
+    }
+
+    /// Requests indirect probes, because the member does not answer.
+    fn request_help(&mut self, cx: &mut Scope<'_>, peers: &mut Peers, prober: &mut Prober, id: NodeId) {
+        // If only one side still has the session, the side that receives nothing dials. The other side must not dial
+        // for every lost echo.
+        if self.contact.may_have_lost_session(cx.now, cx.config)
+            && let Some(member) = cx.table.member(id)
+        {
+            cx.dial(member.addr, Some(id));
+        }
+        self.help = HelpRequest::send(cx, peers, prober.next_number(), id);
+    }
+}
+
 #[derive(Debug, Default)]
 pub(super) struct Detector {
+    /// One entry for each member of the table.
+    watches: IdMap<NodeId, Watch>,
     /// Direct partners, sorted by id.
-    pub(super) partners: Vec<NodeId>,
-    /// Neighbours in the order in which they are probed. May contain departed members.
-    ring: Vec<NodeId>,
-    position: usize,
-    /// Hash of the members from which `ring` was selected.
-    ring_hash: u64,
-    /// Recipients of the heartbeats that were just queued.
-    pub(super) recipients: Vec<NodeId>,
-    /// Last number of a probe or of a request for indirect probes. All members share one sequence, so that an old echo
-    /// never matches after a member was removed and added again.
-    number: u32,
-    /// Lifeguard's local health multiplier, from 0 (healthy) to 8.
-    pub(super) health: u8,
-    pub(super) relays: Relays,
+    partners: Vec<NodeId>,
+    neighbours: Neighbours,
+    prober: Prober,
+    indirect: IndirectProbes,
+    health: Health,
+    /// When the newest echo arrived. An echo proves that another node receives the datagrams of this node.
+    last_echo: Instant,
 }
 
 impl Detector {
-    pub(super) fn next_number(&mut self) -> u32 {
-        self.number = self.number.wrapping_add(1).max(1);
-        self.number
-    }
-
-    pub(super) fn worsen(&mut self) {
-        self.health = (self.health + 1).min(MAX_HEALTH);
-    }
-
-    fn improve(&mut self) {
-        self.health = self.health.saturating_sub(1);
-    }
-
-    fn scaled(&self, timeout: Duration) -> Duration {
-        timeout * (1 + u32::from(self.health))
-    }
-
-    pub(super) fn clear(&mut self) {
-        *self = Self {
-            number: self.number,
-            health: self.health,
+    pub(super) fn new(now: Instant) -> Self {
+        Self {
+            last_echo: now,
             ..Self::default()
-        };
+        }
     }
 
-    pub(super) fn send_heartbeat(
-        &mut self,
-        cx: &mut Context<'_>,
-        to: NodeId,
-        number: u32,
-        echo: u32,
-        flags: u8,
-    ) {
-        cx.send(to, kind::HEARTBEAT, |buf| (number, echo, flags).put(buf));
-        self.recipients.push(to);
+    pub(super) fn partners(&self) -> &[NodeId] {
+        &self.partners
     }
-}
 
-impl Membership {
-    /// Selects the direct partners. Must be called after every change of the set of live members.
-    pub(super) fn choose_partners(&mut self, cx: &Context<'_>) {
-        let is_partner = |id: NodeId| {
-            self.table
-                .voters()
-                .iter()
-                .take(PARTNERS)
-                .any(|&voter| voter == id)
+    pub(super) fn is_partner(&self, id: NodeId) -> bool {
+        self.watches.get(&id).is_some_and(Watch::is_partner)
+    }
+
+    pub(super) fn contact(&self, id: NodeId) -> Option<&Contact> {
+        self.watches.get(&id).map(|watch| &watch.contact)
+    }
+
+    pub(super) const fn health(&self) -> Health {
+        self.health
+    }
+
+    /// Returns the next recipient of a heartbeat that was just queued.
+    pub(super) fn pop_recipient(&mut self) -> Option<NodeId> {
+        self.prober.pop_recipient()
+    }
+
+    #[cfg(feature = "simulation")]
+    pub(super) fn usage(&self, usage: &mut crate::base::Usage) {
+        usage.row("indirect probes", self.indirect.len(), MAX_INDIRECT);
+    }
+
+    /// Returns whether no echo has arrived for more than a quarter of `tombstone_timeout`.
+    pub(super) fn is_isolated(&self, now: Instant, config: &Config) -> bool {
+        now - self.last_echo > config.isolation()
+    }
+
+    /// Starts over after all members were removed. Only the health and the sequence of probe numbers stay.
+    pub(super) fn restart(&mut self, cx: &mut Scope<'_>) {
+        while self.pop_recipient().is_some() {}
+        *self = Self {
+            prober: core::mem::take(&mut self.prober),
+            health: self.health,
+            ..Self::new(cx.now)
         };
-        let mut chosen = core::mem::take(&mut self.scratch);
-        chosen.clear();
-        if is_partner(self.me) {
-            let me = self.me;
-            chosen.extend(self.table.voters().iter().take(PARTNERS).filter(|&&id| id != me));
+        self.choose_partners(cx);
+    }
+
+    /// Starts to watch a member that was added to the table.
+    pub(super) fn add(&mut self, cx: &mut Scope<'_>, id: NodeId) {
+        self.watches.insert(id, Watch::default());
+        self.choose_partners(cx);
+    }
+
+    /// Adds a member to the order of probes, unless it is a direct partner.
+    pub(super) fn schedule_probes(&mut self, cx: &mut Scope<'_>, id: NodeId) {
+        if !self.is_partner(id) {
+            self.neighbours.add(cx, id);
         }
-        if chosen != self.detector.partners {
-            for i in 0..self.detector.partners.len() {
-                let id = self.detector.partners[i];
-                if chosen.binary_search(&id).is_err() {
-                    self.end_partnership(cx, id);
-                }
-            }
-            for &id in &chosen {
-                if self.detector.partners.binary_search(&id).is_err()
-                    && let Some(entry) = self.table.get_mut(id)
-                {
-                    entry.contact.is_partner = true;
-                    entry.contact.reset_at = cx.now;
-                    entry.contact.suspected = false;
-                    entry.contact.extended = false;
-                    entry.contact.probe = None;
-                    entry.suspicion = None;
-                    self.timers.clear(Timer::Probe(id));
-                    self.timers.clear(Timer::Suspicion(id));
-                    self.timers
-                        .set(Timer::Partner(id), cx.now + cx.config.tuning.suspect_timeout);
-                }
-            }
-            core::mem::swap(&mut self.detector.partners, &mut chosen);
+    }
+
+    /// Stops watching a member that was removed from the table. `choose_partners` or `restart` must follow.
+    pub(super) fn remove(&mut self, cx: &mut Scope<'_>, id: NodeId) {
+        self.watches.remove(&id);
+        for timer in [Timer::Departure, Timer::Partner, Timer::Probe, Timer::Suspicion] {
+            cx.timers.clear(timer(id));
         }
-        self.scratch = chosen;
+    }
+
+    /// Selects the direct partners after a change of the set of members.
+    pub(super) fn choose_partners(&mut self, cx: &mut Scope<'_>) {
+        debug_assert_eq!(self.watches.len(), cx.table.len());
+        let first = cx.table.voters().iter().copied().take(PARTNERS);
+        let mut chosen = Vec::new();
+        if first.clone().any(|id| id == cx.table.me()) {
+            chosen.extend(first.filter(|&id| id != cx.table.me()));
+        }
+        for id in core::mem::take(&mut self.partners) {
+            if chosen.binary_search(&id).is_err()
+                && let Some(watch) = self.watches.get_mut(&id)
+            {
+                watch.check = Check::Idle;
+                cx.timers.clear(Timer::Partner(id));
+                self.update_suspicion(cx, id);
+                self.neighbours.add(cx, id);
+            }
+        }
+        for &id in &chosen {
+            if let Some(watch) = self.watches.get_mut(&id).filter(|watch| !watch.is_partner()) {
+                watch.check = Check::Partner { suspected: false };
+                watch.contact.reset(cx.now);
+                cx.timers.clear(Timer::Probe(id));
+                cx.arm(Timer::Partner(id), cx.config.tuning.suspect_timeout);
+                self.update_suspicion(cx, id);
+            }
+        }
+        self.partners = chosen;
         // A random phase: nodes that start at the same time would otherwise send their heartbeats at the same time.
         let interval = cx.config.tuning.heartbeat_interval;
-        let nanos = u64::try_from(interval.as_nanos()).unwrap_or(u64::MAX);
-        if self.detector.partners.is_empty() {
-            self.timers.clear(Timer::Heartbeat);
-        } else if self.timers.get(Timer::Heartbeat).is_none() {
-            let phase = Duration::from_nanos(self.rng.below(nanos));
-            self.timers.set(Timer::Heartbeat, cx.now + phase / 4);
+        if self.partners.is_empty() {
+            cx.timers.clear(Timer::Heartbeat);
+        } else if cx.timers.get(Timer::Heartbeat).is_none() {
+            let phase = cx.rng.duration_below(interval);
+            cx.arm(Timer::Heartbeat, phase / 4);
         }
-        if self.table.len() == self.detector.partners.len() {
-            self.timers.clear(Timer::Period);
-        } else if self.timers.get(Timer::Period).is_none() {
-            let phase = Duration::from_nanos(self.rng.below(nanos));
-            self.timers.set(Timer::Period, cx.now + phase);
-        }
-    }
-
-    fn end_partnership(&mut self, cx: &Context<'_>, id: NodeId) {
-        self.timers.clear(Timer::Partner(id));
-        let Some(entry) = self.table.get_mut(id) else {
-            return;
-        };
-        entry.contact.is_partner = false;
-        entry.contact.suspected = false;
-        if entry.member.state == MemberState::Suspect {
-            let accuser = entry.accuser;
-            self.begin_suspicion(cx, id, accuser);
-        }
-        self.add_target(id);
-    }
-
-    /// Adds a member at a random position of the probe order (SWIM, section 4.3).
-    pub(super) fn add_target(&mut self, id: NodeId) {
-        self.detector.ring_hash = 0;
-        if self.is_large() {
-            return;
-        }
-        let place = self.rng.below(self.detector.ring.len() as u64 + 1) as usize;
-        self.detector.ring.insert(place, id);
-        if place < self.detector.position {
-            self.detector.position += 1;
-        }
-    }
-
-    /// Sends the heartbeats now if they are nearly due, because datagrams to partners are about to leave anyway.
-    pub(crate) fn expedite_heartbeats(&mut self, cx: &mut Context<'_>) {
-        let soon = cx.now..cx.now + cx.config.tuning.heartbeat_interval / 5;
-        if self
-            .timers
-            .get(Timer::Heartbeat)
-            .is_some_and(|at| soon.contains(&at))
-        {
-            self.heartbeat(cx);
+        if cx.table.len() == self.partners.len() {
+            cx.timers.clear(Timer::Period);
+        } else if cx.timers.get(Timer::Period).is_none() {
+            let phase = cx.rng.duration_below(interval);
+            cx.arm(Timer::Period, phase);
         }
     }
 
     /// Sends a heartbeat to each direct partner. One timer serves all of them, which is cheaper than one for each.
-    pub(super) fn heartbeat(&mut self, cx: &mut Context<'_>) {
-        let missing_after = missing_after(cx.config);
-        // Latest time of the next pass: jitter only makes it earlier.
-        let next_pass = cx.now + cx.config.tuning.heartbeat_interval;
+    pub(super) fn send_heartbeats(&mut self, cx: &mut Scope<'_>, peers: &mut Peers) {
+        let interval = cx.config.tuning.heartbeat_interval;
         let mut missing = 0;
-        for i in 0..self.detector.partners.len() {
-            let id = self.detector.partners[i];
-            let number = self.detector.next_number();
-            let Some(entry) = self.table.get_mut(id) else {
+        for &id in &self.partners {
+            debug_assert!(self.is_partner(id));
+            let Some(watch) = self.watches.get_mut(&id) else {
                 continue;
             };
-            entry.contact.record_probe(cx.now, number);
-            self.detector
-                .send_heartbeat(cx, id, number, entry.contact.received_number, 0);
-            if entry.member.state == MemberState::Suspect {
-                let record = entry.record();
-                Self::send_record(cx, id, &record);
+            self.prober.probe(cx, id, &mut watch.contact, 0);
+            if cx.table.is_suspect(id) {
+                cx.notify(id);
             }
-            // Each echo moves the deadline. The timer is armed only if the deadline may come before the next pass.
-            let deadline = entry.contact.silent_since() + cx.config.tuning.suspect_timeout;
-            if deadline <= next_pass {
-                self.timers.set_if_unset(Timer::Partner(id), deadline);
+            // Each echo moves the deadline. The timer is armed only if the deadline may come before the next pass,
+            // which jitter only makes earlier.
+            let deadline = watch.contact.silent_since() + cx.config.tuning.suspect_timeout;
+            if deadline <= cx.now + interval {
+                cx.timers.set_if_unset(Timer::Partner(id), deadline);
             }
-            let last_echo = entry
-                .contact
-                .echo_received_at()
-                .map_or(entry.contact.reset_at, |at| at.max(entry.contact.reset_at));
-            if cx.now - last_echo > missing_after {
+            if watch.contact.misses_echoes(cx.now, cx.config) {
                 missing += 1;
-                // If only one side still has the session, the side that receives nothing dials. The other one must not
-                // dial for every lost echo.
-                if entry.contact.may_have_lost_session(cx.now, cx.config) {
-                    let addr = entry.member.addr;
-                    self.push_action(Action::Dial {
-                        addr,
-                        expect: Some(id),
-                    });
-                }
-                self.request_indirect_probes(cx, id);
+                watch.request_help(cx, peers, &mut self.prober, id);
             }
         }
         if missing == 0 {
-            self.detector.improve();
-        } else if missing > 1 && missing == self.detector.partners.len() {
+            self.health.improve();
+        } else if missing > 1 && missing == self.partners.len() {
             // This node is more likely to be faulty than all of its partners.
-            self.detector.worsen();
+            self.health.worsen();
         }
-        let nanos = u64::try_from(cx.config.tuning.heartbeat_interval.as_nanos()).unwrap_or(u64::MAX);
-        let jitter = Duration::from_nanos(self.rng.below(nanos / 16));
-        self.timers.set(
-            Timer::Heartbeat,
-            cx.now + (cx.config.tuning.heartbeat_interval - jitter),
-        );
+        let jitter = cx.rng.duration_below(interval / 16);
+        cx.arm(Timer::Heartbeat, interval - jitter);
     }
 
     /// Handles the deadline of a direct partner. The partner may have answered since the timer was armed.
-    pub(super) fn partner_due(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        let Some(entry) = self.table.get_mut(id) else {
-            return;
-        };
-        let silent_since = entry.contact.silent_since();
-        let silence = cx.now - silent_since;
-        if silence >= cx.config.tuning.heartbeat_timeout {
-            self.fail(cx, id, LeaveReason::Failed);
-            return;
+    pub(super) fn partner_due(&mut self, cx: &mut Scope<'_>, id: NodeId) -> Option<Verdict> {
+        let watch = self.watches.get_mut(&id)?;
+        debug_assert!(watch.is_partner());
+        let silent_since = watch.contact.silent_since();
+        let suspect_at = silent_since + cx.config.tuning.suspect_timeout;
+        let fail_at = silent_since + cx.config.tuning.heartbeat_timeout;
+        if cx.now >= fail_at {
+            return Some(Verdict::Failed(id));
         }
-        if silence < cx.config.tuning.suspect_timeout {
-            // The partner has answered. If its new deadline comes after the next heartbeats, their pass arms the timer.
-            entry.contact.suspected = false;
-            let deadline = silent_since + cx.config.tuning.suspect_timeout;
-            if self
-                .timers
-                .get(Timer::Heartbeat)
-                .is_none_or(|pass| deadline <= pass)
-            {
-                self.timers.set(Timer::Partner(id), deadline);
-            }
-            return;
+        let suspected = cx.now >= suspect_at;
+        let before = core::mem::replace(&mut watch.check, Check::Partner { suspected });
+        if suspected {
+            cx.timers.set(Timer::Partner(id), fail_at);
+            return (before != watch.check).then_some(Verdict::Suspect(id));
         }
-        self.timers.set(
-            Timer::Partner(id),
-            silent_since + cx.config.tuning.heartbeat_timeout,
-        );
-        if !entry.contact.suspected {
-            entry.contact.suspected = true;
-            self.suspect(cx, id);
+        // The partner has answered. If its new deadline comes after the next heartbeats, their pass arms the timer.
+        if cx
+            .timers
+            .get(Timer::Heartbeat)
+            .is_none_or(|pass| suspect_at <= pass)
+        {
+            cx.timers.set(Timer::Partner(id), suspect_at);
         }
+        None
     }
 
-    /// Starts a protocol period: probes the next members.
-    pub(super) fn period(&mut self, cx: &mut Context<'_>) {
-        self.timers
-            .set(Timer::Period, cx.now + cx.config.tuning.heartbeat_interval);
-        let targets = TARGETS.min(self.table.len() - self.detector.partners.len());
-        let mut probed = 0;
-        let mut rounds = 0;
-        while probed < targets {
-            let Some(&id) = self.detector.ring.get(self.detector.position) else {
-                // All members were probed, so a new round begins in a new random order. If a second round begins in the
-                // same call, all targets are being probed.
-                rounds += 1;
-                if rounds > 1 {
-                    break;
+    /// Starts a protocol period: probes the next neighbours.
+    pub(super) fn begin_period(&mut self, cx: &mut Scope<'_>) {
+        cx.arm(Timer::Period, cx.config.tuning.heartbeat_interval);
+        let mut targets = TARGETS.min(cx.table.len() - self.partners.len());
+        let mut began_round = false;
+        while targets > 0 {
+            match self.neighbours.advance() {
+                Some(id) => targets -= usize::from(self.probe(cx, id)),
+                // A whole round has passed in this call, so all neighbours are being probed.
+                None if began_round => break,
+                None => {
+                    self.neighbours.begin_round(cx, &self.partners);
+                    began_round = true;
                 }
-                let hash = self.table.hash();
-                if self.detector.ring_hash != hash || self.detector.ring.iter().any(|&id| self.is_suspect(id))
-                {
-                    (self.detector.ring, self.detector.ring_hash) = (self.neighbours(), hash);
-                }
-                self.detector.position = 0;
-                self.rng.shuffle(&mut self.detector.ring);
-                continue;
-            };
-            self.detector.position += 1;
-            probed += usize::from(self.probe(cx, id));
+            }
         }
     }
 
     /// Probes a member, unless it has a probe already or is a direct partner. Returns whether a probe was sent.
-    pub(super) fn probe(&mut self, cx: &mut Context<'_>, id: NodeId) -> bool {
-        let Some(entry) = self.table.get_mut(id) else {
+    fn probe(&mut self, cx: &mut Scope<'_>, id: NodeId) -> bool {
+        let Some(watch) = self
+            .watches
+            .get_mut(&id)
+            .filter(|watch| watch.check == Check::Idle)
+        else {
             return false;
         };
-        if entry.contact.is_partner || entry.contact.probe.is_some() {
-            return false;
-        }
-        let number = self.detector.next_number();
-        entry.contact.record_probe(cx.now, number);
-        entry.contact.probe = Some(Probe {
-            number,
+        watch.check = Check::Probe {
+            number: self.prober.probe(cx, id, &mut watch.contact, FLAG_ECHO),
             indirect: false,
             extended: false,
-        });
-        self.detector
-            .send_heartbeat(cx, id, number, entry.contact.received_number, FLAG_ECHO);
-        if entry.member.state == MemberState::Suspect {
-            let record = entry.record();
-            Self::send_record(cx, id, &record);
+        };
+        if cx.table.is_suspect(id) {
+            cx.notify(id);
         }
-        let timeout = self.detector.scaled(cx.config.tuning.probe_timeout);
-        self.timers.set(Timer::Probe(id), cx.now + timeout);
+        cx.arm(
+            Timer::Probe(id),
+            self.health.scale(cx.config.tuning.probe_timeout),
+        );
         true
     }
 
     /// Handles a missing echo: requests indirect probes, or suspects the member if that was done already.
-    pub(super) fn probe_due(&mut self, cx: &mut Context<'_>, id: NodeId, late: bool) {
-        let rest = cx
-            .config
-            .tuning
-            .heartbeat_interval
-            .saturating_sub(cx.config.tuning.probe_timeout);
-        let indirect_timeout = self.detector.scaled(rest.max(cx.config.tuning.probe_timeout));
-        let direct_timeout = self.detector.scaled(cx.config.tuning.probe_timeout);
-        let Some(entry) = self.table.get_mut(id) else {
-            return;
+    pub(super) fn probe_due(
+        &mut self,
+        cx: &mut Scope<'_>,
+        peers: &mut Peers,
+        id: NodeId,
+        late: bool,
+    ) -> Option<Verdict> {
+        let watch = self.watches.get_mut(&id)?;
+        let Check::Probe {
+            indirect, extended, ..
+        } = &mut watch.check
+        else {
+            return None;
         };
-        let Some(probe) = &mut entry.contact.probe else {
-            return;
-        };
-        if late && !probe.extended {
-            probe.extended = true;
-            let timeout = if probe.indirect {
+        let direct_timeout = cx.config.tuning.probe_timeout;
+        let rest = cx.config.tuning.heartbeat_interval.saturating_sub(direct_timeout);
+        let indirect_timeout = rest.max(direct_timeout);
+        if late && !*extended {
+            *extended = true;
+            let timeout = if *indirect {
                 indirect_timeout
             } else {
                 direct_timeout
             };
-            self.timers.set(Timer::Probe(id), cx.now + timeout);
-            return;
+            cx.arm(Timer::Probe(id), self.health.scale(timeout));
+            return None;
         }
-        if !probe.indirect {
-            probe.indirect = true;
-            if entry.contact.may_have_lost_session(cx.now, cx.config) {
-                let addr = entry.member.addr;
-                self.push_action(Action::Dial {
-                    addr,
-                    expect: Some(id),
-                });
-            }
-            self.request_indirect_probes(cx, id);
-            self.timers.set(Timer::Probe(id), cx.now + indirect_timeout);
-            return;
+        if !*indirect {
+            *indirect = true;
+            watch.request_help(cx, peers, &mut self.prober, id);
+            cx.arm(Timer::Probe(id), self.health.scale(indirect_timeout));
+            return None;
         }
-        entry.contact.probe = None;
-        let request = entry.contact.probe_request.take();
+        watch.check = Check::Idle;
         // A helper that sends not even a nack points to a fault of this node (Lifeguard, section IV-A).
-        if request.is_none_or(|request| request.silent.iter().any(Option::is_some)) {
-            self.detector.worsen();
+        if watch.help.take().is_none_or(|help| help.has_silent_helper()) {
+            self.health.worsen();
         }
-        self.suspect(cx, id);
+        Some(Verdict::Suspect(id))
     }
 
-    /// Requests indirect probes of a member from random helpers.
-    fn request_indirect_probes(&mut self, cx: &mut Context<'_>, target: NodeId) {
-        let number = self.detector.next_number();
-        let mut silent = [None; HELPERS];
-        let mut found = 0;
-        // The search is bounded. With many suspects among the peers, it finds fewer helpers.
-        for i in 0..self.peer_ids.len().min(4 * HELPERS) {
-            let j = i + self.rng.below((self.peer_ids.len() - i) as u64) as usize;
-            self.peer_ids.swap(i, j);
-            let helper = self.peer_ids[i];
-            let alive = |entry: &super::table::Entry| entry.member.state == MemberState::Alive;
-            if helper == target || !self.table.get(helper).is_some_and(alive) {
-                continue;
-            }
-            cx.send(helper, kind::PROBE_REQUEST, |buf| (number, target).put(buf));
-            silent[found] = Some(helper);
-            found += 1;
-            if found == HELPERS {
-                break;
-            }
-        }
-        if let Some(entry) = self.table.get_mut(target) {
-            entry.contact.probe_request = (found > 0).then_some(ProbeRequest { number, silent });
+    /// Counts a handshake as a sign of life. Otherwise, the detector could dial the member again at once.
+    pub(super) fn handle_handshake(&mut self, now: Instant, id: NodeId) {
+        if let Some(watch) = self.watches.get_mut(&id) {
+            watch.contact.hear(now, ProbeNumber::NONE);
         }
     }
 
     pub(super) fn handle_heartbeat(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut Scope<'_>,
         from: NodeId,
         body: &[u8],
-    ) -> Result<(), BadFrame> {
-        let (number, echo, flags) = <(u32, u32, u8)>::decode(body).ok_or(BadFrame)?;
-        let Some(entry) = self.table.get_mut(from) else {
+    ) -> Result<Option<Verdict>, BadFrame> {
+        let (number, echo, flags) = <(ProbeNumber, ProbeNumber, u8)>::decode(body).ok_or(BadFrame)?;
+        let Some(watch) = self.watches.get_mut(&from) else {
             // The echo proves only that this process runs. It does not make the sender a member.
-            if number != 0 {
-                self.detector.send_heartbeat(cx, from, 0, number, 0);
-            }
-            self.handle_unknown_sender(cx, from);
-            return Ok(());
+            self.prober.echo(cx, from, number);
+            return Ok(Some(Verdict::Unknown(from)));
         };
-        entry.contact.received_at = Some(cx.now);
-        if number != 0 {
-            let contact = &mut entry.contact;
-            if contact.received_number == 0 || is_newer(number, contact.received_number) {
-                contact.received_number = number;
-            }
-            // An echo has number 0, which requests no answer. So echoes are never echoed.
-            if flags & FLAG_ECHO != 0 || !contact.is_partner {
-                self.detector.send_heartbeat(cx, from, 0, number, 0);
-            }
+        watch.contact.hear(cx.now, number);
+        if flags & FLAG_ECHO != 0 || !watch.is_partner() {
+            self.prober.echo(cx, from, number);
         }
-        if entry
+        if !watch
             .contact
             .accept_echo(cx.now, echo, cx.config.tuning.heartbeat_timeout)
         {
-            self.handle_echo(cx, from, echo);
+            return Ok(None);
+        }
+        self.last_echo = cx.now;
+        watch.help = None;
+        match watch.check {
+            Check::Partner { suspected: true } => {
+                watch.check = Check::Partner { suspected: false };
+                cx.arm(Timer::Partner(from), cx.config.tuning.suspect_timeout);
+            }
+            Check::Probe { number, .. } if !number.is_after(echo) => {
+                watch.check = Check::Idle;
+                cx.timers.clear(Timer::Probe(from));
+                self.health.improve();
+            }
+            Check::Idle | Check::Probe { .. } | Check::Partner { .. } => {}
+        }
+        self.indirect.handle_echo(cx, from, echo);
+        Ok(None)
+    }
+
+    /// Probes a member on behalf of the sender.
+    pub(super) fn handle_probe_request(
+        &mut self,
+        cx: &mut Scope<'_>,
+        from: NodeId,
+        body: &[u8],
+    ) -> Result<(), BadFrame> {
+        let (request, target) = <(ProbeNumber, NodeId)>::decode(body).ok_or(BadFrame)?;
+        let requester = Requester(from, request);
+        match self.watches.get_mut(&target) {
+            Some(watch) if self.indirect.len() < MAX_INDIRECT => {
+                let number = self.prober.probe(cx, target, &mut watch.contact, FLAG_ECHO);
+                self.indirect.add(cx, requester, target, number);
+            }
+            _ => requester.answer(cx, target, 0),
         }
         Ok(())
     }
 
-    /// Handles new evidence that a member is alive.
-    fn handle_echo(&mut self, cx: &mut Context<'_>, id: NodeId, number: u32) {
-        self.last_echo = cx.now;
-        let Some(entry) = self.table.get_mut(id) else {
-            return;
-        };
-        if core::mem::take(&mut entry.contact.suspected) {
-            self.timers
-                .set(Timer::Partner(id), cx.now + cx.config.tuning.suspect_timeout);
-        }
-        if entry
-            .contact
-            .probe
-            .is_some_and(|probe| !is_newer(probe.number, number))
+    /// Handles the deadline of the probes that this node has sent on behalf of other members.
+    pub(super) fn indirect_due(&mut self, cx: &mut Scope<'_>, target: NodeId) {
+        self.indirect.handle_timeout(cx, target);
+    }
+
+    pub(super) fn handle_probe_result(
+        &mut self,
+        cx: &mut Scope<'_>,
+        from: NodeId,
+        body: &[u8],
+    ) -> Result<(), BadFrame> {
+        let (number, target, flags) = <(ProbeNumber, NodeId, u8)>::decode(body).ok_or(BadFrame)?;
+        if let Some(watch) = self.watches.get_mut(&target)
+            && watch.help.as_mut().is_some_and(|help| help.accept(from, number))
+            && flags & FLAG_ALIVE != 0
         {
-            entry.contact.probe = None;
-            self.timers.clear(Timer::Probe(id));
-            self.detector.improve();
-        }
-        self.report_echo(cx, id, number);
-    }
-
-    /// Suspects a member on this node's own evidence.
-    fn suspect(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        let me = self.me;
-        let Some(entry) = self.table.get_mut(id) else {
-            return;
-        };
-        cx.stats.suspicions += 1;
-        if entry.member.state == MemberState::Alive {
-            entry.member.state = MemberState::Suspect;
-            entry.accuser = me;
-            if !entry.contact.is_partner {
-                self.begin_suspicion(cx, id, me);
+            watch.contact.record_indirect_answer(cx.now);
+            if !watch.is_partner() {
+                watch.check = Check::Idle;
+                cx.timers.clear(Timer::Probe(target));
             }
-            self.spread(cx, id);
+        }
+        Ok(())
+    }
+
+    /// Starts a new suspicion if the table shows the member as suspected and it is not a direct partner. Otherwise
+    /// ends its suspicion.
+    pub(super) fn update_suspicion(&mut self, cx: &mut Scope<'_>, id: NodeId) {
+        let (Some(watch), Some(entry)) = (self.watches.get_mut(&id), cx.table.get(id)) else {
+            return;
+        };
+        if cx.table.is_suspect(id) && !watch.is_partner() {
+            let suspicion = Suspicion::new(cx.now, entry.record().accuser, cx.config, cx.table.len() + 1);
+            watch.suspicion = Some(suspicion);
+            cx.timers
+                .set(Timer::Suspicion(id), suspicion.deadline(self.health));
         } else {
-            self.confirm(cx, id, me);
-        }
-        // The subject must receive the suspicion to refute it.
-        if let Some(entry) = self.table.get(id) {
-            let record = entry.record();
-            Self::send_record(cx, id, &record);
+            watch.suspicion = None;
+            cx.timers.clear(Timer::Suspicion(id));
         }
     }
 
-    /// Starts a suspicion and arms its deadline.
-    pub(super) fn begin_suspicion(&mut self, cx: &Context<'_>, id: NodeId, accuser: NodeId) {
-        let members = self.table.len() + 1;
-        let suspicion = Suspicion::new(
-            cx.now,
-            accuser,
-            suspicion::min_timeout(cx.config, members),
-            members,
-        );
-        if let Some(entry) = self.table.get_mut(id) {
-            entry.suspicion = Some(suspicion);
-            let timeout = suspicion.timeout(self.detector.health);
-            self.timers.set(Timer::Suspicion(id), cx.now + timeout);
+    /// Adds an accuser to a suspicion. Returns whether the accuser is new, which shortens the timeout.
+    pub(super) fn confirm(&mut self, cx: &mut Scope<'_>, id: NodeId, accuser: NodeId) -> bool {
+        if let Some(watch) = self.watches.get_mut(&id)
+            && let Some(suspicion) = &mut watch.suspicion
+            && suspicion.confirm(accuser)
+        {
+            debug_assert!(cx.table.is_suspect(id));
+            cx.timers
+                .set(Timer::Suspicion(id), suspicion.deadline(self.health));
+            return true;
         }
-    }
-
-    /// Adds an accuser to a suspicion. A new accuser shortens the timeout, and the suspicion is gossiped again.
-    pub(super) fn confirm(&mut self, cx: &Context<'_>, id: NodeId, accuser: NodeId) {
-        let health = self.detector.health;
-        let Some(entry) = self.table.get_mut(id) else {
-            return;
-        };
-        let Some(suspicion) = &mut entry.suspicion else {
-            return;
-        };
-        if suspicion.confirm(accuser) {
-            entry.accuser = accuser;
-            let at = suspicion.started_at + suspicion.timeout(health);
-            self.timers.set(Timer::Suspicion(id), at);
-            self.spread(cx, id);
-        }
+        false
     }
 
     /// Handles a suspicion that was not refuted in time.
-    pub(super) fn suspicion_due(&mut self, cx: &mut Context<'_>, id: NodeId, late: bool) {
-        let health = self.detector.health;
-        let Some(entry) = self.table.get_mut(id) else {
-            return;
-        };
-        let last_answer = entry
-            .contact
-            .echo_received_at()
-            .max(entry.contact.indirect_answer_at);
-        let Some(suspicion) = &mut entry.suspicion else {
-            return;
-        };
-        let timeout = suspicion.timeout(health);
-        // A member that has answered since then is alive. It has only not received the suspicion yet.
-        let answered = last_answer.is_some_and(|at| at >= suspicion.started_at);
-        let extend = late && !suspicion.extended;
-        if answered || extend {
-            suspicion.extended = !answered;
-            suspicion.started_at = cx.now;
-            self.timers.set(Timer::Suspicion(id), cx.now + timeout);
-            let record = entry.record();
-            Self::send_record(cx, id, &record);
-            return;
+    pub(super) fn suspicion_due(&mut self, cx: &mut Scope<'_>, id: NodeId, late: bool) -> Option<Verdict> {
+        let watch = self.watches.get_mut(&id)?;
+        let suspicion = watch.suspicion.as_mut()?;
+        if !suspicion.renew(cx.now, watch.contact.answered_at(), late) {
+            return Some(Verdict::Failed(id));
         }
-        self.fail(cx, id, LeaveReason::Failed);
+        cx.timers
+            .set(Timer::Suspicion(id), suspicion.deadline(self.health));
+        cx.notify(id);
+        None
+    }
+
+    /// Handles a report by another member that member `id` has left.
+    ///
+    /// A LEAVE from the member itself takes effect at once. The report does so only after a silence of
+    /// `suspect_timeout`.
+    pub(super) fn check_departure(&mut self, cx: &mut Scope<'_>, id: NodeId) {
+        let Some(watch) = self
+            .watches
+            .get_mut(&id)
+            .filter(|watch| watch.leave_report.is_none())
+        else {
+            return;
+        };
+        watch.leave_report = Some(cx.now);
+        let timeout = cx.config.tuning.suspect_timeout;
+        match watch.contact.echo_received_at() {
+            Some(at) if cx.now < at + timeout => cx.timers.set(Timer::Departure(id), at + timeout),
+            _ => {
+                // This node may not have probed the member for that long, so the silence proves nothing yet.
+                self.probe(cx, id);
+                cx.arm(Timer::Departure(id), timeout);
+            }
+        }
+    }
+
+    /// Decides whether a reported departure takes effect. The member had time to answer.
+    pub(super) fn departure_due(&mut self, cx: &mut Scope<'_>, id: NodeId, late: bool) -> Option<Verdict> {
+        let watch = self.watches.get_mut(&id)?;
+        let timeout = cx.config.tuning.suspect_timeout;
+        let is_responsive = watch.contact.is_responsive(cx.now, cx.config);
+        // A leaving member answers probes until its LEAVE is acknowledged, for at most `leave_timeout`. So an answer to
+        // a probe that was sent after that time refutes the report.
+        let gone_at = watch.leave_report? + cx.config.tuning.leave_timeout;
+        if is_responsive && watch.contact.echoed_probe_sent_at() >= Some(gone_at) {
+            watch.leave_report = None;
+        } else if late {
+            cx.arm(Timer::Departure(id), timeout);
+        } else if is_responsive {
+            cx.timers
+                .set(Timer::Departure(id), watch.contact.echo_received_at()? + timeout);
+        } else {
+            return Some(Verdict::Left(id));
+        }
+        None
+    }
+
+    /// Handles a suspicion about this node, which is a sign that this node is slow.
+    pub(super) fn handle_accusation(&mut self) {
+        self.health.worsen();
     }
 
     /// Extends the deadlines of all direct partners after timers ran late, because this node may have missed their
     /// heartbeats. Each partner gets one extension until it answers. Probes and suspicions are extended by their own
     /// timers.
-    pub(super) fn extend_partner_deadlines(&mut self, cx: &Context<'_>) {
-        for i in 0..self.detector.partners.len() {
-            let id = self.detector.partners[i];
-            if let Some(entry) = self.table.get_mut(id)
-                && !core::mem::replace(&mut entry.contact.extended, true)
+    pub(super) fn handle_late_timers(&mut self, cx: &mut Scope<'_>) {
+        self.health.worsen();
+        for &id in &self.partners {
+            if self
+                .watches
+                .get_mut(&id)
+                .is_some_and(|watch| watch.contact.extend(cx.now))
             {
-                entry.contact.reset_at = cx.now;
-                self.timers
-                    .set(Timer::Partner(id), cx.now + cx.config.tuning.suspect_timeout);
+                cx.arm(Timer::Partner(id), cx.config.tuning.suspect_timeout);
             }
-        }
-    }
-
-    /// Returns whether a member has answered this node recently. That outweighs reports of its failure.
-    pub(super) fn is_responsive(&self, cx: &Context<'_>, id: NodeId) -> bool {
-        let last_echo = self
-            .table
-            .get(id)
-            .and_then(|entry| entry.contact.echo_received_at());
-        last_echo.is_some_and(|at| cx.now - at < cx.config.tuning.suspect_timeout)
-    }
-
-    /// Disarms all timers for a former member.
-    pub(super) fn stop_monitoring(&mut self, id: NodeId) {
-        self.timers.clear(Timer::Departure(id));
-        self.timers.clear(Timer::Partner(id));
-        self.timers.clear(Timer::Probe(id));
-        self.timers.clear(Timer::Suspicion(id));
-    }
-
-    /// Returns the direct partners, sorted by id.
-    #[cfg(test)]
-    pub(crate) fn partners(&self) -> &[NodeId] {
-        &self.detector.partners
-    }
-
-    /// Handles a heartbeat from a process that is not a member here.
-    fn handle_unknown_sender(&mut self, cx: &mut Context<'_>, from: NodeId) {
-        match self.table.tombstone(cx.now, from) {
-            // `Left` is final.
-            Some(record) if record.state == State::Left => {}
-            Some(_) => self.send_tombstone(cx, from),
-            None => self.solicit(cx, from),
         }
     }
 }

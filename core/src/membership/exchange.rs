@@ -1,19 +1,16 @@
 //! Anti-entropy: a full exchange of records between two members. Each requests all records of the other and receives
 //! them in acknowledged pages. Gossip carries only recent changes.
 
-use super::record::{RECORDS_PER_FRAME, Record, put_records};
+use super::peers::Peers;
+use super::record::{NO_ADDR, RECORDS_PER_FRAME, is_reachable, put_records};
+use super::scope::{Scope, Timer};
 use super::suspicion::ceil_log2;
-use super::table::member_hash;
-use super::timers::Timer;
-use super::{Action, Membership, Source};
-#[cfg(feature = "simulation")]
-use crate::base::Usage;
-use crate::base::{Duration, MemberState, NodeId};
-use crate::outbox::{BadFrame, Context};
-use crate::wire::{Reader, Wire, kind};
+use crate::base::{Duration, NodeId};
+use crate::outbox::BadFrame;
+use crate::wire::{Reader, Wire, kind, wire};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
-use core::net::{IpAddr, Ipv6Addr, SocketAddr};
+use core::net::SocketAddr;
 
 /// Bytes of a DIGEST before its records: flags, exchange, page, pages, count.
 pub(super) const PAGE_HEAD: usize = 1 + 4 + 2 + 2 + 1;
@@ -22,7 +19,7 @@ const MAX_EXCHANGES: usize = 4;
 /// Maximum number of peers that wait for an exchange.
 const MAX_QUEUED: usize = 256;
 /// Maximum number of unacknowledged pages per peer.
-const WINDOW: usize = 8;
+const MAX_UNACKNOWLEDGED: usize = 8;
 const TRIES: u32 = 5;
 const PULL_RETRY: Duration = Duration::from_secs(1);
 const PUSH_RETRY: Duration = Duration::from_millis(400);
@@ -32,12 +29,26 @@ const FLAG_REQUEST: u8 = 1;
 /// DIGEST_ACK flag: not an acknowledgement, but the refusal of a busy peer. The address of another member follows.
 const FLAG_BUSY: u8 = 1;
 
+/// The number of an exchange, chosen by the member that requests the records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct ExchangeId(u32);
+
+wire! { struct ExchangeId { 0 } }
+
+/// A page that has arrived for the first time.
+pub(super) struct Page<'a> {
+    pub(super) records: Reader<'a>,
+    /// Whether this node has other members, for which the records may be new.
+    pub(super) is_news: bool,
+    /// Whether no page is missing now. The caller merges the records, and then calls [`Exchanges::end_pull`].
+    pub(super) is_last: bool,
+}
+
 /// An exchange that receives the records of a peer.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Pull {
-    exchange: u32,
-    /// Whether this node has other members, for which the records of the peer may be new.
-    relay: bool,
+    exchange: ExchangeId,
+    is_news: bool,
     /// Requests sent since the last page arrived.
     tries: u32,
     /// Whether a busy peer redirected this node to this peer. Further redirects are ignored: they could form a loop.
@@ -50,10 +61,29 @@ struct Pull {
     received: Vec<u64>,
 }
 
+impl Pull {
+    /// Records the arrival of one of `pages` pages. Returns `false` for a duplicate.
+    fn receive(&mut self, page: u16, pages: u16) -> bool {
+        debug_assert!(page < pages);
+        if self.pages != pages {
+            self.pages = pages;
+            self.missing = pages;
+            self.received = alloc::vec![0; usize::from(pages).div_ceil(64)];
+        }
+        self.tries = 0;
+        // `page` is below `pages`, and `received` has a bit for each page.
+        let (word, bit) = (&mut self.received[usize::from(page / 64)], 1 << (page % 64));
+        let is_new = *word & bit == 0;
+        *word |= bit;
+        self.missing -= u16::from(is_new);
+        is_new
+    }
+}
+
 /// An exchange that sends records to a peer.
 #[derive(Debug)]
 struct Push {
-    exchange: u32,
+    exchange: ExchangeId,
     /// Processes to report, fixed at the start. Their records are read when a page is sent.
     ids: Vec<NodeId>,
     pages: u16,
@@ -63,153 +93,174 @@ struct Push {
     tries: u32,
 }
 
+impl Push {
+    fn new(exchange: ExchangeId, ids: Vec<NodeId>) -> Self {
+        Self {
+            exchange,
+            pages: u16::try_from(ids.len().div_ceil(RECORDS_PER_FRAME).max(1)).unwrap_or(u16::MAX),
+            ids,
+            next: 0,
+            unacknowledged: Vec::new(),
+            tries: 0,
+        }
+    }
+
+    fn send_next_pages(&mut self, cx: &mut Scope<'_>, peer: NodeId) {
+        while self.unacknowledged.len() < MAX_UNACKNOWLEDGED && self.next < self.pages {
+            self.send_page(cx, peer, self.next);
+            self.unacknowledged.push(self.next);
+            self.next += 1;
+        }
+    }
+
+    fn send_page(&self, cx: &mut Scope<'_>, peer: NodeId, page: u16) {
+        let mut records = [None; RECORDS_PER_FRAME];
+        let ids = self.ids.iter().skip(usize::from(page) * RECORDS_PER_FRAME);
+        for (slot, &id) in records.iter_mut().zip(ids) {
+            *slot = cx.table.record(cx.now, id);
+        }
+        cx.send(peer, kind::DIGEST, |buf| {
+            (0_u8, self.exchange, page, self.pages).put(buf);
+            put_records(buf, &records);
+        });
+    }
+}
+
+/// Arms the next exchange with a random member, after `wait` in a small cluster. In a large cluster it comes later: an
+/// exchange costs more there, and gossip has more paths.
+pub(super) fn arm_compare(cx: &mut Scope<'_>, wait: Duration) {
+    let factor = ceil_log2(cx.table.len() + 1).saturating_sub(4).max(1);
+    cx.timers.set_if_unset(Timer::Compare, cx.now + wait * factor);
+}
+
+/// The exchanges in both directions.
 #[derive(Debug, Default)]
 pub(super) struct Exchanges {
     pulls: BTreeMap<NodeId, Pull>,
+    /// Peers whose records are requested when another exchange has ended.
     queued: VecDeque<NodeId>,
     pushes: BTreeMap<NodeId, Push>,
-    number: u32,
+    last_id: ExchangeId,
 }
 
 impl Exchanges {
     #[cfg(feature = "simulation")]
-    pub(super) fn usage(&self, usage: &mut Usage) {
+    pub(super) fn usage(&self, usage: &mut crate::base::Usage) {
         usage.row("exchanges from peers", self.pulls.len(), MAX_EXCHANGES);
         usage.row("exchanges to peers", self.pushes.len(), MAX_EXCHANGES);
         usage.row("exchanges waiting", self.queued.len(), MAX_QUEUED);
     }
-}
 
-impl Membership {
-    /// Returns how many peers have not sent all records yet: those whose JOIN is missing, and unfinished exchanges.
-    pub(crate) fn pending_exchanges(&self) -> usize {
-        self.awaited_joins + self.exchanges.pulls.len() + self.exchanges.queued.len()
+    /// Returns the number of peers whose records are still expected.
+    pub(super) fn pending(&self) -> usize {
+        debug_assert!(self.queued.is_empty() || self.pulls.len() == MAX_EXCHANGES);
+        self.pulls.len() + self.queued.len()
     }
 
     /// Requests all records of a peer, now or when an earlier exchange has ended.
-    pub(super) fn pull(&mut self, cx: &mut Context<'_>, peer: NodeId) {
-        if self.exchanges.pulls.contains_key(&peer) || self.exchanges.queued.contains(&peer) {
+    pub(super) fn pull(&mut self, cx: &mut Scope<'_>, peer: NodeId) {
+        if self.pulls.contains_key(&peer) || self.queued.contains(&peer) {
             return;
         }
-        if self.exchanges.pulls.len() >= MAX_EXCHANGES {
+        if self.pulls.len() >= MAX_EXCHANGES {
             // A peer beyond this limit is skipped: one of the exchanges before it brings all members.
-            if self.exchanges.queued.len() < MAX_QUEUED {
-                self.exchanges.queued.push_back(peer);
+            if self.queued.len() < MAX_QUEUED {
+                self.queued.push_back(peer);
             }
             return;
         }
-        self.exchanges.number = self.exchanges.number.wrapping_add(1);
+        self.last_id = ExchangeId(self.last_id.0.wrapping_add(1));
         let pull = Pull {
-            exchange: self.exchanges.number,
-            relay: self.table.len() > 1,
-            tries: 0,
-            redirected: false,
-            alternative: None,
-            pages: 0,
-            missing: 0,
-            received: Vec::new(),
+            exchange: self.last_id,
+            is_news: cx.table.len() > 1,
+            ..Pull::default()
         };
-        self.exchanges.pulls.insert(peer, pull);
+        self.pulls.insert(peer, pull);
         self.pull_due(cx, peer);
     }
 
-    /// Arms the next exchange with a random member, after `wait` in a small cluster. In a large cluster it comes later:
-    /// an exchange costs more there, and gossip has more paths.
-    pub(super) fn arm_compare(&mut self, cx: &Context<'_>, wait: Duration) {
-        let factor = ceil_log2(self.table.len() + 1).saturating_sub(4).max(1);
-        self.timers.set_if_unset(Timer::Compare, cx.now + wait * factor);
-    }
-
-    /// Starts an exchange with a random member. If both have the same records, they exchange only a hash.
+    /// Starts an exchange with the first member among `peers`. If both have the same records, they exchange only a
+    /// hash.
     ///
     /// Gossip about a change is sent a few times and then dropped. Without this exchange, two members that missed the
     /// gossip about each other would never meet (Demers et al., "Epidemic Algorithms for Replicated Database
     /// Maintenance", PODC 1987: rumours need anti-entropy as a backup).
-    pub(super) fn compare(&mut self, cx: &mut Context<'_>) {
-        if self.leaving.is_some() || self.table.len() == 0 {
-            return;
-        }
-        self.sample_peers(cx, 1);
-        let member = |id: &NodeId| self.table.get(*id).is_some();
-        if let Some(peer) = self.peer_ids.iter().copied().find(member) {
+    pub(super) fn compare(&mut self, cx: &mut Scope<'_>, peers: &[NodeId]) {
+        if let Some(&peer) = peers.iter().find(|&&id| cx.table.contains(id)) {
             self.pull(cx, peer);
         }
-        let wait = self.jittered(cx.config.tuning.heal_interval);
-        self.arm_compare(cx, wait);
+        let wait = cx.jittered(cx.config.tuning.heal_interval);
+        arm_compare(cx, wait);
     }
 
     /// Sends the request for records, or retransmits it.
-    pub(super) fn pull_due(&mut self, cx: &mut Context<'_>, peer: NodeId) {
-        let hash = self.table.hash() ^ member_hash(self.me, self.incarnation);
-        let Some(pull) = self.exchanges.pulls.get_mut(&peer) else {
+    pub(super) fn pull_due(&mut self, cx: &mut Scope<'_>, peer: NodeId) {
+        let Some(pull) = self.pulls.get_mut(&peer) else {
             return;
         };
         if pull.tries == TRIES {
-            self.end_pull(cx, peer);
-            return;
+            return self.end_pull(cx, peer);
         }
         pull.tries += 1;
-        let exchange = pull.exchange;
-        cx.send(peer, kind::DIGEST, |buf| (FLAG_REQUEST, exchange, hash).put(buf));
-        let wait = self.jittered(PULL_RETRY);
-        self.timers.set(Timer::Pull(peer), cx.now + wait);
+        let request = (FLAG_REQUEST, pull.exchange, cx.table.digest());
+        cx.send(peer, kind::DIGEST, |buf| request.put(buf));
+        let wait = cx.jittered(PULL_RETRY);
+        cx.arm(Timer::Pull(peer), wait);
     }
 
-    fn end_pull(&mut self, cx: &mut Context<'_>, peer: NodeId) {
-        if self.exchanges.pulls.remove(&peer).is_some() {
-            self.timers.clear(Timer::Pull(peer));
-            if let Some(next) = self.exchanges.queued.pop_front() {
+    pub(super) fn end_pull(&mut self, cx: &mut Scope<'_>, peer: NodeId) {
+        if self.pulls.remove(&peer).is_some() {
+            cx.timers.clear(Timer::Pull(peer));
+            if let Some(next) = self.queued.pop_front() {
                 self.pull(cx, next);
             }
         }
     }
 
-    /// Ends the exchanges with a peer whose session is closed.
-    pub(super) fn end_exchanges(&mut self, cx: &mut Context<'_>, peer: NodeId) {
-        self.exchanges.pushes.remove(&peer);
-        self.timers.clear(Timer::Push(peer));
-        self.exchanges.queued.retain(|&queued| queued != peer);
-        self.end_pull(cx, peer);
-    }
-
-    /// Continues an exchange at `peer` if a busy peer named its address.
-    pub(super) fn follow_redirect(&mut self, cx: &mut Context<'_>, peer: NodeId, addr: SocketAddr) {
-        let waiting = |(&id, pull): (&NodeId, &Pull)| (pull.alternative == Some(addr)).then_some(id);
-        if let Some(busy) = self.exchanges.pulls.iter().find_map(waiting) {
+    /// Continues an exchange at the new `peer` if a busy peer named its address.
+    pub(super) fn peer_up(&mut self, cx: &mut Scope<'_>, peer: NodeId, addr: SocketAddr) {
+        if let Some((&busy, _)) = self.pulls.iter().find(|(_, pull)| pull.alternative == Some(addr)) {
             self.redirect(cx, busy, peer);
         }
     }
 
-    /// Requests the records of another member instead of those of a busy one.
-    fn redirect(&mut self, cx: &mut Context<'_>, busy: NodeId, other: NodeId) {
+    /// Ends the exchanges with a peer whose session is closed.
+    pub(super) fn peer_down(&mut self, cx: &mut Scope<'_>, peer: NodeId) {
+        self.pushes.remove(&peer);
+        cx.timers.clear(Timer::Push(peer));
+        self.queued.retain(|&queued| queued != peer);
+        self.end_pull(cx, peer);
+    }
+
+    /// Drops a redirect to an address that does not answer. The timer of the exchange asks the busy peer again.
+    pub(super) fn dial_failed(&mut self, addr: SocketAddr) {
+        for pull in self.pulls.values_mut() {
+            pull.alternative.take_if(|alternative| *alternative == addr);
+        }
+    }
+
+    /// Requests the records of another member instead of the records of a busy peer.
+    fn redirect(&mut self, cx: &mut Scope<'_>, busy: NodeId, other: NodeId) {
         self.end_pull(cx, busy);
         self.pull(cx, other);
-        if let Some(pull) = self.exchanges.pulls.get_mut(&other) {
+        if let Some(pull) = self.pulls.get_mut(&other) {
             pull.redirected = true;
         }
     }
 
-    /// Drops a redirect to an address that does not answer. The timer of the exchange asks the busy peer again.
-    pub(super) fn redirect_failed(&mut self, addr: SocketAddr) {
-        for pull in self.exchanges.pulls.values_mut() {
-            if pull.alternative == Some(addr) {
-                pull.alternative = None;
-            }
-        }
-    }
-
-    pub(super) fn handle_digest(
+    /// Handles a request for pages, or a page. Returns the page if its records have to be merged.
+    pub(super) fn handle_digest<'a>(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut Scope<'_>,
+        peers: &Peers,
         from: NodeId,
-        body: &[u8],
-    ) -> Result<(), BadFrame> {
+        body: &'a [u8],
+    ) -> Result<Option<Page<'a>>, BadFrame> {
         let mut reader = Reader::new(body);
-        let (flags, exchange) = <(u8, u32)>::read(&mut reader).ok_or(BadFrame)?;
+        let (flags, exchange) = <(u8, ExchangeId)>::read(&mut reader).ok_or(BadFrame)?;
         if flags & FLAG_REQUEST != 0 {
-            let hash = reader.u64().ok_or(BadFrame)?;
-            self.push(cx, from, exchange, hash);
-            return Ok(());
+            self.push(cx, peers, from, exchange, reader.u64().ok_or(BadFrame)?);
+            return Ok(None);
         }
         let (page, pages) = <(u16, u16)>::read(&mut reader).ok_or(BadFrame)?;
         if page >= pages {
@@ -217,205 +268,151 @@ impl Membership {
         }
         // Pages of an ended exchange are acknowledged as well, so that the peer stops sending them.
         cx.send(from, kind::DIGEST_ACK, |buf| (0_u8, exchange, page).put(buf));
-        let Some(pull) = self
-            .exchanges
-            .pulls
-            .get_mut(&from)
-            .filter(|pull| pull.exchange == exchange)
-        else {
-            return Ok(());
+        let Some(pull) = self.pulls.get_mut(&from) else {
+            return Ok(None);
         };
-        if pull.pages != pages {
-            pull.pages = pages;
-            pull.missing = pages;
-            pull.received.clear();
-            pull.received.resize(usize::from(pages).div_ceil(64), 0);
+        if pull.exchange != exchange || !pull.receive(page, pages) {
+            return Ok(None);
         }
-        pull.tries = 0;
-        // `page` is below `pages`, and `received` has a bit for each page.
-        let (word, bit) = (&mut pull.received[usize::from(page / 64)], 1 << (page % 64));
-        if *word & bit != 0 {
-            return Ok(());
-        }
-        *word |= bit;
-        pull.missing -= 1;
-        let (done, relay) = (pull.missing == 0, pull.relay);
-        let wait = self.jittered(PULL_RETRY);
-        self.timers.set(Timer::Pull(from), cx.now + wait);
-        let result = self.merge_records(cx, &mut reader, Source::Digest { from, relay });
-        if done {
-            self.end_pull(cx, from);
-        }
-        result
+        let wait = cx.jittered(PULL_RETRY);
+        cx.arm(Timer::Pull(from), wait);
+        Ok(Some(Page {
+            records: reader,
+            is_news: pull.is_news,
+            is_last: pull.missing == 0,
+        }))
     }
 
     /// Starts to send all records to a peer, or redirects it if too many exchanges are in progress.
-    fn push(&mut self, cx: &mut Context<'_>, peer: NodeId, exchange: u32, hash: u64) {
+    fn push(&mut self, cx: &mut Scope<'_>, peers: &Peers, peer: NodeId, exchange: ExchangeId, hash: u64) {
         if self
-            .exchanges
             .pushes
             .get(&peer)
             .is_some_and(|push| push.exchange == exchange)
         {
             return;
         }
-        self.exchanges.pushes.remove(&peer);
-        if hash == self.table.hash() ^ member_hash(self.me, self.incarnation) {
+        self.pushes.remove(&peer);
+        if hash == cx.table.digest() {
             // Both have the same records: one empty page ends the exchange.
-            cx.send(peer, kind::DIGEST, |buf| put_page(buf, exchange, 0, 1, &[]));
-            return;
+            return Push::new(exchange, Vec::new()).send_page(cx, peer, 0);
         }
-        if self.exchanges.pushes.len() >= MAX_EXCHANGES {
-            let addr = self.other_member_addr(peer);
-            cx.send(peer, kind::DIGEST_ACK, |buf| {
-                (FLAG_BUSY, exchange, 0_u16, addr).put(buf)
-            });
-            return;
+        if self.pushes.len() >= MAX_EXCHANGES {
+            let (before, after) = peers
+                .ids()
+                .split_at(cx.rng.below(peers.ids().len() as u64) as usize);
+            let mut others = after.iter().chain(before).filter(|&&id| id != peer);
+            let other = others.find_map(|&id| cx.table.alive(id));
+            let refusal = (
+                FLAG_BUSY,
+                exchange,
+                0_u16,
+                other.map_or(NO_ADDR, |other| other.addr),
+            );
+            return cx.send(peer, kind::DIGEST_ACK, |buf| refusal.put(buf));
         }
-        let live = self
-            .table
-            .iter()
-            .map(|entry| entry.member.id)
-            .filter(|&id| id != peer);
-        let mut ids: Vec<NodeId> = live.collect();
-        // The peer received its own tombstone when it sent its JOIN.
-        ids.extend(
-            self.table
-                .tombstones()
-                .map(|record| record.id)
-                .filter(|&id| id != peer),
-        );
-        let pages = u16::try_from(ids.len().div_ceil(RECORDS_PER_FRAME).max(1)).unwrap_or(u16::MAX);
-        let push = Push {
-            exchange,
-            ids,
-            pages,
-            next: 0,
-            unacknowledged: Vec::with_capacity(WINDOW),
-            tries: 0,
-        };
-        self.exchanges.pushes.insert(peer, push);
-        self.fill_window(cx, peer);
-        self.timers.set(Timer::Push(peer), cx.now + PUSH_RETRY);
-    }
-
-    /// Returns the address of a random live member other than `except`, or an unspecified address if there is none.
-    fn other_member_addr(&mut self, except: NodeId) -> SocketAddr {
-        let alive = |id: &NodeId| {
-            let entry = self.table.get(*id).filter(|_| *id != except)?;
-            (entry.member.state == MemberState::Alive).then_some(entry.member.addr)
-        };
-        let start = self.rng.below(self.peer_ids.len() as u64) as usize;
-        let (tail, head) = self.peer_ids.split_at(start);
-        let found = head.iter().chain(tail).find_map(alive);
-        found.unwrap_or(SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0))
-    }
-
-    fn fill_window(&mut self, cx: &mut Context<'_>, peer: NodeId) {
-        while let Some(push) = self.exchanges.pushes.get_mut(&peer)
-            && push.unacknowledged.len() < WINDOW
-            && push.next < push.pages
-        {
-            let page = push.next;
-            push.next += 1;
-            push.unacknowledged.push(page);
-            self.send_page(cx, peer, page);
-        }
-    }
-
-    fn send_page(&self, cx: &mut Context<'_>, peer: NodeId, page: u16) {
-        let Some(push) = self.exchanges.pushes.get(&peer) else {
-            return;
-        };
-        let mut records = [None; RECORDS_PER_FRAME];
-        let ids = push.ids.iter().skip(usize::from(page) * RECORDS_PER_FRAME);
-        for (slot, &id) in records.iter_mut().zip(ids) {
-            *slot = self.record_of(cx, id);
-        }
-        let (exchange, pages) = (push.exchange, push.pages);
-        cx.send(peer, kind::DIGEST, |buf| {
-            put_page(buf, exchange, page, pages, &records)
-        });
+        // The peer needs no record about itself: it received its own tombstone when it sent its JOIN.
+        let ids = cx.table.ids().chain(cx.table.tombstones().ids());
+        let mut push = Push::new(exchange, ids.filter(|&id| id != peer).collect());
+        push.send_next_pages(cx, peer);
+        self.pushes.insert(peer, push);
+        cx.arm(Timer::Push(peer), PUSH_RETRY);
     }
 
     /// Retransmits all unacknowledged pages.
-    pub(super) fn push_due(&mut self, cx: &mut Context<'_>, peer: NodeId) {
-        let Some(push) = self.exchanges.pushes.get_mut(&peer) else {
+    pub(super) fn push_due(&mut self, cx: &mut Scope<'_>, peer: NodeId) {
+        let Some(push) = self.pushes.get_mut(&peer) else {
             return;
         };
         push.tries += 1;
         if push.tries > TRIES {
-            self.exchanges.pushes.remove(&peer);
+            self.pushes.remove(&peer);
             return;
         }
-        for page in push.unacknowledged.clone() {
-            self.send_page(cx, peer, page);
+        for &page in &push.unacknowledged {
+            push.send_page(cx, peer, page);
         }
-        self.timers.set(Timer::Push(peer), cx.now + PUSH_RETRY);
+        cx.arm(Timer::Push(peer), PUSH_RETRY);
     }
 
-    pub(super) fn handle_digest_ack(
+    pub(super) fn handle_ack(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut Scope<'_>,
+        peers: &Peers,
         from: NodeId,
         body: &[u8],
     ) -> Result<(), BadFrame> {
         let mut reader = Reader::new(body);
-        let (flags, exchange, page) = <(u8, u32, u16)>::read(&mut reader).ok_or(BadFrame)?;
+        let (flags, exchange, page) = <(u8, ExchangeId, u16)>::read(&mut reader).ok_or(BadFrame)?;
         if flags & FLAG_BUSY != 0 {
             let alternative = Wire::read(&mut reader).ok_or(BadFrame)?;
-            self.handle_busy(cx, from, exchange, alternative);
-            return Ok(());
-        }
-        let Some(push) = self
-            .exchanges
+            self.handle_busy(cx, peers, from, exchange, alternative);
+        } else if let Some(push) = self
             .pushes
             .get_mut(&from)
             .filter(|push| push.exchange == exchange)
-        else {
-            return Ok(());
-        };
-        push.tries = 0;
-        push.unacknowledged.retain(|&sent| sent != page);
-        if push.unacknowledged.is_empty() && push.next == push.pages {
-            self.exchanges.pushes.remove(&from);
-            self.timers.clear(Timer::Push(from));
-        } else {
-            self.fill_window(cx, from);
+        {
+            push.tries = 0;
+            push.unacknowledged.retain(|&sent| sent != page);
+            push.send_next_pages(cx, from);
+            if push.unacknowledged.is_empty() {
+                self.pushes.remove(&from);
+                cx.timers.clear(Timer::Push(from));
+            }
         }
         Ok(())
     }
 
-    /// Handles the refusal of a busy peer, which names another member.
-    fn handle_busy(&mut self, cx: &mut Context<'_>, from: NodeId, exchange: u32, alternative: SocketAddr) {
-        let Some(pull) = self
-            .exchanges
-            .pulls
-            .get_mut(&from)
-            .filter(|pull| pull.exchange == exchange)
-        else {
+    /// Handles the refusal of a busy peer, which names the address of another member.
+    fn handle_busy(
+        &mut self,
+        cx: &mut Scope<'_>,
+        peers: &Peers,
+        from: NodeId,
+        exchange: ExchangeId,
+        addr: SocketAddr,
+    ) {
+        let Some(pull) = self.pulls.get_mut(&from).filter(|pull| pull.exchange == exchange) else {
             return;
         };
         // A refusal is also an answer. As long as answers arrive, the timer repeats the request.
         pull.tries = 0;
-        if pull.redirected || !super::record::is_reachable(alternative) || Some(alternative) == self.addr {
+        if pull.redirected || !is_reachable(addr) || Some(addr) == cx.table.own_addr() {
             return;
         }
-        let connected = self.peers.iter().find(|(_, peer)| peer.addr == alternative);
-        if let Some(id) = connected.map(|(&id, _)| id) {
+        if let Some(id) = peers.at(addr) {
             self.redirect(cx, from, id);
         } else {
-            pull.alternative = Some(alternative);
-            let dial = Action::Dial {
-                addr: alternative,
-                expect: None,
-            };
-            self.push_action(dial);
+            pull.alternative = Some(addr);
+            cx.dial(addr, None);
         }
     }
 }
 
-fn put_page(buf: &mut Vec<u8>, exchange: u32, page: u16, pages: u16, records: &[Option<Record>]) {
-    (0_u8, exchange, page, pages).put(buf);
-    put_records(buf, records);
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::tests::{Bench, id};
+
+    #[test]
+    fn each_page_is_merged_once_when_pages_arrive_twice() {
+        let mut bench = Bench::with_members(2 * RECORDS_PER_FRAME as u8);
+        let (mut exchanges, peers) = (Exchanges::default(), Peers::default());
+        // The same value plays both sides of the exchange. The request has another hash than the table.
+        bench.call(|cx| exchanges.pull(cx, id(1)));
+        bench.take_frames(kind::DIGEST);
+        bench.call(|cx| exchanges.push(cx, &peers, id(1), ExchangeId(1), 0));
+        let pages = bench.take_frames(kind::DIGEST);
+        let merged = [1, 1, 0].map(|n| {
+            let page = bench.call(|cx| exchanges.handle_digest(cx, &peers, id(1), &pages[n].1));
+            page.unwrap().map(|page| page.is_last)
+        });
+        assert_eq!(merged, [Some(false), None, Some(true)]);
+        for (_, ack) in bench.take_frames(kind::DIGEST_ACK) {
+            bench
+                .call(|cx| exchanges.handle_ack(cx, &peers, id(1), &ack))
+                .unwrap();
+        }
+        assert!(exchanges.pushes.is_empty());
+    }
 }

@@ -1,14 +1,8 @@
 //! Reconnects to failed members: dials their last addresses, one at a time, for three days.
 
-use super::timers::Timer;
-use super::{Action, Membership, join};
-#[cfg(feature = "simulation")]
-use crate::base::Usage;
+use super::scope::{Scope, Timer};
 use crate::base::{Duration, Instant, NodeId};
-use crate::event::{Event, LeaveReason};
-use crate::outbox::Context;
 use alloc::collections::BTreeMap;
-use alloc::vec::Vec;
 use core::net::SocketAddr;
 
 /// Maximum number of addresses kept.
@@ -35,7 +29,7 @@ pub(super) struct Lost(BTreeMap<NodeId, Address>);
 
 impl Lost {
     #[cfg(feature = "simulation")]
-    pub(super) fn usage(&self, usage: &mut Usage) {
+    pub(super) fn usage(&self, usage: &mut crate::base::Usage) {
         usage.row("lost members", self.0.len(), MAX_LOST);
     }
 
@@ -45,24 +39,17 @@ impl Lost {
     }
 
     /// Removes all other processes that were lost at this address, because `peer` answered there. `peer` itself stays
-    /// until it is a member again: a session alone does not make it one.
+    /// until it is a member again: a session alone does not make it a member.
     pub(super) fn remove_addr(&mut self, addr: SocketAddr, peer: NodeId) {
         self.0.retain(|&id, lost| lost.addr != addr || id == peer);
     }
-}
 
-impl Membership {
     /// Stores the address of a failed member, to dial it later.
-    pub(super) fn add_lost(&mut self, cx: &Context<'_>, id: NodeId, addr: SocketAddr) {
-        if self.lost.0.len() >= MAX_LOST
-            && let Some(oldest) = self
-                .lost
-                .0
-                .iter()
-                .min_by_key(|(_, lost)| lost.until)
-                .map(|(&id, _)| id)
+    pub(super) fn add(&mut self, cx: &mut Scope<'_>, id: NodeId, addr: SocketAddr) {
+        if self.0.len() >= MAX_LOST
+            && let Some((&oldest, _)) = self.0.iter().min_by_key(|(_, lost)| lost.until)
         {
-            self.lost.0.remove(&oldest);
+            self.0.remove(&oldest);
         }
         let address = Address {
             addr,
@@ -70,79 +57,54 @@ impl Membership {
             next_dial: cx.now,
             backoff: 1,
         };
-        self.lost.0.insert(id, address);
-        let wait = self.jittered(cx.config.tuning.heal_interval);
-        self.timers.set_if_unset(Timer::Heal, cx.now + wait);
-    }
-
-    /// Returns a random duration between 3/4 and 5/4 of `duration`.
-    pub(super) fn jittered(&mut self, duration: Duration) -> Duration {
-        duration * 3 / 4 + duration * (self.rng.below(512) as u32) / 1024
+        self.0.insert(id, address);
+        let wait = cx.jittered(cx.config.tuning.heal_interval);
+        cx.timers.set_if_unset(Timer::Heal, cx.now + wait);
     }
 
     /// Dials the lost member that has been due for the longest time.
-    pub(super) fn heal(&mut self, cx: &mut Context<'_>) {
-        self.lost.0.retain(|_, lost| lost.until > cx.now);
-        if self.lost.0.is_empty() || self.leaving.is_some() {
+    pub(super) fn dial_next(&mut self, cx: &mut Scope<'_>) {
+        self.0.retain(|_, lost| lost.until > cx.now);
+        if self.0.is_empty() {
             return;
         }
-        let interval = self.jittered(cx.config.tuning.heal_interval);
-        let due = self.lost.0.values_mut().filter(|lost| lost.next_dial <= cx.now);
+        let interval = cx.jittered(cx.config.tuning.heal_interval);
+        let due = self.0.values_mut().filter(|lost| lost.next_dial <= cx.now);
         if let Some(lost) = due.min_by_key(|lost| lost.next_dial) {
             lost.next_dial = cx.now + interval * lost.backoff;
             lost.backoff = (lost.backoff * 2).min(MAX_BACKOFF);
-            let addr = lost.addr;
-            // Any process may answer: the failed one may have been replaced.
-            self.push_action(Action::Dial { addr, expect: None });
+            // Any process may answer: the failed member may have been replaced.
+            cx.dial(lost.addr, None);
         }
-        let wait = self.jittered(cx.config.tuning.heal_interval);
-        self.timers.set(Timer::Heal, cx.now + wait);
+        let wait = cx.jittered(cx.config.tuning.heal_interval);
+        cx.arm(Timer::Heal, wait);
     }
 
-    /// Starts over if this node was isolated or paused: no echo arrived for more than a quarter of `tombstone_timeout`.
-    ///
-    /// The records of this node could then bring departed members back, because others may have dropped the tombstones.
-    /// So this node removes all its members and dials their addresses before it sends any record.
-    pub(super) fn check_isolation(&mut self, cx: &mut Context<'_>) {
-        if cx.now - self.last_echo <= cx.config.isolation() {
-            return;
-        }
-        self.last_echo = cx.now;
-        self.table.remove_failed_tombstones();
-        self.arm_tombstones();
-        let members: Vec<NodeId> = self.table.iter().map(|entry| entry.member.id).collect();
-        for id in members {
-            let Some(entry) = self.table.remove(id) else {
-                continue;
-            };
-            let addr = entry.member.addr;
-            self.stop_monitoring(id);
-            self.add_lost(cx, id, addr);
-            let reason = LeaveReason::Failed;
-            cx.events.push_back(Event::MemberLeft {
-                member: entry.member,
-                reason,
-            });
-        }
-        self.gossip_queue.clear();
-        self.details.clear();
-        self.detector.clear();
-        self.choose_partners(cx);
-        for i in 0..self.peer_ids.len() {
-            self.start_join(cx, self.peer_ids[i], join::FLAG_SOLICIT);
-        }
-        let mut dials = Vec::with_capacity(BURST);
-        for lost in self.lost.0.values_mut().take(BURST) {
+    /// Dials many lost members at once, after an isolation.
+    pub(super) fn dial_burst(&mut self, cx: &mut Scope<'_>) {
+        for lost in self.0.values_mut().take(BURST) {
             lost.next_dial = cx.now + cx.config.tuning.heal_interval;
-            dials.push(lost.addr);
-        }
-        for addr in dials {
-            self.push_action(Action::Dial { addr, expect: None });
+            cx.dial(lost.addr, None);
         }
     }
+}
 
-    /// Handles a dial without an answer. It does not count against a member: only the failure detector's deadlines do.
-    pub(crate) fn dial_failed(&mut self, _cx: &mut Context<'_>, addr: SocketAddr) {
-        self.redirect_failed(super::canonical(addr));
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::tests::{Bench, addr, id};
+
+    #[test]
+    fn addresses_are_dialled_in_turn_until_they_expire() {
+        let mut bench = Bench::with_members(0);
+        let mut lost = Lost::default();
+        bench.call(|cx| (1..=2).for_each(|n| lost.add(cx, id(n), addr(n))));
+        for n in 1..=2 {
+            bench.call(|cx| lost.dial_next(cx));
+            assert_eq!(bench.take_dials(), [addr(n)]);
+        }
+        bench.advance(LOST_TTL);
+        bench.call(|cx| lost.dial_next(cx));
+        assert_eq!(bench.take_dials(), []);
     }
 }

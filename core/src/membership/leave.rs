@@ -1,11 +1,8 @@
-//! Sends and handles LEAVE, with which a node announces its departure.
+//! Sends LEAVE, with which this node announces its departure.
 
-use super::Membership;
-use super::record::{Record, State};
-use super::timers::Timer;
-use crate::base::{Instant, NodeId, Role, Timers};
-use crate::event::LeaveReason;
-use crate::outbox::{BadFrame, Context};
+use super::peers::Peers;
+use super::scope::{Scope, Timer};
+use crate::base::{Instant, NodeId};
 use crate::wire::{Wire as _, kind};
 use alloc::vec::Vec;
 
@@ -17,9 +14,18 @@ const TRIES: u32 = 3;
 /// Number of acknowledgements that are enough: two members gossip the departure to the others.
 const REQUIRED_ACKS: usize = 2;
 
-/// The departure of this node, while it is in progress.
+/// The departure of this node.
 #[derive(Debug)]
-pub(super) struct Leaving {
+pub(super) enum Leave {
+    NotStarted,
+    Announced(Announced),
+    /// Nothing is sent or handled any more.
+    Done,
+}
+
+/// A LEAVE that waits for acknowledgements.
+#[derive(Debug)]
+pub(super) struct Announced {
     /// Recipients that have not acknowledged.
     unacknowledged: Vec<NodeId>,
     /// Number of acknowledgements still needed.
@@ -28,151 +34,118 @@ pub(super) struct Leaving {
     leader: Option<NodeId>,
     tries: u32,
     until: Instant,
-    done: bool,
 }
 
-impl Membership {
-    /// Starts to leave: sends LEAVE to the leader, up to 32 voters and 3 other members. Calling it again has no effect.
+/// Appends those `candidates` that are not in `recipients` yet, until there are `limit` recipients.
+fn fill(recipients: &mut Vec<NodeId>, limit: usize, candidates: impl Iterator<Item = NodeId>) {
+    for id in candidates {
+        if recipients.len() >= limit {
+            break;
+        }
+        if !recipients.contains(&id) {
+            recipients.push(id);
+        }
+    }
+}
+
+impl Leave {
+    pub(super) const fn has_started(&self) -> bool {
+        !matches!(self, Self::NotStarted)
+    }
+
+    /// Sends LEAVE to the leader, up to 32 voters and 3 other members. Calling it again has no effect.
     ///
     /// The leader must receive the LEAVE from this node itself. Gossip could be slower than a successor at this
     /// address. This node would then count as failed, and its locks would stay taken until their leases expire.
-    pub(crate) fn leave(&mut self, cx: &mut Context<'_>, leader: Option<NodeId>) {
-        if self.leaving.is_some() {
+    pub(super) fn start(
+        &mut self,
+        cx: &mut Scope<'_>,
+        peers: &mut Peers,
+        partners: &[NodeId],
+        leader: Option<NodeId>,
+    ) {
+        if self.has_started() {
             return;
         }
-        let leader = leader.filter(|&leader| self.table.get(leader).is_some());
+        let table = cx.table;
+        let leader = leader.filter(|&leader| table.contains(leader));
         let mut recipients: Vec<NodeId> = leader.into_iter().collect();
-        let partners = self.detector.partners.iter().copied();
-        recipients.extend(partners.filter(|&id| Some(id) != leader));
-        let voter = |id: &NodeId| {
-            self.table
-                .get(*id)
-                .is_some_and(|entry| entry.member.role == Role::Voter)
-        };
-        // Voters with an open session come first: they need no handshake.
-        let voters = self
-            .peer_ids
-            .iter()
-            .filter(|id| voter(id))
-            .chain(self.table.voters());
-        for &id in voters {
-            if recipients.len() >= VOTERS {
-                break;
-            }
-            if id != self.me && !recipients.contains(&id) {
-                recipients.push(id);
-            }
-        }
-        self.rng.shuffle(&mut self.peer_ids);
-        let members = self
-            .peer_ids
-            .iter()
-            .copied()
-            .filter(|&id| self.table.get(id).is_some());
-        let mut others: Vec<NodeId> = members.collect();
-        others.extend(
-            self.table
-                .iter()
-                .map(|entry| entry.member.id)
-                .take(VOTERS + OTHERS),
+        // Members with an open session come first: they need no handshake.
+        let connected = peers.ids().iter().filter(|id| table.voters().contains(id));
+        let voters = partners.iter().chain(connected).chain(table.voters());
+        fill(
+            &mut recipients,
+            VOTERS,
+            voters.copied().filter(|&id| id != table.me()),
         );
+        peers.shuffle(cx.rng);
+        let connected = peers.ids().iter().copied().filter(|&id| table.contains(id));
         let limit = recipients.len() + OTHERS;
-        for id in others {
-            if recipients.len() < limit && !recipients.contains(&id) {
-                recipients.push(id);
-            }
+        fill(&mut recipients, limit, connected.chain(table.ids()));
+        if recipients.is_empty() {
+            return self.finish(cx);
         }
-        self.leaving = Some(Leaving {
+        *self = Self::Announced(Announced {
             needed: recipients.len().min(REQUIRED_ACKS),
             leader,
-            done: recipients.is_empty(),
             unacknowledged: recipients,
             tries: 0,
             until: cx.now + cx.config.tuning.leave_timeout,
         });
-        if self.has_left() {
-            self.stop();
-        } else {
-            self.leave_due(cx);
+        self.handle_timeout(cx);
+    }
+
+    /// Sends or retransmits LEAVE, or stops waiting for its acknowledgements.
+    pub(super) fn handle_timeout(&mut self, cx: &mut Scope<'_>) {
+        let Self::Announced(leave) = self else { return };
+        if cx.now >= leave.until && leave.tries > 0 {
+            return self.finish(cx);
         }
-    }
-
-    /// Returns whether leaving is complete. After that, nothing is sent or handled.
-    pub(crate) fn has_left(&self) -> bool {
-        self.leaving.as_ref().is_some_and(|leaving| leaving.done)
-    }
-
-    fn stop(&mut self) {
-        self.timers = Timers::default();
-        self.actions.clear();
-    }
-
-    pub(super) fn leave_due(&mut self, cx: &mut Context<'_>) {
-        let Some(leaving) = &mut self.leaving else {
-            return;
-        };
-        if cx.now >= leaving.until && leaving.tries > 0 {
-            leaving.done = true;
-            self.stop();
-            return;
-        }
-        if leaving.tries < TRIES {
-            leaving.tries += 1;
-            for &peer in &leaving.unacknowledged {
-                cx.send(peer, kind::LEAVE, |buf| (self.me, self.incarnation).put(buf));
+        if leave.tries < TRIES {
+            leave.tries += 1;
+            let own = cx.table.own_record();
+            for &peer in &leave.unacknowledged {
+                cx.send(peer, kind::LEAVE, |buf| (own.id, own.incarnation).put(buf));
             }
         }
         let next = cx.now + cx.config.tuning.leave_timeout / TRIES;
-        self.timers.set(Timer::Leave, next.min(leaving.until));
+        cx.timers.set(Timer::Leave, next.min(leave.until));
     }
 
-    /// Handles the LEAVE of a member. It is valid only for its sender.
-    pub(super) fn handle_leave(
-        &mut self,
-        cx: &mut Context<'_>,
-        from: NodeId,
-        body: &[u8],
-    ) -> Result<(), BadFrame> {
-        let (leaver, incarnation) = <(NodeId, u32)>::decode(body).ok_or(BadFrame)?;
-        if leaver != from {
-            return Err(BadFrame);
+    pub(super) fn handle_ack(&mut self, cx: &mut Scope<'_>, from: NodeId) {
+        let Self::Announced(leave) = self else { return };
+        let Some(place) = leave.unacknowledged.iter().position(|&peer| peer == from) else {
+            return;
+        };
+        leave.unacknowledged.swap_remove(place);
+        leave.needed = leave.needed.saturating_sub(1);
+        leave.leader.take_if(|leader| *leader == from);
+        debug_assert!(leave.needed <= leave.unacknowledged.len());
+        if leave.needed == 0 && leave.leader.is_none() {
+            self.finish(cx);
         }
-        cx.send(from, kind::LEAVE_ACK, |_| {});
-        if self.table.get(from).is_some() {
-            self.remove_member(cx, from, LeaveReason::Left, incarnation);
-            return Ok(());
-        }
-        // The sender may be a member elsewhere, and its JOIN may still be on the way. So store a tombstone here too.
-        let old = self.table.tombstone(cx.now, from);
-        if old.is_none_or(|old| old.state != State::Left)
-            && let Some(peer) = self.peers.get(&from)
-        {
-            let record = Record {
-                id: from,
-                addr: peer.addr,
-                incarnation,
-                state: State::Left,
-                ..old.unwrap_or(self.own_record())
-            };
-            self.add_tombstone(cx, Record { age: 0, ..record });
-            self.spread(cx, from);
-        }
-        Ok(())
     }
 
-    pub(super) fn handle_leave_ack(&mut self, from: NodeId) {
-        let Some(leaving) = &mut self.leaving else {
-            return;
-        };
-        let Some(place) = leaving.unacknowledged.iter().position(|&peer| peer == from) else {
-            return;
-        };
-        leaving.unacknowledged.swap_remove(place);
-        leaving.needed = leaving.needed.saturating_sub(1);
-        leaving.leader.take_if(|leader| *leader == from);
-        if leaving.needed == 0 && leaving.leader.is_none() {
-            leaving.done = true;
-            self.stop();
-        }
+    fn finish(&mut self, cx: &mut Scope<'_>) {
+        *self = Self::Done;
+        cx.stop();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::tests::{Bench, id};
+
+    #[test]
+    fn leave_waits_for_leader_when_others_have_acknowledged() {
+        let mut bench = Bench::with_members(50);
+        let mut leave = Leave::NotStarted;
+        bench.call(|cx| leave.start(cx, &mut Peers::default(), &[], Some(id(50))));
+        assert_eq!(bench.take_frames(kind::LEAVE).len(), VOTERS + OTHERS);
+        bench.call(|cx| (1..=3).for_each(|n| leave.handle_ack(cx, id(n))));
+        assert!(matches!(leave, Leave::Announced(_)));
+        bench.call(|cx| leave.handle_ack(cx, id(50)));
+        assert!(matches!(leave, Leave::Done));
     }
 }

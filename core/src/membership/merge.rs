@@ -1,133 +1,438 @@
-//! Handles records about a process that come from others and that the process itself can refute.
+//! Changes the table of members: by records from other members, and by the verdicts of the failure detector.
 //!
 //! Records from a faulty member may be wrong. A record that cannot be correct is not stored. A record that its subject
 //! can refute has no effect before the subject had time to do so.
 
-use super::record::{Record, State, is_plausible};
-use super::timers::Timer;
-use super::{Action, Membership};
-use crate::base::NodeId;
-use crate::event::LeaveReason;
-use crate::outbox::Context;
+use super::details::Details;
+use super::detector::Verdict;
+use super::exchange::arm_compare;
+use super::peers::Purpose;
+use super::record::{Incarnation, RECORDS_PER_FRAME, Record, State, put_records};
+use super::table::Entry;
+use super::{Membership, Scope, Source, Timer, lend};
+use crate::base::{DropReason, NodeId};
+use crate::event::{Event, LeaveReason};
+use crate::outbox::{BadFrame, Context};
+use crate::wire::{Reader, Wire, kind};
 
 impl Membership {
-    /// Requests the JOIN of a process after a record with an implausible incarnation. The JOIN contains the true one.
-    pub(super) fn contact_subject(&mut self, cx: &mut Context<'_>, record: &Record) {
-        if self.peers.contains_key(&record.id) {
-            self.solicit(cx, record.id);
-        } else if record.state.is_live() {
-            self.push_action(Action::Dial {
-                addr: record.addr,
-                expect: Some(record.id),
+    /// Merges a list of records, which begins with their number. Answers outdated records with newer records.
+    pub(super) fn merge_records(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut reader: Reader<'_>,
+        source: Source,
+    ) -> Result<(), BadFrame> {
+        let count = reader.u8().ok_or(BadFrame)?;
+        let mut corrections = [None; RECORDS_PER_FRAME];
+        let mut free = corrections.iter_mut();
+        let result = (0..count).try_for_each(|_| {
+            let record = Record::read(&mut reader).filter(Record::is_valid);
+            if let Some(newer) = self.merge_record(cx, &record.ok_or(BadFrame)?, source)
+                && let Some(slot) = free.next()
+            {
+                *slot = Some(newer);
+            }
+            Ok(())
+        });
+        if corrections[0].is_some() {
+            cx.send(source.sender(), kind::GOSSIP, |buf| {
+                put_records(buf, &corrections)
             });
+        }
+        result
+    }
+
+    /// Merges one record. Returns the record of this node about the same process if the sender's record is outdated.
+    pub(super) fn merge_record(
+        &mut self,
+        cx: &mut Context<'_>,
+        record: &Record,
+        source: Source,
+    ) -> Option<Record> {
+        let id = record.id;
+        if id == self.table.me() {
+            self.merge_own_record(cx, record, source.sender());
+            return None;
+        }
+        let known = self.table.record(cx.now, id);
+        let is_from_subject = id == source.sender();
+        let incarnation = known.map_or(Incarnation(0), |known| known.incarnation);
+        if !is_from_subject && !incarnation.can_rise_to(record.incarnation) {
+            cx.stats.drop(DropReason::ImplausibleNumber);
+            // The JOIN of the subject contains its true incarnation.
+            if self.peers.contains(id) {
+                self.solicit(cx, id);
+            } else if record.state.is_live() {
+                Scope::dial(lend!(self, cx), record.addr, Some(id));
+            }
+            return None;
+        }
+        let is_expired = u64::from(record.age) >= cx.config.tuning.tombstone_timeout.as_secs();
+        match known {
+            Some(ours) if ours.state.is_live() => return self.merge_member_record(cx, record, source),
+            Some(tombstone) if record.rank() <= tombstone.rank() => {
+                return match record.state.is_live() {
+                    true if is_from_subject => self.table.tombstones_mut().get_for_subject(cx.now, id),
+                    true => Some(tombstone),
+                    false => None,
+                };
+            }
+            _ if record.state.is_live() => {
+                if self.is_quarantined(id) || !self.add_member(cx, Entry::new(record)) {
+                    return None;
+                }
+                let cx = lend!(self, cx);
+                self.detector.update_suspicion(cx, id);
+                self.details.request(cx, id, source.sender());
+            }
+            None if is_expired => return None,
+            _ => self.add_tombstone(cx, *record),
+        }
+        if source.is_news() {
+            self.spread(cx, id);
+        }
+        None
+    }
+
+    /// Like `merge_record`, for a record about a process that is a member here.
+    fn merge_member_record(
+        &mut self,
+        cx: &mut Context<'_>,
+        record: &Record,
+        source: Source,
+    ) -> Option<Record> {
+        let id = record.id;
+        if self.table.get_mut(id)?.expect_details(record.details) {
+            self.details.request(lend!(self, cx), id, source.sender());
+        }
+        let ours = self.table.get(id)?.record();
+        if record.rank() < ours.rank() {
+            return (record.incarnation < ours.incarnation).then_some(ours);
+        }
+        if record.rank() == ours.rank() {
+            if record.state == State::Suspect {
+                self.accuse(cx, id, record.accuser);
+            }
+            return None;
+        }
+        match record.state {
+            State::Left if self.may_be_alive(cx, id) => self.detector.check_departure(lend!(self, cx), id),
+            State::Left => self.remove_member(cx, id, LeaveReason::Left, record.incarnation),
+            State::Failed if self.is_responsive(cx, id) || matches!(source, Source::Digest { .. }) => {
+                // A reported failure only starts a suspicion if this node has recent evidence of life, or if the record
+                // comes from a full exchange. When two halves of a cluster meet again after a partition, each would
+                // otherwise remove its own live members. The subject receives the record and can refute it for all
+                // members. Otherwise, it fails when the suspicion expires.
+                let suspect = Record {
+                    state: State::Suspect,
+                    accuser: source.sender(),
+                    ..*record
+                };
+                if suspect.rank() > ours.rank() {
+                    self.update(cx, &suspect, Source::Gossip(source.sender()));
+                    record.send(cx, id);
+                }
+            }
+            State::Failed if record.replaced => {
+                self.remove_member(cx, id, LeaveReason::Replaced, record.incarnation)
+            }
+            State::Failed => self.remove_member(cx, id, LeaveReason::Failed, record.incarnation),
+            State::Suspect | State::Alive => self.update(cx, record, source),
+        }
+        None
+    }
+
+    /// Handles a record about this node itself.
+    fn merge_own_record(&mut self, cx: &mut Context<'_>, record: &Record, from: NodeId) {
+        let own = self.table.own_record();
+        if !own.incarnation.can_rise_to(record.incarnation) {
+            // The sender may have stored this incarnation. A JOIN corrects it.
+            return self.solicit(cx, from);
+        }
+        // A departure is final.
+        if self.leave.has_started() || record.state == State::Left || record.rank() == own.rank() {
+            return;
+        }
+        if record.rank() > own.rank() {
+            self.table.raise_incarnation(record.incarnation);
+            self.spread(cx, own.id);
+            if record.state != State::Alive {
+                cx.stats.refutations += 1;
+                self.detector.handle_accusation();
+            }
+        }
+        let refutation = self.table.record(cx.now, own.id);
+        if let Some(refutation) = refutation {
+            refutation.send(cx, from);
+        }
+        if record.state == State::Failed || refutation.is_none() {
+            // The sender dropped name and metadata when it stored the tombstone, and JOIN restores them at once.
+            // Without a known address, JOIN is also the only way to introduce this node.
+            self.peers.start_join(lend!(self, cx), from, Purpose::Introduce);
+        }
+    }
+
+    /// Applies a live record that replaces the stored record of a member.
+    pub(super) fn update(&mut self, cx: &mut Context<'_>, record: &Record, source: Source) {
+        let id = record.id;
+        self.table.set_state(record);
+        self.detector.update_suspicion(lend!(self, cx), id);
+        if record.state == State::Alive && self.get(id).is_some_and(|member| member.addr != record.addr) {
+            self.table.set_addr(id, record.addr);
+            self.emit_update(cx, id);
+        }
+        if source.is_news() {
+            self.spread(cx, id);
+        }
+    }
+
+    /// Handles DETAILS: a list of id, version, name and metadata up to the end of the frame.
+    pub(super) fn handle_details(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: NodeId,
+        body: &[u8],
+    ) -> Result<(), BadFrame> {
+        let mut reader = Reader::new(body);
+        while !reader.is_empty() {
+            let (id, version) = Wire::read(&mut reader).ok_or(BadFrame)?;
+            let details = Details::read(&mut reader, version).ok_or(BadFrame)?;
+            let Some(entry) = self.table.get_mut(id) else {
+                continue;
+            };
+            let changed = entry.set_details(from, &details);
+            if !entry.lacks_details() {
+                self.details.remove(id);
+            }
+            if changed {
+                self.emit_update(cx, id);
+            }
+        }
+        Ok(())
+    }
+
+    /// Handles the LEAVE of a member. It is valid only for its sender.
+    pub(super) fn handle_leave(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: NodeId,
+        body: &[u8],
+    ) -> Result<(), BadFrame> {
+        let (leaver, incarnation) = <(NodeId, Incarnation)>::decode(body).ok_or(BadFrame)?;
+        if leaver != from {
+            return Err(BadFrame);
+        }
+        cx.send(from, kind::LEAVE_ACK, |_| {});
+        if self.table.contains(from) {
+            self.remove_member(cx, from, LeaveReason::Left, incarnation);
+            return Ok(());
+        }
+        // The sender may be a member elsewhere, and its JOIN may still be on the way. So store a tombstone here too.
+        let old = self.table.tombstones().get(cx.now, from);
+        if old.is_none_or(|old| old.state != State::Left)
+            && let Some(addr) = self.peers.addr(from)
+        {
+            let record = Record {
+                id: from,
+                addr,
+                incarnation,
+                state: State::Left,
+                age: 0,
+                ..old.unwrap_or(self.table.own_record())
+            };
+            self.add_tombstone(cx, record);
+            self.spread(cx, from);
+        }
+        Ok(())
+    }
+
+    /// Acts on what the failure detector has found out, if anything.
+    pub(super) fn apply_verdict(&mut self, cx: &mut Context<'_>, verdict: Option<Verdict>) {
+        match verdict {
+            None => {}
+            Some(Verdict::Suspect(id)) => {
+                cx.stats.suspicions += 1;
+                self.accuse(cx, id, self.table.me());
+                Scope::notify(lend!(self, cx), id);
+            }
+            Some(Verdict::Failed(id)) => self.fail(cx, id, LeaveReason::Failed),
+            Some(Verdict::Left(id)) => {
+                if let Some(record) = self.table.get(id).map(Entry::record) {
+                    self.remove_member(cx, id, LeaveReason::Left, record.incarnation);
+                }
+            }
+            Some(Verdict::Unknown(id)) => match self.table.tombstones().get(cx.now, id) {
+                // `Left` is final.
+                Some(record) if record.state == State::Left => {}
+                Some(_) => self.send_tombstone(cx, id),
+                None => self.solicit(cx, id),
+            },
+        }
+    }
+
+    /// Suspects a member, or adds an accuser to its suspicion. The first and each new accuser are gossiped.
+    fn accuse(&mut self, cx: &mut Context<'_>, id: NodeId, accuser: NodeId) {
+        let is_first = !self.table.is_suspect(id);
+        if (is_first || self.detector.confirm(lend!(self, cx), id, accuser))
+            && let Some(entry) = self.table.get_mut(id)
+        {
+            entry.suspect(accuser);
+            if is_first {
+                self.detector.update_suspicion(lend!(self, cx), id);
+            }
+            self.spread(cx, id);
+        }
+    }
+
+    /// Returns whether a member has answered this node recently.
+    pub(super) fn is_responsive(&self, cx: &Context<'_>, id: NodeId) -> bool {
+        let contact = self.detector.contact(id);
+        contact.is_some_and(|contact| contact.is_responsive(cx.now, cx.config))
+    }
+
+    /// Returns whether a member has a session with this node or has answered recently. It may then still be alive,
+    /// although another member has reported its departure.
+    fn may_be_alive(&self, cx: &Context<'_>, id: NodeId) -> bool {
+        self.peers.contains(id) || self.is_responsive(cx, id)
+    }
+
+    /// Puts a process in quarantine, because it has other settings than this node. It stops being a member, and records
+    /// from other members do not admit it. The removal is not gossiped and leaves no tombstone.
+    ///
+    /// Observers have no settings of their own and may have adopted those of other members. Through them, two parts of
+    /// a cluster with different settings can receive records about each other.
+    pub(crate) fn on_quarantine(&mut self, cx: &mut Context<'_>, id: NodeId) {
+        self.quarantined.insert(id);
+        if self.take_member(cx, id, LeaveReason::Quarantined).is_some() {
+            self.detector.choose_partners(lend!(self, cx));
+        }
+    }
+
+    /// Handles the end of a quarantine: the process has departed, or its settings now match.
+    pub(crate) fn quarantine_ended(&mut self, id: NodeId) {
+        self.quarantined.remove(&id);
+    }
+
+    fn is_quarantined(&self, id: NodeId) -> bool {
+        self.quarantined.contains(&id)
+    }
+
+    /// Adds a member and emits an event. Returns `false` if the table is full.
+    pub(super) fn add_member(&mut self, cx: &mut Context<'_>, entry: Entry) -> bool {
+        if self.table.len() >= cx.config.tuning.max_members {
+            cx.stats.drop(DropReason::MembersFull);
+            return false;
+        }
+        let id = entry.member().id;
+        cx.events.push_back(Event::MemberJoined(entry.member().clone()));
+        self.table.insert(entry);
+        // Another member may have introduced it, so readiness no longer waits for its own JOIN.
+        self.peers.stop_awaiting(id);
+        self.lost.remove(id);
+        let cx = lend!(self, cx);
+        arm_compare(cx, cx.config.tuning.heal_interval);
+        self.detector.add(cx, id);
+        // A process may become a member by its own JOIN or by gossip, whichever arrives first, and more than once. In
+        // both cases, request all its records: each side has to learn the changes that it missed while they were apart.
+        if self.peers.contains(id) && !self.leave.has_started() {
+            self.exchanges.pull(cx, id);
+        }
+        self.detector.schedule_probes(cx, id);
+        true
+    }
+
+    pub(super) fn emit_update(&self, cx: &mut Context<'_>, id: NodeId) {
+        cx.events.extend(self.get(id).cloned().map(Event::MemberUpdated));
+    }
+
+    /// Removes a member on this node's own evidence.
+    pub(super) fn fail(&mut self, cx: &mut Context<'_>, id: NodeId, reason: LeaveReason) {
+        let Some(record) = self.table.get(id).map(Entry::record) else {
+            return;
+        };
+        self.remove_member(cx, id, reason, record.incarnation);
+        // If the process is still alive, it receives the tombstone over its open session and joins again.
+        if self.peers.contains(id) {
+            self.send_tombstone(cx, id);
+        }
+    }
+
+    /// Removes a member, stores its tombstone and gossips the departure.
+    fn remove_member(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: NodeId,
+        reason: LeaveReason,
+        incarnation: Incarnation,
+    ) {
+        let Some(last) = self.take_member(cx, id, reason) else {
+            return;
+        };
+        let tombstone = Record {
+            state: match reason {
+                LeaveReason::Left => State::Left,
+                _ => State::Failed,
+            },
+            incarnation,
+            replaced: reason == LeaveReason::Replaced,
+            accuser: NodeId::MIN,
+            ..last
+        };
+        self.add_tombstone(cx, tombstone);
+        self.detector.choose_partners(lend!(self, cx));
+        self.spread(cx, id);
+    }
+
+    /// Removes a member from all parts and emits an event. Returns its last record.
+    pub(super) fn take_member(
+        &mut self,
+        cx: &mut Context<'_>,
+        id: NodeId,
+        reason: LeaveReason,
+    ) -> Option<Record> {
+        let entry = self.table.remove(id)?;
+        let member = entry.member().clone();
+        self.detector.remove(lend!(self, cx), id);
+        self.details.remove(id);
+        if reason == LeaveReason::Failed {
+            self.lost.add(lend!(self, cx), id, member.addr);
+        }
+        cx.events.push_back(Event::MemberLeft { member, reason });
+        Some(entry.record())
+    }
+
+    fn add_tombstone(&mut self, cx: &mut Context<'_>, record: Record) {
+        debug_assert!(record.id != self.table.me() && !self.table.contains(record.id));
+        if record.state == State::Left {
+            self.lost.remove(record.id);
+        }
+        let limit = cx.config.tuning.max_tombstones;
+        for _ in 0..self.table.tombstones_mut().insert(cx.now, record, limit) {
+            cx.stats.drop(DropReason::TombstoneEvicted);
+        }
+        self.arm_tombstones();
+    }
+
+    pub(super) fn arm_tombstones(&mut self) {
+        match self.table.tombstones().next_expiry() {
+            Some(at) => self.timers.set(Timer::Tombstones, at),
+            None => self.timers.clear(Timer::Tombstones),
         }
     }
 
     /// Sends a process its own tombstone, so that it can refute it.
     pub(super) fn send_tombstone(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        if let Some(record) = self.table.tombstone_to_send(cx.now, id) {
-            Self::send_record(cx, id, &record);
+        if let Some(record) = self.table.tombstones_mut().get_for_subject(cx.now, id) {
+            record.send(cx, id);
         }
     }
 
-    /// Returns whether a member has a session with this node or has answered recently. It may then still be alive,
-    /// although another member has reported its departure.
-    pub(super) fn may_be_alive(&self, cx: &Context<'_>, id: NodeId) -> bool {
-        self.peers.contains_key(&id) || self.is_responsive(cx, id)
-    }
-
-    /// Handles a report by another member that this one has left.
-    ///
-    /// A LEAVE from the member itself takes effect at once. The report does so only after a silence of
-    /// `suspect_timeout`.
-    pub(super) fn check_departure(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        let Some(entry) = self.table.get_mut(id) else {
-            return;
-        };
-        if entry.leave_report.is_some() {
-            return;
+    /// Starts to gossip the record of a process.
+    pub(super) fn spread(&mut self, cx: &mut Context<'_>, id: NodeId) {
+        self.gossip.add(cx.config, id);
+        if !self.peers.ids().is_empty() {
+            self.gossip.arm(lend!(self, cx));
         }
-        entry.leave_report = Some(cx.now);
-        let last_echo = entry.contact.echo_received_at();
-        let silence = last_echo.map_or(cx.config.tuning.suspect_timeout, |at| cx.now - at);
-        let rest = cx.config.tuning.suspect_timeout.saturating_sub(silence);
-        let wait = if rest.is_zero() {
-            // This node may not have probed the member for that long, so the silence proves nothing yet.
-            self.probe(cx, id);
-            cx.config.tuning.suspect_timeout
-        } else {
-            rest
-        };
-        self.timers.set(Timer::Departure(id), cx.now + wait);
-    }
-
-    /// Decides whether a reported departure takes effect. The member had time to answer.
-    pub(super) fn departure_due(&mut self, cx: &mut Context<'_>, id: NodeId, late: bool) {
-        let is_responsive = self.is_responsive(cx, id);
-        let Some(entry) = self.table.get_mut(id) else {
-            return;
-        };
-        let Some(at) = entry.leave_report else { return };
-        // A leaving member answers probes until its LEAVE is acknowledged, for at most `leave_timeout`. So an answer to
-        // a probe that was sent after that time refutes the report.
-        if is_responsive && entry.contact.echoed_probe_sent_at() >= Some(at + cx.config.tuning.leave_timeout)
-        {
-            entry.leave_report = None;
-        } else if is_responsive || late {
-            let silent_since = entry
-                .contact
-                .echo_received_at()
-                .filter(|_| !late)
-                .unwrap_or(cx.now);
-            let deadline = silent_since + cx.config.tuning.suspect_timeout;
-            self.timers.set(Timer::Departure(id), deadline);
-        } else {
-            let incarnation = entry.member.incarnation;
-            self.remove_member(cx, id, LeaveReason::Left, incarnation);
-        }
-    }
-
-    /// Handles a record about this node itself.
-    pub(super) fn merge_own_record(&mut self, cx: &mut Context<'_>, record: &Record, from: NodeId) {
-        if !is_plausible(self.incarnation, record.incarnation) {
-            // The sender may have stored this incarnation. A JOIN corrects it.
-            self.solicit(cx, from);
-            return;
-        }
-        let outdated = record.incarnation < self.incarnation;
-        if self.leaving.is_some() || record.state == State::Left || outdated {
-            // An outdated record is answered with the present one. A departure is final.
-            if outdated && self.leaving.is_none() && record.state != State::Left {
-                self.refute(cx, record, from);
-            }
-            return;
-        }
-        if record.state == State::Alive && record.incarnation == self.incarnation {
-            return;
-        }
-        self.raise_incarnation(cx, record.incarnation);
-        if record.state != State::Alive {
-            cx.stats.refutations += 1;
-            self.detector.worsen();
-        }
-        self.refute(cx, record, from);
-    }
-
-    fn refute(&mut self, cx: &mut Context<'_>, record: &Record, from: NodeId) {
-        let own = self.record_of(cx, self.me);
-        if let Some(own) = &own {
-            Self::send_record(cx, from, own);
-        }
-        if record.state == State::Failed || own.is_none() {
-            // The sender dropped name and metadata when it stored the tombstone, and JOIN restores them at once.
-            // Without a known address, JOIN is also the only way to introduce this node.
-            self.start_join(cx, from, 0);
-        }
-    }
-
-    /// Raises the incarnation above `reported` and gossips it.
-    pub(super) fn raise_incarnation(&mut self, cx: &Context<'_>, reported: u32) {
-        self.incarnation = self.incarnation.max(reported).saturating_add(1);
-        self.spread(cx, self.me);
     }
 }

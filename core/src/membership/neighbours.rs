@@ -5,9 +5,9 @@
 //! successor on each (Suresh et al., "Stable and Consistent Membership at Scale with Rapid", USENIX ATC 2018, section
 //! 4.1). Each member is probed equally often, and a join changes few pairs.
 
-use super::Membership;
-use super::table::member_hash;
-use crate::base::{MemberState, NodeId, SMALL_CLUSTER};
+use super::scope::Scope;
+use super::table::{MemberTable, member_hash};
+use crate::base::NodeId;
 use alloc::vec::Vec;
 
 /// Number of rings. A node probes all its successors in three periods.
@@ -24,56 +24,66 @@ fn successors(me: NodeId, others: &[NodeId]) -> impl Iterator<Item = NodeId> {
     })
 }
 
-impl Membership {
-    pub(super) fn is_large(&self) -> bool {
-        self.table.len() >= SMALL_CLUSTER
+/// Returns the members to probe, apart from the direct `partners`.
+fn select(table: &MemberTable, partners: &[NodeId]) -> Vec<NodeId> {
+    let mut others: Vec<NodeId> = table
+        .ids()
+        .filter(|id| partners.binary_search(id).is_err())
+        .collect();
+    if !table.is_large() {
+        return others;
+    }
+    let mut neighbours: Vec<NodeId> = successors(table.me(), &others).collect();
+    if neighbours.iter().any(|&id| table.is_suspect(id)) {
+        // A failed member no longer probes its own successors.
+        others.retain(|&id| !table.is_suspect(id));
+        neighbours.extend(successors(table.me(), &others));
+    }
+    neighbours.sort_unstable();
+    neighbours.dedup();
+    neighbours
+}
+
+/// The neighbours of this node. Each round probes all of them in a new random order (SWIM, section 4.3).
+#[derive(Debug, Default)]
+pub(super) struct Neighbours {
+    /// The order of the present round. May contain departed members.
+    order: Vec<NodeId>,
+    position: usize,
+    /// Hash of the members from which `order` was selected. `None` if a member was added since.
+    selected_from: Option<u64>,
+}
+
+impl Neighbours {
+    /// Adds a member at a random position. In a large cluster, the next round decides whether it is a neighbour.
+    pub(super) fn add(&mut self, cx: &mut Scope<'_>, id: NodeId) {
+        self.selected_from = None;
+        if cx.table.is_large() {
+            return;
+        }
+        let place = cx.rng.below(self.order.len() as u64 + 1) as usize;
+        self.order.insert(place, id);
+        if place < self.position {
+            self.position += 1;
+        }
     }
 
-    /// Returns the members to probe, apart from direct partners.
-    pub(super) fn neighbours(&self) -> Vec<NodeId> {
-        let others = self.table.iter().filter(|entry| !entry.contact.is_partner);
-        let mut others: Vec<NodeId> = others.map(|entry| entry.member.id).collect();
-        if !self.is_large() {
-            return others;
-        }
-        let mut neighbours: Vec<NodeId> = successors(self.me, &others).collect();
-        if neighbours.iter().any(|&id| self.is_suspect(id)) {
-            // A failed member no longer probes its own successors.
-            others.retain(|&id| !self.is_suspect(id));
-            neighbours.extend(successors(self.me, &others));
-        }
-        neighbours.sort_unstable();
-        neighbours.dedup();
-        neighbours
+    /// Returns the next member to probe, or `None` at the end of the round.
+    pub(super) fn advance(&mut self) -> Option<NodeId> {
+        debug_assert!(self.position <= self.order.len());
+        let id = *self.order.get(self.position)?;
+        self.position += 1;
+        Some(id)
     }
 
-    pub(super) fn is_suspect(&self, id: NodeId) -> bool {
-        self.get(id)
-            .is_some_and(|member| member.state == MemberState::Suspect)
-    }
-
-    /// Moves a random sample of peers to the front of `peer_ids` (a partial Fisher-Yates shuffle). In a large cluster
-    /// it prefers peers with a recent heartbeat. Otherwise the seeds, which have sessions with all new members, would
-    /// be in most samples.
-    pub(super) fn sample_peers(&mut self, cx: &crate::outbox::Context<'_>, count: usize) {
-        let mut found = 0;
-        for i in 0..self.peer_ids.len() {
-            if found == count {
-                return;
-            }
-            let j = i + self.rng.below((self.peer_ids.len() - i) as u64) as usize;
-            self.peer_ids.swap(i, j);
-            let received_at = self
-                .table
-                .get(self.peer_ids[i])
-                .and_then(|entry| entry.contact.received_at);
-            if !self.is_large()
-                || received_at.is_some_and(|at| cx.now - at < cx.config.tuning.heartbeat_timeout)
-            {
-                self.peer_ids.swap(found, i);
-                found += 1;
-            }
+    pub(super) fn begin_round(&mut self, cx: &mut Scope<'_>, partners: &[NodeId]) {
+        let hash = Some(cx.table.hash());
+        if self.selected_from != hash || self.order.iter().any(|&id| cx.table.is_suspect(id)) {
+            self.order = select(cx.table, partners);
+            self.selected_from = hash;
         }
+        self.position = 0;
+        cx.rng.shuffle(&mut self.order);
     }
 }
 

@@ -1,41 +1,38 @@
-//! The table of members, and tombstones of departed ones.
+//! The records that this node has: its own, those of the members, and the tombstones of departed members.
 
-use super::contact::Contact;
-use super::record::{Rank, Record, State};
-use super::suspicion::Suspicion;
-use crate::base::{Duration, IdMap, Instant, Member, MemberState, NodeId, Role};
+use super::details::{Details, DetailsVersion};
+use super::record::{Incarnation, NO_ADDR, Record, State};
+use super::tombstones::Tombstones;
+use crate::base::{Config, IdMap, Instant, Member, MemberState, NodeId, Role, SMALL_CLUSTER, canonical};
 use crate::crypto::scramble;
+use crate::wire::PROTOCOL_VERSIONS;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use bytes::Bytes;
 use core::net::SocketAddr;
 
-/// Minimum time between two answers that send a process its own tombstone.
-const TOMBSTONE_INTERVAL: Duration = Duration::from_millis(100);
-
-/// A live member, with its state in the failure detector.
+/// A live member. Only the table changes its address and incarnation, because indexes depend on them.
 #[derive(Debug)]
 pub(super) struct Entry {
-    pub(super) member: Member,
+    member: Member,
     /// Newest known version of its name and metadata.
-    pub(super) details: u32,
-    /// When another member first reported that this one has left. Set while this node checks the report.
-    pub(super) leave_report: Option<Instant>,
-    /// Version of the name and metadata in `member`; 0 for none.
-    pub(super) received_details: u32,
+    details: DetailsVersion,
+    /// Version of the name and metadata in `member`.
+    received_details: DetailsVersion,
     /// The latest known accuser.
-    pub(super) accuser: NodeId,
-    pub(super) contact: Contact,
-    /// Set while the member is suspected. Direct partners have deadlines of their own instead.
-    pub(super) suspicion: Option<Suspicion>,
+    accuser: NodeId,
+}
+
+const fn member_state(state: State) -> MemberState {
+    debug_assert!(state.is_live());
+    match state {
+        State::Alive => MemberState::Alive,
+        _ => MemberState::Suspect,
+    }
 }
 
 impl Entry {
-    pub(super) fn new(record: &Record) -> Self {
-        let state = match record.state {
-            State::Alive => MemberState::Alive,
-            _ => MemberState::Suspect,
-        };
+    pub(super) const fn new(record: &Record) -> Self {
         Self {
             member: Member {
                 id: record.id,
@@ -44,35 +41,28 @@ impl Entry {
                 metadata: Bytes::new(),
                 role: record.role,
                 version: record.version,
-                state,
-                incarnation: record.incarnation,
+                state: member_state(record.state),
+                incarnation: record.incarnation.0,
             },
             details: record.details,
-            leave_report: None,
-            received_details: 0,
+            received_details: DetailsVersion::NONE,
             accuser: record.accuser,
-            contact: Contact::default(),
-            suspicion: None,
         }
     }
 
-    pub(super) const fn state(&self) -> State {
-        match self.member.state {
-            MemberState::Alive => State::Alive,
-            MemberState::Suspect => State::Suspect,
-        }
-    }
-
-    pub(super) const fn rank(&self) -> Rank {
-        Rank::new(self.state(), self.member.incarnation)
+    pub(super) const fn member(&self) -> &Member {
+        &self.member
     }
 
     pub(super) const fn record(&self) -> Record {
         Record {
             id: self.member.id,
             addr: self.member.addr,
-            incarnation: self.member.incarnation,
-            state: self.state(),
+            incarnation: Incarnation(self.member.incarnation),
+            state: match self.member.state {
+                MemberState::Alive => State::Alive,
+                MemberState::Suspect => State::Suspect,
+            },
             role: self.member.role,
             version: self.member.version,
             replaced: false,
@@ -81,214 +71,287 @@ impl Entry {
             age: 0,
         }
     }
+
+    pub(super) const fn suspect(&mut self, accuser: NodeId) {
+        self.member.state = MemberState::Suspect;
+        self.accuser = accuser;
+    }
+
+    /// Returns name and metadata, if this node has received them.
+    pub(super) fn details(&self) -> Option<Details<'_>> {
+        (self.received_details > DetailsVersion::NONE).then(|| Details {
+            version: self.received_details,
+            name: &self.member.name,
+            metadata: &self.member.metadata,
+        })
+    }
+
+    /// Returns whether a newer name and metadata exist than this node has received.
+    pub(super) fn lacks_details(&self) -> bool {
+        self.received_details < self.details
+    }
+
+    /// Records that a version of name and metadata exists. Returns whether it is newer than all known versions.
+    pub(super) fn expect_details(&mut self, version: DetailsVersion) -> bool {
+        let is_newer = version > self.details;
+        self.details = self.details.max(version);
+        is_newer
+    }
+
+    /// Stores name and metadata that `from` has sent, unless they are outdated. Returns whether they changed. The
+    /// version from the member itself is always the newest.
+    pub(super) fn set_details(&mut self, from: NodeId, details: &Details<'_>) -> bool {
+        if from == self.member.id {
+            self.details = details.version;
+        } else if details.version <= self.received_details {
+            return false;
+        }
+        self.received_details = details.version;
+        self.expect_details(details.version);
+        let member = &mut self.member;
+        let changed = member.name != details.name || member.metadata != details.metadata;
+        if changed {
+            member.name = String::from(details.name);
+            member.metadata = Bytes::copy_from_slice(details.metadata);
+        }
+        changed
+    }
 }
 
-/// The record of a member that left or failed. It keeps outdated gossip from adding the member again.
+/// All known processes. A process is this node, a member, or has a tombstone, but never two of these.
 #[derive(Debug)]
-struct Tombstone {
-    record: Record,
-    expires: Instant,
-    /// Earliest time at which the subject may receive the tombstone again.
-    next_send: Instant,
-}
-
-/// All known processes except this node, which only `voters` contains.
-#[derive(Debug, Default)]
-pub(super) struct Table {
+pub(super) struct MemberTable {
+    me: NodeId,
+    role: Role,
+    incarnation: Incarnation,
+    /// Address at which others reach this node, once it is known.
+    addr: Option<SocketAddr>,
     live: IdMap<NodeId, Entry>,
     by_addr: BTreeMap<SocketAddr, NodeId>,
     /// Live voters, including this node if it is a voter.
     voters: BTreeSet<NodeId>,
-    tombstones: BTreeMap<NodeId, Tombstone>,
-    expiry: BTreeSet<(Instant, NodeId)>,
-    /// How long a tombstone is kept after the departure.
-    lifetime: Duration,
-    /// Combined hash of the live members and their incarnations; see `member_hash`.
+    tombstones: Tombstones,
+    /// Combined hash of the other members and their incarnations; see `member_hash`.
     hash: u64,
 }
 
-impl Table {
-    /// Creates an empty table that keeps tombstones for `lifetime`.
-    pub(super) fn new(lifetime: Duration) -> Self {
+impl MemberTable {
+    pub(super) fn new(me: NodeId, config: &Config) -> Self {
         Self {
-            lifetime,
-            ..Self::default()
+            me,
+            role: config.role,
+            incarnation: Incarnation::default(),
+            addr: config.advertise.map(canonical),
+            live: IdMap::default(),
+            by_addr: BTreeMap::new(),
+            voters: (config.role == Role::Voter).then_some(me).into_iter().collect(),
+            tombstones: Tombstones::new(config.tuning.tombstone_timeout),
+            hash: 0,
         }
     }
 
-    /// Returns the number of other live members.
+    pub(super) const fn me(&self) -> NodeId {
+        self.me
+    }
+
+    pub(super) const fn own_addr(&self) -> Option<SocketAddr> {
+        self.addr
+    }
+
+    /// Sets the address of this node, and returns the previous address.
+    pub(super) const fn set_own_addr(&mut self, addr: SocketAddr) -> Option<SocketAddr> {
+        self.addr.replace(addr)
+    }
+
+    /// Raises the incarnation of this node above its present value and above `reported`.
+    pub(super) fn raise_incarnation(&mut self, reported: Incarnation) {
+        self.incarnation = Incarnation(self.incarnation.max(reported).0.saturating_add(1));
+    }
+
+    /// Returns the record of this node about itself.
+    pub(super) fn own_record(&self) -> Record {
+        Record {
+            id: self.me,
+            addr: self.addr.unwrap_or(NO_ADDR),
+            incarnation: self.incarnation,
+            state: State::Alive,
+            role: self.role,
+            version: PROTOCOL_VERSIONS.1,
+            replaced: false,
+            details: DetailsVersion::OWN,
+            accuser: NodeId::MIN,
+            age: 0,
+        }
+    }
+
+    /// Returns the present record of this node, a member or a departed member.
+    pub(super) fn record(&self, now: Instant, id: NodeId) -> Option<Record> {
+        if id == self.me {
+            // Other members refuse a record without an address. Until it is known, only JOIN introduces this node.
+            return self.addr.map(|_| self.own_record());
+        }
+        let live = self.get(id).map(Entry::record);
+        live.or_else(|| self.tombstones.get(now, id))
+    }
+
+    /// Returns the number of other members.
     pub(super) fn len(&self) -> usize {
         self.live.len()
+    }
+
+    /// Returns whether the cluster is too large for a node to probe all members.
+    pub(super) fn is_large(&self) -> bool {
+        self.len() >= SMALL_CLUSTER
+    }
+
+    pub(super) fn contains(&self, id: NodeId) -> bool {
+        self.live.contains_key(&id)
     }
 
     pub(super) fn get(&self, id: NodeId) -> Option<&Entry> {
         self.live.get(&id)
     }
 
-    /// Returns a member for changes. Its id, address, role and incarnation must stay: indexes depend on them.
     pub(super) fn get_mut(&mut self, id: NodeId) -> Option<&mut Entry> {
         self.live.get_mut(&id)
     }
 
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Entry> {
-        self.live.values()
+    pub(super) fn member(&self, id: NodeId) -> Option<&Member> {
+        self.get(id).map(Entry::member)
+    }
+
+    /// Returns a member, unless it is suspected.
+    pub(super) fn alive(&self, id: NodeId) -> Option<&Member> {
+        self.member(id)
+            .filter(|member| member.state == MemberState::Alive)
+    }
+
+    pub(super) fn is_suspect(&self, id: NodeId) -> bool {
+        self.member(id)
+            .is_some_and(|member| member.state == MemberState::Suspect)
+    }
+
+    pub(super) fn members(&self) -> impl Iterator<Item = &Member> {
+        self.live.values().map(Entry::member)
+    }
+
+    pub(super) fn ids(&self) -> impl Iterator<Item = NodeId> {
+        self.live.keys().copied()
     }
 
     pub(super) fn at(&self, addr: SocketAddr) -> Option<NodeId> {
-        self.by_addr.get(&addr).copied()
+        let id = *self.by_addr.get(&addr)?;
+        debug_assert_eq!(self.member(id).map(|member| member.addr), Some(addr));
+        Some(id)
     }
 
     pub(super) const fn voters(&self) -> &BTreeSet<NodeId> {
         &self.voters
     }
 
+    pub(super) const fn tombstones(&self) -> &Tombstones {
+        &self.tombstones
+    }
+
+    pub(super) const fn tombstones_mut(&mut self) -> &mut Tombstones {
+        &mut self.tombstones
+    }
+
+    /// Returns a hash of the other members and their incarnations.
     pub(super) const fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// Adds this node to the voters.
-    pub(super) fn add_voter(&mut self, id: NodeId) {
-        self.voters.insert(id);
+    /// Returns a hash that also covers this node. It is equal on two members that have the same records.
+    pub(super) fn digest(&self) -> u64 {
+        self.hash ^ member_hash(self.me, self.incarnation.0)
     }
 
+    /// Adds a member, and drops its tombstone.
     pub(super) fn insert(&mut self, entry: Entry) {
         let member = &entry.member;
         let id = member.id;
-        self.remove(id);
+        debug_assert!(id != self.me && !self.contains(id));
         self.by_addr.insert(member.addr, id);
         self.hash ^= member_hash(id, member.incarnation);
         if member.role == Role::Voter {
             self.voters.insert(id);
         }
-        if let Some(old) = self.tombstones.remove(&id) {
-            self.expiry.remove(&(old.expires, id));
-        }
+        self.tombstones.remove(id);
         self.live.insert(id, entry);
     }
 
     pub(super) fn remove(&mut self, id: NodeId) -> Option<Entry> {
         let entry = self.live.remove(&id)?;
-        if self.by_addr.get(&entry.member.addr) == Some(&id) {
-            self.by_addr.remove(&entry.member.addr);
-        }
+        self.unlist(entry.member.addr, id);
         self.hash ^= member_hash(id, entry.member.incarnation);
-        self.voters.remove(&id);
+        let was_voter = self.voters.remove(&id);
+        debug_assert_eq!(was_voter, entry.member.role == Role::Voter);
+        debug_assert!(self.len() > 0 || (self.hash == 0 && self.by_addr.is_empty()));
         Some(entry)
+    }
+
+    /// Removes a member from the index of addresses, unless another member has taken its address.
+    fn unlist(&mut self, addr: SocketAddr, id: NodeId) {
+        if self.by_addr.get(&addr) == Some(&id) {
+            self.by_addr.remove(&addr);
+        }
     }
 
     pub(super) fn set_addr(&mut self, id: NodeId, addr: SocketAddr) {
         if let Some(entry) = self.live.get_mut(&id) {
-            if self.by_addr.get(&entry.member.addr) == Some(&id) {
-                self.by_addr.remove(&entry.member.addr);
-            }
-            entry.member.addr = addr;
+            let old = core::mem::replace(&mut entry.member.addr, addr);
+            self.unlist(old, id);
             self.by_addr.insert(addr, id);
         }
     }
 
-    pub(super) fn set_incarnation(&mut self, id: NodeId, incarnation: u32) {
-        if let Some(entry) = self.live.get_mut(&id) {
-            self.hash ^= member_hash(id, entry.member.incarnation) ^ member_hash(id, incarnation);
-            entry.member.incarnation = incarnation;
+    /// Copies the incarnation, state and accuser of a live record to its member.
+    pub(super) fn set_state(&mut self, record: &Record) {
+        if let Some(entry) = self.live.get_mut(&record.id) {
+            let old = core::mem::replace(&mut entry.member.incarnation, record.incarnation.0);
+            self.hash ^= member_hash(record.id, old) ^ member_hash(record.id, record.incarnation.0);
+            entry.member.state = member_state(record.state);
+            entry.accuser = record.accuser;
         }
-    }
-
-    /// Stores a tombstone for the rest of its lifetime. Returns how many older ones were evicted.
-    pub(super) fn add_tombstone(&mut self, now: Instant, record: Record, limit: usize) -> usize {
-        let Some(rest) = self
-            .lifetime
-            .checked_sub(Duration::from_secs(u64::from(record.age)))
-        else {
-            return 0;
-        };
-        let id = record.id;
-        let expires = now + rest;
-        let tombstone = Tombstone {
-            record,
-            expires,
-            next_send: now,
-        };
-        if let Some(old) = self.tombstones.insert(id, tombstone) {
-            self.expiry.remove(&(old.expires, id));
-        }
-        self.expiry.insert((expires, id));
-        let mut evicted = 0;
-        while self.tombstones.len() > limit
-            && let Some((_, oldest)) = self.expiry.pop_first()
-        {
-            self.tombstones.remove(&oldest);
-            evicted += 1;
-        }
-        evicted
-    }
-
-    /// Returns the tombstone of a process, with its present age.
-    pub(super) fn tombstone(&self, now: Instant, id: NodeId) -> Option<Record> {
-        let tombstone = self.tombstones.get(&id)?;
-        let age = self.lifetime.saturating_sub(tombstone.expires - now).as_secs();
-        Some(Record {
-            age: u16::try_from(age).unwrap_or(u16::MAX),
-            ..tombstone.record
-        })
-    }
-
-    /// Returns the tombstone to send to its subject, at most once per `TOMBSTONE_INTERVAL`. A subject that cannot refute
-    /// it would answer each copy with more than one datagram.
-    pub(super) fn tombstone_to_send(&mut self, now: Instant, id: NodeId) -> Option<Record> {
-        let tombstone = self.tombstones.get_mut(&id)?;
-        if now < tombstone.next_send {
-            return None;
-        }
-        tombstone.next_send = now + TOMBSTONE_INTERVAL;
-        self.tombstone(now, id)
-    }
-
-    /// Returns the last known incarnation of a process, or 0 if the process is unknown.
-    pub(super) fn incarnation(&self, id: NodeId) -> u32 {
-        let departed = || {
-            self.tombstones
-                .get(&id)
-                .map(|tombstone| tombstone.record.incarnation)
-        };
-        let live = self.live.get(&id).map(|entry| entry.member.incarnation);
-        live.or_else(departed).unwrap_or(0)
-    }
-
-    pub(super) fn tombstones(&self) -> impl Iterator<Item = &Record> {
-        self.tombstones.values().map(|tombstone| &tombstone.record)
-    }
-
-    /// Returns when the next tombstone expires.
-    pub(super) fn next_expiry(&self) -> Option<Instant> {
-        self.expiry.first().map(|&(at, _)| at)
-    }
-
-    pub(super) fn expire(&mut self, now: Instant) {
-        while let Some(&(at, id)) = self.expiry.first()
-            && at <= now
-        {
-            self.expiry.pop_first();
-            self.tombstones.remove(&id);
-        }
-    }
-
-    /// Drops the tombstones of failed members. Members that left stay recorded.
-    pub(super) fn remove_failed_tombstones(&mut self) {
-        let expiry = &mut self.expiry;
-        self.tombstones.retain(|&id, tombstone| {
-            let keep = tombstone.record.state == State::Left;
-            if !keep {
-                expiry.remove(&(tombstone.expires, id));
-            }
-            keep
-        });
     }
 }
 
-/// Hashes the id and incarnation of a member. Equal sets of members have equal combined hashes. A collision only skips
-/// one exchange, and gossip makes up for it.
-pub(super) fn member_hash(id: NodeId, incarnation: u32) -> u64 {
+/// Hashes an id together with a number, such as its incarnation. Equal sets of members have equal combined hashes. A
+/// collision only skips one exchange, and gossip makes up for it.
+pub(super) fn member_hash(id: NodeId, number: u32) -> u64 {
     let id = u128::from_be_bytes(id.to_bytes());
-    let high = scramble((id >> 64) as u64 ^ u64::from(incarnation));
+    let high = scramble((id >> 64) as u64 ^ u64::from(number));
     scramble((id as u64).wrapping_add(high))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::tests::{addr, alive, id};
+
+    fn table(me: u8, other: u8) -> MemberTable {
+        let mut table = MemberTable::new(id(me), &Config::default());
+        table.insert(Entry::new(&alive(other)));
+        table
+    }
+
+    #[test]
+    fn digests_are_equal_when_both_nodes_know_the_same() {
+        let (mut a, mut b) = (table(1, 2), table(2, 1));
+        assert_eq!(a.digest(), b.digest());
+        a.raise_incarnation(Incarnation(4));
+        assert_ne!(a.digest(), b.digest());
+        b.set_state(&a.own_record());
+        assert_eq!(a.digest(), b.digest());
+    }
+
+    #[test]
+    fn address_stays_listed_when_its_earlier_member_is_removed() {
+        let mut table = table(0, 1);
+        table.insert(Entry::new(&alive(2)));
+        table.set_addr(id(2), addr(1));
+        table.remove(id(1));
+        assert_eq!((table.at(addr(1)), table.at(addr(2))), (Some(id(2)), None));
+    }
 }

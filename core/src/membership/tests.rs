@@ -1,11 +1,19 @@
 //! Tests of joining, gossip and leaving, with several nodes on a virtual network.
 
-use super::record::{Rank, Record, State};
+use super::details::DetailsVersion;
+use super::peers::Purpose;
+use super::record::{Incarnation, Rank, Record, State};
 use super::*;
+use crate::base::{MemberState, Role};
+use crate::event::{Event, LeaveReason};
 use crate::wire::Wire as _;
-use harness::{Net, ms, secs};
+use alloc::vec::Vec;
+pub(super) use bench::{Bench, addr, alive, id};
+use harness::Net;
+pub(super) use harness::{ms, secs};
 use quickcheck::{Arbitrary, Gen, quickcheck};
 
+mod bench;
 mod detector;
 mod harness;
 mod merge;
@@ -19,12 +27,12 @@ impl Arbitrary for Record {
         Self {
             id: NodeId::from_bytes([7; 16]),
             addr: SocketAddr::from(([10, 0, 0, 1], port)),
-            incarnation: u32::arbitrary(g) % 4,
+            incarnation: Incarnation(u32::arbitrary(g) % 4),
             state: *g.choose(&states).unwrap(),
             role: *g.choose(&[Role::Voter, Role::Observer]).unwrap(),
             version: 1,
             replaced: bool::arbitrary(g),
-            details: u32::arbitrary(g),
+            details: DetailsVersion(u32::arbitrary(g)),
             accuser: NodeId::from_bytes([9; 16]),
             age: u16::arbitrary(g),
         }
@@ -49,7 +57,7 @@ quickcheck! {
             }
         }
         let id = NodeId::from_bytes([7; 16]);
-        let rank = |net: &mut Net, node| net.with(node, |m, cx| m.record_of(cx, id).map(|r| r.rank()));
+        let rank = |net: &mut Net, node| net.with(node, |m, cx| m.table.record(cx.now, id).map(|r| r.rank()));
         let (left, right) = (rank(&mut net, 0), rank(&mut net, 1));
         left == right && left == merge(&records)
     }
@@ -74,7 +82,9 @@ quickcheck! {
 #[test]
 fn precedence_follows_state_and_incarnation() {
     use State::{Alive, Failed, Left, Suspect};
-    let beats = |a: (State, u32), b: (State, u32)| Rank::new(a.0, a.1) > Rank::new(b.0, b.1);
+    let beats = |a: (State, u32), b: (State, u32)| {
+        Rank::new(a.0, Incarnation(a.1)) > Rank::new(b.0, Incarnation(b.1))
+    };
     assert!(beats((Left, 0), (Alive, u32::MAX)));
     assert!(beats((Failed, 3), (Suspect, 3)) && beats((Failed, 3), (Alive, 2)));
     assert!(beats((Suspect, 3), (Alive, 3)) && !beats((Suspect, 2), (Alive, 3)));
@@ -128,7 +138,7 @@ fn false_suspicion_is_refuted() {
     let record = Record {
         state: State::Suspect,
         accuser,
-        ..net.membership(0).own_record()
+        ..net.membership(0).table.own_record()
     };
     net.with(1, |m, cx| {
         m.merge_record(cx, &record, Source::Gossip(accuser));
@@ -154,7 +164,7 @@ fn answering_member_stays_despite_reported_failure() {
     let id = net.id(0);
     let record = Record {
         state: State::Failed,
-        ..net.membership(0).own_record()
+        ..net.membership(0).table.own_record()
     };
     let from = net.id(2);
     net.with(1, |m, cx| {
@@ -190,8 +200,8 @@ fn departure_reaches_all_members_and_is_final() {
         ));
         // A higher incarnation does not bring it back either.
         let ghost = Record {
-            incarnation: 99,
-            ..net.membership(2).own_record()
+            incarnation: Incarnation(99),
+            ..net.membership(2).table.own_record()
         };
         net.with(n, |m, cx| {
             m.merge_record(cx, &ghost, Source::Gossip(id));
@@ -207,7 +217,7 @@ fn gossip_about_failed_member_ends() {
     net.form();
     net.crash(3);
     net.run(secs(120));
-    assert!(net.membership(0).gossip_queue.is_empty());
+    assert_eq!(net.membership(0).gossip.len(), 0);
 }
 
 #[test]
@@ -354,7 +364,7 @@ fn member_count_is_bounded() {
         let record = Record {
             id: NodeId::from_bytes([n; 16]),
             addr: SocketAddr::from(([10, 9, 9, n], 5000)),
-            ..net.membership(0).own_record()
+            ..net.membership(0).table.own_record()
         };
         net.with(0, |m, cx| {
             m.merge_record(cx, &record, Source::Gossip(from));
@@ -373,19 +383,24 @@ fn tombstones_keep_their_age_when_received() {
         addr: net.addr(1),
         state: State::Left,
         age: 3000,
-        ..net.membership(0).own_record()
+        ..net.membership(0).table.own_record()
     };
     net.with(0, |m, cx| {
         m.merge_record(cx, &record, Source::Gossip(from));
     });
     net.run(secs(599));
     assert_eq!(
-        net.with(0, |m, cx| m.table.tombstone(cx.now, record.id).unwrap().age),
+        net.with(0, |m, cx| m
+            .table
+            .tombstones()
+            .get(cx.now, record.id)
+            .unwrap()
+            .age),
         3599
     );
     net.run(secs(2));
     assert!(
-        net.with(0, |m, cx| m.table.tombstone(cx.now, record.id))
+        net.with(0, |m, cx| m.table.tombstones().get(cx.now, record.id))
             .is_none()
     );
 }
@@ -428,7 +443,10 @@ fn observers_are_probed_but_not_counted() {
     net.form();
     for n in 0..6 {
         assert_eq!(net.membership(n).voters_present(), 4);
-        assert_eq!(net.membership(n).partners().len(), if n < 4 { 3 } else { 0 });
+        assert_eq!(
+            net.membership(n).detector.partners().len(),
+            if n < 4 { 3 } else { 0 }
+        );
     }
     let id = net.id(5);
     net.crash(5);
@@ -473,7 +491,9 @@ fn old_address_does_not_return_after_move() {
     // Nodes 1 and 2 still see node 3 at its old address, and receive the higher incarnation from its JOIN.
     for n in [1, 2] {
         let there = net.id(n);
-        net.with(3, |m, cx| m.start_join(cx, there, 0));
+        net.with(3, |m, cx| {
+            m.peers.start_join(lend!(m, cx), there, Purpose::Introduce)
+        });
     }
     net.run(secs(20));
     for n in 0..3 {
@@ -551,8 +571,8 @@ fn moved_node_adopts_address_that_live_members_see() {
     net.run(secs(2));
     let (witness, addr) = (net.id(1), SocketAddr::from(([10, 9, 9, 9], 5000)));
     net.with(0, |m, cx| {
-        m.peers.get_mut(&witness).unwrap().observed = Some(addr);
+        m.peers.set_observed(witness, addr);
         m.check_addr(cx);
-        assert_eq!(m.addr, Some(addr));
+        assert_eq!(m.own_addr(), Some(addr));
     });
 }

@@ -5,7 +5,7 @@ use super::{Node, State, context};
 use crate::base::{DeliveryError, DropReason, Instant, NodeId, NotReady, RejectReason};
 use crate::event::{Event, LeaveReason};
 use crate::group::ClusterView;
-use crate::membership::Action;
+use crate::membership::Dial;
 use crate::outbox::Context;
 use crate::session::SessionEvent;
 
@@ -20,7 +20,7 @@ impl Node {
         }
         self.participant
             .announce_to(context!(self, now), self.membership.take_recipients());
-        while let Some(Action::Dial { addr, expect }) = self.membership.poll_action() {
+        while let Some(Dial { addr, expect }) = self.membership.poll_dial() {
             self.sessions.dial(context!(self, now), addr, expect);
         }
         while let Some(addr) = self.discovery.poll_dial() {
@@ -99,7 +99,7 @@ impl Node {
                 reason,
             } => {
                 self.discovery.dial_failed(context!(self, now), addr, reason);
-                self.membership.dial_failed(context!(self, now), addr);
+                self.membership.dial_failed(addr);
                 self.drop_waiting_frames(expected);
             }
             SessionEvent::DialedSelf { addr } => {

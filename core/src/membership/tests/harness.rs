@@ -1,17 +1,16 @@
 //! Runs several `Membership` values on a virtual network in virtual time. Sessions are opened automatically.
 
-use super::super::*;
+use super::*;
 use crate::base::Stats;
-use crate::event::Event;
 use crate::outbox::Outbox;
 use crate::wire::{FrameWriter, Frames, MAX_DATAGRAM};
 use alloc::collections::{BTreeMap, BTreeSet};
 
-pub(super) const fn ms(millis: u64) -> Duration {
+pub(in crate::membership) const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-pub(super) const fn secs(secs: u64) -> Duration {
+pub(in crate::membership) const fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
 }
 
@@ -172,7 +171,7 @@ impl Net {
         self.dials += 1;
         let b = self.by_addr.get(&addr).copied();
         let Some(b) = b.filter(|&b| self.can_reach(a, b) && !self.hosts[b].paused) else {
-            self.call(a, |m, cx| m.dial_failed(cx, addr));
+            self.call(a, |m, _| m.dial_failed(addr));
             return;
         };
         if a == b {
@@ -193,7 +192,7 @@ impl Net {
     /// Performs the dials that a host has requested, and sends its datagrams.
     fn drain(&mut self, n: usize) {
         loop {
-            if let Some(Action::Dial { addr, expect }) = self.hosts[n].membership.poll_action() {
+            if let Some(Dial { addr, expect }) = self.hosts[n].membership.poll_dial() {
                 self.dial(n, addr, expect);
                 continue;
             }

@@ -1,6 +1,5 @@
 //! Tests with wrong records from one member about another.
 
-use super::harness::{Net, ms, secs};
 use super::*;
 
 fn formed(size: usize) -> Net {
@@ -18,8 +17,8 @@ fn deliver(net: &mut Net, n: usize, from: usize, record: &Record) {
 fn about(net: &Net, subject: usize, state: State, incarnation: u32) -> Record {
     Record {
         state,
-        incarnation,
-        ..net.membership(subject).own_record()
+        incarnation: Incarnation(incarnation),
+        ..net.membership(subject).table.own_record()
     }
 }
 
@@ -58,15 +57,19 @@ fn join_corrects_invented_incarnation() {
     for dead in [false, true] {
         let mut net = formed(3);
         let id = net.id(0);
+        let invented = about(&net, 0, State::Alive, u32::MAX);
         net.with(1, |m, cx| {
-            m.table.set_incarnation(id, u32::MAX);
+            m.table.set_state(&invented);
             if dead {
                 m.fail(cx, id, LeaveReason::Failed);
             }
         });
         net.run(secs(5));
-        net.with(0, |m, cx| m.start_join(cx, m.peer_ids[0], 0));
-        net.with(0, |m, cx| m.start_join(cx, m.peer_ids[1], 0));
+        for peer in net.membership(0).peers.ids().to_vec() {
+            net.with(0, |m, cx| {
+                m.peers.start_join(lend!(m, cx), peer, Purpose::Introduce)
+            });
+        }
         net.run(secs(5));
         let member = net.membership(1).get(id).expect("it is a member");
         assert!(member.incarnation < 10 && member.state == MemberState::Alive);
@@ -100,9 +103,10 @@ fn tombstones_to_their_subject_are_rate_limited() {
     let mut net = formed(2);
     let id = net.id(0);
     // With the highest incarnation, host 0 cannot refute a record about itself.
-    net.with(0, |m, _| m.incarnation = u32::MAX);
+    net.with(0, |m, _| m.table.raise_incarnation(Incarnation(u32::MAX)));
+    let invented = about(&net, 0, State::Alive, u32::MAX);
     net.with(1, |m, cx| {
-        m.table.set_incarnation(id, u32::MAX);
+        m.table.set_state(&invented);
         m.fail(cx, id, LeaveReason::Failed);
     });
     let before = net.bytes;

@@ -1,6 +1,5 @@
 //! Tests with records from other members about a quarantined process.
 
-use super::harness::Net;
 use super::*;
 
 /// Delivers a record about process `id` from host 1 to host 0.
@@ -10,7 +9,7 @@ fn deliver(net: &mut Net, id: NodeId, state: State) {
         id,
         state,
         addr: SocketAddr::from(([10, 9, 9, 9], 5000)),
-        ..net.membership(1).own_record()
+        ..net.membership(1).table.own_record()
     };
     net.with(0, |m, cx| m.merge_record(cx, &record, Source::Gossip(from)));
 }
@@ -55,8 +54,8 @@ fn quarantine_removes_member_known_by_gossip() {
     );
     assert_eq!(net.membership(0).voters_present(), 2);
     // It is no direct partner and has no tombstone, so that it can join again with the same incarnation.
-    assert_eq!(net.membership(0).detector.partners, [other]);
-    let tombstone = net.with(0, |m, cx| m.table.tombstone(cx.now, process));
+    assert_eq!(net.membership(0).detector.partners(), [other]);
+    let tombstone = net.with(0, |m, cx| m.table.tombstones().get(cx.now, process));
     assert_eq!(tombstone, None);
     net.with(0, |m, _| m.quarantine_ended(process));
     deliver(&mut net, process, State::Alive);

@@ -1,19 +1,15 @@
 //! Test vectors for the membership frames in `docs/wire.md`. A process sends them in answer to frames from others.
 
-use super::super::*;
+use super::*;
 use crate::base::Stats;
 use crate::outbox::Outbox;
 use crate::wire::vectors::check;
-use crate::wire::{FrameWriter, Frames, Wire as _, put_frame};
+use crate::wire::{FrameWriter, Frames, put_frame};
 use alloc::vec;
 
 const A: NodeId = NodeId::from_bytes([0xa1; 16]);
 const B: NodeId = NodeId::from_bytes([0xb2; 16]);
 const C: NodeId = NodeId::from_bytes([0xc3; 16]);
-
-fn addr(n: u8) -> SocketAddr {
-    SocketAddr::from(([192, 0, 2, n], 5000))
-}
 
 /// Process A without a network.
 struct LoneNode {
@@ -109,12 +105,12 @@ fn record(id: NodeId, n: u8, state: State) -> Record {
     Record {
         id,
         addr: addr(n),
-        incarnation: 0,
+        incarnation: Incarnation(0),
         state,
         role: Role::Observer,
         version: 1,
         replaced: false,
-        details: 1,
+        details: DetailsVersion(1),
         accuser: NodeId::MIN,
         age: 0,
     }
@@ -143,7 +139,7 @@ fn membership_frames_match_vectors() {
 
     a.receive(B, kind::HEARTBEAT, &[0, 0, 0, 7, 0, 0, 0, 0, 1]);
     vectors.push(("membership.heartbeat_echo", a.take_frame(kind::HEARTBEAT)));
-    a.with(|m, cx| m.heartbeat(cx));
+    a.with(|m, cx| m.handle_timer(cx, Timer::Heartbeat, false));
     vectors.push(("membership.heartbeat", a.take_frame(kind::HEARTBEAT)));
 
     let request = [&[0, 0, 0, 5][..], &C.to_bytes()].concat();

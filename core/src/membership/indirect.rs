@@ -1,0 +1,175 @@
+//! Indirect probes (SWIM, section 3.1): a helper probes a target on behalf of another member. The nack of a helper
+//! comes from Lifeguard, section IV-A.
+
+use super::contact::ProbeNumber;
+use super::peers::Peers;
+use super::scope::{Scope, Timer};
+use crate::base::{Instant, NodeId};
+use crate::wire::{Wire as _, kind};
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+
+/// Maximum number of members that receive a request for an indirect probe.
+const HELPERS: usize = 3;
+/// Maximum number of indirect probes in progress on a helper, for all targets together.
+pub(super) const MAX_INDIRECT: usize = 256;
+/// PROBE_RESULT flag: the target answered. Without it, the frame is a nack.
+pub(super) const FLAG_ALIVE: u8 = 1;
+
+/// A request of this node for indirect probes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HelpRequest {
+    number: ProbeNumber,
+    /// Helpers that have not answered.
+    silent: [Option<NodeId>; HELPERS],
+}
+
+impl HelpRequest {
+    /// Sends the request to random helpers. Returns `None` if there is no helper.
+    pub(super) fn send(
+        cx: &mut Scope<'_>,
+        peers: &mut Peers,
+        number: ProbeNumber,
+        target: NodeId,
+    ) -> Option<Self> {
+        // The search is bounded. With many suspects among the peers, it finds fewer helpers.
+        let candidates = peers.draw(cx.rng).take(4 * HELPERS);
+        let helpers = candidates.filter(|&id| id != target && cx.table.alive(id).is_some());
+        let mut silent = [None; HELPERS];
+        for (slot, helper) in silent.iter_mut().zip(helpers) {
+            *slot = Some(helper);
+        }
+        for helper in silent.into_iter().flatten() {
+            cx.send(helper, kind::PROBE_REQUEST, |buf| (number, target).put(buf));
+        }
+        Some(Self { number, silent }).filter(Self::has_silent_helper)
+    }
+
+    /// Returns whether a PROBE_RESULT counts: it answers this request, and is the first from its helper.
+    pub(super) fn accept(&mut self, from: NodeId, number: ProbeNumber) -> bool {
+        let mut slots = self.silent.iter_mut();
+        number == self.number && slots.any(|slot| slot.take_if(|helper| *helper == from).is_some())
+    }
+
+    pub(super) fn has_silent_helper(&self) -> bool {
+        self.silent.iter().any(Option::is_some)
+    }
+}
+
+/// The sender of a PROBE_REQUEST, and the number that it has chosen.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Requester(pub(super) NodeId, pub(super) ProbeNumber);
+
+impl Requester {
+    /// Sends PROBE_RESULT.
+    pub(super) fn answer(self, cx: &mut Scope<'_>, target: NodeId, flags: u8) {
+        cx.send(self.0, kind::PROBE_RESULT, |buf| (self.1, target, flags).put(buf));
+    }
+}
+
+#[derive(Debug)]
+struct IndirectProbe {
+    requester: Requester,
+    /// Number of the probe that this node sent to the target.
+    number: ProbeNumber,
+    deadline: Instant,
+}
+
+/// The probes that this node has sent as a helper.
+#[derive(Debug, Default)]
+pub(super) struct IndirectProbes {
+    /// The probes of each target, oldest first.
+    by_target: BTreeMap<NodeId, Vec<IndirectProbe>>,
+    count: usize,
+}
+
+impl IndirectProbes {
+    pub(super) fn len(&self) -> usize {
+        debug_assert_eq!(self.count, self.by_target.values().map(Vec::len).sum::<usize>());
+        self.count
+    }
+
+    /// Waits for the echo of the probe `number`.
+    pub(super) fn add(
+        &mut self,
+        cx: &mut Scope<'_>,
+        requester: Requester,
+        target: NodeId,
+        number: ProbeNumber,
+    ) {
+        debug_assert!(self.count < MAX_INDIRECT);
+        // The nack must arrive before the requester stops waiting.
+        let deadline = cx.now + cx.config.tuning.probe_timeout * 4 / 5;
+        self.count += 1;
+        self.by_target.entry(target).or_default().push(IndirectProbe {
+            requester,
+            number,
+            deadline,
+        });
+        cx.timers.set_if_unset(Timer::Indirect(target), deadline);
+    }
+
+    /// Reports the echo of a target to the members that requested a probe.
+    pub(super) fn handle_echo(&mut self, cx: &mut Scope<'_>, target: NodeId, echo: ProbeNumber) {
+        if self.by_target.contains_key(&target)
+            && self
+                .finish(cx, target, FLAG_ALIVE, |probe| !probe.number.is_after(echo))
+                .is_none()
+        {
+            cx.timers.clear(Timer::Indirect(target));
+        }
+    }
+
+    /// Sends nacks for a target that did not answer in time.
+    pub(super) fn handle_timeout(&mut self, cx: &mut Scope<'_>, target: NodeId) {
+        let now = cx.now;
+        if let Some(next) = self.finish(cx, target, 0, |probe| probe.deadline <= now) {
+            cx.timers.set(Timer::Indirect(target), next);
+        }
+    }
+
+    /// Answers and removes the probes of a target that have `ended`. Returns the first deadline of the other probes.
+    fn finish(
+        &mut self,
+        cx: &mut Scope<'_>,
+        target: NodeId,
+        flags: u8,
+        ended: impl Fn(&IndirectProbe) -> bool,
+    ) -> Option<Instant> {
+        let probes = self.by_target.get_mut(&target)?;
+        for probe in probes.extract_if(.., |probe| ended(probe)) {
+            probe.requester.answer(cx, target, flags);
+            self.count -= 1;
+        }
+        let next = probes.first().map(|probe| probe.deadline);
+        if next.is_none() {
+            self.by_target.remove(&target);
+        }
+        next
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::contact::Prober;
+    use crate::membership::tests::{Bench, id, secs};
+
+    #[test]
+    fn requester_gets_nack_when_only_an_older_probe_is_echoed() {
+        let mut bench = Bench::with_members(3);
+        let (mut probes, mut prober) = (IndirectProbes::default(), Prober::default());
+        let numbers = [prober.next_number(), prober.next_number()];
+        bench.call(|cx| {
+            probes.add(cx, Requester(id(1), numbers[0]), id(3), numbers[0]);
+            probes.add(cx, Requester(id(2), numbers[0]), id(3), numbers[1]);
+            probes.handle_echo(cx, id(3), numbers[0]);
+        });
+        bench.advance(secs(1));
+        bench.call(|cx| probes.handle_timeout(cx, id(3)));
+        let result = |flags: u8| (numbers[0], id(3), flags).encode();
+        let expected = [(id(1), result(FLAG_ALIVE)), (id(2), result(0))];
+        assert_eq!(bench.take_frames(kind::PROBE_RESULT), expected);
+        assert_eq!(probes.len(), 0);
+    }
+}

@@ -1,0 +1,306 @@
+//! The processes with an open session, and the JOIN with which this node introduces itself to each of them.
+
+use super::details::Details;
+use super::record::{Incarnation, NO_ADDR, Record, State, is_reachable};
+use super::scope::{Scope, Timer};
+use crate::base::{DropReason, Duration, IdMap, NodeId, Role};
+use crate::crypto::Rng;
+use crate::outbox::BadFrame;
+use crate::wire::{Reader, Wire, kind};
+use alloc::vec::Vec;
+use core::net::SocketAddr;
+
+const RETRY: Duration = Duration::from_millis(250);
+const TRIES: u32 = 5;
+/// Number of tries of a JOIN that reports a move: about two minutes. A peer that misses this JOIN may keep announcing
+/// its old address.
+const MOVED_TRIES: u32 = 34;
+/// JOIN flag: acknowledges a JOIN.
+const FLAG_ACK: u8 = 1;
+
+/// Why a JOIN is sent. The values are its flags.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Purpose {
+    Introduce = 0,
+    /// Requests the JOIN of the receiver.
+    Solicit = 2,
+    /// The sender sees the receiver at a new address.
+    ReportMove = 4,
+}
+
+/// A JOIN of this node that is not acknowledged yet.
+#[derive(Debug)]
+struct Pending {
+    number: u32,
+    tries: u32,
+    purpose: Purpose,
+}
+
+/// A valid JOIN of a peer.
+pub(super) struct Join<'a> {
+    pub(super) record: Record,
+    pub(super) details: Details<'a>,
+    /// Address of this node as the peer sees it.
+    pub(super) observed: SocketAddr,
+    /// Whether the peer reports that this address is new.
+    pub(super) moved: bool,
+    /// Whether the peer requests a JOIN, and none is on its way.
+    pub(super) solicited: bool,
+}
+
+#[derive(Debug)]
+struct Peer {
+    addr: SocketAddr,
+    /// Role from the handshake.
+    role: Role,
+    /// Address of this node as the peer sees it, if the peer has sent it.
+    observed: Option<SocketAddr>,
+    join: Option<Pending>,
+    /// Whether readiness still waits for the JOIN of the peer.
+    awaited: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Peers {
+    by_id: IdMap<NodeId, Peer>,
+    /// The keys of `by_id` in an array, to draw random samples from.
+    ids: Vec<NodeId>,
+    /// Number of peers that are `awaited`.
+    awaited: usize,
+    last_join: u32,
+}
+
+impl Peers {
+    pub(super) fn ids(&self) -> &[NodeId] {
+        &self.ids
+    }
+
+    pub(super) fn contains(&self, id: NodeId) -> bool {
+        self.by_id.contains_key(&id)
+    }
+
+    pub(super) fn addr(&self, id: NodeId) -> Option<SocketAddr> {
+        self.by_id.get(&id).map(|peer| peer.addr)
+    }
+
+    pub(super) fn at(&self, addr: SocketAddr) -> Option<NodeId> {
+        let found = self.by_id.iter().find(|(_, peer)| peer.addr == addr);
+        found.map(|(&id, _)| id)
+    }
+
+    /// Returns the number of peers whose JOIN is needed before this node is ready.
+    pub(super) const fn awaited(&self) -> usize {
+        self.awaited
+    }
+
+    /// Returns the peers that have sent the address at which they see this node, and that address.
+    pub(super) fn observations(&self) -> impl Iterator<Item = (NodeId, SocketAddr)> {
+        self.by_id
+            .iter()
+            .filter_map(|(&id, peer)| Some((id, peer.observed?)))
+    }
+
+    /// Adds a peer, or updates it after a new handshake.
+    pub(super) fn insert(&mut self, id: NodeId, addr: SocketAddr, role: Role, is_member: bool) {
+        let peer = self.by_id.get_or_insert_with(id, || {
+            self.ids.push(id);
+            self.awaited += usize::from(!is_member);
+            Peer {
+                addr,
+                role,
+                observed: None,
+                join: None,
+                awaited: !is_member,
+            }
+        });
+        peer.addr = addr;
+        peer.role = role;
+    }
+
+    pub(super) fn remove(&mut self, cx: &mut Scope<'_>, id: NodeId) {
+        self.stop_awaiting(id);
+        self.by_id.remove(&id);
+        self.ids.retain(|&other| other != id);
+        cx.timers.clear(Timer::Join(id));
+        debug_assert_eq!(self.ids.len(), self.by_id.len());
+        debug_assert_eq!(
+            self.awaited,
+            self.by_id.values().filter(|peer| peer.awaited).count()
+        );
+    }
+
+    /// Sets the address of a peer, and returns its previous address.
+    pub(super) fn set_addr(&mut self, id: NodeId, addr: SocketAddr) -> Option<SocketAddr> {
+        Some(core::mem::replace(&mut self.by_id.get_mut(&id)?.addr, addr))
+    }
+
+    pub(super) fn set_observed(&mut self, id: NodeId, addr: SocketAddr) {
+        if let Some(peer) = self.by_id.get_mut(&id) {
+            peer.observed = Some(addr);
+        }
+    }
+
+    /// Lets this node become ready without the JOIN of a peer.
+    pub(super) fn stop_awaiting(&mut self, id: NodeId) {
+        if let Some(peer) = self.by_id.get_mut(&id) {
+            self.awaited -= usize::from(core::mem::take(&mut peer.awaited));
+        }
+    }
+
+    pub(super) fn shuffle(&mut self, rng: &mut Rng) {
+        rng.shuffle(&mut self.ids);
+    }
+
+    /// Returns the peers in random order. Each step of the iterator is one step of a Fisher-Yates shuffle.
+    pub(super) fn draw(&mut self, rng: &mut Rng) -> impl Iterator<Item = NodeId> {
+        (0..self.ids.len()).map(|place| self.draw_at(rng, place))
+    }
+
+    fn draw_at(&mut self, rng: &mut Rng, place: usize) -> NodeId {
+        let other = place + rng.below((self.ids.len() - place) as u64) as usize;
+        // Callers pass a place below the length.
+        self.ids.swap(place, other);
+        self.ids[place]
+    }
+
+    /// Moves a random sample of up to `count` peers that are `suitable` to the front of [`Self::ids`].
+    pub(super) fn sample(&mut self, rng: &mut Rng, count: usize, suitable: impl Fn(NodeId) -> bool) {
+        let mut found = 0;
+        for place in 0..self.ids.len() {
+            if found == count {
+                return;
+            }
+            if suitable(self.draw_at(rng, place)) {
+                self.ids.swap(found, place);
+                found += 1;
+            }
+        }
+    }
+
+    /// Returns whether a JOIN to this peer waits for its acknowledgement.
+    pub(super) fn is_joining(&self, id: NodeId) -> bool {
+        self.by_id.get(&id).is_some_and(|peer| peer.join.is_some())
+    }
+
+    /// Sends a JOIN to a peer and retransmits it until it is acknowledged.
+    pub(super) fn start_join(&mut self, cx: &mut Scope<'_>, id: NodeId, purpose: Purpose) {
+        let Some(peer) = self.by_id.get_mut(&id) else {
+            return;
+        };
+        self.last_join = self.last_join.wrapping_add(1);
+        peer.join = Some(Pending {
+            number: self.last_join,
+            tries: 0,
+            purpose,
+        });
+        self.join_due(cx, id);
+    }
+
+    /// Sends or retransmits the pending JOIN.
+    pub(super) fn join_due(&mut self, cx: &mut Scope<'_>, id: NodeId) {
+        let Some(peer) = self.by_id.get_mut(&id) else {
+            return;
+        };
+        let Some(pending) = &mut peer.join else { return };
+        let tries = match pending.purpose {
+            Purpose::ReportMove => MOVED_TRIES,
+            Purpose::Introduce | Purpose::Solicit => TRIES,
+        };
+        if pending.tries == tries {
+            peer.join = None;
+            return self.stop_awaiting(id);
+        }
+        cx.arm(Timer::Join(id), RETRY * (1 << pending.tries.min(TRIES - 1)));
+        pending.tries += 1;
+        let (own, details) = (cx.table.own_record(), Details::own(cx.config));
+        // In incarnation 0, the JOIN omits an observed address: the receiver sees one itself, and its view is better. A
+        // higher incarnation must always have the address that gossip reports with it. Otherwise, a receiver that has
+        // not noticed a move would gossip the old address with the same incarnation, and neither record could replace
+        // the other.
+        let claimed = match cx.config.advertise {
+            Some(advertised) => advertised,
+            None if own.incarnation > Incarnation(0) => own.addr,
+            None => NO_ADDR,
+        };
+        cx.send(id, kind::JOIN, |buf| {
+            (pending.purpose as u8, pending.number).put(buf);
+            (own.incarnation, own.role, own.version, details.version).put(buf);
+            (claimed, peer.addr).put(buf);
+            details.put(buf);
+        });
+    }
+
+    /// Handles a JOIN or its acknowledgement. Returns the JOIN, or `None` for an acknowledgement.
+    pub(super) fn handle_join<'a>(
+        &mut self,
+        cx: &mut Scope<'_>,
+        from: NodeId,
+        body: &'a [u8],
+    ) -> Result<Option<Join<'a>>, BadFrame> {
+        let mut reader = Reader::new(body);
+        let (flags, number) = <(u8, u32)>::read(&mut reader).ok_or(BadFrame)?;
+        let Some(peer) = self.by_id.get_mut(&from) else {
+            cx.count_drop(DropReason::StaleFrame);
+            return Ok(None);
+        };
+        if flags & FLAG_ACK != 0 {
+            if peer.join.take_if(|pending| pending.number == number).is_some() {
+                cx.timers.clear(Timer::Join(from));
+            }
+            return Ok(None);
+        }
+        let (incarnation, role, version, details) = Wire::read(&mut reader).ok_or(BadFrame)?;
+        let (claimed, observed) = Wire::read(&mut reader).ok_or(BadFrame)?;
+        let join = Join {
+            record: Record {
+                id: from,
+                addr: if is_reachable(claimed) { claimed } else { peer.addr },
+                incarnation,
+                state: State::Alive,
+                role,
+                version,
+                replaced: false,
+                details,
+                accuser: NodeId::MIN,
+                age: 0,
+            },
+            details: Details::read(&mut reader, details).ok_or(BadFrame)?,
+            observed,
+            moved: flags & Purpose::ReportMove as u8 != 0,
+            solicited: flags & Purpose::Solicit as u8 != 0 && peer.join.is_none(),
+        };
+        if role != peer.role {
+            // The handshake contained another role.
+            return Err(BadFrame);
+        }
+        self.stop_awaiting(from);
+        // A process that counts as failed here learns that from one datagram, which may be lost. Its JOIN is not
+        // acknowledged, so that it retransmits the JOIN until it has received the tombstone.
+        let tombstone = cx.table.tombstones().get(cx.now, from);
+        if tombstone.is_none_or(|old| old.state != State::Failed || join.record.rank().corrects(old.rank())) {
+            cx.send(from, kind::JOIN, |buf| (FLAG_ACK, number).put(buf));
+        }
+        Ok(Some(join))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::membership::tests::{Bench, addr, id};
+
+    #[test]
+    fn peer_is_no_longer_awaited_when_no_join_is_acknowledged() {
+        let mut bench = Bench::with_members(0);
+        let mut peers = Peers::default();
+        peers.insert(id(1), addr(1), Role::Voter, false);
+        bench.call(|cx| peers.start_join(cx, id(1), Purpose::Introduce));
+        for _ in 0..TRIES {
+            assert_eq!(peers.awaited(), 1);
+            bench.call(|cx| peers.join_due(cx, id(1)));
+        }
+        assert_eq!(bench.take_frames(kind::JOIN).len(), TRIES as usize);
+        assert_eq!(peers.awaited(), 0);
+        assert!(!peers.is_joining(id(1)));
+    }
+}
