@@ -34,7 +34,7 @@ pub use usage::{Usage, UsageRow};
 
 pub(crate) use addr::{canonical, is_shareable};
 pub(crate) use congestion::Congestion;
-pub(crate) use id_map::IdMap;
+pub(crate) use id_map::{Id, IdMap};
 pub(crate) use rtt::{ACK_DELAY, Rtt};
 pub(crate) use time::earliest;
 pub(crate) use timers::Timers;

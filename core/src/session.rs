@@ -3,44 +3,49 @@
 //! A session begins with the handshake HELLO, CHALLENGE, M1 and M2 (`message`). The responder stores nothing before
 //! the initiator has proved that it has a shared key and receives at its address. A later handshake inside the
 //! session renews the keys (`rekey`). `docs/wire.md` describes all layouts.
+//!
+//! [`Sessions`] owns the parts, and lends each of them a [`Scope`]. The acceptor and the dialer produce sessions, and
+//! `admit.rs` decides whether they enter the table.
 
 mod accept;
-mod dial;
+mod admit;
+mod dialer;
 mod frames;
+mod index;
 mod keys;
 mod limit;
 mod message;
+mod profile;
 mod quarantine;
 mod rekey;
-mod rotation;
+mod replay;
+mod scope;
+mod state;
 mod table;
 #[cfg(test)]
 mod tests;
-#[cfg(feature = "simulation")]
-mod usage;
-mod window;
 
 use crate::base::{
-    Config, DropReason, Duration, IdMap, Instant, KeyId, NodeId, NotReady, Path, QuarantineReason,
-    RejectReason, Role, Settings, Stats, Timers, canonical,
+    Config, DropReason, Duration, Instant, KeyId, KeyRing, KeyUsage, NodeId, NotReady, Path,
+    QuarantineReason, Quarantined, RejectReason, Role, Settings, canonical, earliest,
 };
-use crate::crypto::{Crypto, KeyRng, Rng, Stream, hash128};
+use crate::crypto::{Crypto, KeyRng, Rng, Stream};
+use crate::node::SendFailure;
 use crate::outbox::Context;
-use crate::wire::{
-    Frames, HEADER_LEN, Header, Kind, MAX_DATAGRAM, PROTOCOL_VERSIONS, ProtocolFlavor, TAG_LEN, kind,
-    put_frame,
-};
-use alloc::collections::{BTreeMap, VecDeque};
+use crate::wire::{HEADER_LEN, Kind, MAX_DATAGRAM, ProtocolFlavor, Wire as _, kind};
+use accept::Acceptor;
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use core::fmt;
 use core::net::SocketAddr;
 use core::ops::Range;
-use dial::Dialer;
-use keys::{Challenger, SharedKey};
-use limit::{Bucket, PerAddress};
-use message::NodeInfo;
-use quarantine::Quarantine;
-use table::{Peer, Phase, Session};
+use dialer::{Caller, Dialer};
+use index::{Indexes, SessionIndex};
+use keys::{Keychain, UnknownKeys};
+use limit::PerAddress;
+use profile::Profile;
+use quarantine::{Due, Quarantine};
+use scope::{Outputs, Scope};
+use table::SessionTable;
 
 /// Events for the node. It drains them after each input, before it routes the frames of an opened datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -96,7 +101,7 @@ pub(crate) enum SessionEvent {
 
 /// The current session of a peer, used to send to it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Current(u32);
+pub(crate) struct Current(SessionIndex);
 
 /// An authenticated and decrypted datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -106,10 +111,11 @@ pub(crate) struct Opened {
     pub(crate) frames: Range<usize>,
     /// Path on which it arrived. Its remote address is not validated yet.
     pub(crate) from: Path,
-    session: u32,
+    session: SessionIndex,
 }
 
-/// Protocol constants. They are not in the config, because all members must use the same. Tests shorten them.
+/// Times and counters of a session. Most are not in the config, because all members must use the same values. Tests
+/// shorten them.
 #[derive(Clone, Copy, Debug)]
 struct Limits {
     /// Age at which the initiator re-keys a session in use.
@@ -132,10 +138,12 @@ struct Limits {
     rotate_within: Duration,
     /// Remaining lifetime of a session whose key was removed from the ring.
     removed_key: Duration,
+    /// Time without datagrams from a peer after which the operating system chooses the source address.
+    source_valid: Duration,
 }
 
-impl Default for Limits {
-    fn default() -> Self {
+impl Limits {
+    fn new(config: &Config) -> Self {
         let secs = Duration::from_secs;
         Self {
             rekey_after: secs(120),
@@ -148,111 +156,66 @@ impl Default for Limits {
             half_open: secs(10),
             rotate_within: secs(30),
             removed_key: secs(10),
+            source_valid: config.tuning.suspect_timeout,
         }
     }
 }
 
-/// Maximum number of queued handshake datagrams and datagrams with session frames.
-const MAX_TRANSMITS: usize = 4096;
-/// Maximum number of empty buffers kept for reuse.
-const MAX_SPARE: usize = 16;
-/// Maximum number of addresses stored that used an unknown key.
-const MAX_UNKNOWN_KEYS: usize = 64;
 /// Maximum number of addresses per second for which an unknown session is reported.
 const MAX_UNKNOWN_SESSIONS: usize = 256;
-/// Time for which an unknown key is shown in the status.
-const UNKNOWN_KEY_SHOWN: Duration = Duration::from_secs(60);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Timer {
-    Session(u32),
-    Dial(SocketAddr),
-    /// The rate limit allows the next dial.
-    NextDial,
-    Quarantine(NodeId),
-}
 
 pub(crate) struct Sessions {
-    id: NodeId,
-    role: Role,
-    flavor: ProtocolFlavor,
-    /// Hash of the cluster name.
-    cluster: [u8; 16],
-    /// The config's settings, or those that an observer has adopted.
-    settings: Settings,
-    adopted: bool,
-    crypto: Crypto,
-    /// Never empty. The first one is the sealing key.
-    keys: Vec<SharedKey>,
-    secrets: KeyRng,
-    rng: Rng,
-    challenger: Challenger,
-    challenges: Bucket,
-    /// Half-open, current and retired sessions by local index.
-    table: IdMap<u32, Session>,
-    /// All processes with a confirmed session, also quarantined ones.
-    peers: IdMap<NodeId, Peer>,
-    /// Half-open sessions by the ephemeral key of their M1.
-    half_open: BTreeMap<[u8; 32], u32>,
-    /// Local session indexes sent in a HELLO (with the dialled address) or in a REKEY_M1, before their session exists.
-    reserved: BTreeMap<u32, Option<SocketAddr>>,
+    profile: Profile,
+    acceptor: Acceptor,
     dialer: Dialer,
-    quarantine: BTreeMap<NodeId, Quarantine>,
-    unknown_keys: VecDeque<(Instant, SocketAddr, KeyId)>,
-    unknown_key_limit: PerAddress,
-    unknown_session_limit: PerAddress,
-    timers: Timers<Timer>,
-    events: VecDeque<SessionEvent>,
-    transmits: VecDeque<(Path, Vec<u8>)>,
-    spare: Vec<Vec<u8>>,
+    table: SessionTable,
+    quarantine: Quarantine,
+    keys: Keychain,
+    unknown_keys: UnknownKeys,
+    unknown_sessions: PerAddress,
+    indexes: Indexes,
+    rng: Rng,
+    out: Outputs,
     limits: Limits,
-    /// Time without datagrams from a peer after which the operating system chooses the source address.
-    suspect_timeout: Duration,
 }
 
-impl fmt::Debug for Sessions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Sessions")
-            .field("id", &self.id)
-            .field("flavor", &self.flavor)
-            .field("peers", &self.peers.len())
-            .finish_non_exhaustive()
-    }
+/// Builds the [`Scope`] of a call to a part. It is a macro because it borrows single fields.
+macro_rules! lend {
+    ($this:ident, $cx:ident) => {
+        &mut Scope {
+            now: $cx.now,
+            config: $cx.config,
+            limits: &$this.limits,
+            own: $this.profile.info(),
+            keys: &mut $this.keys,
+            unknown_keys: &mut $this.unknown_keys,
+            indexes: &mut $this.indexes,
+            rng: &mut $this.rng,
+            out: &mut $this.out,
+            stats: $cx.stats,
+            events: $cx.events,
+        }
+    };
 }
+use lend;
 
 impl Sessions {
     /// `seed` is the node's seed. Each part of the node draws from its own stream of it.
     pub(crate) fn new(config: &Config, id: NodeId, seed: &[u8; 32], crypto: Crypto) -> Self {
         let mut secrets = KeyRng::new(seed);
-        let challenger = Challenger::new(secrets.draw());
         Self {
-            id,
-            role: config.role,
-            flavor: crypto.flavor(&config.security),
-            cluster: hash128("quorate v1 cluster name", config.cluster_name.as_bytes()),
-            settings: Settings::of(config),
-            adopted: false,
-            keys: keys::initial_keys(&config.security),
-            crypto,
-            secrets,
-            rng: Rng::new(seed, Stream::Session),
-            challenger,
-            challenges: Bucket::new(config.tuning.challenges_per_second),
-            table: IdMap::default(),
-            peers: IdMap::default(),
-            half_open: BTreeMap::new(),
-            reserved: BTreeMap::new(),
+            profile: Profile::new(config, id),
+            acceptor: Acceptor::new(secrets.draw(), config.tuning.challenges_per_second),
             dialer: Dialer::new(config.tuning.dials_per_second),
-            quarantine: BTreeMap::new(),
-            unknown_keys: VecDeque::new(),
-            unknown_key_limit: PerAddress::new(Duration::from_secs(10), MAX_UNKNOWN_KEYS),
-            unknown_session_limit: PerAddress::new(Duration::from_secs(1), MAX_UNKNOWN_SESSIONS),
-            timers: Timers::default(),
-            events: VecDeque::new(),
-            transmits: VecDeque::new(),
-            spare: Vec::new(),
-            limits: Limits::default(),
-            suspect_timeout: config.tuning.suspect_timeout,
+            table: SessionTable::default(),
+            quarantine: Quarantine::default(),
+            keys: Keychain::new(&config.security, crypto, secrets),
+            unknown_keys: UnknownKeys::new(),
+            unknown_sessions: PerAddress::new(Duration::from_secs(1), MAX_UNKNOWN_SESSIONS),
+            indexes: Indexes::default(),
+            rng: Rng::new(seed, Stream::Session),
+            out: Outputs::default(),
+            limits: Limits::new(config),
         }
     }
 
@@ -267,147 +230,82 @@ impl Sessions {
             remote: canonical(from.remote),
             ..from
         };
-        let &mut [flavor, kind, ..] = datagram else {
-            cx.stats.drop(DropReason::Malformed);
-            return None;
-        };
-        if flavor != self.flavor as u8 {
-            let is_known_flavor = matches!(flavor, 0x70 | 0x71 | 0x7f);
-            cx.stats.drop(if is_known_flavor {
-                DropReason::OtherFlavor
-            } else {
-                DropReason::Malformed
-            });
-            return None;
-        }
-        let Some(kind) = Kind::from_u8(kind).filter(|_| datagram.len() <= MAX_DATAGRAM) else {
-            cx.stats.drop(DropReason::Malformed);
-            return None;
-        };
-        let result = match kind {
-            Kind::Sealed => return self.handle_sealed(cx, from, datagram),
-            Kind::Hello => self.handle_hello(cx, from, datagram),
-            Kind::Challenge => self.handle_challenge(cx, from.remote, datagram),
-            Kind::M1 => self.handle_m1(cx, from, datagram),
-            Kind::M2 => self.handle_m2(cx, from, datagram),
-        };
-        if let Err(reason) = result {
+        self.dispatch(cx, from, datagram).unwrap_or_else(|reason| {
             cx.stats.drop(reason);
-        }
-        None
+            None
+        })
     }
 
-    fn handle_sealed(&mut self, cx: &mut Context<'_>, from: Path, datagram: &mut [u8]) -> Option<Opened> {
-        let len = datagram.len();
-        let header = Header::decode(datagram).filter(|_| len >= HEADER_LEN + TAG_LEN);
-        let Some(header) = header else {
-            cx.stats.drop(DropReason::Malformed);
-            return None;
+    fn dispatch(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: Path,
+        datagram: &mut [u8],
+    ) -> Result<Option<Opened>, DropReason> {
+        let kind = match *datagram {
+            [flavor, kind, ..] if flavor == self.keys.flavor() as u8 => Kind::from_u8(kind),
+            [0x70 | 0x71 | 0x7f, _, ..] => return Err(DropReason::OtherFlavor),
+            _ => None,
         };
-        let local = header.receiver;
-        let Some(session) = self.table.get_mut(&local) else {
-            cx.stats.drop(DropReason::UnknownSession);
-            let from = from.remote;
-            if self.unknown_session_limit.take(cx.now, from) {
-                self.events.push_back(SessionEvent::UnknownSession { from });
-            }
-            return None;
-        };
-        let newest = match session.open(&self.limits, cx.now, header.counter, datagram) {
-            Ok(newest) => newest,
-            Err(reason) => {
-                cx.stats.drop(reason);
-                return None;
-            }
-        };
-        cx.stats.datagrams_opened += 1;
-        session.last_received = cx.now;
-        session.keepalive = None;
-        let frames = HEADER_LEN..len - TAG_LEN;
-        let mut opened = Opened {
-            peer: session.peer,
-            frames,
-            from,
-            session: local,
-        };
-        let known = session.addr == from.remote;
-        if newest && known {
-            session.source = from.local;
+        if datagram.len() > MAX_DATAGRAM {
+            return Err(DropReason::Malformed);
         }
-        // Most datagrams return here.
-        if session.phase == Phase::Current && known && !session.quarantined {
-            return Some(opened);
+        match kind.ok_or(DropReason::Malformed)? {
+            Kind::Sealed => return self.handle_sealed(cx, from, datagram),
+            Kind::Hello => self.acceptor.handle_hello(lend!(self, cx), from, datagram)?,
+            Kind::Challenge => self
+                .dialer
+                .handle_challenge(lend!(self, cx), from.remote, datagram)?,
+            Kind::M1 => self.handle_m1(cx, from, datagram)?,
+            Kind::M2 => self.handle_m2(cx, from, datagram)?,
         }
-        // The range is valid: the length was checked above.
-        let frames = &datagram[opened.frames.clone()];
-        if session.is_half_open() && !self.promote(cx, local, frames) {
-            return None;
-        }
-        self.converge(cx.now, local);
-        if newest {
-            self.probe_path(cx, local, from, frames);
-        }
-        let session = self.table.get(&local)?;
-        opened.peer = session.peer;
-        if session.quarantined {
-            self.handle_quarantined(cx, &opened, frames);
-            return None;
-        }
-        Some(opened)
+        Ok(None)
     }
 
-    /// Handles the session frames of a quarantined peer, and drops all others.
-    fn handle_quarantined(&mut self, cx: &mut Context<'_>, opened: &Opened, frames: &[u8]) {
-        for frame in Frames::new(frames) {
-            if (0x60..=0x6f).contains(&frame.kind) {
-                if self.handle_frame(cx, opened, frame.kind, frame.body).is_err() {
-                    cx.stats.drop(DropReason::MalformedFrame);
-                }
-            } else {
-                cx.stats.drop(DropReason::Quarantined);
-            }
-        }
-    }
-
+    /// Handles the timers that are due, the earliest first.
     pub(crate) fn handle_timeout(&mut self, cx: &mut Context<'_>) {
-        while let Some(timer) = self.timers.pop_due(cx.now) {
-            match timer {
-                Timer::Session(local) => self.wake_session(cx, local),
-                Timer::Dial(addr) => self.wake_dial(cx, addr),
-                Timer::NextDial => {
-                    self.dialer.waiting_for_rate = None;
-                    self.start_dials(cx);
+        while let Some(due) = self.poll_timeout().filter(|&due| due <= cx.now) {
+            let cx = lend!(self, cx);
+            if self.table.poll_timeout() == Some(due) {
+                self.table.handle_timeout(cx);
+            } else if self.dialer.poll_timeout() == Some(due) {
+                self.dialer.handle_timeout(cx);
+            } else {
+                match self.quarantine.handle_timeout(cx) {
+                    Some(Due::Redial(peer, addr)) => {
+                        let caller = Caller {
+                            expected: Some(peer),
+                            is_node: false,
+                        };
+                        self.dialer.dial(cx, addr, caller);
+                    }
+                    Some(Due::Close(peer)) => self.table.close(cx, peer, kind::CLOSE, &[]),
+                    None => {}
                 }
-                Timer::Quarantine(peer) => self.wake_quarantine(cx, peer),
             }
         }
     }
 
     /// Returns when `handle_timeout` should be called next.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.timers.next()
+        let others = earliest(self.dialer.poll_timeout(), self.quarantine.poll_timeout());
+        earliest(self.table.poll_timeout(), others)
     }
 
     pub(crate) fn poll_event(&mut self) -> Option<SessionEvent> {
-        self.events.pop_front()
+        self.out.poll_event()
     }
 
     /// Replaces the content of `buf` with the next queued datagram, and returns its path.
     pub(crate) fn poll_transmit(&mut self, buf: &mut Vec<u8>) -> Option<Path> {
-        let (path, datagram) = self.transmits.pop_front()?;
-        buf.clear();
-        buf.extend_from_slice(&datagram);
-        if self.spare.len() < MAX_SPARE {
-            self.spare.push(datagram);
-        }
-        Some(path)
+        self.out.poll_transmit(buf)
     }
 
     /// Begins a datagram to a peer: clears `buf` and reserves the header. Returns the session for `finish`, or `None`
     /// if no session is open.
     pub(crate) fn begin(&self, peer: NodeId, buf: &mut Vec<u8>) -> Option<Current> {
         buf.clear();
-        let current = self.peers.get(&peer).filter(|p| !p.quarantined)?.current;
+        let current = self.table.usable(peer)?;
         buf.resize(HEADER_LEN, 0);
         Some(Current(current))
     }
@@ -420,141 +318,152 @@ impl Sessions {
         Current(current): Current,
         buf: &mut Vec<u8>,
     ) -> Option<Path> {
-        let session = self.table.get_mut(&current)?;
-        if session.is_expired(&self.limits, now) || !session.seal(self.flavor, buf) {
-            return None;
-        }
-        session.last_sent = now;
-        let mut path = session.path();
-        // If the peer is silent, this source address may have no route to it. The operating system may find another.
-        path.local = path
-            .local
-            .filter(|_| now < session.last_received + self.suspect_timeout);
-        if session.counter == self.limits.rekey_counter {
-            session.rekey_at = now;
-            self.arm(now, current);
+        let session = self.table.get_mut(current)?;
+        let path = session.finish(&self.limits, now, self.keys.flavor(), buf)?;
+        if session.check_counter(&self.limits, now) {
+            self.table.arm(&self.limits, now, current);
         }
         Some(path)
     }
 
-    /// Returns whether a session with this peer is open and the peer is not quarantined.
-    pub(crate) fn is_open(&self, peer: NodeId) -> bool {
-        self.peers.get(&peer).is_some_and(|p| !p.quarantined)
-    }
-
-    #[cfg(test)]
-    pub(crate) fn address(&self, peer: NodeId) -> Option<SocketAddr> {
-        let peer = self.peers.get(&peer).filter(|p| !p.quarantined)?;
-        self.table.get(&peer.current).map(|s| s.addr)
-    }
-
-    /// Returns the number of peers that are not quarantined.
-    pub(crate) fn open_count(&self) -> usize {
-        // Every quarantined peer in `peers` also has an entry in `quarantine`.
-        self.peers.len()
-            - self
-                .quarantine
-                .keys()
-                .filter(|id| self.peers.contains_key(id))
-                .count()
-    }
-
-    pub(crate) fn settings(&self) -> Settings {
-        self.settings
-    }
-
-    /// Returns whether datagrams are encrypted with a secret key.
-    pub(crate) fn secured(&self) -> bool {
-        self.flavor == ProtocolFlavor::Secured
-    }
-
-    /// Returns the data that M1 and M2 carry about this process.
-    fn own_info(&self) -> NodeInfo {
-        NodeInfo {
-            id: self.id,
-            versions: PROTOCOL_VERSIONS,
-            cluster: self.cluster,
-            settings: self.settings,
-            role: self.role,
+    /// Dials an address as soon as the limits allow.
+    ///
+    /// Exactly one event reports the outcome: `Up`, `Quarantined`, `Rejected`, `DialedSelf` or `DialFailed`. Two
+    /// dials to the same address at the same time count as one. Returns `false` if the queue is full, or if the
+    /// expected peer is quarantined: the session layer itself dials such a peer regularly.
+    pub(crate) fn dial(&mut self, cx: &mut Context<'_>, addr: SocketAddr, expected: Option<NodeId>) -> bool {
+        if expected.is_some_and(|peer| self.is_quarantined(peer)) {
+            return false;
         }
-    }
-
-    /// Returns the index of a key in the ring.
-    fn find_key(&self, id: KeyId) -> Option<usize> {
-        self.keys.iter().position(|key| key.id == id)
-    }
-
-    /// Returns a random session index that is not in use.
-    fn draw_index(&mut self) -> u32 {
-        loop {
-            // This loop ends: only a small part of the 2^32 indexes is in use (`max_sessions` is at most 65,536).
-            let index = self.rng.u32();
-            if !self.table.contains_key(&index) && !self.reserved.contains_key(&index) {
-                return index;
-            }
-        }
-    }
-
-    /// Queues a datagram that `write` puts into an empty buffer.
-    fn transmit(&mut self, stats: &mut Stats, to: Path, write: impl FnOnce(&mut Vec<u8>)) {
-        let mut buf = self.buffer();
-        write(&mut buf);
-        self.queue(stats, to, buf);
-    }
-
-    /// Returns an empty buffer, reused if possible.
-    fn buffer(&mut self) -> Vec<u8> {
-        let mut buf = self.spare.pop().unwrap_or_default();
-        buf.clear();
-        buf
-    }
-
-    /// Queues a datagram in a buffer from `buffer`.
-    fn queue(&mut self, stats: &mut Stats, to: Path, buf: Vec<u8>) {
-        if self.transmits.len() >= MAX_TRANSMITS {
-            stats.drop(DropReason::TransmitFull);
-        } else {
-            self.transmits.push_back((to, buf));
-        }
-    }
-
-    /// Encrypts one session frame and queues it, by default on the session's path.
-    fn transmit_frame(
-        &mut self,
-        stats: &mut Stats,
-        local: u32,
-        to: Option<Path>,
-        kind: u8,
-        body: impl FnOnce(&mut Vec<u8>),
-    ) {
-        let flavor = self.flavor;
-        let mut buf = self.buffer();
-        let limit = self.limits.reject_counter;
-        let Some(session) = self.table.get_mut(&local).filter(|s| s.counter < limit) else {
-            return;
+        let caller = Caller {
+            expected,
+            is_node: true,
         };
-        buf.resize(HEADER_LEN, 0);
-        put_frame(&mut buf, kind, body);
-        session.seal(flavor, &mut buf);
-        let to = to.unwrap_or_else(|| session.path());
-        self.queue(stats, to, buf);
+        self.dialer.dial(lend!(self, cx), canonical(addr), caller)
+    }
+
+    /// Records why the operating system could not send a datagram, if its destination is being dialled.
+    pub(crate) fn send_failed(&mut self, to: SocketAddr, failure: SendFailure) {
+        let addr = canonical(to);
+        match failure {
+            SendFailure::AddressFamily => self.dialer.explain(addr, NotReady::AddressFamily { addr }),
+            SendFailure::Unreachable => self.dialer.explain(addr, NotReady::NoRoute { addr }),
+            _ => {}
+        }
     }
 
     /// Sends CLOSE to a peer and ends all sessions with it.
     pub(crate) fn close(&mut self, cx: &mut Context<'_>, peer: NodeId) {
-        self.close_with(cx, peer, kind::CLOSE, None);
+        self.table.close(lend!(self, cx), peer, kind::CLOSE, &[]);
     }
 
     /// Sends CLOSE to all peers and ends all sessions.
     pub(crate) fn close_all(&mut self, cx: &mut Context<'_>) {
-        let peers: Vec<_> = self.peers.keys().copied().collect();
-        for peer in peers {
+        for peer in self.table.peers_with(|_| true) {
             self.close(cx, peer);
         }
     }
 
     /// Sends REJECT with a reason to a peer and ends all sessions with it.
     pub(crate) fn reject(&mut self, cx: &mut Context<'_>, peer: NodeId, reason: RejectReason) {
-        self.close_with(cx, peer, kind::REJECT, Some(reason));
+        self.table
+            .close(lend!(self, cx), peer, kind::REJECT, &reason.encode());
+    }
+
+    /// Records whether a former member is lost or has returned.
+    pub(crate) fn set_lost(&mut self, peer: NodeId, lost: bool) {
+        self.table.set_lost(peer, lost);
+    }
+
+    /// Replaces the key ring. Has no effect in an insecure cluster, which has only the published key.
+    ///
+    /// - Handshakes under a removed key fail from now on.
+    /// - Sessions under another key than the sealing key are re-keyed, each at a random time within 30 seconds.
+    /// - Sessions under a removed key end when they are replaced, or after 10 seconds.
+    pub(crate) fn set_keys(&mut self, cx: &mut Context<'_>, ring: &KeyRing) {
+        if self.keys.flavor() == ProtocolFlavor::Insecure {
+            return;
+        }
+        self.keys.set_ring(ring);
+        let cx = lend!(self, cx);
+        self.table.remove_unkeyed(cx);
+        self.dialer.restart_all(cx);
+        for peer in self.table.peers_with(|_| true) {
+            self.table.apply_ring(cx, peer, true);
+        }
+    }
+
+    /// Returns the number of peers for each key: the sealing key, the rest of the ring, then removed keys still in use.
+    pub(crate) fn key_usage(&self) -> Vec<KeyUsage> {
+        let mut peers = BTreeMap::new();
+        for session in self.table.currents() {
+            *peers.entry(session.handshake().key).or_insert(0) += 1;
+        }
+        let ring = self.keys.ring().iter().map(|key| key.id);
+        let removed = peers
+            .keys()
+            .copied()
+            .filter(|&key| self.keys.position(key).is_none());
+        let usage = ring.chain(removed).enumerate().map(|(position, key)| KeyUsage {
+            key,
+            sealing: position == 0,
+            peers: peers.get(&key).copied().unwrap_or(0),
+        });
+        usage.collect()
+    }
+
+    /// Returns the unknown keys of the last minute and the addresses that used them.
+    pub(crate) fn unknown_keys(&self, now: Instant) -> Vec<(SocketAddr, KeyId)> {
+        self.unknown_keys.recent(now).collect()
+    }
+
+    /// Returns whether a session with this peer is open and the peer is not quarantined.
+    pub(crate) fn is_open(&self, peer: NodeId) -> bool {
+        self.table.usable(peer).is_some()
+    }
+
+    /// Returns the number of peers that are not quarantined.
+    pub(crate) fn open_count(&self) -> usize {
+        self.table
+            .currents()
+            .filter(|session| !session.is_quarantined())
+            .count()
+    }
+
+    fn is_quarantined(&self, peer: NodeId) -> bool {
+        self.quarantine.addr(peer).is_some()
+    }
+
+    /// Returns a quarantined voter, if there is one. It prevents a bootstrap; quarantined observers do not.
+    pub(crate) fn quarantined_voter(&self) -> Option<NodeId> {
+        self.quarantine.first_voter()
+    }
+
+    pub(crate) fn quarantined(&self) -> Vec<Quarantined> {
+        self.quarantine.list()
+    }
+
+    pub(crate) const fn settings(&self) -> Settings {
+        self.profile.info().settings
+    }
+
+    /// Returns whether datagrams are encrypted with a secret key.
+    pub(crate) fn secured(&self) -> bool {
+        self.keys.flavor() == ProtocolFlavor::Secured
+    }
+
+    #[cfg(feature = "simulation")]
+    pub(crate) fn usage(&self, config: &Config, usage: &mut crate::base::Usage) {
+        self.table.usage(config, usage);
+        self.dialer.usage(config, usage);
+        let max_reserved = config.tuning.max_dials + config.tuning.max_sessions * table::PER_PEER;
+        usage.row("reserved indexes", self.indexes.reserved(), max_reserved);
+        usage.row("quarantined", self.quarantine.len(), quarantine::MAX_QUARANTINED);
+        usage.row("unknown keys", self.unknown_keys.len(), keys::MAX_UNKNOWN_KEYS);
+        usage.row(
+            "session datagrams",
+            self.out.datagram_count(),
+            scope::MAX_TRANSMITS,
+        );
     }
 }

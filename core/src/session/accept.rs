@@ -1,179 +1,173 @@
 //! The responder's side of a handshake: HELLO and M1.
 
+use super::index::SessionIndex;
+use super::keys::Challenger;
+use super::limit::Bucket;
 use super::message::{
-    HELLO_LEN, M1_CLEAR_LEN, M1_LEN, M1_PAYLOAD_LEN, M2Payload, NodeInfo, Opening, put_challenge,
+    HELLO_LEN, M1_CLEAR_LEN, M1_LEN, M1_PAYLOAD_LEN, M2Payload, NodeInfo, Opening, prologue, put_challenge,
     verify_hello,
 };
-use super::table::{HandshakeResult, Session, StoredM2};
-use super::{SessionEvent, Sessions, UNKNOWN_KEY_SHOWN};
-use crate::base::{DropReason, Instant, KeyId, Path};
-use crate::crypto::{EPHEMERAL_LEN, derive};
-use crate::event::Event;
-use crate::outbox::Context;
+use super::scope::Scope;
+use super::state::{Handshake, Session};
+use crate::base::{DropReason, Path};
+use crate::crypto::EPHEMERAL_LEN;
 use crate::wire::{Kind, Wire as _};
+use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 
 /// Maximum number of retransmissions of one M2.
 const MAX_RESENDS: u8 = 3;
 
-impl Sessions {
+/// M2, stored for retransmission until the first datagram arrives on its session.
+#[derive(Debug)]
+struct StoredM2 {
+    session: SessionIndex,
+    to: SocketAddr,
+    datagram: Vec<u8>,
+    resends: u8,
+}
+
+/// The answers of the half-open sessions, by the ephemeral key of their M1.
+#[derive(Debug, Default)]
+pub(super) struct HalfOpen(BTreeMap<[u8; EPHEMERAL_LEN], StoredM2>);
+
+impl HalfOpen {
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Drops the M2 of a session that was confirmed or has ended.
+    pub(super) fn remove(&mut self, session: SessionIndex) {
+        // This scans the map, but only once for each handshake, which costs more.
+        self.0.retain(|_, stored| stored.session != session);
+    }
+}
+
+/// The result of a valid M1.
+pub(super) enum Accepted {
+    /// M2 was sent for this new half-open session.
+    New(Box<Session>),
+    /// The M1 was answered before.
+    Repeated,
+    /// This process has sent the M1 itself: it dialled its own address, or the datagram was reflected.
+    Own(Opening),
+}
+
+/// Answers HELLO and M1.
+pub(super) struct Acceptor {
+    challenger: Challenger,
+    rate: Bucket,
+}
+
+impl Acceptor {
+    /// `secret` is the root of all challenges.
+    pub(super) fn new(secret: [u8; 32], challenges_per_second: u32) -> Self {
+        Self {
+            challenger: Challenger::new(secret),
+            rate: Bucket::new(challenges_per_second),
+        }
+    }
+
     /// Answers a HELLO with a CHALLENGE, without storing anything.
     pub(super) fn handle_hello(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut Scope<'_>,
         from: Path,
         datagram: &[u8],
     ) -> Result<(), DropReason> {
-        let opening = Opening::of(datagram).filter(|_| datagram.len() >= HELLO_LEN);
-        let opening = opening.ok_or(DropReason::Malformed)?;
-        let Some(key_index) = self.find_key(opening.key) else {
-            self.note_unknown_key(cx, from.remote, opening.key);
-            return Err(DropReason::UnknownKey);
-        };
-        if !verify_hello(datagram, &self.keys[key_index]) {
+        if datagram.len() < HELLO_LEN {
+            return Err(DropReason::Malformed);
+        }
+        let opening = Opening::of(datagram).ok_or(DropReason::Malformed)?;
+        let position = cx.find_key(from.remote, opening.key)?;
+        // `position` is a valid index: `find_key` returned it.
+        let key = &cx.keys.ring()[position];
+        if !verify_hello(datagram, key) {
             return Err(DropReason::BadHandshake);
         }
-        if !self.challenges.take(cx.now) {
+        if !self.rate.take(cx.now) {
             return Err(DropReason::ChallengeRate);
         }
         let challenge = self.challenger.challenge(cx.now, from.remote, &opening);
-        let mut answer = self.buffer();
-        // `key_index` is a valid index: `find_key` returned it.
-        put_challenge(
-            &mut answer,
-            self.flavor,
-            &self.keys[key_index],
-            &opening,
-            &challenge,
-        );
-        self.queue(cx.stats, from, answer);
+        let write = |buf: &mut _| put_challenge(buf, cx.keys.flavor(), key, &opening, &challenge);
+        cx.out.transmit(cx.stats, from, write);
         Ok(())
     }
 
-    /// Answers M1 with M2 and stores a half-open session, if the challenge and the Noise message are valid.
+    /// Answers M1 with M2, if the challenge and the Noise message are valid.
     pub(super) fn handle_m1(
         &mut self,
-        cx: &mut Context<'_>,
+        cx: &mut Scope<'_>,
+        half_open: &mut HalfOpen,
         from: Path,
         datagram: &[u8],
-    ) -> Result<(), DropReason> {
+    ) -> Result<Accepted, DropReason> {
         let opening = Opening::of(datagram).ok_or(DropReason::Malformed)?;
         let m1 = datagram.get(..M1_LEN).ok_or(DropReason::Malformed)?;
         let (clear, message) = m1.split_at(M1_CLEAR_LEN);
         let challenge = clear.last_chunk().ok_or(DropReason::Malformed)?;
         let ephemeral: [u8; EPHEMERAL_LEN] = *message.first_chunk().ok_or(DropReason::Malformed)?;
-        let Some(key_index) = self.find_key(opening.key) else {
-            self.note_unknown_key(cx, from.remote, opening.key);
-            return Err(DropReason::UnknownKey);
-        };
+        let key = cx.find_key(from.remote, opening.key)?;
         if !self.challenger.accepts(cx.now, from.remote, &opening, challenge) {
             return Err(DropReason::BadChallenge);
         }
-        if let Some(&local) = self.half_open.get(&ephemeral) {
-            return self.resend_m2(cx, from, local);
+        if let Some(stored) = half_open.0.get_mut(&ephemeral) {
+            // An eavesdropper can get a challenge for its own address and put it into a recorded M1. That must not use
+            // up the retransmissions.
+            if stored.to != from.remote {
+                return Err(DropReason::BadHandshake);
+            }
+            // The challenge of this M1 is valid, so its sender receives at `from`.
+            if stored.resends < MAX_RESENDS {
+                stored.resends += 1;
+                cx.out
+                    .transmit(cx.stats, from, |buf| buf.extend(&stored.datagram));
+            }
+            return Ok(Accepted::Repeated);
         }
-        let secret = self.secrets.draw();
-        // `key_index` is a valid index: `find_key` returned it.
-        let mut noise = self
-            .crypto
-            .responder(secret, &self.keys[key_index].psk, &prologue(clear))
-            .ok_or(DropReason::BadHandshake)?;
+        let noise = cx.keys.responder(key, &prologue(clear));
+        let mut noise = noise.ok_or(DropReason::BadHandshake)?;
         let mut payload = [0; M1_PAYLOAD_LEN];
         noise
             .read(message, &mut payload)
             .ok_or(DropReason::BadHandshake)?;
         let info = NodeInfo::decode(&payload).ok_or(DropReason::BadHandshake)?;
-        if info.id == self.id {
-            return self.handle_own_m1(cx, &opening);
+        if info.id == cx.own.id {
+            return Ok(Accepted::Own(opening));
         }
-        if self.half_open.len() >= cx.config.tuning.max_half_open {
+        if half_open.len() >= cx.config.tuning.max_half_open {
             return Err(DropReason::HalfOpenFull);
         }
-        let local = self.draw_index();
+        let local = cx.indexes.draw(cx.rng);
         let answer = M2Payload {
-            info: self.own_info(),
+            info: *cx.own,
             index: local,
             observed: from.remote,
-        }
-        .encode();
+        };
         let mut m2 = Vec::with_capacity(M1_LEN);
-        (self.flavor as u8, Kind::M2 as u8, opening.index).put(&mut m2);
-        noise.write(&answer, &mut m2).ok_or(DropReason::BadHandshake)?;
+        (cx.keys.flavor() as u8, Kind::M2 as u8, opening.index).put(&mut m2);
+        noise
+            .write(&answer.encode(), &mut m2)
+            .ok_or(DropReason::BadHandshake)?;
         let keys = noise.split().ok_or(DropReason::BadHandshake)?;
-        let handshake = HandshakeResult {
+        cx.out.transmit(cx.stats, from, |buf| buf.extend(&m2));
+        let stored = StoredM2 {
+            session: local,
+            to: from.remote,
+            datagram: m2,
+            resends: 0,
+        };
+        half_open.0.insert(ephemeral, stored);
+        let handshake = Handshake {
             local,
             remote: opening.index,
-            path: from,
             key: opening.key,
             info,
             initiator: false,
             parent: None,
         };
-        let mut session = Session::new(&self.crypto, &self.limits, cx.now, &keys, handshake);
-        self.transmit(cx.stats, from, |buf| buf.extend_from_slice(&m2));
-        session.stored_m2 = Some(StoredM2 {
-            ephemeral,
-            datagram: m2,
-            resends: 0,
-        });
-        self.half_open.insert(ephemeral, local);
-        self.insert_session(cx.now, session);
-        Ok(())
+        Ok(Accepted::New(Box::new(Session::new(cx, handshake, from, &keys))))
     }
-
-    fn resend_m2(&mut self, cx: &mut Context<'_>, from: Path, local: u32) -> Result<(), DropReason> {
-        // An eavesdropper can get a challenge for its own address and put it into a recorded M1. That must not use up
-        // the retransmissions.
-        let session = self.table.get_mut(&local).filter(|s| s.addr == from.remote);
-        let session = session.ok_or(DropReason::BadHandshake)?;
-        let Some(stored) = session.stored_m2.as_mut().filter(|s| s.resends < MAX_RESENDS) else {
-            return Ok(());
-        };
-        // `handle_m1` has checked the challenge of this M1, so its sender receives at `from`.
-        stored.resends += 1;
-        let datagram = core::mem::take(&mut stored.datagram);
-        self.transmit(cx.stats, from, |buf| buf.extend_from_slice(&datagram));
-        if let Some(stored) = self.table.get_mut(&local).and_then(|s| s.stored_m2.as_mut()) {
-            stored.datagram = datagram;
-        }
-        Ok(())
-    }
-
-    /// Handles an M1 that this process has sent itself: it dialled its own address, or the datagram was reflected.
-    fn handle_own_m1(&mut self, cx: &mut Context<'_>, opening: &Opening) -> Result<(), DropReason> {
-        let dialled = self.reserved.get(&opening.index).copied().flatten();
-        let addr = dialled.filter(|addr| self.dialer.random_of(addr) == Some(opening.random));
-        let addr = addr.ok_or(DropReason::Reflected)?;
-        self.end_dial(cx, addr);
-        self.events.push_back(SessionEvent::DialedSelf { addr });
-        Ok(())
-    }
-
-    /// Reports a key that is not in the ring, at most once in 10 seconds for each address.
-    pub(super) fn note_unknown_key(&mut self, cx: &mut Context<'_>, addr: SocketAddr, key: KeyId) {
-        if !self.unknown_key_limit.take(cx.now, addr) {
-            return;
-        }
-        self.unknown_keys.retain(|&(_, known, _)| known != addr);
-        if self.unknown_keys.len() >= super::MAX_UNKNOWN_KEYS {
-            self.unknown_keys.pop_front();
-        }
-        self.unknown_keys.push_back((cx.now, addr, key));
-        cx.events.push_back(Event::UnknownKey { addr, key });
-    }
-
-    /// Returns the unknown keys of the last minute and the addresses that used them.
-    pub(crate) fn unknown_keys(&self, now: Instant) -> Vec<(SocketAddr, KeyId)> {
-        let recent = self
-            .unknown_keys
-            .iter()
-            .filter(|(at, ..)| *at + UNKNOWN_KEY_SHOWN > now);
-        recent.map(|&(_, addr, key)| (addr, key)).collect()
-    }
-}
-
-/// Returns the Noise prologue of a handshake: a hash of all clear bytes of M1, including the flavor and the challenge.
-pub(super) fn prologue(clear: &[u8]) -> [u8; 32] {
-    derive(b"quorate handshake prologue      ", "quorate v1 m1", clear)
 }

@@ -1,18 +1,74 @@
-//! The session frames, except for re-keying.
+//! Sealed datagrams, and the frames of the session layer in them.
 
-use super::table::{PathProbe, reject_reason};
-use super::{Opened, SessionEvent, Sessions};
-use crate::base::{DropReason, Duration, Path};
+use super::index::SessionIndex;
+use super::state::{PathToken, Phase};
+use super::{Opened, Scope, SessionEvent, Sessions, lend};
+use crate::base::{DropReason, Path, RejectReason};
 use crate::outbox::{BadFrame, Context};
-use crate::wire::{FRAME_HEADER_LEN, Frames, kind};
+use crate::wire::{Frames, HEADER_LEN, Header, TAG_LEN, Wire as _, kind, wire};
 
-/// Time to answer a PATH_CHALLENGE. Until then, the session sends no other one.
-const PATH_TIMEOUT: Duration = Duration::from_secs(1);
-const PATH_TOKEN_LEN: usize = 8;
-/// Length of a PATH_CHALLENGE frame.
-const PATH_FRAME_LEN: usize = FRAME_HEADER_LEN + PATH_TOKEN_LEN;
+wire! { enum RejectReason { 1 = OtherCluster, 2 = Full, 3 = Leaving } }
 
 impl Sessions {
+    /// Decrypts a sealed datagram in place. Returns `None` if its frames are not for the other layers.
+    pub(super) fn handle_sealed(
+        &mut self,
+        cx: &mut Context<'_>,
+        from: Path,
+        datagram: &mut [u8],
+    ) -> Result<Option<Opened>, DropReason> {
+        if datagram.len() < HEADER_LEN + TAG_LEN {
+            return Err(DropReason::Malformed);
+        }
+        let header = Header::decode(datagram).ok_or(DropReason::Malformed)?;
+        let local = SessionIndex(header.receiver);
+        let Some(session) = self.table.get_mut(local) else {
+            if self.unknown_sessions.take(cx.now, from.remote) {
+                self.out
+                    .report(SessionEvent::UnknownSession { from: from.remote });
+            }
+            return Err(DropReason::UnknownSession);
+        };
+        let newest = session.open(&self.limits, cx.now, from, header.counter, datagram)?;
+        cx.stats.datagrams_opened += 1;
+        let opened = Opened {
+            peer: session.peer(),
+            frames: HEADER_LEN..datagram.len() - TAG_LEN,
+            from,
+            session: local,
+        };
+        // Most datagrams return here.
+        if session.phase() == Phase::Current && session.addr() == from.remote && !session.is_quarantined() {
+            return Ok(Some(opened));
+        }
+        // The range is valid: the length was checked above.
+        let frames = &datagram[opened.frames.clone()];
+        if session.phase() == Phase::HalfOpen && !self.promote(cx, local, frames) {
+            return Ok(None);
+        }
+        let scope = lend!(self, cx);
+        self.table.converge(scope, local);
+        let Some(session) = self.table.get_mut(local) else {
+            return Ok(None);
+        };
+        let is_quarantined = session.is_quarantined();
+        if newest && session.probe_path(scope, from, frames) {
+            self.table.arm(scope.limits, scope.now, local);
+        }
+        if !is_quarantined {
+            return Ok(Some(opened));
+        }
+        // Only the session frames of a quarantined peer are handled.
+        for frame in Frames::new(frames) {
+            if !(0x60..=0x6f).contains(&frame.kind) {
+                cx.stats.drop(DropReason::Quarantined);
+            } else if self.handle_frame(cx, &opened, frame.kind, frame.body).is_err() {
+                cx.stats.drop(DropReason::MalformedFrame);
+            }
+        }
+        Ok(None)
+    }
+
     /// Handles a frame of the types 0x60 to 0x6f.
     pub(crate) fn handle_frame(
         &mut self,
@@ -21,99 +77,53 @@ impl Sessions {
         kind: u8,
         body: &[u8],
     ) -> Result<(), BadFrame> {
-        let local = opened.session;
-        let Some(session) = self.table.get_mut(&local) else {
+        let (peer, local, from) = (opened.peer, opened.session, opened.from);
+        let is_current = self.table.current(peer) == Some(local);
+        let scope = lend!(self, cx);
+        let Some(session) = self.table.get_mut(local) else {
             // An earlier frame of this datagram ended the session.
             cx.stats.drop(DropReason::StaleFrame);
             return Ok(());
         };
+        let token = || PathToken::try_from(body).map_err(|_| BadFrame);
         match kind {
-            kind::REKEY_M1 => self.handle_rekey_m1(cx, local, body)?,
-            kind::REKEY_M2 => self.handle_rekey_m2(cx, local, body)?,
-            kind::CLOSE => self.handle_close(cx, opened),
-            kind::REJECT => {
-                let &[code, ..] = body else { return Err(BadFrame) };
-                let reason = reject_reason(code).ok_or(BadFrame)?;
-                let (peer, addr) = (opened.peer, session.addr);
-                self.events
-                    .push_back(SessionEvent::Rejected { peer, addr, reason });
-                self.end_quarantine_at(cx.now, peer, addr);
-                self.drop_peer(cx.now, peer);
-            }
-            kind::PATH_CHALLENGE => {
-                let token: [u8; PATH_TOKEN_LEN] = body.try_into().map_err(|_| BadFrame)?;
-                // As in QUIC, the response takes the path of the challenge, because that path is being validated.
-                self.transmit_frame(cx.stats, local, Some(opened.from), kind::PATH_RESPONSE, |buf| {
-                    buf.extend_from_slice(&token);
-                });
-            }
-            kind::PATH_RESPONSE => {
-                let token: [u8; PATH_TOKEN_LEN] = body.try_into().map_err(|_| BadFrame)?;
-                let validated = session
-                    .path
-                    .filter(|p| p.token == token && p.addr == opened.from.remote);
-                if let Some(path) = validated {
-                    session.path = None;
-                    session.addr = path.addr;
-                    session.source = opened.from.local;
-                    let current = self.peers.get(&opened.peer).is_some_and(|p| p.current == local);
-                    if current && self.is_open(opened.peer) {
-                        let (peer, addr) = (opened.peer, path.addr);
-                        self.events.push_back(SessionEvent::Moved { peer, addr });
+            kind::REKEY_M1 => {
+                if let Some((child, earlier)) = session.handle_rekey_m1(scope, body)? {
+                    self.table.insert(scope, child);
+                    if let Some(earlier) = earlier {
+                        self.table.remove_half_open(scope, earlier);
                     }
                 }
             }
-            kind::KEEPALIVE => {
-                // Only the responder answers. Otherwise the two nodes would answer each other without end.
-                if !session.initiator {
-                    self.transmit_frame(cx.stats, local, Some(opened.from), kind::KEEPALIVE, |_| {});
+            kind::REKEY_M2 => {
+                if let Some(child) = session.handle_rekey_m2(scope, body)? {
+                    let child = self.table.insert(scope, child);
+                    self.table.replace_parent(scope, child);
                 }
             }
+            kind::CLOSE if is_current => self.table.drop_peer(scope, peer),
+            // On a replaced session, CLOSE ends only that session: the peer may have sent it before it began the
+            // current session.
+            kind::CLOSE => self.table.remove(scope, local),
+            kind::REJECT => {
+                let (addr, reason) = (session.addr(), RejectReason::decode(body).ok_or(BadFrame)?);
+                self.out.report(SessionEvent::Rejected { peer, addr, reason });
+                self.end_quarantine_at(cx, peer, addr);
+                self.table.drop_peer(lend!(self, cx), peer);
+            }
+            // As in QUIC, the response takes the path of the challenge, because that path is being validated.
+            kind::PATH_CHALLENGE => session.send_to(scope, from, kind::PATH_RESPONSE, &token()?),
+            kind::PATH_RESPONSE => {
+                if session.handle_path_response(from, token()?) && is_current && !session.is_quarantined() {
+                    let addr = from.remote;
+                    self.out.report(SessionEvent::Moved { peer, addr });
+                }
+            }
+            // Only the responder answers. Otherwise the two nodes would answer each other without end.
+            kind::KEEPALIVE if session.handshake().initiator => {}
+            kind::KEEPALIVE => session.send_to(scope, from, kind::KEEPALIVE, &[]),
             _ => cx.stats.drop(DropReason::UnknownFrame),
         }
         Ok(())
-    }
-
-    /// Ends all sessions with the peer if CLOSE arrived on the current one.
-    ///
-    /// On a replaced session, CLOSE ends only that one: the peer may have sent it before it began the current session.
-    fn handle_close(&mut self, cx: &mut Context<'_>, opened: &Opened) {
-        let current = self
-            .peers
-            .get(&opened.peer)
-            .is_some_and(|p| p.current == opened.session);
-        if current {
-            self.drop_peer(cx.now, opened.peer);
-        } else {
-            self.remove_session(cx.now, opened.session);
-        }
-    }
-
-    /// Starts path validation if a datagram came from another address than the session's.
-    ///
-    /// Callers pass only the newest datagram: a delayed one would move the session back to the old address. An
-    /// unvalidated address never receives more bytes than it sent. So a datagram with a PATH_CHALLENGE gets only the
-    /// PATH_RESPONSE.
-    pub(super) fn probe_path(&mut self, cx: &mut Context<'_>, local: u32, from: Path, frames: &[u8]) {
-        let token: [u8; PATH_TOKEN_LEN] = self.rng.bytes();
-        let Some(session) = self.table.get_mut(&local) else {
-            return;
-        };
-        let addr = from.remote;
-        if session.addr == addr || session.path.is_some() || frames.len() < PATH_FRAME_LEN {
-            return;
-        }
-        if Frames::new(frames).any(|frame| frame.kind == kind::PATH_CHALLENGE) {
-            return;
-        }
-        session.path = Some(PathProbe {
-            addr,
-            token,
-            until: cx.now + PATH_TIMEOUT,
-        });
-        self.arm(cx.now, local);
-        self.transmit_frame(cx.stats, local, Some(from), kind::PATH_CHALLENGE, |buf| {
-            buf.extend_from_slice(&token);
-        });
     }
 }

@@ -1,7 +1,12 @@
-//! Keys that the handshake derives from the key ring, and the challenges of the responder.
+//! The key ring, the keys that other processes use instead, and the challenges of the responder.
 
+use super::limit::PerAddress;
+use super::message::Opening;
 use crate::base::{Duration, Instant, Key, KeyId, KeyRing, Security};
-use crate::crypto::{derive, mac128};
+use crate::crypto::{Aead, Crypto, KeyRng, Noise, constant_time_eq, derive, mac128};
+use crate::wire::ProtocolFlavor;
+use alloc::boxed::Box;
+use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::fmt;
 use core::net::SocketAddr;
@@ -11,7 +16,7 @@ use zeroize::{Zeroize as _, Zeroizing};
 pub(super) struct SharedKey {
     pub(super) id: KeyId,
     /// Pre-shared key of the Noise handshake.
-    pub(super) psk: Zeroizing<[u8; 32]>,
+    psk: Zeroizing<[u8; 32]>,
     /// MAC key of HELLO.
     pub(super) hello: Zeroizing<[u8; 32]>,
     /// MAC key of CHALLENGE.
@@ -39,17 +44,111 @@ impl SharedKey {
 /// Key of insecure clusters. It is public, so it protects against accidents but not against attackers.
 const PUBLISHED_KEY: [u8; 32] = *b"quorate insecure: no secret here";
 
-pub(super) fn derive_ring(ring: &KeyRing) -> Vec<SharedKey> {
-    ring.keys().iter().map(SharedKey::new).collect()
+/// The key ring, and the cryptography that uses it.
+pub(super) struct Keychain {
+    crypto: Crypto,
+    flavor: ProtocolFlavor,
+    /// Never empty. The first key is the sealing key.
+    ring: Vec<SharedKey>,
+    /// The source of ephemeral keys.
+    secrets: KeyRng,
 }
 
-/// Returns the keys of a config, the sealing key first. Never empty.
-pub(super) fn initial_keys(security: &Security) -> Vec<SharedKey> {
-    match security {
-        Security::Keys(ring) => derive_ring(ring),
-        Security::Insecure | Security::Unset => {
-            alloc::vec![SharedKey::new(&Key::from_bytes(PUBLISHED_KEY))]
+impl Keychain {
+    pub(super) fn new(security: &Security, crypto: Crypto, secrets: KeyRng) -> Self {
+        Self {
+            flavor: crypto.flavor(security),
+            crypto,
+            ring: match security {
+                Security::Keys(ring) => ring.keys().iter().map(SharedKey::new).collect(),
+                Security::Insecure | Security::Unset => {
+                    alloc::vec![SharedKey::new(&Key::from_bytes(PUBLISHED_KEY))]
+                }
+            },
+            secrets,
         }
+    }
+
+    pub(super) const fn flavor(&self) -> ProtocolFlavor {
+        self.flavor
+    }
+
+    /// Returns the keys, the sealing key first.
+    pub(super) fn ring(&self) -> &[SharedKey] {
+        &self.ring
+    }
+
+    pub(super) fn set_ring(&mut self, ring: &KeyRing) {
+        self.ring = ring.keys().iter().map(SharedKey::new).collect();
+        debug_assert!(!self.ring.is_empty());
+    }
+
+    pub(super) fn position(&self, id: KeyId) -> Option<usize> {
+        self.ring.iter().position(|key| key.id == id)
+    }
+
+    /// Begins a Noise handshake as the initiator, under the key at this position of the ring.
+    pub(super) fn initiator(&mut self, key: usize, prologue: &[u8]) -> Option<Noise> {
+        self.crypto
+            .initiator(self.secrets.draw(), &self.ring.get(key)?.psk, prologue)
+    }
+
+    /// Begins a Noise handshake as the responder, under the key at this position of the ring.
+    pub(super) fn responder(&mut self, key: usize, prologue: &[u8]) -> Option<Noise> {
+        self.crypto
+            .responder(self.secrets.draw(), &self.ring.get(key)?.psk, prologue)
+    }
+
+    pub(super) fn cipher(&self, key: &[u8; 32]) -> Box<dyn Aead> {
+        self.crypto.aead(key)
+    }
+}
+
+/// Maximum number of addresses stored that used an unknown key.
+pub(super) const MAX_UNKNOWN_KEYS: usize = 64;
+/// Time for which an unknown key is shown in the status.
+const UNKNOWN_KEY_SHOWN: Duration = Duration::from_secs(60);
+
+/// The addresses that have used a key that is not in the ring.
+#[derive(Debug)]
+pub(super) struct UnknownKeys {
+    seen: VecDeque<(Instant, SocketAddr, KeyId)>,
+    limit: PerAddress,
+}
+
+impl UnknownKeys {
+    pub(super) const fn new() -> Self {
+        Self {
+            seen: VecDeque::new(),
+            limit: PerAddress::new(Duration::from_secs(10), MAX_UNKNOWN_KEYS),
+        }
+    }
+
+    /// Stores a key, at most once in 10 seconds for each address. Returns whether it was stored.
+    pub(super) fn insert(&mut self, now: Instant, addr: SocketAddr, key: KeyId) -> bool {
+        if !self.limit.take(now, addr) {
+            return false;
+        }
+        self.seen.retain(|&(_, known, _)| known != addr);
+        if self.seen.len() >= MAX_UNKNOWN_KEYS {
+            self.seen.pop_front();
+        }
+        self.seen.push_back((now, addr, key));
+        true
+    }
+
+    /// Returns the unknown keys of the last minute and the addresses that used them.
+    pub(super) fn recent(&self, now: Instant) -> impl Iterator<Item = (SocketAddr, KeyId)> {
+        let recent = self
+            .seen
+            .iter()
+            .filter(move |(at, ..)| *at + UNKNOWN_KEY_SHOWN > now);
+        recent.map(|&(_, addr, key)| (addr, key))
+    }
+
+    #[cfg(feature = "simulation")]
+    pub(super) fn len(&self) -> usize {
+        self.seen.len()
     }
 }
 
@@ -98,12 +197,7 @@ impl Challenger {
     }
 
     /// Returns the challenge for an initiator's address and opening.
-    pub(super) fn challenge(
-        &mut self,
-        now: Instant,
-        from: SocketAddr,
-        opening: &super::message::Opening,
-    ) -> [u8; 16] {
+    pub(super) fn challenge(&mut self, now: Instant, from: SocketAddr, opening: &Opening) -> [u8; 16] {
         challenge_for(&self.secrets_at(now)[0], from, opening)
     }
 
@@ -112,17 +206,17 @@ impl Challenger {
         &mut self,
         now: Instant,
         from: SocketAddr,
-        opening: &super::message::Opening,
+        opening: &Opening,
         challenge: &[u8; 16],
     ) -> bool {
         let secrets = self.secrets_at(now);
         secrets
             .iter()
-            .any(|secret| crate::crypto::constant_time_eq(&challenge_for(secret, from, opening), challenge))
+            .any(|secret| constant_time_eq(&challenge_for(secret, from, opening), challenge))
     }
 }
 
-fn challenge_for(secret: &[u8; 32], from: SocketAddr, opening: &super::message::Opening) -> [u8; 16] {
+fn challenge_for(secret: &[u8; 32], from: SocketAddr, opening: &Opening) -> [u8; 16] {
     let ip = match from.ip() {
         core::net::IpAddr::V4(v4) => v4.to_ipv6_mapped().octets(),
         core::net::IpAddr::V6(v6) => v6.octets(),
@@ -134,7 +228,7 @@ fn challenge_for(secret: &[u8; 32], from: SocketAddr, opening: &super::message::
             &ip,
             &port,
             &opening.key.0,
-            &opening.index.to_be_bytes(),
+            &opening.index.0.to_be_bytes(),
             &opening.random,
         ],
     )

@@ -73,6 +73,7 @@ impl PerAddress {
         if allowed {
             self.order.push_back((now, addr));
         }
+        debug_assert_eq!(self.order.len(), self.recent.len());
         allowed
     }
 }

@@ -3,9 +3,10 @@
 //! Their layouts are the same in all versions. A later version may use the reserved bytes or append data, which older
 //! versions ignore.
 
+use super::index::SessionIndex;
 use super::keys::SharedKey;
 use crate::base::{Duration, KeyId, NodeId, Role, Settings};
-use crate::crypto::{constant_time_eq, mac128};
+use crate::crypto::{constant_time_eq, derive, mac128};
 use crate::wire::{Kind, Output, ProtocolFlavor, Reader, Wire, wire};
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -29,12 +30,24 @@ pub(super) const M2_LEN: usize = M2_CLEAR_LEN + NOISE_OVERHEAD + M2_PAYLOAD_LEN;
 // No answer is larger than its request, so attackers cannot use a node for amplification.
 const _: () = assert!(CHALLENGE_LEN <= HELLO_LEN && M2_LEN <= M1_LEN);
 
+/// Time to wait for an answer to each transmission of HELLO, M1 or REKEY_M1.
+pub(super) const DELAYS: [Duration; 3] = [
+    Duration::from_millis(250),
+    Duration::from_millis(500),
+    Duration::from_millis(750),
+];
+
+/// Returns the Noise prologue of a handshake: a hash of all clear bytes of M1, including the flavor and the challenge.
+pub(super) fn prologue(clear: &[u8]) -> [u8; 32] {
+    derive(b"quorate handshake prologue      ", "quorate v1 m1", clear)
+}
+
 /// The clear fields that HELLO and M1 have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Opening {
     pub(super) key: KeyId,
     /// Session index for datagrams to the initiator.
-    pub(super) index: u32,
+    pub(super) index: SessionIndex,
     pub(super) random: [u8; 16],
 }
 
@@ -140,7 +153,7 @@ pub(super) fn millis(duration: Duration) -> u32 {
 pub(super) struct M2Payload {
     pub(super) info: NodeInfo,
     /// Session index for datagrams to the responder.
-    pub(super) index: u32,
+    pub(super) index: SessionIndex,
     /// Address of the initiator as the responder sees it.
     pub(super) observed: SocketAddr,
 }

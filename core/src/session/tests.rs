@@ -5,12 +5,15 @@ mod policy;
 mod vectors;
 
 use super::*;
-use crate::base::{Config, Key, KeyRing};
+use crate::base::{Key, Stats};
 use crate::crypto::PureAead;
 use crate::event::Event;
 use crate::outbox::Outbox;
+use crate::wire::{Frames, put_frame};
 use alloc::boxed::Box;
+use alloc::collections::VecDeque;
 use alloc::vec;
+use state::Session;
 
 /// A process under test, with the parts of a `Context` that its node would provide.
 pub(super) struct Side {
@@ -74,6 +77,27 @@ impl Side {
         self.events
             .extend(core::iter::from_fn(|| self.sessions.poll_event()));
         result
+    }
+
+    /// Returns a process for tests of a single part.
+    pub(super) fn alone() -> Self {
+        Self::new(1, base(), crypto())
+    }
+
+    /// Calls a part that is not in `sessions`.
+    pub(super) fn lend<R>(&mut self, now: Instant, f: impl FnOnce(&mut Scope<'_>) -> R) -> R {
+        self.with(now, |s, cx| f(lend!(s, cx)))
+    }
+
+    /// Returns the session that sends to a peer.
+    pub(super) fn current(&self, peer: NodeId) -> &Session {
+        let table = &self.sessions.table;
+        table.get(table.current(peer).unwrap()).unwrap()
+    }
+
+    /// Returns the address of a peer that is not quarantined.
+    pub(super) fn address(&self, peer: NodeId) -> Option<SocketAddr> {
+        self.sessions.is_open(peer).then(|| self.current(peer).addr())
     }
 
     pub(super) fn receive(&mut self, now: Instant, from: impl Into<Path>, mut datagram: Vec<u8>) {
@@ -167,7 +191,7 @@ impl Net {
     }
 
     pub(super) fn id(&self, side: usize) -> NodeId {
-        self.sides[side].sessions.id
+        self.sides[side].sessions.profile.info().id
     }
 
     pub(super) fn dial(&mut self, from: usize, to: usize) {
@@ -281,14 +305,9 @@ impl Net {
     /// Checks that the tables of a process contain only the state of open sessions.
     pub(super) fn assert_clean(&self, side: usize) {
         let s = &self.sides[side].sessions;
-        assert!(s.half_open.is_empty(), "half open");
-        assert!(s.reserved.is_empty(), "reserved indexes");
-        let listed: usize = s.peers.values().map(|p| p.sessions.len()).sum();
-        assert_eq!(listed, s.table.len(), "sessions without a peer");
-        assert_eq!(
-            s.timers.len(),
-            s.table.len() + s.quarantine.len(),
-            "timers left over"
-        );
+        s.table.assert_clean();
+        assert_eq!(s.indexes.reserved(), 0, "reserved indexes");
+        assert_eq!(s.dialer.poll_timeout(), None, "timers left over");
+        assert_eq!(s.quarantine.poll_timeout().is_some(), s.quarantine.len() > 0);
     }
 }

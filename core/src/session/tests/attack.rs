@@ -55,10 +55,10 @@ fn datagrams_are_dropped_when_any_bit_flips() {
         }
         assert_eq!(net.sides[to].stats.datagrams_opened, opened, "kind {kind}");
         assert!(
-            net.sides[to].sessions.transmits.is_empty(),
+            net.sides[to].sessions.out.datagram_count() == 0,
             "kind {kind} was answered"
         );
-        assert!(net.sides[to].sessions.half_open.len() <= 1);
+        assert!(net.sides[to].sessions.table.half_open_count() <= 1);
         // The unchanged datagram is still accepted.
         net.send(intercepted);
         net.run_secs(1);
@@ -76,7 +76,7 @@ fn datagrams_are_dropped_when_truncated() {
             let now = net.now;
             net.sides[to].receive(now, intercepted.from, intercepted.bytes[..len].to_vec());
         }
-        assert!(net.sides[to].sessions.transmits.is_empty(), "kind {kind}");
+        assert!(net.sides[to].sessions.out.datagram_count() == 0, "kind {kind}");
         net.send(intercepted);
         net.run_secs(1);
         net.assert_open();
@@ -163,7 +163,7 @@ fn challenge_is_refused_from_other_address_or_late() {
     assert_eq!(net.sides[B].dropped(DropReason::BadChallenge), 1);
     net.sides[B].receive(now + Duration::from_secs(11), intercepted.from, intercepted.bytes);
     assert_eq!(net.sides[B].dropped(DropReason::BadChallenge), 2);
-    assert!(net.sides[B].sessions.half_open.is_empty());
+    assert_eq!(net.sides[B].sessions.table.half_open_count(), 0);
 }
 
 #[test]
@@ -185,10 +185,10 @@ fn handshake_flood_leaves_no_state() {
         net.sides[B].receive(now, from, m1);
     }
     let side = &net.sides[B];
-    assert!(side.sessions.transmits.len() <= 101);
+    assert!(side.sessions.out.datagram_count() <= 101);
     assert!(side.dropped(DropReason::ChallengeRate) >= 19_899);
     assert_eq!(side.dropped(DropReason::BadChallenge), 20_000);
-    assert!(side.sessions.table.len() == 0 && side.sessions.timers.len() == 0 && side.app.is_empty());
+    assert!(side.sessions.table.len() == 0 && side.sessions.poll_timeout().is_none() && side.app.is_empty());
 }
 
 #[test]
@@ -202,7 +202,7 @@ fn reports_of_unknown_keys_and_sessions_are_bounded() {
         let from = SocketAddr::from((n.to_be_bytes(), 1000));
         net.sides[B].receive(now, from, hello.clone());
         let mut sealed = vec![0; 40];
-        sealed[0] = net.sides[B].sessions.flavor as u8;
+        sealed[0] = net.sides[B].sessions.keys.flavor() as u8;
         sealed[1] = Kind::Sealed as u8;
         net.sides[B].receive(now, from, sealed);
     }
@@ -222,7 +222,7 @@ fn half_open_sessions_are_bounded_and_expire() {
         net.dial(other, A);
     }
     net.run_ms(100);
-    assert_eq!(net.sides[A].sessions.half_open.len(), 8);
+    assert_eq!(net.sides[A].sessions.table.half_open_count(), 8);
     assert!(net.sides[A].dropped(DropReason::HalfOpenFull) >= 12);
     assert!(net.sides[A].events.is_empty());
     net.run_secs(15);
@@ -236,7 +236,7 @@ fn m2_is_retransmitted_at_most_three_times() {
     for _ in 0..20 {
         net.sides[B].receive(now, m1.from, m1.bytes.clone());
     }
-    assert_eq!(net.sides[B].sessions.transmits.len(), 4);
+    assert_eq!(net.sides[B].sessions.out.datagram_count(), 4);
 }
 
 #[test]
@@ -262,8 +262,8 @@ quickcheck! {
     fn session_survives_arbitrary_datagrams(datagrams: Vec<Vec<u8>>) -> bool {
         let mut net = Net::pair().open();
         let (now, from) = (net.now, net.sides[A].addr);
-        let flavor = net.sides[B].sessions.flavor as u8;
-        let index = net.sides[B].sessions.table.keys().next().unwrap().to_be_bytes();
+        let flavor = net.sides[B].sessions.keys.flavor() as u8;
+        let index = net.sides[B].current(net.id(A)).handshake().local.encode();
         for (i, datagram) in datagrams.into_iter().enumerate() {
             net.sides[B].receive(now, from, datagram.clone());
             // The same bytes behind a valid header, to reach more code.
@@ -281,7 +281,7 @@ quickcheck! {
     fn session_survives_arbitrary_frames(frames: Vec<(u8, Vec<u8>)>) -> bool {
         let mut net = Net::pair().open();
         let now = net.now;
-        let session = *net.sides[B].sessions.table.keys().next().unwrap();
+        let session = net.sides[B].current(net.id(A)).handshake().local;
         let (peer, from) = (net.id(A), net.sides[A].addr);
         let opened = Opened { peer, frames: 0..0, from: from.into(), session };
         for (kind, body) in frames {

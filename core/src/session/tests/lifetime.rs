@@ -1,12 +1,11 @@
 //! Re-keying, expiry, change of address, and closing of sessions.
 
 use super::*;
-use crate::session::table::Phase;
+use crate::session::state::{Handshake, Phase};
 use core::net::IpAddr;
 
-fn current(net: &Net, side: usize, other: usize) -> &Session {
-    let s = &net.sides[side].sessions;
-    &s.table[&s.peers[&net.id(other)].current]
+fn current(net: &Net, side: usize, other: usize) -> &Handshake {
+    net.sides[side].current(net.id(other)).handshake()
 }
 
 #[test]
@@ -98,7 +97,7 @@ fn replaced_session_receives_for_15_more_seconds() {
         net.exchange_frames(1);
     }
     assert!(matches!(
-        net.sides[B].sessions.table[&old].phase,
+        net.sides[B].sessions.table.get(old).unwrap().phase(),
         Phase::Retired { rekeyed: true, .. }
     ));
     let (before, from) = (net.sides[B].frames.len(), net.sides[A].addr);
@@ -134,14 +133,10 @@ fn source_address_changes_only_after_path_validation() {
     net.sides[A].addr = new;
     net.send_frame(A, B, b"from elsewhere");
     net.run_ms(1);
-    assert_eq!(
-        net.sides[B].sessions.address(net.id(A)),
-        Some(old),
-        "not before the echo"
-    );
+    assert_eq!(net.sides[B].address(net.id(A)), Some(old), "not before the echo");
     net.run_ms(10);
     let peer = net.id(A);
-    assert_eq!(net.sides[B].sessions.address(peer), Some(new));
+    assert_eq!(net.sides[B].address(peer), Some(new));
     assert_eq!(
         net.sides[B].events.last(),
         Some(&SessionEvent::Moved { peer, addr: new })
@@ -188,7 +183,7 @@ fn spoofed_source_address_changes_nothing() {
     }
     let sent = net.log.len();
     net.run_ms(900);
-    assert_eq!(net.sides[B].sessions.address(net.id(A)), Some(old));
+    assert_eq!(net.sides[B].address(net.id(A)), Some(old));
     assert_eq!(net.log.len() - sent, 1, "one challenge at a time");
     net.exchange_frames(3);
 }
@@ -241,7 +236,7 @@ fn unknown_session_is_reported_and_replaced() {
     let mut net = Net::pair().open();
     // A ends the session without notifying B, as if CLOSE were lost.
     let (id, now) = (net.id(B), net.now);
-    net.sides[A].with(now, |s, cx| s.drop_peer(cx.now, id));
+    net.sides[A].with(now, |s, cx| s.table.drop_peer(lend!(s, cx), id));
     for _ in 0..5 {
         net.send_frame(B, A, b"x");
     }
@@ -280,14 +275,15 @@ fn unvalidated_address_gets_one_answer_no_larger() {
         let mut net = Net::pair().open();
         let (now, to) = (net.now, net.id(A));
         let elsewhere = SocketAddr::from(([203, 0, 113, 9], 7000));
-        let local = net.sides[B].sessions.peers.get(&to).unwrap().current;
+        let local = net.sides[B].current(to).handshake().local;
         let bytes = if challenge {
             let side = &mut net.sides[B];
             side.with(now, |s, cx| {
-                s.transmit_frame(cx.stats, local, None, kind::PATH_CHALLENGE, |buf| {
-                    buf.extend_from_slice(&[7; 8])
-                });
-                s.transmits.pop_back().unwrap().1
+                let session = s.table.get_mut(local).unwrap();
+                session.send(lend!(s, cx), kind::PATH_CHALLENGE, &[7; 8]);
+                let mut datagram = Vec::new();
+                s.poll_transmit(&mut datagram).unwrap();
+                datagram
             })
         } else {
             net.sides[B].write(now, to, &[0; 8]).unwrap().1

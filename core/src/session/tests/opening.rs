@@ -166,12 +166,9 @@ fn simultaneous_dials_converge_on_one_session() {
         net.assert_open();
         assert_eq!((net.sides[A].downs(), net.sides[B].downs()), (0, 0));
         if !silent {
-            let current = |s: usize, o: usize| net.sides[s].sessions.peers[&net.id(o)].current;
+            let current = |s: usize, o: usize| net.sides[s].current(net.id(o)).handshake();
             let (a, b) = (current(A, B), current(B, A));
-            assert_eq!(
-                net.sides[A].sessions.table[&a].remote, b,
-                "both write on the same session"
-            );
+            assert_eq!(a.remote, b.local, "both write on the same session");
         }
     }
 }
@@ -218,7 +215,7 @@ fn ipv4_mapped_address_is_treated_as_ipv4() {
     net.sides[A].with(now, |s, cx| s.dial(cx, mapped, None));
     net.run_secs(1);
     net.assert_open();
-    assert_eq!(net.sides[A].sessions.address(net.id(B)), Some(net.sides[B].addr));
+    assert_eq!(net.sides[A].address(net.id(B)), Some(net.sides[B].addr));
 }
 
 #[test]

@@ -222,10 +222,11 @@ fn frames_of_quarantined_peer_are_dropped() {
     let mut net = Net::new([base(), base().surge(1)]);
     net.dial(A, B);
     net.run_secs(1);
-    // B has quarantined A too. Clearing the flag lets it send.
-    let id = net.id(A);
-    net.sides[B].sessions.peers.get_mut(&id).unwrap().quarantined = false;
-    assert!(net.send_frame(B, A, b"x"));
+    // B has quarantined A too. So it sends on its session directly.
+    let (now, local) = (net.now, net.sides[B].current(net.id(A)).handshake().local);
+    net.sides[B].with(now, |s, cx| {
+        s.table.get_mut(local).unwrap().send(lend!(s, cx), 0x10, b"x")
+    });
     net.run_ms(10);
     assert!(net.sides[A].frames.is_empty());
     assert_eq!(net.sides[A].dropped(DropReason::Quarantined), 1);
@@ -241,7 +242,7 @@ fn number_of_quarantined_peers_is_bounded() {
     }
     net.run_secs(2);
     assert_eq!(net.sides[A].sessions.quarantined().len(), 64);
-    assert_eq!(net.sides[A].sessions.peers.len(), 64);
+    assert_eq!(net.sides[A].sessions.table.currents().count(), 64);
 }
 
 #[test]

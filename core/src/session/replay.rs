@@ -1,21 +1,21 @@
 //! The replay window of a session (RFC 6479).
 
 /// Size of the window: the newest counter and the 2,047 before it.
-pub(super) const WINDOW: u64 = 2048;
+const WINDOW: u64 = 2048;
 /// One word more than the window needs. So a word is cleared only after all its counters have left the window.
 const WORDS: usize = (WINDOW / 64) as usize + 1;
 
 /// A ring of bits, one for each counter.
 #[derive(Debug)]
 #[repr(C)]
-pub(super) struct Window {
+pub(super) struct ReplayWindow {
     /// The newest received counter plus one. It is the first field, so that it lies beside the other fields that each
     /// datagram needs.
     next: u64,
     bits: [u64; WORDS],
 }
 
-impl Default for Window {
+impl Default for ReplayWindow {
     fn default() -> Self {
         Self {
             bits: [0; WORDS],
@@ -24,7 +24,7 @@ impl Default for Window {
     }
 }
 
-impl Window {
+impl ReplayWindow {
     /// Returns the position of a counter: an index below `WORDS` and a bit mask.
     const fn position(counter: u64) -> (usize, u64) {
         ((counter / 64 % WORDS as u64) as usize, 1 << (counter % 64))
@@ -70,7 +70,7 @@ mod tests {
 
     quickcheck! {
         fn window_matches_set_model(steps: Vec<(bool, u16)>) -> bool {
-            let (mut window, mut seen, mut newest) = (Window::default(), BTreeSet::new(), None::<u64>);
+            let (mut window, mut seen, mut newest) = (ReplayWindow::default(), BTreeSet::new(), None::<u64>);
             let mut base = 0_u64;
             steps.iter().all(|&(jump, step)| {
                 // Steps near the current position, and sometimes far ahead.
@@ -93,7 +93,7 @@ mod tests {
 
     #[test]
     fn window_rejects_counters_behind_its_edge() {
-        let mut window = Window::default();
+        let mut window = ReplayWindow::default();
         assert!(window.update(0));
         assert!(!window.check(0));
         assert!(window.update(WINDOW));

@@ -1,0 +1,73 @@
+//! The numbers by which datagrams name their session.
+
+use crate::base::Id;
+use crate::crypto::Rng;
+use crate::wire::wire;
+use alloc::collections::BTreeMap;
+use core::net::SocketAddr;
+
+/// The number of a session at one of its two processes. Each process chooses its own.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct SessionIndex(pub(super) u32);
+
+wire! { struct SessionIndex { 0 } }
+
+impl Id for SessionIndex {
+    fn bits(self) -> u64 {
+        self.0.into()
+    }
+}
+
+/// What a local index is used for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum IndexUse {
+    /// It was sent in a HELLO to this address. Its session does not exist yet.
+    Dial(SocketAddr),
+    /// It was sent in a REKEY_M1. Its session does not exist yet.
+    Rekey,
+    Session,
+}
+
+/// The local indexes in use.
+#[derive(Debug, Default)]
+pub(super) struct Indexes(BTreeMap<SessionIndex, IndexUse>);
+
+impl Indexes {
+    /// Returns a random index that is not in use.
+    pub(super) fn draw(&self, rng: &mut Rng) -> SessionIndex {
+        loop {
+            // This loop ends: only a small part of the 2^32 indexes is in use (`max_sessions` is at most 65,536).
+            let index = SessionIndex(rng.u32());
+            if !self.0.contains_key(&index) {
+                return index;
+            }
+        }
+    }
+
+    pub(super) fn take(&mut self, index: SessionIndex, purpose: IndexUse) {
+        let old = self.0.insert(index, purpose);
+        debug_assert_eq!(old, None);
+    }
+
+    pub(super) fn release(&mut self, index: SessionIndex, purpose: IndexUse) {
+        let old = self.0.remove(&index);
+        debug_assert_eq!(old, Some(purpose));
+    }
+
+    /// Returns the address to which this index was sent in a HELLO.
+    pub(super) fn dialled(&self, index: SessionIndex) -> Option<SocketAddr> {
+        match self.0.get(&index)? {
+            IndexUse::Dial(addr) => Some(*addr),
+            IndexUse::Rekey | IndexUse::Session => None,
+        }
+    }
+
+    /// Returns the number of indexes whose session does not exist yet.
+    #[cfg(any(test, feature = "simulation"))]
+    pub(super) fn reserved(&self) -> usize {
+        self.0
+            .values()
+            .filter(|&&purpose| purpose != IndexUse::Session)
+            .count()
+    }
+}

@@ -1,0 +1,91 @@
+//! What the parts of the session layer borrow for one call.
+
+use super::index::Indexes;
+use super::keys::{Keychain, UnknownKeys};
+use super::message::NodeInfo;
+use super::{Limits, SessionEvent};
+use crate::base::{Config, DropReason, Instant, KeyId, Path, Stats};
+use crate::crypto::Rng;
+use crate::event::Event;
+use alloc::collections::VecDeque;
+use alloc::vec::Vec;
+use core::net::SocketAddr;
+
+/// Maximum number of queued handshake datagrams and datagrams with session frames.
+pub(super) const MAX_TRANSMITS: usize = 4096;
+/// Maximum number of empty buffers kept for reuse.
+const MAX_SPARE: usize = 16;
+
+/// The datagrams and events that wait for the node.
+#[derive(Debug, Default)]
+pub(super) struct Outputs {
+    events: VecDeque<SessionEvent>,
+    transmits: VecDeque<(Path, Vec<u8>)>,
+    spare: Vec<Vec<u8>>,
+}
+
+impl Outputs {
+    pub(super) fn report(&mut self, event: SessionEvent) {
+        self.events.push_back(event);
+    }
+
+    pub(super) fn poll_event(&mut self) -> Option<SessionEvent> {
+        self.events.pop_front()
+    }
+
+    /// Queues a datagram that `write` puts into an empty buffer.
+    pub(super) fn transmit(&mut self, stats: &mut Stats, to: Path, write: impl FnOnce(&mut Vec<u8>)) {
+        let mut buf = self.spare.pop().unwrap_or_default();
+        buf.clear();
+        write(&mut buf);
+        if self.transmits.len() >= MAX_TRANSMITS {
+            stats.drop(DropReason::TransmitFull);
+        } else {
+            self.transmits.push_back((to, buf));
+        }
+    }
+
+    /// Replaces the content of `buf` with the next queued datagram, and returns its path.
+    pub(super) fn poll_transmit(&mut self, buf: &mut Vec<u8>) -> Option<Path> {
+        let (path, datagram) = self.transmits.pop_front()?;
+        buf.clear();
+        buf.extend_from_slice(&datagram);
+        if self.spare.len() < MAX_SPARE {
+            self.spare.push(datagram);
+        }
+        Some(path)
+    }
+
+    #[cfg(any(test, feature = "simulation"))]
+    pub(super) fn datagram_count(&self) -> usize {
+        self.transmits.len()
+    }
+}
+
+/// The inputs and outputs of a part.
+pub(super) struct Scope<'a> {
+    pub(super) now: Instant,
+    pub(super) config: &'a Config,
+    pub(super) limits: &'a Limits,
+    /// The data that M1 and M2 carry about this process.
+    pub(super) own: &'a NodeInfo,
+    pub(super) keys: &'a mut Keychain,
+    pub(super) unknown_keys: &'a mut UnknownKeys,
+    pub(super) indexes: &'a mut Indexes,
+    pub(super) rng: &'a mut Rng,
+    pub(super) out: &'a mut Outputs,
+    pub(super) stats: &'a mut Stats,
+    /// Events for the application.
+    pub(super) events: &'a mut VecDeque<Event>,
+}
+
+impl Scope<'_> {
+    /// Returns the position in the ring of a key that `from` has used. Reports the key if it is not in the ring.
+    pub(super) fn find_key(&mut self, from: SocketAddr, key: KeyId) -> Result<usize, DropReason> {
+        let position = self.keys.position(key);
+        if position.is_none() && self.unknown_keys.insert(self.now, from, key) {
+            self.events.push_back(Event::UnknownKey { addr: from, key });
+        }
+        position.ok_or(DropReason::UnknownKey)
+    }
+}
