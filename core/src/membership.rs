@@ -130,22 +130,21 @@ impl Membership {
             return Ok(());
         }
         self.check_isolation(cx);
+        let scope = lend!(self, cx);
         match kind {
             kind::HEARTBEAT => {
-                let verdict = self.detector.handle_heartbeat(lend!(self, cx), from, body)?;
+                let verdict = self.detector.handle_heartbeat(scope, from, body)?;
                 self.apply_verdict(cx, verdict);
             }
             kind::GOSSIP => self.merge_records(cx, Reader::new(body), Source::Gossip(from))?,
-            kind::PROBE_REQUEST => self.detector.handle_probe_request(lend!(self, cx), from, body)?,
-            kind::PROBE_RESULT => self.detector.handle_probe_result(lend!(self, cx), from, body)?,
+            kind::PROBE_REQUEST => self.detector.handle_probe_request(scope, from, body)?,
+            kind::PROBE_RESULT => self.detector.handle_probe_result(scope, from, body)?,
             kind::JOIN => self.handle_join(cx, from, body)?,
             kind::LEAVE => self.handle_leave(cx, from, body)?,
-            kind::LEAVE_ACK => self.leave.handle_ack(lend!(self, cx), from),
+            kind::LEAVE_ACK => self.leave.handle_ack(scope, from),
             kind::DIGEST => self.handle_digest(cx, from, body)?,
-            kind::DIGEST_ACK => self
-                .exchanges
-                .handle_ack(lend!(self, cx), &self.peers, from, body)?,
-            kind::DETAILS_REQUEST => details::handle_request(lend!(self, cx), from, body)?,
+            kind::DIGEST_ACK => self.exchanges.handle_ack(scope, &self.peers, from, body)?,
+            kind::DETAILS_REQUEST => details::handle_request(scope, from, body)?,
             kind::DETAILS => self.handle_details(cx, from, body)?,
             _ => cx.stats.drop(DropReason::UnknownFrame),
         }
@@ -153,10 +152,8 @@ impl Membership {
     }
 
     fn handle_digest(&mut self, cx: &mut Context<'_>, from: NodeId, body: &[u8]) -> Result<(), BadFrame> {
-        let Some(page) = self
-            .exchanges
-            .handle_digest(lend!(self, cx), &self.peers, from, body)?
-        else {
+        let scope = lend!(self, cx);
+        let Some(page) = self.exchanges.handle_digest(scope, &self.peers, from, body)? else {
             return Ok(());
         };
         let is_news = page.is_news;
@@ -230,8 +227,8 @@ impl Membership {
         if count > 0 {
             self.check_addr(cx);
             self.sample_peers(cx, count);
-            self.gossip
-                .send_round(lend!(self, cx), &self.peers.ids()[..count]);
+            let sample = &self.peers.ids()[..count];
+            self.gossip.send_round(lend!(self, cx), sample);
         }
     }
 
@@ -255,9 +252,8 @@ impl Membership {
 
     /// Starts to leave. The acknowledgement of `leader` is required. Calling it again has no effect.
     pub(crate) fn leave(&mut self, cx: &mut Context<'_>, leader: Option<NodeId>) {
-        let cx = lend!(self, cx);
-        self.leave
-            .start(cx, &mut self.peers, self.detector.partners(), leader);
+        let (cx, partners) = (lend!(self, cx), self.detector.partners());
+        self.leave.start(cx, &mut self.peers, partners, leader);
     }
 
     /// Returns whether leaving is complete. After that, nothing is sent or handled.

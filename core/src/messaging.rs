@@ -14,6 +14,8 @@
 mod broadcasts;
 mod frame;
 mod lane;
+mod leftovers;
+mod numbers;
 mod outgoing;
 mod receiver;
 mod sender;
@@ -35,7 +37,9 @@ use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, VecDeque};
 use broadcasts::{Broadcasts, Outcome, Owner};
 use bytes::Bytes;
-use frame::{Ack, Floor, Fragment, Lost, Open, Opened, Refused, Stale};
+use frame::{Ack, Fragment, Lost, Open, Opened, Refused, Skip, Stale};
+use leftovers::Leftovers;
+use numbers::{Epoch, Generation, Sequence};
 use outgoing::NoRoom;
 use receiver::Receiver;
 use sender::Sender;
@@ -56,8 +60,8 @@ const REPLY_BYTES: usize = 1 << 20;
 struct Limits {
     peers: usize,
     max_message: usize,
-    /// Messages and bytes in flight to a peer. The bytes also bound the queue of a peer's messages for the
-    /// application.
+    /// The send window: messages and bytes in flight to a peer. The bytes also bound the queue of a peer's messages
+    /// for the application.
     window_messages: usize,
     window_bytes: usize,
     /// Messages of a peer that wait for the application.
@@ -116,8 +120,8 @@ struct Lists {
 /// All channels of a node.
 ///
 /// Memory for the messages to one peer: `send_queue_size` waiting messages with at most 8 x `window_bytes`, one
-/// window in flight, and 1,024 replies with 1 MiB in total (or `max_message_size`, if that is larger). Memory for the
-/// messages from one peer: at most 2 x `window_bytes` + `max_message_size` (see `receiver`), `send_queue_size` +
+/// send window in flight, and 1,024 replies with 1 MiB in total (or `max_message_size`, if that is larger). Memory for
+/// the messages from one peer: at most 2 x `window_bytes` + `max_message_size` (see `receiver`), `send_queue_size` +
 /// `window_messages` open requests, and as many notices that a reply was lost.
 #[derive(Debug)]
 pub(crate) struct Messaging {
@@ -126,11 +130,9 @@ pub(crate) struct Messaging {
     peers: BTreeMap<NodeId, Box<Peer>>,
     broadcasts: Broadcasts,
     /// Newest generation of any channel.
-    generation: u64,
+    generation: Generation,
     lists: Lists,
-    /// Acknowledged messages from departed members, and their total bytes.
-    orphans: VecDeque<Message>,
-    orphan_bytes: usize,
+    leftovers: Leftovers,
     /// Members that failed and may return, in the order of their failure. Each has the number of the last broadcast
     /// that it did not miss.
     absent: VecDeque<(NodeId, u64)>,
@@ -147,10 +149,9 @@ impl Messaging {
             rng,
             peers: BTreeMap::new(),
             broadcasts: Broadcasts::default(),
-            generation: 0,
+            generation: Generation::NONE,
             lists: Lists::default(),
-            orphans: VecDeque::new(),
-            orphan_bytes: 0,
+            leftovers: Leftovers::default(),
             absent: VecDeque::new(),
             last_broadcast: 1,
             leaving: false,
@@ -254,8 +255,9 @@ impl Messaging {
         if size > max {
             return Err(ReplyError::TooLarge { size, max });
         }
-        peer.receiver.close_request(&limits, cx.stats, to.sequence);
-        let request = (to.epoch, to.sequence);
+        peer.receiver
+            .close_request(&limits, cx.stats, Sequence(to.sequence));
+        let request = (Epoch(to.epoch), Sequence(to.sequence));
         let queued = (peer.sender).submit_reply(&limits, cx.stats, request, payload, deadline);
         peer.update_lists(to.peer, &mut self.lists);
         if queued { Ok(()) } else { Err(ReplyError::Full) }
@@ -267,7 +269,8 @@ impl Messaging {
         if let Some(peer) = self.peers.get_mut(&to.peer)
             && peer.receiver.request_deadline(cx.now, &to).is_some()
         {
-            peer.receiver.close_request(&limits, cx.stats, to.sequence);
+            peer.receiver
+                .close_request(&limits, cx.stats, Sequence(to.sequence));
             peer.update_lists(to.peer, &mut self.lists);
         }
     }
@@ -324,14 +327,10 @@ impl Messaging {
             *last_received -= 1;
         }
         let mut lost = false;
-        for message in peer.receiver.into_orphans() {
-            let bytes = self.orphan_bytes + message.payload.len();
-            if self.orphans.len() >= self.limits.queue_messages || bytes > self.limits.window_bytes {
-                cx.stats.drop(DropReason::OrphanedMessage);
+        for message in peer.receiver.into_leftovers() {
+            if !self.leftovers.push(&self.limits, message) {
+                cx.stats.drop(DropReason::SenderDeparted);
                 lost = true;
-            } else {
-                self.orphan_bytes = bytes;
-                self.orphans.push_back(message);
             }
         }
         if lost {
@@ -417,10 +416,10 @@ impl Messaging {
                     peer.receiver.on_fragment(cx.now, limits, cx.stats, &fragment);
                 });
             }
-            kind::FLOOR => {
-                let floor = Floor::decode_exact(body)?;
+            kind::SKIP => {
+                let skip = Skip::decode_exact(body)?;
                 self.with_receiver(cx, from, |limits, _, cx, peer| {
-                    peer.receiver.on_floor(limits, cx.stats, floor);
+                    peer.receiver.on_skip(limits, cx.stats, skip);
                 });
             }
             kind::OPEN => {
@@ -480,6 +479,7 @@ impl Messaging {
             Entry::Vacant(entry) => entry.insert(Peer::new(from)),
         };
         handle(&self.limits, &mut self.rng, cx, peer);
+        peer.receiver.check_accounts(&self.limits);
         while let Some(reply) = peer.receiver.next_reply() {
             (peer.sender).on_reply(
                 cx,
@@ -525,8 +525,7 @@ impl Messaging {
 
     /// Returns the next message for the application. The peers take turns.
     pub(crate) fn poll_message(&mut self, now: Instant, stats: &mut Stats) -> Option<Message> {
-        if let Some(message) = self.orphans.pop_front() {
-            self.orphan_bytes -= message.payload.len();
+        if let Some(message) = self.leftovers.pop() {
             return Some(message);
         }
         while let Some(id) = self.lists.inbox.pop_front() {
@@ -614,6 +613,7 @@ impl Peer {
             lists.inbox.push_back(id);
         }
         self.schedule(id, lists);
+        self.sender.check_accounts();
     }
 
     /// Updates the peer's timer. If the deadline moved to a later instant, the old entry stays, and the peer is

@@ -1,12 +1,12 @@
 //! The facade: owns the parts, routes frames between them and fills outgoing datagrams.
 
-mod gate;
 mod locks;
 mod outputs;
 mod settle;
 #[cfg(test)]
 mod tests;
 mod views;
+mod waiting;
 
 use crate::base::{Config, ConfigError, KeyRing, ReplyError, Security, SendError};
 use crate::base::{DropReason, Duration, Instant, NodeId, Path, Stats, WallTime};
@@ -26,7 +26,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use core::fmt;
 use core::net::SocketAddr;
-use gate::{Command, Gate, WaitingBroadcast};
+use waiting::{Command, WaitingBroadcast, WaitingBroadcasts};
 use zeroize::Zeroize as _;
 
 /// One member of a cluster, as a state machine without I/O. The [crate documentation](crate) explains how to drive
@@ -39,7 +39,7 @@ pub struct Node {
     membership: Membership,
     messaging: Messaging,
     participant: Participant,
-    gate: Gate,
+    waiting: WaitingBroadcasts,
     outbox: Outbox,
     events: VecDeque<Event>,
     /// Number of `events` that `settle` has already examined.
@@ -108,7 +108,7 @@ pub enum TimerKind {
     /// Elections, leadership, bootstrap and locks.
     Consensus,
     /// Broadcasts that wait for a quorum.
-    Gate,
+    Broadcast,
 }
 
 /// Builds the [`Context`] of a call. It is a macro because it borrows single fields; a method would borrow the whole
@@ -184,7 +184,7 @@ impl Node {
             membership: Membership::new(id, &config, &seed, now),
             messaging: Messaging::new(&config, Rng::new(&seed, Stream::Messaging)),
             participant: Participant::new(id, &config, &seed, now, wall),
-            gate: Gate::default(),
+            waiting: WaitingBroadcasts::default(),
             outbox: Outbox::default(),
             events: VecDeque::new(),
             examined: 0,
@@ -304,7 +304,7 @@ impl Node {
         self.sessions.handle_timeout(context!(self, now));
         self.messaging.handle_timeout(context!(self, now));
         self.participant.handle_timeout(context!(self, now));
-        self.gate.handle_timeout(context!(self, now));
+        self.waiting.handle_timeout(context!(self, now));
         let membership = &self.membership;
         self.discovery
             .handle_timeout(context!(self, now), self.alone, |peer, addr| {
@@ -410,7 +410,7 @@ impl Node {
             Target::Node(peer) if self.membership.get(peer).is_none() => Err(SendError::UnknownPeer(peer)),
             Target::Node(peer) => self.dispatch(now, command, &[peer], payload, deadline),
             Target::All if self.has_quorum => self.dispatch_to_all(now, command, payload, deadline),
-            Target::All => self.gate.hold(
+            Target::All => self.waiting.hold(
                 &self.config,
                 WaitingBroadcast {
                     command,
@@ -475,7 +475,7 @@ impl Node {
     /// Cancels a message. No further events are created for it. A recipient does not receive it if its transmission
     /// there has not begun.
     pub fn cancel_send(&mut self, id: SendId) {
-        if !self.gate.cancel(Command::Send(id)) {
+        if !self.waiting.cancel(Command::Send(id)) {
             self.messaging.cancel_send(id);
         }
     }
@@ -483,7 +483,7 @@ impl Node {
     /// Cancels a request. No further events are created for it. A recipient does not receive it if its transmission
     /// there has not begun.
     pub fn cancel_request(&mut self, id: RequestId) {
-        if !self.gate.cancel(Command::Request(id)) {
+        if !self.waiting.cancel(Command::Request(id)) {
             self.messaging.cancel(id);
         }
     }
@@ -514,7 +514,7 @@ impl Node {
     pub fn leave(&mut self, now: Instant) {
         if self.state == State::Running {
             self.state = State::Leaving;
-            self.gate.close(context!(self, now));
+            self.waiting.close(context!(self, now));
             self.messaging.shutdown(context!(self, now));
             self.participant.leave(context!(self, now));
             self.settle(now);

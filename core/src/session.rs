@@ -250,12 +250,11 @@ impl Sessions {
         if datagram.len() > MAX_DATAGRAM {
             return Err(DropReason::Malformed);
         }
+        let scope = lend!(self, cx);
         match kind.ok_or(DropReason::Malformed)? {
             Kind::Sealed => return self.handle_sealed(cx, from, datagram),
-            Kind::Hello => self.acceptor.handle_hello(lend!(self, cx), from, datagram)?,
-            Kind::Challenge => self
-                .dialer
-                .handle_challenge(lend!(self, cx), from.remote, datagram)?,
+            Kind::Hello => self.acceptor.handle_hello(scope, from, datagram)?,
+            Kind::Challenge => self.dialer.handle_challenge(scope, from.remote, datagram)?,
             Kind::M1 => self.handle_m1(cx, from, datagram)?,
             Kind::M2 => self.handle_m2(cx, from, datagram)?,
         }

@@ -76,9 +76,9 @@ situations! {
     Busy "back-pressure",
     DuplicateMessage "duplicated-message-refused",
     StaleFrame "stale-frame",
-    Orphaned "message-of-one-who-has-gone",
+    SenderDeparted "message-of-one-who-has-gone",
     Cancelled "cancelled",
-    BroadcastWaited "broadcast-held-by-quorum-gate",
+    BroadcastWaited "broadcast-waited-for-quorum",
     NoQuorum "broadcast-failed-for-lack-of-quorum",
     QuorumLost "quorum-lost",
     QuorumRegained "quorum-regained",
@@ -442,7 +442,7 @@ impl Coverage {
             (DropReason::ExpiredRequest, Situation::RequestExpired),
             (DropReason::DuplicateMessage, Situation::DuplicateMessage),
             (DropReason::StaleFrame, Situation::StaleFrame),
-            (DropReason::OrphanedMessage, Situation::Orphaned),
+            (DropReason::SenderDeparted, Situation::SenderDeparted),
         ] {
             self.add(situation, stats.dropped(reason));
         }

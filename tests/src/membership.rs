@@ -134,7 +134,7 @@ pub async fn broadcast_waits_for_quorum<R: Runtime>() {
     assert_eq!(deliveries.len(), 1);
     assert_eq!((deliveries[0].to, deliveries[0].result), (b.id(), Ok(())));
     shutdown::<R>(vec![b]).await;
-    wait_until::<R>("the gate closes", || !a.has_quorum()).await;
+    wait_until::<R>("the quorum is lost", || !a.has_quorum()).await;
     shutdown::<R>(vec![a]).await;
 }
 

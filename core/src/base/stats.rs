@@ -78,7 +78,7 @@ drop_reasons! {
     Quarantined,
     /// A frame that refers to state that no longer exists.
     StaleFrame,
-    /// A part of a message beyond the window that this node has announced, or of a message above `max_message_size`.
+    /// A part of a message beyond the receive window of this node, or of a message above `max_message_size`.
     BeyondWindow,
     /// A part of a message that was received before.
     DuplicateMessage,
@@ -86,7 +86,7 @@ drop_reasons! {
     ExpiredRequest,
     /// An acknowledged message whose sender departed before the application took it. Such messages are kept within
     /// the limits of one peer's queue. Only those beyond the limits are dropped.
-    OrphanedMessage,
+    SenderDeparted,
     /// A notice that a reply was lost, because too many such notices to the same peer were in flight.
     ReplyDropped,
     /// A message from a process that is not a member.

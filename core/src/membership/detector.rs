@@ -24,7 +24,7 @@ const PARTNERS: usize = SMALL_CLUSTER;
 /// Number of members probed in each protocol period.
 const TARGETS: usize = 3;
 
-/// What the detector has found out about a member.
+/// A finding of the detector about a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Suspect(NodeId),
@@ -298,11 +298,8 @@ impl Detector {
 
     /// Probes a member, unless it has a probe already or is a direct partner. Returns whether a probe was sent.
     fn probe(&mut self, cx: &mut Scope<'_>, id: NodeId) -> bool {
-        let Some(watch) = self
-            .watches
-            .get_mut(&id)
-            .filter(|watch| watch.check == Check::Idle)
-        else {
+        let watch = self.watches.get_mut(&id);
+        let Some(watch) = watch.filter(|watch| watch.check == Check::Idle) else {
             return false;
         };
         watch.check = Check::Probe {
@@ -313,10 +310,8 @@ impl Detector {
         if cx.table.is_suspect(id) {
             cx.notify(id);
         }
-        cx.arm(
-            Timer::Probe(id),
-            self.health.scale(cx.config.tuning.probe_timeout),
-        );
+        let timeout = self.health.scale(cx.config.tuning.probe_timeout);
+        cx.arm(Timer::Probe(id), timeout);
         true
     }
 
@@ -385,10 +380,8 @@ impl Detector {
         if flags & FLAG_ECHO != 0 || !watch.is_partner() {
             self.prober.echo(cx, from, number);
         }
-        if !watch
-            .contact
-            .accept_echo(cx.now, echo, cx.config.tuning.heartbeat_timeout)
-        {
+        let horizon = cx.config.tuning.heartbeat_timeout;
+        if !watch.contact.accept_echo(cx.now, echo, horizon) {
             return Ok(None);
         }
         self.last_echo = cx.now;
@@ -502,11 +495,8 @@ impl Detector {
     /// A LEAVE from the member itself takes effect at once. The report does so only after a silence of
     /// `suspect_timeout`.
     pub(super) fn check_departure(&mut self, cx: &mut Scope<'_>, id: NodeId) {
-        let Some(watch) = self
-            .watches
-            .get_mut(&id)
-            .filter(|watch| watch.leave_report.is_none())
-        else {
+        let watch = self.watches.get_mut(&id);
+        let Some(watch) = watch.filter(|watch| watch.leave_report.is_none()) else {
             return;
         };
         watch.leave_report = Some(cx.now);

@@ -19,7 +19,7 @@ const REQUIRED_ACKS: usize = 2;
 pub(super) enum Leave {
     NotStarted,
     Announced(Announced),
-    /// Nothing is sent or handled any more.
+    /// The node no longer sends or handles frames.
     Done,
 }
 
@@ -36,7 +36,7 @@ pub(super) struct Announced {
     until: Instant,
 }
 
-/// Appends those `candidates` that are not in `recipients` yet, until there are `limit` recipients.
+/// Appends the `candidates` that are not in `recipients` yet, until there are `limit` recipients.
 fn fill(recipients: &mut Vec<NodeId>, limit: usize, candidates: impl Iterator<Item = NodeId>) {
     for id in candidates {
         if recipients.len() >= limit {

@@ -247,7 +247,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Acts on what the failure detector has found out, if anything.
+    /// Acts on a verdict of the failure detector, if there is one.
     pub(super) fn apply_verdict(&mut self, cx: &mut Context<'_>, verdict: Option<Verdict>) {
         match verdict {
             None => {}
@@ -300,8 +300,8 @@ impl Membership {
     /// Puts a process in quarantine, because it has other settings than this node. It stops being a member, and records
     /// from other members do not admit it. The removal is not gossiped and leaves no tombstone.
     ///
-    /// Observers have no settings of their own and may have adopted those of other members. Through them, two parts of
-    /// a cluster with different settings can receive records about each other.
+    /// Observers have no settings of their own and may have adopted the settings of other members. Through them, two
+    /// parts of a cluster with different settings can receive records about each other.
     pub(crate) fn on_quarantine(&mut self, cx: &mut Context<'_>, id: NodeId) {
         self.quarantined.insert(id);
         if self.take_member(cx, id, LeaveReason::Quarantined).is_some() {

@@ -1,4 +1,4 @@
-//! What the parts of the membership protocol borrow for one call.
+//! The inputs and outputs that a part of the membership protocol borrows for one call.
 
 use super::table::MemberTable;
 use crate::base::{Config, DropReason, Duration, Instant, NodeId, Timers};

@@ -1,9 +1,10 @@
 //! The bodies of the messaging frames.
 
+use super::numbers::{Epoch, Generation, Sequence};
 use crate::outbox::BadFrame;
 use crate::wire::Tagged as _;
 use crate::wire::kind::{DATA, REQUEST, RESPONSE};
-use crate::wire::{Output, Reader, Wire, number, put_flags, read_flags, wire};
+use crate::wire::{Output, Reader, Wire, put_flags, read_flags, wire};
 use alloc::vec::Vec;
 
 /// Maximum payload of a fragment in bytes. A full fragment leaves room for an acknowledgement in the same datagram.
@@ -47,8 +48,8 @@ pub(super) enum Head {
     },
     Response {
         /// Epoch and sequence number of the request's first fragment.
-        epoch: u64,
-        sequence: u64,
+        epoch: Epoch,
+        sequence: Sequence,
         status: ReplyStatus,
     },
 }
@@ -59,7 +60,7 @@ wire! { enum Head {
     REQUEST = Request { remaining },
     RESPONSE = Response {
         epoch,
-        sequence: number,
+        sequence,
         status,
     },
 } }
@@ -85,8 +86,8 @@ pub(super) struct Begin {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fragment<'a> {
     pub(super) kind: u8,
-    pub(super) epoch: u64,
-    pub(super) sequence: u64,
+    pub(super) epoch: Epoch,
+    pub(super) sequence: Sequence,
     pub(super) begin: Option<Begin>,
     pub(super) end: bool,
     pub(super) payload: &'a [u8],
@@ -98,8 +99,8 @@ impl<'a> Fragment<'a> {
     }
 
     fn read(kind: u8, mut reader: Reader<'a>) -> Option<Self> {
-        let epoch = reader.u64()?;
-        let sequence = number::read(&mut reader)?;
+        let epoch = Epoch::read(&mut reader)?;
+        let sequence = Sequence::read(&mut reader)?;
         let [begins, end] = read_flags(&mut reader)?;
         let mut begin = None;
         if begins {
@@ -151,8 +152,8 @@ impl<'a> Fragment<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Ack {
     pub(super) lane: LaneId,
-    pub(super) epoch: u64,
-    pub(super) cumulative: u64,
+    pub(super) epoch: Epoch,
+    pub(super) cumulative: Sequence,
     /// Sent only for the ordered lane.
     pub(super) room: Room,
     pub(super) ranges: Ranges,
@@ -208,8 +209,8 @@ impl Wire for Ack {
         let lane = LaneId::read(reader)?;
         let mut ack = Self {
             lane,
-            epoch: reader.u64()?,
-            cumulative: number::read(reader)?,
+            epoch: Epoch::read(reader)?,
+            cumulative: Sequence::read(reader)?,
             room: match lane {
                 LaneId::Ordered => Room::read(reader)?,
                 LaneId::Unordered => Room::UNLIMITED,
@@ -228,7 +229,7 @@ impl Wire for Ack {
 /// OPEN: the sender requests an epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Open {
-    pub(super) generation: u64,
+    pub(super) generation: Generation,
 }
 
 wire! { struct Open { generation } }
@@ -236,8 +237,8 @@ wire! { struct Open { generation } }
 /// OPENED: the receiver's epoch for a generation of the sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Opened {
-    pub(super) generation: u64,
-    pub(super) epoch: u64,
+    pub(super) generation: Generation,
+    pub(super) epoch: Epoch,
 }
 
 wire! { struct Opened { generation, epoch } }
@@ -245,7 +246,7 @@ wire! { struct Opened { generation, epoch } }
 /// STALE: the receiver does not know this epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stale {
-    pub(super) epoch: u64,
+    pub(super) epoch: Epoch,
 }
 
 wire! { struct Stale { epoch } }
@@ -254,28 +255,28 @@ wire! { struct Stale { epoch } }
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Refused {
     pub(super) lane: LaneId,
-    pub(super) epoch: u64,
-    pub(super) sequence: u64,
+    pub(super) epoch: Epoch,
+    pub(super) sequence: Sequence,
 }
 
-wire! { struct Refused { lane, epoch, sequence: number } }
+wire! { struct Refused { lane, epoch, sequence } }
 
 /// LOST: messages from the sender to the receiver were lost. Also the acknowledgement of such a report.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Lost {
     pub(super) acknowledged: bool,
     /// Rises with every reported loss.
-    pub(super) number: u64,
+    pub(super) number: Generation,
 }
 
 wire! { struct Lost { acknowledged, number } }
 
-/// FLOOR: the sender gave up the missing fragments below `floor` (RFC 3758, FORWARD TSN).
+/// SKIP: the sender gave up the missing fragments below `to` (RFC 3758, FORWARD TSN).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Floor {
+pub(super) struct Skip {
     pub(super) lane: LaneId,
-    pub(super) epoch: u64,
-    pub(super) floor: u64,
+    pub(super) epoch: Epoch,
+    pub(super) to: Sequence,
 }
 
-wire! { struct Floor { lane, epoch, floor: number } }
+wire! { struct Skip { lane, epoch, to } }

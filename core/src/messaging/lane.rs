@@ -1,7 +1,8 @@
 //! The sending side of one lane: fragments in flight, lost fragments, and the free room at the peer.
 
-use super::RECEIVE_WINDOW;
 use super::frame::{Ack, Room};
+use super::numbers::{Sequence, Ticket};
+use super::{Limits, RECEIVE_WINDOW};
 use crate::base::{Congestion, Duration, Instant, Rtt};
 use crate::outbox::BadFrame;
 use alloc::collections::VecDeque;
@@ -29,7 +30,7 @@ enum State {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Sent {
     /// The fragment's message, and its place in that message.
-    pub(super) ticket: u64,
+    pub(super) ticket: Ticket,
     pub(super) offset: usize,
     pub(super) len: usize,
     pub(super) last: bool,
@@ -46,19 +47,40 @@ impl Sent {
     }
 }
 
+/// A number of messages, and their total size in bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Tally {
+    pub(super) messages: usize,
+    pub(super) bytes: usize,
+}
+
+impl Tally {
+    const fn add(&mut self, len: usize) {
+        self.messages += 1;
+        self.bytes += len;
+    }
+
+    fn remove(&mut self, len: usize) {
+        debug_assert!(self.messages > 0 && self.bytes >= len);
+        self.messages -= 1;
+        self.bytes -= len;
+        debug_assert!(self.messages > 0 || self.bytes == 0);
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Lane {
     /// First sequence number that is not cumulatively acknowledged. `fragments` begins with this fragment.
-    base: u64,
+    base: Sequence,
     fragments: VecDeque<Sent>,
     /// Transmissions in order, as pairs of ordinal and sequence number. An entry is stale, and is skipped, if its
     /// fragment was acknowledged, dropped or retransmitted since.
-    transmissions: VecDeque<(u64, u64)>,
+    transmissions: VecDeque<(u64, Sequence)>,
     /// Sequence numbers to retransmit. Those acknowledged or dropped since are skipped.
-    lost: VecDeque<u64>,
-    /// Each lane has its own window, so that messages to a full queue cannot hold back replies.
+    lost: VecDeque<Sequence>,
+    /// Each lane has its own congestion window, so that messages to a full queue cannot hold back replies.
     congestion: Congestion,
-    /// Whether the next retransmission ignores the window, as a probe after a timeout.
+    /// Whether the next retransmission ignores the congestion window, as a probe after a timeout.
     timed_out: bool,
     dropped: usize,
     next_ordinal: u64,
@@ -71,20 +93,19 @@ pub(super) struct Lane {
     backoff: u32,
 
     /// Messages that wait to be sent, oldest first. Tickets of removed messages are skipped.
-    pub(super) waiting: VecDeque<u64>,
-    pub(super) waiting_messages: usize,
-    pub(super) waiting_bytes: usize,
+    queue: VecDeque<Ticket>,
+    waiting: Tally,
     /// Messages that were started and are not completely acknowledged.
-    pub(super) started_messages: usize,
-    pub(super) started_bytes: usize,
+    started: Tally,
     /// The started message that has unsent fragments.
-    pub(super) sending: Option<u64>,
+    sending: Option<Ticket>,
 
-    floor: u64,
-    floor_sent_at: Option<Instant>,
+    /// No fragment below this number will be sent again.
+    skip_to: Sequence,
+    skip_sent_at: Option<Instant>,
 
     /// Free room that the peer reported last.
-    pub(super) room: Room,
+    room: Room,
     probe_at: Option<Instant>,
     probe_due: bool,
     probe_backoff: u32,
@@ -93,7 +114,7 @@ pub(super) struct Lane {
 impl Lane {
     pub(super) fn new() -> Self {
         Self {
-            base: 0,
+            base: Sequence(0),
             fragments: VecDeque::new(),
             transmissions: VecDeque::new(),
             lost: VecDeque::new(),
@@ -105,14 +126,12 @@ impl Lane {
             acked_at: Instant::ZERO,
             reorder_threshold: REORDER_THRESHOLD,
             backoff: 0,
-            waiting: VecDeque::new(),
-            waiting_messages: 0,
-            waiting_bytes: 0,
-            started_messages: 0,
-            started_bytes: 0,
+            queue: VecDeque::new(),
+            waiting: Tally::default(),
+            started: Tally::default(),
             sending: None,
-            floor: 0,
-            floor_sent_at: None,
+            skip_to: Sequence(0),
+            skip_sent_at: None,
             room: Room::UNLIMITED,
             probe_at: None,
             probe_due: false,
@@ -122,36 +141,93 @@ impl Lane {
 
     /// Restarts at sequence number 0 for a new epoch. Waiting messages stay.
     pub(super) fn restart(&mut self) {
-        let (waiting, messages, bytes) = (
-            core::mem::take(&mut self.waiting),
-            self.waiting_messages,
-            self.waiting_bytes,
-        );
         *self = Self {
-            waiting,
-            waiting_messages: messages,
-            waiting_bytes: bytes,
+            queue: core::mem::take(&mut self.queue),
+            waiting: self.waiting,
             ..Self::new()
         };
     }
 
+    pub(super) const fn waiting(&self) -> Tally {
+        self.waiting
+    }
+
+    pub(super) const fn started(&self) -> Tally {
+        self.started
+    }
+
+    /// Appends a new message of `len` bytes to the waiting messages.
+    pub(super) fn enqueue(&mut self, ticket: Ticket, len: usize) {
+        self.queue.push_back(ticket);
+        self.waiting.add(len);
+    }
+
+    /// Puts a message of the previous epoch in front of the waiting messages.
+    pub(super) fn requeue(&mut self, ticket: Ticket, len: usize) {
+        self.queue.push_front(ticket);
+        self.waiting.add(len);
+    }
+
+    /// Handles the removal of a waiting message. The tickets of removed messages are always dropped at the front of
+    /// the queue, and elsewhere only if they are the majority.
+    pub(super) fn remove_waiting(&mut self, len: usize, is_stored: impl Fn(Ticket) -> bool) {
+        self.waiting.remove(len);
+        self.skip_removed(&is_stored);
+        if self.queue.len() > 2 * self.waiting.messages + 16 {
+            self.queue.retain(|&ticket| is_stored(ticket));
+        }
+    }
+
+    fn skip_removed(&mut self, is_stored: impl Fn(Ticket) -> bool) {
+        while self.queue.front().is_some_and(|&ticket| !is_stored(ticket)) {
+            self.queue.pop_front();
+        }
+    }
+
+    /// Returns the message that the next new fragment belongs to.
+    pub(super) fn next_message(&mut self, is_stored: impl Fn(Ticket) -> bool) -> Option<Ticket> {
+        debug_assert!(self.sending.is_none_or(&is_stored));
+        self.sending.or_else(|| {
+            self.skip_removed(is_stored);
+            self.queue.front().copied()
+        })
+    }
+
+    /// Returns whether a message of `len` bytes may be started. Both the send window and the room at the peer limit it.
+    pub(super) fn may_start(&self, limits: &Limits, len: usize) -> bool {
+        let messages = limits.window_messages.min(usize::from(self.room.messages));
+        let peer_bytes = usize::try_from(self.room.bytes).unwrap_or(usize::MAX);
+        let bytes = limits.window_bytes.min(peer_bytes);
+        self.started.messages < messages && self.started.bytes.saturating_add(len) <= bytes
+    }
+
+    /// Starts the first waiting message, which has `len` bytes.
+    pub(super) fn start_message(&mut self, len: usize) {
+        self.queue.pop_front();
+        self.waiting.remove(len);
+        self.started.add(len);
+    }
+
+    /// Handles a started message that was completely acknowledged or was removed.
+    pub(super) fn end_message(&mut self, len: usize) {
+        self.started.remove(len);
+    }
+
     /// Returns the sequence number of the next new fragment.
-    pub(super) fn next_sequence(&self) -> u64 {
-        self.base + self.fragments.len() as u64
+    pub(super) fn next_sequence(&self) -> Sequence {
+        self.base + self.fragments.len()
     }
 
-    fn get(&self, sequence: u64) -> Option<&Sent> {
-        self.fragments
-            .get(usize::try_from(sequence.checked_sub(self.base)?).ok()?)
+    fn get(&self, sequence: Sequence) -> Option<&Sent> {
+        self.fragments.get(sequence.offset_from(self.base)?)
     }
 
-    fn get_mut(&mut self, sequence: u64) -> Option<&mut Sent> {
-        self.fragments
-            .get_mut(usize::try_from(sequence.checked_sub(self.base)?).ok()?)
+    fn get_mut(&mut self, sequence: Sequence) -> Option<&mut Sent> {
+        self.fragments.get_mut(sequence.offset_from(self.base)?)
     }
 
     /// Returns the message of this fragment.
-    pub(super) fn ticket(&self, sequence: u64) -> Option<u64> {
+    pub(super) fn ticket(&self, sequence: Sequence) -> Option<Ticket> {
         self.get(sequence).map(|fragment| fragment.ticket)
     }
 
@@ -159,13 +235,13 @@ impl Lane {
         !self.fragments.is_empty()
     }
 
-    /// Returns the floor: nothing below this number will be sent again.
-    pub(super) const fn floor(&self) -> u64 {
-        self.floor
+    /// Returns the number below which no fragment will be sent again.
+    pub(super) const fn skip_to(&self) -> Sequence {
+        self.skip_to
     }
 
     const fn has_waiting(&self) -> bool {
-        self.waiting_messages > 0 || self.sending.is_some()
+        self.waiting.messages > 0 || self.sending.is_some()
     }
 
     /// Returns whether one more fragment may be in flight.
@@ -179,7 +255,15 @@ impl Lane {
     }
 
     /// Records the first transmission of the next fragment.
-    pub(super) fn fragment_sent(&mut self, now: Instant, ticket: u64, offset: usize, len: usize, last: bool) {
+    pub(super) fn fragment_sent(
+        &mut self,
+        now: Instant,
+        ticket: Ticket,
+        offset: usize,
+        len: usize,
+        last: bool,
+    ) {
+        self.sending = (!last).then_some(ticket);
         let ordinal = self.take_ordinal();
         self.transmissions.push_back((ordinal, self.next_sequence()));
         self.congestion.on_sent(now, len + OVERHEAD);
@@ -196,7 +280,7 @@ impl Lane {
     }
 
     /// Records a retransmission.
-    pub(super) fn fragment_retransmitted(&mut self, now: Instant, sequence: u64) {
+    pub(super) fn fragment_retransmitted(&mut self, now: Instant, sequence: Sequence) {
         let ordinal = self.take_ordinal();
         let Some(fragment) = self.get_mut(sequence) else {
             return;
@@ -220,7 +304,7 @@ impl Lane {
     }
 
     /// Returns the next fragment to retransmit. It stays in the list until `lost_retransmitted`.
-    pub(super) fn peek_lost(&mut self) -> Option<(u64, Sent)> {
+    pub(super) fn peek_lost(&mut self) -> Option<(Sequence, Sent)> {
         if !self.may_transmit() {
             return None;
         }
@@ -233,19 +317,19 @@ impl Lane {
         None
     }
 
-    pub(super) fn lost_retransmitted(&mut self, now: Instant, sequence: u64) {
+    pub(super) fn lost_retransmitted(&mut self, now: Instant, sequence: Sequence) {
         self.lost.pop_front();
         self.fragment_retransmitted(now, sequence);
     }
 
     /// Returns the oldest fragment that can be sent as a probe. Fragments that the peer has acknowledged may belong
     /// to a message that was given up. Those cannot be sent, because their payload is no longer stored.
-    pub(super) fn peek_oldest(&self, is_stored: impl Fn(u64) -> bool) -> Option<(u64, Sent)> {
+    pub(super) fn peek_oldest(&self, is_stored: impl Fn(Ticket) -> bool) -> Option<(Sequence, Sent)> {
         let index = self
             .fragments
             .iter()
             .position(|fragment| fragment.state != State::Dropped && is_stored(fragment.ticket))?;
-        Some((self.base + index as u64, self.fragments[index])) // `position` found this index
+        Some((self.base + index, self.fragments[index])) // `position` found this index
     }
 
     /// Handles an acknowledgement. Appends the tickets of messages that are now completely acknowledged to
@@ -257,9 +341,9 @@ impl Lane {
         now: Instant,
         rtt: &Rtt,
         ack: &Ack,
-        completed: &mut Vec<u64>,
+        completed: &mut Vec<Ticket>,
     ) -> Result<Option<Duration>, BadFrame> {
-        if ack.cumulative > self.next_sequence().max(self.floor) {
+        if ack.cumulative > self.next_sequence() {
             return Err(BadFrame);
         }
         if ack.cumulative < self.base {
@@ -309,7 +393,7 @@ impl Lane {
                 completed.push(fragment.ticket);
             }
         }
-        self.base = ack.cumulative;
+        debug_assert_eq!(self.base, ack.cumulative);
         let mut index = 0_usize;
         for (gap, len) in ack.ranges.iter() {
             index += usize::from(gap);
@@ -328,7 +412,8 @@ impl Lane {
             self.probe_backoff = 0;
         }
         if last_sent_at.is_some() {
-            (self.backoff, self.acked_at) = (0, now);
+            self.backoff = 0;
+            self.acked_at = now;
         }
         if spurious {
             self.reorder_threshold = (self.reorder_threshold * 2).min(MAX_REORDER_THRESHOLD);
@@ -345,7 +430,7 @@ impl Lane {
             self.detect_loss(now, rtt);
         }
         self.trim();
-        self.advance_floor();
+        self.advance_skip();
         self.update_room(ack.room);
         Ok(sample)
     }
@@ -414,8 +499,8 @@ impl Lane {
     }
 
     /// Drops the fragments of a message, beginning with number `first`.
-    pub(super) fn abandon(&mut self, ticket: u64, first: u64) {
-        let skip = usize::try_from(first.saturating_sub(self.base)).unwrap_or(usize::MAX);
+    pub(super) fn abandon(&mut self, ticket: Ticket, first: Sequence) {
+        let skip = first.offset_from(self.base).unwrap_or(0);
         for fragment in self.fragments.iter_mut().skip(skip) {
             if fragment.ticket != ticket {
                 break;
@@ -423,7 +508,7 @@ impl Lane {
             match fragment.state {
                 State::InFlight => self.congestion.discard(fragment.bytes()),
                 State::Lost => {}
-                // The floor also passes acknowledged fragments. The peer discards fragments of an incomplete message.
+                // SKIP also passes acknowledged fragments. The peer discards fragments of an incomplete message.
                 State::Acked | State::Dropped => continue,
             }
             fragment.state = State::Dropped;
@@ -433,43 +518,45 @@ impl Lane {
             self.sending = None;
         }
         self.trim();
-        self.advance_floor();
+        self.advance_skip();
     }
 
-    /// Raises the floor past all dropped fragments that no unacknowledged one precedes (RFC 3758, section 3.5, C1).
-    fn advance_floor(&mut self) {
+    /// Raises `skip_to` past all dropped fragments that no unacknowledged fragment precedes (RFC 3758, section
+    /// 3.5, C1).
+    fn advance_skip(&mut self) {
+        debug_assert!(self.dropped <= self.fragments.len() && self.skip_to <= self.next_sequence());
         if self.dropped == 0 {
             return;
         }
-        let mut floor = self.floor;
-        for (sequence, fragment) in (self.base..).zip(&self.fragments) {
+        let mut skip_to = self.skip_to;
+        for (index, fragment) in self.fragments.iter().enumerate() {
             match fragment.state {
-                State::Dropped => floor = floor.max(sequence + 1),
+                State::Dropped => skip_to = skip_to.max(self.base + index + 1),
                 State::Acked => {}
                 State::InFlight | State::Lost => break,
             }
         }
-        if floor > self.floor {
-            self.floor = floor;
-            self.floor_sent_at = None;
+        if skip_to > self.skip_to {
+            self.skip_to = skip_to;
+            self.skip_sent_at = None;
         }
     }
 
     /// Returns whether there may be something to send.
     pub(super) fn is_ready(&self) -> bool {
         self.probe_due
-            || self.floor_to_send().is_some()
+            || self.skip_to_send().is_some()
             || (self.may_transmit() && !self.lost.is_empty())
             || (self.has_room() && self.has_waiting())
     }
 
-    /// Returns the floor if it has to be sent to the peer.
-    pub(super) fn floor_to_send(&self) -> Option<u64> {
-        (self.floor > self.base && self.floor_sent_at.is_none()).then_some(self.floor)
+    /// Returns the number for a SKIP, if the peer has to receive one.
+    pub(super) fn skip_to_send(&self) -> Option<Sequence> {
+        (self.skip_to > self.base && self.skip_sent_at.is_none()).then_some(self.skip_to)
     }
 
-    pub(super) const fn floor_was_sent(&mut self, now: Instant) {
-        self.floor_sent_at = Some(now);
+    pub(super) const fn skip_was_sent(&mut self, now: Instant) {
+        self.skip_sent_at = Some(now);
     }
 
     pub(super) const fn probe_due(&self) -> bool {
@@ -484,7 +571,7 @@ impl Lane {
     /// peer has no room, or if its last acknowledgement was lost.
     pub(super) fn update_probe(&mut self, now: Instant, rtt: &Rtt) {
         let unfinished = !self.fragments.is_empty() || self.has_waiting();
-        let idle = self.congestion.is_idle() && self.lost.is_empty() && self.floor <= self.base;
+        let idle = self.congestion.is_idle() && self.lost.is_empty() && self.skip_to <= self.base;
         if !unfinished || !(self.room.busy || idle) {
             self.probe_at = None;
             self.probe_due = false;
@@ -509,11 +596,11 @@ impl Lane {
     pub(super) fn timer(&self, rtt: &Rtt) -> Option<Instant> {
         let timeout = rtt.timeout(self.backoff);
         let oldest = self.oldest_due(rtt);
-        let floor = match self.floor_sent_at {
-            Some(at) if self.floor > self.base => Some(at + timeout),
+        let skip = match self.skip_sent_at {
+            Some(at) if self.skip_to > self.base => Some(at + timeout),
             _ => None,
         };
-        [oldest, floor, self.probe_at].into_iter().flatten().min()
+        [oldest, skip, self.probe_at].into_iter().flatten().min()
     }
 
     pub(super) fn handle_timeout(&mut self, now: Instant, rtt: &Rtt) {
@@ -523,8 +610,8 @@ impl Lane {
             self.probe_backoff = (self.probe_backoff + 1).min(16);
         }
         let timeout = rtt.timeout(self.backoff);
-        if self.floor > self.base && self.floor_sent_at.is_some_and(|at| at + timeout <= now) {
-            self.floor_sent_at = None;
+        if self.skip_to > self.base && self.skip_sent_at.is_some_and(|at| at + timeout <= now) {
+            self.skip_sent_at = None;
             self.backoff = (self.backoff + 1).min(16);
         }
         if self.oldest_due(rtt).is_some_and(|at| at <= now) {
@@ -549,7 +636,7 @@ impl Lane {
     pub(super) fn retransmit_all(&mut self) {
         self.backoff = 0;
         self.probe_backoff = 0;
-        self.floor_sent_at = None;
+        self.skip_sent_at = None;
         self.mark_all_lost();
         if self.room.busy || self.lost.is_empty() {
             self.probe_at = None;
@@ -559,6 +646,6 @@ impl Lane {
 
     #[cfg(test)]
     pub(super) fn stored_items(&self) -> usize {
-        self.fragments.len() + self.transmissions.len() + self.lost.len() + self.waiting.len()
+        self.fragments.len() + self.transmissions.len() + self.lost.len() + self.queue.len()
     }
 }

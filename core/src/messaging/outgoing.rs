@@ -3,15 +3,23 @@
 use super::broadcasts::Owner;
 use super::frame::{Begin, Fragment, Head};
 use super::lane::Sent;
+use super::numbers::{Epoch, Sequence, Ticket};
 use crate::base::Instant;
-use crate::wire::FrameWriter;
 use crate::wire::Tagged as _;
+use crate::wire::{FrameWriter, Wire};
 use alloc::collections::BTreeMap;
 use bytes::Bytes;
 
 /// The datagram has no room for the next frame.
 #[derive(Debug)]
 pub(super) struct NoRoom;
+
+pub(super) fn write_frame(writer: &mut FrameWriter<'_>, kind: u8, body: &impl Wire) -> Result<(), NoRoom> {
+    writer
+        .frame(kind, |buf| body.put(buf))
+        .then_some(())
+        .ok_or(NoRoom)
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -20,12 +28,12 @@ pub(super) enum Phase {
     /// Fragments were sent, beginning with number `first`. Together they carry `offset` bytes. `all_sent` is set once
     /// the last one was sent.
     Started {
-        first: u64,
+        first: Sequence,
         offset: usize,
         all_sent: bool,
     },
     /// The request is completely acknowledged and waits for its reply.
-    AwaitingReply { first: u64 },
+    AwaitingReply { first: Sequence },
 }
 
 #[derive(Debug)]
@@ -49,7 +57,7 @@ impl Outgoing {
     }
 
     /// Returns the sequence number of the first fragment, once it was sent.
-    pub(super) const fn first(&self) -> Option<u64> {
+    pub(super) const fn first(&self) -> Option<Sequence> {
         match self.phase {
             Phase::Started { first, .. } | Phase::AwaitingReply { first } => Some(first),
             Phase::Waiting => None,
@@ -60,8 +68,8 @@ impl Outgoing {
     pub(super) fn write(
         &self,
         now: Instant,
-        epoch: u64,
-        sequence: u64,
+        epoch: Epoch,
+        sequence: Sequence,
         (offset, len): (usize, usize),
         last: bool,
         writer: &mut FrameWriter<'_>,
@@ -97,10 +105,10 @@ impl Outgoing {
 
 /// Writes a fragment again.
 pub(super) fn write_fragment(
-    outgoing: &BTreeMap<u64, Outgoing>,
+    outgoing: &BTreeMap<Ticket, Outgoing>,
     now: Instant,
-    epoch: u64,
-    sequence: u64,
+    epoch: Epoch,
+    sequence: Sequence,
     sent: &Sent,
     writer: &mut FrameWriter<'_>,
 ) -> Result<(), NoRoom> {

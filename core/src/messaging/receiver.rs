@@ -8,7 +8,8 @@
 
 mod acknowledging;
 
-use super::frame::{Begin, Floor, Fragment, Head, LaneId, Open, Ranges, ReplyStatus};
+use super::frame::{Begin, Fragment, Head, LaneId, Open, Ranges, ReplyStatus, Skip};
+use super::numbers::{Epoch, Generation, Sequence};
 #[cfg(feature = "simulation")]
 use super::usage::ChannelUsage;
 use super::{ACK_DELAY, ACK_EVERY, Limits, RECEIVE_WINDOW};
@@ -43,7 +44,7 @@ struct Assembly {
     begin: Begin,
     /// When the first fragment arrived. The deadline of a request counts from then.
     received_at: Instant,
-    first: u64,
+    first: Sequence,
     bytes: Vec<u8>,
 }
 
@@ -57,16 +58,16 @@ enum AckDue {
 #[derive(Debug, Default)]
 struct Lane {
     /// First sequence number that is not consumed. `ring` begins with it.
-    base: u64,
+    base: Sequence,
     ring: VecDeque<Slot>,
     /// The sender will not send the missing fragments below this number.
-    floor: u64,
+    skip_to: Sequence,
     assembly: Option<Assembly>,
     ack: Option<AckDue>,
     unacknowledged: u32,
     /// First fragment of a message that is too large, until the sender is notified. A later one replaces it, because
     /// the sender retransmits everything that is not acknowledged.
-    refused: Option<u64>,
+    refused: Option<Sequence>,
 }
 
 impl Lane {
@@ -100,7 +101,7 @@ impl Lane {
 /// A completely received reply.
 #[derive(Debug)]
 pub(super) struct Reply {
-    pub(super) request: (u64, u64),
+    pub(super) request: (Epoch, Sequence),
     pub(super) status: ReplyStatus,
     pub(super) payload: Bytes,
 }
@@ -109,31 +110,31 @@ pub(super) struct Reply {
 struct Queued {
     payload: Bytes,
     /// Epoch and sequence number of the first fragment, if this is a request.
-    request: Option<(u64, u64)>,
+    request: Option<(Epoch, Sequence)>,
 }
 
 #[derive(Debug)]
 pub(super) struct Receiver {
     peer: NodeId,
-    /// The sender's generation that `epoch` belongs to; 0 before the first one.
-    generation: u64,
-    epoch: u64,
+    /// The sender's generation that `epoch` belongs to.
+    generation: Generation,
+    epoch: Epoch,
     lanes: [Lane; 2],
     /// Bytes in the slots of both lanes.
     buffered_bytes: usize,
     queue: VecDeque<Queued>,
     queue_bytes: usize,
     /// Deadlines of open requests, by the number of their first fragment. All belong to the present epoch.
-    open_requests: BTreeMap<u64, Instant>,
-    open_deadlines: BTreeSet<(Instant, u64)>,
+    open_requests: BTreeMap<Sequence, Instant>,
+    open_deadlines: BTreeSet<(Instant, Sequence)>,
     /// Whether the sender was requested to wait for room.
     reported_busy: bool,
     opened_due: bool,
-    stale_due: Option<u64>,
+    stale_due: Option<Epoch>,
     replies: VecDeque<Reply>,
     /// Number of the newest loss that the sender reported, and the number to acknowledge.
-    last_loss: u64,
-    loss_due: Option<u64>,
+    last_loss: Generation,
+    loss_due: Option<Generation>,
 }
 
 /// Whether the next fragment in order can be consumed.
@@ -150,8 +151,8 @@ impl Receiver {
     pub(super) fn new(peer: NodeId) -> Self {
         Self {
             peer,
-            generation: 0,
-            epoch: 0,
+            generation: Generation::NONE,
+            epoch: Epoch::default(),
             lanes: [Lane::default(), Lane::default()],
             buffered_bytes: 0,
             queue: VecDeque::new(),
@@ -162,13 +163,13 @@ impl Receiver {
             opened_due: false,
             stale_due: None,
             replies: VecDeque::new(),
-            last_loss: 0,
+            last_loss: Generation::NONE,
             loss_due: None,
         }
     }
 
     /// Records a reported loss. Returns whether it is a new one.
-    pub(super) fn on_lost(&mut self, number: u64) -> bool {
+    pub(super) fn on_lost(&mut self, number: Generation) -> bool {
         self.loss_due = Some(number);
         let new = number > self.last_loss;
         self.last_loss = self.last_loss.max(number);
@@ -176,7 +177,7 @@ impl Receiver {
     }
 
     pub(super) fn on_open(&mut self, rng: &mut Rng, stats: &mut Stats, open: Open) {
-        if open.generation < self.generation || open.generation == 0 {
+        if open.generation < self.generation || open.generation == Generation::NONE {
             stats.drop(DropReason::StaleFrame);
             return;
         }
@@ -184,7 +185,7 @@ impl Receiver {
             // Messages that were acknowledged stay in the queue. Requests are closed, because the sender has given
             // them up.
             self.generation = open.generation;
-            self.epoch = rng.u64();
+            self.epoch = Epoch(rng.u64());
             self.lanes = [Lane::default(), Lane::default()];
             self.buffered_bytes = 0;
             self.open_requests.clear();
@@ -194,8 +195,8 @@ impl Receiver {
         self.opened_due = true;
     }
 
-    fn is_current(&self, epoch: u64) -> bool {
-        self.generation > 0 && self.epoch == epoch
+    fn is_current(&self, epoch: Epoch) -> bool {
+        self.generation > Generation::NONE && self.epoch == epoch
     }
 
     pub(super) fn on_fragment(
@@ -216,19 +217,16 @@ impl Receiver {
             LaneId::Ordered
         };
         let lane = &mut self.lanes[id as usize];
-        let Some(ahead) = fragment.sequence.checked_sub(lane.base) else {
+        let Some(index) = fragment.sequence.offset_from(lane.base) else {
             lane.acknowledge_now();
             stats.drop(DropReason::DuplicateMessage);
             return;
         };
-        let index = match usize::try_from(ahead) {
-            Ok(index) if index < RECEIVE_WINDOW => index,
-            _ => {
-                lane.acknowledge_now();
-                stats.drop(DropReason::BeyondWindow);
-                return;
-            }
-        };
+        if index >= RECEIVE_WINDOW {
+            lane.acknowledge_now();
+            stats.drop(DropReason::BeyondWindow);
+            return;
+        }
         if !matches!(lane.ring.get(index), None | Some(Slot::Missing)) {
             lane.acknowledge_now();
             stats.drop(DropReason::DuplicateMessage);
@@ -387,7 +385,14 @@ impl Receiver {
         }
     }
 
-    fn deliver(&mut self, received_at: Instant, stats: &mut Stats, first: u64, head: Head, payload: Bytes) {
+    fn deliver(
+        &mut self,
+        received_at: Instant,
+        stats: &mut Stats,
+        first: Sequence,
+        head: Head,
+        payload: Bytes,
+    ) {
         stats.messages_received += 1;
         let request = match head {
             Head::Response {
@@ -420,13 +425,13 @@ impl Receiver {
             let lane = &mut self.lanes[id as usize];
             match lane.ring.pop_front() {
                 None => {
-                    if lane.base < lane.floor {
-                        lane.base = lane.floor;
+                    if lane.base < lane.skip_to {
+                        lane.base = lane.skip_to;
                         lane.assembly = None;
                     }
                     return;
                 }
-                Some(Slot::Missing) if lane.base < lane.floor => lane.assembly = None,
+                Some(Slot::Missing) if lane.base < lane.skip_to => lane.assembly = None,
                 Some(Slot::Missing) => {
                     // The ring begins with a gap only if it holds a fragment behind it.
                     lane.ring.push_front(Slot::Missing);
@@ -457,16 +462,24 @@ impl Receiver {
         }
     }
 
-    pub(super) fn on_floor(&mut self, limits: &Limits, stats: &mut Stats, floor: Floor) {
-        if !self.is_current(floor.epoch) {
-            self.stale_due = Some(floor.epoch);
+    pub(super) fn on_skip(&mut self, limits: &Limits, stats: &mut Stats, skip: Skip) {
+        if !self.is_current(skip.epoch) {
+            self.stale_due = Some(skip.epoch);
             stats.drop(DropReason::StaleFrame);
             return;
         }
-        let lane = &mut self.lanes[floor.lane as usize];
-        lane.floor = lane.floor.max(floor.floor);
+        let lane = &mut self.lanes[skip.lane as usize];
+        lane.skip_to = lane.skip_to.max(skip.to);
         lane.acknowledge_now();
-        self.drain(limits, stats, floor.lane);
+        self.drain(limits, stats, skip.lane);
+    }
+
+    /// Asserts that the counters and indexes agree with what is stored, and are within their limits.
+    pub(super) fn check_accounts(&self, limits: &Limits) {
+        debug_assert_eq!(self.open_requests.len(), self.open_deadlines.len());
+        debug_assert!(self.open_requests.len() <= limits.open_requests);
+        debug_assert!(self.buffered_bytes <= limits.window_bytes);
+        debug_assert!(self.lanes.iter().any(|lane| !lane.ring.is_empty()) || self.buffered_bytes == 0);
     }
 
     /// Returns the next complete reply.
@@ -500,8 +513,8 @@ impl Receiver {
             if let Some(deadline) = deadline.filter(|&deadline| epoch == self.epoch && deadline > now) {
                 let reply_to = ReplyTo {
                     peer: self.peer,
-                    epoch,
-                    sequence,
+                    epoch: epoch.0,
+                    sequence: sequence.0,
                 };
                 return Some(self.message(payload, Some(reply_to), Some(deadline)));
             }
@@ -521,7 +534,7 @@ impl Receiver {
 
     /// Returns the acknowledged messages of a departed sender. Its requests are dropped, because no process waits for
     /// their replies.
-    pub(super) fn into_orphans(self) -> impl Iterator<Item = Message> {
+    pub(super) fn into_leftovers(self) -> impl Iterator<Item = Message> {
         let peer = self.peer;
         (self.queue.into_iter())
             .filter(|queued| queued.request.is_none())
@@ -535,12 +548,12 @@ impl Receiver {
 
     /// Returns the deadline of a request, if it is open.
     pub(super) fn request_deadline(&self, now: Instant, to: &ReplyTo) -> Option<Instant> {
-        let deadline = self.open_requests.get(&to.sequence).copied();
-        deadline.filter(|&deadline| self.is_current(to.epoch) && deadline > now)
+        let deadline = self.open_requests.get(&Sequence(to.sequence)).copied();
+        deadline.filter(|&deadline| self.is_current(Epoch(to.epoch)) && deadline > now)
     }
 
     /// Closes a request. The next fragment in order may have waited for that.
-    pub(super) fn close_request(&mut self, limits: &Limits, stats: &mut Stats, sequence: u64) {
+    pub(super) fn close_request(&mut self, limits: &Limits, stats: &mut Stats, sequence: Sequence) {
         let Some(deadline) = self.open_requests.remove(&sequence) else {
             return;
         };

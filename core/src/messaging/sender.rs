@@ -7,6 +7,7 @@ use super::Limits;
 use super::broadcasts::{Broadcasts, Outcome, Owner};
 use super::frame::{Ack, Head, LaneId, Opened, Refused, ReplyStatus};
 use super::lane::Lane;
+use super::numbers::{Epoch, Generation, Sequence, Ticket};
 use super::outgoing::{Outgoing, Phase};
 #[cfg(feature = "simulation")]
 use super::usage::ChannelUsage;
@@ -22,13 +23,13 @@ use loss::Loss;
 enum Link {
     Closed,
     Opening {
-        generation: u64,
+        generation: Generation,
         sent_at: Option<Instant>,
         tries: u32,
     },
     Open {
-        generation: u64,
-        epoch: u64,
+        generation: Generation,
+        epoch: Epoch,
     },
 }
 
@@ -37,17 +38,17 @@ pub(super) struct Sender {
     peer: NodeId,
     link: Link,
     lanes: [Lane; 2],
-    outgoing: BTreeMap<u64, Outgoing>,
-    next_ticket: u64,
-    deadlines: BTreeSet<(Instant, u64)>,
+    outgoing: BTreeMap<Ticket, Outgoing>,
+    next_ticket: Ticket,
+    deadlines: BTreeSet<(Instant, Ticket)>,
     /// Unanswered requests that were started in this epoch: number of the first fragment, and ticket.
-    open_requests: BTreeMap<u64, u64>,
+    open_requests: BTreeMap<Sequence, Ticket>,
     /// Number of unacknowledged replies that only report the loss of the real one.
     lost_replies: usize,
     loss: Loss,
     rtt: Rtt,
     /// Buffer for the tickets that one acknowledgement completes. It is reused to avoid allocations.
-    completed: Vec<u64>,
+    completed: Vec<Ticket>,
 }
 
 impl Sender {
@@ -57,7 +58,7 @@ impl Sender {
             link: Link::Closed,
             lanes: [Lane::new(), Lane::new()],
             outgoing: BTreeMap::new(),
-            next_ticket: 0,
+            next_ticket: Ticket(0),
             deadlines: BTreeSet::new(),
             open_requests: BTreeMap::new(),
             lost_replies: 0,
@@ -71,7 +72,7 @@ impl Sender {
         &mut self.lanes[lane as usize] // one element for each variant
     }
 
-    fn current_epoch(&self) -> Option<u64> {
+    fn current_epoch(&self) -> Option<Epoch> {
         match self.link {
             Link::Open { epoch, .. } => Some(epoch),
             Link::Closed | Link::Opening { .. } => None,
@@ -81,9 +82,9 @@ impl Sender {
     /// Returns whether a message or request of this size may be queued.
     pub(super) fn has_room(&self, limits: &Limits, owner: Owner, len: usize) -> bool {
         let lane = &self.lanes[LaneId::Ordered as usize];
-        let unanswered = self.open_requests.len() + lane.waiting_messages;
-        lane.waiting_messages < limits.send_queue
-            && lane.waiting_bytes.saturating_add(len) <= limits.send_queue_bytes
+        let unanswered = self.open_requests.len() + lane.waiting().messages;
+        lane.waiting().messages < limits.send_queue
+            && lane.waiting().bytes.saturating_add(len) <= limits.send_queue_bytes
             && (matches!(owner, Owner::Send(_)) || unanswered < limits.open_requests)
     }
 
@@ -105,14 +106,14 @@ impl Sender {
         &mut self,
         limits: &Limits,
         stats: &mut Stats,
-        request: (u64, u64),
+        request: (Epoch, Sequence),
         payload: Bytes,
         deadline: Instant,
     ) -> bool {
         let (epoch, sequence) = request;
         let lane = &self.lanes[LaneId::Unordered as usize];
-        let messages = lane.waiting_messages + lane.started_messages - self.lost_replies;
-        let bytes = lane.waiting_bytes + lane.started_bytes;
+        let messages = lane.waiting().messages + lane.started().messages - self.lost_replies;
+        let bytes = lane.waiting().bytes + lane.started().bytes;
         let fits =
             messages < limits.reply_messages && bytes.saturating_add(payload.len()) <= limits.reply_bytes;
         let status = if fits { ReplyStatus::Ok } else { ReplyStatus::Lost };
@@ -134,11 +135,8 @@ impl Sender {
 
     fn enqueue(&mut self, owner: Option<Owner>, head: Head, payload: Bytes, deadline: Instant) {
         let ticket = self.next_ticket;
-        self.next_ticket += 1;
-        let lane = self.lane(head.lane());
-        lane.waiting.push_back(ticket);
-        lane.waiting_messages += 1;
-        lane.waiting_bytes += payload.len();
+        self.next_ticket.0 += 1;
+        self.lane(head.lane()).enqueue(ticket, payload.len());
         self.deadlines.insert((deadline, ticket));
         let message = Outgoing {
             owner,
@@ -151,19 +149,16 @@ impl Sender {
     }
 
     /// Removes a message from everything but the fragments of its lane.
-    fn remove(&mut self, ticket: u64) -> Option<Outgoing> {
+    fn remove(&mut self, ticket: Ticket) -> Option<Outgoing> {
         let message = self.outgoing.remove(&ticket)?;
         self.deadlines.remove(&(message.deadline, ticket));
         let lane = &mut self.lanes[message.head.lane() as usize];
         match message.phase {
             Phase::Waiting => {
-                lane.waiting_messages -= 1;
-                lane.waiting_bytes -= message.payload.len();
-                prune(lane, &self.outgoing);
+                lane.remove_waiting(message.payload.len(), |other| self.outgoing.contains_key(&other))
             }
             Phase::Started { first, .. } => {
-                lane.started_messages -= 1;
-                lane.started_bytes -= message.payload.len();
+                lane.end_message(message.payload.len());
                 self.close_request(first, ticket);
             }
             Phase::AwaitingReply { first } => self.close_request(first, ticket),
@@ -180,7 +175,7 @@ impl Sender {
         Some(message)
     }
 
-    fn close_request(&mut self, first: u64, ticket: u64) {
+    fn close_request(&mut self, first: Sequence, ticket: Ticket) {
         if self.open_requests.get(&first) == Some(&ticket) {
             self.open_requests.remove(&first);
         }
@@ -189,7 +184,7 @@ impl Sender {
     /// Cancels the message of a command. If its transmission has begun, it continues, but its outcome is not
     /// reported.
     pub(super) fn cancel(&mut self, owner: Owner) {
-        let tickets: Vec<u64> = (self.outgoing.iter())
+        let tickets: Vec<Ticket> = (self.outgoing.iter())
             .filter(|(_, message)| message.owner == Some(owner))
             .map(|(&ticket, _)| ticket)
             .collect();
@@ -217,7 +212,7 @@ impl Sender {
         error: DeliveryError,
         replies: bool,
     ) {
-        let tickets: Vec<u64> = (self.outgoing.iter())
+        let tickets: Vec<Ticket> = (self.outgoing.iter())
             .filter(|(_, message)| replies || message.head.lane() == LaneId::Ordered)
             .map(|(&ticket, _)| ticket)
             .collect();
@@ -230,7 +225,7 @@ impl Sender {
         &mut self,
         cx: &mut Context<'_>,
         broadcasts: &mut Broadcasts,
-        ticket: u64,
+        ticket: Ticket,
         error: DeliveryError,
     ) {
         let Some(message) = self.remove(ticket) else {
@@ -273,7 +268,7 @@ impl Sender {
         }
     }
 
-    pub(super) fn on_stale(&mut self, cx: &mut Context<'_>, broadcasts: &mut Broadcasts, epoch: u64) {
+    pub(super) fn on_stale(&mut self, cx: &mut Context<'_>, broadcasts: &mut Broadcasts, epoch: Epoch) {
         if self.current_epoch() == Some(epoch) {
             self.reopen(cx, broadcasts);
         } else {
@@ -297,7 +292,7 @@ impl Sender {
     /// cannot have been delivered, so they are sent again. Replies are sent again as well, because the caller
     /// recognises duplicates. All others have an unknown outcome.
     fn reopen(&mut self, cx: &mut Context<'_>, broadcasts: &mut Broadcasts) {
-        let tickets: Vec<u64> = (self.outgoing.iter())
+        let tickets: Vec<Ticket> = (self.outgoing.iter())
             .filter(|(_, message)| message.phase != Phase::Waiting)
             .map(|(&ticket, _)| ticket)
             .collect();
@@ -319,10 +314,7 @@ impl Sender {
             };
             if resend {
                 message.phase = Phase::Waiting;
-                let lane = &mut self.lanes[message.head.lane() as usize];
-                lane.waiting.push_front(ticket);
-                lane.waiting_messages += 1;
-                lane.waiting_bytes += message.payload.len();
+                self.lanes[message.head.lane() as usize].requeue(ticket, message.payload.len());
             }
         }
         for ticket in tickets {
@@ -372,16 +364,14 @@ impl Sender {
     }
 
     /// Handles a completely acknowledged message: it is in the peer's queue.
-    fn complete(&mut self, cx: &mut Context<'_>, broadcasts: &mut Broadcasts, ticket: u64) {
+    fn complete(&mut self, cx: &mut Context<'_>, broadcasts: &mut Broadcasts, ticket: Ticket) {
         let Some(message) = self.outgoing.get_mut(&ticket) else {
             return;
         };
         if let (Some(Owner::Request(_)), Phase::Started { first, .. }) = (message.owner, message.phase) {
             message.phase = Phase::AwaitingReply { first };
             let payload = core::mem::take(&mut message.payload);
-            let lane = self.lane(LaneId::Ordered);
-            lane.started_messages -= 1;
-            lane.started_bytes -= payload.len();
+            self.lane(LaneId::Ordered).end_message(payload.len());
             return;
         }
         if let Some(message) = self.remove(ticket)
@@ -396,7 +386,7 @@ impl Sender {
         &mut self,
         cx: &mut Context<'_>,
         broadcasts: &mut Broadcasts,
-        request: (u64, u64),
+        request: (Epoch, Sequence),
         status: ReplyStatus,
         payload: Bytes,
     ) {
@@ -440,10 +430,23 @@ impl Sender {
         }
     }
 
+    /// Asserts that the counters and indexes agree with the stored messages.
+    pub(super) fn check_accounts(&self) {
+        debug_assert_eq!(self.deadlines.len(), self.outgoing.len());
+        let [ordered, replies] =
+            (self.lanes.each_ref()).map(|lane| lane.waiting().messages + lane.started().messages);
+        debug_assert!(self.lost_replies <= replies);
+        // All other messages are requests that wait for their reply.
+        debug_assert!(
+            (ordered + replies..=ordered + replies + self.open_requests.len()).contains(&self.outgoing.len())
+        );
+        debug_assert!(self.open_requests.len() <= self.outgoing.len());
+    }
+
     fn has_messages(&self) -> bool {
         self.lanes
             .iter()
-            .any(|lane| lane.waiting_messages + lane.started_messages > 0)
+            .any(|lane| lane.waiting().messages + lane.started().messages > 0)
     }
 
     /// Returns whether `fill` may have something to write.
@@ -521,19 +524,5 @@ impl Sender {
     pub(super) fn stored_items(&self) -> usize {
         let lanes: usize = self.lanes.iter().map(Lane::stored_items).sum();
         lanes + self.outgoing.len() + self.deadlines.len() + self.open_requests.len()
-    }
-}
-
-/// Drops the tickets of removed messages: always at the front, elsewhere only if they are the majority.
-fn prune(lane: &mut Lane, outgoing: &BTreeMap<u64, Outgoing>) {
-    while lane
-        .waiting
-        .front()
-        .is_some_and(|ticket| !outgoing.contains_key(ticket))
-    {
-        lane.waiting.pop_front();
-    }
-    if lane.waiting.len() > 2 * lane.waiting_messages + 16 {
-        lane.waiting.retain(|ticket| outgoing.contains_key(ticket));
     }
 }

@@ -82,8 +82,6 @@ impl Messaging {
             limits.reply_messages + limits.open_requests,
         );
         usage.row("worst reply bytes", worst.reply_bytes, limits.reply_bytes);
-        let orphan_bytes = self.orphans.iter().map(|message| message.payload.len()).sum();
-        usage.row("orphaned messages", self.orphans.len(), limits.queue_messages);
-        usage.row("orphaned bytes", orphan_bytes, limits.window_bytes);
+        self.leftovers.usage(limits, usage);
     }
 }

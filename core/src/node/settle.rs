@@ -1,6 +1,6 @@
 //! Passes events and changes between the parts of a node.
 
-use super::gate::WaitingBroadcast;
+use super::waiting::WaitingBroadcast;
 use super::{Node, State, context};
 use crate::base::{DeliveryError, DropReason, Instant, NodeId, NotReady, RejectReason};
 use crate::event::{Event, LeaveReason};
@@ -225,7 +225,7 @@ impl Node {
             command,
             payload,
             deadline,
-        }) = self.gate.release()
+        }) = self.waiting.release()
         {
             if self.dispatch_to_all(now, command, payload, deadline).is_err() {
                 // The call fails only if there is a single recipient and its queue is full. With several, a full

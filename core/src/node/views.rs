@@ -43,7 +43,7 @@ impl Node {
         }
     }
 
-    /// Returns whether the quorum gate is open: at least [`quorum_size`](Self::quorum_size) voters are present,
+    /// Returns whether broadcasts are sent at once: at least [`quorum_size`](Self::quorum_size) voters are present,
     /// including this node if it is a voter.
     pub const fn has_quorum(&self) -> bool {
         self.has_quorum
@@ -66,7 +66,7 @@ impl Node {
         self.membership.usage(&self.config, &mut usage);
         self.messaging.usage(&mut usage);
         self.participant.usage(&self.config, &mut usage);
-        self.gate.usage(&self.config, &mut usage);
+        self.waiting.usage(&self.config, &mut usage);
         self.outbox.usage(&self.config, &mut usage);
         usage
     }

@@ -20,10 +20,8 @@ impl Sessions {
         datagram: &[u8],
     ) -> Result<(), DropReason> {
         let scope = lend!(self, cx);
-        match self
-            .acceptor
-            .handle_m1(scope, self.table.half_open(), from, datagram)?
-        {
+        let half_open = self.table.half_open();
+        match self.acceptor.handle_m1(scope, half_open, from, datagram)? {
             Accepted::New(session) => {
                 self.table.insert(scope, *session);
             }
@@ -166,14 +164,10 @@ impl Sessions {
         let has_other_voters = || self.table.peers_with(is_voter).into_iter().any(counts);
         if self.profile.adopt(info, has_other_voters) {
             let differs = |session: &Session| {
-                differences(&info.settings, &session.handshake().info.settings)
-                    .next()
-                    .is_some()
+                let theirs = &session.handshake().info.settings;
+                is_voter(session) && differences(&info.settings, theirs).next().is_some()
             };
-            for id in self
-                .table
-                .peers_with(|session| is_voter(session) && differs(session))
-            {
+            for id in self.table.peers_with(differs) {
                 self.close(cx, id);
             }
         }

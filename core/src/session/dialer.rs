@@ -23,7 +23,7 @@ enum Phase {
     M1 { noise: Noise, datagram: Vec<u8> },
 }
 
-/// Who waits for the outcome of a handshake. The default stands for a handshake that the peer has begun.
+/// The caller that waits for a handshake. The default stands for a handshake that the peer has begun.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Caller {
     /// The process that is expected at the dialled address.

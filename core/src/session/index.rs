@@ -18,7 +18,7 @@ impl Id for SessionIndex {
     }
 }
 
-/// What a local index is used for.
+/// The use of a local index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum IndexUse {
     /// It was sent in a HELLO to this address. Its session does not exist yet.
@@ -69,5 +69,23 @@ impl Indexes {
             .values()
             .filter(|&&purpose| purpose != IndexUse::Session)
             .count()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::crypto::Stream;
+
+    #[test]
+    fn index_is_not_drawn_again_while_in_use() {
+        let draw = |indexes: &Indexes| indexes.draw(&mut Rng::new(&[1; 32], Stream::Session));
+        let mut indexes = Indexes::default();
+        let first = draw(&indexes);
+        indexes.take(first, IndexUse::Rekey);
+        assert_ne!(draw(&indexes), first);
+        assert_eq!(indexes.dialled(first), None);
+        indexes.release(first, IndexUse::Rekey);
+        assert_eq!(draw(&indexes), first);
     }
 }

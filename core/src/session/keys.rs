@@ -233,3 +233,19 @@ fn challenge_for(secret: &[u8; 32], from: SocketAddr, opening: &Opening) -> [u8;
         ],
     )
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_keeps_only_its_newest_unknown_key() {
+        let (mut keys, at) = (UnknownKeys::new(), Instant::from_millis);
+        let addr = SocketAddr::from(([10, 0, 0, 1], 5000));
+        let stored =
+            [(0, 1), (9_999, 2), (10_000, 3)].map(|(ms, key)| keys.insert(at(ms), addr, KeyId([key; 8])));
+        assert_eq!(stored, [true, false, true]);
+        assert!(keys.recent(at(69_999)).eq([(addr, KeyId([3; 8]))]));
+        assert_eq!(keys.recent(at(70_000)).count(), 0);
+    }
+}

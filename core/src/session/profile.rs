@@ -1,4 +1,4 @@
-//! The version and settings of this node, and their comparison with those of a peer.
+//! The version and settings of this node, and their comparison with the values of a peer.
 
 use super::message::{NodeInfo, millis};
 use crate::base::{Config, NodeId, QuarantineReason, Role, Settings};
@@ -33,7 +33,7 @@ pub(super) fn differences(ours: &Settings, theirs: &Settings) -> impl Iterator<I
         })
 }
 
-/// What this node says about itself in a handshake.
+/// The description of this node that a handshake carries.
 #[derive(Debug)]
 pub(super) struct Profile {
     /// Contains the settings of the config, or the settings that an observer has adopted.
@@ -101,8 +101,10 @@ mod tests {
     #[test]
     fn observer_keeps_settings_while_it_has_other_voters() {
         let voter = |size| *Profile::new(&base().cluster_size(size), node(1)).info();
-        let mut config = Config::default();
-        config.role = Role::Observer;
+        let config = Config {
+            role: Role::Observer,
+            ..Config::default()
+        };
         let mut observer = Profile::new(&config, node(2));
         assert!(observer.adopt(&voter(3), || true));
         assert!(!observer.adopt(&voter(5), || true));

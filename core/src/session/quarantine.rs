@@ -1,4 +1,4 @@
-//! The processes of this cluster whose version or settings do not match those of this node.
+//! The processes of this cluster whose version or settings do not match this node.
 
 use super::SessionEvent;
 use super::dialer::Caller;
@@ -24,7 +24,7 @@ struct Entry {
     role: Role,
 }
 
-/// What has to be done for a process after its timer.
+/// The action that the timer of a process requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Due {
     /// Dial the process, to find out whether it is still there.

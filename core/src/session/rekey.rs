@@ -258,3 +258,40 @@ fn read_index(noise: &mut Noise, message: &[u8]) -> Result<SessionIndex, BadFram
     noise.read(message, &mut payload).ok_or(BadFrame)?;
     SessionIndex::decode(&payload).ok_or(BadFrame)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::session::tests::Side;
+
+    #[test]
+    fn repeated_m1_gets_same_answer_and_no_second_session() {
+        let mut side = Side::alone();
+        let addr = side.addr;
+        side.lend(Instant::ZERO, |cx| {
+            let old = |local, remote| Handshake {
+                local: SessionIndex(local),
+                remote: SessionIndex(remote),
+                key: cx.keys.ring()[0].id,
+                info: *cx.own,
+                initiator: local == 1,
+                parent: None,
+            };
+            let (old_a, old_b) = (old(1, 2), old(2, 1));
+            let [mut a, mut b] = [(); 2].map(|()| Rekey::new([7; 32], cx.now));
+            let need = Need {
+                in_use: true,
+                worn: true,
+                key_removed: false,
+            };
+            let m1 = a.handle_timeout(cx, &old_a, need).unwrap();
+            let [first, second] = [(); 2].map(|()| b.handle_m1(cx, &old_b, addr, &m1).unwrap().unwrap());
+            assert!(first.body == second.body && second.session.is_none());
+            let (new_a, keys_a) = a.handle_m2(cx, &old_a, &first.body).unwrap().unwrap();
+            let (new_b, keys_b) = first.session.unwrap();
+            assert_eq!((new_a.local, new_a.remote), (new_b.remote, new_b.local));
+            assert_eq!(keys_a.hash, keys_b.hash);
+            assert_eq!(cx.indexes.reserved(), 0);
+        });
+    }
+}

@@ -1,4 +1,4 @@
-//! What the parts of the session layer borrow for one call.
+//! The inputs and outputs that a part of the session layer borrows for one call.
 
 use super::index::Indexes;
 use super::keys::{Keychain, UnknownKeys};

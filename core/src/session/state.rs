@@ -59,7 +59,7 @@ struct PathProbe {
     until: Instant,
 }
 
-/// What a handshake has established. It does not change.
+/// The result of a handshake. It does not change.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Handshake {
     pub(super) local: SessionIndex,
@@ -118,7 +118,7 @@ pub(super) struct Session {
     /// The peer's address, and the local address at which its newest datagram arrived. Answers leave from there.
     path: Path,
     quarantined: bool,
-    /// Due time of the next KEEPALIVE, and the number of those before it. `None` once the peer has sent a datagram.
+    /// Due time of the next KEEPALIVE, and the number of earlier KEEPALIVEs. `None` after a datagram of the peer.
     keepalive: Option<(Instant, usize)>,
     handshake: Handshake,
     replay: ReplayWindow,
@@ -253,7 +253,7 @@ impl Session {
         if now < self.last_received + limits.source_valid {
             Some(self.path)
         } else {
-            // The peer is silent, so this source address may have no route to it. The operating system may find another.
+            // The peer is silent, so this source address may have no route to it. The system may find another address.
             Some(self.path.remote.into())
         }
     }
@@ -272,7 +272,7 @@ impl Session {
         self.send_to(cx, self.path, kind, body);
     }
 
-    /// Like `send`, on another path than that of the session.
+    /// Like `send`, on another path than the session's path.
     pub(super) fn send_to(&mut self, cx: &mut Scope<'_>, to: Path, kind: u8, body: &[u8]) {
         if self.counter < cx.limits.reject_counter {
             cx.out.transmit(cx.stats, to, |buf| {

@@ -41,7 +41,7 @@ impl SessionTable {
         self.sessions.get(&local)
     }
 
-    /// Returns a session for changes. After a change that makes its deadline earlier, call [`Self::arm`].
+    /// Returns a session for changes. After a change that makes its deadline earlier, the caller calls [`Self::arm`].
     pub(super) fn get_mut(&mut self, local: SessionIndex) -> Option<&mut Session> {
         self.sessions.get_mut(&local)
     }
@@ -215,7 +215,7 @@ impl SessionTable {
         }
     }
 
-    /// Applies a new key ring. Handshakes under a removed key fail.
+    /// Removes the half-open sessions whose key is no longer in the ring.
     pub(super) fn remove_unkeyed(&mut self, cx: &mut Scope<'_>) {
         let handshakes = self.sessions.values().map(Session::handshake);
         let unkeyed = handshakes.filter(|handshake| cx.keys.position(handshake.key).is_none());

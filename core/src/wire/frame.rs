@@ -35,7 +35,7 @@ kinds! {
     pub(crate) const OPEN: u8 = 0x12;
     pub(crate) const OPENED: u8 = 0x13;
     pub(crate) const STALE: u8 = 0x14;
-    pub(crate) const FLOOR: u8 = 0x15;
+    pub(crate) const SKIP: u8 = 0x15;
     pub(crate) const REFUSED: u8 = 0x16;
     pub(crate) const LOST: u8 = 0x17;
     pub(crate) const REQUEST: u8 = 0x20;

@@ -84,7 +84,7 @@ struct NodeState {
     ops: BTreeMap<Op, Pending>,
     deadlines: BTreeSet<(Instant, Op)>,
     /// Broadcasts that wait for a quorum.
-    gated: Vec<Op>,
+    held: Vec<Op>,
     cancelled: Vec<Op>,
     /// Requests that its application has taken and not answered.
     unanswered: BTreeMap<ReplyTo, (NodeIndex, Option<RequestId>)>,
@@ -162,7 +162,7 @@ impl Observer for Messaging {
                     continue;
                 };
                 let undisturbed = process.paused.is_none() && truth.undisturbed_since(to, now - CLEAR);
-                let dropped = node.stats().dropped(DropReason::OrphanedMessage) > 0;
+                let dropped = node.stats().dropped(DropReason::SenderDeparted) > 0;
                 let is_connected = undisturbed
                     && truth.lists_since(from, to, now - CLEAR)
                     && truth.lists_since(to, from, now - CLEAR)
@@ -331,14 +331,14 @@ impl Messaging {
                 payload.len()
             )
         })?;
-        let (gated, targets) = match to {
+        let (held, targets) = match to {
             Target::Node(peer) => (false, vec![peer]),
             Target::All if core_node.has_quorum() => {
                 (false, core_node.members().map(|member| member.id).collect())
             }
             Target::All => (true, Vec::new()),
         };
-        if to == Target::All && !gated {
+        if to == Target::All && !held {
             // The broadcasts that waited were sent before this one, even if the event about the quorum is still
             // queued.
             self.on_quorum(world, node);
@@ -346,7 +346,7 @@ impl Messaging {
         let local = world.clock(process.host);
         let deadline = deadline.unwrap_or_else(|| local + process.config.message_timeout);
         let state = slot(&mut self.states, node.0);
-        if to == Target::All && !gated {
+        if to == Target::All && !held {
             state.record_loss_for_absent(world.now());
         }
         let item = Item {
@@ -359,8 +359,8 @@ impl Messaging {
         for target in targets.iter().filter_map(|&id| world.find(id)) {
             state.dispatch(target, to == Target::All, item.clone());
         }
-        if gated {
-            state.gated.push(op);
+        if held {
+            state.held.push(op);
         }
         state.deadlines.insert((deadline, op));
         state.ops.insert(
@@ -373,10 +373,10 @@ impl Messaging {
                 },
                 sent_at: world.now(),
                 deadline,
-                open_targets: (!gated).then_some(targets),
+                open_targets: (!held).then_some(targets),
                 skipped: Vec::new(),
                 replies: Vec::new(),
-                had_quorum: !gated,
+                had_quorum: !held,
                 cancelled: false,
             },
         );
@@ -388,7 +388,7 @@ impl Messaging {
         let state = self.state(node);
         if let Some(pending) = state.ops.get_mut(&op) {
             pending.cancelled = true;
-            state.gated.retain(|&gated| gated != op);
+            state.held.retain(|&held| held != op);
             state.cancelled.push(op);
         }
     }
@@ -476,12 +476,12 @@ impl Messaging {
             return;
         };
         let state = slot(&mut self.states, node.0);
-        if state.gated.is_empty() {
+        if state.held.is_empty() {
             return;
         }
         let members: Vec<NodeId> = core_node.members().map(|member| member.id).collect();
         state.record_loss_for_absent(world.now());
-        for op in std::mem::take(&mut state.gated) {
+        for op in std::mem::take(&mut state.held) {
             let Some(pending) = state.ops.get_mut(&op) else {
                 continue;
             };
@@ -553,11 +553,11 @@ impl Messaging {
         for _ in 0..=position {
             if let Some(passed) = received.replace(channel.items[queue].pop_front()).flatten() {
                 let acknowledged = passed.acknowledged.is_some() && !order_unknown;
-                let dropped_orphans = world
+                let dropped_leftovers = world
                     .process(node)
                     .node()
-                    .is_none_or(|it| it.stats().dropped(DropReason::OrphanedMessage) > 0);
-                ensure(!acknowledged || dropped_orphans, || {
+                    .is_none_or(|it| it.stats().dropped(DropReason::SenderDeparted) > 0);
+                ensure(!acknowledged || dropped_leftovers, || {
                     violation(&format!(
                         ", before {:?}, which was sent earlier and acknowledged",
                         passed.op
@@ -598,7 +598,7 @@ impl Messaging {
         let state = self.state(node);
         state.ops.clear();
         state.deadlines.clear();
-        state.gated.clear();
+        state.held.clear();
         state.unanswered.clear();
         // A process that has left may still deliver the messages that it has.
         for channel in self

@@ -29,7 +29,7 @@ fn situations_are_counted_when_they_occur() {
         ),
         (
             "5s +20s split left=0\ncluster_size 3\nmessages 600",
-            &["quorum-lost", "quorum-regained", "broadcast-held-by-quorum-gate"],
+            &["quorum-lost", "quorum-regained", "broadcast-waited-for-quorum"],
         ),
         (
             "5s +20s duplicate from=* to=* permille=500",

@@ -90,7 +90,7 @@ const touches = (entry, lane) => {
   return entry.type === "event" ? entry.lane === lane || entry.lane === NONE : true;
 };
 
-/** Returns whom a process listed, and its quorum (0 no gate, 1 there, 2 lost). */
+/** Returns whom a process listed, and its quorum (0 not needed, 1 there, 2 lost). */
 function viewAt(process, t) {
   const listed = new Map();
   let quorum = 0;

@@ -1,4 +1,4 @@
-//! Whole nodes on the virtual network: discovery, membership, the quorum gate and messages.
+//! Whole nodes on the virtual network: discovery, membership, quorums and messages.
 
 use crate::secs;
 use bytes::Bytes;

@@ -536,7 +536,7 @@ impl Traffic {
     /// Checks that messages that were reported as delivered have been received, if both nodes still run.
     fn check_deliveries(&self, running: &[NodeIndex]) {
         for &to in running {
-            if self.sim.node_of(to).stats().dropped(DropReason::OrphanedMessage) > 0 {
+            if self.sim.node_of(to).stats().dropped(DropReason::SenderDeparted) > 0 {
                 continue;
             }
             let received = &self.ledgers[to.0].received;

@@ -3,8 +3,8 @@
 use super::Receiver;
 use crate::messaging::Limits;
 use crate::messaging::frame::{Ack, LaneId, Lost, Opened, Refused, Room, Stale};
-use crate::messaging::outgoing::NoRoom;
-use crate::wire::{FrameWriter, Wire, kind};
+use crate::messaging::outgoing::{NoRoom, write_frame};
+use crate::wire::{FrameWriter, kind};
 
 impl Receiver {
     pub(super) fn room(&self, limits: &Limits) -> Room {
@@ -30,9 +30,7 @@ impl Receiver {
                     epoch: self.epoch,
                     sequence,
                 };
-                if !writer.frame(kind::REFUSED, |buf| refused.put(buf)) {
-                    return Err(NoRoom);
-                }
+                write_frame(writer, kind::REFUSED, &refused)?;
                 self.lanes[lane as usize].refused = None;
             }
         }
@@ -41,15 +39,11 @@ impl Receiver {
                 generation: self.generation,
                 epoch: self.epoch,
             };
-            if !writer.frame(kind::OPENED, |buf| opened.put(buf)) {
-                return Err(NoRoom);
-            }
+            write_frame(writer, kind::OPENED, &opened)?;
             self.opened_due = false;
         }
         if let Some(epoch) = self.stale_due {
-            if !writer.frame(kind::STALE, |buf| Stale { epoch }.put(buf)) {
-                return Err(NoRoom);
-            }
+            write_frame(writer, kind::STALE, &Stale { epoch })?;
             self.stale_due = None;
         }
         if let Some(number) = self.loss_due {
@@ -57,9 +51,7 @@ impl Receiver {
                 acknowledged: true,
                 number,
             };
-            if !writer.frame(kind::LOST, |buf| ack.put(buf)) {
-                return Err(NoRoom);
-            }
+            write_frame(writer, kind::LOST, &ack)?;
             self.loss_due = None;
         }
         Ok(())
@@ -86,9 +78,7 @@ impl Receiver {
             room,
             ranges: lane.ranges(),
         };
-        if !writer.frame(kind::ACK, |buf| ack.put(buf)) {
-            return Err(NoRoom);
-        }
+        write_frame(writer, kind::ACK, &ack)?;
         if id == LaneId::Ordered {
             self.reported_busy = room.busy;
         }

@@ -3,10 +3,10 @@
 use super::{Link, Sender};
 use crate::base::{Instant, Stats};
 use crate::messaging::Limits;
-use crate::messaging::frame::{Floor, Head, LaneId, MAX_FRAGMENT, Open};
-use crate::messaging::lane::Lane;
-use crate::messaging::outgoing::{NoRoom, Phase, write_fragment};
-use crate::wire::{FrameWriter, Wire, kind};
+use crate::messaging::frame::{Head, LaneId, MAX_FRAGMENT, Open, Skip};
+use crate::messaging::numbers::{Epoch, Generation};
+use crate::messaging::outgoing::{NoRoom, Phase, write_fragment, write_frame};
+use crate::wire::{FrameWriter, kind};
 
 impl Sender {
     /// Writes all frames that can be sent now. `generation` is the source of numbers for new OPEN and LOST frames.
@@ -15,14 +15,13 @@ impl Sender {
         now: Instant,
         stats: &mut Stats,
         limits: &Limits,
-        generation: &mut u64,
+        generation: &mut Generation,
         writer: &mut FrameWriter<'_>,
     ) -> Result<(), NoRoom> {
         self.fill_loss(now, generation, writer)?;
         if self.link == Link::Closed && self.has_messages() {
-            *generation += 1;
             self.link = Link::Opening {
-                generation: *generation,
+                generation: generation.advance(),
                 sent_at: None,
                 tries: 0,
             };
@@ -37,9 +36,7 @@ impl Sender {
                 if !self.has_messages() {
                     return Ok(());
                 }
-                if !writer.frame(kind::OPEN, |buf| Open { generation }.put(buf)) {
-                    return Err(NoRoom);
-                }
+                write_frame(writer, kind::OPEN, &Open { generation })?;
                 self.link = Link::Opening {
                     generation,
                     sent_at: Some(now),
@@ -65,21 +62,14 @@ impl Sender {
         now: Instant,
         stats: &mut Stats,
         limits: &Limits,
-        epoch: u64,
+        epoch: Epoch,
         id: LaneId,
         writer: &mut FrameWriter<'_>,
     ) -> Result<(), NoRoom> {
         let lane = &mut self.lanes[id as usize];
-        if let Some(floor) = lane.floor_to_send() {
-            let frame = Floor {
-                lane: id,
-                epoch,
-                floor,
-            };
-            if !writer.frame(kind::FLOOR, |buf| frame.put(buf)) {
-                return Err(NoRoom);
-            }
-            lane.floor_was_sent(now);
+        if let Some(to) = lane.skip_to_send() {
+            write_frame(writer, kind::SKIP, &Skip { lane: id, epoch, to })?;
+            lane.skip_was_sent(now);
         }
         if lane.probe_due() {
             if let Some((sequence, sent)) = lane.peek_oldest(|ticket| self.outgoing.contains_key(&ticket)) {
@@ -87,13 +77,10 @@ impl Sender {
                 stats.retransmits += 1;
                 lane.fragment_retransmitted(now, sequence);
             } else if lane.has_fragments() {
-                // Only fragments of messages that were given up are left, and these cannot be sent again. The floor
-                // is the probe.
-                let (lane, floor) = (id, lane.floor());
-                let frame = Floor { lane, epoch, floor };
-                if !writer.frame(kind::FLOOR, |buf| frame.put(buf)) {
-                    return Err(NoRoom);
-                }
+                // Only fragments of messages that were given up are left, and these cannot be sent again. So SKIP is
+                // the probe.
+                let to = lane.skip_to();
+                write_frame(writer, kind::SKIP, &Skip { lane: id, epoch, to })?;
             } else {
                 // Nothing is in flight, so the next message is the probe, even if the peer has reported no room.
                 self.send_new(now, stats, limits, epoch, id, true, writer)?;
@@ -110,7 +97,8 @@ impl Sender {
         Ok(())
     }
 
-    /// Writes the next new fragment. Returns `false` if there is none, or if the window or the peer has no room.
+    /// Writes the next new fragment. Returns `false` if there is none, or if the send window, the congestion window or
+    /// the peer has no room.
     #[expect(
         clippy::too_many_arguments,
         reason = "all of them differ in type; a struct would only rename them"
@@ -120,7 +108,7 @@ impl Sender {
         now: Instant,
         stats: &mut Stats,
         limits: &Limits,
-        epoch: u64,
+        epoch: Epoch,
         id: LaneId,
         probe: bool,
         writer: &mut FrameWriter<'_>,
@@ -129,24 +117,16 @@ impl Sender {
         if !probe && !lane.has_room() {
             return Ok(false);
         }
-        let ticket = match lane.sending {
-            Some(ticket) => ticket,
-            None => loop {
-                match lane.waiting.front() {
-                    None => return Ok(false),
-                    Some(ticket) if self.outgoing.contains_key(ticket) => break *ticket,
-                    Some(_) => lane.waiting.pop_front(),
-                };
-            },
-        };
-        let Some(message) = self.outgoing.get_mut(&ticket) else {
-            // Does not occur: `sending` is cleared when its message is dropped.
-            lane.sending = None;
+        let ticket = lane.next_message(|ticket| self.outgoing.contains_key(&ticket));
+        let Some((ticket, message)) =
+            ticket.and_then(|ticket| Some((ticket, self.outgoing.get_mut(&ticket)?)))
+        else {
             return Ok(false);
         };
         let (offset, len) = (message.sent_bytes(), message.payload.len());
         let begins = message.phase == Phase::Waiting;
-        if begins && !probe && !may_start(lane, limits, id, len) {
+        // Replies are bounded when they are queued.
+        if begins && !probe && id == LaneId::Ordered && !lane.may_start(limits, len) {
             return Ok(false);
         }
         let sequence = lane.next_sequence();
@@ -154,11 +134,7 @@ impl Sender {
         let last = offset + sent_len == len;
         message.write(now, epoch, sequence, (offset, sent_len), last, writer)?;
         if begins {
-            lane.waiting.pop_front();
-            lane.waiting_messages -= 1;
-            lane.waiting_bytes -= len;
-            lane.started_messages += 1;
-            lane.started_bytes += len;
+            lane.start_message(len);
             if matches!(message.head, Head::Request { .. }) {
                 self.open_requests.insert(sequence, ticket);
             }
@@ -169,19 +145,7 @@ impl Sender {
             offset: offset + sent_len,
             all_sent: last,
         };
-        lane.sending = (!last).then_some(ticket);
         lane.fragment_sent(now, ticket, offset, sent_len, last);
         Ok(true)
     }
-}
-
-/// Returns whether a message of this size may be started. Both the own window and the room at the peer limit it.
-fn may_start(lane: &Lane, limits: &Limits, id: LaneId, len: usize) -> bool {
-    if id == LaneId::Unordered {
-        return true; // replies are bounded when they are queued
-    }
-    let messages = limits.window_messages.min(usize::from(lane.room.messages));
-    let peer_bytes = usize::try_from(lane.room.bytes).unwrap_or(usize::MAX);
-    let bytes = limits.window_bytes.min(peer_bytes);
-    lane.started_messages < messages && lane.started_bytes.saturating_add(len) <= bytes
 }

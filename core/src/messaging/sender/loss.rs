@@ -3,8 +3,9 @@
 use super::Sender;
 use crate::base::{Duration, Instant};
 use crate::messaging::frame::{LaneId, Lost};
-use crate::messaging::outgoing::{NoRoom, Outgoing, Phase};
-use crate::wire::{FrameWriter, Wire, kind};
+use crate::messaging::numbers::Generation;
+use crate::messaging::outgoing::{NoRoom, Outgoing, Phase, write_frame};
+use crate::wire::{FrameWriter, kind};
 
 /// Time after which an unacknowledged LOST is sent again.
 const RESEND_AFTER: Duration = Duration::from_millis(500);
@@ -17,7 +18,7 @@ pub(super) enum Loss {
     New,
     /// Last sent at `sent_at` with this number. `None` means that it has to be sent again.
     Reported {
-        number: u64,
+        number: Generation,
         sent_at: Option<Instant>,
     },
 }
@@ -64,7 +65,7 @@ impl Sender {
     }
 
     /// Handles the acknowledgement of a loss.
-    pub(in crate::messaging) fn on_loss_ack(&mut self, acknowledged: u64) {
+    pub(in crate::messaging) fn on_loss_ack(&mut self, acknowledged: Generation) {
         if matches!(self.loss, Loss::Reported { number, .. } if number == acknowledged) {
             self.loss = Loss::None;
         }
@@ -74,7 +75,7 @@ impl Sender {
     pub(super) fn fill_loss(
         &mut self,
         now: Instant,
-        numbers: &mut u64,
+        numbers: &mut Generation,
         writer: &mut FrameWriter<'_>,
     ) -> Result<(), NoRoom> {
         if !self.loss.is_due() {
@@ -82,18 +83,13 @@ impl Sender {
         }
         let number = match self.loss {
             Loss::Reported { number, .. } => number,
-            Loss::None | Loss::New => {
-                *numbers += 1;
-                *numbers
-            }
+            Loss::None | Loss::New => numbers.advance(),
         };
         let lost = Lost {
             acknowledged: false,
             number,
         };
-        if !writer.frame(kind::LOST, |buf| lost.put(buf)) {
-            return Err(NoRoom);
-        }
+        write_frame(writer, kind::LOST, &lost)?;
         let sent_at = Some(now);
         self.loss = Loss::Reported { number, sent_at };
         Ok(())

@@ -22,12 +22,12 @@ fn is_exact<T: Wire + PartialEq>(frame: T) -> bool {
 quickcheck! {
     fn fragments_round_trip(numbers: (u64, u64, u64, u64), choice: (u8, bool, bool), payload: Vec<u8>) -> bool {
         let (kind, begins, end) = choice;
-        let sequence = |number: u64| number >> 3;
+        let sequence = |number: u64| Sequence(number >> 3);
         let head = match kind % 3 {
             0 => Head::Data,
             1 => Head::Request { remaining: numbers.2 as u32 },
             _ => Head::Response {
-                epoch: numbers.2,
+                epoch: Epoch(numbers.2),
                 sequence: sequence(numbers.3),
                 status: if kind < 128 { ReplyStatus::Ok } else { ReplyStatus::Lost },
             },
@@ -36,7 +36,7 @@ quickcheck! {
         let total = payload.len() as u32 + u32::from(!end);
         let fragment = Fragment {
             kind: head.tag(),
-            epoch: numbers.0,
+            epoch: Epoch(numbers.0),
             sequence: sequence(numbers.1),
             begin: begins.then_some(Begin { head, total }),
             end,
@@ -53,8 +53,8 @@ quickcheck! {
         }
         let ack = Ack {
             lane: if ordered { LaneId::Ordered } else { LaneId::Unordered },
-            epoch,
-            cumulative: cumulative >> 3,
+            epoch: Epoch(epoch),
+            cumulative: Sequence(cumulative >> 3),
             room: if ordered {
                 Room { busy: room.0, messages: room.1, bytes: room.2 }
             } else {
@@ -65,13 +65,14 @@ quickcheck! {
         is_exact(ack)
     }
 
-    fn small_frames_round_trip(generation: u64, epoch: u64, floor: u64) -> bool {
+    fn small_frames_round_trip(generation: u64, epoch: u64, number: u64) -> bool {
+        let (generation, epoch, sequence) = (Generation(generation), Epoch(epoch), Sequence(number >> 3));
         is_exact(Open { generation })
             && is_exact(Opened { generation, epoch })
             && is_exact(Stale { epoch })
-            && is_exact(Floor { lane: LaneId::Unordered, epoch, floor: floor >> 3 })
-            && is_exact(Refused { lane: LaneId::Ordered, epoch, sequence: floor >> 3 })
-            && is_exact(Lost { acknowledged: epoch > floor, number: generation })
+            && is_exact(Skip { lane: LaneId::Unordered, epoch, to: sequence })
+            && is_exact(Refused { lane: LaneId::Ordered, epoch, sequence })
+            && is_exact(Lost { acknowledged: epoch.0 > number, number: generation })
     }
 }
 
@@ -82,7 +83,7 @@ fn sequence_numbers_have_limit() {
         let mut body = [0; 17];
         (body[0], body[9]) = (1, first_byte);
         assert_eq!(Ack::decode_exact(&body).is_ok(), is_valid);
-        assert_eq!(Floor::decode_exact(&body).is_ok(), is_valid);
+        assert_eq!(Skip::decode_exact(&body).is_ok(), is_valid);
         assert_eq!(Refused::decode_exact(&body).is_ok(), is_valid);
         // An empty reply in one fragment, with its own number and that of the request.
         for offset in [8, 25] {
@@ -97,16 +98,16 @@ fn sequence_numbers_have_limit() {
 fn largest_fragment_leaves_room_for_acknowledgement() {
     let begin = Begin {
         head: Head::Response {
-            epoch: 1,
-            sequence: 1,
+            epoch: Epoch(1),
+            sequence: Sequence(1),
             status: ReplyStatus::Ok,
         },
         total: 1 << 20,
     };
     let fragment = Fragment {
         kind: kind::RESPONSE,
-        epoch: 1,
-        sequence: 1,
+        epoch: Epoch(1),
+        sequence: Sequence(1),
         begin: Some(begin),
         end: false,
         payload: &[1; MAX_FRAGMENT],
@@ -116,8 +117,8 @@ fn largest_fragment_leaves_room_for_acknowledgement() {
     assert!(writer.frame(kind::RESPONSE, |buf| fragment.put(buf)));
     let ack = Ack {
         lane: LaneId::Ordered,
-        epoch: 1,
-        cumulative: 1,
+        epoch: Epoch(1),
+        cumulative: Sequence(1),
         room: Room::UNLIMITED,
         ranges: Ranges::default(),
     };
@@ -127,7 +128,7 @@ fn largest_fragment_leaves_room_for_acknowledgement() {
 /// Compares whole frames: type, length and body.
 #[test]
 fn documented_vectors_match_encoded_frames() {
-    let (epoch, sequence) = (0x0102, 3);
+    let (epoch, sequence) = (Epoch(0x0102), Sequence(3));
     let whole = |kind, write: &dyn Fn(&mut Vec<u8>)| encoded(|buf| put_frame(buf, kind, write));
     let fragment = |head: Head, total: Option<u32>, payload: &[u8]| {
         let fragment = Fragment {
@@ -148,14 +149,14 @@ fn documented_vectors_match_encoded_frames() {
         whole(fragment.kind, &|buf| fragment.put(buf))
     };
     let response = |status| Head::Response {
-        epoch: 0x0a0b,
-        sequence: 9,
+        epoch: Epoch(0x0a0b),
+        sequence: Sequence(9),
         status,
     };
     let last = Fragment {
         kind: kind::DATA,
         epoch,
-        sequence: 4,
+        sequence: Sequence(4),
         begin: None,
         end: true,
         payload: b"rate",
@@ -177,14 +178,14 @@ fn documented_vectors_match_encoded_frames() {
         messages: 0,
         bytes: 4096,
     };
-    let floor = Floor {
+    let skip = Skip {
         lane: LaneId::Ordered,
         epoch,
-        floor: 5,
+        to: Sequence(5),
     };
     let lost = Lost {
         acknowledged: false,
-        number: 3,
+        number: Generation(3),
     };
     check(
         "messaging",
@@ -214,17 +215,28 @@ fn documented_vectors_match_encoded_frames() {
             ),
             (
                 "messaging.open",
-                whole(kind::OPEN, &|buf| Open { generation: 2 }.put(buf)),
+                whole(kind::OPEN, &|buf| {
+                    Open {
+                        generation: Generation(2),
+                    }
+                    .put(buf)
+                }),
             ),
             (
                 "messaging.opened",
-                whole(kind::OPENED, &|buf| Opened { generation: 2, epoch }.put(buf)),
+                whole(kind::OPENED, &|buf| {
+                    Opened {
+                        generation: Generation(2),
+                        epoch,
+                    }
+                    .put(buf)
+                }),
             ),
             (
                 "messaging.stale",
                 whole(kind::STALE, &|buf| Stale { epoch }.put(buf)),
             ),
-            ("messaging.floor", whole(kind::FLOOR, &|buf| floor.put(buf))),
+            ("messaging.skip", whole(kind::SKIP, &|buf| skip.put(buf))),
             ("messaging.lost", whole(kind::LOST, &|buf| lost.put(buf))),
         ],
     );

@@ -4,10 +4,13 @@ use crate::wire::Tagged as _;
 use quickcheck::quickcheck;
 
 /// Returns a receiver that is attacked over a valid session, and the epoch that it assigned to the attacker.
-fn victim(config: Config) -> (Net, u64) {
+fn victim(config: Config) -> (Net, Epoch) {
     let mut net = Net::with(1, config, 1);
     net.peers[0].consumes = false;
-    let body = Open { generation: 1 }.encode();
+    let body = Open {
+        generation: Generation(1),
+    }
+    .encode();
     net.act(0, |m, cx| m.handle_frame(cx, id(1), kind::OPEN, &body))
         .unwrap();
     let mut datagram = Vec::new();
@@ -25,11 +28,11 @@ fn put(net: &mut Net, fragment: &Fragment<'_>) {
     let _ = net.act(0, |m, cx| m.handle_frame(cx, id(1), fragment.kind, &body));
 }
 
-fn data(epoch: u64, sequence: u64, total: Option<u32>, end: bool, payload: &[u8]) -> Fragment<'_> {
+fn data(epoch: Epoch, sequence: u64, total: Option<u32>, end: bool, payload: &[u8]) -> Fragment<'_> {
     Fragment {
         kind: kind::DATA,
         epoch,
-        sequence,
+        sequence: Sequence(sequence),
         begin: total.map(|total| Begin {
             head: Head::Data,
             total,
@@ -59,7 +62,7 @@ fn message_is_dropped_when_announced_too_large() {
 }
 
 #[test]
-fn fragments_beyond_window_are_dropped() {
+fn fragments_beyond_receive_window_are_dropped() {
     let (mut net, epoch) = victim(Config::default());
     for sequence in [RECEIVE_WINDOW as u64, 1 << 40, (1 << 62) - 1] {
         put(&mut net, &data(epoch, sequence, Some(10), true, &[1; 10]));
@@ -72,15 +75,15 @@ fn fragments_beyond_window_are_dropped() {
 }
 
 #[test]
-fn maximum_floor_harms_only_its_sender() {
+fn maximum_skip_harms_only_its_sender() {
     let (mut net, epoch) = victim(Config::default());
     put(&mut net, &data(epoch, 5, Some(10), true, &[1; 10]));
     for lane in LaneId::ALL {
-        let floor = (1 << 62) - 1;
-        let body = Floor { lane, epoch, floor }.encode();
-        net.act(0, |m, cx| m.handle_frame(cx, id(1), kind::FLOOR, &body))
+        let to = Sequence((1 << 62) - 1);
+        let body = Skip { lane, epoch, to }.encode();
+        net.act(0, |m, cx| m.handle_frame(cx, id(1), kind::SKIP, &body))
             .unwrap();
-        put(&mut net, &data(epoch, floor, Some(10), true, &[1; 10]));
+        put(&mut net, &data(epoch, to.0, Some(10), true, &[1; 10]));
     }
     let peer = &mut net.peers[0];
     assert!(peer.messaging.poll_message(net.now, &mut peer.stats).is_some());
@@ -102,8 +105,8 @@ fn memory_stays_bounded_when_flood_is_unread() {
         base[usize::from(reply)] += u64::from(rng.below(10) == 0);
         let head = if reply {
             Head::Response {
-                epoch: 1,
-                sequence: 1,
+                epoch: Epoch(1),
+                sequence: Sequence(1),
                 status: ReplyStatus::Ok,
             }
         } else {
@@ -113,7 +116,7 @@ fn memory_stays_bounded_when_flood_is_unread() {
         let fragment = Fragment {
             kind: head.tag(),
             epoch,
-            sequence,
+            sequence: Sequence(sequence),
             begin: (rng.below(3) == 0).then_some(Begin { head, total }),
             end: rng.below(3) == 0,
             payload: &payload[..1 + rng.below(1100) as usize],
@@ -142,7 +145,7 @@ fn acknowledgement_of_unsent_fragment_is_malformed() {
     let ack = Ack {
         lane: LaneId::Ordered,
         epoch: epoch.unwrap(),
-        cumulative: 1000,
+        cumulative: Sequence(1000),
         room: frame::Room::UNLIMITED,
         ranges: frame::Ranges::default(),
     };
@@ -157,12 +160,12 @@ quickcheck! {
         let (mut net, epoch) = victim(Config::default());
         for (choice, tail) in frames {
             let kinds = [
-                kind::DATA, kind::ACK, kind::OPEN, kind::OPENED, kind::STALE, kind::FLOOR, kind::LOST, kind::REQUEST,
+                kind::DATA, kind::ACK, kind::OPEN, kind::OPENED, kind::STALE, kind::SKIP, kind::LOST, kind::REQUEST,
                 kind::RESPONSE,
             ];
             let kind = kinds[usize::from(choice) % kinds.len()];
             // Half of the frames pass the epoch check.
-            let mut body = if choice < 128 { epoch.to_be_bytes().to_vec() } else { vec![] };
+            let mut body = if choice < 128 { epoch.encode() } else { vec![] };
             if choice % 3 == 0 {
                 body.extend_from_slice(&[0; 7]);
             }

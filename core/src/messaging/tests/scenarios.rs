@@ -129,7 +129,7 @@ fn lost_fragment_is_retransmitted_when_later_ones_arrive() {
     net.run(ms(10));
     let mut lost = false;
     net.filter = Some(Box::new(move |_, kind, body| {
-        let hit = kind == kind::DATA && !lost && Fragment::decode(kind, body).unwrap().sequence == 10;
+        let hit = kind == kind::DATA && !lost && Fragment::decode(kind, body).unwrap().sequence.0 == 10;
         lost |= hit;
         !hit
     }));
@@ -201,7 +201,7 @@ fn later_messages_arrive_when_earlier_ones_expire() {
     let mut net = Net::new(2);
     // The first message never arrives, nor do two fragments of the third one.
     net.filter = Some(Box::new(|_, kind, body| {
-        kind != kind::DATA || ![0, 4, 9].contains(&Fragment::decode(kind, body).unwrap().sequence)
+        kind != kind::DATA || ![0, 4, 9].contains(&Fragment::decode(kind, body).unwrap().sequence.0)
     }));
     net.send(0, 0, 1, named(0), ms(300));
     net.send(0, 1, 1, named(1), LONG);
@@ -288,7 +288,7 @@ fn sender_probes_when_report_of_room_is_lost() {
 }
 
 #[test]
-fn window_sized_message_waits_for_empty_queue() {
+fn message_of_window_bytes_waits_for_empty_queue() {
     let config = Config::default()
         .max_message_size(50_000_usize)
         .tune(|tuning| tuning.window_bytes(50_000_usize));

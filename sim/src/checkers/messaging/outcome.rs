@@ -36,7 +36,7 @@ impl Messaging {
         let process = world.process(node);
         let local = world.clock(process.host);
         let Some(target) = to else {
-            state.gated.retain(|&gated| gated != op);
+            state.held.retain(|&held| held != op);
             pending.open_targets = Some(Vec::new());
             return match error {
                 Some(DeliveryError::NoQuorum) if pending.to.is_none() => {
@@ -200,7 +200,7 @@ impl Messaging {
                 describe(world, node)
             ));
         };
-        state.gated.retain(|&gated| gated != op);
+        state.held.retain(|&held| held != op);
         let open_targets = pending.open_targets.unwrap_or_default();
         ensure(open_targets.is_empty() || pending.cancelled, || {
             format!(

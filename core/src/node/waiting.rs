@@ -1,4 +1,4 @@
-//! The quorum gate: broadcasts wait here until a quorum of voters is present.
+//! Broadcasts that wait until a quorum of voters is present.
 
 #[cfg(feature = "simulation")]
 use crate::base::Usage;
@@ -8,7 +8,7 @@ use crate::outbox::Context;
 use alloc::collections::VecDeque;
 use bytes::Bytes;
 
-/// A message or request that waits at the gate, with the id that the application received for it.
+/// A message or request that waits, with the id that the application received for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Command {
     Send(SendId),
@@ -32,7 +32,7 @@ impl Command {
     }
 }
 
-/// A broadcast. Its recipients are all members at the moment when the gate opens.
+/// A broadcast. Its recipients are all members at the moment when a quorum is present.
 #[derive(Debug)]
 pub(super) struct WaitingBroadcast {
     pub(super) command: Command,
@@ -43,14 +43,14 @@ pub(super) struct WaitingBroadcast {
 /// Waiting broadcasts, oldest first. They have the bounds of one peer's queue: `send_queue_size` messages, and eight
 /// times `window_bytes`.
 #[derive(Debug, Default)]
-pub(super) struct Gate {
+pub(super) struct WaitingBroadcasts {
     waiting: VecDeque<WaitingBroadcast>,
     bytes: usize,
     /// Never later than the earliest deadline of a waiting broadcast.
     wake: Option<Instant>,
 }
 
-impl Gate {
+impl WaitingBroadcasts {
     pub(super) fn hold(&mut self, config: &Config, waiting: WaitingBroadcast) -> Result<(), SendError> {
         let limit = config.tuning.send_queue_size;
         if self.waiting.len() >= limit || self.bytes + waiting.payload.len() > config.tuning.window_bytes * 8
@@ -66,10 +66,11 @@ impl Gate {
         Ok(())
     }
 
-    /// Removes the oldest broadcast and returns it. The gate must be open.
+    /// Removes the oldest broadcast and returns it. A quorum must be present.
     pub(super) fn release(&mut self) -> Option<WaitingBroadcast> {
         let waiting = self.waiting.pop_front()?;
         self.bytes -= waiting.payload.len();
+        debug_assert!(!self.waiting.is_empty() || self.bytes == 0);
         Some(waiting)
     }
 

@@ -1,0 +1,58 @@
+//! The numbers that identify channels, messages and fragments.
+
+use crate::wire::{number, wire};
+use core::ops::{Add, AddAssign};
+
+/// The random number that a receiver gives to its state for one sender. Every fragment names it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Epoch(pub(super) u64);
+
+wire! { struct Epoch { 0 } }
+
+/// The number of an OPEN or of a LOST. All channels of a node share one counter, so a later channel to the same peer
+/// continues with higher numbers. The first number is 1.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Generation(pub(super) u64);
+
+wire! { struct Generation { 0 } }
+
+impl Generation {
+    pub(super) const NONE: Self = Self(0);
+
+    /// Raises the counter, and returns its new value.
+    pub(super) const fn advance(&mut self) -> Self {
+        self.0 += 1;
+        *self
+    }
+}
+
+/// The number of a fragment in its lane. Each epoch begins at 0.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Sequence(pub(super) u64);
+
+wire! { struct Sequence { 0: number } }
+
+impl Sequence {
+    /// Returns the number of fragments from `base` to this fragment, or `None` if this fragment comes before `base`.
+    pub(super) fn offset_from(self, base: Self) -> Option<usize> {
+        Some(usize::try_from(self.0.checked_sub(base.0)?).unwrap_or(usize::MAX))
+    }
+}
+
+impl Add<usize> for Sequence {
+    type Output = Self;
+
+    fn add(self, fragments: usize) -> Self {
+        Self(self.0 + fragments as u64)
+    }
+}
+
+impl AddAssign<usize> for Sequence {
+    fn add_assign(&mut self, fragments: usize) {
+        *self = *self + fragments;
+    }
+}
+
+/// The number of a message at its sender. It rises in the order of submission, and is never sent.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Ticket(pub(super) u64);
