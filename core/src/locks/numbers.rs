@@ -1,5 +1,6 @@
 //! The numbers in lock messages. Each has its own type, because a message often has several of them in a row.
 
+use super::outcome::LockId;
 use crate::base::Instant;
 use crate::wire::wire;
 use core::fmt;
@@ -48,6 +49,17 @@ impl Token {
 }
 
 impl RequestNumber {
+    /// Moves this counter to the next number, and returns that number.
+    pub(super) const fn advance(&mut self) -> Self {
+        *self = self.after(1);
+        *self
+    }
+
+    /// Returns the id of the request or query that began with this number.
+    pub(super) const fn id(self) -> LockId {
+        LockId(self.0)
+    }
+
     /// Returns the number that is `count` requests later.
     pub(super) const fn after(self, count: u64) -> Self {
         Self(self.0.saturating_add(count))

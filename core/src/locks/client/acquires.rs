@@ -1,41 +1,96 @@
-//! Lock requests that are not granted yet.
+//! Lock requests that are not granted yet, and their cancels.
 
-use super::{
-    Actions, Client, Deadline, MAX_OPEN_REQUESTS, MAX_RESEND_AFTER, PendingAcquire, RESEND_AFTER,
-    UNANSWERED_AFTER,
-};
+use super::backlog::Backlog;
+use super::link::Link;
+use super::{Actions, MAX_RESEND_AFTER, RESEND_AFTER};
 use crate::base::{Duration, Instant};
-use crate::locks::call::{LockCall, LockSpec};
+use crate::locks::call::{Denial, LockCall, LockReply, LockSpec};
 use crate::locks::codec::MAX_LIST;
 use crate::locks::key::Key;
 use crate::locks::lease::MAX_OPEN;
 use crate::locks::numbers::{RequestNumber, SentAt};
 use crate::locks::outcome::{LockError, LockEvent, LockId};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-/// Number of open requests for which the first retransmission of a new one waits one more timeout.
+/// The first retransmission of a new request waits one more timeout for each `BURST` requests that are open.
 const BURST: u32 = 32;
+/// Time after which a request without a reply counts as unanswered.
+const UNANSWERED_AFTER: Duration = Duration::from_secs(1);
 
-impl Client {
-    /// Requests a lock.
-    pub fn acquire(
+/// When a lock request ends without a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Deadline {
+    /// While no leader has answered it.
+    pub answer: Instant,
+    /// While it waits in the queue.
+    pub queue: Instant,
+}
+
+/// What a request passes on to its local lease when it is granted.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct OpenRequest<'a> {
+    pub(super) id: LockId,
+    pub(super) spec: &'a LockSpec,
+    pub(super) numbered_at: Instant,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Acquire {
+    id: LockId,
+    spec: LockSpec,
+    /// When the request got its current number. Replies with an earlier `sent_at` are invalid.
+    numbered_at: Instant,
+    /// `None` if the request has no time limit.
+    deadline: Option<Deadline>,
+    /// Whether the leader has queued the request.
+    queued: bool,
+    /// Number of acquires sent under the current number; 2 stands for more.
+    copies: u8,
+    send_at: Instant,
+    backoff: Duration,
+}
+
+impl Acquire {
+    /// Returns when the request fails with a timeout. A request with a short wait still gets a free lock, because the
+    /// first answer has its own deadline.
+    fn ends_at(&self) -> Option<Instant> {
+        let deadline = self.deadline?;
+        Some(if self.queued {
+            deadline.queue
+        } else {
+            deadline.queue.max(deadline.answer)
+        })
+    }
+
+    fn has_timed_out(&self, now: Instant) -> bool {
+        self.ends_at().is_some_and(|at| at <= now)
+    }
+
+    /// Returns the interval at which a waiter shows that it still waits.
+    fn keepalive_interval(&self) -> Duration {
+        Duration::from_millis(u64::from(self.spec.ttl / 4).min(1000))
+    }
+}
+
+/// The requests that the group may still grant.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
+pub(super) struct Acquires {
+    open: BTreeMap<RequestNumber, Acquire>,
+    cancels: Backlog<RequestNumber>,
+}
+
+impl Acquires {
+    pub(super) fn insert(
         &mut self,
         now: Instant,
+        request: RequestNumber,
         spec: LockSpec,
         deadline: Option<Deadline>,
-    ) -> Result<LockId, LockError> {
-        if self.acquires.len() >= MAX_OPEN_REQUESTS {
-            return Err(LockError::TooManyRequests);
-        }
-        if spec.units == 0 || spec.units > spec.capacity {
-            let (units, capacity) = (spec.units, spec.capacity);
-            return Err(LockError::Units { units, capacity });
-        }
-        self.check_ttl(spec.ttl)?;
-        self.last_number = self.last_number.after(1);
-        let id = LockId(self.last_number.0);
-        let acquire = PendingAcquire {
-            id,
+        link: &Link,
+    ) {
+        let acquire = Acquire {
+            id: request.id(),
             spec,
             numbered_at: now,
             deadline,
@@ -43,68 +98,232 @@ impl Client {
             copies: 0,
             send_at: now,
             // The leader answers a burst in order, and copies of all its requests would delay it further.
-            backoff: RESEND_AFTER.min(self.resend_after() * (1 + self.acquires.len() as u32 / BURST)),
+            backoff: RESEND_AFTER.min(link.resend_after() * (1 + self.open.len() as u32 / BURST)),
         };
-        self.acquires.insert(self.last_number, acquire);
-        Ok(id)
+        let previous = self.open.insert(request, acquire);
+        debug_assert!(previous.is_none(), "a number is used once");
     }
 
-    pub(super) fn request_of(&self, id: LockId) -> Option<RequestNumber> {
-        // Most requests still have their first number.
-        if self
-            .acquires
-            .get(&RequestNumber(id.0))
-            .is_some_and(|acquire| acquire.id == id)
-        {
-            return Some(RequestNumber(id.0));
-        }
-        let mut acquires = self.acquires.iter();
-        acquires
-            .find(|(_, acquire)| acquire.id == id)
-            .map(|(&request, _)| request)
+    pub(super) fn get(&self, request: RequestNumber) -> Option<OpenRequest<'_>> {
+        self.open.get(&request).map(|acquire| OpenRequest {
+            id: acquire.id,
+            spec: &acquire.spec,
+            numbered_at: acquire.numbered_at,
+        })
     }
 
-    /// Returns the lock of a request, also if the request was cancelled.
+    /// Returns the key of a request, also if the request was cancelled.
     pub(super) fn key_of(&self, request: RequestNumber) -> Option<Key> {
-        let acquire = self.acquires.get(&request).map(|acquire| &acquire.spec.key);
-        acquire.or_else(|| self.cancels.key(request)).cloned()
+        let key = self.open.get(&request).map(|acquire| &acquire.spec.key);
+        key.or_else(|| self.cancels.key(request)).cloned()
     }
 
-    /// Returns the number below which every request has ended or is queued.
+    /// Removes a request that needs no cancel.
+    pub(super) fn remove(&mut self, request: RequestNumber) {
+        self.open.remove(&request);
+    }
+
+    /// Shortens the leases that unsent requests ask for.
+    pub(super) fn limit_ttl(&mut self, max_ttl: u32) {
+        for acquire in self.open.values_mut().filter(|acquire| acquire.copies == 0) {
+            acquire.spec.ttl = acquire.spec.ttl.min(max_ttl);
+        }
+    }
+
+    pub(super) fn on_queued(&mut self, now: Instant, request: RequestNumber) {
+        if let Some(acquire) = self.open.get_mut(&request) {
+            acquire.queued = true;
+            acquire.send_at = now + acquire.keepalive_interval();
+        }
+    }
+
+    pub(super) fn on_unknown(&mut self, now: Instant, requests: &[RequestNumber]) {
+        for request in requests {
+            if let Some(acquire) = self.open.get_mut(request) {
+                acquire.queued = false;
+                acquire.send_at = now;
+            }
+        }
+    }
+
+    pub(super) fn on_denied(
+        &mut self,
+        now: Instant,
+        request: RequestNumber,
+        denial: Denial,
+        link: &Link,
+        out: &mut Actions,
+    ) {
+        let Some(acquire) = self.open.get_mut(&request) else {
+            return;
+        };
+        // A node within its limits has too many open requests only until the group learns that some have ended.
+        let is_temporary = matches!(denial, Denial::NotOpen | Denial::TooManyRequests);
+        if is_temporary && acquire.spec.wait {
+            acquire.send_at = now + acquire.backoff;
+            return;
+        }
+        // The denial answers one copy of the acquire. Another copy may still be granted.
+        acquire.copies = acquire.copies.saturating_sub(1);
+        let error = error_of(denial, &acquire.spec);
+        self.fail(now, request, error, link, out);
+    }
+
+    pub(super) fn on_cancelled(&mut self, now: Instant, request: RequestNumber, last: &mut RequestNumber) {
+        if !self.cancels.acknowledge(now, request) {
+            // The leader has ended the request, as if this replica had departed.
+            self.renumber(now, request, last);
+        }
+    }
+
+    /// Returns how long the leader took, if `reply` is the first answer to an open request.
+    pub(super) fn round_trip(&self, now: Instant, reply: &LockReply) -> Option<Duration> {
+        let (request, sent_at) = match *reply {
+            LockReply::Granted(grant) => (grant.request, Some(grant.sent_at.instant())),
+            LockReply::Queued { request } | LockReply::Denied { request, .. } => (request, None),
+            _ => return None,
+        };
+        let acquire = self.open.get(&request).filter(|acquire| !acquire.queued)?;
+        Some(now - sent_at.unwrap_or(acquire.numbered_at))
+    }
+
+    /// Sends a request again under the number after `last`, because its old number can no longer be granted.
+    pub(super) fn renumber(&mut self, now: Instant, request: RequestNumber, last: &mut RequestNumber) {
+        if let Some(old) = self.open.remove(&request) {
+            let acquire = Acquire {
+                numbered_at: now,
+                queued: false,
+                copies: 0,
+                send_at: now,
+                backoff: RESEND_AFTER,
+                ..old
+            };
+            self.open.insert(last.advance(), acquire);
+        }
+    }
+
+    /// Drops the cancels of a replica that ends, and renumbers its requests for the next replica.
+    pub(super) fn abandon(&mut self, now: Instant, last: &mut RequestNumber) {
+        self.cancels = Backlog::default();
+        for request in self.select(|_| true) {
+            self.renumber(now, request, last);
+        }
+    }
+
+    pub(super) fn cancel(
+        &mut self,
+        now: Instant,
+        id: LockId,
+        link: &Link,
+        out: &mut Actions,
+    ) -> Result<(), LockError> {
+        // A request begins with the number of its id, and most requests keep that number.
+        let mut later = self.open.range(RequestNumber(id.0)..);
+        let (&request, _) = later
+            .find(|(_, acquire)| acquire.id == id)
+            .ok_or(LockError::UnknownId)?;
+        self.fail(now, request, LockError::Cancelled, link, out);
+        Ok(())
+    }
+
+    /// Fails the requests whose deadlines have passed.
+    pub(super) fn expire(&mut self, now: Instant, link: &Link, out: &mut Actions) {
+        for request in self.select(|acquire| acquire.has_timed_out(now)) {
+            self.fail(now, request, LockError::Timeout, link, out);
+        }
+    }
+
+    /// Fails requests that no leader has queued: after their deadlines, or `at_once` if they do not wait.
+    pub(super) fn fail_unanswered(
+        &mut self,
+        now: Instant,
+        error: LockError,
+        at_once: bool,
+        link: &Link,
+        out: &mut Actions,
+    ) {
+        let ends = |acquire: &Acquire| (at_once && !acquire.spec.wait) || acquire.has_timed_out(now);
+        for request in self.select(|acquire| !acquire.queued && ends(acquire)) {
+            self.fail(now, request, error, link, out);
+        }
+    }
+
+    pub(super) fn fail_all(&mut self, now: Instant, error: LockError, link: &Link, out: &mut Actions) {
+        for request in self.select(|_| true) {
+            self.fail(now, request, error, link, out);
+        }
+    }
+
+    fn select(&self, selects: impl Fn(&Acquire) -> bool) -> Vec<RequestNumber> {
+        let selected = self.open.iter().filter(|(_, acquire)| selects(acquire));
+        selected.map(|(&request, _)| request).collect()
+    }
+
+    /// Ends a request, and cancels it at the group if a copy of it may arrive there.
+    fn fail(
+        &mut self,
+        now: Instant,
+        request: RequestNumber,
+        error: LockError,
+        link: &Link,
+        out: &mut Actions,
+    ) {
+        if let Some(Acquire { id, spec, copies, .. }) = self.open.remove(&request) {
+            if copies > 0 {
+                self.cancels
+                    .insert(now, request, Some(spec.key), link.resend_after());
+            }
+            out.events.push(LockEvent::Failed { id, error });
+        }
+    }
+
+    /// Sends all requests and cancels again, to a new leader. The requests are spread over 16 ms.
+    pub(super) fn resend(&mut self, now: Instant) {
+        for (request, acquire) in &mut self.open {
+            acquire.send_at = acquire.send_at.min(now + Duration::from_millis(request.0 % 16));
+            acquire.backoff = RESEND_AFTER;
+        }
+        self.cancels.resend(now);
+    }
+
+    /// Returns the keys of the acquires that are due.
+    pub(super) fn due_keys(&self, now: Instant) -> impl Iterator<Item = &Key> {
+        let is_due = move |acquire: &&Acquire| !acquire.queued && acquire.send_at <= now;
+        self.open.values().filter(is_due).map(|acquire| &acquire.spec.key)
+    }
+
+    /// Returns the number below which every request has ended or is queued. `last` is the last number in use.
     ///
-    /// The group remembers ended requests only above this number. So a request that waits for a long time must not
-    /// hold it down.
-    pub(super) fn lowest_open(&self) -> RequestNumber {
-        let mut open = self.acquires.iter().filter(|(_, acquire)| !acquire.queued);
-        let open = open.next().map(|(request, _)| request).into_iter();
-        let all = open.copied().chain(self.cancels.first());
-        all.min().unwrap_or(self.last_number.after(1))
+    /// Queued requests do not count, because the group remembers all ended requests above this number.
+    fn lowest_open(&self, last: RequestNumber) -> RequestNumber {
+        let open = self.open.iter().find(|(_, acquire)| !acquire.queued);
+        let numbers = [open.map(|(&request, _)| request), self.cancels.first()];
+        numbers.into_iter().flatten().min().unwrap_or(last.after(1))
     }
 
-    pub(super) fn send_acquires(&mut self, now: Instant, out: &mut Actions) {
-        let (sent_at, lowest_open) = (SentAt::new(now), self.lowest_open());
-        let due = |acquire: &PendingAcquire| acquire.send_at <= now;
-        if self.leader.is_none() || !self.acquires.values().any(due) {
-            let later = now + RESEND_AFTER;
-            for acquire in self
-                .acquires
-                .values_mut()
-                .filter(|acquire| acquire.send_at <= now)
-            {
-                acquire.send_at = later;
+    /// Sends the cancels, acquires and keepalives that are due. `last` is the last number in use.
+    pub(super) fn send_due(&mut self, now: Instant, last: RequestNumber, link: &Link, out: &mut Actions) {
+        let (sent_at, lowest_open) = (SentAt::new(now), self.lowest_open(last));
+        for request in self.cancels.take_due(now) {
+            debug_assert!(lowest_open <= request && !self.open.contains_key(&request));
+            out.calls.push(LockCall::Cancel { request, lowest_open });
+        }
+        if link.leader().is_none() || self.open.values().all(|acquire| acquire.send_at > now) {
+            for acquire in self.open.values_mut().filter(|acquire| acquire.send_at <= now) {
+                acquire.send_at = now + RESEND_AFTER;
             }
             return;
         }
         let mut waiting = Vec::new();
-        for (&request, acquire) in &mut self.acquires {
+        for (&request, acquire) in &mut self.open {
             if acquire.queued && acquire.send_at <= now + Duration::from_millis(100) {
-                acquire.send_at = now + keepalive_interval(acquire.spec.ttl);
+                acquire.send_at = now + acquire.keepalive_interval();
                 waiting.push(request);
             } else if acquire.send_at <= now && request >= lowest_open.after(MAX_OPEN) {
-                // The leader would refuse a number this high above `lowest_open`. It has to acknowledge earlier
-                // requests first.
+                // The leader would refuse this number until it has acknowledged earlier requests.
                 acquire.send_at = now + RESEND_AFTER;
             } else if acquire.send_at <= now {
+                debug_assert!(lowest_open <= request && request <= last);
                 acquire.send_at = now + acquire.backoff;
                 acquire.backoff = (acquire.backoff * 2).min(MAX_RESEND_AFTER);
                 acquire.copies = (acquire.copies + 1).min(2);
@@ -122,90 +341,80 @@ impl Client {
         }
     }
 
-    pub(super) fn cancel_request(&mut self, now: Instant, request: RequestNumber) {
-        let Some(acquire) = self.acquires.remove(&request) else {
-            return;
-        };
-        // An acquire that was never sent needs no cancel.
-        if acquire.copies > 0 {
-            self.cancels
-                .insert(now, request, Some(acquire.spec.key), self.resend_after());
-        }
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
+        let due_at = |acquire: &Acquire| acquire.send_at.min(acquire.ends_at().unwrap_or(acquire.send_at));
+        self.open
+            .values()
+            .map(due_at)
+            .chain(self.cancels.next_timeout())
+            .min()
     }
 
-    /// Sends requests again under new numbers, because the old numbers can no longer be granted.
-    pub(super) fn renumber(&mut self, now: Instant, requests: &[RequestNumber]) {
-        for request in requests {
-            if let Some(mut acquire) = self.acquires.remove(request) {
-                self.last_number = self.last_number.after(1);
-                (acquire.numbered_at, acquire.send_at, acquire.queued) = (now, now, false);
-                (acquire.backoff, acquire.copies) = (RESEND_AFTER, 0);
-                self.acquires.insert(self.last_number, acquire);
-            }
-        }
+    pub(super) fn len(&self) -> usize {
+        self.open.len()
     }
 
-    /// Ends the requests that no leader can answer, because there is no quorum. A request that waits continues until
-    /// its deadline, because the quorum may return. So does any other one, unless it is `certain` that no further voters
-    /// will be found.
-    pub fn quorum_missing(&mut self, now: Instant, error: LockError, certain: bool, out: &mut Actions) {
-        let has_ended = |acquire: &PendingAcquire| acquire.ends_at().is_some_and(|at| at <= now);
-        let fails = |acquire: &PendingAcquire| {
-            !acquire.queued && ((certain && !acquire.spec.wait) || has_ended(acquire))
-        };
-        self.fail_requests_if(now, error, fails, out);
+    #[cfg(test)]
+    pub(super) fn cancels(&self) -> usize {
+        self.cancels.len()
     }
 
-    pub(super) fn fail_requests(&mut self, now: Instant, error: LockError, out: &mut Actions) {
-        self.fail_requests_if(now, error, |_| true, out);
-    }
-
-    fn fail_requests_if(
-        &mut self,
-        now: Instant,
-        error: LockError,
-        fails: impl Fn(&PendingAcquire) -> bool,
-        out: &mut Actions,
-    ) {
-        let requests: Vec<_> = self
-            .acquires
-            .iter()
-            .filter(|(_, acquire)| fails(acquire))
-            .map(|(&request, acquire)| (request, acquire.id))
-            .collect();
-        for (request, id) in requests {
-            self.cancel_request(now, request);
-            out.events.push(LockEvent::Failed { id, error });
-        }
-    }
-
-    /// Returns the number of open lock requests.
-    pub fn open_requests(&self) -> usize {
-        self.acquires.len()
-    }
-
-    /// Returns the number of open lock requests that no leader has queued for more than a second.
-    pub fn unanswered_requests(&self, now: Instant) -> usize {
+    pub(super) fn count_unanswered(&self, now: Instant) -> usize {
         let is_unanswered =
-            |acquire: &&PendingAcquire| !acquire.queued && now - acquire.numbered_at > UNANSWERED_AFTER;
-        self.acquires.values().filter(is_unanswered).count()
+            |acquire: &&Acquire| !acquire.queued && now - acquire.numbered_at > UNANSWERED_AFTER;
+        self.open.values().filter(is_unanswered).count()
     }
 }
 
-impl PendingAcquire {
-    /// Returns when the request fails with a timeout. A request with a short wait still gets a free lock, because the
-    /// first answer has its own deadline.
-    pub(super) fn ends_at(&self) -> Option<Instant> {
-        let deadline = self.deadline?;
-        Some(if self.queued {
-            deadline.queue
-        } else {
-            deadline.queue.max(deadline.answer)
-        })
+/// Returns the error that the application gets for a denial.
+fn error_of(denial: Denial, spec: &LockSpec) -> LockError {
+    match denial {
+        Denial::Held {
+            token,
+            owner,
+            left,
+            waiting,
+        } => LockError::Held {
+            token: token.0,
+            owner,
+            left: Duration::from_millis(left.into()),
+            waiting,
+        },
+        Denial::OtherCapacity(capacity) => LockError::OtherCapacity(capacity),
+        Denial::TooManyWaiters(limit) => LockError::TooManyWaiters(limit),
+        Denial::TableFull => LockError::TableFull,
+        Denial::TooManyRequests => LockError::TooManyRequests,
+        Denial::Invalid => LockError::Units {
+            units: spec.units,
+            capacity: spec.capacity,
+        },
+        Denial::NotOpen => LockError::NotOpen,
+        Denial::Ttl(max_ms) => LockError::Ttl {
+            ttl_ms: spec.ttl.into(),
+            max_ms,
+        },
     }
 }
 
-/// Returns the interval at which a waiter shows that it still waits.
-pub(super) fn keepalive_interval(ttl: u32) -> Duration {
-    Duration::from_millis(u64::from(ttl / 4).min(1000))
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{at, group, replica_id, spec};
+    use super::*;
+
+    #[test]
+    fn lowest_open_skips_queued_requests_but_not_cancelled_requests() {
+        let (mut acquires, mut out) = (Acquires::default(), Actions::default());
+        let link = Link::new(Some((group(), replica_id(1))));
+        let [first, last] = [1, 2].map(RequestNumber);
+        acquires.insert(at(0), first, spec(10_000), None, &link);
+        acquires.insert(at(0), last, spec(10_000), None, &link);
+        acquires.send_due(at(0), last, &link, &mut out);
+        assert_eq!(acquires.lowest_open(last), first);
+        acquires.on_queued(at(1), first);
+        assert_eq!(acquires.lowest_open(last), last);
+        acquires.cancel(at(2), last.id(), &link, &mut out).unwrap();
+        assert_eq!(acquires.lowest_open(last), last);
+        acquires.on_cancelled(at(3), last, &mut { last });
+        assert_eq!(acquires.lowest_open(last), last.after(1));
+    }
 }

@@ -1,170 +1,45 @@
-//! Leases of held locks: their renewal and their end.
+//! The local leases of held locks: their beginning, their renewal and their end.
 
-use super::{Actions, Client, Held};
+use super::Actions;
+use super::acquires::OpenRequest;
 use crate::base::{Duration, GroupId, Instant};
-use crate::locks::call::LockCall;
+use crate::locks::call::{Grant, LockCall};
 use crate::locks::codec::MAX_LIST;
 use crate::locks::key::Key;
-use crate::locks::lease::MIN_TTL;
 use crate::locks::numbers::{SentAt, Token};
 use crate::locks::outcome::{LockError, LockEvent, LockId, LostReason};
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-impl Client {
-    /// Changes the length of a lease, in milliseconds, and returns the current end of the local lease.
-    ///
-    /// A shorter lease applies at once, a longer one when the leader has confirmed it.
-    pub fn set_ttl(&mut self, now: Instant, id: LockId, ttl: u32) -> Result<Instant, LockError> {
-        self.check_ttl(ttl)?;
-        let token = self.renewed_token(id)?;
-        let new_until = self.local_expiry(now, ttl);
-        let mut until = new_until;
-        self.change(token, |held| {
-            held.raising |= ttl > held.ttl;
-            if ttl < held.ttl {
-                held.until = held.until.min(new_until);
-                held.risk_at = held.risk_at.min(two_thirds_after(now, ttl));
-            }
-            (held.ttl, held.renew_at) = (ttl, now);
-            until = held.until;
-        });
-        Ok(until)
-    }
-
-    pub(super) const fn check_ttl(&self, ttl: u32) -> Result<(), LockError> {
-        if ttl < MIN_TTL || ttl > self.max_ttl {
-            return Err(LockError::Ttl {
-                ttl_ms: ttl as u128,
-                max_ms: self.max_ttl,
-            });
-        }
-        Ok(())
-    }
-
-    /// **SAFETY (holder's clock)** Returns the end of a lease that counts from `sent_at`. This clock may be slow, so
-    /// the lease is shortened by the maximum drift.
-    pub(super) fn local_expiry(&self, sent_at: Instant, lease: u32) -> Instant {
-        sent_at + Duration::from_nanos(u64::from(lease) * 1000 * u64::from(1000 - self.drift_permille))
-    }
-
-    /// **SAFETY (expiry)** Ends local leases on time, before any other work.
-    pub(super) fn expire_leases(&mut self, now: Instant, out: &mut Actions) {
-        let due = self.due.iter().take_while(|&&(at, _)| at <= now);
-        let due: Vec<Token> = due.map(|&(_, token)| token).collect();
-        for token in due {
-            let Some(held) = self.held.get(&token) else {
-                continue;
-            };
-            let (id, until, end_reason) = (held.id, held.until, held.end_reason);
-            if until <= now {
-                self.give_back(now, token);
-                let reason = end_reason.unwrap_or(LostReason::Expired);
-                out.events.push(LockEvent::Lost {
-                    id,
-                    token: token.0,
-                    reason,
-                });
-            } else if held.risk_at <= now && !held.at_risk {
-                self.change(token, |held| held.at_risk = true);
-                out.events.push(LockEvent::AtRisk { id, until });
-            }
-        }
-    }
-
-    /// Renews the leases that are due, together with those that will be due soon.
-    pub(super) fn renew(&mut self, now: Instant, out: &mut Actions) {
-        let mut due = self.due.iter().take_while(|&&(at, _)| at <= now);
-        if !due.any(|(_, token)| self.held.get(token).is_some_and(|held| held.renew_at <= now)) {
-            return;
-        }
-        let soon: Vec<Token> = self
-            .held
-            .iter()
-            .filter(|(_, held)| held.renew_at <= now + held.resend_after())
-            .map(|(&token, _)| token)
-            .collect();
-        let sent_at = SentAt::new(now);
-        let mut tokens = Vec::new();
-        for token in soon {
-            self.change(token, |held| held.renew_at = now + held.resend_after());
-            match self.held.get(&token) {
-                Some(held) if held.raising => out.calls.push(LockCall::Raise {
-                    sent_at,
-                    token,
-                    ttl: held.ttl,
-                }),
-                _ => tokens.push(token),
-            }
-        }
-        for tokens in tokens.chunks(MAX_LIST) {
-            let tokens = tokens.to_vec();
-            out.calls.push(LockCall::Renew { sent_at, tokens });
-        }
-    }
-
-    /// Renews the locks of an earlier group at the group that took over. Locks that this group does not have are
-    /// lost.
-    pub(super) fn move_to(&mut self, now: Instant, group: GroupId) {
-        let others = self.held.iter().filter(|(_, held)| held.group != group);
-        let others: Vec<Token> = others.map(|(&token, _)| token).collect();
-        for token in others {
-            self.change(token, |held| {
-                (held.group, held.moved) = (group, true);
-                if held.end_reason.is_none_or(|reason| reason == LostReason::Revoked) {
-                    held.renew_at = now;
-                }
-            });
-        }
-    }
-
-    /// Changes a held lock, and updates `due`.
-    pub(super) fn change(&mut self, token: Token, change: impl FnOnce(&mut Held)) {
-        let Some(held) = self.held.get_mut(&token) else {
-            return;
-        };
-        self.due.remove(&(held.due_at(), token));
-        change(held);
-        let at = held.due_at();
-        self.due.insert((at, token));
-    }
-
-    /// Removes a lock, which ends its local lease.
-    pub(super) fn end_local_lease(&mut self, token: Token) -> Option<Held> {
-        let held = self.held.remove(&token)?;
-        self.tokens.remove(&held.id);
-        self.finishing.remove(&held.id);
-        self.due.remove(&(held.due_at(), token));
-        Some(held)
-    }
-
-    /// Ends a local lease, and then releases the lock at its group.
-    pub(super) fn give_back(&mut self, now: Instant, token: Token) -> Option<Held> {
-        let held = self.end_local_lease(token)?;
-        if !held.abandoned {
-            self.release_token(now, token, Some(held.key.clone()));
-        }
-        Some(held)
-    }
-
-    pub(super) fn token_of(&self, id: LockId) -> Option<Token> {
-        self.tokens.get(&id).copied()
-    }
-
-    pub(super) fn held_tokens(&self) -> Vec<Token> {
-        self.held.keys().copied().collect()
-    }
-
-    /// Returns the held locks: id, key, token and end of the local lease.
-    pub fn held(&self) -> impl Iterator<Item = (LockId, &Key, Token, Instant)> {
-        self.held
-            .iter()
-            .map(|(&token, held)| (held.id, &held.key, token, held.until))
-    }
+/// Lock that this node holds.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Held {
+    id: LockId,
+    key: Key,
+    group: GroupId,
+    /// When the request got its number. Replies with an earlier `sent_at` are invalid.
+    numbered_at: Instant,
+    /// Requested length of the lease, in milliseconds.
+    ttl: u32,
+    /// End of the local lease.
+    until: Instant,
+    renew_at: Instant,
+    /// When two thirds of the lease have passed without a renewal, and whether that was reported.
+    risk_at: Instant,
+    at_risk: bool,
+    /// Whether a longer `ttl` still has to be confirmed by the leader.
+    raising: bool,
+    /// Whether another group granted the lock, and the current group has not renewed it yet.
+    moved: bool,
+    /// Whether the replica that was granted the lock has ended. No leader takes calls about the lock then.
+    abandoned: bool,
+    /// Why the lease is no longer renewed; `None` if it is renewed.
+    end_reason: Option<LostReason>,
 }
 
 impl Held {
     /// Returns when the lock has to be renewed, reported as at risk, or ended.
-    pub(super) fn due_at(&self) -> Instant {
+    fn due_at(&self) -> Instant {
         let next = self.renew_at.min(self.until);
         if self.at_risk {
             next
@@ -173,21 +48,425 @@ impl Held {
         }
     }
 
-    pub(super) fn third_after(&self, sent_at: Instant) -> Instant {
-        sent_at + Duration::from_millis(u64::from(self.ttl / 3))
-    }
-
     /// Returns how long a renewal waits for its reply before it is sent again.
     ///
     /// The leader does not answer the first call for a longer ttl. That call is repeated soon, while the current,
     /// shorter lease lasts.
-    pub(super) fn resend_after(&self) -> Duration {
+    fn resend_after(&self) -> Duration {
         let ttl = if self.raising { 0 } else { self.ttl };
         Duration::from_millis(u64::from(ttl / 12).clamp(80, 1000))
     }
+
+    fn is_due_soon(&self, now: Instant) -> bool {
+        self.renew_at <= now + self.resend_after()
+    }
+
+    fn stop_renewing(&mut self, reason: LostReason) {
+        self.end_reason = Some(reason);
+        self.at_risk = true;
+        // The leader does not extend a revoked lease. Renewals are sent all the same: the reply shows when another
+        // holder may already have the lock.
+        if reason != LostReason::Revoked {
+            self.renew_at = Instant::FAR_FUTURE;
+        }
+    }
+
+    /// Returns the event for the loss of the lock, for the reason why its renewals stopped.
+    fn lost(&self, Token(token): Token) -> LockEvent {
+        let (id, reason) = (self.id, self.end_reason.unwrap_or(LostReason::Expired));
+        LockEvent::Lost { id, token, reason }
+    }
 }
 
-/// Returns when a lease that counts from `sent_at` is at risk.
-pub(super) fn two_thirds_after(sent_at: Instant, lease: u32) -> Instant {
-    sent_at + Duration::from_millis(u64::from(lease / 3 * 2))
+/// The locks that this node holds.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
+pub(super) struct LocalLeases {
+    drift_permille: u16,
+    held: BTreeMap<Token, Held>,
+    /// The token of each lock in `held`.
+    tokens: BTreeMap<LockId, Token>,
+    /// The locks in `held`, by [`Held::due_at`].
+    due: BTreeSet<(Instant, Token)>,
+    /// Held locks whose runs have finished. Each is released when the group has committed its record.
+    finishing: BTreeSet<LockId>,
+}
+
+impl LocalLeases {
+    pub(super) const fn set_drift(&mut self, drift_permille: u16) {
+        self.drift_permille = drift_permille;
+    }
+
+    /// **SAFETY (holder's clock)** Returns the end of a lease that counts from `sent_at`. This clock may be slow, so
+    /// the lease is shortened by the maximum drift.
+    fn local_expiry(&self, sent_at: Instant, lease: u32) -> Instant {
+        sent_at + Duration::from_nanos(u64::from(lease) * 1000 * u64::from(1000 - self.drift_permille))
+    }
+
+    /// Begins the local lease of a request, by the same rule as [`extend`](Self::extend). Returns `false` if the grant
+    /// is of no use, so that the request stays open.
+    pub(super) fn begin(
+        &mut self,
+        now: Instant,
+        group: GroupId,
+        grant: Grant,
+        request: OpenRequest<'_>,
+        out: &mut Actions,
+    ) -> bool {
+        let (token, ttl) = (grant.token, request.spec.ttl);
+        let sent_at = grant.sent_at.instant();
+        if sent_at < request.numbered_at || sent_at > now {
+            return false;
+        }
+        let lease = grant.lease.min(ttl);
+        let until = self.local_expiry(sent_at, lease);
+        if until <= now {
+            // The lease ended before the grant arrived. The next acquire or keepalive renews it.
+            return false;
+        }
+        let held = Held {
+            id: request.id,
+            key: request.spec.key.clone(),
+            group,
+            numbered_at: request.numbered_at,
+            ttl,
+            until,
+            // A lease that was granted from the queue is short, so it is renewed at once.
+            renew_at: if lease < ttl { now } else { sent_at + third(ttl) },
+            risk_at: sent_at + 2 * third(lease),
+            at_risk: false,
+            raising: false,
+            moved: false,
+            abandoned: false,
+            end_reason: None,
+        };
+        out.events.push(LockEvent::Granted {
+            id: held.id,
+            key: held.key.clone(),
+            token: token.0,
+            until,
+            ttl: Duration::from_millis(ttl.into()),
+        });
+        self.due.insert((held.due_at(), token));
+        self.tokens.insert(held.id, token);
+        self.held.insert(token, held);
+        debug_assert!(self.has_mirrored_indexes());
+        true
+    }
+
+    pub(super) fn on_renewed(
+        &mut self,
+        now: Instant,
+        group: GroupId,
+        sent_at: SentAt,
+        leases: &[(Token, u32)],
+        out: &mut Actions,
+    ) {
+        for &(token, lease) in leases {
+            out.events
+                .extend(self.extend(now, group, token, sent_at.instant(), lease));
+        }
+    }
+
+    /// **SAFETY (stamps)** Extends a local lease. The lease counts from the `sent_at` that the leader answers, and
+    /// lasts no longer than the reply allows. A lease that has ended is never extended.
+    fn extend(
+        &mut self,
+        now: Instant,
+        group: GroupId,
+        token: Token,
+        sent_at: Instant,
+        lease: u32,
+    ) -> Option<LockEvent> {
+        let held = self.held.get(&token)?;
+        let has_expired = held.until <= now;
+        // A lease that is no longer renewed keeps the end that the holder received.
+        let is_ending = held.end_reason.is_some();
+        if held.group != group || sent_at < held.numbered_at || sent_at > now || has_expired || is_ending {
+            return None;
+        }
+        let lease = lease.min(held.ttl);
+        let until = self.local_expiry(sent_at, lease);
+        if until <= held.until {
+            return None;
+        }
+        self.change(token, |held| {
+            held.until = until;
+            held.risk_at = sent_at + 2 * third(lease);
+            held.at_risk = false;
+            held.moved = false;
+            held.raising &= lease < held.ttl;
+            if !held.raising {
+                held.renew_at = sent_at + third(held.ttl);
+            }
+            LockEvent::Renewed { id: held.id, until }
+        })
+    }
+
+    /// Changes the length of a lease, and returns its current end.
+    pub(super) fn set_ttl(&mut self, now: Instant, id: LockId, ttl: u32) -> Result<Instant, LockError> {
+        let until = self.local_expiry(now, ttl);
+        self.change_renewed(id, |held| {
+            held.raising |= ttl > held.ttl;
+            if ttl < held.ttl {
+                held.until = held.until.min(until);
+                held.risk_at = held.risk_at.min(now + 2 * third(ttl));
+            }
+            held.ttl = ttl;
+            held.renew_at = now;
+            held.until
+        })
+    }
+
+    /// Renews the leases that are due, together with the leases that will be due soon.
+    pub(super) fn send_due(&mut self, now: Instant, out: &mut Actions) {
+        let is_due = |token| self.held.get(&token).is_some_and(|held| held.renew_at <= now);
+        if !self.due_tokens(now).any(is_due) {
+            return;
+        }
+        let sent_at = SentAt::new(now);
+        let mut tokens = Vec::new();
+        for token in self.select(|held| held.is_due_soon(now)) {
+            self.change(token, |held| {
+                held.renew_at = now + held.resend_after();
+                let ttl = held.ttl;
+                if held.raising {
+                    out.calls.push(LockCall::Raise { sent_at, token, ttl });
+                } else {
+                    tokens.push(token);
+                }
+            });
+        }
+        for tokens in tokens.chunks(MAX_LIST) {
+            let tokens = tokens.to_vec();
+            out.calls.push(LockCall::Renew { sent_at, tokens });
+        }
+    }
+
+    /// Sends the unanswered renewals again, to a new leader.
+    pub(super) fn resend(&mut self, now: Instant) {
+        for token in self.select(|held| held.is_due_soon(now)) {
+            self.change(token, |held| held.renew_at = now);
+        }
+    }
+
+    /// Renews the locks of an earlier group at the group that took over. Locks that this group does not have are lost.
+    pub(super) fn move_to(&mut self, now: Instant, group: GroupId) {
+        for token in self.select(|held| held.group != group) {
+            self.change(token, |held| {
+                held.group = group;
+                held.moved = true;
+                if held.end_reason.is_none_or(|reason| reason == LostReason::Revoked) {
+                    held.renew_at = now;
+                }
+            });
+        }
+    }
+
+    pub(super) fn stop_renewing(&mut self, id: LockId) -> Result<(), LockError> {
+        self.change_renewed(id, |held| held.stop_renewing(LostReason::Expired))
+    }
+
+    /// Stops renewing a lock, and emits [`LockEvent::Stop`] once, so that its holder releases the lock.
+    pub(super) fn stop_holder(&mut self, token: Token, reason: LostReason, out: &mut Actions) {
+        self.change(token, |held| {
+            if held
+                .end_reason
+                .is_none_or(|earlier| earlier == LostReason::Expired)
+            {
+                let (id, until) = (held.id, held.until);
+                out.events.push(LockEvent::Stop { id, reason, until });
+                held.stop_renewing(reason);
+            }
+        });
+    }
+
+    pub(super) fn stop_all(&mut self, reason: LostReason, out: &mut Actions) {
+        for token in self.select(|_| true) {
+            self.stop_holder(token, reason, out);
+        }
+    }
+
+    /// Stops all holders of a replica that ends. Their leases stay, but no further call mentions them.
+    pub(super) fn abandon(&mut self, reason: LostReason, out: &mut Actions) {
+        self.stop_all(reason, out);
+        for token in self.select(|_| true) {
+            self.change(token, |held| {
+                held.abandoned = true;
+                held.renew_at = Instant::FAR_FUTURE;
+            });
+        }
+    }
+
+    /// Marks a lock whose run has finished.
+    pub(super) fn finish(&mut self, id: LockId) -> Result<(), LockError> {
+        self.token_of(id)?;
+        self.finishing.insert(id);
+        Ok(())
+    }
+
+    /// Returns the locks whose runs have finished and are recorded.
+    pub(super) fn finished(&self, is_recorded: impl Fn(&Key) -> bool) -> Vec<LockId> {
+        let key = |id| self.key_of(self.token_of(id).ok()?);
+        let finishing = self.finishing.iter().copied();
+        finishing
+            .filter(|&id| key(id).is_some_and(&is_recorded))
+            .collect()
+    }
+
+    /// Ends a local lease. Returns the key if the lock has to be released at its group.
+    pub(super) fn release(&mut self, now: Instant, token: Token, out: &mut Actions) -> Option<Key> {
+        let held = self.remove(token)?;
+        // After a pause, the lease may have ended unnoticed. Then the lock was lost before it was released.
+        out.events.push(match held.until <= now {
+            true => held.lost(token),
+            false => LockEvent::Released { id: held.id },
+        });
+        (!held.abandoned).then_some(held.key)
+    }
+
+    /// **SAFETY (expiry)** Ends local leases on time, before any other work. Returns the locks that have to be released
+    /// at their group.
+    pub(super) fn expire(&mut self, now: Instant, out: &mut Actions) -> Vec<(Token, Key)> {
+        let mut ended = Vec::new();
+        for token in self.due_tokens(now).collect::<Vec<_>>() {
+            let Some(held) = self.held.get(&token) else {
+                continue;
+            };
+            let (id, until) = (held.id, held.until);
+            if until <= now {
+                ended.extend(self.release(now, token, out).map(|key| (token, key)));
+            } else if held.risk_at <= now && !held.at_risk {
+                self.change(token, |held| held.at_risk = true);
+                out.events.push(LockEvent::AtRisk { id, until });
+            }
+        }
+        ended
+    }
+
+    /// Ends a local lease that the leader of `group` does not have. Returns its key.
+    pub(super) fn lose(
+        &mut self,
+        group: GroupId,
+        token: Token,
+        revoked: bool,
+        out: &mut Actions,
+    ) -> Option<Key> {
+        if !self.is_of_group(token, group) {
+            return None;
+        }
+        let mut held = self.remove(token)?;
+        if revoked {
+            held.end_reason = Some(LostReason::Revoked);
+        } else if held.moved {
+            held.end_reason = Some(LostReason::Conflict);
+        }
+        out.events.push(held.lost(token));
+        Some(held.key)
+    }
+
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
+        self.due.first().map(|&(at, _)| at)
+    }
+
+    pub(super) fn contains(&self, token: Token) -> bool {
+        self.held.contains_key(&token)
+    }
+
+    pub(super) fn is_of_group(&self, token: Token, group: GroupId) -> bool {
+        self.held.get(&token).is_some_and(|held| held.group == group)
+    }
+
+    pub(super) fn token_of(&self, id: LockId) -> Result<Token, LockError> {
+        self.tokens.get(&id).copied().ok_or(LockError::UnknownId)
+    }
+
+    pub(super) fn key_of(&self, token: Token) -> Option<&Key> {
+        self.held.get(&token).map(|held| &held.key)
+    }
+
+    /// Returns id, key, token and end of each lease.
+    pub(super) fn iter(&self) -> impl Iterator<Item = (LockId, &Key, Token, Instant)> {
+        let held = self.held.iter();
+        held.map(|(&token, held)| (held.id, &held.key, token, held.until))
+    }
+
+    fn select(&self, selects: impl Fn(&Held) -> bool) -> Vec<Token> {
+        let selected = self.held.iter().filter(|(_, held)| selects(held));
+        selected.map(|(&token, _)| token).collect()
+    }
+
+    fn due_tokens(&self, now: Instant) -> impl Iterator<Item = Token> {
+        let due = self.due.iter().take_while(move |&&(at, _)| at <= now);
+        due.map(|&(_, token)| token)
+    }
+
+    /// Changes a held lock, and updates `due`.
+    fn change<T>(&mut self, token: Token, change: impl FnOnce(&mut Held) -> T) -> Option<T> {
+        let held = self.held.get_mut(&token)?;
+        self.due.remove(&(held.due_at(), token));
+        let result = change(held);
+        self.due.insert((held.due_at(), token));
+        debug_assert!(self.has_mirrored_indexes());
+        Some(result)
+    }
+
+    /// Changes a lock that is still renewed.
+    fn change_renewed<T>(&mut self, id: LockId, change: impl FnOnce(&mut Held) -> T) -> Result<T, LockError> {
+        let if_renewed = |held: &mut Held| held.end_reason.is_none().then(|| change(held));
+        let result = self.change(self.token_of(id)?, if_renewed);
+        result.flatten().ok_or(LockError::UnknownId)
+    }
+
+    fn remove(&mut self, token: Token) -> Option<Held> {
+        let held = self.held.remove(&token)?;
+        self.tokens.remove(&held.id);
+        self.finishing.remove(&held.id);
+        self.due.remove(&(held.due_at(), token));
+        debug_assert!(self.has_mirrored_indexes());
+        Some(held)
+    }
+
+    fn has_mirrored_indexes(&self) -> bool {
+        let len = self.held.len();
+        self.tokens.len() == len && self.due.len() == len && self.finishing.len() <= len
+    }
+}
+
+/// Returns a third of a lease. The lease is renewed after one third, and is at risk after two.
+fn third(lease: u32) -> Duration {
+    Duration::from_millis(u64::from(lease / 3))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{at, group, spec};
+    use super::*;
+    use crate::locks::numbers::RequestNumber;
+
+    #[test]
+    fn expired_lease_leaves_no_state_and_is_released_unless_abandoned() {
+        let grant = Grant {
+            request: RequestNumber(1),
+            token: Token(101),
+            sent_at: SentAt::new(at(0)),
+            lease: 3000,
+        };
+        let request = OpenRequest {
+            id: grant.request.id(),
+            spec: &spec(3000),
+            numbered_at: at(0),
+        };
+        let (mut leases, mut out) = (LocalLeases::default(), Actions::default());
+        assert!(leases.begin(at(10), group(), grant, request, &mut out));
+        leases.finish(request.id).unwrap();
+        assert_eq!(leases.expire(at(2999), &mut out), []);
+        let mut abandoned = leases.clone();
+        abandoned.abandon(LostReason::Abandoned, &mut out);
+        assert_eq!(
+            leases.expire(at(3000), &mut out),
+            [(grant.token, request.spec.key.clone())]
+        );
+        assert_eq!(abandoned.expire(at(3000), &mut out), []);
+        assert!(leases == LocalLeases::default() && abandoned == leases);
+    }
 }

@@ -5,14 +5,15 @@ mod moving;
 mod runs;
 
 use super::*;
-use crate::base::NodeId;
 use crate::locks::call::{Denial, LockReply};
 use crate::locks::list::LockFilter;
 use crate::locks::{Grant, RequestNumber, SentAt, Token};
+use crate::locks::{LockCall, LockEvent, LockSpec};
 use alloc::vec;
+use alloc::vec::Vec;
 use bytes::Bytes;
 
-const fn at(millis: u64) -> Instant {
+pub(super) const fn at(millis: u64) -> Instant {
     Instant::from_millis(millis)
 }
 
@@ -21,18 +22,18 @@ const fn deadline(millis: u64) -> Option<Deadline> {
     Some(Deadline { answer, queue })
 }
 
-fn replica_id(name: u8) -> ReplicaId {
+pub(super) fn replica_id(name: u8) -> ReplicaId {
     ReplicaId::first(NodeId::from_bytes([name; 16]))
 }
 
-fn group() -> GroupId {
+pub(super) fn group() -> GroupId {
     GroupId {
         creator: replica_id(1),
         attempt: 1,
     }
 }
 
-fn spec(ttl: u32) -> LockSpec {
+pub(super) fn spec(ttl: u32) -> LockSpec {
     LockSpec {
         key: Key::new("a").unwrap(),
         units: 1,

@@ -1,7 +1,7 @@
 //! Tests of late and early replies, replies of other groups, and retransmissions.
 
 use super::*;
-use crate::locks::client::releases::MAX_PENDING;
+use crate::locks::client::backlog::MAX_PENDING;
 use crate::locks::codec::MAX_LIST;
 use crate::locks::lease::MAX_OPEN;
 
@@ -157,7 +157,7 @@ fn number_of_pending_releases_is_bounded() {
         handle_reply(&mut client, 0, &stale);
     }
     assert_eq!(
-        (client.cancels.len(), client.releases.len()),
+        (client.acquires.cancels(), client.releases.len()),
         (cancels, MAX_PENDING)
     );
 }

@@ -23,10 +23,6 @@ fn run() -> FinishedRun {
     }
 }
 
-fn group() -> GroupId {
-    client().leader.unwrap().0
-}
-
 fn is_record(call: &LockCall) -> bool {
     matches!(call, LockCall::Run(RunCall::Record { number: 1, .. }))
 }

@@ -1,0 +1,257 @@
+//! Releases and cancels that the leader has not acknowledged yet.
+
+use super::{MAX_RESEND_AFTER, RESEND_AFTER};
+use crate::base::{Duration, Instant, Timers};
+use crate::locks::codec::MAX_LIST;
+use crate::locks::key::Key;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::vec::Vec;
+
+/// Maximum length of a backlog: the highest possible number of locks in a cluster. A lock that finds no room is free
+/// only when its lease ends.
+pub(super) const MAX_PENDING: usize = 1 << 16;
+/// Maximum number of releases in flight, because a leader with a thousand uncommitted changes ignores further releases.
+pub(super) const MAX_IN_FLIGHT: usize = 512;
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Release {
+    /// `None` if the client no longer has the key.
+    key: Option<Key>,
+    backoff: Duration,
+}
+
+/// Releases by token, or cancels by request number.
+///
+/// Each is retransmitted until it is acknowledged, without a limit: after a change of leader the lock would otherwise
+/// stay taken for a whole lease.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
+pub(super) struct Backlog<N> {
+    releases: BTreeMap<N, Release>,
+    /// Not sent to the current leader yet.
+    unsent: BTreeSet<N>,
+    /// When the pending releases last changed.
+    changed_at: Option<Instant>,
+    retransmissions: Timers<N>,
+    by_key: BTreeSet<(Key, N)>,
+}
+
+impl<N: Copy + Ord + Default> Backlog<N> {
+    pub(super) fn insert(&mut self, now: Instant, id: N, key: Option<Key>, backoff: Duration) {
+        self.acknowledge(now, id);
+        if self.releases.len() >= MAX_PENDING {
+            return;
+        }
+        if let Some(key) = &key {
+            self.by_key.insert((key.clone(), id));
+        }
+        let release = Release { key, backoff };
+        self.unsent.insert(id);
+        self.releases.insert(id, release);
+        self.changed_at = Some(now);
+    }
+
+    /// Removes a release. Returns whether it was pending.
+    pub(super) fn acknowledge(&mut self, now: Instant, id: N) -> bool {
+        let Some(release) = self.releases.remove(&id) else {
+            return false;
+        };
+        self.unsent.remove(&id);
+        self.retransmissions.clear(id);
+        if let Some(key) = release.key {
+            self.by_key.remove(&(key, id));
+        }
+        self.changed_at = Some(now);
+        true
+    }
+
+    pub(super) fn key(&self, id: N) -> Option<&Key> {
+        self.releases.get(&id)?.key.as_ref()
+    }
+
+    pub(super) fn contains(&self, id: N) -> bool {
+        self.releases.contains_key(&id)
+    }
+
+    pub(super) fn first(&self) -> Option<N> {
+        self.releases.keys().next().copied()
+    }
+
+    #[cfg(test)]
+    pub(super) fn len(&self) -> usize {
+        self.releases.len()
+    }
+
+    /// Sends everything again, to a new leader.
+    pub(super) fn resend(&mut self, now: Instant) {
+        self.changed_at = Some(now);
+        self.retransmissions = Timers::default();
+        for (&id, release) in &mut self.releases {
+            release.backoff = RESEND_AFTER;
+            self.unsent.insert(id);
+        }
+    }
+
+    /// Sends the releases of `key` with the next message, regardless of their back-off. At most [`MAX_LIST`] are
+    /// sent.
+    pub(super) fn expedite(&mut self, now: Instant, key: &Key) {
+        let of_key = self.by_key.range((key.clone(), N::default())..);
+        for &(_, id) in of_key.take_while(|(other, _)| other == key).take(MAX_LIST) {
+            if let Some(release) = self.releases.get_mut(&id) {
+                release.backoff = release.backoff.min(RESEND_AFTER);
+                self.unsent.remove(&id);
+                self.retransmissions.set(id, now);
+            }
+        }
+    }
+
+    /// Returns the numbers to send now, in ascending order, and schedules their retransmission.
+    pub(super) fn take_due(&mut self, now: Instant) -> Vec<N> {
+        let mut due = Vec::new();
+        while let Some(id) = self.retransmissions.pop_due(now) {
+            due.push(id);
+        }
+        while self.has_room()
+            && let Some(id) = self.unsent.pop_first()
+        {
+            due.push(id);
+        }
+        for &id in &due {
+            if let Some(release) = self.releases.get_mut(&id) {
+                self.retransmissions.set(id, now + release.backoff);
+                release.backoff = (release.backoff * 2).min(MAX_RESEND_AFTER);
+            }
+        }
+        debug_assert!(self.unsent.len() <= self.releases.len() && self.by_key.len() <= self.releases.len());
+        due.sort_unstable();
+        due
+    }
+
+    /// Returns whether the next call of [`take_due`](Self::take_due) returns all numbers, because none was sent yet.
+    pub(super) fn is_all_due(&self) -> bool {
+        self.unsent.len() == self.releases.len() && self.releases.len() <= MAX_IN_FLIGHT
+    }
+
+    fn has_room(&self) -> bool {
+        self.releases.len() - self.unsent.len() < MAX_IN_FLIGHT
+    }
+
+    /// Returns when [`take_due`](Self::take_due) should be called next.
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
+        let has_unsent = !self.unsent.is_empty() && self.has_room();
+        let unsent = if has_unsent { self.changed_at } else { None };
+        unsent.into_iter().chain(self.retransmissions.next()).min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::at;
+    use super::*;
+
+    fn releases(count: u64) -> Backlog<u64> {
+        let mut releases = Backlog::default();
+        for id in 0..count {
+            releases.insert(at(0), id, None, RESEND_AFTER);
+        }
+        releases
+    }
+
+    #[test]
+    fn releases_are_retransmitted_until_acknowledged() {
+        let mut releases = releases(3);
+        assert_eq!(releases.next_timeout(), Some(at(0)));
+        assert_eq!(releases.take_due(at(0)), [0, 1, 2]);
+        assert_eq!(releases.next_timeout(), Some(at(200)));
+        assert!(releases.acknowledge(at(100), 1) && !releases.acknowledge(at(100), 1));
+        assert_eq!(releases.take_due(at(199)), []);
+        assert_eq!(releases.take_due(at(200)), [0, 2]);
+        assert_eq!(releases.next_timeout(), Some(at(600)));
+        assert_eq!(releases.take_due(at(600)), [0, 2]);
+        // The interval doubles up to one second, and the retransmissions never stop.
+        assert_eq!(releases.next_timeout(), Some(at(1_400)));
+        assert_eq!(releases.take_due(at(9_500)), [0, 2]);
+        assert_eq!(releases.next_timeout(), Some(at(10_500)));
+        assert_eq!(releases.take_due(at(1_000_000)), [0, 2]);
+        assert_eq!(releases.next_timeout(), Some(at(1_001_000)));
+        assert!(releases.acknowledge(at(1_000_100), 0) && releases.acknowledge(at(1_000_100), 2));
+        assert_eq!((releases.next_timeout(), releases.len()), (None, 0));
+    }
+
+    #[test]
+    fn unsent_releases_wait_for_acknowledgements() {
+        let many = MAX_IN_FLIGHT as u64 + 100;
+        let mut releases = releases(many);
+        let sent = releases.take_due(at(0));
+        assert!(sent.iter().copied().eq(0..MAX_IN_FLIGHT as u64));
+        // Until the first acknowledgement, only these are retransmitted.
+        assert_eq!(releases.next_timeout(), Some(at(200)));
+        assert_eq!(releases.take_due(at(200)), sent);
+        for id in 0..30 {
+            assert!(releases.acknowledge(at(250), id));
+        }
+        assert_eq!(releases.next_timeout(), Some(at(250)));
+        let next = releases.take_due(at(250));
+        assert!(
+            next.into_iter()
+                .eq(MAX_IN_FLIGHT as u64..MAX_IN_FLIGHT as u64 + 30)
+        );
+        assert_eq!(releases.next_timeout(), Some(at(450)));
+    }
+
+    #[test]
+    fn releases_are_resent_to_new_leader() {
+        let mut releases = releases(2);
+        assert_eq!(releases.take_due(at(0)), [0, 1]);
+        releases.resend(at(50));
+        assert_eq!(releases.next_timeout(), Some(at(50)));
+        assert_eq!(releases.take_due(at(50)), [0, 1]);
+        assert_eq!((releases.first(), releases.contains(1)), (Some(0), true));
+    }
+
+    #[test]
+    fn release_is_resent_when_inserted_again() {
+        let mut releases = releases(1);
+        releases.take_due(at(0));
+        releases.insert(at(20), 0, None, RESEND_AFTER);
+        assert_eq!(releases.take_due(at(20)), [0]);
+        assert_eq!((releases.next_timeout(), releases.len()), (Some(at(220)), 1));
+    }
+
+    #[test]
+    fn releases_of_key_are_sent_at_once() {
+        let mut releases = releases(MAX_IN_FLIGHT as u64);
+        let (ours, others) = (Key::new("ours"), Key::new("others"));
+        for (id, key) in [(1000, &ours), (1001, &others), (1002, &ours), (1003, &ours)] {
+            releases.insert(at(0), id, key.clone(), RESEND_AFTER);
+        }
+        assert!(releases.acknowledge(at(0), 1003));
+        assert_eq!(releases.take_due(at(0)).len(), MAX_IN_FLIGHT);
+        for millis in [10, 150] {
+            releases.expedite(at(millis), ours.as_ref().unwrap());
+            assert_eq!(releases.next_timeout(), Some(at(millis)));
+            assert_eq!(releases.take_due(at(millis)), [1000, 1002]);
+        }
+        assert_eq!(releases.take_due(at(200)).len(), MAX_IN_FLIGHT);
+        assert_eq!(releases.take_due(at(350)), [1000, 1002]);
+    }
+
+    #[test]
+    fn acknowledged_releases_leave_no_state() {
+        let mut releases = Backlog::default();
+        for id in 0..200 {
+            releases.insert(at(0), id, Key::new("k"), RESEND_AFTER);
+            assert!(releases.acknowledge(at(0), id));
+        }
+        releases.insert(at(0), 200, Key::new("k"), RESEND_AFTER);
+        assert_eq!(releases.take_due(at(0)), [200]);
+        releases.expedite(at(10), Key::new("k").as_ref().unwrap());
+        assert_eq!(releases.take_due(at(10)), [200]);
+        assert!(releases.acknowledge(at(20), 200));
+        let changed_at = releases.changed_at;
+        let empty = Backlog {
+            changed_at,
+            ..Backlog::default()
+        };
+        assert_eq!(releases, empty);
+    }
+}

@@ -1,0 +1,139 @@
+//! Commands of the application.
+
+use super::{Actions, Client, Deadline, MAX_OPEN_REQUESTS};
+use crate::base::Instant;
+use crate::locks::call::{LockCall, LockSpec, RunCall};
+use crate::locks::key::Key;
+use crate::locks::lease::MIN_TTL;
+use crate::locks::list::{LockCursor, LockFilter};
+use crate::locks::numbers::{RequestNumber, Token};
+use crate::locks::outcome::{LockError, LockId};
+use crate::locks::request::FinishedRun;
+
+impl Client {
+    /// Requests a lock.
+    pub fn acquire(
+        &mut self,
+        now: Instant,
+        spec: LockSpec,
+        deadline: Option<Deadline>,
+    ) -> Result<LockId, LockError> {
+        if self.acquires.len() >= MAX_OPEN_REQUESTS {
+            return Err(LockError::TooManyRequests);
+        }
+        if spec.units == 0 || spec.units > spec.capacity {
+            let (units, capacity) = (spec.units, spec.capacity);
+            return Err(LockError::Units { units, capacity });
+        }
+        self.check_ttl(spec.ttl)?;
+        let request = self.last_number.advance();
+        self.acquires.insert(now, request, spec, deadline, &self.link);
+        Ok(request.id())
+    }
+
+    /// Releases a lock, or cancels a request, a query or a watch.
+    ///
+    /// **SAFETY (local lease ends first)** The local lease ends before the first release is sent.
+    pub fn release(&mut self, now: Instant, id: LockId, out: &mut Actions) -> Result<(), LockError> {
+        if let Ok(token) = self.leases.token_of(id) {
+            if let Some(key) = self.leases.release(now, token, out) {
+                self.release_token(now, token, Some(key));
+            }
+            return Ok(());
+        }
+        if self.queries.cancel(id, out) {
+            return Ok(());
+        }
+        self.acquires.cancel(now, id, &self.link, out)
+    }
+
+    /// Changes the length of a lease, in milliseconds, and returns the current end of the local lease.
+    ///
+    /// A shorter lease applies at once, a longer lease when the leader has confirmed it.
+    pub fn set_ttl(&mut self, now: Instant, id: LockId, ttl: u32) -> Result<Instant, LockError> {
+        self.check_ttl(ttl)?;
+        self.leases.set_ttl(now, id, ttl)
+    }
+
+    const fn check_ttl(&self, ttl: u32) -> Result<(), LockError> {
+        if ttl < MIN_TTL || ttl > self.max_ttl {
+            return Err(LockError::Ttl {
+                ttl_ms: ttl as u128,
+                max_ms: self.max_ttl,
+            });
+        }
+        Ok(())
+    }
+
+    /// Stops renewing a lock. The lock is held until it is released or its lease ends.
+    pub fn stop_renewing(&mut self, id: LockId) -> Result<(), LockError> {
+        self.leases.stop_renewing(id)
+    }
+
+    /// Records a finished run. Its lock is released when the group has committed the record, so that the next holder
+    /// reads the record.
+    ///
+    /// # Errors
+    /// [`LockError::UnknownId`] if the lock is no longer held. The record is sent to the group all the same.
+    pub fn finish_run(&mut self, now: Instant, id: LockId, run: &FinishedRun) -> Result<(), LockError> {
+        self.records.finish(now, run);
+        self.leases.finish(id)
+    }
+
+    /// Reads the record of the job whose lock this client holds. The query fails with a timeout at `deadline`.
+    pub fn read_run(&mut self, now: Instant, id: LockId, deadline: Instant) -> Result<LockId, LockError> {
+        let token = self.leases.token_of(id)?;
+        let call = |request| LockCall::Run(RunCall::Read { request, token });
+        self.query(now, Some(deadline), call)
+    }
+
+    /// Requests a page of locks. The query fails with a timeout at `deadline`.
+    pub fn list(
+        &mut self,
+        now: Instant,
+        filter: LockFilter,
+        after: Option<LockCursor>,
+        deadline: Instant,
+    ) -> Result<LockId, LockError> {
+        self.query(now, Some(deadline), |request| LockCall::List {
+            request,
+            filter,
+            after,
+        })
+    }
+
+    /// Revokes the lock with this token. The query fails with a timeout at `deadline`.
+    pub fn revoke(
+        &mut self,
+        now: Instant,
+        token: Token,
+        at_once: bool,
+        deadline: Instant,
+    ) -> Result<LockId, LockError> {
+        self.query(now, Some(deadline), |request| LockCall::Revoke {
+            request,
+            token,
+            at_once,
+        })
+    }
+
+    /// Releases all units of a held lock but one. The query fails with a timeout at `deadline`.
+    pub fn downgrade(&mut self, now: Instant, id: LockId, deadline: Instant) -> Result<LockId, LockError> {
+        let token = self.leases.token_of(id)?;
+        self.query(now, Some(deadline), |_| LockCall::Downgrade { token })
+    }
+
+    /// Reports changes of a lock until [`release`](Self::release) is called.
+    pub fn watch(&mut self, now: Instant, key: Key) -> Result<LockId, LockError> {
+        self.query(now, None, |request| LockCall::Watch { request, key })
+    }
+
+    fn query(
+        &mut self,
+        now: Instant,
+        deadline: Option<Instant>,
+        call: impl FnOnce(RequestNumber) -> LockCall,
+    ) -> Result<LockId, LockError> {
+        self.queries.insert(now, &mut self.last_number, deadline, call)
+    }
+}

@@ -1,0 +1,74 @@
+//! The client's contact with one leader.
+
+use super::RESEND_AFTER;
+use crate::base::{Duration, GroupId, Instant, ReplicaId, Rtt};
+
+/// Time without a direct reply from the leader after which other nodes relay the calls.
+const RELAY_AFTER: Duration = Duration::from_millis(400);
+
+/// The leader that receives the calls, and how well it answers. A new leader gets a new link.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
+pub(super) struct Link {
+    leader: Option<(GroupId, ReplicaId)>,
+    /// When the first call was sent since the last direct reply of the leader.
+    unanswered_since: Option<Instant>,
+    /// Time that the leader needs to answer an acquire.
+    rtt: Rtt,
+}
+
+impl Link {
+    pub(super) fn new(leader: Option<(GroupId, ReplicaId)>) -> Self {
+        Self {
+            leader,
+            ..Self::default()
+        }
+    }
+
+    pub(super) const fn leader(&self) -> Option<(GroupId, ReplicaId)> {
+        self.leader
+    }
+
+    pub(super) fn on_call(&mut self, now: Instant) {
+        self.unanswered_since.get_or_insert(now);
+    }
+
+    /// Records a reply that no other node has relayed, with its round-trip time if that is known.
+    pub(super) fn on_direct_reply(&mut self, from: ReplicaId, round_trip: Option<Duration>) {
+        if self.leader.is_none_or(|(_, leader)| leader != from) {
+            return;
+        }
+        self.unanswered_since = None;
+        if let Some(round_trip) = round_trip {
+            self.rtt.sample(round_trip);
+        }
+    }
+
+    /// Returns the time until the first retransmission of an acquire, a release or a cancel.
+    pub(super) fn resend_after(&self) -> Duration {
+        self.rtt.timeout(0).min(RESEND_AFTER)
+    }
+
+    pub(super) fn needs_relay(&self, now: Instant) -> bool {
+        self.unanswered_since
+            .is_some_and(|since| now - since >= RELAY_AFTER)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::tests::{at, group, replica_id};
+    use super::*;
+
+    #[test]
+    fn calls_are_relayed_until_leader_itself_replies() {
+        let mut link = Link::new(Some((group(), replica_id(1))));
+        link.on_call(at(0));
+        link.on_call(at(300));
+        assert!(!link.needs_relay(at(399)) && link.needs_relay(at(400)));
+        let round_trip = Some(Duration::from_millis(1));
+        link.on_direct_reply(replica_id(2), round_trip);
+        assert!(link.needs_relay(at(400)) && link.resend_after() == RESEND_AFTER);
+        link.on_direct_reply(replica_id(1), round_trip);
+        assert!(!link.needs_relay(at(400)) && link.resend_after() < RESEND_AFTER);
+    }
+}
