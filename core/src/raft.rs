@@ -23,7 +23,7 @@ mod rules;
 mod seats;
 
 pub use decisions::{Decisions, Gate};
-pub use entry::{Bootstrap, Command, Committed, Entry, Index, Position, Term};
+pub use entry::{Bootstrap, Command, Committed, Entry, Index, Position, Round, Term};
 #[cfg(feature = "simulation")]
 pub(crate) use log::MAX_KEPT_ENTRIES;
 pub use log::{Log, Snapshot};

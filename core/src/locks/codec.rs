@@ -1,8 +1,7 @@
-//! Encoding of keys, lists and pages, and of the lock table in snapshots (docs/wire.md).
+//! Encoding of keys, lists and pages (docs/wire.md).
 //!
 //! Decoding checks all bounds. It allocates no more memory than the received bytes can fill.
 
-mod snapshot;
 #[cfg(test)]
 mod tests;
 

@@ -97,6 +97,7 @@ impl Holders {
         }
         self.units -= u64::from(removed.units);
         self.version = self.version.wrapping_sub(holder_hash(token, &removed));
+        debug_assert!(self.first.is_some() || self.rest.is_empty());
         Some(removed)
     }
 

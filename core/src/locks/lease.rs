@@ -17,6 +17,7 @@ use super::list::{LockCursor, LockFilter, page};
 use super::numbers::{RequestNumber, SentAt, Token};
 use super::table::{Holder, Table};
 use crate::base::{Config, Duration, Instant, ReplicaId, Settings};
+use crate::raft::Round;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -164,7 +165,7 @@ struct Waiting {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Pending {
     /// Round that has to be complete.
-    round: u64,
+    round: Round,
     to: ReplicaId,
     query: Query,
 }
@@ -196,7 +197,7 @@ pub type Reply = (ReplicaId, LockReply);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LogState {
     /// The newest quorum round that has begun.
-    pub(super) round: u64,
+    pub(super) round: Round,
     /// Whether the group grants locks at the end of the log.
     pub(super) open: bool,
     /// Whether too many entries wait for a quorum.
@@ -279,6 +280,7 @@ impl Leases {
         let since = since.unwrap_or(KnownSince(now));
         self.deadlines.insert(token, (until, since));
         self.due.insert((until, token));
+        debug_assert!(self.due.len() <= self.deadlines.len(), "a lease is due once");
     }
 
     /// Drops the state of a token that is free. Returns whether this leader had appended its end.
@@ -341,6 +343,10 @@ impl Leases {
             waiting.until = until;
         }
         self.waiters_due.insert((waiting.until, (owner, request)));
+        debug_assert!(
+            self.waiters_due.len() <= self.waiting.len(),
+            "a waiter is due once"
+        );
     }
 
     fn end_waiting(&mut self, owner: ReplicaId, request: RequestNumber) -> Option<Waiting> {
@@ -350,7 +356,11 @@ impl Leases {
     }
 
     /// Answers a call after the next round that begins. `round` is the newest one that has begun.
-    fn defer_reply(&mut self, round: u64, to: ReplicaId, query: Query) {
+    fn defer_reply(&mut self, round: Round, to: ReplicaId, query: Query) {
+        debug_assert!(
+            self.pending.back().is_none_or(|last| last.round <= round + 1),
+            "rounds only rise"
+        );
         if self.pending.len() < MAX_PENDING {
             self.pending.push_back(Pending {
                 round: round + 1,
@@ -361,13 +371,13 @@ impl Leases {
     }
 
     /// Returns the round that the oldest reply waits for.
-    pub(crate) fn awaited_round(&self) -> Option<u64> {
+    pub(crate) fn awaited_round(&self) -> Option<Round> {
         self.pending.front().map(|pending| pending.round)
     }
 
     /// **SAFETY (rounds)** Sends the replies that waited for this round. A quorum followed this leader after it had
     /// received the calls.
-    pub(crate) fn round_completed(&mut self, cx: &LeaseContext<'_>, round: u64, actions: &mut Actions) {
+    pub(crate) fn round_completed(&mut self, cx: &LeaseContext<'_>, round: Round, actions: &mut Actions) {
         while self.awaited_round().is_some_and(|needed| needed <= round)
             && let Some(pending) = self.pending.pop_front()
         {

@@ -13,7 +13,6 @@ use crate::wire::Wire as _;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use bytes::Bytes;
-use core::ops::Bound;
 
 /// Selects holders and waiters for [`Node::list_locks`](crate::Node::list_locks). A row has to meet all conditions.
 ///
@@ -229,9 +228,7 @@ pub(super) fn page(
     let mut last: Option<LockCursor> = None;
     let prefix = filter.key.as_deref().map_or("", literal_prefix);
     let from = after.map_or(prefix, |after| prefix.max(&*after.key));
-    let locks = table
-        .locks
-        .range::<str, _>((Bound::Included(from), Bound::Unbounded));
+    let locks = table.locks_from(from);
     // A filter for one key must not examine the whole table.
     let locks = locks.take_while(|(key, _)| key.starts_with(prefix));
     let rows = locks.flat_map(|(key, lock)| {
@@ -243,7 +240,7 @@ pub(super) fn page(
         };
         let row = LockRow {
             key: key.clone(),
-            capacity: lock.capacity,
+            capacity: lock.capacity(),
             waiting,
             owner: ReplicaId::first(NodeId::from_bytes([0; 16])),
             token: None,
@@ -256,7 +253,7 @@ pub(super) fn page(
         };
         let waiter_row = row.clone();
         let (deadline, age_ms) = (&deadline, &age_ms);
-        let holders = lock.holders.iter().map(move |(token, holder)| {
+        let holders = lock.holders().map(move |(token, holder)| {
             let left = deadline(token).map_or(Duration::ZERO, |until| until - now);
             let row = LockRow {
                 owner: holder.owner,
@@ -271,7 +268,7 @@ pub(super) fn page(
             };
             (cursor(false, (token.0, 0)), row)
         });
-        let waiters = lock.queue.iter().map(move |(place, waiter)| {
+        let waiters = lock.places().map(move |(place, waiter)| {
             let row = LockRow {
                 owner: waiter.owner,
                 units: waiter.spec.units,

@@ -182,9 +182,7 @@ impl Service {
         self.drive(now, actions, |raft, _| raft.commit_all());
         let floor = self.next_floor(self.wall(now))?;
         let save = |token_base, buf: &mut Vec<u8>| {
-            self.table.last_token = token_base;
-            // Other nodes may have records that this replica has not received.
-            self.table.is_handed_over = false;
+            self.table.pass_on(token_base);
             self.table.put(buf);
         };
         let group = self.raft.create_successor(now, floor, save, &mut actions.sends)?;
@@ -244,7 +242,8 @@ impl Service {
         if self.raft.applied() < self.raft.commit() {
             self.apply_committed(now, actions);
         }
-        self.record_token(self.table.last_token);
+        debug_assert_eq!(self.raft.applied(), self.raft.commit());
+        self.record_token(self.table.last_token());
         if self.leases().and_then(Leases::awaited_round).is_some() {
             let round = self.raft.completed_round();
             self.with_leases(now, actions, |leases, cx, actions| {

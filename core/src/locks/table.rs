@@ -2,6 +2,7 @@
 //!
 //! It has no clock and no randomness, so all replicas compute the same table.
 
+mod snapshot;
 #[cfg(test)]
 mod tests;
 mod views;
@@ -13,6 +14,8 @@ use super::key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
 use super::numbers::{RequestNumber, Token};
 use super::runs::Runs;
 use crate::base::{NodeId, ReplicaId};
+use crate::crypto::scramble;
+use crate::wire::Wire as _;
 use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
@@ -57,11 +60,11 @@ pub struct Waiter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Place {
     priority: Reverse<u8>,
-    pub(super) arrival: u64,
+    arrival: u64,
 }
 
 impl Place {
-    pub(super) const fn new(priority: u8, arrival: u64) -> Self {
+    const fn new(priority: u8, arrival: u64) -> Self {
         Self {
             priority: Reverse(priority),
             arrival,
@@ -77,9 +80,9 @@ impl Place {
 /// A lock that is held or waited for.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Lock {
-    pub(super) capacity: u32,
-    pub(super) holders: Holders,
-    pub(super) queue: BTreeMap<Place, Waiter>,
+    capacity: u32,
+    holders: Holders,
+    queue: BTreeMap<Place, Waiter>,
 }
 
 impl Lock {
@@ -98,9 +101,16 @@ impl Lock {
         self.queue.values()
     }
 
-    /// Returns the arrival number of each waiter.
-    pub(super) fn arrivals(&self) -> impl Iterator<Item = u64> {
-        self.queue.keys().map(|place| place.arrival)
+    /// Returns the waiters with their places, the next waiter first.
+    pub(super) fn places(&self) -> impl Iterator<Item = (&Place, &Waiter)> {
+        self.queue.iter()
+    }
+
+    /// Returns a hash of holders and queue, which is the same at every replica and never 0 or 1.
+    pub(super) fn version(&self) -> u64 {
+        let waiters = self.queue.keys().map(|place| !place.arrival);
+        let words = [self.holders.version()].into_iter().chain(waiters);
+        words.fold(1, |hash, word| scramble(hash ^ word)) | 2
     }
 
     fn is_idle(&self) -> bool {
@@ -128,7 +138,7 @@ impl Lock {
 
 /// State of a request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Request {
+enum Request {
     /// Waits for this lock, at this place in the queue.
     Waits(Key, Place),
     /// Holds the lock with this token.
@@ -140,9 +150,9 @@ pub(super) enum Request {
 ///
 /// A request below `lowest_open` has ended, unless it is in `requests`.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
-pub(super) struct Owner {
-    pub(super) lowest_open: RequestNumber,
-    pub(super) requests: BTreeMap<RequestNumber, Request>,
+struct Owner {
+    lowest_open: RequestNumber,
+    requests: BTreeMap<RequestNumber, Request>,
 }
 
 impl Owner {
@@ -188,20 +198,20 @@ pub struct Record {
 /// The replicated lock table.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Table {
-    pub(super) locks: BTreeMap<Key, Lock>,
+    locks: BTreeMap<Key, Lock>,
     /// Name of the lock of each held token.
-    pub(super) tokens: BTreeMap<Token, Key>,
-    pub(super) owners: BTreeMap<ReplicaId, Owner>,
-    pub(super) records: VecDeque<Record>,
-    pub(super) runs: Runs,
+    tokens: BTreeMap<Token, Key>,
+    owners: BTreeMap<ReplicaId, Owner>,
+    records: VecDeque<Record>,
+    runs: Runs,
     /// Whether the members have handed over their records of planned runs to this group. No run begins before that.
-    pub(super) is_handed_over: bool,
+    is_handed_over: bool,
     /// The last token that was granted, or the token base of the group before the first grant.
-    pub(super) last_token: u64,
+    last_token: u64,
     /// Number of requests that have ever waited.
-    pub(super) arrivals: u64,
+    arrivals: u64,
     /// Sum of [`cost`] over all holders and waiters.
-    pub(super) bytes: usize,
+    bytes: usize,
 }
 
 impl Table {
@@ -213,9 +223,21 @@ impl Table {
         }
     }
 
+    /// Decodes the table in a snapshot of the group with this token base. `None` if it is malformed.
+    pub fn restore(token_base: u64, data: &[u8]) -> Option<Self> {
+        Self::decode(data).filter(|table| table.last_token >= token_base)
+    }
+
     /// Returns the last token that was granted, or the token base before the first grant.
     pub const fn last_token(&self) -> u64 {
         self.last_token
+    }
+
+    /// Prepares the table for a group that takes over from its group. The next tokens are above `token_base`.
+    pub(super) const fn pass_on(&mut self, token_base: u64) {
+        self.last_token = token_base;
+        // Other nodes may have records that this replica has not received.
+        self.is_handed_over = false;
     }
 
     /// Applies a change, and returns its effects. Grants nothing if the group is not `open`.
@@ -283,7 +305,28 @@ impl Table {
                 }
             }
         }
+        debug_assert!(effects.iter().all(|effect| self.shows(effect)), "{effects:?}");
         effects
+    }
+
+    /// Returns whether the locks, the index of tokens and the requests of the owners all show an effect.
+    fn shows(&self, effect: &Effect) -> bool {
+        match *effect {
+            Effect::Granted {
+                owner,
+                request,
+                token,
+                ..
+            } => self.granted(owner, request) == Some(token) && self.holder(token).is_some(),
+            Effect::Queued {
+                owner,
+                request,
+                ref key,
+            } => self.waits_for(owner, request) == Some(key),
+            Effect::Freed { token, .. } => !self.tokens.contains_key(&token),
+            Effect::Ended { owner, request, .. } => self.waits_for(owner, request).is_none(),
+            _ => true,
+        }
     }
 
     fn acquire(
@@ -395,6 +438,7 @@ impl Table {
             holders: Holders::default(),
             queue: BTreeMap::new(),
         });
+        debug_assert!(holder.units <= lock.free(), "held units stay within the capacity");
         lock.holders.push(token, holder);
         self.bytes += cost(&spec.key, &spec.metadata);
         self.tokens.insert(token, spec.key.clone());

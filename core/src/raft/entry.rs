@@ -9,6 +9,8 @@ use alloc::sync::Arc;
 pub type Index = u64;
 /// Number of a leadership inside one group. The creator of the group leads in term 1.
 pub type Term = u64;
+/// Number of a quorum round inside one term. The first round has number 1, and 0 stands for no round.
+pub type Round = u64;
 
 /// Position of a log entry. Positions are compared by term first, as in elections (Ongaro 2014, section 3.6.1).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

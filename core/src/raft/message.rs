@@ -1,6 +1,6 @@
 //! Messages between replicas.
 
-use super::entry::{Entry, Index, Position, Term};
+use super::entry::{Entry, Index, Position, Round, Term};
 use crate::base::{GroupId, ReplicaId};
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -71,7 +71,7 @@ pub enum Message {
         /// The leader's commit index.
         commit: Index,
         /// The leader's newest quorum round.
-        round: u64,
+        round: Round,
     },
     /// Answers an `Append`, or the last missing piece of a snapshot.
     AppendReply {
@@ -84,7 +84,7 @@ pub enum Message {
         matched: bool,
         /// The round of the message that is answered. 0 if that message was of an earlier term, or if this replica does
         /// not hold the group's `Bootstrap`.
-        round: u64,
+        round: Round,
         /// Whether this replica was pristine when it stored `Bootstrap`.
         pristine: bool,
     },
@@ -101,7 +101,7 @@ pub enum Message {
         /// The bytes of this piece; none in a heartbeat.
         data: Bytes,
         /// The leader's newest quorum round.
-        round: u64,
+        round: Round,
     },
     /// Acknowledges pieces of an incomplete snapshot.
     SnapshotReply {
@@ -112,7 +112,7 @@ pub enum Message {
         /// The number of bytes received without a gap.
         received: u32,
         /// The round of the message that is answered. 0 if this replica does not hold the group's `Bootstrap`.
-        round: u64,
+        round: Round,
     },
     /// Makes the addressee campaign at once: the leader transfers its leadership (section 3.10).
     TimeoutNow {

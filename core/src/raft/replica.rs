@@ -7,6 +7,7 @@
 
 mod bootstrap;
 mod follower;
+mod incoming;
 mod leader;
 mod progress;
 #[cfg(test)]
@@ -19,9 +20,9 @@ use super::message::{Envelope, Message};
 use super::rules::Rules;
 use super::seats::Seats;
 use crate::base::{GroupId, Instant, NodeId, ReplicaId};
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
-use bytes::Bytes;
+use incoming::IncomingSnapshot;
 
 pub use bootstrap::{BootstrapError, Candidacy};
 pub use leader::Leadership;
@@ -57,16 +58,6 @@ pub enum RaftRole {
     },
     /// Leads the group.
     Leader(Leadership),
-}
-
-/// A snapshot of which some pieces have arrived.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct IncomingSnapshot {
-    last: Position,
-    total: u32,
-    data: Vec<u8>,
-    /// Pieces behind a gap, by offset.
-    out_of_order: BTreeMap<u32, Bytes>,
 }
 
 /// The state of a replica in its group: all that Raft would store on disk, and all that is derived from it.
@@ -227,6 +218,7 @@ impl Replica {
         let entry = state.log.get(state.applied + 1)?;
         state.decisions.apply(entry);
         state.applied += 1;
+        state.assert_indexes();
         Some(Committed {
             index: state.applied,
             data: match &entry.command {
@@ -396,8 +388,38 @@ impl Replica {
 }
 
 impl GroupState {
+    /// Creates the state of a replica that has the group's `Bootstrap` but no log yet.
+    fn new(bootstrap: Bootstrap, term: Term, pristine: bool, now: Instant) -> Self {
+        Self {
+            group: bootstrap.group,
+            pristine,
+            term,
+            vote: None,
+            log: Log::default(),
+            seats: bootstrap.seats.clone(),
+            seats_index: 1,
+            gate: Gate::Initial,
+            commit: 0,
+            applied: 0,
+            decisions: Decisions::new(&bootstrap),
+            grace_start: now,
+            incoming: None,
+            role: RaftRole::Follower { leader: None },
+            bootstrap,
+        }
+    }
+
+    /// Asserts the order of the indexes: compacted entries are applied, applied entries are committed, and committed
+    /// entries are stored.
+    fn assert_indexes(&self) {
+        debug_assert!(self.log.base().index <= self.applied);
+        debug_assert!(self.applied <= self.commit);
+        debug_assert!(self.commit <= self.log.last().index);
+    }
+
     /// Becomes a follower in the current term, or in a later one, in which it has not voted yet.
     fn become_follower(&mut self, term: Term, leader: Option<ReplicaId>) {
+        debug_assert!(term >= self.term, "terms only rise");
         if term > self.term {
             self.term = term;
             self.vote = None;
@@ -428,6 +450,7 @@ impl GroupState {
 
     /// Drops the entry at `index` and all later ones, and reverts their seat changes.
     fn truncate_from(&mut self, index: Index) {
+        debug_assert!(index > self.commit, "committed entries stay");
         self.log.truncate_from(index);
         self.recompute_gate();
         if self.seats_index >= index {
@@ -475,10 +498,9 @@ impl GroupState {
             {
                 let snapshot = Snapshot::new(&self.decisions, last, save);
                 self.log.compact(snapshot, limit.min(applied) / 2);
+                self.assert_indexes();
                 if let RaftRole::Leader(leadership) = &mut self.role {
-                    let (first, last) = (self.log.first_index(), self.log.last().index);
-                    let peers = leadership.peers.values_mut();
-                    peers.for_each(|progress| progress.on_compaction(first, last));
+                    leadership.on_compaction(self.log.first_index(), self.log.last().index);
                 }
             }
         }
@@ -490,7 +512,7 @@ impl GroupState {
         let RaftRole::Leader(leadership) = &self.role else {
             return false;
         };
-        self.log.bytes() < MAX_KEPT_BYTES && leadership.peers.values().any(Progress::is_catching_up)
+        self.log.bytes() < MAX_KEPT_BYTES && leadership.peers().any(|(_, peer)| peer.is_catching_up())
     }
 
     fn recompute_gate(&mut self) {
@@ -498,6 +520,3 @@ impl GroupState {
         self.gate = unapplied.fold(self.decisions.gate, Gate::after);
     }
 }
-
-/// The followers and learners that receive the log.
-type Peers = BTreeMap<ReplicaId, Progress>;

@@ -27,7 +27,7 @@ pub struct Deadline {
     pub queue: Instant,
 }
 
-/// What a request passes on to its local lease when it is granted.
+/// The facts that a granted request passes on to its local lease.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OpenRequest<'a> {
     pub(super) id: LockId,

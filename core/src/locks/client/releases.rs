@@ -1,4 +1,4 @@
-//! Locks that this client gives back, and revocations that arrive before their grants.
+//! Locks that this client releases, and revocations that arrive before their grants.
 
 use super::Actions;
 use super::backlog::Backlog;

@@ -1,14 +1,14 @@
-//! Tests of the client: its leases, requests, queries and watches.
+//! Tests of the client: its leases and requests.
 
 mod late;
 mod moving;
+mod queries;
 mod runs;
 
 use super::*;
 use crate::locks::call::{Denial, LockReply};
-use crate::locks::list::LockFilter;
 use crate::locks::{Grant, RequestNumber, SentAt, Token};
-use crate::locks::{LockCall, LockEvent, LockSpec};
+use crate::locks::{LockCall, LockEvent, LockFilter, LockSpec};
 use alloc::vec;
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -501,44 +501,6 @@ fn queued_requests_do_not_hold_lowest_open_down() {
 }
 
 #[test]
-fn queries_end_with_reply_or_timeout() {
-    let mut client = client();
-    let list = client.list(at(0), LockFilter::new(), None, at(5000)).unwrap();
-    let revoke = client.revoke(at(0), Token(7), false, at(5000)).unwrap();
-    assert_eq!(timeout(&mut client, 0).calls.len(), 2);
-    // A reply of another kind has no effect.
-    let held = true;
-    assert_eq!(
-        handle_reply(
-            &mut client,
-            1,
-            &LockReply::Revoked {
-                request: RequestNumber(1),
-                held
-            }
-        ),
-        []
-    );
-    let (id, revoked) = (revoke, true);
-    assert_eq!(
-        handle_reply(
-            &mut client,
-            1,
-            &LockReply::Revoked {
-                request: RequestNumber(2),
-                held
-            }
-        ),
-        [LockEvent::Revoked { id, revoked }]
-    );
-    let (id, error) = (list, LockError::Timeout);
-    assert_eq!(
-        timeout(&mut client, 5000).events,
-        [LockEvent::Failed { id, error }]
-    );
-}
-
-#[test]
 fn lease_counts_from_answered_copy_of_acquire() {
     let mut client = client();
     client.acquire(at(0), spec(10_000), None).unwrap();
@@ -558,39 +520,6 @@ fn later_requests_are_granted_despite_absurd_revocation() {
 }
 
 #[test]
-fn watch_reports_each_version_once_until_cancelled() {
-    let mut client = client();
-    let id = client.watch(at(0), Key::new("a").unwrap()).unwrap();
-    let call = LockCall::Watch {
-        request: RequestNumber(id.0),
-        key: Key::new("a").unwrap(),
-    };
-    let watched = |version| LockReply::Watched {
-        request: RequestNumber(id.0),
-        version,
-    };
-    assert_eq!(timeout(&mut client, 0).calls, core::slice::from_ref(&call));
-    assert_eq!(
-        timeout(&mut client, 200).calls,
-        core::slice::from_ref(&call),
-        "no reply has arrived yet"
-    );
-    let changed = [LockEvent::Changed { id }];
-    assert_eq!(handle_reply(&mut client, 210, &watched(1)), changed);
-    assert_eq!(handle_reply(&mut client, 220, &watched(1)), []);
-    assert_eq!(handle_reply(&mut client, 230, &watched(7)), changed);
-    assert_eq!(client.poll_timeout(), Some(at(1230)));
-    assert_eq!(timeout(&mut client, 1230).calls, [call]);
-    let mut out = Actions::default();
-    client.release(at(1240), id, &mut out).unwrap();
-    assert_eq!(out, Actions::default());
-    assert_eq!(handle_reply(&mut client, 1250, &watched(8)), []);
-    assert_eq!(client.poll_timeout(), None);
-    let mut out = Actions::default();
-    assert_eq!(client.release(at(1260), id, &mut out), Err(LockError::UnknownId));
-}
-
-#[test]
 fn lock_is_lost_when_released_after_lease_end() {
     for (now, lost) in [(9_899, false), (9_900, true)] {
         let mut client = client();
@@ -607,49 +536,6 @@ fn lock_is_lost_when_released_after_lease_end() {
         assert_eq!(out.events, [event]);
         assert_eq!(timeout(&mut client, now).events, [], "the event is emitted once");
     }
-}
-
-#[test]
-fn watches_do_not_count_as_queries() {
-    let mut client = client();
-    let key = || Key::new("a").unwrap();
-    for _ in 0..MAX_OPEN_REQUESTS {
-        client.watch(at(0), key()).unwrap();
-    }
-    assert_eq!(client.watch(at(0), key()), Err(LockError::TooManyRequests));
-    for token in 1..=MAX_OPEN_REQUESTS as u64 {
-        client.revoke(at(0), Token(token), false, at(5000)).unwrap();
-    }
-    let list = |client: &mut Client| client.list(at(0), LockFilter::new(), None, at(5000));
-    assert_eq!(list(&mut client), Err(LockError::TooManyRequests));
-    timeout(&mut client, 5000);
-    assert!(list(&mut client).is_ok());
-}
-
-#[test]
-fn cancelled_queries_make_room_for_new_ones() {
-    let mut client = client();
-    let mut ids = Vec::new();
-    for token in 1..=MAX_OPEN_REQUESTS as u64 {
-        ids.push(client.revoke(at(0), Token(token), false, at(5000)).unwrap());
-    }
-    assert_eq!(timeout(&mut client, 0).calls.len(), MAX_OPEN_REQUESTS);
-    let list = |client: &mut Client| client.list(at(0), LockFilter::new(), None, at(5000));
-    assert_eq!(list(&mut client), Err(LockError::TooManyRequests));
-    for id in ids {
-        let mut out = Actions::default();
-        client.release(at(10), id, &mut out).unwrap();
-        let error = LockError::Cancelled;
-        assert_eq!(out.events, [LockEvent::Failed { id, error }]);
-        assert_eq!(client.release(at(10), id, &mut out), Err(LockError::UnknownId));
-        let (request, held) = (RequestNumber(id.0), true);
-        assert_eq!(
-            handle_reply(&mut client, 20, &LockReply::Revoked { request, held }),
-            []
-        );
-    }
-    assert_eq!(client.poll_timeout(), None);
-    assert!(list(&mut client).is_ok());
 }
 
 #[test]

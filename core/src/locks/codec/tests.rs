@@ -4,7 +4,7 @@ use super::*;
 use crate::base::{GroupId, NodeId, ReplicaId, WallTime};
 use crate::locks::call::{Denial, LockCall, LockMessage, LockReply, LockSpec};
 use crate::locks::change::Change;
-use crate::locks::table::{Request, Table};
+use crate::locks::table::Table;
 use crate::locks::{Grant, RequestNumber, RunCall, SentAt, Token};
 use crate::raft::{Envelope, codec::put_envelope};
 use crate::wire::{Tagged as _, put_frame, vectors};
@@ -591,16 +591,13 @@ fn fault(table: &Table) -> Option<String> {
             }
         }
     }
-    let waiting = table.owners.values().flat_map(|entry| entry.requests.values());
-    let waiting = waiting
-        .filter(|request| matches!(request, Request::Waits(..)))
-        .count();
+    let waiting = table.waiting_requests();
     if waiting != table.waiters().count() {
         return Some(format!(
             "{waiting} requests wait, but the queues contain another number"
         ));
     }
-    bytes += table.runs.iter().map(|(key, _)| 64 + key.len()).sum::<usize>();
+    bytes += table.runs().iter().map(|(key, _)| 64 + key.len()).sum::<usize>();
     (bytes != table.bytes()).then(|| format!("counts {} bytes of {bytes}", table.bytes()))
 }
 
@@ -632,7 +629,7 @@ quickcheck! {
     fn random_changes_keep_table_valid(changes: RandomChanges) -> Result<(), String> {
         let mut table = Table::new(100);
         for (change, open) in &changes.0 {
-            let before = table.last_token;
+            let before = table.last_token();
             let effects = table.apply(change, *open);
             for effect in &effects {
                 if let crate::locks::Effect::Granted { token, .. } = effect
@@ -646,7 +643,7 @@ quickcheck! {
             }
             let mut copy = table.clone();
             let repeated = copy.apply(change, *open);
-            if copy.last_token != table.last_token && !matches!(change, Change::Grant { .. }) {
+            if copy.last_token() != table.last_token() && !matches!(change, Change::Grant { .. }) {
                 return Err(format!("{change:?} twice: {repeated:?}"));
             }
         }
@@ -677,7 +674,7 @@ quickcheck! {
         let mut damaged = table.encode();
         let offset = offset % damaged.len();
         damaged[offset] ^= 0x55;
-        Table::restore(100, &damaged).is_none_or(|table| table.last_token >= 100)
+        Table::restore(100, &damaged).is_none_or(|table| table.last_token() >= 100)
     }
 }
 

@@ -9,6 +9,7 @@ use crate::locks::change::Change;
 use crate::locks::key::MAX_METADATA_BYTES;
 use crate::locks::numbers::{RequestNumber, SentAt, Token};
 use crate::locks::table::{Holder, Lock, MAX_COST, Table, cost};
+use crate::raft::Round;
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -123,7 +124,7 @@ impl Leases {
                 }
                 _ => actions.replies.push((from, LockReply::Downgraded { token })),
             },
-            LockCall::Watch { request, ref key } => self.watch(cx, from, request, key, actions),
+            LockCall::Watch { request, ref key } => self.watches.watch(cx, from, request, key, actions),
             // The service answers these calls, because they concern no lease.
             LockCall::Run(_) => {}
         }
@@ -245,7 +246,7 @@ impl Leases {
         from: ReplicaId,
         request: RequestNumber,
         receipt: Receipt,
-        round: u64,
+        round: Round,
         actions: &mut Actions,
     ) -> bool {
         if self.appended.contains_key(&(from, request)) {
@@ -298,7 +299,7 @@ impl Leases {
         sent_at: SentAt,
         leases: Vec<(Token, u32)>,
         request: Option<RequestNumber>,
-        round: u64,
+        round: Round,
     ) {
         let query = Query::Renew {
             sent_at,

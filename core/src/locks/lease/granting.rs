@@ -50,7 +50,7 @@ impl Leases {
     }
 
     pub(super) fn grant_next_of(&mut self, cx: &LeaseContext<'_>, token: Token, actions: &mut Actions) {
-        if let Some(key) = cx.table.tokens.get(&token) {
+        if let Some((key, _)) = cx.table.holder(token) {
             self.grant_next(cx, key, actions);
         }
     }
@@ -97,7 +97,7 @@ impl Leases {
 
     /// Handles the effect of an applied entry of the leader's own term.
     pub(crate) fn applied(&mut self, cx: &LeaseContext<'_>, effect: &Effect, actions: &mut Actions) {
-        self.notify_watchers(cx, effect, actions);
+        self.watches.notify(cx, effect, actions);
         match *effect {
             Effect::Granted {
                 owner,

@@ -4,14 +4,13 @@
 //! it reports no changes, and the client repeats the watch at the next leader. Clients that need the exact state
 //! request a list.
 
-use super::{Actions, LeaseContext, Leases};
+use super::{Actions, LeaseContext};
 use crate::base::{Duration, Instant, NodeId, ReplicaId};
-use crate::crypto::scramble;
 use crate::locks::call::LockReply;
 use crate::locks::change::Effect;
 use crate::locks::key::Key;
 use crate::locks::numbers::RequestNumber;
-use crate::locks::table::Table;
+use crate::locks::table::{Lock, Table};
 use alloc::collections::BTreeMap;
 
 /// Maximum number of watches. Beyond it, a client gets the state of the lock only when it repeats its call.
@@ -20,9 +19,10 @@ const MAX_WATCHES: usize = 4096;
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Last reported version and time of the last call, by lock, client and request number.
-pub(super) type Watches = BTreeMap<(Key, ReplicaId, RequestNumber), (u64, Instant)>;
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
+pub(super) struct Watches(BTreeMap<(Key, ReplicaId, RequestNumber), (u64, Instant)>);
 
-impl Leases {
+impl Watches {
     /// Reports the current version of a lock, and from now on each change.
     ///
     /// There is always a reply, because the client would take silence for a leader that is unreachable.
@@ -35,12 +35,12 @@ impl Leases {
         actions: &mut Actions,
     ) {
         let watch = (key.clone(), from, request);
-        if !self.watches.contains_key(&watch) && self.watches.len() >= MAX_WATCHES {
-            self.watches.retain(|_, (_, at)| cx.now - *at < WATCH_TIMEOUT);
+        if !self.0.contains_key(&watch) && self.0.len() >= MAX_WATCHES {
+            self.0.retain(|_, (_, at)| cx.now - *at < WATCH_TIMEOUT);
         }
         let version = version(cx.table, key);
-        if self.watches.contains_key(&watch) || self.watches.len() < MAX_WATCHES {
-            self.watches.insert(watch, (version, cx.now));
+        if self.0.contains_key(&watch) || self.0.len() < MAX_WATCHES {
+            self.0.insert(watch, (version, cx.now));
         }
         actions
             .replies
@@ -48,17 +48,15 @@ impl Leases {
     }
 
     /// Notifies the clients that watch the changed lock.
-    pub(super) fn notify_watchers(&mut self, cx: &LeaseContext<'_>, effect: &Effect, actions: &mut Actions) {
-        if self.watches.is_empty() {
+    pub(super) fn notify(&mut self, cx: &LeaseContext<'_>, effect: &Effect, actions: &mut Actions) {
+        if self.0.is_empty() {
             return;
         }
         let Some(key) = effect.changed_key(cx.table) else {
             return;
         };
         let lowest_id = ReplicaId::first(NodeId::from_bytes([0; 16]));
-        let watches = self
-            .watches
-            .range_mut((key.clone(), lowest_id, RequestNumber(0))..);
+        let watches = self.0.range_mut((key.clone(), lowest_id, RequestNumber(0))..);
         let mut watches = watches
             .take_while(|((watched_key, ..), _)| watched_key == key)
             .peekable();
@@ -82,8 +80,5 @@ impl Leases {
 ///
 /// The number is the same at every leader. It is never 0, and it is 1 for a lock without holders and waiters.
 fn version(table: &Table, key: &Key) -> u64 {
-    let Some(lock) = table.lock(key) else { return 1 };
-    let waiters = lock.arrivals().map(|arrival| !arrival);
-    let words = [lock.holders.version()].into_iter().chain(waiters);
-    words.fold(1, |hash, word| scramble(hash ^ word)) | 2
+    table.lock(key).map_or(1, Lock::version)
 }

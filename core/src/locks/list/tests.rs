@@ -30,7 +30,7 @@ fn acquire(table: &mut Table, node: u8, request: u64, key: &str, priority: u8, p
         lowest_open: RequestNumber(0),
         spec: Arc::new(spec),
     };
-    table.last_token = 100 + table.tokens().max().map_or(0, |token| token.0);
+    table.pass_on(100 + table.tokens().max().map_or(0, |token| token.0));
     table.apply(&change, true);
 }
 

@@ -32,7 +32,7 @@ impl Service {
             let reply = LockReply::RunRead {
                 request,
                 record: self.table.run_record(key),
-                forgotten: self.table.runs.forgotten(),
+                forgotten: self.table.runs().forgotten(),
                 now,
             };
             actions.replies.push((from, reply));
@@ -54,7 +54,7 @@ impl Service {
             forgotten: batch.forgotten.min(Some(now)),
             records: batch.records.clone(),
         };
-        if self.table.runs.covers(&batch) {
+        if self.table.runs().covers(&batch) {
             actions.replies.push((owner, LockReply::Recorded { number }));
         } else if !self.raft.is_full() {
             let change = Change::Record {
@@ -75,7 +75,7 @@ impl Service {
     /// Returns all records that this replica has. Those in unapplied entries count too: the run has finished, whether
     /// or not its entry is ever committed, and a follower learns of a commit only with the next message.
     pub(crate) fn known_runs(&self) -> Vec<RunBatch> {
-        let mut batches = Vec::from([self.table.runs.to_batch()]);
+        let mut batches = Vec::from([self.table.runs().to_batch()]);
         let entries = self.raft.log().into_iter().flat_map(|log| log.iter());
         for (_, entry) in entries.filter(|&(index, _)| index > self.raft.applied()) {
             if let Command::Data(data) = &entry.command

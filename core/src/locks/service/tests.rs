@@ -46,7 +46,7 @@ fn bootstrap(service: &mut Service, micros: u64) -> Result<u64, BootstrapError> 
     let wall = WallTime::from_unix_micros(1_577_836_800_000_000 + micros);
     service.create_group(NOW, wall, &mut Actions::default())?;
     step(service, |raft, _| raft.open(NOW));
-    Ok(service.table.last_token)
+    Ok(service.table.last_token())
 }
 
 /// Returns the leader of an open group with one seat.
@@ -261,7 +261,7 @@ fn successor_keeps_locks_and_raises_tokens() {
     teach(&mut former, &mut next, |_| {});
     let group = next.create_successor(NOW, &mut Actions::default()).unwrap();
     assert_eq!(group.creator, replica_id(2));
-    assert!(next.table.holder(token).is_some() && next.table.last_token >= token.0 + FLOOR_AHEAD);
+    assert!(next.table.holder(token).is_some() && next.table.last_token() >= token.0 + FLOOR_AHEAD);
     // The lease starts again with its full length, extended by the clock drift.
     assert!(next.leases().unwrap().deadline(token) > Some(NOW + Duration::from_secs(5)));
     // A replica gets the whole state after each loss, even if the leader did not notice it. It keeps its id.
@@ -302,7 +302,7 @@ fn downgrade_admits_readers_up_to_first_writer() {
         }
         call(&mut leader, NOW, &sent);
     }
-    let token = Token(leader.table.last_token);
+    let token = Token(leader.table.last_token());
     let downgrade = LockCall::Downgrade { token };
     let before = leader.clone();
     leader.handle_call(

@@ -4,8 +4,9 @@ use super::{Holder, Lock, Record, Request, Table, Waiter};
 use crate::base::{NodeId, ReplicaId};
 use crate::locks::key::Key;
 use crate::locks::numbers::{RequestNumber, Token};
-use crate::locks::runs::RunRecord;
+use crate::locks::runs::{RunRecord, Runs};
 use alloc::vec::Vec;
+use core::ops::Bound;
 
 impl Table {
     /// Returns the tokens that a replica holds.
@@ -33,6 +34,12 @@ impl Table {
     /// Returns all locks that are held or waited for, in the order of their keys.
     pub fn locks(&self) -> impl ExactSizeIterator<Item = (&Key, &Lock)> {
         self.locks.iter()
+    }
+
+    /// Returns the locks whose keys are `first` or later, in the order of their keys.
+    pub(crate) fn locks_from(&self, first: &str) -> impl Iterator<Item = (&Key, &Lock)> {
+        self.locks
+            .range::<str, _>((Bound::Included(first), Bound::Unbounded))
     }
 
     /// Returns the process of each replica in the table. A process with several replicas occurs several times.
@@ -75,6 +82,15 @@ impl Table {
         self.locks
             .iter()
             .flat_map(|(key, lock)| lock.queue.values().map(move |waiter| (key, waiter)))
+    }
+
+    /// Returns the number of waiters according to the requests of the owners.
+    #[cfg(test)]
+    pub(crate) fn waiting_requests(&self) -> usize {
+        let requests = self.owners.values().flat_map(|entry| entry.requests.values());
+        requests
+            .filter(|request| matches!(request, Request::Waits(..)))
+            .count()
     }
 
     /// Returns the token of a request, if it is granted and the lock is still held.
@@ -125,6 +141,11 @@ impl Table {
     /// Returns the record of a planned job, if the table has one.
     pub fn run_record(&self, key: &Key) -> Option<RunRecord> {
         self.runs.get(key)
+    }
+
+    /// Returns the records of all planned jobs.
+    pub(in crate::locks) const fn runs(&self) -> &Runs {
+        &self.runs
     }
 
     /// Returns whether the members have handed over their records of planned runs to this group.

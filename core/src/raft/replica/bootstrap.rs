@@ -1,15 +1,14 @@
 //! The bootstrap of a group (docs/safety.md): votes of replicas with empty logs, and the first entry of the new log.
 
-use super::{GroupState, Hints, IncomingSnapshot, Leadership, RaftRole, Replica};
+use super::{GroupState, Hints, Leadership, RaftRole, Replica};
 use crate::base::{GroupId, Instant, ReplicaId};
-use crate::raft::decisions::{Decisions, Gate};
+use crate::raft::decisions::Gate;
 use crate::raft::entry::{Bootstrap, Command, Entry, MAX_TOKEN_BASE, Position, Term};
-use crate::raft::log::{Log, Snapshot};
+use crate::raft::log::Snapshot;
 use crate::raft::message::{Envelope, Message};
 use crate::raft::seats::Seats;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-use bytes::Bytes;
 
 /// The bootstrap attempts of a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -28,9 +27,6 @@ pub enum BootstrapError {
     /// A floor is so high that the new group would run out of tokens.
     TokensExhausted,
 }
-
-/// Maximum number of snapshot pieces that are kept behind a gap.
-const MAX_OUT_OF_ORDER: usize = 512;
 
 impl Candidacy {
     pub(super) const fn new() -> Self {
@@ -278,60 +274,5 @@ pub(super) const fn empty_log_reply(term: Term) -> Message {
         matched: false,
         round: 0,
         pristine: false,
-    }
-}
-
-impl GroupState {
-    /// Creates the state of a replica that has the group's `Bootstrap` but no log yet.
-    pub(super) fn new(bootstrap: Bootstrap, term: Term, pristine: bool, now: Instant) -> Self {
-        Self {
-            group: bootstrap.group,
-            pristine,
-            term,
-            vote: None,
-            log: Log::default(),
-            seats: bootstrap.seats.clone(),
-            seats_index: 1,
-            gate: Gate::Initial,
-            commit: 0,
-            applied: 0,
-            decisions: Decisions::new(&bootstrap),
-            grace_start: now,
-            incoming: None,
-            role: RaftRole::Follower { leader: None },
-            bootstrap,
-        }
-    }
-}
-
-impl IncomingSnapshot {
-    pub(super) const fn new(last: Position, total: u32) -> Self {
-        Self {
-            last,
-            total,
-            data: Vec::new(),
-            out_of_order: BTreeMap::new(),
-        }
-    }
-
-    /// Adds a piece. Returns the number of bytes received without a gap.
-    pub(super) fn add(&mut self, offset: u32, data: &Bytes) -> u32 {
-        let received = self.data.len() as u32;
-        let fits = offset as usize + data.len() <= self.total as usize;
-        if offset >= received
-            && fits
-            && !data.is_empty()
-            && (offset == received || self.out_of_order.len() < MAX_OUT_OF_ORDER)
-        {
-            self.out_of_order.insert(offset, data.clone());
-        }
-        while let Some(piece) = self.out_of_order.remove(&(self.data.len() as u32)) {
-            self.data.extend_from_slice(&piece);
-        }
-        self.data.len() as u32
-    }
-
-    pub(super) fn is_complete(&self) -> bool {
-        self.data.len() == self.total as usize
     }
 }

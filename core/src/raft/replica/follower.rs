@@ -1,7 +1,8 @@
 //! Replicas that do not lead: they store the entries and snapshots of a leader, and elect the next one.
 
 use super::bootstrap::empty_log_reply;
-use super::{GroupState, Hints, IncomingSnapshot, Leadership, RaftRole, Replica};
+use super::incoming::{add_piece, take_complete};
+use super::{GroupState, Hints, Leadership, RaftRole, Replica};
 use crate::base::{Instant, ReplicaId};
 use crate::raft::decisions::{Decisions, Gate};
 use crate::raft::entry::{Bootstrap, Command, Entry, Index, Position, Term};
@@ -11,9 +12,6 @@ use crate::raft::seats::Seats;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use bytes::Bytes;
-
-/// Maximum size of a snapshot that a replica accepts, in bytes.
-pub(super) const MAX_SNAPSHOT: u32 = 16 << 20;
 
 impl Replica {
     pub(super) fn on_append(
@@ -60,8 +58,9 @@ impl Replica {
         // Entries behind the last one of this message may come from another leader. So the commit index does not cover
         // them yet.
         state.commit = state.commit.max((*commit).min(index));
+        state.assert_indexes();
         let commit = state.commit;
-        state.incoming.take_if(|incoming| incoming.last.index <= commit);
+        state.incoming.take_if(|incoming| incoming.is_covered_by(commit));
         let message = reply(state, index, true, *round);
         self.send(from, message, out);
     }
@@ -182,33 +181,6 @@ impl Replica {
     }
 }
 
-/// Adds a piece to the snapshot that ends at `last`. Returns the number of its bytes received without a gap.
-fn add_piece(
-    incoming: &mut Option<IncomingSnapshot>,
-    last: Position,
-    offset: u32,
-    total: u32,
-    data: &Bytes,
-) -> u32 {
-    if total > MAX_SNAPSHOT {
-        return 0;
-    }
-    if incoming
-        .as_ref()
-        .is_none_or(|current| current.last != last || current.total != total)
-    {
-        *incoming = Some(IncomingSnapshot::new(last, total));
-    }
-    incoming.as_mut().map_or(0, |incoming| incoming.add(offset, data))
-}
-
-/// Takes the snapshot if all its pieces have arrived.
-fn take_complete(incoming: &mut Option<IncomingSnapshot>) -> Option<Bytes> {
-    incoming
-        .take_if(|incoming| incoming.is_complete())
-        .map(|incoming| incoming.data.into())
-}
-
 impl GroupState {
     /// Checks that the log contains the position before new entries. If not, returns the index after which the leader
     /// should try next.
@@ -269,6 +241,7 @@ impl GroupState {
         self.decisions = decisions;
         self.recompute_seats();
         self.recompute_gate();
+        self.assert_indexes();
     }
 }
 

@@ -1,14 +1,15 @@
 //! The leader: replication, quorum rounds, the commit index, the gate, and seat changes.
 
-use super::progress::{BATCH, Flow, MAX_BURST};
-use super::{GroupState, Peers, Progress, RaftRole, Replica};
+use super::progress::{Flow, MAX_BURST};
+use super::{GroupState, Progress, RaftRole, Replica};
 use crate::base::{Instant, ReplicaId};
-use crate::raft::codec::{MAX_DATA_BYTES, MAX_ENTRY_BYTES, MAX_PIECE_BYTES};
+use crate::raft::codec::{MAX_DATA_BYTES, MAX_PIECE_BYTES};
 use crate::raft::decisions::Gate;
-use crate::raft::entry::{Command, Entry, Index, Position};
+use crate::raft::entry::{Command, Entry, Index, Position, Round};
 use crate::raft::message::{Envelope, Message};
 use crate::raft::rules::Rules;
 use crate::raft::seats::{SeatChange, Seats};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 /// The state that a replica keeps only while it leads.
@@ -17,10 +18,11 @@ pub struct Leadership {
     /// The first entry of the leader's term.
     term_start: Index,
     /// The newest quorum round.
-    round: u64,
+    round: Round,
     /// The first quorum round of the current seats.
-    pub(super) seats_round: u64,
-    pub(super) peers: Peers,
+    seats_round: Round,
+    /// The followers and learners that receive the log.
+    peers: BTreeMap<ReplicaId, Progress>,
     /// Whether there are new entries, or a new commit index, that the peers should receive now.
     unsent: bool,
 }
@@ -43,7 +45,7 @@ impl Leadership {
     }
 
     /// Returns the number of the newest quorum round.
-    pub const fn round(&self) -> u64 {
+    pub const fn round(&self) -> Round {
         self.round
     }
 
@@ -56,12 +58,19 @@ impl Leadership {
     pub fn peer(&self, replica_id: ReplicaId) -> Option<&Progress> {
         self.peers.get(&replica_id)
     }
+
+    /// Handles the compaction of all entries before `first`, in a log that ends at `last`.
+    pub(super) fn on_compaction(&mut self, first: Index, last: Index) {
+        for progress in self.peers.values_mut() {
+            progress.on_compaction(first, last);
+        }
+    }
 }
 
 impl Replica {
     /// Begins a quorum round: sends every follower and learner a heartbeat with the entries that it lacks. Returns the
     /// number of the round, 0 if this replica does not lead.
-    pub fn heartbeat(&mut self, out: &mut Vec<Envelope>) -> u64 {
+    pub fn heartbeat(&mut self, out: &mut Vec<Envelope>) -> Round {
         self.commit_unsent();
         let Some(leadership) = self.leadership_mut() else {
             return 0;
@@ -81,7 +90,7 @@ impl Replica {
             .leadership_mut()
             .and_then(|leadership| leadership.peers.get_mut(&peer))
         {
-            progress.flow = flow;
+            progress.set_flow(flow);
         }
     }
 
@@ -95,15 +104,15 @@ impl Replica {
 
     /// **SAFETY (rounds)** Returns the newest quorum round that a quorum of the current seats has answered, 0 if there
     /// is none. All these replicas still followed this leader after the round had begun.
-    pub fn completed_round(&self) -> u64 {
+    pub fn completed_round(&self) -> Round {
         let (Some(state), Some(leadership)) = (&self.state, self.leadership()) else {
             return 0;
         };
-        let mut rounds: Vec<u64> = state
+        let mut rounds: Vec<Round> = state
             .seats
             .iter()
             .map(|seat| match leadership.peers.get(&seat) {
-                Some(progress) => progress.round,
+                Some(progress) => progress.round(),
                 None if seat == self.replica_id => leadership.round,
                 None => 0,
             })
@@ -195,7 +204,7 @@ impl Replica {
         if let Some(leadership) = self.leadership_mut()
             && let Some(progress) = leadership.peers.get_mut(&peer)
         {
-            (progress.probing, progress.flow) = (false, Flow::default());
+            progress.stop_probing();
         }
     }
 
@@ -233,7 +242,7 @@ impl Replica {
                 message,
             });
         };
-        if progress.next < log.first_index()
+        if progress.next() < log.first_index()
             && let Some(snapshot) = log.snapshot()
         {
             // An empty piece serves as heartbeat.
@@ -248,19 +257,10 @@ impl Replica {
             });
         }
         let prev = Position {
-            index: progress.next - 1,
-            term: log.term(progress.next - 1).unwrap_or(0),
+            index: progress.next() - 1,
+            term: log.term(progress.next() - 1).unwrap_or(0),
         };
-        let room = if progress.probing {
-            1
-        } else {
-            BATCH.min(progress.room() as usize)
-        };
-        let entries = log.slice(progress.next, room, MAX_ENTRY_BYTES);
-        if !progress.probing && !entries.is_empty() {
-            progress.use_credit();
-            progress.next += entries.len() as Index;
-        }
+        let entries = progress.next_entries(log);
         push(Message::Append {
             term,
             prev,
@@ -295,12 +295,11 @@ impl Replica {
                 ..
             } if index <= last => {
                 progress.on_round(round.min(newest_round));
-                progress.pristine = pristine;
-                let was_probing = progress.probing;
-                progress.on_match(index, first);
+                let was_probing = progress.is_probing();
+                progress.on_match(index, first, pristine);
                 if own_term_committed {
                     // Only a learner needs this round, to take a seat.
-                    let caught_up_round = if seated { u64::MAX } else { newest_round + 1 };
+                    let caught_up_round = if seated { Round::MAX } else { newest_round + 1 };
                     progress.mark_caught_up(commit, caught_up_round);
                 }
                 was_probing && progress.has_unsent(last)
@@ -313,7 +312,7 @@ impl Replica {
             } => {
                 // Without a quorum a replica keeps its id when it changes groups. So it may come back with an empty
                 // log.
-                let has_restarted = best_effort && index == 0 && progress.next > 1;
+                let has_restarted = best_effort && index == 0 && progress.next() > 1;
                 if has_restarted {
                     *progress = Progress::new(0);
                 }
@@ -350,6 +349,7 @@ impl Replica {
         let is_urgent = (state.commit + 1..=commit)
             .any(|index| state.log.get(index).is_none_or(|entry| !can_wait(&entry.command)));
         state.commit = commit;
+        state.assert_indexes();
         if let RaftRole::Leader(leadership) = &mut state.role {
             leadership.unsent |= is_urgent;
         }
@@ -426,7 +426,7 @@ impl Replica {
                 .seats
                 .iter()
                 .all(|seat| match leadership.peers.get(&seat) {
-                    Some(progress) => progress.matched > 0 && progress.pristine,
+                    Some(progress) => progress.matched() > 0 && progress.is_pristine(),
                     None => seat == self.replica_id && state.pristine,
                 })
     }
@@ -442,7 +442,7 @@ impl GroupState {
             return None;
         };
         let matched = |seat: ReplicaId| match leadership.peers.get(&seat) {
-            Some(progress) => progress.matched,
+            Some(progress) => progress.matched(),
             None if seat == me => self.log.last().index,
             None => 0,
         };

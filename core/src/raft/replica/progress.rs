@@ -1,10 +1,12 @@
 //! Replication to one follower or learner: how far it is, and how much the leader may send.
 
-use crate::raft::entry::{Index, Position};
-use crate::raft::log::Snapshot;
+use crate::raft::codec::MAX_ENTRY_BYTES;
+use crate::raft::entry::{Entry, Index, Position, Round};
+use crate::raft::log::{Log, Snapshot};
+use alloc::vec::Vec;
 
 /// Maximum number of entries in one message.
-pub(super) const BATCH: usize = 16;
+const BATCH: usize = 16;
 /// Maximum number of messages that are sent to a peer at once.
 pub(super) const MAX_BURST: usize = 16;
 /// Maximum number of entries in flight to a peer. [`Flow::credit`] usually allows fewer.
@@ -29,20 +31,20 @@ pub struct Flow {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Progress {
     /// The next entry to send.
-    pub(super) next: Index,
-    pub(super) matched: Index,
+    next: Index,
+    matched: Index,
     /// The newest quorum round that the peer answered.
-    pub(super) round: u64,
+    round: Round,
     /// The flag in its last [`Message::AppendReply`](super::Message::AppendReply).
-    pub(super) pristine: bool,
+    pristine: bool,
     /// The first quorum round that began after the peer had caught up.
-    caught_up_round: Option<u64>,
+    caught_up_round: Option<Round>,
     /// Whether the leader still searches for the last entry that matches.
-    pub(super) probing: bool,
+    probing: bool,
     /// The newest quorum round at the last refusal of one of many messages. `None` after the peer has answered a newer
     /// one.
-    refused_round: Option<u64>,
-    pub(super) flow: Flow,
+    refused_round: Option<Round>,
+    flow: Flow,
     /// The snapshot that is being sent.
     transfer: Option<SnapshotTransfer>,
 }
@@ -95,11 +97,11 @@ impl Progress {
     }
 
     /// Returns the newest quorum round that the peer answered.
-    pub const fn round(&self) -> u64 {
+    pub const fn round(&self) -> Round {
         self.round
     }
 
-    pub(super) const fn caught_up_round(&self) -> Option<u64> {
+    pub(super) const fn caught_up_round(&self) -> Option<Round> {
         self.caught_up_round
     }
 
@@ -113,16 +115,51 @@ impl Progress {
         self.probing
     }
 
+    /// Returns the next entry to send.
+    pub(super) const fn next(&self) -> Index {
+        self.next
+    }
+
+    pub(super) const fn is_pristine(&self) -> bool {
+        self.pristine
+    }
+
+    pub(super) const fn set_flow(&mut self, flow: Flow) {
+        self.flow = flow;
+    }
+
+    /// Assumes that the peer's log still matches, and lifts the limits of its path.
+    pub(super) fn stop_probing(&mut self) {
+        self.probing = false;
+        self.flow = Flow::default();
+    }
+
+    /// Returns the entries for the next message. They count as sent, unless they are a probe.
+    pub(super) fn next_entries(&mut self, log: &Log) -> Vec<Entry> {
+        debug_assert!(self.matched < self.next && self.next <= log.last().index + 1);
+        let room = if self.probing {
+            1
+        } else {
+            BATCH.min(self.room() as usize)
+        };
+        let entries = log.slice(self.next, room, MAX_ENTRY_BYTES);
+        if !self.probing && !entries.is_empty() {
+            self.use_credit();
+            self.next += entries.len() as Index;
+        }
+        entries
+    }
+
     fn has_credit(&self) -> bool {
         self.flow.credit != Some(0)
     }
 
-    pub(super) fn use_credit(&mut self) {
+    fn use_credit(&mut self) {
         self.flow.credit = self.flow.credit.map(|credit| credit.saturating_sub(1));
     }
 
     /// Returns how many more entries may be sent now.
-    pub(super) fn room(&self) -> u64 {
+    fn room(&self) -> u64 {
         let in_flight = self.next.saturating_sub(self.matched + 1);
         let window = match self.refused_round {
             _ if !self.has_credit() => 0,
@@ -146,13 +183,14 @@ impl Progress {
         self.transfer.is_none() && (self.probing || self.next > last || self.room() > 0)
     }
 
-    pub(super) fn on_round(&mut self, round: u64) {
+    pub(super) fn on_round(&mut self, round: Round) {
         self.round = self.round.max(round);
         self.refused_round = self.refused_round.filter(|&refused_round| round <= refused_round);
     }
 
     /// Handles a reply that the peer's log matches up to `index`. The leader's log begins at `first`.
-    pub(super) fn on_match(&mut self, index: Index, first: Index) {
+    pub(super) fn on_match(&mut self, index: Index, first: Index, pristine: bool) {
+        self.pristine = pristine;
         self.matched = self.matched.max(index);
         // While the leader probes, no later entries are in flight.
         let sent = if self.probing { 0 } else { self.next };
@@ -165,7 +203,7 @@ impl Progress {
     }
 
     /// Handles a refusal by a peer whose log may match up to `index`. Returns whether the leader continues from there.
-    pub(super) fn on_refusal(&mut self, index: Index, newest_round: u64) -> bool {
+    pub(super) fn on_refusal(&mut self, index: Index, newest_round: Round) -> bool {
         // A late reply to an older message does not undo a match.
         let next = (index + 1).max(self.matched + 1);
         // It does not prove either that later messages were lost. If they were, the next round shows it.
@@ -182,7 +220,7 @@ impl Progress {
 
     /// **SAFETY (refill)** Marks the peer as caught up if it replies when every committed entry was sent to it. It
     /// lacks at most the entries in flight. `round` is the first quorum round that begins later.
-    pub(super) fn mark_caught_up(&mut self, commit: Index, round: u64) {
+    pub(super) fn mark_caught_up(&mut self, commit: Index, round: Round) {
         if self.caught_up_round.is_none() && self.next > commit {
             self.caught_up_round = Some(round);
         }

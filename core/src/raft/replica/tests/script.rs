@@ -47,7 +47,7 @@ use crate::raft::codec::{put_envelope, read_envelope};
 use crate::raft::seats::SeatChange;
 use crate::wire::{MAX_FRAME_BODY, Tagged as _};
 use alloc::borrow::ToOwned;
-use alloc::collections::VecDeque;
+use alloc::collections::{BTreeMap, VecDeque};
 use alloc::format;
 use alloc::string::{String, ToString};
 use core::fmt::Write as _;

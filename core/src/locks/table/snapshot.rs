@@ -1,12 +1,12 @@
 //! Encoding of the lock table in snapshots.
 
-use super::metadata;
+use super::{Holder, Lock, Owner, Place, Record, Request, Table, Waiter, cost};
 use crate::base::ReplicaId;
+use crate::locks::codec::metadata;
 use crate::locks::holders::Holders;
 use crate::locks::key::Key;
 use crate::locks::numbers::{RequestNumber, Token};
 use crate::locks::runs::{RunBatch, Runs};
-use crate::locks::table::{Holder, Lock, Owner, Place, Record, Request, Table, Waiter, cost};
 use crate::wire::{Output, Reader, Wire, put_flags, read_flags, wire};
 use alloc::collections::BTreeMap;
 
@@ -152,13 +152,6 @@ impl Wire for Table {
         table.runs = Wire::read(reader)?;
         table.is_handed_over = Wire::read(reader)?;
         Some(table)
-    }
-}
-
-impl Table {
-    /// Decodes the table in a snapshot of the group with this token base. `None` if it is malformed.
-    pub fn restore(token_base: u64, data: &[u8]) -> Option<Self> {
-        Self::decode(data).filter(|table| table.last_token >= token_base)
     }
 }
 

@@ -1,0 +1,86 @@
+//! A snapshot that a follower receives in pieces.
+
+use crate::raft::entry::{Index, Position};
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use bytes::Bytes;
+
+/// Maximum size of a snapshot that a replica accepts, in bytes.
+const MAX_SNAPSHOT: u32 = 16 << 20;
+/// Maximum number of snapshot pieces that are kept behind a gap.
+const MAX_OUT_OF_ORDER: usize = 512;
+
+/// A snapshot of which some pieces have arrived.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct IncomingSnapshot {
+    last: Position,
+    total: u32,
+    data: Vec<u8>,
+    /// Pieces behind a gap, by offset.
+    out_of_order: BTreeMap<u32, Bytes>,
+}
+
+impl IncomingSnapshot {
+    const fn new(last: Position, total: u32) -> Self {
+        Self {
+            last,
+            total,
+            data: Vec::new(),
+            out_of_order: BTreeMap::new(),
+        }
+    }
+
+    /// Returns whether the snapshot is of no use to a replica with this commit index.
+    pub(super) const fn is_covered_by(&self, commit: Index) -> bool {
+        self.last.index <= commit
+    }
+
+    /// Adds a piece. Returns the number of bytes received without a gap.
+    fn add(&mut self, offset: u32, data: &Bytes) -> u32 {
+        let received = self.data.len() as u32;
+        let fits = offset as usize + data.len() <= self.total as usize;
+        if offset >= received
+            && fits
+            && !data.is_empty()
+            && (offset == received || self.out_of_order.len() < MAX_OUT_OF_ORDER)
+        {
+            self.out_of_order.insert(offset, data.clone());
+        }
+        while let Some(piece) = self.out_of_order.remove(&(self.data.len() as u32)) {
+            self.data.extend_from_slice(&piece);
+        }
+        debug_assert!(self.data.len() <= self.total as usize);
+        self.data.len() as u32
+    }
+
+    fn is_complete(&self) -> bool {
+        self.data.len() == self.total as usize
+    }
+}
+
+/// Adds a piece to the snapshot that ends at `last`. Returns the number of its bytes received without a gap.
+pub(super) fn add_piece(
+    incoming: &mut Option<IncomingSnapshot>,
+    last: Position,
+    offset: u32,
+    total: u32,
+    data: &Bytes,
+) -> u32 {
+    if total > MAX_SNAPSHOT {
+        return 0;
+    }
+    if incoming
+        .as_ref()
+        .is_none_or(|current| current.last != last || current.total != total)
+    {
+        *incoming = Some(IncomingSnapshot::new(last, total));
+    }
+    incoming.as_mut().map_or(0, |incoming| incoming.add(offset, data))
+}
+
+/// Takes the snapshot if all its pieces have arrived.
+pub(super) fn take_complete(incoming: &mut Option<IncomingSnapshot>) -> Option<Bytes> {
+    incoming
+        .take_if(|incoming| incoming.is_complete())
+        .map(|incoming| incoming.data.into())
+}
