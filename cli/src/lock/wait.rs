@@ -1,7 +1,7 @@
 //! What `quorate lock` prints while it waits.
 
 use crate::client::Client;
-use crate::client::answers::{LockInfo, Problem, Status};
+use crate::client::answers::{LockInfo, Problem, Status, Text};
 use crate::output::note;
 use core::convert::Infallible;
 use core::future::pending;
@@ -12,25 +12,36 @@ const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Prints why the lock is not granted, if it is not granted soon. Never returns.
 pub(super) async fn report(client: &Client, path: &str, key: &str) -> Infallible {
-    let mut has_reported_problem = false;
+    let mut has_reported = false;
     loop {
         tokio::time::sleep(PATIENCE).await;
-        let status: anyhow::Result<Status> = client.get("/v1/status").await;
-        let Ok(status) = status else { break };
-        let warning = match (&status.health.problem, status.warnings.first()) {
-            (None | Some(Problem::SurplusVoters(_)), _) | (_, None) => break,
-            (Some(_), Some(warning)) => warning,
-        };
-        // After any other problem, a new group may follow. Its warning says how long it waits.
-        let is_in_grace = status.health.grace_left.is_some();
-        if is_in_grace || !has_reported_problem {
-            note(format_args!("quorate: waits for {key:?}: {warning}"));
+        let status = client.get::<Status>("/v1/status").await.ok();
+        // A new group can follow at any time. Its warning says how long it waits, so it is always printed.
+        let is_in_grace = status
+            .as_ref()
+            .is_some_and(|status| status.health.grace_left.is_some());
+        if is_in_grace || !has_reported {
+            match status.as_ref().and_then(obstacle) {
+                Some(warning) => note(format_args!("quorate: waits for {key:?}: {warning}")),
+                None => report_holder(client, path, key).await,
+            }
         }
         if is_in_grace {
             return pending().await;
         }
-        has_reported_problem = true;
+        has_reported = true;
     }
+}
+
+/// Returns the warning about a problem that stops all locks.
+fn obstacle(status: &Status) -> Option<&Text> {
+    match status.health.problem {
+        None | Some(Problem::SurplusVoters(_)) => None,
+        Some(_) => status.warnings.first(),
+    }
+}
+
+async fn report_holder(client: &Client, path: &str, key: &str) {
     let info: anyhow::Result<LockInfo> = client.get(path).await;
     match info.as_ref().map(|info| info.holders.first()) {
         Ok(Some(holder)) => note(format_args!(
@@ -40,7 +51,8 @@ pub(super) async fn report(client: &Client, path: &str, key: &str) -> Infallible
         Ok(None) => note(format_args!(
             "quorate: waits for {key:?}, which has no holder now"
         )),
-        Err(error) => note(format_args!("quorate: waits for {key:?}: {error:#}")),
+        Err(_) => note(format_args!(
+            "quorate: waits for {key:?}: the cluster does not answer yet"
+        )),
     }
-    pending().await
 }

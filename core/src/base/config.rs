@@ -196,8 +196,8 @@ config! {
     /// leases. Default `false`.
     allow_observers: bool = false,
     /// Whether work under a lock can outlive the node that holds the lock, for example in a child process or in a
-    /// client of the HTTP interface. Set it on all voters then. After a restart of a majority, they wait for `max_ttl`
-    /// before they grant locks, because such work may still go on. Default `false`.
+    /// client of the HTTP interface. Set it on all voters then. At their first start and after a restart of a
+    /// majority, they wait for `max_ttl` before they grant locks, because such work may still go on. Default `false`.
     external_holders: bool = false,
 
     /// Length of a lease if the lock request sets none, 1 s to `max_ttl`. Default `None`: 15 s, or `max_ttl` if that

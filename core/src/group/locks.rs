@@ -121,11 +121,14 @@ impl Participant {
                 self.locks.read_run(from, request, token, time, actions);
             }
             RunCall::Record { number, ref batch } => {
-                self.locks.record_runs(from, number, batch, time, actions)
+                if let Phase::Leading(leader) = &mut self.phase {
+                    leader.handover().on_batch(view, from.node, number);
+                }
+                self.locks.record_runs(from, number, batch, time, actions);
             }
             RunCall::HandedOver => {
                 if let Phase::Leading(leader) = &mut self.phase {
-                    self.wake_now |= leader.handover().record(view, from.node);
+                    self.wake_now |= leader.handover().on_handed_over(view, from.node);
                 }
             }
         }

@@ -64,9 +64,11 @@ pub(super) fn is_plausible_message(view: &View<'_>, envelope: &Envelope) -> bool
 /// Returns whether an honest peer can have sent this call or reply.
 pub(super) fn is_plausible_lock_message(view: &View<'_>, group: GroupId, message: &LockMessage) -> bool {
     let raft = view.raft;
-    // A record can come from any earlier group.
+    // A record can come from any earlier group. The bound rises with time, because the removal of a record has a higher
+    // number than the record, and has to be accepted even if a broken member has sent the highest number.
+    let bound = MAX_CLOCK_BASE.saturating_add(view.locks.wall(view.now).as_unix_micros());
     let is_plausible_record =
-        |record: &RunRecord| is_plausible_token(raft, record.token.max(record.removal), MAX_CLOCK_BASE);
+        |record: &RunRecord| is_plausible_token(raft, record.token.max(record.removal), bound);
     match message {
         LockMessage::Reply(LockReply::RunRead { record, .. }) => record.iter().all(is_plausible_record),
         LockMessage::Reply(reply) => reply

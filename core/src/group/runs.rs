@@ -5,10 +5,14 @@
 //! nothing for them.
 
 use super::view::View;
-use crate::base::{NodeId, WallTime};
+use crate::base::{Instant, NodeId, WallTime};
 use crate::locks::median;
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
+
+/// How long a leader waits for the next batch of records, in units of `heartbeat_timeout`. A process can stay a member
+/// through its neighbours although none of its calls reach the leader, and it must not stop all jobs.
+const PATIENCE: u32 = 10;
 
 /// Returns the median of the wall clocks of this voter and the voters that it hears. `None` if they are fewer than a
 /// quorum, because a single wrong clock could then decide.
@@ -28,10 +32,34 @@ pub(super) enum Handover {
     /// No holder has asked this leader for a record, or an earlier leader has collected the records.
     #[default]
     NotNeeded,
-    /// The leader waits. These members have handed over their records.
-    Awaited(BTreeSet<NodeId>),
+    /// The leader waits.
+    Awaited(Collection),
     /// The leader has appended the end of the handover.
     Complete,
+}
+
+/// The progress of the members while a leader waits for their records.
+#[derive(Debug)]
+pub(super) struct Collection {
+    /// The nodes that have handed over all their records.
+    done: BTreeSet<NodeId>,
+    /// The number of the last batch from each node.
+    last_batches: BTreeMap<NodeId, u64>,
+    /// When the wait began, or a node that is not done last sent a new batch.
+    progress_at: Instant,
+}
+
+impl Collection {
+    /// Drops the entries of nodes that are no longer members, which bounds the collection.
+    fn prune(&mut self, view: &View<'_>) {
+        let members = view.peers.members();
+        if self.done.len().max(self.last_batches.len()) > members.len() {
+            let is_present = |node: &NodeId| *node == view.raft.id().node || members.contains(node);
+            self.done.retain(is_present);
+            self.last_batches.retain(|node, _| is_present(node));
+        }
+        debug_assert!(self.done.len() <= members.len() + 1);
+    }
 }
 
 impl Handover {
@@ -43,37 +71,56 @@ impl Handover {
     pub(super) fn begin(&mut self, view: &View<'_>) -> bool {
         let begins = matches!(self, Self::NotNeeded) && !view.locks.table().is_handed_over();
         if begins {
-            *self = Self::Awaited(BTreeSet::new());
+            *self = Self::Awaited(Collection {
+                done: BTreeSet::new(),
+                last_batches: BTreeMap::new(),
+                progress_at: view.now,
+            });
         }
         begins
     }
 
-    /// Records that a node has handed over its records. Returns whether the leader waits for records.
-    pub(super) fn record(&mut self, view: &View<'_>, node: NodeId) -> bool {
-        let Self::Awaited(done) = self else {
+    /// Records that a node has sent the batch of records with this number.
+    pub(super) fn on_batch(&mut self, view: &View<'_>, node: NodeId, number: u64) {
+        if let Self::Awaited(collection) = self
+            && !collection.done.contains(&node)
+        {
+            collection.prune(view);
+            let last = collection.last_batches.entry(node).or_default();
+            if number > *last {
+                *last = number;
+                collection.progress_at = view.now;
+            }
+        }
+    }
+
+    /// Records that a node has handed over all its records. Returns whether the leader waits for records.
+    pub(super) fn on_handed_over(&mut self, view: &View<'_>, node: NodeId) -> bool {
+        let Self::Awaited(collection) = self else {
             return false;
         };
-        // Only members are kept, which bounds the set.
-        let members = view.peers.members();
-        if done.len() > members.len() {
-            done.retain(|node| *node == view.raft.id().node || members.contains(node));
-        }
-        done.insert(node);
-        debug_assert!(done.len() <= members.len() + 2);
+        collection.prune(view);
+        collection.done.insert(node);
         true
     }
 
-    /// Ends the handover if each member that may use locks has handed over, and returns whether it did. A failed
-    /// process is not a member.
+    /// Ends the handover if each member that may use locks has handed over or cannot reach the leader, and returns
+    /// whether it did. A failed process is not a member.
     pub(super) fn end_if_complete(&mut self, view: &View<'_>) -> bool {
-        let Self::Awaited(done) = self else {
+        let Self::Awaited(Collection {
+            done, progress_at, ..
+        }) = self
+        else {
             return false;
         };
         let users = match view.raft.rules().allow_observers {
             true => view.peers.members(),
             false => view.peers.voters(),
         };
-        let is_complete = view.cluster.ready && done.contains(&view.raft.id().node) && users.is_subset(done);
+        let has_waited = view.now - *progress_at >= view.config.tuning.heartbeat_timeout * PATIENCE;
+        let is_complete = view.cluster.ready
+            && done.contains(&view.raft.id().node)
+            && (has_waited || users.is_subset(done));
         if is_complete {
             *self = Self::Complete;
         }
@@ -86,7 +133,7 @@ mod tests {
     use super::super::testing::{NOW, Tested, node};
     use super::super::view::view;
     use super::*;
-    use crate::base::Role;
+    use crate::base::{Duration, Role};
 
     #[test]
     fn handover_ends_when_all_voters_have_answered() {
@@ -94,9 +141,24 @@ mod tests {
         leader.state.member_joined(node(2), Role::Voter);
         leader.state.member_joined(node(3), Role::Observer);
         let view = view!(leader.state, NOW, &leader.config);
-        assert!(!handover.record(view, node(2)) && handover.begin(view));
-        assert!(handover.record(view, node(1)) && !handover.end_if_complete(view));
-        assert!(handover.record(view, node(2)) && handover.end_if_complete(view));
+        assert!(!handover.on_handed_over(view, node(2)) && handover.begin(view));
+        assert!(handover.on_handed_over(view, node(1)) && !handover.end_if_complete(view));
+        assert!(handover.on_handed_over(view, node(2)) && handover.end_if_complete(view));
         assert!(!handover.begin(view));
+    }
+
+    #[test]
+    fn handover_ends_when_no_new_batch_has_arrived_for_long() {
+        let (mut leader, mut handover) = (Tested::leader(1), Handover::default());
+        leader.state.member_joined(node(2), Role::Voter);
+        let at = |seconds| NOW + Duration::from_secs(seconds);
+        let view = view!(leader.state, NOW, &leader.config);
+        assert!(handover.begin(view) && handover.on_handed_over(view, node(1)));
+        // A retransmitted batch is not progress.
+        for seconds in [20, 40] {
+            handover.on_batch(view!(leader.state, at(seconds), &leader.config), node(2), 1);
+        }
+        assert!(!handover.end_if_complete(view!(leader.state, at(49), &leader.config)));
+        assert!(handover.end_if_complete(view!(leader.state, at(50), &leader.config)));
     }
 }

@@ -91,7 +91,7 @@ impl Client {
         if self.link.leader().is_some() {
             self.releases.expedite(now, self.acquires.due_keys(now));
         }
-        self.releases.send_due(now, out);
+        self.releases.send_due(now, &self.records, out);
         self.acquires.send_due(now, self.last_number, &self.link, out);
         self.queries.send_due(now, out);
         self.records.send_due(now, out);

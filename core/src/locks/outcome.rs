@@ -120,10 +120,10 @@ pub enum LockError {
         /// The limit of the caller.
         max_delay: Duration,
     },
-    /// The record of the job names a run in the future. So the clocks of most voters are wrong, or were wrong when that
-    /// run began. No run of the job begins until then, unless the record is removed.
+    /// The record of the job names a run in the future. Either the voters' clocks are behind now, or they were ahead
+    /// when that run began. In the second case, no run of the job begins until then, unless the record is removed.
     #[error(
-        "a run of this job that is planned for {finished} is recorded as finished, but it is only {now} by the voters' clocks: correct the clocks, or remove the record with remove_run"
+        "a run of this job that is planned for {finished} is recorded as finished, but it is only {now} by the voters' clocks: correct the clocks if they are behind, or else remove the record with remove_run"
     )]
     RunInFuture {
         /// When the recorded run was planned.

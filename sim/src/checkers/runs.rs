@@ -2,6 +2,8 @@
 //!
 //! - **Not repeated.** A run is not done again in a group that has confirmed its record. It is not done in a new group
 //!   either, if a process knew of it before that group was created, is still alive, and was a member for its leader.
+//!   The exception is a process that the leader has waited for in vain, while there were faults.
+//! - **Recorded before the release.** A run is not done again because its holder has released the lock.
 //! - **Not invented.** A holder reads only runs that have finished.
 //! - **Not early.** A run begins early only if most clocks that a leader can hear are ahead.
 
@@ -39,6 +41,24 @@ struct Job {
     /// What the live processes know, and what each group has confirmed, since the last removal.
     processes: BTreeMap<NodeIndex, Knowledge>,
     groups: BTreeMap<GroupId, Knowledge>,
+    /// The last holder that lost its lock after its run had finished: its process, its token and the run.
+    unconfirmed: Option<(NodeIndex, u64, WallTime)>,
+}
+
+impl Job {
+    /// Returns the run of the unconfirmed holder, if that holder has released the lock in `group` since.
+    fn released_run(&self, world: &World, consensus: &Consensus, group: GroupId) -> Option<WallTime> {
+        let (holder, token, due) = self.unconfirmed?;
+        let end = consensus.groups().get(&group)?.lease(token)?.end?;
+        // The lock of a process that has departed is free too.
+        let has_departed = world
+            .process(holder)
+            .leaving
+            .or(world.process(holder).ended)
+            .is_some();
+        let is_released = end.expired_by.is_none() && !end.revoked_at_once && !has_departed;
+        (is_released && token > self.removed).then_some(due)
+    }
 }
 
 /// Adds a run to the knowledge of a process or a group, unless a later run is known.
@@ -67,6 +87,11 @@ struct Handover {
     is_complete: bool,
     /// Processes that a leader did not list meanwhile.
     absent: BTreeSet<NodeIndex>,
+    /// When each leader was first seen during the handover, on the clock of its host.
+    leaders: BTreeMap<NodeIndex, Instant>,
+    /// Whether there was a fault meanwhile, and whether a leader may have stopped waiting because of that fault.
+    had_fault: bool,
+    has_timed_out: bool,
 }
 
 /// A period in which the wall clock of a host is ahead.
@@ -91,6 +116,8 @@ pub(super) struct Runs {
     /// By the number of the fault.
     clocks_ahead: BTreeMap<usize, ClockAhead>,
     sample_interval: Interval,
+    /// The numbers of the faults that exist now.
+    faults: BTreeSet<usize>,
 }
 
 impl Observer for Runs {
@@ -116,10 +143,11 @@ impl Observer for Runs {
                     job.processes.remove(&node);
                 }
             }
-            SimEvent::FaultBegan {
-                number,
-                kind: FaultKind::Wall { host, by_ms },
-            } => {
+            SimEvent::FaultBegan { number, kind } => {
+                self.faults.insert(number);
+                let FaultKind::Wall { host, by_ms } = kind else {
+                    return Ok(());
+                };
                 let ahead = ClockAhead {
                     host,
                     by: Duration::from_millis(u64::try_from(by_ms).unwrap_or(0)),
@@ -129,6 +157,7 @@ impl Observer for Runs {
                 self.clocks_ahead.insert(number, ahead);
             }
             SimEvent::FaultEnded { number } => {
+                self.faults.remove(&number);
                 if let Some(ahead) = self.clocks_ahead.get_mut(&number) {
                     ahead.until = world.now();
                 }
@@ -159,6 +188,7 @@ impl Runs {
             handovers: BTreeMap::new(),
             clocks_ahead: BTreeMap::new(),
             sample_interval: Interval::new(Duration::from_millis(500)),
+            faults: BTreeSet::new(),
         }
     }
 
@@ -194,7 +224,13 @@ impl Runs {
             }
             LockEvent::RunRead { id, state } => return self.on_read(world, node, id, state.finished),
             LockEvent::Released { id } => self.on_released(world, node, id),
-            LockEvent::Lost { id, .. } => drop(self.held.remove(&(node, id))),
+            LockEvent::Lost { id, .. } => {
+                if let Some(held) = self.held.remove(&(node, id))
+                    && let Some(due) = held.finished
+                {
+                    self.jobs.entry(held.key).or_default().unconfirmed = Some((node, held.token, due));
+                }
+            }
             LockEvent::Failed { id, .. } => drop(self.reads.remove(&(node, id))),
             _ => {}
         }
@@ -219,14 +255,15 @@ impl Runs {
             let is_absent = |process| {
                 self.handovers
                     .get(&group)
-                    .is_some_and(|handover| handover.absent.contains(process))
+                    .is_some_and(|handover| handover.has_timed_out || handover.absent.contains(process))
             };
             let handed_over = job
                 .processes
                 .iter()
                 .filter(|(process, known)| known.since < created && !is_absent(process));
             let handed_over = handed_over.map(|(_, known)| known.due).max();
-            held.protected = confirmed.map(|known| known.due).max(handed_over);
+            let released = job.released_run(world, &consensus, group);
+            held.protected = confirmed.map(|known| known.due).max(handed_over).max(released);
             if handed_over.is_some() {
                 self.tally.count(Situation::RunHandedOver);
             }
@@ -364,6 +401,10 @@ impl Runs {
             .processes()
             .filter(|&(index, process)| index != leader && node.member(process.id).is_none());
         handover.absent.extend(absent.map(|(index, _)| index));
+        let now = world.clock(world.process(leader).host);
+        let waited = now - *handover.leaders.entry(leader).or_insert(now);
+        handover.had_fault |= !self.faults.is_empty();
+        handover.has_timed_out |= handover.had_fault && waited >= 10 * node.config().tuning.heartbeat_timeout;
         handover.is_complete = node.locks().table().is_handed_over();
     }
 

@@ -257,6 +257,21 @@ fn only_runs_wait_when_a_member_has_not_handed_over() {
 }
 
 #[test]
+fn runs_go_on_when_a_member_reaches_no_voter() {
+    let mut hosts = Hosts::start(5, |host, config| match host {
+        Host(3 | 4) => config.role(Role::Observer),
+        _ => config.cluster_size(3).allow_observers(true),
+    });
+    let (left, over) = (HostSet::of([4]), Host(3));
+    hosts.sim.inject(FaultKind::Bridge { left, over }, secs(100));
+    let cut_at = hosts.sim.world().now();
+    assert_eq!(hosts.once(0, "job", 0), Ok(true));
+    let waited = hosts.sim.world().now() - cut_at;
+    assert!((secs(30)..secs(35)).contains(&waited), "{waited:?}");
+    assert_eq!(hosts.cluster(0).members().len(), 4);
+}
+
+#[test]
 fn record_reaches_group_when_node_leaves_during_a_short_outage() {
     let mut hosts = Hosts::with_observer();
     assert_eq!(hosts.once(0, "job", -10), Ok(true));

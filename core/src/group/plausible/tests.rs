@@ -138,3 +138,30 @@ fn granted_token_raises_floor_of_its_addressee() {
         assert_eq!(leader.raft().floor(), floor);
     }
 }
+
+#[test]
+fn removal_is_accepted_when_it_follows_the_highest_accepted_record() {
+    let leader = Tested::leader(1);
+    let wall = leader.state.locks.wall(NOW);
+    let accepts = |now, removal| {
+        let record = RunRecord {
+            due: None,
+            token: 1,
+            removal,
+        };
+        let reply = LockReply::RunRead {
+            request: RequestNumber(1),
+            record: Some(record),
+            forgotten: None,
+            now: wall,
+        };
+        is_plausible_lock_message(
+            view!(leader.state, now, &leader.config),
+            group_of(1),
+            &LockMessage::Reply(reply),
+        )
+    };
+    let highest = MAX_CLOCK_BASE + MAX_NEW_TOKENS + wall.as_unix_micros();
+    assert!(accepts(NOW, highest) && !accepts(NOW, highest + 1));
+    assert!(accepts(NOW + Duration::from_millis(1), highest + 1));
+}

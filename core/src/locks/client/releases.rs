@@ -3,6 +3,7 @@
 use super::Actions;
 use super::backlog::Backlog;
 use super::link::Link;
+use super::records::Records;
 use crate::base::{GroupId, Instant};
 use crate::locks::call::LockCall;
 use crate::locks::codec::MAX_LIST;
@@ -84,8 +85,12 @@ impl Releases {
         }
     }
 
-    pub(super) fn send_due(&mut self, now: Instant, out: &mut Actions) {
-        for tokens in self.backlog.take_due(now).chunks(MAX_LIST) {
+    /// Sends the releases that are due. A release must not overtake the record of a run, or the next holder would repeat
+    /// the run. Such a release is retransmitted later, like a lost release.
+    pub(super) fn send_due(&mut self, now: Instant, records: &Records, out: &mut Actions) {
+        let mut due = self.backlog.take_due(now);
+        due.retain(|&token| self.backlog.key(token).is_none_or(|key| !records.is_pending(key)));
+        for tokens in due.chunks(MAX_LIST) {
             let tokens = tokens.to_vec();
             out.calls.push(LockCall::Release { tokens });
         }

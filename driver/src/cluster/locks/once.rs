@@ -81,7 +81,8 @@ impl Cluster {
     ///
     /// # Limits
     /// The wait for the lock has no time limit, even without a quorum. The lease has the length `lock_ttl` of the
-    /// settings. After a restart of most voters, runs also wait until each member has sent its records or has failed.
+    /// settings. At the first start and after a restart of most voters, runs also wait until each member has sent its
+    /// records or has failed. They wait 30 s (ten times `heartbeat_timeout`) for a member that cannot reach the leader.
     ///
     /// The cluster keeps the last run of each key, in at most a quarter of `max_lock_bytes`. That is about 13,000 keys
     /// by default. Beyond that, the record with the oldest `due` is dropped. So use one key for each job, not one for
@@ -163,6 +164,8 @@ impl Cluster {
 
     /// Removes the record of a job, so that its runs can be done again. This repairs a job after
     /// [`LockError::RunInFuture`]. Returns the `due` of the removed record, or `None` if the job had no record.
+    ///
+    /// Runs that fail with [`LockError::RunForgotten`] still fail afterwards.
     ///
     /// The call takes the lock `key`, so it waits for a run that is in progress.
     ///

@@ -45,19 +45,24 @@ fn lock_is_released_when_its_run_is_recorded() {
 }
 
 #[test]
-fn record_is_still_sent_when_the_lease_ends_first() {
+fn release_waits_for_record_when_the_lease_ends_first() {
     let (mut client, _) = finished();
     let actions = timeout(&mut client, 9900);
     assert!(
         matches!(actions.events[..], [LockEvent::Lost { .. }]),
         "{actions:?}"
     );
-    assert!(actions.calls.iter().any(is_record), "{actions:?}");
+    assert!(
+        matches!(&actions.calls[..], [call] if is_record(call)),
+        "{actions:?}"
+    );
     assert_eq!(
         handle_reply(&mut client, 9950, &LockReply::Recorded { number: 1 }),
         []
     );
     assert!(!client.has_pending_runs());
+    let tokens = vec![Token(101)];
+    assert_eq!(timeout(&mut client, 10_100).calls, [LockCall::Release { tokens }]);
 }
 
 #[test]
