@@ -5,7 +5,7 @@ use crate::protocol::{Broadcasts, Load, Slice};
 use crate::runtime::Runtime;
 use core::sync::atomic::{AtomicU64, Ordering};
 use core::time::Duration;
-use quorate::{Bytes, Cluster, NodeId, RequestError, SendFailed};
+use quorate::{Bytes, Cluster, NodeId, SendError};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -140,7 +140,7 @@ async fn request_loop(cluster: Cluster, to: NodeId, payload: Bytes, window: Wind
             Err(error) => {
                 tally.errors += 1;
                 // These errors are returned at once. Further attempts would be a busy loop.
-                if matches!(error, RequestError::Closed(_) | RequestError::Refused(_)) {
+                if matches!(error, SendError::Closed(_) | SendError::Refused(_)) {
                     break;
                 }
             }
@@ -296,7 +296,7 @@ async fn deliver(cluster: &Cluster, payload: &Bytes, counts: &Counts) -> Option<
         Err(error) => {
             // No member has received the message.
             count(&counts.sent, cluster.member_count());
-            matches!(error, SendFailed::Undelivered(_)).then_some(false)
+            matches!(error, SendError::Undelivered(_)).then_some(false)
         }
     }
 }

@@ -54,10 +54,10 @@ pub(crate) struct Lock {
     #[arg(long = "try", conflicts_with = "wait")]
     try_once: bool,
     /// Wait at most this long for other holders. Default: no limit.
-    #[arg(long, value_name = "TIME", value_parser = quorate::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = quorate::config::parse_duration)]
     wait: Option<Duration>,
     /// Length of the lease: others wait this long if this machine dies. At least three times --kill-after.
-    #[arg(long, value_name = "TIME", default_value = "15s", value_parser = quorate::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "15s", value_parser = quorate::config::parse_duration)]
     ttl: Duration,
     /// Share the lock with other commands that use --shared.
     #[arg(long, conflicts_with = "units")]
@@ -72,7 +72,7 @@ pub(crate) struct Lock {
     #[arg(long, value_enum, default_value = "term")]
     on_lost: OnLost,
     /// Time between SIGTERM and SIGKILL.
-    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = quorate::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "5s", value_parser = quorate::config::parse_duration)]
     kill_after: Duration,
     /// Exit code if another holder kept the lock.
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = HELD)]

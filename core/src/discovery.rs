@@ -11,7 +11,7 @@ mod tests;
 use crate::base::Usage;
 use crate::base::{Config, Duration, Instant, NodeId, NotReady, Seed, canonical, earliest, is_shareable};
 use crate::crypto::Rng;
-use crate::event::{Event, ResolveId, ResolveRequest};
+use crate::event::{ClusterEvent, ResolveId, ResolveRequest};
 use crate::outbox::Context;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -165,7 +165,7 @@ impl Discovery {
         usable.dedup();
         usable.truncate(MAX_ANSWER);
         if usable.is_empty() {
-            cx.events.push_back(Event::ResolveFailed { host: host.clone() });
+            cx.emit(ClusterEvent::ResolveFailed { host: host.clone() });
         } else {
             source.addrs = usable;
             self.dial_new(cx.config, cx.now);
@@ -281,7 +281,7 @@ impl Discovery {
                 source.pending = None;
                 source.tried = true;
                 if let Seed::Name { host, .. } = &source.seed {
-                    cx.events.push_back(Event::ResolveFailed { host: host.clone() });
+                    cx.emit(ClusterEvent::ResolveFailed { host: host.clone() });
                 }
             }
         }

@@ -25,11 +25,11 @@ mod tests;
 mod usage;
 
 use crate::base::{
-    ACK_DELAY, Config, DeliveryError, DropReason, Duration, Instant, NodeId, ReplyError, SendError, Stats,
-    Timers, earliest,
+    ACK_DELAY, Config, DeliveryError, DropReason, Duration, Instant, NodeId, ReplyRefusal, SendRefusal,
+    Stats, Timers, earliest,
 };
 use crate::crypto::Rng;
-use crate::event::{Event, LeaveReason, Message, ReplyTo, RequestId, SendId};
+use crate::event::{ClusterEvent, LeaveReason, Message, ReplyTo, RequestId, SendId};
 use crate::outbox::{BadFrame, Context};
 use crate::wire::{FrameWriter, Wire, kind};
 use alloc::boxed::Box;
@@ -161,7 +161,7 @@ impl Messaging {
     /// Sends a message to each target. One `SendDone` follows for each target, and `SendFinished` after the last one.
     ///
     /// # Errors
-    /// [`SendError`]; nothing is queued then. A full queue is an error only if there is a single target. With several
+    /// [`SendRefusal`]; nothing is queued then. A full queue is an error only if there is a single target. With several
     /// targets, it is reported in the `SendDone` of that target.
     pub(crate) fn send(
         &mut self,
@@ -170,7 +170,7 @@ impl Messaging {
         targets: &[NodeId],
         payload: Bytes,
         deadline: Instant,
-    ) -> Result<(), SendError> {
+    ) -> Result<(), SendRefusal> {
         self.submit(cx, Owner::Send(id), targets, &payload, deadline)
     }
 
@@ -186,7 +186,7 @@ impl Messaging {
         targets: &[NodeId],
         payload: Bytes,
         deadline: Instant,
-    ) -> Result<(), SendError> {
+    ) -> Result<(), SendRefusal> {
         self.submit(cx, Owner::Request(id), targets, &payload, deadline)
     }
 
@@ -197,18 +197,18 @@ impl Messaging {
         targets: &[NodeId],
         payload: &Bytes,
         deadline: Instant,
-    ) -> Result<(), SendError> {
+    ) -> Result<(), SendRefusal> {
         if self.leaving {
-            return Err(SendError::Leaving);
+            return Err(SendRefusal::Leaving);
         }
         let (size, max) = (payload.len(), self.limits.max_message);
         if size > max {
-            return Err(SendError::TooLarge { size, max });
+            return Err(SendRefusal::TooLarge { size, max });
         }
         if let &[target] = targets
             && !self.has_room(target, owner, size)
         {
-            return Err(SendError::QueueFull {
+            return Err(SendRefusal::QueueFull {
                 limit: self.limits.send_queue,
             });
         }
@@ -238,29 +238,29 @@ impl Messaging {
     /// Sends the reply to a received request.
     ///
     /// # Errors
-    /// See [`ReplyError`].
+    /// See [`ReplyRefusal`].
     pub(crate) fn reply(
         &mut self,
         cx: &mut Context<'_>,
         to: ReplyTo,
         payload: Bytes,
-    ) -> Result<(), ReplyError> {
+    ) -> Result<(), ReplyRefusal> {
         let limits = self.limits;
-        let peer = self.peers.get_mut(&to.peer).ok_or(ReplyError::NotOpen)?;
+        let peer = self.peers.get_mut(&to.peer).ok_or(ReplyRefusal::NotOpen)?;
         let deadline = peer
             .receiver
             .request_deadline(cx.now, &to)
-            .ok_or(ReplyError::NotOpen)?;
+            .ok_or(ReplyRefusal::NotOpen)?;
         let (size, max) = (payload.len(), limits.max_message);
         if size > max {
-            return Err(ReplyError::TooLarge { size, max });
+            return Err(ReplyRefusal::TooLarge { size, max });
         }
         peer.receiver
             .close_request(&limits, cx.stats, Sequence(to.sequence));
         let request = (Epoch(to.epoch), Sequence(to.sequence));
         let queued = (peer.sender).submit_reply(&limits, cx.stats, request, payload, deadline);
         peer.update_lists(to.peer, &mut self.lists);
-        if queued { Ok(()) } else { Err(ReplyError::Full) }
+        if queued { Ok(()) } else { Err(ReplyRefusal::Full) }
     }
 
     /// Closes a received request without a reply. The request of the caller times out.
@@ -334,7 +334,7 @@ impl Messaging {
             }
         }
         if lost {
-            cx.events.push_back(Event::MessagesLost { from: id });
+            cx.emit(ClusterEvent::MessagesLost { from: id });
         }
     }
 
@@ -378,7 +378,7 @@ impl Messaging {
         }
         self.with_receiver(cx, from, |_, _, cx, peer| {
             if peer.receiver.on_lost(lost.number) {
-                cx.events.push_back(Event::MessagesLost { from });
+                cx.emit(ClusterEvent::MessagesLost { from });
             }
         });
     }

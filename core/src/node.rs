@@ -8,12 +8,12 @@ mod tests;
 mod views;
 mod waiting;
 
-use crate::base::{Config, ConfigError, KeyRing, ReplyError, Security, SendError};
+use crate::base::{Config, ConfigError, KeyRing, ReplyRefusal, Security, SendRefusal};
 use crate::base::{DropReason, Duration, Instant, NodeId, Path, Stats, WallTime};
 use crate::crypto::{AeadProvider, Crypto};
 use crate::crypto::{Rng, Stream};
 use crate::discovery::Discovery;
-use crate::event::{Event, ReplyTo, RequestId, ResolveId, SendId, Target};
+use crate::event::{ClusterEvent, Event, ReplyTo, RequestId, ResolveId, SendId, Target};
 use crate::group::Participant;
 use crate::membership::Membership;
 use crate::messaging::Messaging;
@@ -51,7 +51,7 @@ pub struct Node {
     has_quorum: bool,
     alone: bool,
     state: State,
-    /// When the next [`Event::NotReady`] is due.
+    /// When the next [`ClusterEvent::NotReady`](crate::ClusterEvent::NotReady) is due.
     explain_at: Instant,
 }
 
@@ -71,7 +71,7 @@ enum State {
 /// and reported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
-pub enum SendFailure {
+pub enum TransmitError {
     /// The destination has no route, or no process listens there.
     Unreachable,
     /// The socket does not support the address family of the destination.
@@ -82,7 +82,7 @@ pub enum SendFailure {
     Other,
 }
 
-impl fmt::Display for SendFailure {
+impl fmt::Display for TransmitError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Unreachable => "the address has no route, or no process listens there",
@@ -315,7 +315,11 @@ impl Node {
         // This needs no timer of its own: a node that is not ready always has other timers.
         if now >= self.explain_at && self.state != State::Left {
             self.explain_at = now + EXPLAIN_INTERVAL;
-            self.events.extend(self.not_ready(now).map(Event::NotReady));
+            self.events.extend(
+                self.not_ready(now)
+                    .map(ClusterEvent::NotReady)
+                    .map(Event::Cluster),
+            );
         }
     }
 
@@ -335,9 +339,9 @@ impl Node {
     }
 
     /// Records that the operating system refused to send a datagram to this address, and counts it in [`Stats`].
-    pub fn handle_send_error(&mut self, _now: Instant, to: SocketAddr, error: SendFailure) {
+    pub fn handle_transmit_error(&mut self, _now: Instant, to: SocketAddr, error: TransmitError) {
         self.sessions.send_failed(to, error);
-        self.stats.drop(DropReason::SendError);
+        self.stats.drop(DropReason::SendRefusal);
     }
 
     /// Sends a message. One [`Event::SendDone`] follows for each recipient, and then one [`Event::SendFinished`].
@@ -347,7 +351,7 @@ impl Node {
     /// [`DeliveryError::NoQuorum`](crate::DeliveryError::NoQuorum).
     ///
     /// # Errors
-    /// [`SendError`]; nothing is queued then. [`SendError::QueueFull`] is returned only if there is a single
+    /// [`SendRefusal`]; nothing is queued then. [`SendRefusal::QueueFull`] is returned only if there is a single
     /// recipient, or if the message has to wait for a quorum. Otherwise a full queue is reported in the
     /// [`Event::SendDone`] of its recipient.
     pub fn send(
@@ -356,7 +360,7 @@ impl Node {
         to: Target,
         payload: Bytes,
         deadline: Option<Instant>,
-    ) -> Result<SendId, SendError> {
+    ) -> Result<SendId, SendRefusal> {
         let id = SendId(self.take_command_id());
         let submitted = self.submit(now, to, Command::Send(id), payload, deadline);
         self.stats.messages_refused += u64::from(submitted.is_err());
@@ -369,7 +373,7 @@ impl Node {
     /// Each recipient receives the request at most once. `deadline` and [`Target::All`] work as for [`Node::send`].
     ///
     /// # Errors
-    /// [`SendError`]; nothing is queued then. With several recipients, a full queue is reported in the
+    /// [`SendRefusal`]; nothing is queued then. With several recipients, a full queue is reported in the
     /// [`Event::RequestFailed`] of its recipient.
     pub fn request(
         &mut self,
@@ -377,7 +381,7 @@ impl Node {
         to: Target,
         payload: Bytes,
         deadline: Option<Instant>,
-    ) -> Result<RequestId, SendError> {
+    ) -> Result<RequestId, SendRefusal> {
         let id = RequestId(self.take_command_id());
         let submitted = self.submit(now, to, Command::Request(id), payload, deadline);
         self.stats.messages_refused += u64::from(submitted.is_err());
@@ -397,17 +401,17 @@ impl Node {
         command: Command,
         payload: Bytes,
         deadline: Option<Instant>,
-    ) -> Result<(), SendError> {
+    ) -> Result<(), SendRefusal> {
         if self.state != State::Running {
-            return Err(SendError::Leaving);
+            return Err(SendRefusal::Leaving);
         }
         let (size, max) = (payload.len(), self.config.max_message_size);
         if size > max {
-            return Err(SendError::TooLarge { size, max });
+            return Err(SendRefusal::TooLarge { size, max });
         }
         let deadline = deadline.unwrap_or_else(|| now + self.config.message_timeout);
         match to {
-            Target::Node(peer) if self.membership.get(peer).is_none() => Err(SendError::UnknownPeer(peer)),
+            Target::Node(peer) if self.membership.get(peer).is_none() => Err(SendRefusal::UnknownPeer(peer)),
             Target::Node(peer) => self.dispatch(now, command, &[peer], payload, deadline),
             Target::All if self.has_quorum => self.dispatch_to_all(now, command, payload, deadline),
             Target::All => self.waiting.hold(
@@ -429,7 +433,7 @@ impl Node {
         command: Command,
         payload: Bytes,
         deadline: Instant,
-    ) -> Result<(), SendError> {
+    ) -> Result<(), SendRefusal> {
         let targets: Vec<NodeId> = self.membership.members().map(|member| member.id).collect();
         self.messaging.count_broadcast();
         self.dispatch(now, command, &targets, payload, deadline)
@@ -442,7 +446,7 @@ impl Node {
         targets: &[NodeId],
         payload: Bytes,
         deadline: Instant,
-    ) -> Result<(), SendError> {
+    ) -> Result<(), SendRefusal> {
         let cx = context!(self, now);
         match command {
             Command::Send(id) => self.messaging.send(cx, id, targets, payload, deadline),
@@ -453,12 +457,12 @@ impl Node {
     /// Replies to a request.
     ///
     /// # Errors
-    /// - [`ReplyError::TooLarge`]: the reply is larger than `max_message_size`. The request stays open.
-    /// - [`ReplyError::NotOpen`]: the request was already answered or ignored, its deadline has passed, or its sender
+    /// - [`ReplyRefusal::TooLarge`]: the reply is larger than `max_message_size`. The request stays open.
+    /// - [`ReplyRefusal::NotOpen`]: the request was already answered or ignored, its deadline has passed, or its sender
     ///   has departed.
-    /// - [`ReplyError::Full`]: 1,024 replies to this peer are not acknowledged yet, or together they would exceed 1 MiB
+    /// - [`ReplyRefusal::Full`]: 1,024 replies to this peer are not acknowledged yet, or together they would exceed 1 MiB
     ///   (or `max_message_size`, if that is larger). The request is closed, and its reply is lost.
-    pub fn reply(&mut self, now: Instant, to: ReplyTo, payload: Bytes) -> Result<(), ReplyError> {
+    pub fn reply(&mut self, now: Instant, to: ReplyTo, payload: Bytes) -> Result<(), ReplyRefusal> {
         let result = self.messaging.reply(context!(self, now), to, payload);
         self.stats.messages_refused += u64::from(result.is_err());
         result

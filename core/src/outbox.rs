@@ -3,7 +3,7 @@
 #[cfg(feature = "simulation")]
 use crate::base::Usage;
 use crate::base::{Config, DropReason, Instant, NodeId, Stats};
-use crate::event::Event;
+use crate::event::{ClusterEvent, Event};
 use crate::wire::{FRAME_HEADER_LEN, FrameWriter, MAX_FRAME_BODY, put_frame};
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -19,6 +19,11 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
+    /// Reports an event to the application.
+    pub(crate) fn emit(&mut self, event: ClusterEvent) {
+        self.events.push_back(Event::Cluster(event));
+    }
+
     /// Queues one frame for a peer. If the queue of the peer is full, the frame is dropped and counted.
     pub(crate) fn send(&mut self, to: NodeId, kind: u8, write: impl FnOnce(&mut Vec<u8>)) {
         if !self.outbox.push(to, self.config.tuning.outbox_bytes, kind, write) {

@@ -30,7 +30,7 @@ use crate::base::{
     QuarantineReason, Quarantined, RejectReason, Role, Settings, canonical, earliest,
 };
 use crate::crypto::{Crypto, KeyRng, Rng, Stream};
-use crate::node::SendFailure;
+use crate::node::TransmitError;
 use crate::outbox::Context;
 use crate::wire::{HEADER_LEN, Kind, MAX_DATAGRAM, ProtocolFlavor, Wire as _, kind};
 use accept::Acceptor;
@@ -342,11 +342,11 @@ impl Sessions {
     }
 
     /// Records why the operating system could not send a datagram, if its destination is being dialled.
-    pub(crate) fn send_failed(&mut self, to: SocketAddr, failure: SendFailure) {
+    pub(crate) fn send_failed(&mut self, to: SocketAddr, failure: TransmitError) {
         let addr = canonical(to);
         match failure {
-            SendFailure::AddressFamily => self.dialer.explain(addr, NotReady::AddressFamily { addr }),
-            SendFailure::Unreachable => self.dialer.explain(addr, NotReady::NoRoute { addr }),
+            TransmitError::AddressFamily => self.dialer.explain(addr, NotReady::AddressFamily { addr }),
+            TransmitError::Unreachable => self.dialer.explain(addr, NotReady::NoRoute { addr }),
             _ => {}
         }
     }

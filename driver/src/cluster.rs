@@ -10,7 +10,7 @@ mod slot;
 #[cfg(test)]
 mod tests;
 
-use crate::error::{Closed, DriverError, ReadyError, RequestError, SendFailed};
+use crate::error::{Closed, DriverError, ReadyError, SendError};
 use crate::payload::IntoPayload;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -18,7 +18,7 @@ pub use answers::{Answer, Answers, Delivery};
 use bytes::Bytes;
 use core::future::poll_fn;
 use core::net::SocketAddr;
-pub use events::{ClusterEvent, Events};
+pub use events::Events;
 pub use health::Health;
 pub use locks::{
     Election, Leader, Leaders, Leadership, Lease, LeaseState, LockBuilder, LockGuard, LockInfo, LockPages,
@@ -211,7 +211,7 @@ impl Cluster {
     /// - [`ReadyError::Misconfigured`] if no member was found and only a different setting can help.
     /// - [`ReadyError::Closed`] if the node has left the cluster.
     ///
-    /// While this call waits, [`Health::not_ready`] contains the reason. [`ClusterEvent::NotReady`] reports it after
+    /// While this call waits, [`Health::not_ready`] contains the reason. [`ClusterEvent::NotReady`](crate::ClusterEvent::NotReady) reports it after
     /// 5 s.
     ///
     /// # Cancel safety
@@ -288,23 +288,23 @@ impl Cluster {
     /// first waits for a quorum. The recipients are the members at that moment.
     ///
     /// A process that was paused or disconnected is not a member for a while, and has no [`Delivery`]. When it is a
-    /// member again, it gets [`ClusterEvent::MessagesLost`]. So does every other member that missed a message. If
+    /// member again, it gets [`ClusterEvent::MessagesLost`](crate::ClusterEvent::MessagesLost). So does every other member that missed a message. If
     /// broadcasts keep your caches up to date, reload the cache after this event.
     ///
     /// # Errors
-    /// - [`SendFailed::Refused`] if the message is too large, or if too many messages already wait for a quorum. If
+    /// - [`SendError::Refused`] if the message is too large, or if too many messages already wait for a quorum. If
     ///   there is only one other member, also if too many messages wait for that member. With several members, the
     ///   [`Delivery`] reports this.
-    /// - [`SendFailed::Undelivered`] with [`NoQuorum`](crate::DeliveryError::NoQuorum) if no quorum was present in
+    /// - [`SendError::Undelivered`] with [`NoQuorum`](crate::messages::DeliveryError::NoQuorum) if no quorum was present in
     ///   time.
-    /// - [`SendFailed::Closed`] if the node is leaving or has left the cluster.
+    /// - [`SendError::Closed`] if the node is leaving or has left the cluster.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the message for each member to which it was not transmitted yet.
     ///
     /// # Limits
     /// Takes at most `message_timeout`.
-    pub async fn broadcast(&self, payload: impl IntoPayload) -> Result<Vec<Delivery>, SendFailed> {
+    pub async fn broadcast(&self, payload: impl IntoPayload) -> Result<Vec<Delivery>, SendError> {
         let payload = payload.into_payload();
         let command = |slot| Command::Send(Target::All, payload, Some(slot));
         let mut call = Call::begin(&self.handle, Wake::End, command).await?;
@@ -325,24 +325,24 @@ impl Cluster {
     /// Sends a message to one member and waits until it is in the queue of that node. Does not wait for a quorum.
     ///
     /// # Errors
-    /// - [`SendFailed::Refused`] if the member is unknown, the message is too large, or too many messages already
+    /// - [`SendError::Refused`] if the member is unknown, the message is too large, or too many messages already
     ///   wait for this member.
-    /// - [`SendFailed::Undelivered`] if the member did not acknowledge the message.
-    /// - [`SendFailed::Closed`] if the node is leaving or has left the cluster.
+    /// - [`SendError::Undelivered`] if the member did not acknowledge the message.
+    /// - [`SendError::Closed`] if the node is leaving or has left the cluster.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the message if it was not transmitted yet.
     ///
     /// # Limits
     /// Takes at most `message_timeout`.
-    pub async fn send_to(&self, id: NodeId, payload: impl IntoPayload) -> Result<(), SendFailed> {
+    pub async fn send_to(&self, id: NodeId, payload: impl IntoPayload) -> Result<(), SendError> {
         let payload = payload.into_payload();
         let command = |slot| Command::Send(Target::Node(id), payload, Some(slot));
         let mut call = Call::begin(&self.handle, Wake::End, command).await?;
         match call.next().await {
             Some(Ok(Outcome::Target(_, result))) => Ok(result.map(drop)?),
             Some(Ok(Outcome::Refused(error))) => Err(error.into()),
-            Some(Err(Closed)) | None => Err(SendFailed::Closed(Closed)),
+            Some(Err(Closed)) | None => Err(SendError::Closed(Closed)),
         }
     }
 
@@ -390,10 +390,10 @@ impl Cluster {
     /// request at most once.
     ///
     /// # Errors
-    /// - [`RequestError::Refused`] if the member is unknown, the request is too large, or too many messages already
+    /// - [`SendError::Refused`] if the member is unknown, the request is too large, or too many messages already
     ///   wait for this member.
-    /// - [`RequestError::Failed`] if no reply arrived.
-    /// - [`RequestError::Closed`] if the node is leaving or has left the cluster.
+    /// - [`SendError::Undelivered`] if no reply arrived.
+    /// - [`SendError::Closed`] if the node is leaving or has left the cluster.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the request if it was not transmitted yet. Otherwise, its reply is ignored.
@@ -418,14 +418,14 @@ impl Cluster {
         id: NodeId,
         payload: impl IntoPayload,
         timeout: Duration,
-    ) -> Result<Bytes, RequestError> {
+    ) -> Result<Bytes, SendError> {
         let payload = payload.into_payload();
         let command = |slot| Command::Request(Target::Node(id), payload, timeout, slot);
         let mut call = Call::begin(&self.handle, Wake::End, command).await?;
         match call.next().await {
             Some(Ok(Outcome::Target(_, result))) => Ok(result?),
             Some(Ok(Outcome::Refused(error))) => Err(error.into()),
-            Some(Err(Closed)) | None => Err(RequestError::Closed(Closed)),
+            Some(Err(Closed)) | None => Err(SendError::Closed(Closed)),
         }
     }
 
@@ -436,11 +436,11 @@ impl Cluster {
     /// is empty.
     ///
     /// # Errors
-    /// - [`RequestError::Refused`] if the request is too large, or if too many messages already wait for a quorum. If
+    /// - [`SendError::Refused`] if the request is too large, or if too many messages already wait for a quorum. If
     ///   there is only one other member, also if too many messages wait for that member. With several members, the
     ///   [`Answer`] reports this.
-    /// - [`RequestError::Failed`] with [`NoQuorum`](crate::DeliveryError::NoQuorum) if no quorum was present in time.
-    /// - [`RequestError::Closed`] if the node is leaving or has left the cluster.
+    /// - [`SendError::Undelivered`] with [`NoQuorum`](crate::messages::DeliveryError::NoQuorum) if no quorum was present in time.
+    /// - [`SendError::Closed`] if the node is leaving or has left the cluster.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the request.
@@ -452,7 +452,7 @@ impl Cluster {
         &self,
         payload: impl IntoPayload,
         timeout: Duration,
-    ) -> Result<Vec<Answer>, RequestError> {
+    ) -> Result<Vec<Answer>, SendError> {
         let payload = payload.into_payload();
         let command = |slot| Command::Request(Target::All, payload, timeout, slot);
         let call = Call::begin(&self.handle, Wake::End, command).await?;
@@ -548,7 +548,7 @@ impl Cluster {
     ///
     /// # Other calls
     /// Pending calls end at once. A call for one member, or one that still waits for a quorum, returns [`Closed`]. A
-    /// call for all members returns the results so far, with [`Leaving`](crate::DeliveryError::Leaving) for each
+    /// call for all members returns the results so far, with [`Leaving`](crate::messages::DeliveryError::Leaving) for each
     /// missing one. New messages, requests and lock requests are refused.
     ///
     /// Received messages can still be read. Requests can be answered until the node has left. Then [`Messages`] and

@@ -380,7 +380,11 @@ impl<I: Io> Driver<I> {
         }
     }
 
-    fn start_operation(&mut self, result: Result<OpKey, quorate_core::SendError>, slot: SlotWriter<Outcome>) {
+    fn start_operation(
+        &mut self,
+        result: Result<OpKey, quorate_core::SendRefusal>,
+        slot: SlotWriter<Outcome>,
+    ) {
         match result {
             Ok(key) if slot.set_operation(key) => {
                 let previous = self.ops.insert(key, slot);
@@ -473,7 +477,8 @@ impl<I: Io> Driver<I> {
                 Event::RequestDone(id) => self.finish(OpKey::Request(id)),
                 Event::LeaveDone => self.has_left = true,
                 Event::Lock(event) => self.locks.handle(&mut self.node, self.io.now(), event),
-                event => self.view.apply(&self.node, &self.shared, self.io.now(), event),
+                Event::Cluster(event) => self.view.apply(&self.node, &self.shared, self.io.now(), event),
+                event => debug_assert!(false, "the driver does not know {event:?}"),
             }
         }
     }
@@ -534,7 +539,7 @@ impl<I: Io> Driver<I> {
             let sent = self.io.poll_send(cx, &mut self.batch);
             let mut failed = false;
             while let Some((to, failure)) = self.batch.take_failure() {
-                self.node.handle_send_error(self.io.now(), to, failure);
+                self.node.handle_transmit_error(self.io.now(), to, failure);
                 failed = true;
             }
             if sent.is_pending() || is_last {

@@ -6,7 +6,7 @@
 use alloc::sync::Arc;
 use core::net::SocketAddr;
 use quorate_core::{
-    ConfigError, DeliveryError, Duration, LockError, LostReason, NotReady, ReplyError, SendError,
+    ConfigError, DeliveryError, Duration, LockError, LostReason, NotReady, ReplyRefusal, SendRefusal,
 };
 use std::io;
 
@@ -61,14 +61,15 @@ pub enum ReadyError {
     Misconfigured(NotReady),
 }
 
-/// A message was not delivered.
+/// A message was not delivered, or a request got no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum SendFailed {
+pub enum SendError {
     /// The message was refused at once. Nothing was sent.
     #[error(transparent)]
-    Refused(SendError),
-    /// The message was not acknowledged. The variant shows whether it may still have arrived.
+    Refused(SendRefusal),
+    /// The message was not acknowledged, or no reply arrived. The variant shows whether the peer may still have received
+    /// the message.
     #[error(transparent)]
     Undelivered(DeliveryError),
     /// The node is leaving or has left. A message in flight may still have arrived.
@@ -76,31 +77,16 @@ pub enum SendFailed {
     Closed(#[from] Closed),
 }
 
-/// A request got no reply.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum RequestError {
-    /// The request was refused at once. Nothing was sent.
-    #[error(transparent)]
-    Refused(SendError),
-    /// No reply arrived. The variant shows whether the peer may still have processed the request.
-    #[error(transparent)]
-    Failed(DeliveryError),
-    /// The node is leaving or has left. The peer may still have processed the request.
-    #[error(transparent)]
-    Closed(#[from] Closed),
-}
-
 /// A reply was not accepted by this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum ReplyFailed {
+pub enum ReplyError {
     /// The message is not a request, so its sender does not wait for a reply.
     #[error("the message is not a request")]
     NotARequest,
     /// The reply was refused at once. The request is closed without a reply, and times out at its sender.
     #[error(transparent)]
-    Refused(#[from] ReplyError),
+    Refused(#[from] ReplyRefusal),
     /// The command queue of the driver is full. Only [`Incoming::reply_now`](crate::Incoming::reply_now) returns
     /// this. The request is closed without a reply, and times out at its sender.
     #[error("too many commands wait for the driver")]
@@ -118,19 +104,6 @@ pub enum AcquireError {
     #[error(transparent)]
     Refused(LockError),
     /// The node is leaving or has left.
-    #[error(transparent)]
-    Closed(#[from] Closed),
-}
-
-/// Locks could not be read, watched or revoked.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum LockQueryError {
-    /// There is no answer. After [`LockError::Timeout`], a lock may still have been revoked. After any other error,
-    /// nothing has changed.
-    #[error(transparent)]
-    Failed(LockError),
-    /// The node is leaving or has left. A lock may still have been revoked.
     #[error(transparent)]
     Closed(#[from] Closed),
 }
@@ -208,75 +181,63 @@ pub enum DriverError {
     Aborted,
 }
 
-macro_rules! from_core {
-    ($($error:ident { $refused:ident, $failed:ident })*) => {$(
-        // For callers, `Leaving` is the same case whether the node refused the operation or ended it.
-        impl From<SendError> for $error {
-            fn from(error: SendError) -> Self {
-                match error {
-                    SendError::Leaving => Self::Closed(Closed),
-                    error => Self::$refused(error),
-                }
-            }
+// For callers, `Leaving` is the same case whether the node refused the operation or ended it.
+impl From<SendRefusal> for SendError {
+    fn from(refusal: SendRefusal) -> Self {
+        match refusal {
+            SendRefusal::Leaving => Self::Closed(Closed),
+            refusal => Self::Refused(refusal),
         }
-
-        impl From<DeliveryError> for $error {
-            fn from(error: DeliveryError) -> Self {
-                match error {
-                    DeliveryError::Leaving => Self::Closed(Closed),
-                    error => Self::$failed(error),
-                }
-            }
-        }
-
-        impl $error {
-            /// Returns the minimum time after which a retry makes sense.
-            ///
-            /// `None` if the same call would fail again, or if the peer may have received the message. In the second
-            /// case, only the application knows whether the message may arrive twice.
-            pub const fn retry_after(&self) -> Option<Duration> {
-                match self {
-                    Self::$refused(error) => error.retry_after(),
-                    Self::$failed(error) => error.retry_after(),
-                    Self::Closed(_) => None,
-                }
-            }
-        }
-    )*};
+    }
 }
 
-from_core! {
-    SendFailed { Refused, Undelivered }
-    RequestError { Refused, Failed }
+impl From<DeliveryError> for SendError {
+    fn from(error: DeliveryError) -> Self {
+        match error {
+            DeliveryError::Leaving => Self::Closed(Closed),
+            error => Self::Undelivered(error),
+        }
+    }
 }
 
-macro_rules! from_lock {
-    ($($error:ident :: $refused:ident)*) => {$(
-        impl From<LockError> for $error {
-            fn from(error: LockError) -> Self {
-                match error {
-                    LockError::Leaving => Self::Closed(Closed),
-                    error => Self::$refused(error),
-                }
-            }
+impl SendError {
+    /// Returns the minimum time after which a retry makes sense.
+    ///
+    /// `None` if the same call would fail again, or if the peer may have received the message. In the second case, only
+    /// the application knows whether the message may arrive twice.
+    pub const fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::Refused(refusal) => refusal.retry_after(),
+            Self::Undelivered(error) => error.retry_after(),
+            Self::Closed(_) => None,
         }
-
-        impl $error {
-            /// Returns the minimum time after which a retry makes sense; `None` if the same call would fail again.
-            /// [`LockError::retry_after`] has the details.
-            pub fn retry_after(&self) -> Option<Duration> {
-                match self {
-                    Self::$refused(error) => error.retry_after(),
-                    Self::Closed(_) => None,
-                }
-            }
-        }
-    )*};
+    }
 }
 
-from_lock! {
-    AcquireError::Refused
-    LockQueryError::Failed
+impl From<Closed> for LockError {
+    fn from(Closed: Closed) -> Self {
+        Self::Leaving
+    }
+}
+
+impl From<LockError> for AcquireError {
+    fn from(error: LockError) -> Self {
+        match error {
+            LockError::Leaving => Self::Closed(Closed),
+            error => Self::Refused(error),
+        }
+    }
+}
+
+impl AcquireError {
+    /// Returns the minimum time after which a retry makes sense; `None` if the same call would fail again.
+    /// [`LockError::retry_after`] has the details.
+    pub fn retry_after(&self) -> Option<Duration> {
+        match self {
+            Self::Refused(error) => error.retry_after(),
+            Self::Closed(_) => None,
+        }
+    }
 }
 
 #[cfg(test)]
@@ -302,7 +263,7 @@ mod tests {
             addr,
             reason: RejectReason::Full,
         };
-        let (refused, undelivered) = (SendError::QueueFull { limit: 8 }, DeliveryError::NoQuorum);
+        let (refused, undelivered) = (SendRefusal::QueueFull { limit: 8 }, DeliveryError::NoQuorum);
         let not_acquired = AcquireError::Refused(LockError::NotOpen);
         let errors: Vec<(Box<dyn Error>, &str)> = Vec::from([
             (StartError::Config(config()).into(), "surge = 9"),
@@ -324,19 +285,14 @@ mod tests {
             (not_ready.into(), "max_members"),
             (NotReady::Undecided(problem).into(), "quorum"),
             (problem.into(), "quorum"),
-            (SendFailed::Refused(refused).into(), "send_queue_size"),
-            (SendFailed::Undelivered(undelivered).into(), "quorum"),
-            (SendFailed::Closed(Closed).into(), "left"),
-            (RequestError::Refused(refused).into(), "send_queue_size"),
-            (RequestError::Failed(undelivered).into(), "quorum"),
-            (RequestError::Closed(Closed).into(), "left"),
-            (ReplyFailed::NotARequest.into(), "request"),
-            (ReplyFailed::Refused(ReplyError::Full).into(), "replies"),
-            (ReplyFailed::Closed(Closed).into(), "left"),
+            (SendError::Refused(refused).into(), "send_queue_size"),
+            (SendError::Undelivered(undelivered).into(), "quorum"),
+            (SendError::Closed(Closed).into(), "left"),
+            (ReplyError::NotARequest.into(), "request"),
+            (ReplyError::Refused(ReplyRefusal::Full).into(), "replies"),
+            (ReplyError::Closed(Closed).into(), "left"),
             (not_acquired.into(), "leases"),
             (AcquireError::Closed(Closed).into(), "left"),
-            (LockQueryError::Failed(LockError::Timeout).into(), "in time"),
-            (LockQueryError::Closed(Closed).into(), "left"),
             (NotHeld::Lost(LostReason::Revoked).into(), "revoked"),
             (WithLockError::NotAcquired(not_acquired).into(), "leases"),
             (WithLockError::Lost(LostReason::Revoked).into(), "revoked"),
@@ -406,14 +362,14 @@ mod tests {
         let refused = LockError::TableFull;
         assert_eq!(AcquireError::from(refused).retry_after(), refused.retry_after());
         assert_eq!(AcquireError::Closed(Closed).retry_after(), None);
-        let full = SendError::QueueFull { limit: 8 };
-        assert!(SendFailed::from(full).retry_after().is_some());
-        let unknown = SendError::UnknownPeer(NodeId::from_bytes([1; 16]));
-        assert_eq!(SendFailed::from(unknown).retry_after(), None);
-        let no_quorum = RequestError::from(DeliveryError::NoQuorum);
+        let full = SendRefusal::QueueFull { limit: 8 };
+        assert!(SendError::from(full).retry_after().is_some());
+        let unknown = SendRefusal::UnknownPeer(NodeId::from_bytes([1; 16]));
+        assert_eq!(SendError::from(unknown).retry_after(), None);
+        let no_quorum = SendError::from(DeliveryError::NoQuorum);
         assert_eq!(no_quorum.retry_after(), Some(Duration::ZERO));
         // The peer may have processed the request.
-        assert_eq!(RequestError::from(DeliveryError::Timeout).retry_after(), None);
+        assert_eq!(SendError::from(DeliveryError::Timeout).retry_after(), None);
     }
 
     #[test]

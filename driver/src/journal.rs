@@ -5,7 +5,7 @@ use bytes::Bytes;
 use core::ops::{Deref, DerefMut};
 use quorate_core::{
     Duration, Event, FinishedRun, Instant, LockCursor, LockError, LockFilter, LockId, LockRequest, Message,
-    ReplyError, ReplyTo, RequestId, SendError, SendId, Target,
+    ReplyRefusal, ReplyTo, RequestId, SendId, SendRefusal, Target,
 };
 
 /// A command of the application, and its immediate result.
@@ -20,7 +20,7 @@ pub enum Command {
         /// The deadline, on the clock of the host. `None` stands for `message_timeout`.
         deadline: Option<Instant>,
         /// The result of the call.
-        result: Result<SendId, SendError>,
+        result: Result<SendId, SendRefusal>,
     },
     /// See [`Node::request`](quorate_core::Node::request).
     Request {
@@ -31,7 +31,7 @@ pub enum Command {
         /// The deadline, on the clock of the host. `None` stands for `message_timeout`.
         deadline: Option<Instant>,
         /// The result of the call.
-        result: Result<RequestId, SendError>,
+        result: Result<RequestId, SendRefusal>,
     },
     /// See [`Node::reply`](quorate_core::Node::reply).
     Reply {
@@ -40,7 +40,7 @@ pub enum Command {
         /// The reply.
         payload: Bytes,
         /// The result of the call.
-        result: Result<(), ReplyError>,
+        result: Result<(), ReplyRefusal>,
     },
     /// See [`Node::ignore`](quorate_core::Node::ignore).
     Ignore(ReplyTo),
@@ -244,7 +244,7 @@ impl Node {
         to: Target,
         payload: Bytes,
         deadline: Option<Instant>,
-    ) -> Result<SendId, SendError> {
+    ) -> Result<SendId, SendRefusal> {
         let result = self.node.send(now, to, payload.clone(), deadline);
         self.record_command(Command::Send {
             to,
@@ -261,7 +261,7 @@ impl Node {
         to: Target,
         payload: Bytes,
         deadline: Option<Instant>,
-    ) -> Result<RequestId, SendError> {
+    ) -> Result<RequestId, SendRefusal> {
         let result = self.node.request(now, to, payload.clone(), deadline);
         self.record_command(Command::Request {
             to,
@@ -272,7 +272,7 @@ impl Node {
         result
     }
 
-    pub fn reply(&mut self, now: Instant, to: ReplyTo, payload: Bytes) -> Result<(), ReplyError> {
+    pub fn reply(&mut self, now: Instant, to: ReplyTo, payload: Bytes) -> Result<(), ReplyRefusal> {
         let result = self.node.reply(now, to, payload.clone());
         self.record_command(Command::Reply { to, payload, result });
         result

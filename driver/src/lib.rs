@@ -14,7 +14,7 @@
 //! | commands to the driver | 256 | the calling future waits; [`Incoming::reply_now`] fails |
 //! | received messages | 256, and `window_bytes` in bytes (or one message) | they wait in the node; senders must wait |
 //! | events of one subscriber | 1,024 | the oldest are lost, and counted in [`ClusterEvent::Lagged`] |
-//! | answers of one [`Answers`] stream | one for each recipient | never |
+//! | answers of one [`Answers`](messages::Answers) stream | one for each recipient | never |
 //! | cancelled operations and released locks | number of operations started | never |
 //!
 //! # Cancellation
@@ -60,26 +60,49 @@ pub mod runtime;
 #[cfg(feature = "testing")]
 mod testing;
 
+pub use bytes::Bytes;
 pub use cluster::{
-    Answer, Answers, Cluster, ClusterEvent, Delivery, Election, Events, Health, Incoming, Leader, Leaders,
-    Leadership, Lease, LeaseState, LockBuilder, LockGuard, LockInfo, LockPages, LockWatch, Messages, due,
+    Cluster, Election, Events, Health, Incoming, Leader, Leadership, Lease, LeaseState, LockBuilder,
+    LockGuard, Messages, due,
 };
 pub use error::{
-    AcquireError, Closed, DriverError, LockQueryError, NotHeld, OnceError, ReadyError, ReplyFailed,
-    RequestError, SendFailed, StartError, WithLockError,
+    AcquireError, Closed, NotHeld, OnceError, ReadyError, ReplyError, SendError, StartError, WithLockError,
 };
-pub use payload::IntoPayload;
+pub use quorate_core::{
+    ClusterEvent, Config, ConfigError, Duration, Instant, Key, KeyRing, LockError, LostReason, Member,
+    NodeId, Role,
+};
 #[cfg(feature = "testing")]
 pub use testing::Filter;
 
-pub use bytes::Bytes;
-pub use quorate_core::{
-    AbandonReason, BootstrapRefusal, Config, ConfigError, ConfigFault, ConsensusProblem, ConsensusRole,
-    ConsensusStatus, DEFAULT_PORT, DeliveryError, DropReason, Duration, GroupId, Histogram, Instant, Key,
-    KeyError, KeyId, KeyRing, KeyText, KeyUsage, LeaderLostReason, LeaveReason, LockCounts, LockCursor,
-    LockError, LockFilter, LockKey, LockPage, LockRow, LostReason, MAX_CLUSTER_SIZE, MAX_METADATA, MAX_NAME,
-    Member, MemberState, Metric, MetricValue, NodeId, NotReady, PROTOCOL_VERSIONS, ParseDurationError,
-    ParseNodeIdError, QuarantineReason, Quarantined, RejectReason, ReplicaId, Replication, ReplyError, Role,
-    Security, Seed, SeedError, SendError, SendFailure, Settings, Stats, Status, Tuning, WallTime,
-    parse_duration,
-};
+/// The parts of a [`Config`], their limits and their errors.
+pub mod config {
+    pub use quorate_core::{
+        ConfigFault, DEFAULT_PORT, KeyError, KeyId, KeyText, MAX_CLUSTER_SIZE, MAX_METADATA, MAX_NAME,
+        ParseDurationError, Seed, SeedError, Tuning, parse_duration,
+    };
+}
+
+/// Lists and watches of locks.
+pub mod locks {
+    pub use crate::cluster::{Leaders, LockInfo, LockPages, LockWatch};
+    pub use quorate_core::{LockCursor, LockFilter, LockKey, LockPage, LockRow, WallTime};
+}
+
+/// Payloads, and the outcomes of messages and requests.
+pub mod messages {
+    pub use crate::cluster::{Answer, Answers, Delivery};
+    pub use crate::payload::IntoPayload;
+    pub use quorate_core::{DeliveryError, ReplyRefusal, SendRefusal};
+}
+
+/// For monitoring: the status and the statistics of a node, and the reasons that events and errors contain.
+pub mod status {
+    pub use crate::error::DriverError;
+    pub use quorate_core::{
+        AbandonReason, BootstrapRefusal, ConsensusProblem, ConsensusRole, ConsensusStatus, DropReason,
+        GroupId, Histogram, KeyUsage, LeaderLostReason, LeaveReason, LockCounts, MemberState, Metric,
+        MetricValue, NotReady, PROTOCOL_VERSIONS, ParseNodeIdError, QuarantineReason, Quarantined,
+        RejectReason, ReplicaId, Replication, Security, Settings, Stats, Status,
+    };
+}

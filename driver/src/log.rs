@@ -3,11 +3,12 @@
 //! The text of a message never changes, so that people can search for it and count it. The data are in the fields.
 //! `warn` is for events that an operator should act on.
 
-use crate::cluster::{ClusterEvent, Lease};
+use crate::cluster::Lease;
 use crate::error::DriverError;
 use core::net::SocketAddr;
 use quorate_core::{
-    AbandonReason, Config, ConsensusProblem, Duration, LeaveReason, LockError, LostReason, NodeId,
+    AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockError, LostReason,
+    NodeId,
 };
 use tracing::{Span, debug, info, warn};
 
@@ -113,6 +114,7 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
             log!(warn, peer = %id, by_ms = ms(*by), "the wall clock of a peer differs by more than an hour");
         }
         ClusterEvent::LockAtRisk { .. } | ClusterEvent::LockLost { .. } | ClusterEvent::Lagged(_) => {}
+        event => log!(info, "{event}"),
     }
 }
 

@@ -9,4 +9,4 @@ pub use crate::io::{Io, ResolveFuture, Run, SendBatch, SteadyClock};
 pub use crate::os::RingAead;
 #[cfg(feature = "os")]
 pub use crate::os::{Alarm, Clock, MAX_SLEEP, Timer, Udp, prepare, resolve_blocking};
-pub use quorate_core::{Aead, AeadFailed, AeadProvider, MAX_DATAGRAM, Path, WallTime};
+pub use quorate_core::{Aead, AeadFailed, AeadProvider, MAX_DATAGRAM, Path, TransmitError, WallTime};

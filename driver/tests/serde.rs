@@ -1,10 +1,9 @@
 //! Settings from files, and status and events as JSON.
 
 use quorate_core::{Node, WallTime};
-use quorate_driver::{
-    ClusterEvent, Config, Duration, Instant, Key, LeaderLostReason, LockKey, LostReason, NodeId, Role,
-    Security,
-};
+use quorate_driver::locks::LockKey;
+use quorate_driver::status::{LeaderLostReason, Security};
+use quorate_driver::{ClusterEvent, Config, Duration, Instant, Key, LostReason, NodeId, Role};
 use serde_json::{from_str, json, to_value};
 
 #[test]

@@ -8,7 +8,8 @@ use crate::problem::Problem;
 use bytes::Bytes;
 use futures_lite::{StreamExt as _, future, stream};
 use http::{Response, StatusCode};
-use quorate_driver::{AcquireError, Cluster, Instant, LockError, LockFilter, LockInfo, LockPages, LockRow};
+use quorate_driver::locks::{LockFilter, LockInfo, LockPages, LockRow};
+use quorate_driver::{AcquireError, Cluster, Instant, LockError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -218,7 +219,7 @@ async fn next_page(
     let Some(page) = pages.next().await else {
         return Ok(None);
     };
-    let rows = page.map_err(|error| Problem::of_query(&error, cluster))?;
+    let rows = page.map_err(|error| Problem::of_lock(&error, false, cluster))?;
     // A prefix can contain `*` and `?`, which the filter treats as wildcards.
     let rows = rows
         .iter()
@@ -251,7 +252,7 @@ impl<'a> Info<'a> {
 
 pub(crate) async fn info(cluster: &Cluster, key: &str) -> Result<Response<Body>, Problem> {
     let info = cluster.lock_info(key).await;
-    let info = info.map_err(|error| Problem::of_query(&error, cluster))?;
+    let info = info.map_err(|error| Problem::of_lock(&error, false, cluster))?;
     let nodes = Nodes::new(cluster).await?;
     let info = Info::new(key, &info, &nodes);
     Ok(body::json(StatusCode::OK, "application/json", &info))
@@ -262,9 +263,9 @@ pub(crate) async fn info(cluster: &Cluster, key: &str) -> Result<Response<Body>,
 pub(crate) async fn watch(cluster: &Cluster, key: String) -> Result<Response<Body>, Problem> {
     // A watch waits for a quorum without a limit. This fails if there is none.
     let info = cluster.lock_info(&key).await;
-    info.map_err(|error| Problem::of_query(&error, cluster))?;
+    info.map_err(|error| Problem::of_lock(&error, false, cluster))?;
     let watch = cluster.watch(&key).await;
-    let watch = watch.map_err(|error| Problem::of_query(&error, cluster))?;
+    let watch = watch.map_err(|error| Problem::of_lock(&error, false, cluster))?;
     let state = (watch, key, cluster.clone());
     Ok(body::lines(stream::unfold(
         state,
@@ -289,7 +290,7 @@ pub(crate) async fn revoke(
 ) -> Result<Response<Body>, Problem> {
     // Without the token, this could hit a holder that the caller has never seen.
     let token = token.ok_or_else(|| Problem::bad_request("add ?token= with the token of the holder"))?;
-    let to_problem = |error| Problem::of_query(&error, cluster);
+    let to_problem = |error| Problem::of_lock(&error, false, cluster);
     let info = cluster.lock_info(key).await.map_err(to_problem)?;
     let holder = info.holders.iter().find(|row| row.token == Some(token));
     let holder =

@@ -5,9 +5,8 @@ use crate::problem::{Problem, describe_grace};
 use core::net::SocketAddr;
 use futures_lite::{future, stream};
 use http::{Response, StatusCode};
-use quorate_driver::{
-    Cluster, ClusterEvent, ConsensusProblem, Health, Member, MemberState, NodeId, Role, Status,
-};
+use quorate_driver::status::{ConsensusProblem, MemberState, Status};
+use quorate_driver::{Cluster, ClusterEvent, Health, Member, NodeId, Role};
 use serde::Serialize;
 use std::time::{SystemTime, UNIX_EPOCH};
 

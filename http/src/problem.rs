@@ -3,7 +3,7 @@
 use crate::body::{self, Body};
 use http::header::{HeaderName, HeaderValue, RETRY_AFTER};
 use http::{Response, StatusCode};
-use quorate_driver::{AcquireError, Closed, Cluster, LockError, LockQueryError, NodeId};
+use quorate_driver::{AcquireError, Closed, Cluster, LockError, NodeId};
 use serde::Serialize;
 use std::time::Duration;
 
@@ -128,13 +128,6 @@ impl Problem {
         match error {
             AcquireError::Refused(error) => Self::of_lock(error, waited, cluster),
             _ => Self::of_lock(&LockError::Leaving, waited, cluster),
-        }
-    }
-
-    pub(crate) fn of_query(error: &LockQueryError, cluster: &Cluster) -> Self {
-        match error {
-            LockQueryError::Failed(error) => Self::of_lock(error, false, cluster),
-            _ => Self::of_lock(&LockError::Leaving, false, cluster),
         }
     }
 

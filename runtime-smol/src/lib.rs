@@ -54,7 +54,7 @@ fn launch(setup: Setup, udp: Udp) -> Result<Cluster, StartError> {
 /// for example on your own executor.
 ///
 /// The node runs only while the future is polled. Dropping the future stops the node without notifying the other
-/// members, and [`Cluster::closed`] returns [`DriverError::Aborted`](quorate_driver::DriverError::Aborted).
+/// members, and [`Cluster::closed`] returns [`DriverError::Aborted`](quorate_driver::status::DriverError::Aborted).
 ///
 /// ```no_run
 /// # use quorate_driver::{Config, StartError, runtime::prepare};

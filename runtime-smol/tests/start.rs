@@ -1,7 +1,8 @@
 //! Tests how nodes start and stop on smol.
 
 use core::time::Duration;
-use quorate_driver::{Config, DriverError, StartError};
+use quorate_driver::status::DriverError;
+use quorate_driver::{Config, StartError};
 use quorate_smol::start;
 use smol::future::{or, zip};
 

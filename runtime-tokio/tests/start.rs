@@ -86,7 +86,8 @@ fn node_ends_when_runtime_shuts_down() {
 
 /// Checks that a shutdown of this runtime ends all calls that wait for its nodes.
 fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
-    use quorate_driver::{Closed, DriverError, ReadyError, RequestError, SendFailed};
+    use quorate_driver::status::DriverError;
+    use quorate_driver::{Closed, ReadyError, SendError};
 
     // The calls are made on another runtime, which also runs the other node.
     let other_runtime = tokio::runtime::Runtime::new().unwrap();
@@ -122,17 +123,17 @@ fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
         };
     }
     for _ in 0..50 {
-        wait!("request", node of cluster, node.request(to, "?", long).await, Err(RequestError::Closed(Closed)));
+        wait!("request", node of cluster, node.request(to, "?", long).await, Err(SendError::Closed(Closed)));
     }
-    wait!("request_all", node of cluster, node.request_all("?", long).await, Err(RequestError::Closed(Closed)));
+    wait!("request_all", node of cluster, node.request_all("?", long).await, Err(SendError::Closed(Closed)));
     wait!("request_each", node of cluster, {
         match node.request_each("?", long).await {
             Ok(mut answers) => (answers.next().await, answers.next().await),
             // The runtime was shut down before the request was submitted.
-            Err(closed) => (Some(Err(RequestError::Closed(closed))), None),
+            Err(closed) => (Some(Err(SendError::Closed(closed))), None),
         }
-    }, (Some(Err(RequestError::Closed(Closed))), None));
-    wait!("broadcast", node of without_quorum, node.broadcast("!").await, Err(SendFailed::Closed(Closed)));
+    }, (Some(Err(SendError::Closed(Closed))), None));
+    wait!("broadcast", node of without_quorum, node.broadcast("!").await, Err(SendError::Closed(Closed)));
     wait!("quorum", node of without_quorum, node.wait_for_quorum().await, Err(Closed));
     wait!("ready", node of cluster, loop {
         // The node may become ready before its runtime is shut down.

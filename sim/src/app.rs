@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use quorate_core::{
     Duration, Event, Instant, LockCursor, LockError, LockFilter, LockId, LockRequest, Message, NodeId,
-    ReplyError, ReplyTo, RequestId, SendError, SendId, Target, WallTime,
+    ReplyRefusal, ReplyTo, RequestId, SendId, SendRefusal, Target, WallTime,
 };
 use quorate_driver::journal::Node;
 use rand_chacha::ChaCha8Rng;
@@ -118,7 +118,7 @@ impl Cx<'_> {
         to: Target,
         payload: impl Into<Bytes>,
         deadline: Option<Instant>,
-    ) -> Result<SendId, SendError> {
+    ) -> Result<SendId, SendRefusal> {
         self.node.send(self.now, to, payload.into(), deadline)
     }
 
@@ -131,7 +131,7 @@ impl Cx<'_> {
         to: Target,
         payload: impl Into<Bytes>,
         deadline: Option<Instant>,
-    ) -> Result<RequestId, SendError> {
+    ) -> Result<RequestId, SendRefusal> {
         self.node.request(self.now, to, payload.into(), deadline)
     }
 
@@ -139,7 +139,7 @@ impl Cx<'_> {
     ///
     /// # Errors
     /// As [`Node::reply`].
-    pub fn reply(&mut self, to: ReplyTo, payload: impl Into<Bytes>) -> Result<(), ReplyError> {
+    pub fn reply(&mut self, to: ReplyTo, payload: impl Into<Bytes>) -> Result<(), ReplyRefusal> {
         self.node.reply(self.now, to, payload.into())
     }
 

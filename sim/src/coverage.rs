@@ -7,7 +7,8 @@ use crate::fault::FaultKind;
 use crate::observe::{Command, Datagram, Fate, Observer, Provenance, SimEvent};
 use crate::world::{NodeIndex, World};
 use quorate_core::{
-    DeliveryError, DropReason, Duration, Event, Instant, LeaveReason, Node, RejectReason, SendError,
+    ClusterEvent, DeliveryError, DropReason, Duration, Event, Instant, LeaveReason, Node, RejectReason,
+    SendRefusal,
 };
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -272,7 +273,7 @@ impl Coverage {
 
     fn on_event(&mut self, world: &World, node: NodeIndex, event: &Event) {
         match event {
-            Event::MemberJoined(member) => {
+            Event::Cluster(ClusterEvent::MemberJoined(member)) => {
                 let subject = world.find(member.id);
                 let state = self.state(node);
                 state.members += 1;
@@ -288,8 +289,8 @@ impl Coverage {
                     }
                 }
             }
-            Event::MemberUpdated(_) => {}
-            Event::MemberLeft { member, reason } => {
+            Event::Cluster(ClusterEvent::MemberUpdated(_)) => {}
+            Event::Cluster(ClusterEvent::MemberLeft { member, reason }) => {
                 let subject = world.find(member.id);
                 let is_live = subject.is_some_and(|subject| world.process(subject).is_live());
                 let state = self.state(node);
@@ -309,7 +310,7 @@ impl Coverage {
                     _ => return,
                 });
             }
-            Event::QuorumChanged { has_quorum, .. } => {
+            Event::Cluster(ClusterEvent::QuorumChanged { has_quorum, .. }) => {
                 let before = self.state(node).had_quorum.replace(*has_quorum);
                 match (before, has_quorum) {
                     (_, false) => self.count(Situation::QuorumLost),
@@ -317,21 +318,21 @@ impl Coverage {
                     (_, true) => {}
                 }
             }
-            Event::Ready => self.count(Situation::Ready),
+            Event::Cluster(ClusterEvent::Ready) => self.count(Situation::Ready),
             Event::SendDone {
                 result: Err(error), ..
             }
             | Event::RequestFailed { error, .. } => {
                 self.on_failure(*error);
             }
-            Event::ResolveFailed { .. } => {
+            Event::Cluster(ClusterEvent::ResolveFailed { .. }) => {
                 self.state(node).dns_failed = true;
                 self.count(Situation::ResolveFailed);
             }
-            Event::Quarantined { .. } => self.count(Situation::Quarantined),
-            Event::QuarantineEnded { .. } => self.count(Situation::QuarantineEnded),
-            Event::UnknownKey { .. } => self.count(Situation::UnknownKey),
-            Event::Rejected { reason, .. } => {
+            Event::Cluster(ClusterEvent::Quarantined { .. }) => self.count(Situation::Quarantined),
+            Event::Cluster(ClusterEvent::QuarantineEnded { .. }) => self.count(Situation::QuarantineEnded),
+            Event::Cluster(ClusterEvent::UnknownKey { .. }) => self.count(Situation::UnknownKey),
+            Event::Cluster(ClusterEvent::Rejected { reason, .. }) => {
                 self.count(Situation::Rejected);
                 if *reason == RejectReason::OtherCluster {
                     self.count(Situation::OtherCluster);
@@ -376,9 +377,9 @@ impl Coverage {
             | Command::Request {
                 result: Err(error), ..
             } => match error {
-                SendError::QueueFull { .. } => self.count(Situation::QueueFull),
-                SendError::UnknownPeer(_) => self.count(Situation::UnknownPeer),
-                SendError::Leaving => self.count(Situation::RefusedLeaving),
+                SendRefusal::QueueFull { .. } => self.count(Situation::QueueFull),
+                SendRefusal::UnknownPeer(_) => self.count(Situation::UnknownPeer),
+                SendRefusal::Leaving => self.count(Situation::RefusedLeaving),
                 _ => {}
             },
             Command::CancelSend(_) | Command::CancelRequest(_) => self.count(Situation::Cancelled),

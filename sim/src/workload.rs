@@ -8,8 +8,8 @@ use crate::schedule::Workload;
 use bytes::Bytes;
 use locks::Locks;
 use quorate_core::{
-    DeliveryError, Duration, Event, Instant, LockFilter, Message, NodeId, ReplyTo, RequestId, SendError,
-    SendId, Target,
+    ClusterEvent, DeliveryError, Duration, Event, Instant, LockFilter, Message, NodeId, ReplyTo, RequestId,
+    SendId, SendRefusal, Target,
 };
 use runs::Runs;
 use std::collections::{BTreeMap, VecDeque};
@@ -145,7 +145,7 @@ impl Users {
         };
         match result {
             Ok(_) => {}
-            Err(SendError::QueueFull { .. }) => trial.waiting.push(attempt),
+            Err(SendRefusal::QueueFull { .. }) => trial.waiting.push(attempt),
             Err(error) => trial.failures.push(format!("{attempt} was refused: {error}")),
         }
     }
@@ -368,7 +368,7 @@ impl App for Users {
                 self.runs.event(cx, &event);
                 self.run_due(cx);
             }
-            Event::MemberLeft { member, .. } => self.departed = Some(member.id),
+            Event::Cluster(ClusterEvent::MemberLeft { member, .. }) => self.departed = Some(member.id),
             _ => {}
         }
     }

@@ -13,9 +13,7 @@ use crate::{
 use core::pin::pin;
 use core::sync::atomic::{AtomicUsize, Ordering};
 use core::time::Duration;
-use quorate::{
-    AcquireError, Closed, Cluster, Config, LockBuilder, LockError, LockGuard, LockQueryError, Role,
-};
+use quorate::{AcquireError, Closed, Cluster, Config, LockBuilder, LockError, LockGuard, Role};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
@@ -341,10 +339,7 @@ pub async fn no_lock_is_granted_without_quorum<R: Runtime>() {
     assert_eq!(result.err(), Some(AcquireError::Refused(no_quorum)));
     let no_answer = |error| matches!(error, LockError::NotOpen | LockError::Timeout);
     let info = finish::<R, _>("an answer", node.lock_info("k")).await;
-    assert!(
-        matches!(info, Err(LockQueryError::Failed(error)) if no_answer(error)),
-        "{info:?}"
-    );
+    assert!(matches!(info, Err(error) if no_answer(error)), "{info:?}");
 
     let mut open = Vec::new();
     for _ in 0..1024 {

@@ -4,7 +4,8 @@ use crate::{
     FaultyNode, Runtime, cluster, config, finish, lists, shutdown, start, wait_for_members, wait_until,
 };
 use core::time::Duration;
-use quorate::{Cluster, ClusterEvent, Config, Events, LeaveReason, NodeId, Role};
+use quorate::status::LeaveReason;
+use quorate::{Cluster, ClusterEvent, Config, Events, NodeId, Role};
 
 /// Waits for the event that a member has left or failed, and returns the reason.
 async fn wait_for_departure<R: Runtime>(events: &mut Events, id: NodeId) -> LeaveReason {

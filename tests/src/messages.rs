@@ -2,7 +2,8 @@
 
 use crate::{FaultyNode, Runtime, cluster, config, finish, shutdown, wait_for_members, wait_until};
 use core::time::Duration;
-use quorate::{Bytes, Cluster, DeliveryError, Filter, RequestError, SendError, SendFailed};
+use quorate::messages::{DeliveryError, SendRefusal};
+use quorate::{Bytes, Cluster, Filter, SendError};
 
 /// Answers every request with its own payload.
 pub(crate) fn echo<R: Runtime>(node: &Cluster) {
@@ -60,7 +61,7 @@ pub async fn requests_return_replies<R: Runtime>() {
     let unread = nodes[1]
         .request(nodes[0].id(), "anybody?", Duration::from_millis(300))
         .await;
-    assert_eq!(unread, Err(RequestError::Failed(DeliveryError::Timeout)));
+    assert_eq!(unread, Err(SendError::Undelivered(DeliveryError::Timeout)));
     shutdown::<R>(nodes).await;
 }
 
@@ -95,7 +96,7 @@ pub async fn too_large_message_is_refused<R: Runtime>() {
     let sent = nodes[0].send_to(nodes[1].id(), vec![0; 1001]).await;
     assert_eq!(
         sent,
-        Err(SendFailed::Refused(SendError::TooLarge {
+        Err(SendError::Refused(SendRefusal::TooLarge {
             size: 1001,
             max: 1000
         }))
@@ -104,7 +105,7 @@ pub async fn too_large_message_is_refused<R: Runtime>() {
     let to_self = nodes[0].send_to(nodes[0].id(), "to myself").await;
     assert_eq!(
         to_self,
-        Err(SendFailed::Refused(SendError::UnknownPeer(nodes[0].id())))
+        Err(SendError::Refused(SendRefusal::UnknownPeer(nodes[0].id())))
     );
     shutdown::<R>(nodes).await;
 }
@@ -137,7 +138,7 @@ pub async fn request_fails_when_peer_leaves_or_crashes<R: Runtime>() {
         .await;
         assert_eq!(
             result,
-            Some(Err(RequestError::Failed(DeliveryError::PeerDisconnected)))
+            Some(Err(SendError::Undelivered(DeliveryError::PeerDisconnected)))
         );
         drop((request, inbox));
     }
@@ -181,9 +182,9 @@ pub async fn slow_reader_delays_only_its_senders<R: Runtime>() {
     let delivered = results.iter().filter(|result| result.is_ok()).count();
     // The queues of the driver and the core store some messages. The senders of all others get an error.
     assert!((16..1000).contains(&delivered), "{delivered}");
-    let late = SendFailed::Undelivered(DeliveryError::Timeout);
-    let full = SendFailed::Refused(SendError::QueueFull { limit: 64 });
-    let is_reported = |result: &&Result<(), SendFailed>| **result == Err(late) || **result == Err(full);
+    let late = SendError::Undelivered(DeliveryError::Timeout);
+    let full = SendError::Refused(SendRefusal::QueueFull { limit: 64 });
+    let is_reported = |result: &&Result<(), SendError>| **result == Err(late) || **result == Err(full);
     assert_eq!(
         results.iter().filter(is_reported).count() + delivered,
         2000,

@@ -7,10 +7,8 @@ use crate::{
 use core::pin::pin;
 use core::task::Poll;
 use core::time::Duration;
-use quorate::{
-    Bytes, Closed, Cluster, DeliveryError, Incoming, ReplyError, ReplyFailed, RequestError, SendError,
-    SendFailed,
-};
+use quorate::messages::{DeliveryError, ReplyRefusal, SendRefusal};
+use quorate::{Bytes, Closed, Cluster, Incoming, ReplyError, SendError};
 
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
@@ -20,15 +18,15 @@ pub async fn broadcasts_fail_without_quorum<R: Runtime>() {
     let group_config = || config().cluster_size(3).message_timeout(Duration::from_secs(20));
     let impatient = start::<R>(group_config().message_timeout(SHORT_TIMEOUT)).await;
     let sent = finish::<R, _>("an outcome", impatient.broadcast("anybody?")).await;
-    assert_eq!(sent, Err(SendFailed::Undelivered(DeliveryError::NoQuorum)));
+    assert_eq!(sent, Err(SendError::Undelivered(DeliveryError::NoQuorum)));
     let requested = finish::<R, _>("an outcome", impatient.request_all("anybody?", SHORT_TIMEOUT)).await;
-    assert_eq!(requested, Err(RequestError::Failed(DeliveryError::NoQuorum)));
+    assert_eq!(requested, Err(SendError::Undelivered(DeliveryError::NoQuorum)));
     let mut answers = impatient
         .request_each("anybody?", SHORT_TIMEOUT)
         .await
         .expect("the node runs");
     let first = finish::<R, _>("an outcome", answers.next()).await;
-    assert_eq!(first, Some(Err(RequestError::Failed(DeliveryError::NoQuorum))));
+    assert_eq!(first, Some(Err(SendError::Undelivered(DeliveryError::NoQuorum))));
     assert_eq!(answers.next().await, None);
 
     let a = start::<R>(group_config()).await;
@@ -93,10 +91,10 @@ async fn send_request<R: Runtime>(nodes: &[Cluster], timeout: Duration) -> (Inco
     (request, PendingCall(outcome))
 }
 
-struct PendingCall(std::sync::mpsc::Receiver<Result<Bytes, RequestError>>);
+struct PendingCall(std::sync::mpsc::Receiver<Result<Bytes, SendError>>);
 
 impl PendingCall {
-    async fn result<R: Runtime>(self) -> Result<Bytes, RequestError> {
+    async fn result<R: Runtime>(self) -> Result<Bytes, SendError> {
         let mut end = None;
         wait_until::<R>("the end of a request", || {
             end = self.0.try_recv().ok();
@@ -120,11 +118,11 @@ pub async fn invalid_replies_are_refused<R: Runtime>() {
     let (size, max) = (1001, 1000);
     assert_eq!(
         large,
-        Err(ReplyFailed::Refused(ReplyError::TooLarge { size, max }))
+        Err(ReplyError::Refused(ReplyRefusal::TooLarge { size, max }))
     );
     assert_eq!(
         call.result::<R>().await,
-        Err(RequestError::Failed(DeliveryError::Timeout))
+        Err(SendError::Undelivered(DeliveryError::Timeout))
     );
 
     // Long enough for a busy machine to read the request in time.
@@ -132,12 +130,12 @@ pub async fn invalid_replies_are_refused<R: Runtime>() {
     let (request, call) = send_request::<R>(&nodes, limit).await;
     assert_eq!(
         call.result::<R>().await,
-        Err(RequestError::Failed(DeliveryError::Timeout))
+        Err(SendError::Undelivered(DeliveryError::Timeout))
     );
     // The receiver counts the timeout from the arrival of the request.
     R::sleep(2 * limit).await;
     let late = finish::<R, _>("a refusal", request.reply("too late")).await;
-    assert_eq!(late, Err(ReplyFailed::Refused(ReplyError::NotOpen)));
+    assert_eq!(late, Err(ReplyError::Refused(ReplyRefusal::NotOpen)));
 
     let mut messages = nodes[1].messages();
     nodes[0]
@@ -148,12 +146,12 @@ pub async fn invalid_replies_are_refused<R: Runtime>() {
         .await
         .expect("open");
     assert!(!message.is_request() && message.remaining.is_none());
-    assert_eq!(message.reply("why?").await, Err(ReplyFailed::NotARequest));
+    assert_eq!(message.reply("why?").await, Err(ReplyError::NotARequest));
 
     let (request, _) = send_request::<R>(&nodes, TIMEOUT).await;
     drop(messages);
     finish::<R, _>("a shutdown", nodes[1].shutdown()).await;
-    assert_eq!(request.reply_now("too late"), Err(ReplyFailed::Closed(Closed)));
+    assert_eq!(request.reply_now("too late"), Err(ReplyError::Closed(Closed)));
     shutdown::<R>(nodes).await;
 }
 
@@ -205,13 +203,13 @@ pub async fn undeliverable_messages_are_refused<R: Runtime>() {
     wait_for_members::<R>(&nodes).await;
     let (node, to) = (&nodes[0], nodes[1].id());
     let large = finish::<R, _>("an outcome", node.send_to(to, vec![0; 1001])).await;
-    assert_eq!(large, Err(SendFailed::Undelivered(DeliveryError::TooLarge)));
+    assert_eq!(large, Err(SendError::Undelivered(DeliveryError::TooLarge)));
     let large = finish::<R, _>("an outcome", node.request(to, vec![0; 1001], TIMEOUT)).await;
-    assert_eq!(large, Err(RequestError::Failed(DeliveryError::TooLarge)));
+    assert_eq!(large, Err(SendError::Undelivered(DeliveryError::TooLarge)));
     let to_self = finish::<R, _>("an outcome", node.request(node.id(), "myself", TIMEOUT)).await;
     assert_eq!(
         to_self,
-        Err(RequestError::Refused(SendError::UnknownPeer(node.id())))
+        Err(SendError::Refused(SendRefusal::UnknownPeer(node.id())))
     );
 
     // The receiver reads no messages. First its queues fill up, then those of this node.
@@ -230,7 +228,7 @@ pub async fn undeliverable_messages_are_refused<R: Runtime>() {
         waiting.push(request);
         assert!(waiting.len() < 2000, "no queue is ever full");
     };
-    assert_eq!(full, Err(RequestError::Refused(SendError::QueueFull { limit })));
+    assert_eq!(full, Err(SendError::Refused(SendRefusal::QueueFull { limit })));
     assert!(waiting.len() >= limit);
     drop(waiting);
     wait_for_members::<R>(&nodes).await;

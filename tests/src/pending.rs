@@ -2,14 +2,15 @@
 
 use crate::{Runtime, cluster, config, finish, shutdown, wait_until};
 use core::time::Duration;
-use quorate::{Bytes, Closed, DeliveryError, RequestError, SendFailed};
+use quorate::messages::DeliveryError;
+use quorate::{Bytes, Closed, SendError};
 
 /// At a shutdown, a thousand pending calls of all kinds end with the documented results. So do later calls.
 pub async fn shutdown_ends_pending_calls<R: Runtime>() {
     #[derive(Debug, PartialEq)]
     enum End {
-        Request(Result<Bytes, RequestError>),
-        Send(Result<(), SendFailed>),
+        Request(Result<Bytes, SendError>),
+        Send(Result<(), SendError>),
         All(Vec<DeliveryError>),
         Later(Closed),
     }
@@ -59,7 +60,7 @@ pub async fn shutdown_ends_pending_calls<R: Runtime>() {
         R::spawn(async move {
             for n in 1000.. {
                 let end = node.request(to, "still there?", timeout).await;
-                let is_closed = end == Err(RequestError::Closed(Closed)) && node.status().await.is_err();
+                let is_closed = end == Err(SendError::Closed(Closed)) && node.status().await.is_err();
                 let _ = ended.send((n, End::Request(end)));
                 if is_closed {
                     break;
@@ -78,11 +79,11 @@ pub async fn shutdown_ends_pending_calls<R: Runtime>() {
         loop {
             match ends.try_recv() {
                 Ok((_, End::Request(end))) => {
-                    assert_eq!(end, Err(RequestError::Closed(Closed)));
+                    assert_eq!(end, Err(SendError::Closed(Closed)));
                     count[0] += 1;
                 }
                 Ok((_, End::Send(end))) => {
-                    assert_eq!(end, Err(SendFailed::Closed(Closed)));
+                    assert_eq!(end, Err(SendError::Closed(Closed)));
                     count[1] += 1;
                 }
                 Ok((_, End::All(errors))) => {

@@ -5,7 +5,8 @@ use crate::{
     wait_until_async,
 };
 use core::time::Duration;
-use quorate::{Config, DropReason, Key, KeyRing, NotReady, ReadyError};
+use quorate::status::{DropReason, NotReady};
+use quorate::{Config, Key, KeyRing, ReadyError};
 
 /// Nodes with another key, or without one, do not join. Only counters show their attempts.
 pub async fn nodes_with_other_keys_do_not_join<R: Runtime>() {

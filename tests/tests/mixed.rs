@@ -2,7 +2,8 @@
 
 use core::sync::atomic::{AtomicUsize, Ordering};
 use core::time::Duration;
-use quorate::{Bytes, Cluster, ClusterEvent, Config, LeaveReason, LostReason, NotHeld};
+use quorate::status::LeaveReason;
+use quorate::{Bytes, Cluster, ClusterEvent, Config, LostReason, NotHeld};
 use quorate_tests::{
     Runtime, Smol, TIMEOUT, Tokio, finish, lists, local_config, shutdown, start, wait_for_members, wait_until,
 };

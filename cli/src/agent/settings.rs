@@ -2,7 +2,8 @@
 
 use anyhow::Context as _;
 use clap::Args;
-use quorate::{Config, KeyRing, Role, Security};
+use quorate::status::Security;
+use quorate::{Config, KeyRing, Role};
 use serde::Deserialize as _;
 use std::fs;
 use std::path::{Path, PathBuf};

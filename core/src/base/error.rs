@@ -5,10 +5,10 @@ use crate::base::{Duration, NodeId};
 /// A queue of messages that is full has room again after a few round trips.
 const QUEUE_RETRY: Duration = Duration::from_millis(50);
 
-/// Error of a message or request that was refused at once. Nothing was queued.
+/// Reason why a message or request was refused at once. Nothing was queued.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum SendError {
+pub enum SendRefusal {
     /// The message is larger than `max_message_size`.
     #[error("message has {size} bytes; the limit is max_message_size = {max}")]
     TooLarge {
@@ -34,7 +34,7 @@ pub enum SendError {
     Leaving,
 }
 
-impl SendError {
+impl SendRefusal {
     /// Returns the minimum time after which a retry makes sense; `None` if the same message would be refused again.
     pub const fn retry_after(&self) -> Option<Duration> {
         match self {
@@ -44,10 +44,10 @@ impl SendError {
     }
 }
 
-/// Error of a reply that was refused at once.
+/// Reason why a reply was refused at once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum ReplyError {
+pub enum ReplyRefusal {
     /// The reply is larger than `max_message_size`. After [`Node::reply`](crate::Node::reply) the request stays open,
     /// so a smaller reply can follow. An API that consumes a handle of the request closes it instead.
     #[error("reply has {size} bytes; the limit is max_message_size = {max}")]

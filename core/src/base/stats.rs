@@ -106,7 +106,7 @@ drop_reasons! {
     /// The record of a departed member that was removed to make room for another one.
     TombstoneEvicted,
     /// An outgoing datagram that the operating system refused to send.
-    SendError,
+    SendRefusal,
 }
 
 macro_rules! stats {

@@ -269,7 +269,7 @@ pub struct Status {
     /// Settings in force. An observer adopts those of the cluster when it meets the first voter. Until then its
     /// `max_ttl` is 5 min, and `allow_observers` is `true`.
     pub settings: Settings,
-    /// Whether all seeds were tried; see [`Event::Ready`](crate::Event::Ready).
+    /// Whether all seeds were tried; see [`ClusterEvent::Ready`](crate::ClusterEvent::Ready).
     pub ready: bool,
     /// Reason why this node is not ready. `None` if it is ready, or while no reason is known yet.
     pub not_ready: Option<NotReady>,

@@ -3,6 +3,8 @@
 use super::*;
 use crate::base::Stats;
 use crate::crypto::Stream;
+use crate::event::ClusterEvent;
+use crate::event::Event;
 use crate::outbox::Outbox;
 use alloc::vec;
 
@@ -84,9 +86,9 @@ fn empty_answers_keep_earlier_addresses() {
     rig.with(at(1_501), |d, cx| d.resolved(cx, second.id, &[]));
     assert_eq!(
         rig.events.pop_front(),
-        Some(Event::ResolveFailed {
+        Some(Event::Cluster(ClusterEvent::ResolveFailed {
             host: "db.local".into()
-        })
+        }))
     );
     assert!(rig.discovery.is_seed(addr(1)));
 }

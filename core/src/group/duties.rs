@@ -6,7 +6,7 @@ use super::leaving::{self, Leaving};
 use super::sightings::Sighting;
 use super::view::{ReplicaState, View, view};
 use super::{Participant, Phase, bootstrap, lost, succession};
-use crate::event::{AbandonReason, Event};
+use crate::event::{AbandonReason, ClusterEvent};
 use crate::locks::Actions;
 use crate::outbox::Context;
 use crate::raft::{BootstrapError, Replica};
@@ -284,7 +284,7 @@ impl Participant {
             self.stop_holders(cx, reason);
         }
         self.client.keep_runs(&self.locks.known_runs());
-        cx.events.push_back(Event::GroupAbandoned { group, reason });
+        cx.emit(ClusterEvent::GroupAbandoned { group, reason });
         cx.stats.groups_abandoned += 1;
         self.drive(cx, |raft, _| raft.abandon());
         self.restart_election_timer(cx);

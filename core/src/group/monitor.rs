@@ -2,7 +2,7 @@
 
 use super::sightings::Sightings;
 use crate::base::{Config, Duration, GroupId, Instant, NodeId};
-use crate::event::Event;
+use crate::event::ClusterEvent;
 use crate::outbox::Context;
 use crate::raft::Seats;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -144,7 +144,7 @@ impl Monitor {
         debug_assert_ne!(ours, theirs);
         *self.other_groups.entry(theirs).or_insert_with(|| {
             cx.stats.conflicts += 1;
-            cx.events.push_back(Event::ConflictDetected { ours, theirs });
+            cx.emit(ClusterEvent::ConflictDetected { ours, theirs });
             cx.now
         })
     }

@@ -2,7 +2,7 @@
 
 use super::announcement::Announcement;
 use crate::base::{Config, Duration, IdMap, Instant, NodeId, Role, WallTime};
-use crate::event::{Event, LeaveReason};
+use crate::event::{ClusterEvent, LeaveReason};
 use crate::outbox::Context;
 use crate::raft::Replica;
 use crate::wire::kind;
@@ -97,7 +97,7 @@ impl Peers {
         let has_changed = before.is_none_or(|before| !before.has_state_of(&announcement));
         let skew = Duration::from_micros(announcement.wall.as_unix_micros().abs_diff(wall.as_unix_micros()));
         if skew > MAX_SKEW && !peer.is_skewed {
-            cx.events.push_back(Event::ClockSkewed { id, by: skew });
+            cx.emit(ClusterEvent::ClockSkewed { id, by: skew });
         }
         peer.is_skewed = skew > MAX_SKEW;
         peer.announcement = Some((cx.now, announcement));

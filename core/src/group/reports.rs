@@ -4,7 +4,7 @@ use super::bootstrap;
 use super::surplus::Surplus;
 use super::view::{ReplicaState, View};
 use crate::base::{BootstrapRefusal, ReplicaId};
-use crate::event::{Event, LeaderLostReason};
+use crate::event::{ClusterEvent, Event, LeaderLostReason};
 use crate::outbox::Context;
 use crate::raft::Seats;
 
@@ -22,7 +22,7 @@ impl Reports {
     pub(super) fn report_changes(&mut self, cx: &mut Context<'_>, view: &View<'_>, before: &ReplicaState) {
         let leader = view.raft.leader();
         if leader != before.leader {
-            cx.events.push_back(Event::LeaderChanged {
+            cx.emit(ClusterEvent::LeaderChanged {
                 leader: leader.map(|leader| leader.node),
                 term: view.raft.term(),
                 reason: leader.is_none().then(|| leader_lost_reason(view, before)),
@@ -39,7 +39,7 @@ impl Reports {
             let filled = new.iter().filter(|&replica| !old.contains(replica));
             cx.events.extend(emptied.chain(filled).map(|replica| {
                 let has_seat = new.contains(replica);
-                Event::SeatChanged { replica, has_seat }
+                Event::Cluster(ClusterEvent::SeatChanged { replica, has_seat })
             }));
         }
     }
@@ -64,7 +64,7 @@ impl Reports {
     fn report_refusal(&mut self, cx: &mut Context<'_>, refusal: Option<BootstrapRefusal>) {
         if core::mem::replace(&mut self.refusal, refusal) != refusal {
             cx.events
-                .extend(refusal.map(|reason| Event::BootstrapRefused { reason }));
+                .extend(refusal.map(|reason| Event::Cluster(ClusterEvent::BootstrapRefused { reason })));
         }
     }
 
@@ -78,7 +78,7 @@ impl Reports {
         if self.surplus.update(cx.now, too_many.is_some())
             && let Some((seen, allowed)) = too_many
         {
-            cx.events.push_back(Event::SurplusVoters { seen, allowed });
+            cx.emit(ClusterEvent::SurplusVoters { seen, allowed });
         }
     }
 

@@ -163,7 +163,7 @@ pub enum LockError {
     /// The application cancelled the request.
     #[error("cancelled before the leader replied")]
     Cancelled,
-    /// This node is leaving the cluster.
+    /// This node is leaving the cluster, or has left it.
     #[error("this node is leaving the cluster")]
     Leaving,
     /// This node has no request and no lock with this id.

@@ -11,7 +11,7 @@ use super::record::{Incarnation, RECORDS_PER_FRAME, Record, State, put_records};
 use super::table::Entry;
 use super::{Membership, Scope, Source, Timer, lend};
 use crate::base::{DropReason, NodeId};
-use crate::event::{Event, LeaveReason};
+use crate::event::{ClusterEvent, Event, LeaveReason};
 use crate::outbox::{BadFrame, Context};
 use crate::wire::{Reader, Wire, kind};
 
@@ -325,7 +325,7 @@ impl Membership {
             return false;
         }
         let id = entry.member().id;
-        cx.events.push_back(Event::MemberJoined(entry.member().clone()));
+        cx.emit(ClusterEvent::MemberJoined(entry.member().clone()));
         self.table.insert(entry);
         // Another member may have introduced it, so readiness no longer waits for its own JOIN.
         self.peers.stop_awaiting(id);
@@ -343,7 +343,12 @@ impl Membership {
     }
 
     pub(super) fn emit_update(&self, cx: &mut Context<'_>, id: NodeId) {
-        cx.events.extend(self.get(id).cloned().map(Event::MemberUpdated));
+        cx.events.extend(
+            self.get(id)
+                .cloned()
+                .map(ClusterEvent::MemberUpdated)
+                .map(Event::Cluster),
+        );
     }
 
     /// Removes a member on this node's own evidence.
@@ -398,7 +403,7 @@ impl Membership {
         if reason == LeaveReason::Failed {
             self.lost.add(lend!(self, cx), id, member.addr);
         }
-        cx.events.push_back(Event::MemberLeft { member, reason });
+        cx.emit(ClusterEvent::MemberLeft { member, reason });
         Some(entry.record())
     }
 

@@ -5,7 +5,7 @@ use super::peers::Purpose;
 use super::record::{Incarnation, Rank, Record, State};
 use super::*;
 use crate::base::{MemberState, Role};
-use crate::event::{Event, LeaveReason};
+use crate::event::{ClusterEvent, Event, LeaveReason};
 use crate::wire::Wire as _;
 use alloc::vec::Vec;
 pub(super) use bench::{Bench, addr, alive, id};
@@ -105,7 +105,10 @@ fn nodes_join_with_name_and_metadata() {
         assert_eq!(net.membership(node).voters_present(), 2);
         assert_eq!(net.membership(node).pending_exchanges(), 0);
         assert_eq!(net.membership(node).own_addr(), Some(net.addr(node)));
-        assert!(matches!(net.events(node)[..], [Event::MemberJoined(_)]));
+        assert!(matches!(
+            net.events(node)[..],
+            [Event::Cluster(ClusterEvent::MemberJoined(_))]
+        ));
     }
 }
 
@@ -151,7 +154,7 @@ fn false_suspicion_is_refuted() {
         let left = net
             .events(n)
             .iter()
-            .any(|e| matches!(e, Event::MemberLeft { .. }));
+            .any(|e| matches!(e, Event::Cluster(ClusterEvent::MemberLeft { .. })));
         assert!(!left, "no member reports that the node left");
     }
     net.check();
@@ -175,7 +178,7 @@ fn answering_member_stays_despite_reported_failure() {
     assert!(
         !net.events(1)
             .iter()
-            .any(|e| matches!(e, Event::MemberLeft { .. }))
+            .any(|e| matches!(e, Event::Cluster(ClusterEvent::MemberLeft { .. })))
     );
     net.check();
 }
@@ -193,10 +196,10 @@ fn departure_reaches_all_members_and_is_final() {
         assert!(net.membership(n).get(id).is_none());
         assert!(matches!(
             net.events(n).last(),
-            Some(Event::MemberLeft {
+            Some(Event::Cluster(ClusterEvent::MemberLeft {
                 reason: LeaveReason::Left,
                 ..
-            })
+            }))
         ));
         // A higher incarnation does not bring it back either.
         let ghost = Record {
@@ -267,7 +270,7 @@ fn isolated_node_does_not_revive_departed_members() {
             !net.events(n)
                 .iter()
                 .skip(4)
-                .any(|e| matches!(e, Event::MemberJoined(m) if m.id == departed))
+                .any(|e| matches!(e, Event::Cluster(ClusterEvent::MemberJoined(m)) if m.id == departed))
         );
     }
     net.check();
@@ -287,7 +290,9 @@ fn partition_heals_without_further_departures() {
         assert_eq!(net.membership(n).members().count(), 7, "node {n}");
         let since = &net.events(n)[before..];
         assert!(
-            !since.iter().any(|e| matches!(e, Event::MemberLeft { .. })),
+            !since
+                .iter()
+                .any(|e| matches!(e, Event::Cluster(ClusterEvent::MemberLeft { .. }))),
             "node {n}: {since:?}"
         );
     }
@@ -307,13 +312,13 @@ fn process_replaces_member_at_same_address() {
         let left = net
             .events(n)
             .iter()
-            .find(|e| matches!(e, Event::MemberLeft { .. }));
+            .find(|e| matches!(e, Event::Cluster(ClusterEvent::MemberLeft { .. })));
         assert!(matches!(
             left,
-            Some(Event::MemberLeft {
+            Some(Event::Cluster(ClusterEvent::MemberLeft {
                 reason: LeaveReason::Replaced,
                 ..
-            })
+            }))
         ));
         assert_eq!(net.membership(n).voters_present(), 3);
     }
@@ -351,7 +356,7 @@ fn no_member_fails_at_ten_percent_loss() {
     assert!((0..10).all(|n| {
         !net.events(n)
             .iter()
-            .any(|e| matches!(e, Event::MemberLeft { .. }))
+            .any(|e| matches!(e, Event::Cluster(ClusterEvent::MemberLeft { .. })))
     }));
 }
 
@@ -461,7 +466,7 @@ fn address_change_is_reported() {
     net.form();
     let (id, addr) = (net.id(1), SocketAddr::from(([10, 9, 9, 9], 5000)));
     net.with(0, |m, cx| m.peer_moved(cx, id, addr));
-    let reported = |event: &Event| matches!(event, Event::MemberUpdated(member) if member.addr == addr);
+    let reported = |event: &Event| matches!(event, Event::Cluster(ClusterEvent::MemberUpdated(member)) if member.addr == addr);
     assert!(net.events(0).iter().any(reported));
 }
 

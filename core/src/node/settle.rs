@@ -3,7 +3,7 @@
 use super::waiting::WaitingBroadcast;
 use super::{Node, State, context};
 use crate::base::{DeliveryError, DropReason, Instant, NodeId, NotReady, RejectReason};
-use crate::event::{Event, LeaveReason};
+use crate::event::{ClusterEvent, Event, LeaveReason};
 use crate::group::ClusterView;
 use crate::membership::Dial;
 use crate::outbox::Context;
@@ -34,7 +34,7 @@ impl Node {
             .discovery
             .check_ready(now, self.membership.pending_exchanges() > 0)
         {
-            self.events.push_back(Event::Ready);
+            self.events.push_back(Event::Cluster(ClusterEvent::Ready));
         }
         self.update_quorum(now);
         let cluster = ClusterView {
@@ -109,22 +109,24 @@ impl Node {
             SessionEvent::Rejected { addr, reason, .. } => {
                 let rejected = NotReady::Rejected { addr, reason };
                 self.discovery.dial_failed(context!(self, now), addr, rejected);
-                self.events.push_back(Event::Rejected { addr, reason });
+                self.events
+                    .push_back(Event::Cluster(ClusterEvent::Rejected { addr, reason }));
             }
             SessionEvent::Quarantined {
                 peer, addr, reasons, ..
             } => {
                 self.discovery.reached(now, addr, peer);
-                self.events.push_back(Event::Quarantined {
+                self.events.push_back(Event::Cluster(ClusterEvent::Quarantined {
                     id: peer,
                     addr,
                     reasons,
-                });
+                }));
                 self.membership.on_quarantine(context!(self, now), peer);
             }
             SessionEvent::QuarantineEnded { peer } => {
                 self.membership.quarantine_ended(peer);
-                self.events.push_back(Event::QuarantineEnded { id: peer });
+                self.events
+                    .push_back(Event::Cluster(ClusterEvent::QuarantineEnded { id: peer }));
             }
             SessionEvent::UnknownSession { from } => {
                 if self.discovery.is_seed(from) || self.membership.member_at(from).is_some() {
@@ -172,7 +174,7 @@ impl Node {
         while let Some(event) = self.events.get(self.examined) {
             self.examined += 1;
             match event {
-                Event::MemberLeft { member, reason } => {
+                Event::Cluster(ClusterEvent::MemberLeft { member, reason }) => {
                     let (peer, reason) = (member.id, *reason);
                     self.sessions.set_lost(peer, true);
                     self.messaging.member_left(context!(self, now), peer, reason);
@@ -185,14 +187,14 @@ impl Node {
                     self.drop_unroutable_frames(peer);
                     self.drain_sessions(now);
                 }
-                Event::MemberJoined(member) => {
+                Event::Cluster(ClusterEvent::MemberJoined(member)) => {
                     self.sessions.set_lost(member.id, false);
                     self.messaging.member_joined(member.id);
                     self.participant.member_joined(member.id, member.role);
                 }
                 // The peer may have missed a key rotation. Dialling it shows it the missing key before it becomes
                 // ready. Only seeds are dialled: a HELLO under an unknown key proves nothing about its source.
-                Event::UnknownKey { addr, .. } if self.discovery.is_seed(*addr) => {
+                Event::Cluster(ClusterEvent::UnknownKey { addr, .. }) if self.discovery.is_seed(*addr) => {
                     let addr = *addr;
                     self.sessions.dial(context!(self, now), addr, None);
                 }
@@ -215,8 +217,10 @@ impl Node {
         if has_quorum != self.has_quorum {
             self.has_quorum = has_quorum;
             let present = self.membership.voters_present();
-            self.events
-                .push_back(Event::QuorumChanged { has_quorum, present });
+            self.events.push_back(Event::Cluster(ClusterEvent::QuorumChanged {
+                has_quorum,
+                present,
+            }));
         }
         if !has_quorum || self.state != State::Running {
             return;

@@ -4,6 +4,7 @@ mod usage;
 
 use super::*;
 use crate::base::{DeliveryError, Duration, Key};
+use crate::event::ClusterEvent;
 use alloc::collections::BTreeMap;
 use alloc::vec;
 use quickcheck::quickcheck;
@@ -109,7 +110,7 @@ fn encrypted_nodes_exchange_request_and_reply() {
     let second_reply = nodes[1]
         .1
         .reply(at(2_300), message.reply_to.unwrap(), Bytes::new());
-    assert_eq!(second_reply, Err(ReplyError::NotOpen));
+    assert_eq!(second_reply, Err(ReplyRefusal::NotOpen));
 }
 
 #[test]
@@ -163,14 +164,14 @@ fn invalid_commands_fail_without_effect() {
     );
     let stranger = NodeId::from_bytes([9; 16]);
     let big = node.send(at(0), Target::All, Bytes::from(vec![0; 11]), None);
-    assert_eq!(big, Err(SendError::TooLarge { size: 11, max: 10 }));
+    assert_eq!(big, Err(SendRefusal::TooLarge { size: 11, max: 10 }));
     let unknown = node.send(at(0), Target::Node(stranger), Bytes::new(), None);
-    assert_eq!(unknown, Err(SendError::UnknownPeer(stranger)));
+    assert_eq!(unknown, Err(SendRefusal::UnknownPeer(stranger)));
     assert_eq!(node.stats().messages_refused, 2);
     let waiting = node.send(at(0), Target::All, Bytes::new(), Some(at(50))).unwrap();
     assert_eq!(
         node.send(at(0), Target::All, Bytes::new(), None),
-        Err(SendError::QueueFull { limit: 1 })
+        Err(SendRefusal::QueueFull { limit: 1 })
     );
     node.handle_timeout(at(50));
     let events: Vec<_> = core::iter::from_fn(|| node.poll_event()).collect();
@@ -352,7 +353,8 @@ fn queued_lock_events_follow_shortened_lease() {
         renewed(a, at(20_000)),
         renewed(b, at(20_000)),
     ]);
-    node.events.extend([at_risk(a, at(20_000)), Event::Ready]);
+    node.events
+        .extend([at_risk(a, at(20_000)), Event::Cluster(ClusterEvent::Ready)]);
     node.set_lock_ttl(at(3_000), a, Duration::from_secs(2)).unwrap();
     let latest = at(4_980);
     let expected = [
@@ -360,7 +362,7 @@ fn queued_lock_events_follow_shortened_lease() {
         renewed(a, latest),
         renewed(b, at(20_000)),
         at_risk(a, latest),
-        Event::Ready,
+        Event::Cluster(ClusterEvent::Ready),
     ];
     assert_eq!(events(node), expected);
     assert!(node.set_lock_ttl(at(3_000), a, Duration::ZERO).is_err());

@@ -2,7 +2,7 @@
 
 #[cfg(feature = "simulation")]
 use crate::base::Usage;
-use crate::base::{Config, DeliveryError, Instant, NodeId, SendError};
+use crate::base::{Config, DeliveryError, Instant, NodeId, SendRefusal};
 use crate::event::{Event, RequestId, SendId};
 use crate::outbox::Context;
 use alloc::collections::VecDeque;
@@ -51,11 +51,11 @@ pub(super) struct WaitingBroadcasts {
 }
 
 impl WaitingBroadcasts {
-    pub(super) fn hold(&mut self, config: &Config, waiting: WaitingBroadcast) -> Result<(), SendError> {
+    pub(super) fn hold(&mut self, config: &Config, waiting: WaitingBroadcast) -> Result<(), SendRefusal> {
         let limit = config.tuning.send_queue_size;
         if self.waiting.len() >= limit || self.bytes + waiting.payload.len() > config.tuning.window_bytes * 8
         {
-            return Err(SendError::QueueFull { limit });
+            return Err(SendRefusal::QueueFull { limit });
         }
         self.bytes += waiting.payload.len();
         self.wake = Some(

@@ -6,7 +6,7 @@ use super::message::NodeInfo;
 use super::{Limits, SessionEvent};
 use crate::base::{Config, DropReason, Instant, KeyId, Path, Stats};
 use crate::crypto::Rng;
-use crate::event::Event;
+use crate::event::{ClusterEvent, Event};
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -84,7 +84,8 @@ impl Scope<'_> {
     pub(super) fn find_key(&mut self, from: SocketAddr, key: KeyId) -> Result<usize, DropReason> {
         let position = self.keys.position(key);
         if position.is_none() && self.unknown_keys.insert(self.now, from, key) {
-            self.events.push_back(Event::UnknownKey { addr: from, key });
+            self.events
+                .push_back(Event::Cluster(ClusterEvent::UnknownKey { addr: from, key }));
         }
         position.ok_or(DropReason::UnknownKey)
     }

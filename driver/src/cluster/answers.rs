@@ -1,7 +1,7 @@
 //! Results of messages and requests, one per member.
 
 use super::{Call, Outcome};
-use crate::error::RequestError;
+use crate::error::SendError;
 use bytes::Bytes;
 use core::future::poll_fn;
 use core::pin::Pin;
@@ -51,11 +51,11 @@ impl Answers {
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future loses no answer.
-    pub async fn next(&mut self) -> Option<Result<Answer, RequestError>> {
+    pub async fn next(&mut self) -> Option<Result<Answer, SendError>> {
         poll_fn(|cx| self.poll(cx)).await
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Answer, RequestError>>> {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Answer, SendError>>> {
         while !self.ended {
             let error = match ready!(self.call.reader.poll_next(cx)) {
                 Some(Ok(Outcome::Target(Some(from), result))) => {
@@ -64,7 +64,7 @@ impl Answers {
                 Some(Ok(Outcome::Target(None, Ok(_)))) => continue,
                 Some(Ok(Outcome::Target(None, Err(error)))) => error.into(),
                 Some(Ok(Outcome::Refused(error))) => error.into(),
-                Some(Err(closed)) => RequestError::Closed(closed),
+                Some(Err(closed)) => SendError::Closed(closed),
                 None => break,
             };
             self.ended = true;
@@ -76,7 +76,7 @@ impl Answers {
 }
 
 impl Stream for Answers {
-    type Item = Result<Answer, RequestError>;
+    type Item = Result<Answer, SendError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.poll(cx)

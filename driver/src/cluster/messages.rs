@@ -2,7 +2,7 @@
 
 use super::shared::{Command, Handle};
 use super::slot::{Wake, slot};
-use crate::error::{Closed, ReplyFailed};
+use crate::error::{Closed, ReplyError};
 use crate::payload::IntoPayload;
 use alloc::boxed::Box;
 use alloc::sync::Arc;
@@ -211,10 +211,10 @@ impl Incoming {
     /// # Errors
     /// After an error, the caller does not get this reply.
     ///
-    /// - [`ReplyFailed::NotARequest`] if this is not a request.
-    /// - [`ReplyFailed::Refused`] if the reply is too large or too late, or if too many replies to this member are in
+    /// - [`ReplyError::NotARequest`] if this is not a request.
+    /// - [`ReplyError::Refused`] if the reply is too large or too late, or if too many replies to this member are in
     ///   transit.
-    /// - [`ReplyFailed::Closed`] if the node has left the cluster.
+    /// - [`ReplyError::Closed`] if the node has left the cluster.
     ///
     /// # Cancel safety
     /// If the future is dropped, the reply is either sent as a whole or not at all. In the second case, the request
@@ -222,15 +222,15 @@ impl Incoming {
     ///
     /// # Limits
     /// At most 1,024 replies and 1 MiB (or `max_message_size`, if that is more) can be in transit to one member.
-    pub async fn reply(self, payload: impl IntoPayload) -> Result<(), ReplyFailed> {
-        let mut request = self.request.ok_or(ReplyFailed::NotARequest)?;
+    pub async fn reply(self, payload: impl IntoPayload) -> Result<(), ReplyError> {
+        let mut request = self.request.ok_or(ReplyError::NotARequest)?;
         let (writer, mut reader) = slot(Wake::End);
         let command = Command::Reply(request.to, payload.into_payload(), Some(writer));
         request.handle.submit(command).await?;
         request.replied = true;
         match poll_fn(|cx| reader.poll_next(cx)).await {
-            Some(Ok(result)) => result.map_err(ReplyFailed::Refused),
-            Some(Err(_)) | None => Err(ReplyFailed::Closed(Closed)),
+            Some(Ok(result)) => result.map_err(ReplyError::Refused),
+            Some(Err(_)) | None => Err(ReplyError::Closed(Closed)),
         }
     }
 
@@ -240,16 +240,16 @@ impl Incoming {
     /// # Errors
     /// After an error, the caller does not get this reply.
     ///
-    /// - [`ReplyFailed::NotARequest`] if this is not a request.
-    /// - [`ReplyFailed::Busy`] if 256 commands are queued for the driver.
-    /// - [`ReplyFailed::Closed`] if the node has left the cluster.
-    pub fn reply_now(self, payload: impl IntoPayload) -> Result<(), ReplyFailed> {
-        let mut request = self.request.ok_or(ReplyFailed::NotARequest)?;
+    /// - [`ReplyError::NotARequest`] if this is not a request.
+    /// - [`ReplyError::Busy`] if 256 commands are queued for the driver.
+    /// - [`ReplyError::Closed`] if the node has left the cluster.
+    pub fn reply_now(self, payload: impl IntoPayload) -> Result<(), ReplyError> {
+        let mut request = self.request.ok_or(ReplyError::NotARequest)?;
         let command = Command::Reply(request.to, payload.into_payload(), None);
         request.replied = request.handle.try_submit(command)?;
         match request.replied {
             true => Ok(()),
-            false => Err(ReplyFailed::Busy),
+            false => Err(ReplyError::Busy),
         }
     }
 }

@@ -15,7 +15,7 @@ use core::sync::atomic::{AtomicBool, Ordering};
 use core::task::Waker;
 use event_listener::Event;
 use quorate_core::{
-    DeliveryError, Duration, Instant, KeyRing, Member, NodeId, NotReady, ReplyError, ReplyTo, SendError,
+    DeliveryError, Duration, Instant, KeyRing, Member, NodeId, NotReady, ReplyRefusal, ReplyTo, SendRefusal,
     Stats, Status, Target,
 };
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
@@ -30,7 +30,7 @@ pub(crate) enum Outcome {
     /// message.
     Target(Option<NodeId>, Result<Bytes, DeliveryError>),
     /// The node refused the message or request, and queued nothing.
-    Refused(SendError),
+    Refused(SendRefusal),
 }
 
 /// Commands from handles to the driver.
@@ -39,7 +39,7 @@ pub(crate) enum Command {
     /// Without a writer, the outcome is ignored.
     Send(Target, Bytes, Option<Writer<Outcome>>),
     Request(Target, Bytes, Duration, Writer<Outcome>),
-    Reply(ReplyTo, Bytes, Option<Writer<Result<(), ReplyError>>>),
+    Reply(ReplyTo, Bytes, Option<Writer<Result<(), ReplyRefusal>>>),
     Status(Writer<Status>),
     Stats(Writer<Stats>),
     Refresh,

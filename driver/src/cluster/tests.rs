@@ -4,7 +4,7 @@ use super::messages::{Inbox, InboxMessage};
 use super::shared::{Command, Handle, Shared, View};
 use super::{Answers, Call, Messages, OpKey, Outcome, Wake, slot};
 use crate::driver::LockCommand;
-use crate::error::RequestError;
+use crate::error::SendError;
 use crate::io::SteadyClock;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -110,7 +110,7 @@ fn answers_report_error_once_and_then_end() {
         );
         assert!(poll_once(answers.next()).await.is_none());
         writer.finish(Some(Outcome::Target(None, Err(DeliveryError::NoQuorum))));
-        let error = RequestError::Failed(DeliveryError::NoQuorum);
+        let error = SendError::Undelivered(DeliveryError::NoQuorum);
         assert_eq!(answers.next().await, Some(Err(error)));
         assert_eq!(answers.next().await, None);
     });

@@ -1,13 +1,13 @@
 //! Connects the node's lock events with the handles that wait for them, and maintains the local lease of each holder.
 
 use super::Node;
-use crate::cluster::{ClusterEvent, Hold, Lease, OpKey, Shared, SlotWriter};
+use crate::cluster::{Hold, Lease, OpKey, Shared, SlotWriter};
 use crate::log;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use quorate_core::{
-    Duration, FinishedRun, Histogram, Instant, LockCursor, LockError, LockEvent, LockFilter, LockId, LockKey,
-    LockPage, LockRequest, LostReason, NodeId, RunState, Stats,
+    ClusterEvent, Duration, FinishedRun, Histogram, Instant, LockCursor, LockError, LockEvent, LockFilter,
+    LockId, LockKey, LockPage, LockRequest, LostReason, NodeId, RunState, Stats,
 };
 use tracing::Span;
 

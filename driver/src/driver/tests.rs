@@ -15,6 +15,7 @@ use core::pin::pin;
 use core::sync::atomic::{AtomicUsize, Ordering};
 use core::task::Waker;
 use futures_lite::future::{block_on, poll_once, zip};
+use quorate_core::ClusterEvent;
 use quorate_core::{Config, NodeId, Path, WallTime};
 use std::io;
 use std::sync::{Mutex, MutexGuard};
@@ -274,7 +275,7 @@ fn waiting_calls_end_when_driver_is_dropped() {
         assert!(poll_once(&mut send).await.is_none());
         drop(driver);
         assert_eq!(status.await, Err(Closed));
-        assert_eq!(send.await, Err(crate::SendFailed::Closed(Closed)));
+        assert_eq!(send.await, Err(crate::SendError::Closed(Closed)));
         assert!(events.next().await.is_none());
         assert!(messages.next().await.is_none());
         assert!(cluster.events().next().await.is_none());
@@ -399,18 +400,17 @@ fn only_slow_subscriber_loses_oldest_events() {
     let (mut slow, mut quick, unused) = (cluster.events(), cluster.events(), cluster.events());
     drop(unused);
     let id = |i: u128| NodeId::from_bytes(i.to_be_bytes());
-    let event = |i| crate::ClusterEvent::QuarantineEnded { id: id(i) };
+    let event = |i| ClusterEvent::QuarantineEnded { id: id(i) };
     block_on(async {
         for i in 0..5000 {
-            let core_event = Event::QuarantineEnded { id: id(i) };
             driver
                 .view
-                .apply(&driver.node, &driver.shared, Instant::ZERO, core_event);
+                .apply(&driver.node, &driver.shared, Instant::ZERO, event(i));
             assert_eq!(poll_once(quick.next()).await, Some(Some(event(i))));
         }
         assert!(poll_once(quick.next()).await.is_none());
         let mut late = cluster.events();
-        assert_eq!(slow.next().await, Some(crate::ClusterEvent::Lagged(5000 - 1024)));
+        assert_eq!(slow.next().await, Some(ClusterEvent::Lagged(5000 - 1024)));
         for i in 5000 - 1024..5000 {
             assert_eq!(slow.next().await, Some(event(i)));
         }

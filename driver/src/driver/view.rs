@@ -1,8 +1,8 @@
 //! Maintains the state that handles can read at any time, and notifies subscribers.
 
-use crate::cluster::{ClusterEvent, Shared, View};
+use crate::cluster::{Shared, View};
 use crate::log;
-use quorate_core::{Config, Duration, Event, Instant, Node, NotReady, Role};
+use quorate_core::{ClusterEvent, Config, Duration, Instant, Node, NotReady, Role};
 
 /// Minimum time between two copies of the members for readers. Their states change without an event.
 const COPY_INTERVAL: Duration = Duration::from_millis(500);
@@ -32,26 +32,31 @@ impl ViewUpdater {
     }
 
     /// Applies an event to the view and then sends it to the subscribers, so that they find the new state there.
-    pub(crate) fn apply(&mut self, node: &Node, shared: &Shared, now: Instant, event: Event) {
+    pub(crate) fn apply(&mut self, node: &Node, shared: &Shared, now: Instant, event: ClusterEvent) {
         match &event {
-            Event::MemberJoined(member) | Event::MemberUpdated(member) => shared.update(|view| {
-                view.members.insert(member.id, member.clone());
-            }),
-            Event::MemberLeft { member, .. } => shared.update(|view| {
+            ClusterEvent::MemberJoined(member) | ClusterEvent::MemberUpdated(member) => {
+                shared.update(|view| {
+                    view.members.insert(member.id, member.clone());
+                })
+            }
+            ClusterEvent::MemberLeft { member, .. } => shared.update(|view| {
                 view.members.remove(&member.id);
             }),
-            Event::QuorumChanged { has_quorum, .. } => self.set_quorum(shared, *has_quorum),
-            Event::Ready => self.set_readiness(node, shared, now, true),
+            ClusterEvent::QuorumChanged { has_quorum, .. } => self.set_quorum(shared, *has_quorum),
+            ClusterEvent::Ready => self.set_readiness(node, shared, now, true),
             _ => {}
         }
-        if self.is_observer && matches!(event, Event::MemberJoined(_) | Event::QuorumChanged { .. }) {
+        if self.is_observer
+            && matches!(
+                event,
+                ClusterEvent::MemberJoined(_) | ClusterEvent::QuorumChanged { .. }
+            )
+        {
             let quorum_size = node.status(now).quorum_size;
             shared.update(|view| view.quorum_size = quorum_size);
         }
-        if let Some(event) = ClusterEvent::from_core(event) {
-            log::cluster_event(node.id(), &event);
-            shared.for_subscribers(|subscriber| subscriber.push(event.clone()));
-        }
+        log::cluster_event(node.id(), &event);
+        shared.for_subscribers(|subscriber| subscriber.push(event.clone()));
     }
 
     /// Updates the values that change without an event.

@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 use core::net::SocketAddr;
-use quorate_core::{Path, SendFailure};
+use quorate_core::{Path, TransmitError};
 
 /// Maximum number of datagrams in a batch.
 const MAX_DATAGRAMS: usize = 64;
@@ -23,7 +23,7 @@ pub struct SendBatch {
     /// Index of the first run that is not completely sent.
     front: usize,
     datagrams: usize,
-    failures: Vec<(SocketAddr, SendFailure)>,
+    failures: Vec<(SocketAddr, TransmitError)>,
 }
 
 #[derive(Debug)]
@@ -82,7 +82,7 @@ impl SendBatch {
     }
 
     /// Removes the whole front run and reports the reason to the node.
-    pub fn refuse(&mut self, failure: SendFailure) {
+    pub fn refuse(&mut self, failure: TransmitError) {
         if let Some(run) = self.runs[..self.len].get(self.front) {
             self.failures.push((run.path.remote, failure));
             self.front += 1;
@@ -138,7 +138,7 @@ impl SendBatch {
         self.datagrams = 0;
     }
 
-    pub(crate) fn take_failure(&mut self) -> Option<(SocketAddr, SendFailure)> {
+    pub(crate) fn take_failure(&mut self) -> Option<(SocketAddr, TransmitError)> {
         self.failures.pop()
     }
 }
@@ -219,11 +219,11 @@ mod tests {
         batch.push(addr(1), &[0; 4]);
         batch.push(addr(1), &[0; 4]);
         batch.push(addr(2), &[0; 4]);
-        batch.refuse(SendFailure::Unreachable);
-        assert_eq!(batch.take_failure(), Some((addr(1), SendFailure::Unreachable)));
+        batch.refuse(TransmitError::Unreachable);
+        assert_eq!(batch.take_failure(), Some((addr(1), TransmitError::Unreachable)));
         assert_eq!(batch.take_failure(), None);
         assert_eq!(drain(&mut batch, 9), [(2, [4].to_vec())]);
-        batch.refuse(SendFailure::Other);
+        batch.refuse(TransmitError::Other);
         assert_eq!(batch.take_failure(), None);
     }
 

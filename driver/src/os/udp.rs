@@ -6,7 +6,7 @@ use core::array;
 use core::fmt;
 use core::net::{IpAddr, Ipv4Addr, SocketAddr};
 use quinn_udp::{RecvMeta, UdpSockRef, UdpSocketState};
-use quorate_core::{Path, SendFailure};
+use quorate_core::{Path, TransmitError};
 use socket2::{Domain, Protocol, Socket, Type};
 use std::io::{self, IoSliceMut};
 use std::net::UdpSocket;
@@ -148,7 +148,7 @@ impl Udp {
         };
         let len = run.bytes.len();
         let Some(to) = self.in_family(run.path.remote.ip()) else {
-            batch.refuse(SendFailure::AddressFamily);
+            batch.refuse(TransmitError::AddressFamily);
             return Ok(());
         };
         let mut transmit = quinn_udp::Transmit {
@@ -180,9 +180,9 @@ impl Udp {
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Err(error),
             // Segmentation does not work, and is off now. The next call sends the datagrams one by one.
             Err(_) if len > run.segment && self.state.max_gso_segments() < max => {}
-            Err(error) if is_route_error(&error) => batch.refuse(SendFailure::Unreachable),
-            Err(error) if quinn_udp::is_msg_size_err(&error) => batch.refuse(SendFailure::TooLarge),
-            Err(_) => batch.refuse(SendFailure::Other),
+            Err(error) if is_route_error(&error) => batch.refuse(TransmitError::Unreachable),
+            Err(error) if quinn_udp::is_msg_size_err(&error) => batch.refuse(TransmitError::TooLarge),
+            Err(_) => batch.refuse(TransmitError::Other),
         }
         Ok(())
     }
@@ -333,7 +333,7 @@ mod tests {
         send_all(&mut ipv4, &mut batch);
         assert!(matches!(
             batch.take_failure(),
-            Some((_, SendFailure::AddressFamily))
+            Some((_, TransmitError::AddressFamily))
         ));
     }
 

@@ -1,6 +1,6 @@
 //! A cache of database rows in each replica. A write in one replica drops the row in all of them.
 
-use quorate::{Closed, Cluster, ClusterEvent, Events, Messages, SendFailed};
+use quorate::{Closed, Cluster, ClusterEvent, Events, Messages, SendError};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -81,7 +81,7 @@ impl<T: Clone> Cache<T> {
             match self.cluster.broadcast(key.to_string()).await {
                 // A member that did not get the message will get `MessagesLost`.
                 Ok(_) => return Ok(()),
-                Err(SendFailed::Closed(closed)) => return Err(closed),
+                Err(SendError::Closed(closed)) => return Err(closed),
                 Err(_) => {}
             }
         }

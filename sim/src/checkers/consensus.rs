@@ -24,7 +24,7 @@ use ledger::{Ledger, Moment, RareEvent, ReplicaDiff, Rules};
 use quorate_core::locks::{Service, Table};
 use quorate_core::raft::{Position, Replica, Snapshot, Term};
 use quorate_core::{
-    AbandonReason, BootstrapRefusal, Config, Event, GroupId, Instant, NodeId, ReplicaId, Role,
+    AbandonReason, BootstrapRefusal, ClusterEvent, Config, Event, GroupId, Instant, NodeId, ReplicaId, Role,
 };
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -547,13 +547,13 @@ impl Consensus {
 
     fn on_event(&mut self, world: &World, node: NodeIndex, event: &Event) -> Result<(), String> {
         match event {
-            Event::GroupAbandoned { .. } | Event::Lock(_) => {
+            Event::Cluster(ClusterEvent::GroupAbandoned { .. }) | Event::Lock(_) => {
                 // Checks the changes of the replica in this input before the event that reports them.
                 self.check_replica(world, node)?;
             }
-            Event::Quarantined { id, .. } => self.quarantine(node, *id, true),
-            Event::QuarantineEnded { id } => self.quarantine(node, *id, false),
-            Event::ConflictDetected { ours, theirs } => {
+            Event::Cluster(ClusterEvent::Quarantined { id, .. }) => self.quarantine(node, *id, true),
+            Event::Cluster(ClusterEvent::QuarantineEnded { id }) => self.quarantine(node, *id, false),
+            Event::Cluster(ClusterEvent::ConflictDetected { ours, theirs }) => {
                 self.tally.count(Situation::Conflict);
                 if let Some(observed) = self.observed[node.0].as_mut() {
                     observed.conflicting_groups.push(*theirs);
@@ -565,14 +565,14 @@ impl Consensus {
                     )
                 });
             }
-            Event::BootstrapRefused { reason } => self.tally.count(match reason {
+            Event::Cluster(ClusterEvent::BootstrapRefused { reason }) => self.tally.count(match reason {
                 BootstrapRefusal::TooManyVoters { .. } => Situation::RefusedForVoters,
                 _ => Situation::RefusedForSettings,
             }),
             _ => {}
         }
         match event {
-            Event::GroupAbandoned { group, reason } => {
+            Event::Cluster(ClusterEvent::GroupAbandoned { group, reason }) => {
                 self.tally.count(match reason {
                     AbandonReason::NotBootstrapped => Situation::AbandonedBeforeBootstrap,
                     AbandonReason::QuorumLost => Situation::AbandonedForQuorumLoss,

@@ -15,7 +15,9 @@ use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World, home_of};
 use evidence::{check_failure, check_goodbye, check_source};
 use leaving::Leaving;
-use quorate_core::{Config, Duration, Event, Instant, LeaveReason, LockEvent, Member, NodeId, Role};
+use quorate_core::{
+    ClusterEvent, Config, Duration, Event, Instant, LeaveReason, LockEvent, Member, NodeId, Role,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Tolerance for late timers, and for the time that leaving takes.
@@ -160,13 +162,15 @@ impl Membership {
             format!("{} reports {event:?} after it has left", describe(world, node))
         })?;
         match event {
-            Event::MemberJoined(member) => self.on_joined(world, node, member),
-            Event::MemberUpdated(member) => self.on_updated(world, node, member),
-            Event::MemberLeft { member, reason } => self.on_left(world, node, member, *reason),
-            Event::QuorumChanged { has_quorum, present } => {
+            Event::Cluster(ClusterEvent::MemberJoined(member)) => self.on_joined(world, node, member),
+            Event::Cluster(ClusterEvent::MemberUpdated(member)) => self.on_updated(world, node, member),
+            Event::Cluster(ClusterEvent::MemberLeft { member, reason }) => {
+                self.on_left(world, node, member, *reason)
+            }
+            Event::Cluster(ClusterEvent::QuorumChanged { has_quorum, present }) => {
                 self.on_quorum(world, node, *has_quorum, *present)
             }
-            Event::Ready => {
+            Event::Cluster(ClusterEvent::Ready) => {
                 let truth = self.truth.borrow();
                 self.check_ready_in_time(world, &truth, node)?;
                 self.check_ready_list(world, &truth, node)?;
@@ -181,7 +185,7 @@ impl Membership {
                 state.left = true;
                 state.leaving.check_done(world, &self.truth.borrow(), node)
             }
-            Event::GroupAbandoned { .. } | Event::Lock(LockEvent::RunRead { .. }) => {
+            Event::Cluster(ClusterEvent::GroupAbandoned { .. }) | Event::Lock(LockEvent::RunRead { .. }) => {
                 slot(&mut self.states, node.0).leaving.on_runs_used();
                 Ok(())
             }
@@ -194,8 +198,8 @@ impl Membership {
                 slot(&mut self.states, node.0).leaving.on_lock_ended(now);
                 Ok(())
             }
-            Event::Quarantined { id, .. } => self.on_quarantined(world, node, *id),
-            Event::QuarantineEnded { id } => {
+            Event::Cluster(ClusterEvent::Quarantined { id, .. }) => self.on_quarantined(world, node, *id),
+            Event::Cluster(ClusterEvent::QuarantineEnded { id }) => {
                 let was_quarantined = slot(&mut self.states, node.0).quarantined.remove(id);
                 ensure(was_quarantined, || {
                     format!(

@@ -13,8 +13,8 @@ use crate::world::{NodeIndex, World};
 use bytes::Bytes;
 use outcome::CLEAR;
 use quorate_core::{
-    DropReason, Duration, Event, Instant, LeaveReason, Message, NodeId, ReplyError, ReplyTo, RequestId,
-    SendError, SendId, Target,
+    ClusterEvent, DropReason, Duration, Event, Instant, LeaveReason, Message, NodeId, ReplyRefusal, ReplyTo,
+    RequestId, SendId, SendRefusal, Target,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -296,7 +296,7 @@ impl Messaging {
         to: Target,
         payload: &Bytes,
         deadline: Option<Instant>,
-        result: Result<Op, SendError>,
+        result: Result<Op, SendRefusal>,
     ) -> Result<(), String> {
         let process = world.process(node);
         let Some(core_node) = process.node() else {
@@ -307,12 +307,12 @@ impl Messaging {
             Ok(op) => op,
             Err(error) => {
                 let is_correct = match error {
-                    SendError::TooLarge {
+                    SendRefusal::TooLarge {
                         size,
                         max: reported_max,
                     } => size == payload.len() && reported_max == max && size > max,
-                    SendError::UnknownPeer(peer) => core_node.member(peer).is_none(),
-                    SendError::Leaving => process.leaving.is_some() || process.ended.is_some(),
+                    SendRefusal::UnknownPeer(peer) => core_node.member(peer).is_none(),
+                    SendRefusal::Leaving => process.leaving.is_some() || process.ended.is_some(),
                     _ => true,
                 };
                 return ensure(is_correct, || {
@@ -399,9 +399,9 @@ impl Messaging {
         node: NodeIndex,
         to: ReplyTo,
         payload: &Bytes,
-        result: Result<(), ReplyError>,
+        result: Result<(), ReplyRefusal>,
     ) -> Result<(), String> {
-        if matches!(result, Err(ReplyError::TooLarge { .. })) {
+        if matches!(result, Err(ReplyRefusal::TooLarge { .. })) {
             return Ok(());
         }
         let request_source = self.state(node).unanswered.remove(&to);
@@ -435,23 +435,23 @@ impl Messaging {
             }
             Event::SendFinished(id) => self.on_finished(world, node, Op::Send(*id)),
             Event::RequestDone(id) => self.on_finished(world, node, Op::Request(*id)),
-            Event::QuorumChanged { has_quorum: true, .. } => {
+            Event::Cluster(ClusterEvent::QuorumChanged { has_quorum: true, .. }) => {
                 self.on_quorum(world, node);
                 Ok(())
             }
-            Event::MemberJoined(member) => {
+            Event::Cluster(ClusterEvent::MemberJoined(member)) => {
                 if let Some(other) = world.find(member.id) {
                     self.state(node).channel(other).is_absent = false;
                 }
                 Ok(())
             }
-            Event::MessagesLost { from } => {
+            Event::Cluster(ClusterEvent::MessagesLost { from }) => {
                 if let Some(from) = world.find(*from) {
                     self.state(from).channel(node).unreported_loss = None;
                 }
                 Ok(())
             }
-            Event::MemberLeft { member, reason } => {
+            Event::Cluster(ClusterEvent::MemberLeft { member, reason }) => {
                 if let Some(other) = world.find(member.id) {
                     let now = world.now();
                     let channel = self.state(node).channel(other);

@@ -10,7 +10,7 @@ use super::{Interval, describe, ensure, slot};
 use crate::observe::{Datagram, Observer, Provenance, SimEvent};
 use crate::world::{NodeIndex, Process, World};
 use challenges::Openings;
-use quorate_core::{DropReason, Duration, Event, Instant};
+use quorate_core::{ClusterEvent, DropReason, Duration, Event, Instant};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -134,7 +134,7 @@ impl Observer for Session {
             } => self.on_refused(world, node, datagram, received_before),
             SimEvent::Event {
                 node,
-                event: &Event::UnknownKey { addr, .. },
+                event: &Event::Cluster(ClusterEvent::UnknownKey { addr, .. }),
             } => self.on_unknown_key(world, node, addr),
             SimEvent::Settled { .. } if self.handshake_interval.is_due(world.now()) => {
                 self.check_handshakes(world)

@@ -4,7 +4,7 @@ use super::slot;
 use crate::fault::{FaultKind, Host};
 use crate::observe::{Datagram, Fate, Provenance, SimEvent};
 use crate::world::{NodeIndex, Process, World};
-use quorate_core::{Duration, Event, Instant, LeaveReason, Role};
+use quorate_core::{ClusterEvent, Duration, Event, Instant, LeaveReason, Role};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -342,9 +342,9 @@ impl Truth {
     fn on_event(&mut self, world: &World, node: NodeIndex, event: &Event) {
         let now = world.now();
         let (member, present, reason) = match event {
-            Event::MemberJoined(member) => (member, true, None),
-            Event::MemberUpdated(member) => (member, true, None),
-            Event::MemberLeft { member, reason } => (member, false, Some(*reason)),
+            Event::Cluster(ClusterEvent::MemberJoined(member)) => (member, true, None),
+            Event::Cluster(ClusterEvent::MemberUpdated(member)) => (member, true, None),
+            Event::Cluster(ClusterEvent::MemberLeft { member, reason }) => (member, false, Some(*reason)),
             _ => return,
         };
         let Some(subject) = world.find(member.id) else {

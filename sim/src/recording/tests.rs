@@ -346,7 +346,7 @@ fn texts_are_short_and_name_processes() {
         to: Target::All,
         payload: Bytes::new(),
         deadline: None,
-        result: Err(quorate_core::SendError::Leaving),
+        result: Err(quorate_core::SendRefusal::Leaving),
     };
     let (class, label, _) = text::command(&all, |_| unreachable!("all have no name"));
     assert_eq!((class, label.as_str()), (Class::Failure, "send to all: refused"));

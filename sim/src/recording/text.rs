@@ -6,8 +6,8 @@ use crate::observe::Command;
 use crate::world::NodeIndex;
 use bytes::Bytes;
 use quorate_core::{
-    Config, Event, LeaveReason, LockError, LockEvent, LockId, LockRequest, Member, MemberState, Message,
-    NodeId, Role, Target,
+    ClusterEvent, Config, Event, LeaveReason, LockError, LockEvent, LockId, LockRequest, Member, MemberState,
+    Message, NodeId, Role, Target,
 };
 
 /// Maximum length of a text in bytes. Longer texts are cut.
@@ -79,31 +79,7 @@ pub(super) fn event(event: &Event, name: impl Fn(NodeId) -> String) -> (Class, S
     // There is no target if the call failed before it had recipients.
     let target = |to: Option<NodeId>| to.map_or_else(String::new, |to| format!(" to {}", name(to)));
     match event {
-        Event::MemberJoined(subject) => (Class::Joined, format!("+{}", name(subject.id)), member(subject)),
-        Event::MemberUpdated(subject) => (Class::Joined, format!("~{}", name(subject.id)), member(subject)),
-        Event::MemberLeft {
-            member: subject,
-            reason,
-        } => {
-            let text = match reason {
-                LeaveReason::Left => "left",
-                LeaveReason::Failed => "failed",
-                LeaveReason::Replaced => "replaced",
-                LeaveReason::Quarantined => "quarantined",
-                _ => "departed",
-            };
-            (
-                Class::Left,
-                format!("−{} {text}", name(subject.id)),
-                member(subject),
-            )
-        }
-        Event::QuorumChanged { has_quorum, present } => {
-            let text = if *has_quorum { "quorum" } else { "no quorum" };
-            let detail = format!("{present} live voters known");
-            (Class::Quorum, format!("{text} ({present})"), detail)
-        }
-        Event::Ready => (Class::Process, "ready".into(), "all seeds were tried".into()),
+        Event::Cluster(event) => cluster_event(event, name),
         Event::LeaveDone => (Class::Process, "has left".into(), String::new()),
         Event::SendDone { id, to, result } => match result {
             Ok(()) => (Class::Outcome, format!("sent{}", target(*to)), format!("{id:?}")),
@@ -126,53 +102,82 @@ pub(super) fn event(event: &Event, name: impl Fn(NodeId) -> String) -> (Class, S
         }
         Event::SendFinished(id) => (Class::Outcome, "send finished".into(), format!("{id:?}")),
         Event::RequestDone(id) => (Class::Outcome, "request done".into(), format!("{id:?}")),
-        Event::ResolveFailed { host } => (Class::Trouble, "name not resolved".into(), host.clone()),
-        Event::Quarantined { id, addr, reasons } => {
+        Event::Lock(event) => lock_event(event),
+        other => (Class::Trouble, "event".into(), format!("{other:?}")),
+    }
+}
+
+fn cluster_event(event: &ClusterEvent, name: impl Fn(NodeId) -> String) -> (Class, String, String) {
+    match event {
+        ClusterEvent::MemberJoined(subject) => {
+            (Class::Joined, format!("+{}", name(subject.id)), member(subject))
+        }
+        ClusterEvent::MemberUpdated(subject) => {
+            (Class::Joined, format!("~{}", name(subject.id)), member(subject))
+        }
+        ClusterEvent::MemberLeft {
+            member: subject,
+            reason,
+        } => {
+            let text = match reason {
+                LeaveReason::Left => "left",
+                LeaveReason::Failed => "failed",
+                LeaveReason::Replaced => "replaced",
+                LeaveReason::Quarantined => "quarantined",
+                _ => "departed",
+            };
+            (
+                Class::Left,
+                format!("−{} {text}", name(subject.id)),
+                member(subject),
+            )
+        }
+        ClusterEvent::QuorumChanged { has_quorum, present } => {
+            let text = if *has_quorum { "quorum" } else { "no quorum" };
+            let detail = format!("{present} live voters known");
+            (Class::Quorum, format!("{text} ({present})"), detail)
+        }
+        ClusterEvent::Ready => (Class::Process, "ready".into(), "all seeds were tried".into()),
+        ClusterEvent::ResolveFailed { host } => (Class::Trouble, "name not resolved".into(), host.clone()),
+        ClusterEvent::Quarantined { id, addr, reasons } => {
             let reasons: Vec<_> = reasons.iter().map(ToString::to_string).collect();
             let detail = format!("{id} at {addr}: {}", reasons.join("; "));
             (Class::Trouble, format!("quarantines {}", name(*id)), detail)
         }
-        Event::QuarantineEnded { id } => (
+        ClusterEvent::QuarantineEnded { id } => (
             Class::Trouble,
             format!("quarantine of {} ended", name(*id)),
             id.to_string(),
         ),
-        Event::UnknownKey { addr, key } => {
+        ClusterEvent::UnknownKey { addr, key } => {
             (Class::Trouble, "unknown key".into(), format!("{key:?} at {addr}"))
         }
-        Event::NotReady(reason) => (Class::Trouble, "not ready".into(), reason.to_string()),
-        Event::Rejected { addr, reason } => {
+        ClusterEvent::NotReady(reason) => (Class::Trouble, "not ready".into(), reason.to_string()),
+        ClusterEvent::Rejected { addr, reason } => {
             (Class::Trouble, "rejected".into(), format!("{reason:?} by {addr}"))
         }
-        other => consensus_event(other, name),
-    }
-}
-
-fn consensus_event(event: &Event, name: impl Fn(NodeId) -> String) -> (Class, String, String) {
-    match event {
-        Event::LeaderChanged { leader, term, reason } => {
+        ClusterEvent::LeaderChanged { leader, term, reason } => {
             let leader =
                 leader.map_or_else(|| "no leader".into(), |leader| format!("leader {}", name(leader)));
             let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));
             (Class::Quorum, leader, format!("term {term}{reason}"))
         }
-        Event::SeatChanged { replica, has_seat } => {
+        ClusterEvent::SeatChanged { replica, has_seat } => {
             let verb = if *has_seat { "gets" } else { "loses" };
             let label = format!("{} {verb} a seat", name(replica.node));
             (Class::Quorum, label, replica.to_string())
         }
-        Event::GroupAbandoned { group, reason } => (
+        ClusterEvent::GroupAbandoned { group, reason } => (
             Class::Quorum,
             "abandons".into(),
             format!("the group {group}: {reason:?}"),
         ),
-        Event::ConflictDetected { ours, theirs } => {
+        ClusterEvent::ConflictDetected { ours, theirs } => {
             (Class::Trouble, "conflict".into(), format!("{ours} and {theirs}"))
         }
-        Event::BootstrapRefused { reason } => {
+        ClusterEvent::BootstrapRefused { reason } => {
             (Class::Trouble, "bootstrap refused".into(), format!("{reason:?}"))
         }
-        Event::Lock(event) => lock_event(event),
         other => (Class::Trouble, "event".into(), format!("{other:?}")),
     }
 }

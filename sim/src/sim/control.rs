@@ -6,15 +6,15 @@ use crate::network::{Captured, Link, head};
 use crate::observe::{Datagram, Fate, Provenance, SimEvent};
 use crate::schedule::Crypto;
 use crate::world::NodeIndex;
-use quorate_core::SendFailure;
+use quorate_core::TransmitError;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
 impl<A: App> Sim<A> {
     /// Reports to a node that the operating system refused to send a datagram.
-    pub fn fail_send(&mut self, index: NodeIndex, to: SocketAddr, failure: SendFailure) {
+    pub fn fail_send(&mut self, index: NodeIndex, to: SocketAddr, failure: TransmitError) {
         self.with(index, |cx| {
-            cx.node_mut(|node, now| node.handle_send_error(now, to, failure));
+            cx.node_mut(|node, now| node.handle_transmit_error(now, to, failure));
         });
     }
 

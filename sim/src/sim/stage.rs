@@ -8,7 +8,8 @@ use crate::world::{NodeIndex, World};
 use quorate_core::locks::Table;
 use quorate_core::raft::{Decisions, Replica};
 use quorate_core::{
-    Config, Duration, Event, Instant, LeaveReason, LockError, LockEvent, LockId, LockRequest, NodeId, Role,
+    ClusterEvent, Config, Duration, Event, Instant, LeaveReason, LockError, LockEvent, LockId, LockRequest,
+    NodeId, Role,
 };
 use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
@@ -113,7 +114,7 @@ impl Stage {
     pub fn departures(&self, node: NodeIndex) -> Vec<(NodeId, LeaveReason)> {
         let events = self.events(node).iter();
         let departures = events.filter_map(|(_, event)| match event {
-            Event::MemberLeft { member, reason } => Some((member.id, *reason)),
+            Event::Cluster(ClusterEvent::MemberLeft { member, reason }) => Some((member.id, *reason)),
             _ => None,
         });
         departures.collect()

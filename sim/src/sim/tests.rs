@@ -3,6 +3,7 @@ use crate::fault::{Corruption, Delay, Difference, DnsFault, FaultKind, HostSet};
 use crate::observe::Fate;
 use crate::schedule::Schedule;
 use crate::world::home_of;
+use quorate_core::ClusterEvent;
 use quorate_core::{LeaveReason, Target};
 
 const fn secs(n: u64) -> Duration {
@@ -283,7 +284,7 @@ fn stopped_processes_are_replaced_on_same_host() {
         assert!(sim.world.process_at_home(host).is_none() && !sim.is_running(old));
         let other = sim.world.process_at_home(Host(0)).unwrap();
         let reported = sim.events(other).iter().any(|(_, event)| {
-            matches!(event, Event::MemberLeft { member, reason: left_reason } if member.id == sim.id(old) && *left_reason == reason)
+            matches!(event, Event::Cluster(ClusterEvent::MemberLeft { member, reason: left_reason }) if member.id == sim.id(old) && *left_reason == reason)
         });
         assert!(reported, "{kind:?}");
         sim.run_for(secs(2));
@@ -330,7 +331,8 @@ fn strangers_never_join() {
         let mut sim = run_fault(FaultKind::Stranger { differs }, secs(10));
         assert!(has_converged(&sim) && sim.node_count() == 5, "{differs:?}");
         let quarantined = sim.events(NodeIndex(0)).iter();
-        let quarantined = quarantined.filter(|(_, event)| matches!(event, Event::Quarantined { .. }));
+        let quarantined = quarantined
+            .filter(|(_, event)| matches!(event, Event::Cluster(ClusterEvent::Quarantined { .. })));
         let expected = usize::from(matches!(differs, ClusterSize | MaxTtl));
         assert_eq!(quarantined.count(), expected, "{differs:?}");
         sim.run_for(secs(1));

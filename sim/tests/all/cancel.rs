@@ -6,7 +6,8 @@
 //! the other, it is polled only at the start, so that an unread answer is dropped too.
 
 use futures_lite::future::{block_on as run_now, poll_once};
-use quorate_sim::quorate::{Cluster, Key, KeyRing, LockFilter, LockGuard, LockRow};
+use quorate_sim::quorate::locks::{LockFilter, LockRow};
+use quorate_sim::quorate::{Cluster, Key, KeyRing, LockGuard};
 use quorate_sim::{Duration, Env, Idle, NodeIndex, Sim, config};
 use std::any::Any;
 use std::cell::{Cell, RefCell};

@@ -3,7 +3,8 @@
 use crate::secs;
 use bytes::Bytes;
 use quorate_core::{
-    Config, DeliveryError, DropReason, Event, Key, KeyRing, LeaveReason, Role, SendError, Target,
+    ClusterEvent, Config, DeliveryError, DropReason, Event, Key, KeyRing, LeaveReason, Role, SendRefusal,
+    Target,
 };
 use quorate_sim::{Crypto, Duration, Link, NodeIndex, Sim, Stage, config};
 
@@ -73,7 +74,7 @@ fn leaving_node_is_removed_at_once() {
     assert_eq!(sim.departures(nodes[0]), [(sim.id(nodes[2]), LeaveReason::Left)]);
     assert_eq!(sim.node_of(nodes[2]).poll_timeout(), None);
     let refused = sim.with(nodes[2], |node| node.send(Target::All, Bytes::new(), None));
-    assert_eq!(refused, Err(SendError::Leaving));
+    assert_eq!(refused, Err(SendRefusal::Leaving));
 }
 
 #[test]
@@ -106,11 +107,11 @@ fn joins_and_departures_alternate() {
             let mut present = false;
             for (_, event) in sim.events(node) {
                 match event {
-                    Event::MemberJoined(member) if member.id == id => {
+                    Event::Cluster(ClusterEvent::MemberJoined(member)) if member.id == id => {
                         assert!(!present, "joined twice");
                         present = true;
                     }
-                    Event::MemberLeft { member, .. } if member.id == id => {
+                    Event::Cluster(ClusterEvent::MemberLeft { member, .. }) if member.id == id => {
                         assert!(present, "left twice");
                         present = false;
                     }
@@ -197,7 +198,7 @@ fn broadcasts_wait_for_quorum() {
     let changes = sim
         .events(a)
         .iter()
-        .filter(|(_, e)| matches!(e, Event::QuorumChanged { .. }))
+        .filter(|(_, e)| matches!(e, Event::Cluster(ClusterEvent::QuorumChanged { .. })))
         .count();
     assert_eq!(changes, 2);
 }
@@ -247,7 +248,7 @@ fn nodes_with_other_settings_are_quarantined() {
     assert!(
         sim.events(c)
             .iter()
-            .any(|(_, e)| matches!(e, Event::Rejected { .. }))
+            .any(|(_, e)| matches!(e, Event::Cluster(ClusterEvent::Rejected { .. })))
     );
     assert!(sim.node_of(a).stats().dropped(DropReason::OtherCluster) > 0);
 }
@@ -268,7 +269,7 @@ fn nodes_with_other_keys_are_refused_and_reported() {
     assert!(
         sim.events(a)
             .iter()
-            .any(|(_, e)| matches!(e, Event::UnknownKey { .. }))
+            .any(|(_, e)| matches!(e, Event::Cluster(ClusterEvent::UnknownKey { .. })))
     );
     assert!(!sim.node_of(c).status(sim.now()).secured);
 }
@@ -307,7 +308,7 @@ fn key_rotation_loses_only_node_without_new_key() {
     assert!(
         sim.events(nodes[0])
             .iter()
-            .any(|(_, e)| matches!(e, Event::UnknownKey { .. }))
+            .any(|(_, e)| matches!(e, Event::Cluster(ClusterEvent::UnknownKey { .. })))
     );
 }
 
@@ -319,7 +320,9 @@ fn unknown_key_is_reported_before_node_is_ready() {
     sim.run_for(secs(3));
     let node = sim.start(config().seed(other_addr.to_string()));
     assert!(sim.run_until(secs(5), |w| {
-        w.events(node).iter().any(|(_, e)| *e == Event::Ready)
+        w.events(node)
+            .iter()
+            .any(|(_, e)| *e == Event::Cluster(ClusterEvent::Ready))
     }));
     let unknown_keys = sim.node_of(node).status(sim.now()).unknown_keys;
     assert_eq!(unknown_keys, [(other_addr, Key::from_bytes([8; 32]).id())]);

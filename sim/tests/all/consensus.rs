@@ -7,7 +7,7 @@ use quorate_core::{
     AbandonReason, BootstrapRefusal, ConsensusProblem, ConsensusStatus, GroupId, LeaderLostReason, LockError,
     LockRequest,
 };
-use quorate_sim::{Config, Duration, Event, FaultKind, NodeIndex, Role, Sim, Stage, config};
+use quorate_sim::{ClusterEvent, Config, Duration, Event, FaultKind, NodeIndex, Role, Sim, Stage, config};
 use std::collections::BTreeSet;
 
 /// The grace of a new group: the longest lease, extended by the allowed drift.
@@ -234,7 +234,9 @@ fn new_group_begins_after_loss_of_quorum() {
         assert_ne!(current_group(&cluster), group);
         assert!(before < token(&mut cluster), "tokens rise across groups");
         let mut events = cluster.events(cluster.voters()[0]).iter();
-        assert!(events.any(|(_, event)| matches!(event, Event::GroupAbandoned { .. })));
+        assert!(
+            events.any(|(_, event)| matches!(event, Event::Cluster(ClusterEvent::GroupAbandoned { .. })))
+        );
     }
 }
 
@@ -302,7 +304,7 @@ fn returning_voter_does_not_change_term() {
 fn leader_losses(stage: &Stage, node: NodeIndex) -> Vec<LeaderLostReason> {
     let events = stage.events(node).iter();
     let reasons = events.filter_map(|(_, event)| match event {
-        Event::LeaderChanged { leader, reason, .. } => {
+        Event::Cluster(ClusterEvent::LeaderChanged { leader, reason, .. }) => {
             assert_eq!(leader.is_none(), reason.is_some());
             *reason
         }
@@ -341,7 +343,7 @@ fn seat_changes_are_reported() {
     let changes = |node| {
         let events = cluster.events(node).iter();
         let changes = events.filter_map(|(_, event)| match *event {
-            Event::SeatChanged { replica, has_seat } => Some((replica, has_seat)),
+            Event::Cluster(ClusterEvent::SeatChanged { replica, has_seat }) => Some((replica, has_seat)),
             _ => None,
         });
         changes.collect::<Vec<_>>()
@@ -493,7 +495,7 @@ fn too_many_voters_bootstrap_no_group() {
             status(&cluster, node).problem,
             Some(ConsensusProblem::Refused(refusal))
         );
-        let expected = Event::BootstrapRefused { reason: refusal };
+        let expected = Event::Cluster(ClusterEvent::BootstrapRefused { reason: refusal });
         let times = cluster
             .events(node)
             .iter()
@@ -590,7 +592,8 @@ fn two_groups_become_one_when_they_meet() {
         let is_reported = |cluster: &Stage| {
             cluster.voters().into_iter().all(|node| {
                 let mut events = cluster.events(node).iter();
-                events.any(|(_, event)| matches!(event, Event::ConflictDetected { .. }))
+                events
+                    .any(|(_, event)| matches!(event, Event::Cluster(ClusterEvent::ConflictDetected { .. })))
             })
         };
         assert!(
@@ -606,7 +609,7 @@ fn two_groups_become_one_when_they_meet() {
         let reasons = |node: NodeIndex| {
             let events = cluster.events(node).iter();
             let mut reasons = events.filter_map(|(_, event)| match event {
-                Event::GroupAbandoned { reason, .. } => Some(*reason),
+                Event::Cluster(ClusterEvent::GroupAbandoned { reason, .. }) => Some(*reason),
                 _ => None,
             });
             (reasons.next(), reasons.next())

@@ -2,7 +2,7 @@
 
 use crate::secs;
 use bytes::Bytes;
-use quorate_core::{DeliveryError, Event, ReplyTo, Target};
+use quorate_core::{ClusterEvent, DeliveryError, Event, ReplyTo, Target};
 use quorate_sim::{Duration, Link, NodeIndex, Sim, Stage, config};
 
 fn pair(seed: u64) -> (Stage, NodeIndex, NodeIndex) {
@@ -207,7 +207,7 @@ fn paused_process_is_notified_of_lost_messages() {
         sim.run_for(secs(10));
         let from = sim.id(sender);
         let loss_reports = |node: NodeIndex| {
-            let lost = Event::MessagesLost { from };
+            let lost = Event::Cluster(ClusterEvent::MessagesLost { from });
             sim.events(node)
                 .iter()
                 .filter(|(_, event)| *event == lost)

@@ -1,7 +1,7 @@
 //! Pages of whole runs: without faults, with many faults, and with a violation. The tests leave them in
 //! `target/tmp/*.html`, to be viewed in a browser.
 
-use quorate_core::{Event, Message, Target};
+use quorate_core::{ClusterEvent, Event, Message, Target};
 use quorate_sim::html::{About, page};
 use quorate_sim::{
     App, Corruption, Cx, Delay, Difference, DnsFault, Duration, Fault, FaultKind, Host, HostSet, Recording,
@@ -36,10 +36,10 @@ impl App for Talker {
     }
 
     fn event(&mut self, cx: &mut Cx<'_>, event: Event) {
-        if let Event::QuorumChanged {
+        if let Event::Cluster(ClusterEvent::QuorumChanged {
             has_quorum: false,
             present,
-        } = event
+        }) = event
             && self.reports_loss
         {
             cx.fail(format!(

@@ -1,7 +1,8 @@
 //! Leases and outages when most voters restart, and when there are too many voters.
 
 use crate::secs;
-use quorate_sim::quorate::{ClusterEvent, Config, ConsensusProblem, LostReason, NotHeld, Role};
+use quorate_sim::quorate::status::ConsensusProblem;
+use quorate_sim::quorate::{ClusterEvent, Config, LostReason, NotHeld, Role};
 use quorate_sim::{Duration, FaultKind, Host, HostSet, Instant, Sim};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;

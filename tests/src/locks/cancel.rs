@@ -7,7 +7,8 @@ use core::pin::pin;
 use core::sync::atomic::{AtomicBool, Ordering};
 use core::task::Poll;
 use core::time::Duration;
-use quorate::{AcquireError, LockError, LockFilter, LostReason};
+use quorate::locks::LockFilter;
+use quorate::{AcquireError, LockError, LostReason};
 use std::sync::Arc;
 
 /// A cancelled request does not keep the lock, no matter when it is dropped.

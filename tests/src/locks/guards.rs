@@ -9,10 +9,9 @@ use core::pin::pin;
 use core::sync::atomic::{AtomicBool, Ordering};
 use core::task::Poll;
 use core::time::Duration;
-use quorate::{
-    AcquireError, Closed, ClusterEvent, LeaveReason, LockError, LockFilter, LockQueryError, LostReason,
-    NotHeld, WithLockError,
-};
+use quorate::locks::LockFilter;
+use quorate::status::LeaveReason;
+use quorate::{AcquireError, Closed, ClusterEvent, LockError, LostReason, NotHeld, WithLockError};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
@@ -352,12 +351,9 @@ pub async fn guards_and_requests_end_when_all_nodes_leave<R: Runtime>() {
         assert!(finish::<R, _>("a shutdown", node.closed()).await.is_ok());
         let end = AcquireError::Closed(Closed);
         assert_eq!(node.try_lock("later").await.map(drop), Err(end));
-        assert_eq!(node.lock_info("0").await, Err(LockQueryError::Closed(Closed)));
-        assert_eq!(node.revoke(tokens[i]).await, Err(LockQueryError::Closed(Closed)));
-        assert_eq!(
-            node.watch("0").await.map(drop),
-            Err(LockQueryError::Closed(Closed))
-        );
+        assert_eq!(node.lock_info("0").await, Err(LockError::Leaving));
+        assert_eq!(node.revoke(tokens[i]).await, Err(LockError::Leaving));
+        assert_eq!(node.watch("0").await.map(drop), Err(LockError::Leaving));
     }
     let closed = AcquireError::Closed(Closed);
     let (mut count, mut refused) = (0, 0);

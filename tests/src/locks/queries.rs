@@ -4,7 +4,9 @@ use super::{LONG, acquire, group, group_config, group_of, group_with_holder, wai
 use crate::{Runtime, finish, poll_once, shutdown, wait_until_async, within};
 use core::pin::pin;
 use core::time::Duration;
-use quorate::{LockCounts, LockError, LockFilter, LockQueryError, LockRow, LostReason};
+use quorate::locks::{LockFilter, LockRow};
+use quorate::status::LockCounts;
+use quorate::{LockError, LostReason};
 
 /// Each node can list all locks, and revoke them.
 pub async fn all_nodes_list_and_revoke_locks<R: Runtime>() {
@@ -149,10 +151,7 @@ pub async fn filters_return_matching_rows<R: Runtime>() {
     let error = finish::<R, _>("an answer", too_long)
         .await
         .expect_err("the metadata filter is too long");
-    assert!(matches!(
-        error,
-        LockQueryError::Failed(LockError::Pattern { len: 256, .. })
-    ));
+    assert!(matches!(error, LockError::Pattern { len: 256, .. }));
     drop(b);
     let b = finish::<R, _>("the waiter's grant", waiter)
         .await
@@ -200,9 +199,7 @@ pub async fn watch_reports_each_change<R: Runtime>() {
     finish::<R, _>("a shutdown", nodes[1].shutdown()).await;
     let end = finish::<R, _>("the end of the watch", watch.next()).await;
     assert_eq!(end, None);
-    assert!(
-        LockQueryError::Failed(LockError::Key { len: 0 }) == nodes[0].watch("").await.map(drop).unwrap_err()
-    );
+    assert!(LockError::Key { len: 0 } == nodes[0].watch("").await.map(drop).unwrap_err());
     shutdown::<R>(nodes).await;
 }
 

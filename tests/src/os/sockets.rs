@@ -1,7 +1,8 @@
 //! Addresses and address families of real sockets.
 
 use crate::{Runtime, cluster, config, finish, shutdown, start, wait_for_members, wait_until_async};
-use quorate::{ClusterEvent, Config, NotReady, ReadyError, StartError};
+use quorate::status::NotReady;
+use quorate::{ClusterEvent, Config, ReadyError, StartError};
 use std::net::UdpSocket;
 
 /// Nodes meet over IPv6, if the machine has it.

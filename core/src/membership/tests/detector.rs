@@ -1,6 +1,7 @@
 //! Tests of probes, echoes and suspicions, also with late timers and lost paths.
 
 use super::*;
+use crate::event::ClusterEvent;
 
 #[test]
 fn crash_is_detected_in_time() {
@@ -23,10 +24,10 @@ fn crash_is_detected_in_time() {
         assert!(net.membership(n).get(crashed).is_none());
         assert!(matches!(
             net.events(n).last(),
-            Some(Event::MemberLeft {
+            Some(Event::Cluster(ClusterEvent::MemberLeft {
                 reason: LeaveReason::Failed,
                 ..
-            })
+            }))
         ));
     }
     net.check();
@@ -72,7 +73,7 @@ fn late_timers_fail_no_member() {
         assert!(
             !net.events(0)
                 .iter()
-                .any(|e| matches!(e, Event::MemberLeft { .. })),
+                .any(|e| matches!(e, Event::Cluster(ClusterEvent::MemberLeft { .. }))),
             "{size}"
         );
         net.check();
@@ -109,7 +110,7 @@ fn no_member_fails_when_one_path_is_lost() {
     assert!((0..5).all(|n| {
         !net.events(n)
             .iter()
-            .any(|e| matches!(e, Event::MemberLeft { .. }))
+            .any(|e| matches!(e, Event::Cluster(ClusterEvent::MemberLeft { .. })))
     }));
 }
 

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::base::Stats;
+use crate::event::ClusterEvent;
 use crate::outbox::Outbox;
 use crate::wire::{FrameWriter, Frames, MAX_DATAGRAM};
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -312,9 +313,13 @@ impl Net {
             let mut members = BTreeSet::new();
             for event in &host.history {
                 match event {
-                    Event::MemberJoined(member) => assert!(members.insert(member.id)),
-                    Event::MemberLeft { member, .. } => assert!(members.remove(&member.id)),
-                    Event::MemberUpdated(member) => assert!(members.contains(&member.id)),
+                    Event::Cluster(ClusterEvent::MemberJoined(member)) => assert!(members.insert(member.id)),
+                    Event::Cluster(ClusterEvent::MemberLeft { member, .. }) => {
+                        assert!(members.remove(&member.id))
+                    }
+                    Event::Cluster(ClusterEvent::MemberUpdated(member)) => {
+                        assert!(members.contains(&member.id))
+                    }
                     _ => {}
                 }
             }

@@ -1,6 +1,7 @@
 //! Tests with wrong records from one member about another.
 
 use super::*;
+use crate::event::ClusterEvent;
 
 fn formed(size: usize) -> Net {
     let mut net = Net::new(size, 91);
@@ -24,7 +25,7 @@ fn about(net: &Net, subject: usize, state: State, incarnation: u32) -> Record {
 
 fn reasons(net: &Net, n: usize) -> Vec<LeaveReason> {
     let reason = |event: &Event| match event {
-        Event::MemberLeft { reason, .. } => Some(*reason),
+        Event::Cluster(ClusterEvent::MemberLeft { reason, .. }) => Some(*reason),
         _ => None,
     };
     net.events(n).iter().filter_map(reason).collect()

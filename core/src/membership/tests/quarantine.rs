@@ -1,6 +1,7 @@
 //! Tests with records from other members about a quarantined process.
 
 use super::*;
+use crate::event::ClusterEvent;
 
 /// Delivers a record about process `id` from host 1 to host 0.
 fn deliver(net: &mut Net, id: NodeId, state: State) {
@@ -17,8 +18,8 @@ fn deliver(net: &mut Net, id: NodeId, state: State) {
 /// Returns the events of host 0 about a process: `None` for a join, and the reason for a departure.
 fn events_about(net: &Net, id: NodeId) -> Vec<Option<LeaveReason>> {
     let change = |event: &Event| match event {
-        Event::MemberJoined(member) if member.id == id => Some(None),
-        Event::MemberLeft { member, reason } if member.id == id => Some(Some(*reason)),
+        Event::Cluster(ClusterEvent::MemberJoined(member)) if member.id == id => Some(None),
+        Event::Cluster(ClusterEvent::MemberLeft { member, reason }) if member.id == id => Some(Some(*reason)),
         _ => None,
     };
     net.events(0).iter().filter_map(change).collect()

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::base::Stats;
+use crate::event::Event;
 use crate::outbox::Outbox;
 use crate::wire::vectors::check;
 use crate::wire::{FrameWriter, Frames, put_frame};

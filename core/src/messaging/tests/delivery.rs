@@ -1,6 +1,7 @@
 //! Messages arrive whole and at most once, or the receiver is notified that one was lost.
 
 use super::*;
+use crate::event::ClusterEvent;
 
 #[test]
 fn request_runs_once_when_session_opens_again() {
@@ -30,5 +31,8 @@ fn receiver_is_notified_when_message_expires() {
     net.filter = Some(Box::new(|_, kind, _| kind != kind::DATA));
     net.send(0, 1, 1, named(1), ms(300));
     net.run(ms(1000));
-    assert_eq!(net.peers[1].events, [Event::MessagesLost { from: id(0) }]);
+    assert_eq!(
+        net.peers[1].events,
+        [Event::Cluster(ClusterEvent::MessagesLost { from: id(0) })]
+    );
 }

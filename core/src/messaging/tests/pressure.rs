@@ -61,7 +61,7 @@ fn waiting_messages_arrive_when_open_requests_are_ignored() {
     for to in open.iter().chain(&open) {
         net.act(1, |m, cx| m.ignore(cx, *to));
         let late = net.act(1, |m, cx| m.reply(cx, *to, Bytes::new()));
-        assert_eq!(late, Err(ReplyError::NotOpen));
+        assert_eq!(late, Err(ReplyRefusal::NotOpen));
     }
     net.run(ms(1000));
     assert_eq!(open_requests(&net, 1).len(), 3);

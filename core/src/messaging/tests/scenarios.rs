@@ -1,4 +1,5 @@
 use super::*;
+use crate::event::ClusterEvent;
 use alloc::collections::BTreeSet;
 use quickcheck::quickcheck;
 
@@ -391,7 +392,11 @@ fn newest_absent_member_replaces_oldest_when_full() {
     net.act(0, |m, _| m.count_broadcast());
     net.act(0, |m, _| m.member_joined(id(1)));
     net.run(ms(100));
-    assert!(net.peers[1].events.contains(&Event::MessagesLost { from: id(0) }));
+    assert!(
+        net.peers[1]
+            .events
+            .contains(&Event::Cluster(ClusterEvent::MessagesLost { from: id(0) }))
+    );
 }
 
 #[test]
@@ -409,7 +414,7 @@ fn pending_commands_fail_when_peer_departs() {
     let to = net.peers[1].received[0].reply_to.unwrap();
     net.act(1, |m, cx| m.member_left(cx, id(0), LeaveReason::Failed));
     let refused = net.act(1, |m, cx| m.reply(cx, to, Bytes::new()));
-    assert_eq!(refused, Err(ReplyError::NotOpen));
+    assert_eq!(refused, Err(ReplyRefusal::NotOpen));
     // The two peers connect again.
     net.peers[1].echoes = true;
     net.request(0, 4, 1, named(4), LONG);
@@ -448,17 +453,17 @@ fn reply_is_accepted_once_and_before_deadline() {
     let max = 1 << 20;
     assert_eq!(
         net.act(1, |m, cx| m.reply(cx, first, large)),
-        Err(ReplyError::TooLarge { size: max + 1, max })
+        Err(ReplyRefusal::TooLarge { size: max + 1, max })
     );
     assert_eq!(net.act(1, |m, cx| m.reply(cx, first, Bytes::new())), Ok(()));
     assert_eq!(
         net.act(1, |m, cx| m.reply(cx, first, Bytes::new())),
-        Err(ReplyError::NotOpen)
+        Err(ReplyRefusal::NotOpen)
     );
     net.run(ms(100));
     assert_eq!(
         net.act(1, |m, cx| m.reply(cx, second, Bytes::new())),
-        Err(ReplyError::NotOpen)
+        Err(ReplyRefusal::NotOpen)
     );
     assert_eq!(
         net.answers(0),
@@ -504,7 +509,7 @@ fn replies_beyond_limit_are_reported_lost() {
     assert!(
         results[REPLY_MESSAGES..]
             .iter()
-            .all(|r| *r == Err(ReplyError::Full))
+            .all(|r| *r == Err(ReplyRefusal::Full))
     );
     net.run(ms(200));
     let answers = net.answers(0);
@@ -552,7 +557,7 @@ fn full_queue_is_error_only_for_single_target() {
         net.send(0, name, 1, named(name), LONG);
     }
     let refused = net.act(0, |m, cx| m.send(cx, SendId(9), &[id(1)], Bytes::new(), deadline));
-    assert_eq!(refused, Err(SendError::QueueFull { limit: 5 }));
+    assert_eq!(refused, Err(SendRefusal::QueueFull { limit: 5 }));
     net.act(0, |m, cx| {
         m.send(cx, SendId(10), &[id(1), id(2)], Bytes::new(), deadline)
     })
@@ -573,7 +578,7 @@ fn pending_and_new_commands_fail_when_leaving() {
     net.act(0, |m, cx| m.shutdown(cx));
     let deadline = net.now + LONG;
     let refused = net.act(0, |m, cx| m.send(cx, SendId(9), &[id(1)], Bytes::new(), deadline));
-    assert_eq!(refused, Err(SendError::Leaving));
+    assert_eq!(refused, Err(SendRefusal::Leaving));
     assert_eq!(net.answers(0), [(1, Err(DeliveryError::Leaving))]);
     assert_eq!(net.sent(0), [(2, Err(DeliveryError::Leaving))]);
 }

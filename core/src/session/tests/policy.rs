@@ -1,6 +1,7 @@
 //! Keys, cluster names and settings of peers.
 
 use super::*;
+use crate::event::ClusterEvent;
 
 fn rotate(net: &mut Net, side: usize, keys: &[u8]) {
     let ring = KeyRing::from_keys(keys.iter().map(|&n| key(n))).unwrap();
@@ -28,10 +29,10 @@ fn dial_fails_and_reports_unknown_key() {
     let addr = net.sides[A].addr;
     assert_eq!(
         net.sides[B].app,
-        [Event::UnknownKey {
+        [Event::Cluster(ClusterEvent::UnknownKey {
             addr,
             key: key(1).id()
-        }]
+        })]
     );
     assert_eq!(net.sides[B].sessions.unknown_keys(net.now).len(), 1);
     net.run_secs(60);
@@ -99,7 +100,7 @@ fn session_is_rekeyed_or_closed_when_key_is_removed() {
         net.sides[B]
             .app
             .iter()
-            .any(|e| matches!(e, Event::UnknownKey { .. }))
+            .any(|e| matches!(e, Event::Cluster(ClusterEvent::UnknownKey { .. })))
     );
     net.assert_clean(A);
 }

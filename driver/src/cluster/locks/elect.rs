@@ -3,7 +3,7 @@
 use super::{Lease, LockBuilder, LockGuard, LockWatch};
 use crate::cluster::Cluster;
 use crate::cluster::shared::Command;
-use crate::error::{AcquireError, LockQueryError, NotHeld, WithLockError};
+use crate::error::{AcquireError, NotHeld, WithLockError};
 use alloc::borrow::ToOwned;
 use alloc::string::String;
 use core::future::poll_fn;
@@ -11,7 +11,7 @@ use core::ops::Deref;
 use core::pin::{Pin, pin};
 use core::task::{Context, Poll, ready};
 use futures_core::Stream;
-use quorate_core::{Duration, LockRow, NodeId};
+use quorate_core::{Duration, LockError, LockRow, NodeId};
 
 /// Name of the leader's value in the metadata of the lock.
 const VALUE: &str = "value";
@@ -132,7 +132,7 @@ impl Election {
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
-    pub async fn leader(&self) -> Result<Option<Leader>, LockQueryError> {
+    pub async fn leader(&self) -> Result<Option<Leader>, LockError> {
         let info = self.cluster.lock_info(&self.lock.request.key).await?;
         Ok(info.holders.first().and_then(Leader::of))
     }
@@ -144,7 +144,7 @@ impl Election {
     ///
     /// # Cancel safety
     /// Cancel safe: if the future is dropped before it completes, nothing is observed.
-    pub async fn observe(&self) -> Result<Leaders, LockQueryError> {
+    pub async fn observe(&self) -> Result<Leaders, LockError> {
         Ok(Leaders {
             watch: self.cluster.watch(&self.lock.request.key).await?,
             last: None,

@@ -4,7 +4,6 @@ use super::query::Query;
 use crate::cluster::Cluster;
 use crate::cluster::shared::Command;
 use crate::driver::LockCommand;
-use crate::error::LockQueryError;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::future::poll_fn;
@@ -19,7 +18,7 @@ impl Cluster {
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
     /// # use quorate_driver as quorate;
-    /// use quorate::LockFilter;
+    /// use quorate::locks::LockFilter;
     ///
     /// for row in cluster.locks(LockFilter::new().key("jobs/*").held()).all().await? {
     ///     println!("{}: {} since token {:?}", row.key, row.owner, row.token);
@@ -47,14 +46,14 @@ impl Cluster {
     /// - [`LockError::Timeout`] if the group does not answer in time.
     /// - [`LockError::Observer`] if this node is an observer and observers may not take locks.
     /// - [`LockError::TooManyRequests`] if this node already has 1,024 open lists and revocations.
-    /// - [`LockQueryError::Closed`] if the node is leaving or has left the cluster.
+    /// - [`LockError::Leaving`] if the node is leaving or has left the cluster.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
     ///
     /// # Limits
     /// Takes at most `message_timeout` per page.
-    pub async fn lock_info(&self, key: &str) -> Result<LockInfo, LockQueryError> {
+    pub async fn lock_info(&self, key: &str) -> Result<LockInfo, LockError> {
         let key = LockKey::new(key).ok_or(LockError::Key { len: key.len() })?;
         let mut pages = self.locks(LockFilter::new().key(&key));
         let mut info = LockInfo::default();
@@ -82,7 +81,7 @@ impl Cluster {
     /// revocations. Returns `false` if no holder has this token.
     ///
     /// # Errors
-    /// Those of [`Cluster::lock_info`]. After [`LockError::Timeout`] or [`LockQueryError::Closed`], the lock may have
+    /// Those of [`Cluster::lock_info`]. After [`LockError::Timeout`] or [`LockError::Leaving`], the lock may have
     /// been revoked anyway.
     ///
     /// # Cancel safety
@@ -90,7 +89,7 @@ impl Cluster {
     ///
     /// # Limits
     /// Takes at most `message_timeout`.
-    pub async fn revoke(&self, token: u64) -> Result<bool, LockQueryError> {
+    pub async fn revoke(&self, token: u64) -> Result<bool, LockError> {
         self.request_revocation(token, false).await
     }
 
@@ -108,15 +107,15 @@ impl Cluster {
     ///
     /// # Limits
     /// Takes at most `message_timeout`.
-    pub async fn revoke_unsafely(&self, token: u64) -> Result<bool, LockQueryError> {
+    pub async fn revoke_unsafely(&self, token: u64) -> Result<bool, LockError> {
         self.request_revocation(token, true).await
     }
 
-    async fn request_revocation(&self, token: u64, at_once: bool) -> Result<bool, LockQueryError> {
+    async fn request_revocation(&self, token: u64, at_once: bool) -> Result<bool, LockError> {
         let revoked = self
             .call(|slot| Command::Lock(LockCommand::Revoke { token, at_once, slot }))
             .await?;
-        Ok(revoked?)
+        revoked
     }
 }
 
@@ -158,7 +157,7 @@ pub struct LockPages {
     owner: Option<String>,
     /// Where the next page begins: `Some(None)` before the first page, `None` after the last one.
     next: Option<Option<LockCursor>>,
-    query: Query<Result<LockPage, LockQueryError>>,
+    query: Query<Result<LockPage, LockError>>,
 }
 
 impl LockPages {
@@ -187,7 +186,7 @@ impl LockPages {
     ///
     /// # Errors
     /// Those of [`Cluster::lock_info`], and [`LockError::Pattern`] if a pattern of the [`LockFilter`] is too short or
-    /// too long. If the error has a [`retry_after`](LockQueryError::retry_after), the next call requests the same page
+    /// too long. If the error has a [`retry_after`](LockError::retry_after), the next call requests the same page
     /// again. Any other error is the last item.
     ///
     /// # Cancel safety
@@ -195,11 +194,11 @@ impl LockPages {
     ///
     /// # Limits
     /// Takes at most `message_timeout`.
-    pub async fn next(&mut self) -> Option<Result<Vec<LockRow>, LockQueryError>> {
+    pub async fn next(&mut self) -> Option<Result<Vec<LockRow>, LockError>> {
         poll_fn(|cx| self.poll(cx)).await
     }
 
-    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Vec<LockRow>, LockQueryError>>> {
+    fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Vec<LockRow>, LockError>>> {
         let Some(cursor) = &self.next else {
             return Poll::Ready(None);
         };
@@ -207,7 +206,7 @@ impl LockPages {
             let (cluster, filter, cursor) = (self.cluster.clone(), self.filter.clone(), cursor.clone());
             async move {
                 let page = cluster.call(|slot| Command::Lock(LockCommand::List(filter, cursor, slot)));
-                Ok(page.await??)
+                page.await?
             }
         };
         let page = ready!(self.query.poll(cx, begin));
@@ -236,7 +235,7 @@ impl LockPages {
     ///
     /// # Limits
     /// The number of entries is limited only by `max_locks` and `max_waiters`.
-    pub async fn all(mut self) -> Result<Vec<LockRow>, LockQueryError> {
+    pub async fn all(mut self) -> Result<Vec<LockRow>, LockError> {
         let mut rows = Vec::new();
         while let Some(page) = self.next().await {
             rows.append(&mut page?);
@@ -246,7 +245,7 @@ impl LockPages {
 }
 
 impl Stream for LockPages {
-    type Item = Result<Vec<LockRow>, LockQueryError>;
+    type Item = Result<Vec<LockRow>, LockError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         self.poll(cx)

@@ -6,7 +6,7 @@ use crate::cluster::shared::Command;
 use crate::cluster::slot::Wake;
 use crate::cluster::{Call, Cluster};
 use crate::driver::LockCommand;
-use crate::error::{Closed, LockQueryError};
+use crate::error::Closed;
 use core::future::poll_fn;
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
@@ -20,7 +20,7 @@ impl Cluster {
     /// - [`LockError::Key`] if the key is empty or longer than 255 bytes.
     /// - [`LockError::Observer`] if this node is an observer and observers may not take locks.
     /// - [`LockError::TooManyRequests`] if this node already has 1,024 watches.
-    /// - [`LockQueryError::Closed`] if the node is leaving or has left the cluster.
+    /// - [`LockError::Leaving`] if the node is leaving or has left the cluster.
     ///
     /// # Cancel safety
     /// Cancel safe: if the future is dropped before it completes, nothing is watched.
@@ -40,7 +40,7 @@ impl Cluster {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn watch(&self, key: &str) -> Result<LockWatch, LockQueryError> {
+    pub async fn watch(&self, key: &str) -> Result<LockWatch, LockError> {
         let key = LockKey::new(key).ok_or(LockError::Key { len: key.len() })?;
         let command = |slot| Command::Lock(LockCommand::Watch(key.clone(), slot));
         let mut call = Call::begin(&self.handle, Wake::Each, command).await?;
@@ -124,7 +124,7 @@ async fn lock_state(cluster: Cluster, key: LockKey) -> Option<LockInfo> {
         let query_ended = cluster.handle.shared.query_ended.listen();
         match cluster.lock_info(&key).await {
             Ok(info) => return Some(info),
-            Err(LockQueryError::Failed(LockError::TooManyRequests)) => query_ended.await,
+            Err(LockError::TooManyRequests) => query_ended.await,
             Err(error) if error.retry_after().is_some() => {}
             Err(_) => return None,
         }

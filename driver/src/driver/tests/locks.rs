@@ -4,10 +4,8 @@ mod ends;
 mod requests;
 
 use super::*;
-use crate::{
-    AcquireError, ClusterEvent, Lease, LockError, LockFilter, LockGuard, LockInfo, LostReason, NotHeld,
-    WithLockError,
-};
+use crate::locks::{LockFilter, LockInfo};
+use crate::{AcquireError, ClusterEvent, Lease, LockError, LockGuard, LostReason, NotHeld, WithLockError};
 use alloc::boxed::Box;
 use core::panic::AssertUnwindSafe;
 use core::sync::atomic::AtomicBool;
@@ -490,7 +488,7 @@ fn guards_and_calls_fail_when_driver_ends() {
         ));
         assert!(matches!(
             poll_now(pin!(cluster.lock_info("k"))),
-            Some(Err(crate::LockQueryError::Closed(_)))
+            Some(Err(LockError::Leaving))
         ));
     }
 }
@@ -591,7 +589,7 @@ fn subscriber_is_notified_when_lock_is_at_risk() {
     let matching: Vec<ClusterEvent> = received
         .filter(|event| matches!(event, ClusterEvent::LockAtRisk { .. }))
         .collect();
-    let key = crate::LockKey::new("k").unwrap();
+    let key = crate::locks::LockKey::new("k").unwrap();
     let (token, left) = (guard.token(), guard.remaining());
     assert_eq!(matching, [ClusterEvent::LockAtRisk { key, token, left }]);
     // A later renewal is answered.

@@ -6,6 +6,7 @@ use crate::checkers::testing::{A, B, C, cluster, secs};
 use crate::fault::{FaultKind, Host};
 use crate::schedule::Schedule;
 use crate::sim::Sim;
+use quorate_core::ClusterEvent;
 use quorate_core::raft::{Command as Entry, Position};
 use quorate_core::{Duration, ReplicaId};
 
@@ -208,14 +209,14 @@ fn abandoned_group_is_reported_when_other_is_open() {
     let reason = AbandonReason::Conflict;
     cluster.expect_event_violation(
         B,
-        Event::GroupAbandoned { group, reason },
+        Event::Cluster(ClusterEvent::GroupAbandoned { group, reason }),
         "no conflicting group was closed",
     );
     let cluster = TestCluster::new();
-    let conflict = Event::ConflictDetected {
+    let conflict = Event::Cluster(ClusterEvent::ConflictDetected {
         ours: group,
         theirs: group,
-    };
+    });
     cluster.expect_event_violation(B, conflict, "which is not another group");
 }
 

@@ -6,35 +6,42 @@ use crate::fault::{Difference, Host};
 use crate::observe::{Command, Datagram, SimEvent};
 use crate::sim::Sim;
 use crate::world::NodeIndex;
-use quorate_core::{Duration, Event, LeaveReason, NodeId, QuarantineReason};
+use quorate_core::{ClusterEvent, Duration, Event, LeaveReason, NodeId, QuarantineReason};
 
 #[test]
 fn impossible_member_is_reported() {
-    expect_member_violation(Event::MemberJoined, "reports twice");
+    expect_member_violation(
+        |member| Event::Cluster(ClusterEvent::MemberJoined(member)),
+        "reports twice",
+    );
     let sim = cluster();
     let own = sim
         .node_of(B)
         .member(sim.id(A))
         .expect("the nodes list each other");
-    expect_event_violation(Event::MemberJoined(own), "membership", "lists itself");
+    expect_event_violation(
+        Event::Cluster(ClusterEvent::MemberJoined(own)),
+        "membership",
+        "lists itself",
+    );
     expect_member_violation(
         |mut member| {
             member.id = NodeId::from_bytes([9; 16]);
-            Event::MemberJoined(member)
+            Event::Cluster(ClusterEvent::MemberJoined(member))
         },
         "unknown process",
     );
     expect_member_violation(
         |mut member| {
             member.addr = "10.7.7.7:7".parse().expect("an address");
-            Event::MemberUpdated(member)
+            Event::Cluster(ClusterEvent::MemberUpdated(member))
         },
         "where it never ran",
     );
     expect_member_violation(
         |mut member| {
             member.role = quorate_core::Role::Observer;
-            Event::MemberUpdated(member)
+            Event::Cluster(ClusterEvent::MemberUpdated(member))
         },
         "with the wrong role Observer",
     );
@@ -42,7 +49,7 @@ fn impossible_member_is_reported() {
 
 #[test]
 fn impossible_departure_is_reported() {
-    let left = |reason| move |member| Event::MemberLeft { member, reason };
+    let left = |reason| move |member| Event::Cluster(ClusterEvent::MemberLeft { member, reason });
     expect_member_violation(left(LeaveReason::Left), "was not asked to leave");
     expect_member_violation(left(LeaveReason::Replaced), "no other process ever ran");
     expect_member_violation(left(LeaveReason::Quarantined), "is in quarantine, but it is not");
@@ -50,10 +57,10 @@ fn impossible_departure_is_reported() {
     expect_member_violation(
         |mut member| {
             member.id = NodeId::from_bytes([9; 16]);
-            Event::MemberLeft {
+            Event::Cluster(ClusterEvent::MemberLeft {
                 member,
                 reason: LeaveReason::Failed,
-            }
+            })
         },
         "does not list",
     );
@@ -66,10 +73,10 @@ fn replaced_member_is_reported_when_it_runs() {
     sim.rebind(B, "10.9.9.9:9".parse().expect("an address"));
     sim.rebind(C, addr);
     sim.run_for(secs(60));
-    let event = Event::MemberLeft {
+    let event = Event::Cluster(ClusterEvent::MemberLeft {
         member: member(&sim),
         reason: LeaveReason::Replaced,
-    };
+    });
     let sim_event = SimEvent::Event {
         node: A,
         event: &event,
@@ -89,7 +96,7 @@ fn returning_member_is_reported_without_higher_incarnation() {
         }
         sim.run_for(secs(10));
         assert_eq!(sim.violations(), []);
-        let returning = Event::MemberJoined(member);
+        let returning = Event::Cluster(ClusterEvent::MemberJoined(member));
         expect_violation(
             &mut sim,
             &SimEvent::Event {
@@ -110,9 +117,9 @@ fn decreasing_incarnation_is_reported() {
     newer.incarnation = 5;
     sim.notify(&SimEvent::Event {
         node: A,
-        event: &Event::MemberUpdated(newer),
+        event: &Event::Cluster(ClusterEvent::MemberUpdated(newer)),
     });
-    let older = Event::MemberUpdated(before);
+    let older = Event::Cluster(ClusterEvent::MemberUpdated(before));
     expect_violation(
         &mut sim,
         &SimEvent::Event {
@@ -132,10 +139,10 @@ fn member_list_is_reported_when_events_differ() {
     sim.crash(B);
     sim.notify(&SimEvent::Event {
         node: A,
-        event: &Event::MemberLeft {
+        event: &Event::Cluster(ClusterEvent::MemberLeft {
             member,
             reason: LeaveReason::Failed,
-        },
+        }),
     });
     sim.run_for(secs(1));
     assert!(
@@ -161,7 +168,7 @@ fn pair() -> (Sim, CheckerSet) {
         .find(|sim| leads(sim, B))
         .expect("either may lead");
     let mut checkers = CheckerSet::new(&sim);
-    let joined = Event::MemberJoined(member(&sim));
+    let joined = Event::Cluster(ClusterEvent::MemberJoined(member(&sim)));
     let sim_event = SimEvent::Event {
         node: A,
         event: &joined,
@@ -194,10 +201,10 @@ fn failure_after_contact(intervals: u32) -> Result<(), String> {
         received.number += 1;
         sim.run_for(sim.world().process(A).config.tuning.heartbeat_interval);
     }
-    let event = &Event::MemberLeft {
+    let event = &Event::Cluster(ClusterEvent::MemberLeft {
         member: member(&sim),
         reason: LeaveReason::Failed,
-    };
+    });
     checkers
         .checker("membership")
         .observe(sim.world(), &SimEvent::Event { node: A, event })
@@ -231,7 +238,7 @@ fn new_member_is_reported_when_source_did_not_list_it() {
     sim.run_for(secs(5));
     assert_eq!(sim.violations(), []);
     (dead.id, dead.addr) = (sim.id(C), sim.addr(C));
-    let event = Event::MemberJoined(dead);
+    let event = Event::Cluster(ClusterEvent::MemberJoined(dead));
     expect_violation(
         &mut sim,
         &SimEvent::Event {
@@ -245,22 +252,26 @@ fn new_member_is_reported_when_source_did_not_list_it() {
 
 #[test]
 fn event_about_own_state_is_reported_when_wrong() {
-    expect_event_violation(Event::Ready, "membership", "twice");
+    expect_event_violation(Event::Cluster(ClusterEvent::Ready), "membership", "twice");
     expect_event_violation(Event::LeaveDone, "membership", "was not asked to leave");
-    let changed = |has_quorum, present| Event::QuorumChanged { has_quorum, present };
+    let changed = |has_quorum, present| Event::Cluster(ClusterEvent::QuorumChanged { has_quorum, present });
     expect_event_violation(changed(false, 1), "membership", "counts 1 voters");
     expect_event_violation(changed(true, 3), "membership", "twice in a row");
     expect_event_violation(changed(false, 3), "membership", "with 3 voters");
     let sim = cluster();
     let (id, addr) = (sim.id(B), sim.addr(B));
-    expect_event_violation(Event::QuarantineEnded { id }, "membership", "never existed");
+    expect_event_violation(
+        Event::Cluster(ClusterEvent::QuarantineEnded { id }),
+        "membership",
+        "never existed",
+    );
     let reasons = vec![QuarantineReason::Setting {
         name: "surge",
         ours: 0,
         theirs: 1,
     }];
     expect_event_violation(
-        Event::Quarantined { id, addr, reasons },
+        Event::Cluster(ClusterEvent::Quarantined { id, addr, reasons }),
         "membership",
         "are the same",
     );
@@ -271,7 +282,7 @@ fn event_about_own_state_is_reported_when_wrong() {
         &mut sim,
         &SimEvent::Event {
             node: A,
-            event: &Event::Ready,
+            event: &Event::Cluster(ClusterEvent::Ready),
         },
         "membership",
         "after it has left",
@@ -295,7 +306,7 @@ fn member_is_reported_when_name_or_key_differs() {
         let stranger = NodeIndex(3);
         let mut listed = member(&sim);
         (listed.id, listed.addr) = (sim.id(stranger), sim.addr(stranger));
-        let event = Event::MemberJoined(listed);
+        let event = Event::Cluster(ClusterEvent::MemberJoined(listed));
         let sim_event = SimEvent::Event {
             node: A,
             event: &event,
@@ -315,7 +326,7 @@ fn member_is_reported_when_in_quarantine() {
     let stranger = NodeIndex(3);
     let mut listed = member(&sim);
     (listed.id, listed.addr) = (sim.id(stranger), sim.addr(stranger));
-    let event = Event::MemberJoined(listed);
+    let event = Event::Cluster(ClusterEvent::MemberJoined(listed));
     let sim_event = SimEvent::Event {
         node: A,
         event: &event,
@@ -344,10 +355,10 @@ fn failed_member_is_reported_when_others_reach_it() {
 
 /// Lets A report B as failed, and expects a violation.
 fn expect_failure_violation(sim: &mut Sim, expected: &str) {
-    let event = Event::MemberLeft {
+    let event = Event::Cluster(ClusterEvent::MemberLeft {
         member: member(sim),
         reason: LeaveReason::Failed,
-    };
+    });
     let sim_event = SimEvent::Event {
         node: A,
         event: &event,
@@ -392,7 +403,7 @@ fn changed_details_are_reported_without_event() {
     let mut sim = cluster();
     let mut member = member(&sim);
     member.name = "another node".into();
-    let event = Event::MemberUpdated(member);
+    let event = Event::Cluster(ClusterEvent::MemberUpdated(member));
     sim.notify(&SimEvent::Event {
         node: A,
         event: &event,
@@ -409,7 +420,7 @@ fn changed_details_are_reported_without_event() {
 fn changed_quorum_is_reported_without_event() {
     let mut sim = cluster();
     let mut checkers = CheckerSet::new(&sim);
-    let joined = &Event::MemberJoined(member(&sim));
+    let joined = &Event::Cluster(ClusterEvent::MemberJoined(member(&sim)));
     checkers.observe(
         &sim,
         &SimEvent::Event {
@@ -473,7 +484,7 @@ fn leaving_is_reported_when_acknowledgements_are_ignored() {
         .node_of(B)
         .member(sim.id(A))
         .expect("the nodes list each other");
-    let joined = &Event::MemberJoined(leaving.clone());
+    let joined = &Event::Cluster(ClusterEvent::MemberJoined(leaving.clone()));
     checkers.observe(
         &sim,
         &SimEvent::Event {
@@ -503,10 +514,10 @@ fn leaving_is_reported_when_acknowledgements_are_ignored() {
             opened: true,
         },
     );
-    let left = &Event::MemberLeft {
+    let left = &Event::Cluster(ClusterEvent::MemberLeft {
         member: leaving,
         reason: LeaveReason::Left,
-    };
+    });
     checkers.observe(&sim, &SimEvent::Event { node: B, event: left });
     let late = Duration::ZERO;
     checkers.observe(&sim, &SimEvent::Woke { node: A, late });
@@ -549,10 +560,12 @@ fn ready_is_reported_when_late_or_without_all_members() {
     let mut checkers = CheckerSet::new(&sim);
     for (node, other) in [(A, B), (B, C)] {
         let listed = sim.node_of(node).member(sim.id(other));
-        let event = &Event::MemberJoined(listed.expect("the nodes list each other"));
+        let event = &Event::Cluster(ClusterEvent::MemberJoined(
+            listed.expect("the nodes list each other"),
+        ));
         checkers.observe(&sim, &SimEvent::Event { node, event });
     }
-    let event = &Event::Ready;
+    let event = &Event::Cluster(ClusterEvent::Ready);
     let ready = SimEvent::Event { node: A, event };
     sim.run_for(secs(3));
     checkers.expect_violation(&sim, &ready, "membership", "does not list process 2");

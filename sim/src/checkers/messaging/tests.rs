@@ -5,7 +5,7 @@ use crate::schedule::Schedule;
 use crate::sim::Sim;
 use bytes::Bytes;
 use quorate_core::{
-    DeliveryError, Duration, Event, Instant, LeaveReason, Message, SendError, SendId, Target,
+    ClusterEvent, DeliveryError, Duration, Event, Instant, LeaveReason, Message, SendId, SendRefusal, Target,
 };
 
 #[test]
@@ -176,7 +176,7 @@ fn wrong_refusal_and_invented_reply_are_reported() {
         to: Target::Node(peer),
         payload: Bytes::new(),
         deadline: None,
-        result: Err(SendError::UnknownPeer(peer)),
+        result: Err(SendRefusal::UnknownPeer(peer)),
     };
     let sim_event = SimEvent::Command {
         node: A,
@@ -243,10 +243,10 @@ fn outcome_after_stop(removed_sender: bool) -> Result<(), String> {
     let command = &send_command(Target::Node(receiver), id, clock(&sim) + secs(5));
     checkers.observe(&sim, &SimEvent::Command { node: A, command });
     if removed_sender {
-        let event = &Event::MemberLeft {
+        let event = &Event::Cluster(ClusterEvent::MemberLeft {
             member: sim.node_of(B).member(sender).expect("the nodes list each other"),
             reason: LeaveReason::Failed,
-        };
+        });
         let sim_event = &SimEvent::Event { node: B, event };
         checkers.checker("messaging").observe(sim.world(), sim_event)?;
     }

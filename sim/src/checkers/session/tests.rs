@@ -136,7 +136,7 @@ fn answer_is_reported_when_challenge_is_old_or_stolen() {
 fn repeated_unknown_key_event_is_reported() {
     let mut sim = cluster();
     let (addr, key) = (sim.addr(B), quorate_core::Key::from_bytes([1; 32]).id());
-    let event = quorate_core::Event::UnknownKey { addr, key };
+    let event = quorate_core::Event::Cluster(quorate_core::ClusterEvent::UnknownKey { addr, key });
     let sim_event = SimEvent::Event {
         node: A,
         event: &event,

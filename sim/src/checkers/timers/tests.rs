@@ -1,14 +1,14 @@
 use crate::checkers::testing::{A, B, CheckerSet, cluster, datagram, member, secs};
 use crate::observe::SimEvent;
 use crate::sim::Sim;
-use quorate_core::{Duration, Event};
+use quorate_core::{ClusterEvent, Duration, Event};
 
 #[test]
 fn missing_heartbeats_are_reported() {
     let mut sim = Sim::builder().seed(1).hosts(2).checkers(false).build();
     sim.run_for(secs(5));
     let mut checkers = CheckerSet::new(&sim);
-    let joined = Event::MemberJoined(member(&sim));
+    let joined = Event::Cluster(ClusterEvent::MemberJoined(member(&sim)));
     let sim_event = SimEvent::Event {
         node: A,
         event: &joined,
@@ -27,7 +27,7 @@ fn session_lost_by_one_side_is_reported() {
         .member(sim.id(A))
         .expect("the nodes list each other");
     for (node, other) in [(A, member(&sim)), (B, other)] {
-        let event = &Event::MemberJoined(other);
+        let event = &Event::Cluster(ClusterEvent::MemberJoined(other));
         checkers.observe(&sim, &SimEvent::Event { node, event });
     }
     let refused = datagram(&sim);

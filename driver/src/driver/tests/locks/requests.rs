@@ -263,9 +263,9 @@ fn guards_and_futures_can_cross_threads() {
     sync::<Lease>();
     sync::<crate::LockBuilder>();
     sync::<crate::Leadership>();
-    sync_stream::<crate::Leaders>();
-    sync_stream::<crate::LockPages>();
-    sync_stream::<crate::LockWatch>();
+    sync_stream::<crate::locks::Leaders>();
+    sync_stream::<crate::locks::LockPages>();
+    sync_stream::<crate::locks::LockWatch>();
     let (cluster, _driver, _io) = node();
     send(cluster.lock("k").acquire());
     send(cluster.try_lock("k"));

@@ -1,7 +1,7 @@
 //! Trials of membership. Most measure the time until all members have the correct list.
 
 use super::{Outcome, Trial, builder, heartbeat_timeouts, recovery_bound};
-use quorate_core::{Event, LeaveReason, NodeId};
+use quorate_core::{ClusterEvent, Event, LeaveReason, NodeId};
 use quorate_sim::{DnsFault, Duration, FaultKind, Host, HostSet, Instant, Link, NodeIndex, Stage, config};
 use std::collections::BTreeSet;
 
@@ -109,7 +109,12 @@ fn reunite(stage: &mut Stage, since: Instant) -> Result<Outcome, String> {
     poll(stage, since, recovery_bound(), |stage| {
         stage.is_whole().then_some(())
     })?;
-    let is_change = |event: &Event| matches!(event, Event::MemberJoined(_) | Event::MemberLeft { .. });
+    let is_change = |event: &Event| {
+        matches!(
+            event,
+            Event::Cluster(ClusterEvent::MemberJoined(_)) | Event::Cluster(ClusterEvent::MemberLeft { .. })
+        )
+    };
     let changes = stage.apps().filter_map(|(node, _)| {
         let mut events = stage.events(node).iter().rev();
         events.find(|(_, event)| is_change(event)).map(|&(at, _)| at)
@@ -123,10 +128,10 @@ fn failures(stage: &Stage, node: NodeIndex, since: Instant) -> impl Iterator<Ite
     let events = stage.events(node).iter().rev();
     let events = events.take_while(move |&&(at, _)| at > since);
     events.filter_map(|(at, event)| match event {
-        Event::MemberLeft {
+        Event::Cluster(ClusterEvent::MemberLeft {
             member,
             reason: LeaveReason::Failed,
-        } => Some((*at, member.id)),
+        }) => Some((*at, member.id)),
         _ => None,
     })
 }
@@ -203,7 +208,8 @@ fn reunion(seed: u64, dns: bool) -> Result<Outcome, String> {
     // planned.
     let is_expected = stage.apps().all(|(node, _)| {
         let mut events = stage.events(node).iter();
-        let resolved = !events.any(|(_, event)| matches!(event, Event::ResolveFailed { .. }));
+        let resolved =
+            !events.any(|(_, event)| matches!(event, Event::Cluster(ClusterEvent::ResolveFailed { .. })));
         stage.node_of(node).members().count() + 1 == MEMBERS / 2 && resolved == dns
     });
     if !is_expected {

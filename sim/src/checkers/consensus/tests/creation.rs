@@ -3,6 +3,7 @@
 use super::*;
 use crate::checkers::consensus::ObservedReplica;
 use crate::checkers::testing::member;
+use quorate_core::ClusterEvent;
 use quorate_core::raft::Seats;
 
 /// A cluster of three and its checker, in which no process has a group yet.
@@ -122,7 +123,7 @@ fn bootstrap_is_reported_when_creator_saw_objection() {
         for &other in others {
             let mut listed = member(&test.sim);
             listed.id = test.sim.id(other);
-            let event = &Event::MemberJoined(listed);
+            let event = &Event::Cluster(ClusterEvent::MemberJoined(listed));
             let mut truth = test.checker.truth.borrow_mut();
             truth.observe(test.sim.world(), &SimEvent::Event { node: A, event });
         }

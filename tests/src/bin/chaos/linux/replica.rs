@@ -3,7 +3,8 @@
 use super::history::{Record, View};
 use super::workload::{Guard, Node, TTL, Workload};
 use super::{Args, or_exit};
-use quorate::{Cluster, Config, LockGuard, Member, MemberState};
+use quorate::status::MemberState;
+use quorate::{Cluster, Config, LockGuard, Member};
 use tokio::signal::unix::{SignalKind, signal};
 
 #[tokio::main(flavor = "current_thread")]

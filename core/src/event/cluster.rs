@@ -1,0 +1,364 @@
+//! Events in the cluster, and their reasons.
+
+use crate::base::{
+    BootstrapRefusal, ConsensusProblem, Duration, GroupId, KeyId, Member, NodeId, NotReady, QuarantineReason,
+    RejectReason, ReplicaId,
+};
+use crate::{LockKey, LostReason};
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::fmt;
+use core::net::SocketAddr;
+
+/// An event in the cluster, or a warning about this node.
+///
+/// `LockAtRisk`, `LockLost` and `Lagged` occur only in the streams of `Cluster::events`. A sans-IO node reports its locks
+/// as `Event::Lock`, and never drops an event.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
+#[non_exhaustive]
+pub enum ClusterEvent {
+    /// A process became a member. For each id, `MemberJoined` and `MemberLeft` strictly alternate.
+    MemberJoined(Member),
+    /// The name, metadata or address of a member changed.
+    MemberUpdated(Member),
+    /// A process is no longer a member.
+    MemberLeft {
+        /// The last known state of the member.
+        member: Member,
+        /// Why the process is no longer a member.
+        reason: LeaveReason,
+    },
+    /// A quorum was reached or lost.
+    QuorumChanged {
+        /// Whether a quorum is present now.
+        has_quorum: bool,
+        /// Number of live voters, including this node if it is a voter.
+        present: usize,
+    },
+    /// All seeds were tried, and those that answered have sent their member lists. The node waits for these lists
+    /// until 10 s after its start. Reported once per node.
+    Ready,
+    /// Messages from a member to this node were lost, or may have been. Reload all data that messages keep up to
+    /// date.
+    ///
+    /// Possible causes: this process was paused, was disconnected, or reads its messages too slowly. Later messages
+    /// arrive, or their loss is reported in the same way.
+    MessagesLost {
+        /// The sender.
+        from: NodeId,
+    },
+    /// A seed name could not be resolved, or has no address. The node tries again after `refresh_interval`.
+    ResolveFailed {
+        /// The host name, without port.
+        host: String,
+    },
+    /// A process of this cluster is excluded because its settings or protocol versions differ. It is not a member.
+    Quarantined {
+        /// The process.
+        id: NodeId,
+        /// The address of the process.
+        addr: SocketAddr,
+        /// All differences.
+        reasons: Vec<QuarantineReason>,
+    },
+    /// A quarantined process has departed, or its settings and versions now match.
+    QuarantineEnded {
+        /// The process.
+        id: NodeId,
+    },
+    /// A process at this address encrypts with a key that this node does not have. One of the two missed a key
+    /// rotation. Reported at most once in 10 s for each address.
+    UnknownKey {
+        /// The address of the process.
+        addr: SocketAddr,
+        /// The id of the key.
+        key: KeyId,
+    },
+    /// This node is not ready 5 s after its start, for the given reason. Repeated every 30 s until the node is ready.
+    NotReady(NotReady),
+    /// A process refused the connection of this node.
+    Rejected {
+        /// The address of the process.
+        addr: SocketAddr,
+        /// Why it refused.
+        reason: RejectReason,
+    },
+    /// The leader of the group changed, or is no longer known.
+    LeaderChanged {
+        /// The leader, which can be this node. `None` if no leader is known.
+        leader: Option<NodeId>,
+        /// The current term.
+        term: u64,
+        /// Why no leader is known. `None` if there is a leader.
+        reason: Option<LeaderLostReason>,
+    },
+    /// A replica got a seat of the group, or lost it. Not reported for the seats that the group has when this node joins
+    /// it: `status` returns all seats.
+    SeatChanged {
+        /// The replica.
+        replica: ReplicaId,
+        /// Whether it has a seat now.
+        has_seat: bool,
+    },
+    /// This node left its group and deleted the state of that group. Next, it joins another group or bootstraps one.
+    ///
+    /// With `cluster_size` set, all holders of this node have to stop. Without it, their locks move to the next group,
+    /// unless that group does not know them.
+    GroupAbandoned {
+        /// The abandoned group.
+        group: GroupId,
+        /// Why the node abandoned it.
+        reason: AbandonReason,
+    },
+    /// Two groups of this cluster met, and both have a quorum. One of them yields.
+    ///
+    /// At some time, more than `cluster_size` + `surge` voters were alive. Without `cluster_size`, the two groups
+    /// were bootstrapped independently.
+    ConflictDetected {
+        /// The group of this node.
+        ours: GroupId,
+        /// The other group.
+        theirs: GroupId,
+    },
+    /// This node is ready to bootstrap a group, but must not. Reported once per reason, until that reason no longer
+    /// applies.
+    BootstrapRefused {
+        /// Why the node must not bootstrap a group.
+        reason: BootstrapRefusal,
+    },
+    /// For a minute, more voters have been alive than `cluster_size` and `surge` allow. A network failure can give one
+    /// lock to two holders then. Reported again only if the surplus ends and returns.
+    SurplusVoters {
+        /// Number of live voters.
+        seen: usize,
+        /// Maximum number of live voters.
+        allowed: usize,
+    },
+    /// The wall clock of a peer differs from the clock of this node by more than an hour.
+    ///
+    /// Only lock tokens and planned runs depend on wall clocks. Tokens can decrease if all voters stop and the first
+    /// one to restart has the clock that is behind.
+    ClockSkewed {
+        /// The peer.
+        id: NodeId,
+        /// The difference between the clocks.
+        #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::duration"))]
+        by: Duration,
+    },
+    /// A lock of this node is at risk: no renewal was answered for two thirds of its lease.
+    LockAtRisk {
+        /// The key of the lock.
+        key: LockKey,
+        /// The token of the lock.
+        #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::text"))]
+        token: u64,
+        /// Time until the lock is lost, unless a renewal is answered before.
+        #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::duration"))]
+        left: Duration,
+    },
+    /// This node lost a lock that it did not release. Unless the lease has expired, the next holder gets the lock
+    /// only when the guard is dropped or the lease has ended.
+    LockLost {
+        /// The key of the lock.
+        key: LockKey,
+        /// The token of the lock.
+        #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::text"))]
+        token: u64,
+        /// Why the lock was lost.
+        reason: LostReason,
+    },
+    /// This subscriber read too slowly, and this number of events was lost before the next one.
+    /// `Cluster::members` returns the current members.
+    Lagged(u64),
+}
+
+impl fmt::Display for ClusterEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::MemberJoined(member) => write!(f, "{} at {} became a member", member.id, member.addr),
+            Self::MemberUpdated(member) => {
+                write!(
+                    f,
+                    "{} changed its name, metadata or address; it is at {}",
+                    member.id, member.addr
+                )
+            }
+            Self::MemberLeft { member, reason } => {
+                write!(
+                    f,
+                    "{} at {} is no longer a member: {reason}",
+                    member.id, member.addr
+                )
+            }
+            Self::QuorumChanged {
+                has_quorum: true,
+                present,
+            } => write!(f, "a quorum is present (voters that answer: {present})"),
+            Self::QuorumChanged { present, .. } => {
+                write!(
+                    f,
+                    "the quorum was lost (voters that answer: {present}): start the others"
+                )
+            }
+            Self::Ready => f.write_str("all seeds were tried"),
+            Self::MessagesLost { from } => write!(
+                f,
+                "messages from {from} were lost, or may have been: load the data again that they keep up to date"
+            ),
+            Self::ResolveFailed { host } => {
+                write!(
+                    f,
+                    "the seed {host} was not resolved: correct the name, or repair the DNS server"
+                )
+            }
+            Self::Quarantined { id, addr, reasons } => {
+                write!(f, "{id} at {addr} cannot be a member")?;
+                for (i, reason) in reasons.iter().enumerate() {
+                    write!(f, "{} {reason}", if i == 0 { ":" } else { ";" })?;
+                }
+                Ok(())
+            }
+            Self::QuarantineEnded { id } => write!(f, "{id} can be a member again, or has departed"),
+            Self::UnknownKey { addr, key } => {
+                write!(
+                    f,
+                    "{addr} uses the unknown key {key}: give all nodes the same keys"
+                )
+            }
+            Self::NotReady(reason) => write!(f, "this node is not ready: {reason}"),
+            Self::Rejected { addr, reason } => write!(f, "{addr} refused this node: {reason}"),
+            Self::LeaderChanged {
+                leader: Some(leader),
+                term,
+                ..
+            } => write!(f, "{leader} leads the group in term {term}"),
+            Self::LeaderChanged { term, reason, .. } => {
+                write!(f, "the group has no known leader in term {term}")?;
+                reason.map_or(Ok(()), |reason| write!(f, ": {reason}"))
+            }
+            Self::SeatChanged {
+                replica,
+                has_seat: true,
+            } => write!(f, "{replica} has got a seat of the group"),
+            Self::SeatChanged { replica, .. } => write!(f, "{replica} has lost its seat of the group"),
+            Self::GroupAbandoned { group, reason } => {
+                write!(f, "this node abandoned the group {group}: {reason}")
+            }
+            Self::ConflictDetected { ours, theirs } => write!(
+                f,
+                "the groups {ours} and {theirs} have met: run no more voters than cluster_size and surge allow"
+            ),
+            Self::BootstrapRefused { reason } => write!(f, "this node must not form a group: {reason}"),
+            &Self::SurplusVoters { seen, allowed } => {
+                ConsensusProblem::SurplusVoters { seen, allowed }.fmt(f)
+            }
+            Self::ClockSkewed { id, by } => write!(
+                f,
+                "the wall clock of {id} differs by {} s: set both clocks",
+                by.as_secs()
+            ),
+            Self::LockAtRisk { key, token, left } => write!(
+                f,
+                "the lock {key:?} (token {token}) is lost in {} ms unless it is renewed",
+                left.as_millis()
+            ),
+            Self::LockLost { key, token, reason } => {
+                write!(f, "the lock {key:?} (token {token}) was lost: {reason}")
+            }
+            Self::Lagged(count) => write!(f, "events were lost, because they were read too slowly: {count}"),
+        }
+    }
+}
+
+/// Reason why a process is no longer a member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
+#[non_exhaustive]
+pub enum LeaveReason {
+    /// It left the cluster.
+    Left,
+    /// It stopped answering.
+    Failed,
+    /// Another process answers at its address.
+    Replaced,
+    /// It became a member because other members had reported it, but its settings or protocol versions do not match.
+    /// [`ClusterEvent::Quarantined`] has the details. It can become a member again when they match.
+    Quarantined,
+}
+
+impl fmt::Display for LeaveReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Left => "it left the cluster",
+            Self::Failed => "it stopped answering",
+            Self::Replaced => "another process answers at its address",
+            Self::Quarantined => "it has other settings or protocol versions: give all nodes the same ones",
+        })
+    }
+}
+
+impl LeaveReason {
+    /// Returns whether the process has departed for good. Otherwise it may only be unreachable.
+    pub(crate) const fn is_final(self) -> bool {
+        matches!(self, Self::Left | Self::Replaced)
+    }
+}
+
+/// Reason why a node no longer knows the leader of its group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
+#[non_exhaustive]
+pub enum LeaderLostReason {
+    /// The leader has left the cluster, or is leaving it.
+    Left,
+    /// The leader sent nothing for one to two `election_timeout`s.
+    Silent,
+    /// This node was the leader, and no quorum answered it for two `election_timeout`s.
+    NoQuorum,
+    /// Another voter has begun an election.
+    Election,
+    /// This node has abandoned the group, see [`ClusterEvent::GroupAbandoned`].
+    Abandoned,
+}
+
+impl fmt::Display for LeaderLostReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Left => "the leader is leaving or has left the cluster",
+            Self::Silent => "the leader stopped answering",
+            Self::NoQuorum => "this node was the leader, and too few voters answered it",
+            Self::Election => "another voter has begun an election",
+            Self::Abandoned => "this node has abandoned the group",
+        })
+    }
+}
+
+/// Reason why a node abandoned its group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
+#[non_exhaustive]
+pub enum AbandonReason {
+    /// The bootstrap of the group was not completed in time.
+    NotBootstrapped,
+    /// The group has lost its quorum for good, and enough voters are ready to bootstrap a new one.
+    QuorumLost,
+    /// Another group has a quorum, and this one has none. Without `cluster_size`: another group took over from this
+    /// one.
+    Superseded,
+    /// Two groups met, and this one yielded; see [`ClusterEvent::ConflictDetected`].
+    Conflict,
+}
+
+impl fmt::Display for AbandonReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::NotBootstrapped => "its bootstrap was not completed in time",
+            Self::QuorumLost => "it had lost its quorum for good",
+            Self::Superseded => "another group has taken over",
+            Self::Conflict => {
+                "it met another group and yielded: run no more voters than cluster_size and surge allow"
+            }
+        })
+    }
+}
