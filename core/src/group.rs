@@ -271,7 +271,7 @@ impl Participant {
         if !plausible::is_plausible_announcement(self.locks.raft(), &announcement) {
             return cx.stats.drop(DropReason::ImplausibleNumber);
         }
-        if !self.peers.is_peer(announcement.replica_id.node) {
+        if !self.peers.is_peer(announcement.raft_id.node) {
             return;
         }
         if let Some((sighting, age)) = announcement.sighting {

@@ -102,7 +102,7 @@ pub mod status {
     pub use quorate_core::{
         AbandonReason, BootstrapRefusal, ConsensusProblem, ConsensusRole, ConsensusStatus, DropReason,
         GroupId, Histogram, KeyUsage, LeaderLostReason, LeaveReason, LockCounts, MemberState, Metric,
-        MetricValue, NotReady, PROTOCOL_VERSIONS, ParseNodeIdError, QuarantineReason, Quarantined,
-        RejectReason, ReplicaId, Replication, Security, Settings, Stats, Status,
+        MetricValue, NotReady, PROTOCOL_VERSIONS, ParseNodeIdError, QuarantineReason, Quarantined, RaftId,
+        RejectReason, Replication, Security, Settings, Stats, Status,
     };
 }

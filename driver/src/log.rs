@@ -89,8 +89,8 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
             let reason = reason.map(tracing::field::display);
             log!(info, term, reason, "the group has no known leader");
         }
-        ClusterEvent::SeatChanged { replica, has_seat } => {
-            log!(info, %replica, has_seat, "a seat of the group has changed");
+        ClusterEvent::SeatChanged { voter, has_seat } => {
+            log!(info, %voter, has_seat, "a seat of the group has changed");
         }
         ClusterEvent::GroupAbandoned { group, reason } => match reason {
             AbandonReason::QuorumLost | AbandonReason::Conflict => {

@@ -54,7 +54,7 @@ fn status_and_stats_have_stable_names() {
     assert_eq!(status["role"], "voter");
     assert_eq!(status["settings"]["max_ttl"], "30s");
     assert_eq!(status["consensus"]["role"], "none");
-    assert_eq!(status["consensus"]["replica_id"], json!(format!("{id}.0")));
+    assert_eq!(status["consensus"]["raft_id"], json!(format!("{id}.0")));
     assert_eq!(status["consensus"]["grace_left"], json!(null));
     let stats = to_value(node.stats()).unwrap();
     assert_eq!(stats["handshakes"], 0);

@@ -23,7 +23,7 @@ pub(crate) async fn group(cluster: &Cluster) -> anyhow::Result<Group> {
         seats: group
             .seats
             .iter()
-            .map(|replica_id| replica_id.node.to_string())
+            .map(|raft_id| raft_id.node.to_string())
             .collect(),
         open: group.open,
     })

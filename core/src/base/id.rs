@@ -74,32 +74,32 @@ mod tests {
     }
 }
 
-/// One participation of a process in consensus.
+/// The id under which a process takes part in Raft.
 ///
 /// A process that abandons its group forgets its log and its votes, and continues with the next generation. A process
-/// that restarts has a new [`NodeId`]. So no replica votes after it has lost its memory.
+/// that restarts has a new [`NodeId`]. So no id votes after its log was lost.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ReplicaId {
+pub struct RaftId {
     /// The process.
     pub node: NodeId,
     /// Number of groups that the process has abandoned.
     pub generation: u32,
 }
 
-impl ReplicaId {
-    /// Returns the first replica of a process.
+impl RaftId {
+    /// Returns the first id of a process.
     pub const fn first(node: NodeId) -> Self {
         Self { node, generation: 0 }
     }
 }
 
-impl fmt::Debug for ReplicaId {
+impl fmt::Debug for RaftId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:?}.{}", self.node, self.generation)
     }
 }
 
-impl fmt::Display for ReplicaId {
+impl fmt::Display for RaftId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}.{}", self.node, self.generation)
     }
@@ -110,9 +110,9 @@ impl fmt::Display for ReplicaId {
 /// Without a quorum, a group that takes over from another one has a higher `attempt` than that one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId {
-    /// The replica that created it.
-    pub creator: ReplicaId,
-    /// Number of bootstraps that this replica has tried, this one included.
+    /// The voter that created the group.
+    pub creator: RaftId,
+    /// Number of bootstraps that the creator has tried, this one included.
     pub attempt: u64,
 }
 

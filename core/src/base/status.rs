@@ -3,7 +3,7 @@
 #[cfg(feature = "serde")]
 use super::serialize;
 use super::{
-    Config, DRIFT_PERMILLE, Duration, GroupId, KeyId, MAX_CLUSTER_SIZE, MAX_TTL, NodeId, ReplicaId, Role,
+    Config, DRIFT_PERMILLE, Duration, GroupId, KeyId, MAX_CLUSTER_SIZE, MAX_TTL, NodeId, RaftId, Role,
 };
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -338,13 +338,13 @@ impl fmt::Display for ConsensusRole {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Replication {
-    /// Replica of the peer.
-    pub replica_id: ReplicaId,
-    /// Whether the replica has a seat.
+    /// Id of the peer in Raft.
+    pub raft_id: RaftId,
+    /// Whether the peer has a seat.
     pub seated: bool,
-    /// Index of the last entry that the replica is known to have.
+    /// Index of the last entry that the peer is known to have.
     pub matched: u64,
-    /// Time since the last answer of the replica.
+    /// Time since the last answer of the peer.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::duration"))]
     pub silent_for: Duration,
 }
@@ -357,8 +357,8 @@ pub struct ConsensusStatus {
     /// Whether the group decides without a quorum, because `cluster_size` is not set. Its locks are best effort: one
     /// member leads alone. If it leaves or fails, another one takes over with its own copy of the locks.
     pub best_effort: bool,
-    /// Current replica of this node.
-    pub replica_id: ReplicaId,
+    /// Current id of this node in Raft.
+    pub raft_id: RaftId,
     /// Role of this node in the group.
     pub role: ConsensusRole,
     /// The group; `None` if this node belongs to none.
@@ -373,8 +373,8 @@ pub struct ConsensusStatus {
     pub commit: u64,
     /// Index of the last entry that is applied.
     pub applied: u64,
-    /// Replicas that have a seat.
-    pub seats: Vec<ReplicaId>,
+    /// Voters that have a seat.
+    pub seats: Vec<RaftId>,
     /// Whether the group grants locks.
     pub open: bool,
     /// Time until the group grants locks, while it waits for the leases of another group to end.

@@ -2,7 +2,7 @@
 
 use crate::base::{
     BootstrapRefusal, ConsensusProblem, Duration, GroupId, KeyId, Member, NodeId, NotReady, QuarantineReason,
-    RejectReason, ReplicaId,
+    RaftId, RejectReason,
 };
 use crate::{LockKey, LostReason};
 use alloc::string::String;
@@ -93,11 +93,11 @@ pub enum ClusterEvent {
         /// Why no leader is known. `None` if there is a leader.
         reason: Option<LeaderLostReason>,
     },
-    /// A replica got a seat of the group, or lost it. Not reported for the seats that the group has when this node joins
+    /// A voter got a seat of the group, or lost it. Not reported for the seats that the group has when this node joins
     /// it: `status` returns all seats.
     SeatChanged {
-        /// The replica.
-        replica: ReplicaId,
+        /// The voter.
+        voter: RaftId,
         /// Whether it has a seat now.
         has_seat: bool,
     },
@@ -238,10 +238,10 @@ impl fmt::Display for ClusterEvent {
                 reason.map_or(Ok(()), |reason| write!(f, ": {reason}"))
             }
             Self::SeatChanged {
-                replica,
+                voter,
                 has_seat: true,
-            } => write!(f, "{replica} has got a seat of the group"),
-            Self::SeatChanged { replica, .. } => write!(f, "{replica} has lost its seat of the group"),
+            } => write!(f, "{voter} has got a seat of the group"),
+            Self::SeatChanged { voter, .. } => write!(f, "{voter} has lost its seat of the group"),
             Self::GroupAbandoned { group, reason } => {
                 write!(f, "this node abandoned the group {group}: {reason}")
             }

@@ -57,7 +57,7 @@ impl Announcer {
             return;
         };
         let is_first_hand = if Some(sighting.group) == ours {
-            sighting.leader == announcement.replica_id
+            sighting.leader == announcement.raft_id
         } else {
             announcement.group() == Some(sighting.group)
         };
@@ -112,7 +112,7 @@ impl Announcer {
         let (fresh, lost) = (bootstrap::is_fresh(view), lost::is_lost(view));
         debug_assert!(!(fresh && lost), "only a node without a group is fresh");
         Announcement {
-            replica_id: view.raft.id(),
+            raft_id: view.raft.id(),
             wall: view.locks.wall(view.now),
             fresh,
             lost,

@@ -1,7 +1,7 @@
 //! The frame ANNOUNCEMENT: the state of a node, and its latest sighting of a leader.
 
 use super::sightings::Sighting;
-use crate::base::{Duration, GroupId, Instant, NodeId, ReplicaId, WallTime};
+use crate::base::{Duration, GroupId, Instant, NodeId, RaftId, WallTime};
 use crate::raft::{Gate, Position, Replica, Seats};
 use crate::wire::{Reader, Wire, known_flags, put_flags, wire};
 use alloc::vec::Vec;
@@ -30,7 +30,7 @@ impl AnnouncedLog {
 /// The state that a node announces.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Announcement {
-    pub(super) replica_id: ReplicaId,
+    pub(super) raft_id: RaftId,
     pub(super) wall: WallTime,
     /// Whether the sender is ready for a bootstrap.
     pub(super) fresh: bool,
@@ -54,7 +54,7 @@ impl Announcement {
 
     /// Returns whether both announcements agree in the fields that other nodes react to at once.
     pub(super) fn has_state_of(&self, other: &Self) -> bool {
-        let state = |it: &Self| (it.replica_id, it.fresh, it.lost, it.leaving, it.log.is_some());
+        let state = |it: &Self| (it.raft_id, it.fresh, it.lost, it.leaving, it.log.is_some());
         state(self) == state(other)
     }
 
@@ -63,7 +63,7 @@ impl Announcement {
         let (generation, micros) = <(u32, u64)>::read(reader)?;
         let [fresh, lost, leaving, has_log, has_sighting] = known_flags(reader.u8()?);
         Some(Self {
-            replica_id: ReplicaId { node, generation },
+            raft_id: RaftId { node, generation },
             wall: WallTime::from_unix_micros(micros),
             fresh,
             lost,
@@ -78,7 +78,7 @@ impl Announcement {
     }
 
     pub(super) fn put(&self, buf: &mut Vec<u8>) {
-        (self.replica_id.generation, self.wall.as_unix_micros()).put(buf);
+        (self.raft_id.generation, self.wall.as_unix_micros()).put(buf);
         let (has_log, has_sighting) = (self.log.is_some(), self.sighting.is_some());
         put_flags([self.fresh, self.lost, self.leaving, has_log, has_sighting], buf);
         if let Some(log) = &self.log {
@@ -123,13 +123,13 @@ mod tests {
 
     #[test]
     fn announcements_round_trip() {
-        let [creator, sender] = [1, 2].map(|name| ReplicaId {
+        let [creator, sender] = [1, 2].map(|name| RaftId {
             node: node(name),
             generation: name.into(),
         });
         let group = GroupId { creator, attempt: 7 };
         let bare = Announcement {
-            replica_id: sender,
+            raft_id: sender,
             wall: WallTime::from_unix_micros(1 << 50),
             fresh: true,
             lost: false,

@@ -3,7 +3,7 @@
 use super::election_timeout;
 use super::succession;
 use super::view::View;
-use crate::base::{BootstrapRefusal, Duration, Instant, ReplicaId};
+use crate::base::{BootstrapRefusal, Duration, Instant, RaftId};
 use crate::crypto::Rng;
 use crate::raft::Replica;
 use alloc::collections::BTreeMap;
@@ -41,18 +41,18 @@ pub(super) fn too_many_voters(view: &View<'_>) -> Option<(usize, usize)> {
 }
 
 /// Returns the peers that can take part in a bootstrap.
-pub(super) fn fresh_peers(view: &View<'_>) -> impl Iterator<Item = ReplicaId> {
+pub(super) fn fresh_peers(view: &View<'_>) -> impl Iterator<Item = RaftId> {
     let fresh = view.connected_voters().filter(|voter| voter.fresh);
-    fresh.map(|voter| voter.replica_id)
+    fresh.map(|voter| voter.raft_id)
 }
 
 /// A step that a [`Search`] wants the replica to take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
     BecomeCandidate,
-    RequestVote(ReplicaId),
+    RequestVote(RaftId),
     /// Remove the vote of a voter that has become silent.
-    RemoveVote(ReplicaId),
+    RemoveVote(RaftId),
     /// Withdraw for lack of votes.
     GiveUp,
     CreateGroup,
@@ -69,7 +69,7 @@ struct Candidacy {
     /// Since when the candidate has enough votes.
     quorum_since: Option<Instant>,
     /// When the last vote of each voter arrived.
-    voters: BTreeMap<ReplicaId, Instant>,
+    voters: BTreeMap<RaftId, Instant>,
 }
 
 impl Candidacy {
@@ -104,7 +104,7 @@ impl Candidacy {
 pub(super) struct Search {
     candidacy: Option<Candidacy>,
     /// The last candidate that this replica voted for, and the time of the vote.
-    vote: Option<(ReplicaId, Instant)>,
+    vote: Option<(RaftId, Instant)>,
     /// Whether the last candidacy failed for lack of votes. Other nodes then get the next chance.
     has_given_up: bool,
 }
@@ -125,13 +125,13 @@ impl Search {
 
     /// Returns the candidate that this replica is bound to by its vote. The candidate repeats its requests, and each
     /// new vote binds for another `election_timeout`.
-    fn voted_candidate(&self, view: &View<'_>) -> Option<ReplicaId> {
+    fn voted_candidate(&self, view: &View<'_>) -> Option<RaftId> {
         let (candidate, voted_at) = self.vote?;
         (view.now - voted_at < view.config.tuning.election_timeout).then_some(candidate)
     }
 
     /// Returns whether this replica votes for a candidate now.
-    pub(super) fn would_vote_for(&self, view: &View<'_>, candidate: ReplicaId) -> bool {
+    pub(super) fn would_vote_for(&self, view: &View<'_>, candidate: RaftId) -> bool {
         if !is_fresh(view) {
             return false;
         }
@@ -146,13 +146,13 @@ impl Search {
     }
 
     /// Records that this replica has voted for a candidate.
-    pub(super) fn on_vote_sent(&mut self, now: Instant, candidate: ReplicaId) {
+    pub(super) fn on_vote_sent(&mut self, now: Instant, candidate: RaftId) {
         self.candidacy = None;
         self.vote = Some((candidate, now));
     }
 
     /// Records a vote for this replica, if the replica has counted it. Returns whether it has.
-    pub(super) fn on_vote_received(&mut self, now: Instant, raft: &Replica, voter: ReplicaId) -> bool {
+    pub(super) fn on_vote_received(&mut self, now: Instant, raft: &Replica, voter: RaftId) -> bool {
         if let Some(candidacy) = &mut self.candidacy
             && counted_voters(raft).any(|counted| counted == voter)
         {
@@ -236,7 +236,7 @@ impl Search {
 }
 
 /// Returns the voters that the replica has counted for its candidacy.
-fn counted_voters(raft: &Replica) -> impl Iterator<Item = ReplicaId> {
+fn counted_voters(raft: &Replica) -> impl Iterator<Item = RaftId> {
     raft.candidacy()
         .current()
         .into_iter()

@@ -4,7 +4,7 @@ use super::rounds::Rounds;
 use super::runs::Handover;
 use super::sightings::{Sighting, max_age};
 use super::view::View;
-use crate::base::{Duration, Instant, ReplicaId};
+use crate::base::{Duration, Instant, RaftId};
 use crate::raft::{Leadership, Progress};
 use alloc::collections::BTreeMap;
 use alloc::collections::btree_map::Entry;
@@ -16,10 +16,10 @@ pub(super) const MAX_LEARNERS: usize = 16;
 /// A step that a [`Leader`] wants the replica to take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Step {
-    AddLearner(ReplicaId),
-    RemoveLearner(ReplicaId),
-    FillSeat(ReplicaId),
-    EmptySeat(ReplicaId),
+    AddLearner(RaftId),
+    RemoveLearner(RaftId),
+    FillSeat(RaftId),
+    EmptySeat(RaftId),
     /// Append that all members have handed over their records of planned runs.
     EndHandover,
     ResendSnapshots,
@@ -34,11 +34,11 @@ pub(super) struct Leader {
     /// When lost snapshot pieces are retransmitted.
     resend_at: Instant,
     /// When the last reply of each follower and learner arrived.
-    last_contact: BTreeMap<ReplicaId, Instant>,
+    last_contact: BTreeMap<RaftId, Instant>,
     /// When each learner was added.
-    learners: BTreeMap<ReplicaId, Instant>,
+    learners: BTreeMap<RaftId, Instant>,
     /// For each seat that leaves, the newest round at the time when the leader noticed it.
-    leaving: BTreeMap<ReplicaId, u64>,
+    leaving: BTreeMap<RaftId, u64>,
     /// Whether the leader has begun to answer lock calls.
     serves: bool,
     handover: Handover,
@@ -83,12 +83,12 @@ impl Leader {
     }
 
     /// Returns for how long a follower or learner has not replied.
-    pub(super) fn silence(&self, now: Instant, peer: ReplicaId) -> Duration {
+    pub(super) fn silence(&self, now: Instant, peer: RaftId) -> Duration {
         let last = self.last_contact.get(&peer).or_else(|| self.learners.get(&peer));
         now - *last.unwrap_or(&self.since)
     }
 
-    pub(super) fn is_responsive(&self, view: &View<'_>, peer: ReplicaId) -> bool {
+    pub(super) fn is_responsive(&self, view: &View<'_>, peer: RaftId) -> bool {
         self.silence(view.now, peer) < view.config.tuning.election_timeout
     }
 
@@ -115,7 +115,7 @@ impl Leader {
     }
 
     /// Handles the reply of a follower or learner. If the reply completes a round, returns when that round began.
-    pub(super) fn on_reply(&mut self, view: &View<'_>, from: ReplicaId) -> Option<Instant> {
+    pub(super) fn on_reply(&mut self, view: &View<'_>, from: RaftId) -> Option<Instant> {
         self.last_contact.insert(from, view.now);
         if let Some(leadership) = view.raft.leadership()
             && leadership
@@ -146,11 +146,11 @@ impl Leader {
         if !self.rounds.confirmed().is_some_and(is_recent) {
             return steps;
         }
-        let desired: Vec<ReplicaId> = view
+        let desired: Vec<RaftId> = view
             .connected_voters()
             .filter(|voter| voter.log.is_none() || voter.group() == view.raft.group())
-            .filter(|voter| !voter.leaving && !view.is_seated(voter.replica_id))
-            .map(|voter| voter.replica_id)
+            .filter(|voter| !voter.leaving && !view.is_seated(voter.raft_id))
+            .map(|voter| voter.raft_id)
             .take(MAX_LEARNERS)
             .collect();
         for (peer, _) in view.raft.leadership().into_iter().flat_map(Leadership::peers) {
@@ -203,7 +203,7 @@ impl Leader {
     }
 
     /// Returns the learner that has waited longest, of the learners that can take a seat.
-    fn next_learner(&self, view: &View<'_>) -> Option<ReplicaId> {
+    fn next_learner(&self, view: &View<'_>) -> Option<RaftId> {
         let is_ready = |learner| view.raft.can_take_seat(learner) && self.is_responsive(view, learner);
         let ready = self.learners.iter().filter(|&(&learner, _)| is_ready(learner));
         let (_, learner) = ready.map(|(&learner, &since)| (since, learner)).min()?;
@@ -211,7 +211,7 @@ impl Leader {
     }
 
     /// Returns the seat that a learner should take: a seat whose replica has ended, or else the longest silent seat.
-    fn least_active_seat(&self, view: &View<'_>) -> Option<ReplicaId> {
+    fn least_active_seat(&self, view: &View<'_>) -> Option<RaftId> {
         view.seats()
             .filter(|&seat| seat != view.raft.id() && self.can_spare(view, seat, 0))
             .filter(|&seat| view.has_ended(seat) || !self.is_responsive(view, seat))
@@ -219,8 +219,8 @@ impl Leader {
     }
 
     /// Returns whether a quorum without `seat` has answered a round after `round`, and still answers.
-    fn can_spare(&self, view: &View<'_>, seat: ReplicaId, round: u64) -> bool {
-        let answers = |other: ReplicaId| {
+    fn can_spare(&self, view: &View<'_>, seat: RaftId, round: u64) -> bool {
+        let answers = |other: RaftId| {
             let progress = view
                 .raft
                 .leadership()

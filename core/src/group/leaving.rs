@@ -2,7 +2,7 @@
 
 use super::leader::{Leader, MAX_LEARNERS};
 use super::view::View;
-use crate::base::{Instant, ReplicaId};
+use crate::base::{Instant, RaftId};
 use crate::locks::Client;
 use alloc::vec::Vec;
 
@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 #[derive(Debug)]
 pub(super) enum Step {
     /// Transfer the leadership to one of these replicas.
-    Transfer(Vec<ReplicaId>),
+    Transfer(Vec<RaftId>),
     StepDown,
 }
 
@@ -104,11 +104,11 @@ impl Leaving {
 }
 
 /// Returns the possible successors: voters that stay and answer. Except in a best-effort group, they need a seat.
-fn successors(view: &View<'_>, leader: &Leader) -> Vec<ReplicaId> {
+fn successors(view: &View<'_>, leader: &Leader) -> Vec<RaftId> {
     let staying = view
         .voters()
         .filter(|voter| !voter.leaving)
-        .map(|voter| voter.replica_id);
+        .map(|voter| voter.raft_id);
     let can_lead = |replica| view.is_best_effort() || view.is_seated(replica);
     staying
         .filter(|&replica| can_lead(replica) && leader.is_responsive(view, replica))
@@ -116,7 +116,7 @@ fn successors(view: &View<'_>, leader: &Leader) -> Vec<ReplicaId> {
 }
 
 /// Returns whether one of the successors lacks entries that it can still receive.
-fn is_any_lagging(view: &View<'_>, successors: &[ReplicaId]) -> bool {
+fn is_any_lagging(view: &View<'_>, successors: &[RaftId]) -> bool {
     let Some(leadership) = view.raft.leadership() else {
         return false;
     };
@@ -139,14 +139,14 @@ fn is_seat_needed(view: &View<'_>) -> bool {
     if rules.seats() < 3 || !view.raft.is_seated() || view.is_leaderless() {
         return false;
     }
-    let others = || view.voters().filter(|voter| voter.replica_id != me);
+    let others = || view.voters().filter(|voter| voter.raft_id != me);
     // The leader sends no more entries to a replica without a seat, but announcements of other voters show the change.
     let mut logs = others().filter_map(|voter| voter.log_of(view.raft.group()?));
     if logs.any(|log| log.last > view.raft.last() && !log.seats.contains(me)) {
         return false;
     }
     let other_seat_departs = view.monitor.departed_count() > 0
-        || others().any(|voter| voter.leaving && view.is_seated(voter.replica_id));
+        || others().any(|voter| voter.leaving && view.is_seated(voter.raft_id));
     let staying = others().filter(|voter| !voter.leaving).count();
     !other_seat_departs || staying + 1 >= rules.quorum()
 }

@@ -4,7 +4,7 @@
 use super::leader::Leader;
 use super::view::{View, view};
 use super::{Participant, Phase, plausible, relay, runs};
-use crate::base::{Config, DropReason, GroupId, Instant, NodeId, ReplicaId};
+use crate::base::{Config, DropReason, GroupId, Instant, NodeId, RaftId};
 use crate::event::{AbandonReason, Event};
 use crate::locks::codec::MAX_LIST;
 use crate::locks::{
@@ -102,7 +102,7 @@ impl Participant {
         &mut self,
         cx: &Context<'_>,
         group: GroupId,
-        from: ReplicaId,
+        from: RaftId,
         call: &RunCall,
         actions: &mut Actions,
     ) {
@@ -169,13 +169,7 @@ impl Participant {
             .set_lease_in_use(config.external_holders || self.client.is_holder());
     }
 
-    fn send_lock_message(
-        &mut self,
-        cx: &mut Context<'_>,
-        group: GroupId,
-        to: ReplicaId,
-        message: LockMessage,
-    ) {
+    fn send_lock_message(&mut self, cx: &mut Context<'_>, group: GroupId, to: RaftId, message: LockMessage) {
         let from = self.locks.raft().id();
         let envelope = Envelope {
             group,
@@ -313,7 +307,7 @@ impl Participant {
 
 /// Returns the leader that answers this node's lock calls, and its group. A node without a group uses the
 /// [`preferred`](View::preferred) leader.
-pub(super) fn leader_for_calls(view: &View<'_>) -> Option<(GroupId, ReplicaId)> {
+pub(super) fn leader_for_calls(view: &View<'_>) -> Option<(GroupId, RaftId)> {
     if !view.peers.may_use_locks(view.raft, view.raft.id().node) {
         return None;
     }

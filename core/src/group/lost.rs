@@ -3,7 +3,7 @@
 use super::announcement::AnnouncedLog;
 use super::bootstrap;
 use super::view::View;
-use crate::base::ReplicaId;
+use crate::base::RaftId;
 use alloc::vec::Vec;
 
 /// Returns whether the group is lost, as far as this node can tell: it has had no leader with a quorum for `max_ttl`,
@@ -23,7 +23,7 @@ pub(super) fn is_lost(view: &View<'_>) -> bool {
 fn seats_announce_loss(view: &View<'_>) -> bool {
     let mut seats = view
         .voters()
-        .filter(|voter| view.is_seated(voter.replica_id))
+        .filter(|voter| view.is_seated(voter.raft_id))
         .peekable();
     seats.peek().is_some() && seats.all(|seat| seat.lost)
 }
@@ -56,10 +56,10 @@ pub(super) fn is_replaceable(view: &View<'_>) -> bool {
     let mut logs = Vec::from([(view.raft.id(), &own)]);
     for voter in view.voters().filter(|voter| voter.fresh || voter.lost) {
         ready += 1;
-        logs.extend(voter.log_of(own.group).map(|log| (voter.replica_id, log)));
+        logs.extend(voter.log_of(own.group).map(|log| (voter.raft_id, log)));
     }
     let rules = view.raft.rules();
-    let is_electable = |&(candidate, log): &(ReplicaId, &AnnouncedLog)| {
+    let is_electable = |&(candidate, log): &(RaftId, &AnnouncedLog)| {
         let votes = logs
             .iter()
             .filter(|(voter, theirs)| log.seats.contains(*voter) && theirs.last <= log.last);

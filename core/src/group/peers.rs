@@ -86,12 +86,12 @@ impl Peers {
         wall: WallTime,
         announcement: Announcement,
     ) -> bool {
-        let id = announcement.replica_id.node;
+        let id = announcement.raft_id.node;
         let Some(peer) = self.peers.get_mut(&id) else {
             return false;
         };
         let before = peer.announcement.as_ref().map(|(_, before)| before);
-        if before.is_some_and(|before| before.replica_id > announcement.replica_id) {
+        if before.is_some_and(|before| before.raft_id > announcement.raft_id) {
             return false;
         }
         let has_changed = before.is_none_or(|before| !before.has_state_of(&announcement));
@@ -211,7 +211,7 @@ mod tests {
         peers.session_opened(node(2), Role::Voter);
         let mut record = |generation| {
             let mut announcement = announcement(2);
-            announcement.replica_id.generation = generation;
+            announcement.raft_id.generation = generation;
             with_context(&config, NOW, |cx| {
                 peers.record(cx, WallTime::default(), announcement)
             })

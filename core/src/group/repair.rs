@@ -6,7 +6,7 @@
 
 use super::flight::{Flight, MAX_MESSAGES, Place, content};
 use super::locks::send;
-use crate::base::{Duration, Instant, NodeId, ReplicaId, Rtt, Timers, earliest};
+use crate::base::{Duration, Instant, NodeId, RaftId, Rtt, Timers, earliest};
 use crate::locks::{LockMessage, Service, Table, Token};
 use crate::outbox::Context;
 use crate::raft::{Envelope, Index, Message, Replica};
@@ -20,7 +20,7 @@ const MAX_GRANTS: usize = 256;
 /// The messages that may be needed again. They belong to one leader and term.
 #[derive(Debug, Default)]
 pub(super) struct Repair {
-    flights: BTreeMap<ReplicaId, Flight>,
+    flights: BTreeMap<RaftId, Flight>,
     /// Entries that arrived behind a gap, by the index before them.
     early: BTreeMap<Index, Envelope>,
     /// Grants from a queue by token, with the number of copies sent. A waiter cannot know that its grant was lost.
@@ -41,7 +41,7 @@ impl Repair {
     }
 
     /// Changes the flight to a follower or learner, and passes its new state to Raft.
-    fn with_flight(&mut self, locks: &mut Service, peer: ReplicaId, change: impl FnOnce(&mut Flight)) {
+    fn with_flight(&mut self, locks: &mut Service, peer: RaftId, change: impl FnOnce(&mut Flight)) {
         let Some(progress) = locks
             .raft()
             .leadership()

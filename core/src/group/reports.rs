@@ -3,7 +3,7 @@
 use super::bootstrap;
 use super::surplus::Surplus;
 use super::view::{ReplicaState, View};
-use crate::base::{BootstrapRefusal, ReplicaId};
+use crate::base::{BootstrapRefusal, RaftId};
 use crate::event::{ClusterEvent, Event, LeaderLostReason};
 use crate::outbox::Context;
 use crate::raft::Seats;
@@ -39,7 +39,10 @@ impl Reports {
             let filled = new.iter().filter(|&replica| !old.contains(replica));
             cx.events.extend(emptied.chain(filled).map(|replica| {
                 let has_seat = new.contains(replica);
-                Event::Cluster(ClusterEvent::SeatChanged { replica, has_seat })
+                Event::Cluster(ClusterEvent::SeatChanged {
+                    voter: replica,
+                    has_seat,
+                })
             }));
         }
     }
@@ -89,7 +92,7 @@ impl Reports {
 
 /// Returns why the leader of the state `before` is no longer known.
 fn leader_lost_reason(view: &View<'_>, before: &ReplicaState) -> LeaderLostReason {
-    let is_leaving = |leader: ReplicaId| {
+    let is_leaving = |leader: RaftId| {
         let announcement = view.peers.last_announcement(leader.node);
         view.monitor.has_departed(leader.node) || announcement.is_some_and(|last| last.leaving)
     };

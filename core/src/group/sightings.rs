@@ -1,6 +1,6 @@
 //! The leaders that this node has heard of, and when each last had a quorum.
 
-use crate::base::{Config, Duration, GroupId, Instant, ReplicaId};
+use crate::base::{Config, Duration, GroupId, Instant, RaftId};
 use crate::raft::Gate;
 use alloc::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ const MAX_SIGHTINGS: usize = 8;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Sighting {
     pub(super) group: GroupId,
-    pub(super) leader: ReplicaId,
+    pub(super) leader: RaftId,
     /// Start of the newest round that a quorum answered, as far as this node can tell.
     pub(super) confirmed: Instant,
     pub(super) token_base: u64,

@@ -5,7 +5,7 @@ use super::reports::Reports;
 use super::view::View;
 use super::{Phase, bootstrap, lost};
 use crate::base::{
-    ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, LockCounts, ReplicaId, Replication,
+    ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, LockCounts, RaftId, Replication,
 };
 use crate::locks::Client;
 use crate::raft::{Leadership, RaftRole, Replica};
@@ -13,13 +13,13 @@ use crate::raft::{Leadership, RaftRole, Replica};
 pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &Reports) -> ConsensusStatus {
     let (raft, table) = (view.raft, view.locks.table());
     let peers = raft.leadership().into_iter().flat_map(Leadership::peers);
-    let peers = peers.map(|(replica_id, progress)| Replication {
-        replica_id,
-        seated: view.is_seated(replica_id),
+    let peers = peers.map(|(raft_id, progress)| Replication {
+        raft_id,
+        seated: view.is_seated(raft_id),
         matched: progress.matched(),
         silent_for: phase
             .leader()
-            .map_or(Duration::ZERO, |leader| leader.silence(view.now, replica_id)),
+            .map_or(Duration::ZERO, |leader| leader.silence(view.now, raft_id)),
     });
     let surplus = if reports.has_lasting_surplus() {
         bootstrap::too_many_voters(view)
@@ -28,7 +28,7 @@ pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &
     };
     ConsensusStatus {
         best_effort: view.is_best_effort(),
-        replica_id: raft.id(),
+        raft_id: raft.id(),
         role: role(raft, phase),
         group: raft.group(),
         term: raft.term(),
@@ -99,7 +99,7 @@ fn problem(view: &View<'_>, reports: &Reports) -> Option<ConsensusProblem> {
     } else if view.is_leaderless() && !rules.is_best_effort() {
         let seats = view
             .voters()
-            .filter(|voter| voter.group() == raft.group() && view.is_seated(voter.replica_id));
+            .filter(|voter| voter.group() == raft.group() && view.is_seated(voter.raft_id));
         let (answering, needed) = (seats.count() + usize::from(raft.is_seated()), rules.quorum());
         if answering < needed {
             return Some(ConsensusProblem::NoQuorum { answering, needed });
@@ -115,9 +115,9 @@ pub(super) fn is_settled(raft: &Replica, peers: &Peers) -> bool {
     if raft.rules().is_best_effort() || !raft.is_eligible() {
         return true;
     }
-    let is_held = |&seat: &ReplicaId| {
+    let is_held = |&seat: &RaftId| {
         let announcement = peers.last_announcement(seat.node);
-        announcement.is_some_and(|last| last.replica_id == seat && !last.leaving)
+        announcement.is_some_and(|last| last.raft_id == seat && !last.leaving)
     };
     let held = raft
         .seats()

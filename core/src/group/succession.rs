@@ -6,7 +6,7 @@
 
 use super::sightings::Sighting;
 use super::view::View;
-use crate::base::{GroupId, Instant, NodeId, ReplicaId, Role};
+use crate::base::{GroupId, Instant, NodeId, RaftId, Role};
 use crate::locks::FLOOR_AHEAD;
 use crate::raft::{Envelope, Message, Replica};
 use core::cmp::Reverse;
@@ -14,7 +14,7 @@ use core::cmp::Reverse;
 /// Returns the order of groups; the greatest is the youngest. A group with a higher attempt is younger. Of two with the
 /// same attempt, the one that was created first counts as younger. So a node that starts late and alone does not
 /// displace an existing group.
-pub(super) const fn order(group: GroupId, token_base: u64) -> (u64, Reverse<u64>, ReplicaId) {
+pub(super) const fn order(group: GroupId, token_base: u64) -> (u64, Reverse<u64>, RaftId) {
     (group.attempt, Reverse(token_base), group.creator)
 }
 
@@ -75,9 +75,9 @@ pub(super) fn should_take_over(view: &View<'_>, election_at: Instant) -> bool {
     let me = view.raft.id();
     let is_lowest_member = view
         .connected_voters()
-        .filter(|voter| !voter.leaving && Some(voter.replica_id) != view.raft.leader())
+        .filter(|voter| !voter.leaving && Some(voter.raft_id) != view.raft.leader())
         .filter(|voter| voter.group() == view.raft.group())
-        .all(|voter| me < voter.replica_id);
+        .all(|voter| me < voter.raft_id);
     let mut voters = view.peers.connected(Role::Voter);
     let is_lowest_voter = voters.all(|node| me.node < node || view.monitor.has_departed(node));
     is_lowest_member && (is_lowest_voter || election_at <= view.now)

@@ -3,7 +3,7 @@
 use super::Participant;
 use super::announcement::{AnnouncedLog, Announcement};
 use super::sightings::Sighting;
-use crate::base::{Config, Duration, GroupId, Instant, NodeId, ReplicaId, Role, Stats, WallTime};
+use crate::base::{Config, Duration, GroupId, Instant, NodeId, RaftId, Role, Stats, WallTime};
 use crate::outbox::{Context, Outbox};
 use crate::raft::{Command, Entry, Envelope, Gate, Index, Message, Position, Replica};
 use alloc::collections::VecDeque;
@@ -15,8 +15,8 @@ pub(super) fn node(name: u8) -> NodeId {
     NodeId::from_bytes([name; 16])
 }
 
-pub(super) fn replica(name: u8) -> ReplicaId {
-    ReplicaId::first(node(name))
+pub(super) fn replica(name: u8) -> RaftId {
+    RaftId::first(node(name))
 }
 
 /// Returns the first group that a node creates.
@@ -30,7 +30,7 @@ pub(super) fn group_of(name: u8) -> GroupId {
 /// Returns the announcement of a node that has no group and is not fresh.
 pub(super) fn announcement(name: u8) -> Announcement {
     Announcement {
-        replica_id: replica(name),
+        raft_id: replica(name),
         wall: WALL,
         fresh: false,
         lost: false,
@@ -134,7 +134,7 @@ impl Tested {
     pub(super) fn hear(&mut self, now: Instant, announcement: Announcement) {
         self.state
             .peers
-            .session_opened(announcement.replica_id.node, Role::Voter);
+            .session_opened(announcement.raft_id.node, Role::Voter);
         self.at(now, |state, cx| state.handle_announcement(cx, announcement));
     }
 }

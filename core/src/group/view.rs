@@ -5,7 +5,7 @@ use super::monitor::Monitor;
 use super::peers::Peers;
 use super::sightings::{Sighting, Sightings, max_age};
 use super::{ClusterView, bootstrap, succession};
-use crate::base::{Config, GroupId, Instant, NodeId, ReplicaId, SMALL_CLUSTER};
+use crate::base::{Config, GroupId, Instant, NodeId, RaftId, SMALL_CLUSTER};
 use crate::locks::Service;
 use crate::raft::{Gate, Replica, Term};
 
@@ -53,11 +53,11 @@ impl<'a> View<'a> {
     }
 
     /// Returns the replicas that have a seat at the end of this node's log.
-    pub(super) fn seats(&self) -> impl Iterator<Item = ReplicaId> {
+    pub(super) fn seats(&self) -> impl Iterator<Item = RaftId> {
         self.raft.seats().into_iter().flat_map(|seats| seats.iter())
     }
 
-    pub(super) fn is_seated(&self, replica: ReplicaId) -> bool {
+    pub(super) fn is_seated(&self, replica: RaftId) -> bool {
         self.raft.seats().is_some_and(|seats| seats.contains(replica))
     }
 
@@ -80,13 +80,13 @@ impl<'a> View<'a> {
     /// Returns the [`voters`](Self::voters) that have a session.
     pub(super) fn connected_voters(&self) -> impl Iterator<Item = &'a Announcement> {
         self.voters()
-            .filter(|voter| self.peers.has_session(voter.replica_id.node))
+            .filter(|voter| self.peers.has_session(voter.raft_id.node))
     }
 
     /// Returns whether a replica has ended: its process left, was replaced, or continues as another replica.
-    pub(super) fn has_ended(&self, replica: ReplicaId) -> bool {
+    pub(super) fn has_ended(&self, replica: RaftId) -> bool {
         let announcement = self.announcement_of(replica.node);
-        self.monitor.has_departed(replica.node) || announcement.is_some_and(|last| last.replica_id > replica)
+        self.monitor.has_departed(replica.node) || announcement.is_some_and(|last| last.raft_id > replica)
     }
 
     /// Returns the lowest id that is not among the first voters, if the cluster has that many voters.
@@ -150,7 +150,7 @@ impl<'a> View<'a> {
 pub(super) struct ReplicaState {
     pub(super) group: Option<GroupId>,
     pub(super) term: Term,
-    pub(super) leader: Option<ReplicaId>,
+    pub(super) leader: Option<RaftId>,
     pub(super) leads: bool,
     /// Whether the `Bootstrap` entry is committed.
     pub(super) committed: bool,

@@ -5,7 +5,7 @@ use super::key::Key;
 use super::numbers::{RequestNumber, Token};
 use super::runs::RunBatch;
 use super::table::Table;
-use crate::base::{NodeId, ReplicaId};
+use crate::base::{NodeId, RaftId};
 use crate::raft::{Command, Message};
 use crate::wire::{Wire as _, wire};
 use alloc::sync::Arc;
@@ -17,7 +17,7 @@ pub enum Change {
     /// Grants the request if the lock is free, otherwise queues or refuses it.
     Acquire {
         /// Replica that sent the request.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Request number.
         request: RequestNumber,
         /// Every lower request number of the owner has ended or is queued.
@@ -30,21 +30,21 @@ pub enum Change {
         /// Name of the lock.
         key: Key,
         /// Replica that waits.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Request number.
         request: RequestNumber,
     },
     /// **SAFETY (release names its token)** Ends a lease because its owner released it.
     Release {
         /// Replica that holds the lock. Only this replica can release it.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Token of the lock.
         token: Token,
     },
     /// Lengthens the lease of a lock.
     Raise {
         /// Replica that holds the lock.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Token of the lock.
         token: Token,
         /// New length of the lease, in milliseconds. A shorter one has no effect.
@@ -53,7 +53,7 @@ pub enum Change {
     /// Ends a request of any state: waiting, granted, or not received yet.
     Cancel {
         /// Replica that sent the request.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Request number.
         request: RequestNumber,
         /// Every lower request number of the owner has ended or is queued.
@@ -76,7 +76,7 @@ pub enum Change {
     /// Ends a waiting request because its owner was silent for too long.
     DropWaiter {
         /// Replica that waits.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Request number.
         request: RequestNumber,
     },
@@ -93,7 +93,7 @@ pub enum Change {
     /// Merges records of planned runs into the table.
     Record {
         /// Replica that sent the records.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Number of the batch.
         number: u64,
         /// Maximum size of all records, in bytes. It is the leader's setting, so that all replicas drop the same
@@ -105,7 +105,7 @@ pub enum Change {
     /// Frees all units of a holder but one. Its token and its lease stay.
     Downgrade {
         /// Replica that holds the lock.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Token of the lock.
         token: Token,
     },
@@ -161,7 +161,7 @@ pub enum Effect {
     /// A lock was granted.
     Granted {
         /// Replica that holds the lock.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Request number.
         request: RequestNumber,
         /// Name of the lock.
@@ -174,7 +174,7 @@ pub enum Effect {
     /// A request was queued.
     Queued {
         /// Replica that waits.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Request number.
         request: RequestNumber,
         /// Name of the lock.
@@ -183,7 +183,7 @@ pub enum Effect {
     /// A request was refused.
     Denied {
         /// Replica that sent the request.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Request number.
         request: RequestNumber,
         /// Reason.
@@ -192,7 +192,7 @@ pub enum Effect {
     /// A [`Change::Grant`] had no effect, for example because another waiter was first.
     NotGranted {
         /// Replica in the change.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Request number.
         request: RequestNumber,
         /// Name of the lock.
@@ -201,7 +201,7 @@ pub enum Effect {
     /// A lease ended.
     Freed {
         /// Replica that held the lock.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Name of the lock.
         key: Key,
         /// Token of the lock.
@@ -210,21 +210,21 @@ pub enum Effect {
     /// The lease of a lock has at least the requested length.
     Raised {
         /// Replica that holds the lock.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Token of the lock.
         token: Token,
     },
     /// A holder has only one unit left.
     Downgraded {
         /// Replica that holds the lock.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Token of the lock.
         token: Token,
     },
     /// A request has ended. A late copy of it will not be granted.
     Ended {
         /// Replica that sent the request.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Request number.
         request: RequestNumber,
         /// Name of the lock, if the request was waiting.
@@ -233,14 +233,14 @@ pub enum Effect {
     /// Records of planned runs were merged into the table.
     Recorded {
         /// Replica that sent the records.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Number of the batch.
         number: u64,
     },
     /// A lock was revoked. Its holder may not have stopped yet.
     Revoked {
         /// Replica that held the lock.
-        owner: ReplicaId,
+        owner: RaftId,
         /// Token of the lock.
         token: Token,
     },

@@ -21,7 +21,7 @@ use super::key::Key;
 use super::numbers::{RequestNumber, Token};
 use super::outcome::{LockError, LockId, LostReason};
 use super::runs::RunBatch;
-use crate::base::{Duration, GroupId, Instant, NodeId, ReplicaId};
+use crate::base::{Duration, GroupId, Instant, NodeId, RaftId};
 use acquires::Acquires;
 pub(super) use acquires::Deadline;
 use leases::LocalLeases;
@@ -65,7 +65,7 @@ impl Client {
     }
 
     /// Sets the leader that receives the calls; `None` if it is unknown.
-    pub fn set_leader(&mut self, now: Instant, leader: Option<(GroupId, ReplicaId)>) {
+    pub fn set_leader(&mut self, now: Instant, leader: Option<(GroupId, RaftId)>) {
         if self.link.leader() == leader {
             return;
         }

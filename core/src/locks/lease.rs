@@ -16,7 +16,7 @@ use super::key::Key;
 use super::list::{LockCursor, LockFilter, page};
 use super::numbers::{RequestNumber, SentAt, Token};
 use super::table::{Holder, Table};
-use crate::base::{Config, Duration, Instant, ReplicaId, Settings};
+use crate::base::{Config, Duration, Instant, RaftId, Settings};
 use crate::raft::Round;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
@@ -166,7 +166,7 @@ struct Waiting {
 struct Pending {
     /// Round that has to be complete.
     round: Round,
-    to: ReplicaId,
+    to: RaftId,
     query: Query,
 }
 
@@ -191,7 +191,7 @@ enum Query {
 }
 
 /// A reply and its recipient.
-pub type Reply = (ReplicaId, LockReply);
+pub type Reply = (RaftId, LockReply);
 
 /// The state of the leader's log when a call arrives.
 #[derive(Clone, Copy, Debug)]
@@ -216,15 +216,15 @@ pub struct Leases {
     /// Sum of the units in `ended`, by lock.
     ended_units: BTreeMap<Key, u64>,
     /// Acquires that are appended and not applied yet. The lease counts from the receipt.
-    appended: BTreeMap<(ReplicaId, RequestNumber), (Receipt, Arc<LockSpec>)>,
-    waiting: BTreeMap<(ReplicaId, RequestNumber), Waiting>,
+    appended: BTreeMap<(RaftId, RequestNumber), (Receipt, Arc<LockSpec>)>,
+    waiting: BTreeMap<(RaftId, RequestNumber), Waiting>,
     /// Waiters by the time at which they are dropped.
-    waiters_due: BTreeSet<(Instant, (ReplicaId, RequestNumber))>,
+    waiters_due: BTreeSet<(Instant, (RaftId, RequestNumber))>,
     pending: VecDeque<Pending>,
     /// Revoked tokens whose holders have not stopped, and when each revocation is sent again.
     revoked: BTreeMap<Token, Instant>,
     /// Clients that wait for the result of a revocation, by token: replica, request number and `at_once`.
-    revokers: BTreeMap<Token, BTreeSet<(ReplicaId, RequestNumber, bool)>>,
+    revokers: BTreeMap<Token, BTreeSet<(RaftId, RequestNumber, bool)>>,
     watches: Watches,
     /// Whether the group grants locks, according to the applied entries.
     open: bool,
@@ -260,7 +260,7 @@ impl Leases {
     }
 
     /// Returns since when this leader knows that a request waits or holds its lock.
-    fn since(&self, table: &Table, owner: ReplicaId, request: RequestNumber) -> Option<Instant> {
+    fn since(&self, table: &Table, owner: RaftId, request: RequestNumber) -> Option<Instant> {
         if let Some(waiting) = self.waiting.get(&(owner, request)) {
             return Some(waiting.since.0);
         }
@@ -317,7 +317,7 @@ impl Leases {
     }
 
     /// Returns whether a replica holds a token whose lease may be renewed.
-    fn may_hold(&self, cx: &LeaseContext<'_>, owner: ReplicaId, token: Token) -> bool {
+    fn may_hold(&self, cx: &LeaseContext<'_>, owner: RaftId, token: Token) -> bool {
         let holds = |holder: &Holder| holder.owner == owner && !holder.revoked;
         cx.holder(token).is_some_and(holds) && !self.ended.contains_key(&token)
     }
@@ -325,7 +325,7 @@ impl Leases {
     fn record_waiter(
         &mut self,
         cx: &LeaseContext<'_>,
-        owner: ReplicaId,
+        owner: RaftId,
         request: RequestNumber,
         receipt: Option<Receipt>,
     ) {
@@ -349,14 +349,14 @@ impl Leases {
         );
     }
 
-    fn end_waiting(&mut self, owner: ReplicaId, request: RequestNumber) -> Option<Waiting> {
+    fn end_waiting(&mut self, owner: RaftId, request: RequestNumber) -> Option<Waiting> {
         let waiting = self.waiting.remove(&(owner, request))?;
         self.waiters_due.remove(&(waiting.until, (owner, request)));
         Some(waiting)
     }
 
     /// Answers a call after the next round that begins. `round` is the newest one that has begun.
-    fn defer_reply(&mut self, round: Round, to: ReplicaId, query: Query) {
+    fn defer_reply(&mut self, round: Round, to: RaftId, query: Query) {
         debug_assert!(
             self.pending.back().is_none_or(|last| last.round <= round + 1),
             "rounds only rise"
@@ -415,7 +415,7 @@ impl Leases {
     fn send_renewal_reply(
         &self,
         cx: &LeaseContext<'_>,
-        to: ReplicaId,
+        to: RaftId,
         sent_at: SentAt,
         renewals: Vec<(Token, u32)>,
         request: Option<RequestNumber>,
@@ -498,13 +498,7 @@ impl Leases {
         }
     }
 
-    fn send_revocation(
-        &mut self,
-        cx: &LeaseContext<'_>,
-        owner: ReplicaId,
-        token: Token,
-        actions: &mut Actions,
-    ) {
+    fn send_revocation(&mut self, cx: &LeaseContext<'_>, owner: RaftId, token: Token, actions: &mut Actions) {
         self.revoked.insert(token, cx.now + RESEND_AFTER);
         let (tokens, revoked) = ([token].into(), true);
         let reply = match cx.holder(token) {

@@ -8,7 +8,7 @@ use super::key::Key;
 use super::numbers::{RequestNumber, Token};
 use super::outcome::LockError;
 use super::table::Table;
-use crate::base::{Duration, Instant, NodeId, ReplicaId};
+use crate::base::{Duration, Instant, NodeId, RaftId};
 use crate::wire::Wire as _;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -131,7 +131,7 @@ pub struct LockRow {
     /// Number of waiters for the lock.
     pub waiting: u32,
     /// Replica that holds the lock or waits for it.
-    pub owner: ReplicaId,
+    pub owner: RaftId,
     /// Token of a holder; `None` for a waiter.
     pub token: Option<u64>,
     /// Held or requested units.
@@ -217,7 +217,7 @@ pub(super) fn page(
     after: Option<&LockCursor>,
     now: Instant,
     deadline: impl Fn(Token) -> Option<Instant>,
-    since: impl Fn(ReplicaId, RequestNumber) -> Option<Instant>,
+    since: impl Fn(RaftId, RequestNumber) -> Option<Instant>,
 ) -> LockPage {
     let age_ms = |owner, request| {
         let age = since(owner, request).map_or(Duration::ZERO, |since| now - since);
@@ -242,7 +242,7 @@ pub(super) fn page(
             key: key.clone(),
             capacity: lock.capacity(),
             waiting,
-            owner: ReplicaId::first(NodeId::from_bytes([0; 16])),
+            owner: RaftId::first(NodeId::from_bytes([0; 16])),
             token: None,
             units: 0,
             ttl_ms: 0,

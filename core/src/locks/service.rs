@@ -9,7 +9,7 @@ use super::change::Change;
 use super::lease::{LeaseContext, Leases, LockLimits, LogState};
 use super::table::Table;
 use super::{Actions, tokens};
-use crate::base::{GroupId, Instant, NodeId, ReplicaId, WallTime};
+use crate::base::{GroupId, Instant, NodeId, RaftId, WallTime};
 use crate::raft::{Bootstrap, BootstrapError, Envelope, Flow, Hints, Leadership, Replica, Term};
 use crate::wire::Wire as _;
 use alloc::boxed::Box;
@@ -94,7 +94,7 @@ impl Service {
     }
 
     /// Sets the state of the path to a follower or learner. That commits nothing, so there are no actions.
-    pub(crate) fn set_flow(&mut self, peer: ReplicaId, flow: Flow) {
+    pub(crate) fn set_flow(&mut self, peer: RaftId, flow: Flow) {
         self.raft.set_flow(peer, flow);
     }
 
@@ -117,7 +117,7 @@ impl Service {
         &mut self,
         now: Instant,
         group: GroupId,
-        from: ReplicaId,
+        from: RaftId,
         call: &LockCall,
         actions: &mut Actions,
     ) {

@@ -13,7 +13,7 @@ use super::holders::Holders;
 use super::key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
 use super::numbers::{RequestNumber, Token};
 use super::runs::Runs;
-use crate::base::{NodeId, ReplicaId};
+use crate::base::{NodeId, RaftId};
 use crate::crypto::scramble;
 use crate::wire::Wire as _;
 use alloc::collections::btree_map::Entry;
@@ -30,7 +30,7 @@ const MAX_RECORDS: usize = 64;
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Holder {
     /// Replica that holds the lock.
-    pub owner: ReplicaId,
+    pub owner: RaftId,
     /// Request number.
     pub request: RequestNumber,
     /// Held units.
@@ -49,7 +49,7 @@ pub struct Holder {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Waiter {
     /// Replica that waits.
-    pub owner: ReplicaId,
+    pub owner: RaftId,
     /// Request number.
     pub request: RequestNumber,
     /// Parameters of the request.
@@ -190,7 +190,7 @@ pub struct Record {
     /// Revoked token.
     pub token: Token,
     /// Replica that held the lock.
-    pub owner: ReplicaId,
+    pub owner: RaftId,
     /// Whether the lock became free before its holder had stopped.
     pub at_once: bool,
 }
@@ -201,7 +201,7 @@ pub struct Table {
     locks: BTreeMap<Key, Lock>,
     /// Name of the lock of each held token.
     tokens: BTreeMap<Token, Key>,
-    owners: BTreeMap<ReplicaId, Owner>,
+    owners: BTreeMap<RaftId, Owner>,
     records: VecDeque<Record>,
     runs: Runs,
     /// Whether the members have handed over their records of planned runs to this group. No run begins before that.
@@ -301,7 +301,7 @@ impl Table {
             &Change::DropOwner { node } => self.drop_owner(node, &mut effects),
             &Change::ForgetOwner { node } => {
                 if self.is_idle(node) {
-                    self.owners.retain(|replica_id, _| replica_id.node != node);
+                    self.owners.retain(|raft_id, _| raft_id.node != node);
                 }
             }
         }
@@ -331,7 +331,7 @@ impl Table {
 
     fn acquire(
         &mut self,
-        owner: ReplicaId,
+        owner: RaftId,
         request: RequestNumber,
         lowest_open: RequestNumber,
         spec: &Arc<LockSpec>,
@@ -414,13 +414,7 @@ impl Table {
         })
     }
 
-    fn add_holder(
-        &mut self,
-        owner: ReplicaId,
-        request: RequestNumber,
-        spec: &LockSpec,
-        queued: bool,
-    ) -> Effect {
+    fn add_holder(&mut self, owner: RaftId, request: RequestNumber, spec: &LockSpec, queued: bool) -> Effect {
         // Never saturates: a group's tokens begin at most at 2^63 - 2^48.
         self.last_token = self.last_token.saturating_add(1);
         let token = Token(self.last_token);
@@ -453,7 +447,7 @@ impl Table {
         }
     }
 
-    fn grant(&mut self, key: &Key, owner: ReplicaId, request: RequestNumber, open: bool) -> Option<Effect> {
+    fn grant(&mut self, key: &Key, owner: RaftId, request: RequestNumber, open: bool) -> Option<Effect> {
         let lock = self.locks.get_mut(key).filter(|_| open)?;
         let first = lock.queue.first_entry()?;
         let waiter = first.get();
@@ -497,7 +491,7 @@ impl Table {
 
     fn cancel(
         &mut self,
-        owner: ReplicaId,
+        owner: RaftId,
         request: RequestNumber,
         lowest_open: RequestNumber,
         effects: &mut Vec<Effect>,
@@ -518,7 +512,7 @@ impl Table {
         });
     }
 
-    fn end_waiting(&mut self, owner: ReplicaId, request: RequestNumber) -> Option<Effect> {
+    fn end_waiting(&mut self, owner: RaftId, request: RequestNumber) -> Option<Effect> {
         let entry = self.owners.get_mut(&owner)?;
         let Request::Waits(key, place) = entry.requests.get(&request)? else {
             return None;
@@ -561,8 +555,8 @@ impl Table {
     }
 
     fn drop_owner(&mut self, node: NodeId, effects: &mut Vec<Effect>) {
-        let replica_ids: Vec<ReplicaId> = self.owners_of(node).collect();
-        for owner in replica_ids {
+        let raft_ids: Vec<RaftId> = self.owners_of(node).collect();
+        for owner in raft_ids {
             let held = self.tokens_of(owner);
             for token in held {
                 effects.extend(self.free(token, |_| true));
@@ -579,12 +573,12 @@ impl Table {
     }
 
     /// Returns the replicas of a process that are in the table.
-    pub(super) fn owners_of(&self, node: NodeId) -> impl Iterator<Item = ReplicaId> {
-        let first = ReplicaId::first(node);
+    pub(super) fn owners_of(&self, node: NodeId) -> impl Iterator<Item = RaftId> {
+        let first = RaftId::first(node);
         let range = self.owners.range(first..);
         range
-            .map(|(&replica_id, _)| replica_id)
-            .take_while(move |replica_id| replica_id.node == node)
+            .map(|(&raft_id, _)| raft_id)
+            .take_while(move |raft_id| raft_id.node == node)
     }
 
     fn change_holder(&mut self, token: Token, change: impl FnOnce(&mut Holder)) {

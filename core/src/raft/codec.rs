@@ -11,7 +11,7 @@ use super::decisions::{Decisions, Gate};
 use super::entry::{Bootstrap, Command, Entry, Position};
 use super::message::{Envelope, Message};
 use super::seats::{SeatChange, Seats};
-use crate::base::{GroupId, MAX_CLUSTER_SIZE, NodeId, ReplicaId};
+use crate::base::{GroupId, MAX_CLUSTER_SIZE, NodeId, RaftId};
 use crate::wire::kind::*;
 use crate::wire::{MAX_FRAME_BODY, Output, Reader, Tagged, Wire, number, wire};
 use alloc::sync::Arc;
@@ -105,8 +105,8 @@ impl Wire for Command {
                 bootstrap.put(out);
             }
             Self::Noop => out.bytes(&[2]),
-            Self::Seat(SeatChange::Fill(replica_id)) => (3_u8, *replica_id).put(out),
-            Self::Seat(SeatChange::Empty(replica_id)) => (4_u8, *replica_id).put(out),
+            Self::Seat(SeatChange::Fill(raft_id)) => (3_u8, *raft_id).put(out),
+            Self::Seat(SeatChange::Empty(raft_id)) => (4_u8, *raft_id).put(out),
             Self::Open => out.bytes(&[OPEN]),
             Self::Close => out.bytes(&[CLOSE]),
             Self::Data(data) => {
@@ -143,7 +143,7 @@ impl Wire for Seats {
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
         let count = reader.u8()?;
-        let seats: Vec<ReplicaId> = (0..count).map(|_| Wire::read(reader)).collect::<Option<_>>()?;
+        let seats: Vec<RaftId> = (0..count).map(|_| Wire::read(reader)).collect::<Option<_>>()?;
         let is_valid = (1..=MAX_SEATS).contains(&seats.len()) && seats.is_sorted_by(|a, b| a < b);
         is_valid.then(|| seats.into_iter().collect())
     }
@@ -197,13 +197,13 @@ pub(crate) fn read_envelope<M: Tagged>(
 ) -> Option<Envelope<M>> {
     let mut reader = Reader::new(body);
     let group = Wire::read(&mut reader)?;
-    let mut replica_id = |node| {
-        Some(ReplicaId {
+    let mut raft_id = |node| {
+        Some(RaftId {
             node,
             generation: reader.u32()?,
         })
     };
-    let (from, to) = (replica_id(from)?, replica_id(to)?);
+    let (from, to) = (raft_id(from)?, raft_id(to)?);
     let message = M::read_fields(kind, &mut reader)?;
     Some(Envelope {
         group,

@@ -1,7 +1,7 @@
 //! Messages between replicas.
 
 use super::entry::{Entry, Index, Position, Round, Term};
-use crate::base::{GroupId, ReplicaId};
+use crate::base::{GroupId, RaftId};
 use alloc::vec::Vec;
 use bytes::Bytes;
 
@@ -14,9 +14,9 @@ pub struct Envelope<M = Message> {
     /// The group of the message. For bootstrap messages, the group that would begin.
     pub group: GroupId,
     /// The sender.
-    pub from: ReplicaId,
+    pub from: RaftId,
     /// The addressee.
-    pub to: ReplicaId,
+    pub to: RaftId,
     /// The content.
     pub message: M,
 }

@@ -19,7 +19,7 @@ use super::log::{Log, MAX_KEPT_BYTES, Snapshot};
 use super::message::{Envelope, Message};
 use super::rules::Rules;
 use super::seats::Seats;
-use crate::base::{GroupId, Instant, NodeId, ReplicaId};
+use crate::base::{GroupId, Instant, NodeId, RaftId};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use incoming::IncomingSnapshot;
@@ -44,17 +44,17 @@ pub enum RaftRole {
     /// Follows the leader.
     Follower {
         /// The leader of the current term, if it is known.
-        leader: Option<ReplicaId>,
+        leader: Option<RaftId>,
     },
     /// Checks whether it could win an election.
     PreCandidate {
         /// The replicas that would vote for it.
-        granted: BTreeSet<ReplicaId>,
+        granted: BTreeSet<RaftId>,
     },
     /// Campaigns in an election.
     Candidate {
         /// The replicas that voted for it.
-        granted: BTreeSet<ReplicaId>,
+        granted: BTreeSet<RaftId>,
     },
     /// Leads the group.
     Leader(Leadership),
@@ -68,7 +68,7 @@ struct GroupState {
     /// Whether this replica was pristine when it stored `Bootstrap`.
     pristine: bool,
     term: Term,
-    vote: Option<ReplicaId>,
+    vote: Option<RaftId>,
     log: Log,
     /// The seats at the end of the log, and the last entry that changed them.
     seats: Seats,
@@ -88,7 +88,7 @@ struct GroupState {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Replica {
     rules: Rules,
-    replica_id: ReplicaId,
+    raft_id: RaftId,
     /// Whether this replica may vote and have a seat. Observers may not.
     eligible: bool,
     /// Whether the application has used a group as this replica.
@@ -109,7 +109,7 @@ impl Replica {
     pub const fn new(rules: Rules, node: NodeId, eligible: bool) -> Self {
         Self {
             rules,
-            replica_id: ReplicaId::first(node),
+            raft_id: RaftId::first(node),
             eligible,
             used: false,
             promised: false,
@@ -133,7 +133,7 @@ impl Replica {
         out: &mut Vec<Envelope>,
     ) {
         let Envelope { group, from, to, .. } = *envelope;
-        if to != self.replica_id || from.node == self.replica_id.node {
+        if to != self.raft_id || from.node == self.raft_id.node {
             return;
         }
         match envelope.message {
@@ -190,23 +190,23 @@ impl Replica {
     /// Without a quorum the replica stays the same, because it has never voted.
     pub fn abandon(&mut self) {
         if !self.rules.is_best_effort() {
-            self.replica_id.generation += 1;
+            self.raft_id.generation += 1;
             self.used = false;
             self.candidacy = Candidacy::new();
         }
         (self.state, self.incoming) = (None, None);
     }
 
-    fn send_to(&self, group: GroupId, to: ReplicaId, message: Message, out: &mut Vec<Envelope>) {
+    fn send_to(&self, group: GroupId, to: RaftId, message: Message, out: &mut Vec<Envelope>) {
         out.push(Envelope {
             group,
-            from: self.replica_id,
+            from: self.raft_id,
             to,
             message,
         });
     }
 
-    fn send(&self, to: ReplicaId, message: Message, out: &mut Vec<Envelope>) {
+    fn send(&self, to: RaftId, message: Message, out: &mut Vec<Envelope>) {
         if let Some(state) = &self.state {
             self.send_to(state.group, to, message, out);
         }
@@ -261,8 +261,8 @@ impl Replica {
     }
 
     /// Returns the id of the current replica.
-    pub const fn id(&self) -> ReplicaId {
-        self.replica_id
+    pub const fn id(&self) -> RaftId {
+        self.raft_id
     }
 
     /// Returns whether this replica may vote and have a seat.
@@ -323,7 +323,7 @@ impl Replica {
     }
 
     /// Returns the replica that got this replica's vote in the current term.
-    pub fn vote(&self) -> Option<ReplicaId> {
+    pub fn vote(&self) -> Option<RaftId> {
         self.state.as_ref().and_then(|state| state.vote)
     }
 
@@ -333,9 +333,9 @@ impl Replica {
     }
 
     /// Returns the leader of the current term, if it is known. It can be this replica.
-    pub fn leader(&self) -> Option<ReplicaId> {
+    pub fn leader(&self) -> Option<RaftId> {
         match self.role()? {
-            RaftRole::Leader(_) => Some(self.replica_id),
+            RaftRole::Leader(_) => Some(self.raft_id),
             RaftRole::Follower { leader } => *leader,
             RaftRole::PreCandidate { .. } | RaftRole::Candidate { .. } => None,
         }
@@ -378,7 +378,7 @@ impl Replica {
 
     /// Returns whether this replica has a seat.
     pub fn is_seated(&self) -> bool {
-        self.seats().is_some_and(|seats| seats.contains(self.replica_id))
+        self.seats().is_some_and(|seats| seats.contains(self.raft_id))
     }
 
     /// Returns the decisions of the group up to the last applied entry.
@@ -418,7 +418,7 @@ impl GroupState {
     }
 
     /// Becomes a follower in the current term, or in a later one, in which it has not voted yet.
-    fn become_follower(&mut self, term: Term, leader: Option<ReplicaId>) {
+    fn become_follower(&mut self, term: Term, leader: Option<RaftId>) {
         debug_assert!(term >= self.term, "terms only rise");
         if term > self.term {
             self.term = term;

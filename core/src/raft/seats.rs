@@ -1,19 +1,19 @@
 //! The seats of a group.
 
-use crate::base::ReplicaId;
+use crate::base::RaftId;
 use alloc::vec::Vec;
 
 /// The replicas that have a seat, in order of their ids. The other seats, up to N, are empty.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
-pub struct Seats(Vec<ReplicaId>);
+pub struct Seats(Vec<RaftId>);
 
 /// A change of one seat.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SeatChange {
     /// Gives an empty seat to this replica.
-    Fill(ReplicaId),
+    Fill(RaftId),
     /// Empties the seat of this replica.
-    Empty(ReplicaId),
+    Empty(RaftId),
 }
 
 impl Seats {
@@ -28,31 +28,31 @@ impl Seats {
     }
 
     /// Returns whether this replica has a seat.
-    pub fn contains(&self, replica_id: ReplicaId) -> bool {
-        self.0.binary_search(&replica_id).is_ok()
+    pub fn contains(&self, raft_id: RaftId) -> bool {
+        self.0.binary_search(&raft_id).is_ok()
     }
 
     /// Returns the replicas that have a seat, in order.
-    pub fn iter(&self) -> impl Iterator<Item = ReplicaId> + '_ {
+    pub fn iter(&self) -> impl Iterator<Item = RaftId> + '_ {
         self.0.iter().copied()
     }
 
     /// Applies a change. A change that is already in force has no effect.
     pub fn apply(&mut self, change: SeatChange) {
         match change {
-            SeatChange::Fill(replica_id) => {
-                if let Err(index) = self.0.binary_search(&replica_id) {
-                    self.0.insert(index, replica_id);
+            SeatChange::Fill(raft_id) => {
+                if let Err(index) = self.0.binary_search(&raft_id) {
+                    self.0.insert(index, raft_id);
                 }
             }
-            SeatChange::Empty(replica_id) => self.0.retain(|&seated| seated != replica_id),
+            SeatChange::Empty(raft_id) => self.0.retain(|&seated| seated != raft_id),
         }
     }
 }
 
-impl FromIterator<ReplicaId> for Seats {
-    fn from_iter<I: IntoIterator<Item = ReplicaId>>(replica_ids: I) -> Self {
-        let mut seats: Vec<ReplicaId> = replica_ids.into_iter().collect();
+impl FromIterator<RaftId> for Seats {
+    fn from_iter<I: IntoIterator<Item = RaftId>>(raft_ids: I) -> Self {
+        let mut seats: Vec<RaftId> = raft_ids.into_iter().collect();
         seats.sort_unstable();
         seats.dedup();
         Self(seats)

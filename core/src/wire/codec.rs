@@ -1,7 +1,7 @@
 //! One declaration for the encoding and the decoding of a type.
 
 use super::Reader;
-use crate::base::{NodeId, ReplicaId, Role, WallTime, canonical};
+use crate::base::{NodeId, RaftId, Role, WallTime, canonical};
 use crate::outbox::BadFrame;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -251,7 +251,7 @@ impl Wire for WallTime {
     }
 }
 
-wire! { struct ReplicaId { node, generation } }
+wire! { struct RaftId { node, generation } }
 wire! { enum Role { 0 = Voter, 1 = Observer } }
 
 /// A `bool`, and the value after 1.

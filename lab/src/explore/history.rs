@@ -2,7 +2,7 @@
 
 use super::process::{Effects, Grant, Process, Tick, entry_name, group_name, name};
 use quorate_core::raft::{Entry, Index, Replica, Term};
-use quorate_core::{GroupId, ReplicaId};
+use quorate_core::{GroupId, RaftId};
 
 /// Used part of the bounds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -23,7 +23,7 @@ pub(super) struct StepCounts {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Leadership {
     term: Term,
-    leader: ReplicaId,
+    leader: RaftId,
     /// Index of the last entry that it appended.
     last: Index,
     /// Last round that it began.
@@ -349,7 +349,7 @@ fn check_logs(a: &Process, b: &Process) -> Result<(), String> {
         return Ok(());
     }
     let group = a.group().map_or_else(String::new, group_name);
-    let (replica_ids, last_common) = (
+    let (raft_ids, last_common) = (
         (name(a.id()), name(b.id())),
         left.last().index.min(right.last().index),
     );
@@ -361,17 +361,17 @@ fn check_logs(a: &Process, b: &Process) -> Result<(), String> {
             return Err(format!(
                 "entry {index} of {group} is {} in the log of {} and {} in that of {}, though later terms agree",
                 left.get(index).map_or_else(String::new, entry_name),
-                replica_ids.0,
+                raft_ids.0,
                 right.get(index).map_or_else(String::new, entry_name),
-                replica_ids.1
+                raft_ids.1
             ));
         }
     }
     if a.commit() == b.commit() && (a.decisions() != b.decisions() || !same_table) {
         return Err(format!(
             "{} and {} have applied {} entries of {group} each, but their state machines differ",
-            replica_ids.0,
-            replica_ids.1,
+            raft_ids.0,
+            raft_ids.1,
             a.commit()
         ));
     }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use quorate_core::locks::{
     Actions, Key, LockCall, LockError, LockEvent, LockReply, LockSpec, LostReason, Token,
 };
-use quorate_core::{Duration, GroupId, Instant, ReplicaId};
+use quorate_core::{Duration, GroupId, Instant, RaftId};
 
 /// Length of a tick in true time.
 const TICK: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ impl Process {
         &mut self,
         now: Tick,
         action: LockAction,
-        leader: (GroupId, ReplicaId),
+        leader: (GroupId, RaftId),
         effects: &mut Effects,
     ) -> Vec<LockCall> {
         let clock = self.holder_clock(now);

@@ -3,7 +3,7 @@
 use super::locks::{LockAction, granted};
 use quorate_core::locks::{Actions, Change, Client, LockId, LockLimits, LockMessage, LockReply, Service};
 use quorate_core::raft::{Command, Entry, Envelope, Hints, Message, RaftRole, Replica, Rules, Term};
-use quorate_core::{GroupId, Instant, NodeId, ReplicaId, WallTime};
+use quorate_core::{GroupId, Instant, NodeId, RaftId, WallTime};
 
 /// Time in ticks of the search.
 pub(super) type Tick = u8;
@@ -60,7 +60,7 @@ pub(super) struct LocalLease {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) struct Grant {
     pub(super) token: u64,
-    pub(super) owner: ReplicaId,
+    pub(super) owner: RaftId,
     pub(super) request: u64,
 }
 
@@ -96,8 +96,8 @@ pub(super) enum Action {
 pub(super) enum Target<'a> {
     None,
     Message(&'a Frame),
-    Leader(GroupId, ReplicaId, Term),
-    Peer(ReplicaId),
+    Leader(GroupId, RaftId, Term),
+    Peer(RaftId),
 }
 
 /// Effects of an act.
@@ -144,7 +144,7 @@ impl Process {
         self.locks.raft()
     }
 
-    pub(super) fn id(&self) -> ReplicaId {
+    pub(super) fn id(&self) -> RaftId {
         self.raft().id()
     }
 
@@ -235,7 +235,7 @@ impl Process {
         effects
     }
 
-    fn envelope(&self, group: GroupId, to: ReplicaId, message: LockMessage) -> Envelope<LockMessage> {
+    fn envelope(&self, group: GroupId, to: RaftId, message: LockMessage) -> Envelope<LockMessage> {
         Envelope {
             group,
             from: self.id(),
@@ -354,9 +354,9 @@ impl Process {
 }
 
 /// Formats a replica as a letter for its process, in the order of starts, and its generation.
-pub(super) fn name(replica_id: ReplicaId) -> String {
-    let letter = char::from(b'a' + number_of(replica_id.node) % 26);
-    match replica_id.generation {
+pub(super) fn name(raft_id: RaftId) -> String {
+    let letter = char::from(b'a' + number_of(raft_id.node) % 26);
+    match raft_id.generation {
         0 => letter.to_string(),
         number => format!("{letter}.{number}"),
     }
@@ -373,11 +373,11 @@ pub(super) fn entry_name(entry: &Entry) -> String {
             format!("Bootstrap[{}]", seats.join(" "))
         }
         Command::Noop => "Noop".to_owned(),
-        Command::Seat(quorate_core::raft::SeatChange::Fill(replica_id)) => {
-            format!("Fill[{}]", name(*replica_id))
+        Command::Seat(quorate_core::raft::SeatChange::Fill(raft_id)) => {
+            format!("Fill[{}]", name(*raft_id))
         }
-        Command::Seat(quorate_core::raft::SeatChange::Empty(replica_id)) => {
-            format!("Empty[{}]", name(*replica_id))
+        Command::Seat(quorate_core::raft::SeatChange::Empty(raft_id)) => {
+            format!("Empty[{}]", name(*raft_id))
         }
         Command::Open => "Open".to_owned(),
         Command::Close => "Close".to_owned(),

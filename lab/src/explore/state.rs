@@ -10,7 +10,7 @@ use super::pool::{Memo, Pool};
 use super::process::{Action, Effects, Frame, Process, Target, Tick};
 use quorate_core::locks::LockLimits;
 use quorate_core::raft::{Message, Rules};
-use quorate_core::{Duration, ReplicaId};
+use quorate_core::{Duration, RaftId};
 
 /// Maximum number of hosts in a config.
 pub(super) const HOSTS: usize = 5;
@@ -73,7 +73,7 @@ pub(super) struct Space {
     messages: Pool<Frame>,
     /// Sorted lists of messages: inboxes, and messages that are sent together. The first list is empty.
     lists: Pool<Vec<u32>>,
-    replica_ids: Pool<ReplicaId>,
+    raft_ids: Pool<RaftId>,
     outcomes: Vec<Outcome>,
     /// From process, act and clock to the outcome.
     acted: Memo<(u32, Action, Tick)>,
@@ -125,7 +125,7 @@ impl Space {
             processes: Pool::default(),
             messages: Pool::default(),
             lists: Pool::default(),
-            replica_ids: Pool::default(),
+            raft_ids: Pool::default(),
             outcomes: Vec::new(),
             acted: Memo::default(),
             recorded: Memo::default(),
@@ -244,43 +244,45 @@ impl Space {
             }
             let leads = process.leads();
             if leads && may_change {
-                let seats: Vec<ReplicaId> = replica
+                let seats: Vec<RaftId> = replica
                     .seats()
                     .into_iter()
                     .flat_map(|seats| seats.iter())
                     .collect();
                 let own_id = replica.id();
-                let known = |replica_id| {
+                let known = |raft_id| {
                     replica
                         .leadership()
-                        .is_some_and(|leadership| leadership.peer(replica_id).is_some())
+                        .is_some_and(|leadership| leadership.peer(raft_id).is_some())
                 };
-                let new_peers: Vec<ReplicaId> = (0..self.hosts())
+                let new_peers: Vec<RaftId> = (0..self.hosts())
                     .filter(|&other| self.is_eligible(other))
                     .map(|other| self.process(state, other).id())
-                    .filter(|&replica_id| replica_id != own_id && !known(replica_id))
+                    .filter(|&raft_id| raft_id != own_id && !known(raft_id))
                     .collect();
-                let learners: Vec<ReplicaId> = self
+                let learners: Vec<RaftId> = self
                     .process(state, host)
                     .raft()
                     .leadership()
                     .into_iter()
                     .flat_map(|leadership| leadership.peers())
-                    .map(|(replica_id, _)| replica_id)
-                    .filter(|replica_id| !seats.contains(replica_id))
+                    .map(|(raft_id, _)| raft_id)
+                    .filter(|raft_id| !seats.contains(raft_id))
                     .collect();
-                steps.extend(new_peers.into_iter().map(|replica_id| {
-                    Step::Action(host, Action::Learn(self.replica_ids.intern(replica_id)))
-                }));
                 steps.extend(
-                    learners.into_iter().map(|replica_id| {
-                        Step::Action(host, Action::Fill(self.replica_ids.intern(replica_id)))
-                    }),
+                    new_peers
+                        .into_iter()
+                        .map(|raft_id| Step::Action(host, Action::Learn(self.raft_ids.intern(raft_id)))),
                 );
-                let others = seats.into_iter().filter(|&replica_id| replica_id != own_id);
-                steps.extend(others.map(|replica_id| {
-                    Step::Action(host, Action::Empty(self.replica_ids.intern(replica_id)))
-                }));
+                steps.extend(
+                    learners
+                        .into_iter()
+                        .map(|raft_id| Step::Action(host, Action::Fill(self.raft_ids.intern(raft_id)))),
+                );
+                let others = seats.into_iter().filter(|&raft_id| raft_id != own_id);
+                steps.extend(
+                    others.map(|raft_id| Step::Action(host, Action::Empty(self.raft_ids.intern(raft_id)))),
+                );
             }
             let process = self.process(state, host);
             let (uses, idle) = (process.uses_locks(), process.lock.is_none());
@@ -403,8 +405,8 @@ impl Space {
                     Target::Leader(group, leader.id(), leader.term())
                 })
             }
-            Action::Learn(replica_id) | Action::Fill(replica_id) | Action::Empty(replica_id) => {
-                Target::Peer(*self.replica_ids.get(replica_id))
+            Action::Learn(raft_id) | Action::Fill(raft_id) | Action::Empty(raft_id) => {
+                Target::Peer(*self.raft_ids.get(raft_id))
             }
             _ => Target::None,
         };
@@ -496,8 +498,8 @@ impl Space {
         }
     }
 
-    fn is_addressed_to(&self, to: ReplicaId, replica_id: ReplicaId) -> bool {
-        to == replica_id || self.config.delivers_to_earlier && to.node == replica_id.node
+    fn is_addressed_to(&self, to: RaftId, raft_id: RaftId) -> bool {
+        to == raft_id || self.config.delivers_to_earlier && to.node == raft_id.node
     }
 
     /// Lets all processes read the messages that do not change them, and sends their replies. This only adds

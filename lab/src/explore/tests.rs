@@ -127,7 +127,7 @@ fn search_finds_violation_when_rule_is_left_out() {
 fn mismatching_logs_are_detected() {
     use process::{Action, Process, Target};
     use quorate_core::raft::{Envelope, Message};
-    use quorate_core::{GroupId, ReplicaId};
+    use quorate_core::{GroupId, RaftId};
     let rules = state::rules(&config("bootstrap"));
     let creator = |voter: u8| {
         let mut process = Process::new(rules, 0, true);
@@ -137,7 +137,7 @@ fn mismatching_logs_are_detected() {
                 creator: process.id(),
                 attempt: 1,
             },
-            from: ReplicaId::first(process::node(voter)),
+            from: RaftId::first(process::node(voter)),
             to: process.id(),
             message: Message::BootstrapVote { floor: 0 },
         };

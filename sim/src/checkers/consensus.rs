@@ -24,7 +24,7 @@ use ledger::{Ledger, Moment, RareEvent, ReplicaDiff, Rules};
 use quorate_core::locks::{Service, Table};
 use quorate_core::raft::{Position, Replica, Snapshot, Term};
 use quorate_core::{
-    AbandonReason, BootstrapRefusal, ClusterEvent, Config, Event, GroupId, Instant, NodeId, ReplicaId, Role,
+    AbandonReason, BootstrapRefusal, ClusterEvent, Config, Event, GroupId, Instant, NodeId, RaftId, Role,
 };
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -207,7 +207,7 @@ impl Consensus {
         if summary != before {
             observed.summary = summary;
             let vote_changed = (summary.term, summary.vote) != (before.term, before.vote);
-            if vote_changed && summary.vote == Some(summary.replica_id) {
+            if vote_changed && summary.vote == Some(summary.raft_id) {
                 observed.campaign = (summary.term, summary.last);
             }
             if summary.leads() && !(before.leads() && before.term == summary.term) {
@@ -285,7 +285,7 @@ impl Consensus {
     ) -> Result<(), String> {
         let (process, replica) = (world.process(node), locks.raft());
         let may_move = process.config.cluster_size == 0;
-        check_replica_id(before, &summary, may_move)?;
+        check_raft_id(before, &summary, may_move)?;
         contact::check_vote(world, &self.observed, before, &summary)?;
         let Some(view) = View::of(summary, locks) else {
             return Ok(());
@@ -317,18 +317,18 @@ impl Consensus {
             let learners = &observed.learners;
             diff.filled
                 .iter()
-                .try_for_each(|&replica_id| learners.check_filled(replica_id))?;
+                .try_for_each(|&raft_id| learners.check_filled(raft_id))?;
             let (truth, quorum) = (self.truth.borrow(), replica.rules().quorum());
-            diff.emptied.iter().try_for_each(|&replica_id| {
-                learners.check_emptied(world, replica_id)?;
-                contact::check_emptied(world, &truth, node, view.seats, quorum, replica_id)
+            diff.emptied.iter().try_for_each(|&raft_id| {
+                learners.check_emptied(world, raft_id)?;
+                contact::check_emptied(world, &truth, node, view.seats, quorum, raft_id)
             })?;
         }
         self.follow_up(world, node, view.group, &diff)
     }
 
     /// Returns the owner of a dropped request if it was in contact with the leader for `waiter_ttl`.
-    fn dropped_in_contact(&self, world: &World, leader: NodeIndex, owner: ReplicaId) -> Option<NodeIndex> {
+    fn dropped_in_contact(&self, world: &World, leader: NodeIndex, owner: RaftId) -> Option<NodeIndex> {
         let leads = self.observed[leader.0]
             .as_ref()
             .is_some_and(|observed| observed.summary.leads());
@@ -350,12 +350,12 @@ impl Consensus {
         group: GroupId,
         diff: &ReplicaDiff,
     ) -> Result<(), String> {
-        for replica_id in &diff.filled {
+        for raft_id in &diff.filled {
             let observer = world
-                .find(replica_id.node)
+                .find(raft_id.node)
                 .is_some_and(|node| world.process(node).config.role == Role::Observer);
             ensure(!observer, || {
-                format!("a seat of the group {group} is given to {replica_id}, which is an observer")
+                format!("a seat of the group {group} is given to {raft_id}, which is an observer")
             })?;
         }
         for &(owner, request) in &diff.dropped_waiters {
@@ -427,14 +427,14 @@ impl Consensus {
             )
         })?;
         ledger.known_floor = floor;
-        if !rules.best_effort && view.summary.replica_id.generation == 0 {
+        if !rules.best_effort && view.summary.raft_id.generation == 0 {
             let process = world.process(node);
             let uptime = world.clock(process.host).saturating_since(process.started_local);
             contact::check_wait(config, uptime, ledger.bootstrap.seats.len())?;
         }
         let predecessor = before
             .group
-            .filter(|_| rules.best_effort && before.replica_id == view.summary.replica_id);
+            .filter(|_| rules.best_effort && before.raft_id == view.summary.raft_id);
         if let Some(predecessor) = predecessor {
             self.tally.count(Situation::GroupTakenOver);
             let inherited = inherited
@@ -488,7 +488,7 @@ impl Consensus {
             };
             let alive = world.process(other).ended.is_none();
             // A floor that it learned from the new group, or from another one since then, does not count.
-            let is_unchanged = alive && summary.replica_id == seat && summary.group.is_none();
+            let is_unchanged = alive && summary.raft_id == seat && summary.group.is_none();
             let other_floor = if is_unchanged { summary.floor } else { 0 };
             ledger.known_floor = ledger.known_floor.max(other_floor);
             ensure(view.bootstrap.token_base >= other_floor, || {
@@ -641,8 +641,8 @@ impl Consensus {
 /// Its generation and its floor never decrease. While the replica stays the same, it keeps its group, its term and
 /// commit index never decrease, and it never changes its vote in a term. With `may_move` (no quorum), it may go to
 /// another group.
-fn check_replica_id(before: &ReplicaSummary, summary: &ReplicaSummary, may_move: bool) -> Result<(), String> {
-    let (old, new) = (before.replica_id, summary.replica_id);
+fn check_raft_id(before: &ReplicaSummary, summary: &ReplicaSummary, may_move: bool) -> Result<(), String> {
+    let (old, new) = (before.raft_id, summary.raft_id);
     ensure(new >= old && new.node == old.node, || {
         format!("{old} continues as {new}")
     })?;

@@ -27,7 +27,7 @@ use local_leases::{Judge, LocalLease};
 use queries::{Listing, Query, Subject};
 use quorate_core::locks::{Key, Service};
 use quorate_core::{
-    Duration, Event, GroupId, Instant, LockEvent, LockId, LockRequest, LostReason, Node, ReplicaId, Role,
+    Duration, Event, GroupId, Instant, LockEvent, LockId, LockRequest, LostReason, Node, RaftId, Role,
 };
 use resource::Resources;
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,7 +75,7 @@ pub(super) struct Locks {
     /// For each group: the highest token when its leader was last checked.
     checked_tokens: BTreeMap<GroupId, u64>,
     /// For each free lock: the waiter that must get it next, and since when.
-    next_waiters: BTreeMap<(GroupId, Key), (ReplicaId, u64, Instant)>,
+    next_waiters: BTreeMap<(GroupId, Key), (RaftId, u64, Instant)>,
     /// Without a quorum: locks whose holders still have to learn that their leader does not know them.
     unknown: succession::Unknown,
     /// Time of the last lock request or lock event.
@@ -359,7 +359,7 @@ impl Locks {
                 })?;
             }
             let consensus = self.consensus.borrow();
-            Judge::new(world, &consensus).check_replica_id(node, client.held.values())?;
+            Judge::new(world, &consensus).check_raft_id(node, client.held.values())?;
         }
         {
             let consensus = self.consensus.borrow();

@@ -162,10 +162,10 @@ fn cluster_event(event: &ClusterEvent, name: impl Fn(NodeId) -> String) -> (Clas
             let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));
             (Class::Quorum, leader, format!("term {term}{reason}"))
         }
-        ClusterEvent::SeatChanged { replica, has_seat } => {
+        ClusterEvent::SeatChanged { voter, has_seat } => {
             let verb = if *has_seat { "gets" } else { "loses" };
-            let label = format!("{} {verb} a seat", name(replica.node));
-            (Class::Quorum, label, replica.to_string())
+            let label = format!("{} {verb} a seat", name(voter.node));
+            (Class::Quorum, label, voter.to_string())
         }
         ClusterEvent::GroupAbandoned { group, reason } => (
             Class::Quorum,

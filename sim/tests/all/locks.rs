@@ -278,8 +278,8 @@ fn forged_reply(
     body.extend(group.creator.node.to_bytes());
     body.extend(group.creator.generation.to_be_bytes());
     body.extend(group.attempt.to_be_bytes());
-    for replica_id in [leader, client].map(|node| sim.replica(node).id()) {
-        body.extend(replica_id.generation.to_be_bytes());
+    for raft_id in [leader, client].map(|node| sim.replica(node).id()) {
+        body.extend(raft_id.generation.to_be_bytes());
     }
     let (request, token, lease) = (1_u64, 1_u64 << 50, 1000_u32);
     body.push(1);

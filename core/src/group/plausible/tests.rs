@@ -1,7 +1,7 @@
 use super::super::testing::{NOW, Tested, announcement, group_of, log, replica, sighting};
 use super::super::view::view;
 use super::*;
-use crate::base::{Duration, ReplicaId};
+use crate::base::{Duration, RaftId};
 use crate::locks::{FLOOR_AHEAD, Grant, RequestNumber, SentAt, Token};
 use crate::raft::{Command, Entry, Position};
 
@@ -130,7 +130,7 @@ fn granted_token_raises_floor_of_its_addressee() {
     let token = leader.raft().floor();
     for (generation, floor) in [(1, token), (0, token + FLOOR_AHEAD)] {
         let mut envelope = envelope(&leader, granted(token));
-        envelope.to = ReplicaId {
+        envelope.to = RaftId {
             generation,
             ..envelope.to
         };

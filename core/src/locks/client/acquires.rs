@@ -398,13 +398,13 @@ fn error_of(denial: Denial, spec: &LockSpec) -> LockError {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{at, group, replica_id, spec};
+    use super::super::tests::{at, group, raft_id, spec};
     use super::*;
 
     #[test]
     fn lowest_open_skips_queued_requests_but_not_cancelled_requests() {
         let (mut acquires, mut out) = (Acquires::default(), Actions::default());
-        let link = Link::new(Some((group(), replica_id(1))));
+        let link = Link::new(Some((group(), raft_id(1))));
         let [first, last] = [1, 2].map(RequestNumber);
         acquires.insert(at(0), first, spec(10_000), None, &link);
         acquires.insert(at(0), last, spec(10_000), None, &link);

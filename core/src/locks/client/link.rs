@@ -1,7 +1,7 @@
 //! The client's contact with one leader.
 
 use super::RESEND_AFTER;
-use crate::base::{Duration, GroupId, Instant, ReplicaId, Rtt};
+use crate::base::{Duration, GroupId, Instant, RaftId, Rtt};
 
 /// Time without a direct reply from the leader after which other nodes relay the calls.
 const RELAY_AFTER: Duration = Duration::from_millis(400);
@@ -9,7 +9,7 @@ const RELAY_AFTER: Duration = Duration::from_millis(400);
 /// The leader that receives the calls, and how well it answers. A new leader gets a new link.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct Link {
-    leader: Option<(GroupId, ReplicaId)>,
+    leader: Option<(GroupId, RaftId)>,
     /// When the first call was sent since the last direct reply of the leader.
     unanswered_since: Option<Instant>,
     /// Time that the leader needs to answer an acquire.
@@ -17,14 +17,14 @@ pub(super) struct Link {
 }
 
 impl Link {
-    pub(super) fn new(leader: Option<(GroupId, ReplicaId)>) -> Self {
+    pub(super) fn new(leader: Option<(GroupId, RaftId)>) -> Self {
         Self {
             leader,
             ..Self::default()
         }
     }
 
-    pub(super) const fn leader(&self) -> Option<(GroupId, ReplicaId)> {
+    pub(super) const fn leader(&self) -> Option<(GroupId, RaftId)> {
         self.leader
     }
 
@@ -33,7 +33,7 @@ impl Link {
     }
 
     /// Records a reply that no other node has relayed, with its round-trip time if that is known.
-    pub(super) fn on_direct_reply(&mut self, from: ReplicaId, round_trip: Option<Duration>) {
+    pub(super) fn on_direct_reply(&mut self, from: RaftId, round_trip: Option<Duration>) {
         if self.leader.is_none_or(|(_, leader)| leader != from) {
             return;
         }
@@ -56,19 +56,19 @@ impl Link {
 
 #[cfg(test)]
 mod tests {
-    use super::super::tests::{at, group, replica_id};
+    use super::super::tests::{at, group, raft_id};
     use super::*;
 
     #[test]
     fn calls_are_relayed_until_leader_itself_replies() {
-        let mut link = Link::new(Some((group(), replica_id(1))));
+        let mut link = Link::new(Some((group(), raft_id(1))));
         link.on_call(at(0));
         link.on_call(at(300));
         assert!(!link.needs_relay(at(399)) && link.needs_relay(at(400)));
         let round_trip = Some(Duration::from_millis(1));
-        link.on_direct_reply(replica_id(2), round_trip);
+        link.on_direct_reply(raft_id(2), round_trip);
         assert!(link.needs_relay(at(400)) && link.resend_after() == RESEND_AFTER);
-        link.on_direct_reply(replica_id(1), round_trip);
+        link.on_direct_reply(raft_id(1), round_trip);
         assert!(!link.needs_relay(at(400)) && link.resend_after() < RESEND_AFTER);
     }
 }

@@ -1,7 +1,7 @@
 //! Replies of the leader, and their effects on the client.
 
 use super::{Actions, Client};
-use crate::base::{GroupId, Instant, ReplicaId, WallTime};
+use crate::base::{GroupId, Instant, RaftId, WallTime};
 use crate::locks::call::{Grant, LockReply};
 use crate::locks::key::Key;
 use crate::locks::numbers::{RequestNumber, Token};
@@ -72,7 +72,7 @@ impl Client {
     }
 
     /// Records a reply that was not relayed by another node.
-    pub(crate) fn on_direct_reply(&mut self, now: Instant, from: ReplicaId, reply: &LockReply) {
+    pub(crate) fn on_direct_reply(&mut self, now: Instant, from: RaftId, reply: &LockReply) {
         self.link
             .on_direct_reply(from, self.acquires.round_trip(now, reply));
     }

@@ -22,13 +22,13 @@ const fn deadline(millis: u64) -> Option<Deadline> {
     Some(Deadline { answer, queue })
 }
 
-pub(super) fn replica_id(name: u8) -> ReplicaId {
-    ReplicaId::first(NodeId::from_bytes([name; 16]))
+pub(super) fn raft_id(name: u8) -> RaftId {
+    RaftId::first(NodeId::from_bytes([name; 16]))
 }
 
 pub(super) fn group() -> GroupId {
     GroupId {
-        creator: replica_id(1),
+        creator: raft_id(1),
         attempt: 1,
     }
 }
@@ -48,7 +48,7 @@ pub(super) fn spec(ttl: u32) -> LockSpec {
 fn client() -> Client {
     let mut client = Client::default();
     client.apply_settings(30_000, 10, false);
-    client.set_leader(at(0), Some((group(), replica_id(1))));
+    client.set_leader(at(0), Some((group(), raft_id(1))));
     client
 }
 
@@ -433,7 +433,7 @@ fn waiting_requests_are_resent_to_new_leader() {
             request: RequestNumber(1),
         },
     );
-    client.set_leader(at(100), Some((group(), replica_id(2))));
+    client.set_leader(at(100), Some((group(), raft_id(2))));
     assert!(matches!(
         timeout(&mut client, 120).calls[..],
         [LockCall::Wait { .. }]

@@ -1,7 +1,7 @@
 //! Tests of the lock encoding.
 
 use super::*;
-use crate::base::{GroupId, NodeId, ReplicaId, WallTime};
+use crate::base::{GroupId, NodeId, RaftId, WallTime};
 use crate::locks::call::{Denial, LockCall, LockMessage, LockReply, LockSpec};
 use crate::locks::change::Change;
 use crate::locks::table::Table;
@@ -13,9 +13,9 @@ use alloc::sync::Arc;
 use alloc::{format, vec};
 use quickcheck::{Arbitrary, Gen, quickcheck};
 
-fn replica_id(g: &mut Gen) -> ReplicaId {
+fn raft_id(g: &mut Gen) -> RaftId {
     // Only a few values, so that the same ones occur again.
-    ReplicaId {
+    RaftId {
         node: NodeId::from_bytes([u8::arbitrary(g) % 4; 16]),
         generation: u32::arbitrary(g) % 2,
     }
@@ -55,7 +55,7 @@ fn list<N>(g: &mut Gen, number: fn(u64) -> N) -> Vec<N> {
 }
 
 fn change(g: &mut Gen) -> Change {
-    let (owner, request) = (replica_id(g), RequestNumber(u64::arbitrary(g) % 8));
+    let (owner, request) = (raft_id(g), RequestNumber(u64::arbitrary(g) % 8));
     let (token, lowest_open) = (
         Token(101 + u64::arbitrary(g) % 8),
         RequestNumber(u64::arbitrary(g) % 4),
@@ -190,7 +190,7 @@ fn cursor(g: &mut Gen) -> LockCursor {
 fn filter(g: &mut Gen) -> LockFilter {
     LockFilter {
         key: bool::arbitrary(g).then(|| key(g)),
-        owner: bool::arbitrary(g).then(|| replica_id(g).node),
+        owner: bool::arbitrary(g).then(|| raft_id(g).node),
         held: bool::arbitrary(g),
         contested: bool::arbitrary(g),
         expires_within: Option::arbitrary(g),
@@ -209,7 +209,7 @@ fn denial(g: &mut Gen) -> Denial {
     match u8::arbitrary(g) % 9 {
         0 => Denial::Held {
             token: Token(u64::arbitrary(g)),
-            owner: replica_id(g).node,
+            owner: raft_id(g).node,
             left: u32::arbitrary(g),
             waiting: number,
         },
@@ -314,7 +314,7 @@ fn sample_spec() -> LockSpec {
 }
 
 /// Returns the changes, calls and replies that docs/wire.md shows as examples.
-fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
+fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
     let key = Key::new("jobs").unwrap();
     let (request, lowest_open, token, sent_at, ttl) = (
         RequestNumber(6),
@@ -464,7 +464,7 @@ fn samples(owner: ReplicaId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
     (changes, calls, replies)
 }
 
-fn sample_page(owner: ReplicaId) -> LockPage {
+fn sample_page(owner: RaftId) -> LockPage {
     let mut table = Table::new(0x1000);
     for change in history(owner) {
         table.apply(&change, true);
@@ -476,7 +476,7 @@ fn sample_page(owner: ReplicaId) -> LockPage {
 }
 
 /// Returns changes that fill every part of a table.
-fn history(owner: ReplicaId) -> Vec<Change> {
+fn history(owner: RaftId) -> Vec<Change> {
     let acquire = |request, units| Change::Acquire {
         owner,
         request,
@@ -517,7 +517,7 @@ fn sample_batch() -> RunBatch {
 }
 
 /// Returns changes that leave a finished run.
-fn finished_run(owner: ReplicaId) -> [Change; 2] {
+fn finished_run(owner: RaftId) -> [Change; 2] {
     let record = Change::Record {
         owner,
         number: 1,
@@ -680,7 +680,7 @@ quickcheck! {
 
 #[test]
 fn frames_match_the_documented_vectors() {
-    let [from, to, owner] = [(0xa1, 0), (0xb2, 1), (0xc3, 2)].map(|(byte, generation)| ReplicaId {
+    let [from, to, owner] = [(0xa1, 0), (0xb2, 1), (0xc3, 2)].map(|(byte, generation)| RaftId {
         node: NodeId::from_bytes([byte; 16]),
         generation,
     });

@@ -3,7 +3,7 @@
 use super::{
     Actions, LeaseContext, Leases, LogState, MAX_OPEN, MAX_REPLICAS_PER_NODE, MIN_TTL, Query, Receipt,
 };
-use crate::base::ReplicaId;
+use crate::base::RaftId;
 use crate::locks::call::{Denial, LockCall, LockReply, LockSpec};
 use crate::locks::change::Change;
 use crate::locks::key::MAX_METADATA_BYTES;
@@ -22,7 +22,7 @@ impl Leases {
     pub(in crate::locks) fn handle_call(
         &mut self,
         cx: &LeaseContext<'_>,
-        from: ReplicaId,
+        from: RaftId,
         call: &LockCall,
         log: LogState,
         actions: &mut Actions,
@@ -134,7 +134,7 @@ impl Leases {
     fn acquire(
         &mut self,
         cx: &LeaseContext<'_>,
-        from: ReplicaId,
+        from: RaftId,
         request: RequestNumber,
         lowest_open: RequestNumber,
         spec: &LockSpec,
@@ -161,7 +161,7 @@ impl Leases {
     fn denial(
         &self,
         cx: &LeaseContext<'_>,
-        from: ReplicaId,
+        from: RaftId,
         request: RequestNumber,
         lowest_open: RequestNumber,
         spec: &LockSpec,
@@ -243,7 +243,7 @@ impl Leases {
     fn handle_retransmission(
         &mut self,
         cx: &LeaseContext<'_>,
-        from: ReplicaId,
+        from: RaftId,
         request: RequestNumber,
         receipt: Receipt,
         round: Round,
@@ -279,7 +279,7 @@ impl Leases {
     fn renew(
         &mut self,
         cx: &LeaseContext<'_>,
-        from: ReplicaId,
+        from: RaftId,
         token: Token,
         receipt: Receipt,
         knows_grant: bool,
@@ -295,7 +295,7 @@ impl Leases {
 
     fn defer_renewal_reply(
         &mut self,
-        to: ReplicaId,
+        to: RaftId,
         sent_at: SentAt,
         leases: Vec<(Token, u32)>,
         request: Option<RequestNumber>,
@@ -313,7 +313,7 @@ impl Leases {
     fn revoke(
         &mut self,
         cx: &LeaseContext<'_>,
-        from: ReplicaId,
+        from: RaftId,
         request: RequestNumber,
         token: Token,
         at_once: bool,
@@ -335,7 +335,7 @@ impl Leases {
         }
     }
 
-    fn release(&mut self, cx: &LeaseContext<'_>, from: ReplicaId, tokens: &[Token], actions: &mut Actions) {
+    fn release(&mut self, cx: &LeaseContext<'_>, from: RaftId, tokens: &[Token], actions: &mut Actions) {
         let mut released = Vec::new();
         for &token in tokens {
             match cx.holder(token) {
@@ -358,7 +358,7 @@ impl Leases {
     fn cancel(
         &mut self,
         cx: &LeaseContext<'_>,
-        from: ReplicaId,
+        from: RaftId,
         request: RequestNumber,
         lowest_open: RequestNumber,
         actions: &mut Actions,
@@ -393,12 +393,12 @@ impl Leases {
 /// No replica is dropped to make room, because late copies of its requests would then be granted again.
 fn exceeds_limits(
     cx: &LeaseContext<'_>,
-    owner: ReplicaId,
+    owner: RaftId,
     request: RequestNumber,
     lowest_open: RequestNumber,
 ) -> bool {
-    let replica_ids = cx.table.owners_of(owner.node).take(MAX_REPLICAS_PER_NODE).count();
-    let too_many = replica_ids == MAX_REPLICAS_PER_NODE && !cx.table.contains_replica(owner);
+    let raft_ids = cx.table.owners_of(owner.node).take(MAX_REPLICAS_PER_NODE).count();
+    let too_many = raft_ids == MAX_REPLICAS_PER_NODE && !cx.table.contains_replica(owner);
     let too_far = request >= lowest_open.max(cx.table.lowest_open_of(owner)).after(MAX_OPEN);
     too_far || too_many
 }

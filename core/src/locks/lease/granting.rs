@@ -1,7 +1,7 @@
 //! Grants to waiters, and the leader's reactions to applied entries.
 
 use super::{Actions, LeaseContext, Leases, Receipt};
-use crate::base::{NodeId, ReplicaId};
+use crate::base::{NodeId, RaftId};
 use crate::locks::call::{Denial, Grant, LockReply};
 use crate::locks::change::{Change, Effect};
 use crate::locks::key::Key;
@@ -30,7 +30,7 @@ impl Leases {
         let held = cx
             .table
             .owners_of(node)
-            .flat_map(|replica_id| cx.table.tokens_of(replica_id));
+            .flat_map(|raft_id| cx.table.tokens_of(raft_id));
         let ended: Vec<Token> = held.filter(|&token| self.end(cx, token)).collect();
         let freed = ended.into_iter().filter_map(|token| cx.table.holder(token));
         for key in freed.map(|(key, _)| key).collect::<BTreeSet<_>>() {
@@ -212,7 +212,7 @@ impl Leases {
     fn start_lease(
         &mut self,
         cx: &LeaseContext<'_>,
-        owner: ReplicaId,
+        owner: RaftId,
         request: RequestNumber,
         token: Token,
         receipt: Option<Receipt>,

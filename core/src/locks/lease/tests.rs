@@ -12,8 +12,8 @@ use crate::locks::call::{Denial, LockCall, LockSpec};
 use alloc::vec;
 use bytes::Bytes;
 
-fn replica_id(name: u8) -> ReplicaId {
-    ReplicaId::first(NodeId::from_bytes([name; 16]))
+fn raft_id(name: u8) -> RaftId {
+    RaftId::first(NodeId::from_bytes([name; 16]))
 }
 
 const fn at(millis: u64) -> Instant {
@@ -86,7 +86,7 @@ impl Leader {
             full: false,
         };
         self.with(now, |leases, cx, actions| {
-            leases.handle_call(cx, replica_id(from), call, log, actions)
+            leases.handle_call(cx, raft_id(from), call, log, actions)
         });
     }
 
@@ -159,7 +159,7 @@ impl Leader {
 
     /// Returns the token of a request that is granted.
     fn token_of(&self, from: u8, request: u64) -> Option<u64> {
-        Some(self.table.granted(replica_id(from), RequestNumber(request))?.0)
+        Some(self.table.granted(raft_id(from), RequestNumber(request))?.0)
     }
 
     /// Returns the latest end of a lease at its holder, in milliseconds.
@@ -194,7 +194,7 @@ fn lease_counts_from_receipt_of_acquire() {
     leader.acquire(1500, 1, 1, spec("a"));
     assert_eq!(leader.replies(), []);
     leader.commit(2000);
-    assert_eq!(leader.replies(), [(replica_id(1), granted(1, 101, 1000, 10_000))]);
+    assert_eq!(leader.replies(), [(raft_id(1), granted(1, 101, 1000, 10_000))]);
     // The lease, and 1 % for the drift.
     assert_eq!(leader.deadline(101), Some(11_100));
 }
@@ -211,7 +211,7 @@ fn repeated_acquire_renews_lease_briefly_after_round() {
     assert_eq!(leader.deadline(101), Some(12_030));
     assert_eq!(leader.replies(), []);
     leader.round();
-    let replies = [3000, 9000].map(|sent_at| (replica_id(1), granted(1, 101, sent_at, 3000)));
+    let replies = [3000, 9000].map(|sent_at| (raft_id(1), granted(1, 101, sent_at, 3000)));
     assert_eq!(leader.replies(), replies);
     leader.renew(9100, 1, 101);
     assert_eq!(leader.deadline(101), Some(19_200));
@@ -228,7 +228,7 @@ fn renewal_is_answered_after_later_round() {
     leader.complete_round(leader.round);
     assert_eq!(leader.replies(), []);
     leader.round();
-    assert_eq!(leader.replies(), [(replica_id(1), renewed(101, 4000, 10_000))]);
+    assert_eq!(leader.replies(), [(raft_id(1), renewed(101, 4000, 10_000))]);
     // A late renewal does not move the deadline back.
     leader.renew(3000, 1, 101);
     assert_eq!(leader.deadline(101), Some(14_100));
@@ -256,14 +256,13 @@ fn lease_is_not_renewed_when_its_end_is_appended() {
                 },
             ),
             _ => leader.with(5000, |leases, cx, actions| {
-                leases.owner_left(cx, replica_id(1).node, actions);
+                leases.owner_left(cx, raft_id(1).node, actions);
             }),
         }
         leader.renew(20_001, 1, 101);
         leader.round();
         let is_refused = |(to, reply): &Reply| {
-            *to == replica_id(2)
-                || matches!(reply, LockReply::NotHeld { tokens, .. } if tokens == &[Token(101)])
+            *to == raft_id(2) || matches!(reply, LockReply::NotHeld { tokens, .. } if tokens == &[Token(101)])
         };
         let replies = leader.replies();
         assert!(
@@ -303,7 +302,7 @@ fn queue_grant_counts_from_last_keepalive_before_append() {
     leader.commit(1700);
     let replies = leader.replies();
     assert!(
-        replies.contains(&(replica_id(2), granted(1, 102, 1000, 3000))),
+        replies.contains(&(raft_id(2), granted(1, 102, 1000, 3000))),
         "{replies:?}"
     );
     assert_eq!(leader.deadline(102), Some(1000 + 3030));
@@ -311,7 +310,7 @@ fn queue_grant_counts_from_last_keepalive_before_append() {
     leader.wait(1800, 2, 1);
     assert_eq!((leader.deadline(102), leader.replies()), (Some(4830), vec![]));
     leader.round();
-    assert_eq!(leader.replies(), [(replica_id(2), granted(1, 102, 1800, 3000))]);
+    assert_eq!(leader.replies(), [(raft_id(2), granted(1, 102, 1800, 3000))]);
 }
 
 #[test]
@@ -362,7 +361,7 @@ fn silent_waiter_is_dropped_and_next_is_granted() {
     leader.wait(2500, 3, 1);
     leader.timeout(3031);
     leader.commit(3031);
-    assert_eq!(leader.table.waits_for(replica_id(2), RequestNumber(1)), None);
+    assert_eq!(leader.table.waits_for(raft_id(2), RequestNumber(1)), None);
     leader.release(3100, 1, 101);
     leader.commit(3100);
     assert_eq!(leader.token_of(3, 1), Some(102));
@@ -422,7 +421,7 @@ fn longer_ttl_is_promised_when_committed() {
     leader.commit(1500);
     leader.call(2000, 1, &raise(SentAt(2000)));
     leader.round();
-    assert_eq!(leader.replies(), [(replica_id(1), renewed(101, 2000, 20_000))]);
+    assert_eq!(leader.replies(), [(raft_id(1), renewed(101, 2000, 20_000))]);
     assert_eq!(leader.deadline(101), Some(22_200));
 }
 
@@ -445,11 +444,11 @@ fn revoked_lock_is_granted_after_release_or_expiry() {
         let stop_reply = LockReply::Stop {
             tokens: vec![Token(101)],
         };
-        assert!(replies.contains(&(replica_id(1), stop_reply.clone())));
+        assert!(replies.contains(&(raft_id(1), stop_reply.clone())));
         // Renewals do not extend a revoked lease.
         leader.renew(1100, 1, 101);
         leader.round();
-        assert_eq!(leader.replies(), [(replica_id(1), stop_reply)]);
+        assert_eq!(leader.replies(), [(raft_id(1), stop_reply)]);
         assert_eq!(leader.deadline(101), Some(10_100));
         if stops {
             leader.release(1200, 1, 101);
@@ -491,7 +490,7 @@ fn every_revocation_is_answered_when_there_are_many() {
         let replies = leader.replies();
         let is_answered = |&request: &u64| {
             replies.contains(&(
-                replica_id(3),
+                raft_id(3),
                 LockReply::Revoked {
                     request: RequestNumber(request),
                     held: true,
@@ -520,12 +519,12 @@ fn every_revocation_is_answered_when_there_are_many() {
             leader.commit(1100);
             let replies = leader.replies();
             assert!(
-                replies.contains(&(replica_id(3), revoked.clone()))
-                    && !replies.contains(&(replica_id(4), revoked.clone()))
+                replies.contains(&(raft_id(3), revoked.clone()))
+                    && !replies.contains(&(raft_id(4), revoked.clone()))
             );
             leader.appended = later;
             leader.commit(1100);
-            assert!(leader.replies().contains(&(replica_id(4), revoked)));
+            assert!(leader.replies().contains(&(raft_id(4), revoked)));
         }
         // A reply may be lost. Another copy of the call gets the same reply while the lock is held.
         if !at_once {
@@ -540,7 +539,7 @@ fn every_revocation_is_answered_when_there_are_many() {
             );
             leader.round();
             assert!(leader.replies().contains(&(
-                replica_id(3),
+                raft_id(3),
                 LockReply::Revoked {
                     request: RequestNumber(1),
                     held: true
@@ -598,10 +597,7 @@ fn unknown_request_is_reported_to_client() {
     let mut leader = Leader::new(0);
     leader.wait(0, 1, 7);
     let requests = vec![RequestNumber(7)];
-    assert_eq!(
-        leader.replies(),
-        [(replica_id(1), LockReply::Unknown { requests })]
-    );
+    assert_eq!(leader.replies(), [(raft_id(1), LockReply::Unknown { requests })]);
 }
 
 /// Like [`Client`](crate::locks::Client), the waiter sends a `lowest_open` above its waiting request.
@@ -672,7 +668,7 @@ fn late_acquire_below_lowest_open_leaves_no_state() {
     leader.commit(0);
     assert!(leader.leases.appended.is_empty());
     assert!(leader.replies().contains(&(
-        replica_id(1),
+        raft_id(1),
         LockReply::Cancelled {
             request: RequestNumber(3)
         }
@@ -687,10 +683,10 @@ fn late_requests_of_departed_owner_are_dropped() {
         leader.acquire(0, 1, request, spec("a"));
         leader.commit(0);
         leader.with(0, |leases, cx, actions| {
-            leases.owner_left(cx, replica_id(1).node, actions);
+            leases.owner_left(cx, raft_id(1).node, actions);
         });
         leader.commit(0);
-        assert!(!leader.table.contains_node(replica_id(1).node));
+        assert!(!leader.table.contains_node(raft_id(1).node));
     }
 }
 
@@ -706,7 +702,7 @@ fn renewal_is_refused_when_sender_is_not_holder() {
     let (tokens, revoked) = (vec![Token(101)], false);
     assert_eq!(
         leader.replies(),
-        [(replica_id(2), LockReply::NotHeld { tokens, revoked })]
+        [(raft_id(2), LockReply::NotHeld { tokens, revoked })]
     );
     assert_eq!(leader.deadline(101), before);
 }

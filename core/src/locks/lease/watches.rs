@@ -5,7 +5,7 @@
 //! request a list.
 
 use super::{Actions, LeaseContext};
-use crate::base::{Duration, Instant, NodeId, ReplicaId};
+use crate::base::{Duration, Instant, NodeId, RaftId};
 use crate::locks::call::LockReply;
 use crate::locks::change::Effect;
 use crate::locks::key::Key;
@@ -20,7 +20,7 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Last reported version and time of the last call, by lock, client and request number.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
-pub(super) struct Watches(BTreeMap<(Key, ReplicaId, RequestNumber), (u64, Instant)>);
+pub(super) struct Watches(BTreeMap<(Key, RaftId, RequestNumber), (u64, Instant)>);
 
 impl Watches {
     /// Reports the current version of a lock, and from now on each change.
@@ -29,7 +29,7 @@ impl Watches {
     pub(super) fn watch(
         &mut self,
         cx: &LeaseContext<'_>,
-        from: ReplicaId,
+        from: RaftId,
         request: RequestNumber,
         key: &Key,
         actions: &mut Actions,
@@ -55,7 +55,7 @@ impl Watches {
         let Some(key) = effect.changed_key(cx.table) else {
             return;
         };
-        let lowest_id = ReplicaId::first(NodeId::from_bytes([0; 16]));
+        let lowest_id = RaftId::first(NodeId::from_bytes([0; 16]));
         let watches = self.0.range_mut((key.clone(), lowest_id, RequestNumber(0))..);
         let mut watches = watches
             .take_while(|((watched_key, ..), _)| watched_key == key)

@@ -7,8 +7,8 @@ use alloc::format;
 use alloc::string::{String, ToString as _};
 use alloc::sync::Arc;
 
-fn replica_id(name: u8) -> ReplicaId {
-    ReplicaId::first(NodeId::from_bytes([name; 16]))
+fn raft_id(name: u8) -> RaftId {
+    RaftId::first(NodeId::from_bytes([name; 16]))
 }
 
 fn acquire(table: &mut Table, node: u8, request: u64, key: &str, priority: u8, pairs: &[(&str, &str)]) {
@@ -25,7 +25,7 @@ fn acquire(table: &mut Table, node: u8, request: u64, key: &str, priority: u8, p
         ..spec
     };
     let change = Change::Acquire {
-        owner: replica_id(node),
+        owner: raft_id(node),
         request: RequestNumber(request),
         lowest_open: RequestNumber(0),
         spec: Arc::new(spec),
@@ -84,7 +84,7 @@ fn rows_meet_all_conditions_of_filter() {
     assert_eq!(all(&table, &LockFilter::new().key("jobs/??")), holders[2..]);
     assert_eq!(all(&table, &LockFilter::new().held().contested()), holders[1..2]);
     assert_eq!(
-        all(&table, &LockFilter::new().owner(replica_id(2).node)),
+        all(&table, &LockFilter::new().owner(raft_id(2).node)),
         ["2 waits for jobs/a", "2 holds jobs/bb"]
     );
     assert_eq!(
@@ -138,7 +138,7 @@ fn pages_contain_each_row_once_despite_changes() {
         acquire(&mut table, 100, round, &format!("a-{round}"), 0, &[]);
         table.apply(
             &Change::DropOwner {
-                node: replica_id(seen[0]).node,
+                node: raft_id(seen[0]).node,
             },
             true,
         );

@@ -1,7 +1,7 @@
 //! The records of planned runs in the lock service.
 
 use super::Service;
-use crate::base::{ReplicaId, WallTime};
+use crate::base::{RaftId, WallTime};
 use crate::locks::Actions;
 use crate::locks::call::LockReply;
 use crate::locks::change::Change;
@@ -17,7 +17,7 @@ impl Service {
     /// The answer needs no quorum round. A table that contains the grant contains all records from before the grant.
     pub(crate) fn read_run(
         &self,
-        from: ReplicaId,
+        from: RaftId,
         request: RequestNumber,
         token: Token,
         now: WallTime,
@@ -43,7 +43,7 @@ impl Service {
     /// records during its grace too.
     pub(crate) fn record_runs(
         &mut self,
-        owner: ReplicaId,
+        owner: RaftId,
         number: u64,
         batch: &RunBatch,
         now: WallTime,

@@ -13,8 +13,8 @@ const HINTS: Hints = Hints {
 };
 const LOG_LIMIT: usize = 10;
 
-fn replica_id(name: u8) -> ReplicaId {
-    ReplicaId::first(NodeId::from_bytes([name; 16]))
+fn raft_id(name: u8) -> RaftId {
+    RaftId::first(NodeId::from_bytes([name; 16]))
 }
 
 fn service(name: u8, cluster_size: u8) -> Service {
@@ -26,7 +26,7 @@ fn service(name: u8, cluster_size: u8) -> Service {
         log_limit: LOG_LIMIT,
         snapshot_piece: 1024,
     };
-    let raft = Replica::new(rules, replica_id(name).node, true);
+    let raft = Replica::new(rules, raft_id(name).node, true);
     Service::new(raft, LockLimits::default(), NOW, WallTime::default())
 }
 
@@ -77,7 +77,7 @@ fn acquire(request: u64, key: &str) -> LockCall {
 /// Handles a call of replica 2 without committing anything.
 fn submit(service: &mut Service, now: Instant, call: &LockCall) -> Actions {
     let mut actions = Actions::default();
-    service.handle_call(now, service.group.unwrap(), replica_id(2), call, &mut actions);
+    service.handle_call(now, service.group.unwrap(), raft_id(2), call, &mut actions);
     actions
 }
 
@@ -260,14 +260,14 @@ fn successor_keeps_locks_and_raises_tokens() {
     let token = lock(&mut former, 1, "a");
     teach(&mut former, &mut next, |_| {});
     let group = next.create_successor(NOW, &mut Actions::default()).unwrap();
-    assert_eq!(group.creator, replica_id(2));
+    assert_eq!(group.creator, raft_id(2));
     assert!(next.table.holder(token).is_some() && next.table.last_token() >= token.0 + FLOOR_AHEAD);
     // The lease starts again with its full length, extended by the clock drift.
     assert!(next.leases().unwrap().deadline(token) > Some(NOW + Duration::from_secs(5)));
     // A replica gets the whole state after each loss, even if the leader did not notice it. It keeps its id.
     for _ in 0..2 {
         step(&mut former, |raft, _| raft.abandon());
-        assert_eq!((former.raft.id(), former.group), (replica_id(1), None));
+        assert_eq!((former.raft.id(), former.group), (raft_id(1), None));
         teach(&mut next, &mut former, |_| {});
         assert_eq!((former.group, &former.table), (Some(group), &next.table));
     }
@@ -308,7 +308,7 @@ fn downgrade_admits_readers_up_to_first_writer() {
     leader.handle_call(
         NOW,
         before.group.unwrap(),
-        replica_id(3),
+        raft_id(3),
         &downgrade,
         &mut Actions::default(),
     );

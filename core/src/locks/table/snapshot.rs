@@ -1,7 +1,7 @@
 //! Encoding of the lock table in snapshots.
 
 use super::{Holder, Lock, Owner, Place, Record, Request, Table, Waiter, cost};
-use crate::base::ReplicaId;
+use crate::base::RaftId;
 use crate::locks::codec::metadata;
 use crate::locks::holders::Holders;
 use crate::locks::key::Key;
@@ -91,8 +91,8 @@ impl Wire for Table {
             }
         }
         put_count(self.owners.len(), out);
-        for (replica_id, owner) in &self.owners {
-            replica_id.put(out);
+        for (raft_id, owner) in &self.owners {
+            raft_id.put(out);
             owner.lowest_open.put(out);
             // Waiting requests are already in the queues.
             let rest = owner.requests.iter().filter_map(|(&id, request)| match request {
@@ -125,11 +125,11 @@ impl Wire for Table {
         }
         let mut last = None;
         for _ in 0..reader.u32()? {
-            let replica_id = ReplicaId::read(reader)?;
-            if last.replace(replica_id).is_some_and(|last| last >= replica_id) {
+            let raft_id = RaftId::read(reader)?;
+            if last.replace(raft_id).is_some_and(|last| last >= raft_id) {
                 return None;
             }
-            let owner: &mut Owner = table.owners.entry(replica_id).or_default();
+            let owner: &mut Owner = table.owners.entry(raft_id).or_default();
             owner.lowest_open = Wire::read(reader)?;
             let mut last = None;
             for _ in 0..reader.u32()? {

@@ -1,7 +1,7 @@
 //! Tests of the table, one change at a time.
 
 use super::{Change, Effect, MAX_RECORDS, Table};
-use crate::base::{NodeId, ReplicaId};
+use crate::base::{NodeId, RaftId};
 use crate::locks::{Denial, Key, LockSpec, RequestNumber, Token};
 use crate::wire::{Reader, Wire as _};
 use alloc::sync::Arc;
@@ -9,8 +9,8 @@ use alloc::vec;
 use alloc::vec::Vec;
 use bytes::Bytes;
 
-fn replica_id(name: u8) -> ReplicaId {
-    ReplicaId::first(NodeId::from_bytes([name; 16]))
+fn raft_id(name: u8) -> RaftId {
+    RaftId::first(NodeId::from_bytes([name; 16]))
 }
 
 fn spec(key: &str) -> LockSpec {
@@ -49,7 +49,7 @@ impl World {
 
     fn acquire(&mut self, node: u8, request: u64, spec: LockSpec) -> Vec<Effect> {
         self.apply(Change::Acquire {
-            owner: replica_id(node),
+            owner: raft_id(node),
             request: RequestNumber(request),
             lowest_open: RequestNumber(0),
             spec: Arc::new(spec),
@@ -59,13 +59,13 @@ impl World {
     fn grant(&mut self, node: u8, request: u64, key: &str) -> Vec<Effect> {
         self.apply(Change::Grant {
             key: Key::new(key).unwrap(),
-            owner: replica_id(node),
+            owner: raft_id(node),
             request: RequestNumber(request),
         })
     }
 
     fn release(&mut self, node: u8, token: u64) -> Vec<Effect> {
-        let owner = replica_id(node);
+        let owner = raft_id(node);
         self.apply(Change::Release {
             owner,
             token: Token(token),
@@ -74,7 +74,7 @@ impl World {
 
     fn cancel(&mut self, node: u8, request: u64) -> Vec<Effect> {
         self.apply(Change::Cancel {
-            owner: replica_id(node),
+            owner: raft_id(node),
             request: RequestNumber(request),
             lowest_open: RequestNumber(0),
         })
@@ -87,7 +87,7 @@ impl World {
         })
     }
 
-    fn queue(&self, key: &str) -> Vec<(ReplicaId, u64)> {
+    fn queue(&self, key: &str) -> Vec<(RaftId, u64)> {
         let lock = self.table.lock(key);
         let queue = |lock: &super::Lock| {
             lock.queue()
@@ -137,11 +137,11 @@ fn request_without_wait_is_denied_with_owner() {
     let mut no_wait = spec("a");
     no_wait.wait = false;
     let held = |waiting| Effect::Denied {
-        owner: replica_id(2),
+        owner: raft_id(2),
         request: RequestNumber(1 + u64::from(waiting)),
         reason: Denial::Held {
             token: Token(101),
-            owner: replica_id(1).node,
+            owner: raft_id(1).node,
             left: 0,
             waiting,
         },
@@ -153,11 +153,11 @@ fn request_without_wait_is_denied_with_owner() {
     world.release(1, 101);
     let reason = Denial::Held {
         token: Token(0),
-        owner: replica_id(3).node,
+        owner: raft_id(3).node,
         left: 0,
         waiting: 2,
     };
-    let (owner, request) = (replica_id(2), RequestNumber(3));
+    let (owner, request) = (raft_id(2), RequestNumber(3));
     let first = Effect::Denied {
         owner,
         request,
@@ -201,7 +201,7 @@ fn queue_is_ordered_by_priority_then_arrival() {
         };
         world.acquire(node, 1, spec);
     }
-    let order = [3, 5, 2, 4].map(|node| (replica_id(node), 1));
+    let order = [3, 5, 2, 4].map(|node| (raft_id(node), 1));
     assert_eq!(world.queue("a"), order);
     // A copy of a request does not move it.
     let copy = LockSpec {
@@ -246,7 +246,7 @@ fn request_is_denied_when_capacity_differs() {
         ..spec("a")
     };
     let reason = Denial::OtherCapacity(1);
-    let (owner, request) = (replica_id(2), RequestNumber(1));
+    let (owner, request) = (raft_id(2), RequestNumber(1));
     assert_eq!(
         world.acquire(2, 1, other),
         [Effect::Denied {
@@ -284,7 +284,7 @@ fn release_is_ignored_when_token_is_stale() {
 fn late_acquire_is_not_granted_when_request_has_ended() {
     let mut world = World::new();
     let ended = |request| Effect::Ended {
-        owner: replica_id(1),
+        owner: raft_id(1),
         request,
         key: None,
     };
@@ -296,7 +296,7 @@ fn late_acquire_is_not_granted_when_request_has_ended() {
     assert_eq!(world.acquire(1, 2, spec("a")), [ended(RequestNumber(2))]);
     // The same holds for a request below `lowest_open`.
     world.apply(Change::Acquire {
-        owner: replica_id(1),
+        owner: raft_id(1),
         request: RequestNumber(9),
         lowest_open: RequestNumber(9),
         spec: Arc::new(spec("b")),
@@ -304,8 +304,8 @@ fn late_acquire_is_not_granted_when_request_has_ended() {
     assert_eq!(world.acquire(1, 8, spec("a")), [ended(RequestNumber(8))]);
     assert_eq!(world.holders("a"), []);
     assert!(
-        world.table.has_ended(replica_id(1), RequestNumber(8))
-            && !world.table.has_ended(replica_id(1), RequestNumber(10))
+        world.table.has_ended(raft_id(1), RequestNumber(8))
+            && !world.table.has_ended(raft_id(1), RequestNumber(10))
     );
 }
 
@@ -315,14 +315,14 @@ fn ended_requests_below_lowest_open_are_not_stored() {
     for request in 1..=1000 {
         let lowest_open = request;
         world.apply(Change::Acquire {
-            owner: replica_id(1),
+            owner: raft_id(1),
             request: RequestNumber(request),
             lowest_open: RequestNumber(lowest_open),
             spec: Arc::new(spec("a")),
         });
         world.release(1, 100 + request);
     }
-    let known = world.table.owners.get(&replica_id(1)).unwrap();
+    let known = world.table.owners.get(&raft_id(1)).unwrap();
     assert_eq!(known.requests.len(), 1);
 }
 
@@ -333,7 +333,7 @@ fn cancel_ends_waiting_and_granted_requests() {
     world.acquire(2, 1, spec("a"));
     world.acquire(3, 1, spec("a"));
     world.cancel(2, 1);
-    assert_eq!(world.queue("a"), [(replica_id(3), 1)]);
+    assert_eq!(world.queue("a"), [(raft_id(3), 1)]);
     let effects = world.cancel(1, 1);
     assert!(matches!(
         effects[0],
@@ -358,13 +358,13 @@ fn nothing_is_granted_while_group_is_closed() {
     world.release(1, 101);
     let grant = Change::Grant {
         key: Key::new("a").unwrap(),
-        owner: replica_id(2),
+        owner: raft_id(2),
         request: RequestNumber(1),
     };
     let closed = world.table.apply(&grant, false);
     assert!(matches!(closed[..], [Effect::NotGranted { .. }]));
     let acquire = Change::Acquire {
-        owner: replica_id(3),
+        owner: raft_id(3),
         request: RequestNumber(1),
         lowest_open: RequestNumber(0),
         spec: Arc::new(spec("b")),
@@ -388,7 +388,7 @@ fn locks_and_requests_end_when_owner_leaves() {
     world.acquire(1, 2, spec("b"));
     world.acquire(2, 1, spec("c"));
     world.acquire(1, 3, spec("c"));
-    let node = replica_id(1).node;
+    let node = raft_id(1).node;
     let effects = world.apply(Change::DropOwner { node });
     assert_eq!(effects.len(), 3);
     assert_eq!((world.holders("a"), world.holders("b")), (vec![], vec![]));
@@ -400,7 +400,7 @@ fn locks_and_requests_end_when_owner_leaves() {
 fn revoked_lock_is_held_until_holder_has_stopped() {
     let mut world = World::new();
     world.acquire(1, 1, spec("a"));
-    let by = replica_id(9).node;
+    let by = raft_id(9).node;
     let revoke = |at_once| Change::Revoke {
         by,
         token: Token(101),
@@ -435,14 +435,14 @@ fn lease_is_lengthened_but_never_shortened() {
     world.acquire(1, 1, spec("a"));
     for (ttl, expected) in [(5000, 5000), (1000, 5000)] {
         world.apply(Change::Raise {
-            owner: replica_id(1),
+            owner: raft_id(1),
             token: Token(101),
             ttl,
         });
         assert_eq!(world.table.holder(Token(101)).unwrap().1.ttl, expected);
     }
     let other = Change::Raise {
-        owner: replica_id(2),
+        owner: raft_id(2),
         token: Token(101),
         ttl: 9000,
     };
@@ -454,18 +454,18 @@ fn lease_is_lengthened_but_never_shortened() {
 fn owner_is_kept_while_it_holds_or_waits() {
     let mut world = World::new();
     let forget = |node| Change::ForgetOwner {
-        node: replica_id(node).node,
+        node: raft_id(node).node,
     };
     world.acquire(1, 1, spec("a"));
     world.acquire(2, 1, spec("a"));
     for node in [1, 2] {
         assert_eq!(world.apply(forget(node)), []);
-        assert!(world.table.contains_node(replica_id(node).node));
+        assert!(world.table.contains_node(raft_id(node).node));
     }
     assert_eq!(world.holders("a"), [101]);
     world.release(1, 101);
     world.apply(forget(1));
-    assert!(!world.table.contains_node(replica_id(1).node));
+    assert!(!world.table.contains_node(raft_id(1).node));
 }
 
 #[test]
@@ -475,20 +475,20 @@ fn open_requests_below_lowest_open_are_kept() {
     world.acquire(2, 1, spec("a"));
     for node in [1, 2] {
         world.apply(Change::Acquire {
-            owner: replica_id(node),
+            owner: raft_id(node),
             request: RequestNumber(9),
             lowest_open: RequestNumber(9),
             spec: Arc::new(spec("b")),
         });
     }
     assert_eq!(
-        world.table.granted(replica_id(1), RequestNumber(1)),
+        world.table.granted(raft_id(1), RequestNumber(1)),
         Some(Token(101))
     );
-    assert!(world.table.waits_for(replica_id(2), RequestNumber(1)).is_some());
+    assert!(world.table.waits_for(raft_id(2), RequestNumber(1)).is_some());
     // A cancel frees the lock, also below `lowest_open`. Requests that end below `lowest_open` are not stored.
     let effects = world.apply(Change::Cancel {
-        owner: replica_id(1),
+        owner: raft_id(1),
         request: RequestNumber(1),
         lowest_open: RequestNumber(9),
     });
@@ -502,9 +502,9 @@ fn open_requests_below_lowest_open_are_kept() {
     assert_eq!(granted(&world.grant(2, 1, "a")), Some(103));
     world.release(2, 103);
     for node in [1, 2] {
-        assert!(world.table.has_ended(replica_id(node), RequestNumber(1)));
+        assert!(world.table.has_ended(raft_id(node), RequestNumber(1)));
         assert!(
-            !world.table.owners[&replica_id(node)]
+            !world.table.owners[&raft_id(node)]
                 .requests
                 .contains_key(&RequestNumber(1))
         );
@@ -515,9 +515,9 @@ fn open_requests_below_lowest_open_are_kept() {
 #[test]
 fn replicas_of_process_are_distinct_and_leave_together() {
     let mut world = World::new();
-    let owner = ReplicaId {
+    let owner = RaftId {
         generation: 1,
-        ..replica_id(1)
+        ..raft_id(1)
     };
     world.acquire(1, 1, spec("a"));
     let (request, lowest_open) = (RequestNumber(1), RequestNumber(0));
@@ -543,7 +543,7 @@ fn replicas_of_process_are_distinct_and_leave_together() {
 #[test]
 fn newest_records_are_kept_and_lowest_open_ends_requests() {
     let mut world = World::new();
-    let by = replica_id(2).node;
+    let by = raft_id(2).node;
     for request in 1..=MAX_RECORDS as u64 + 1 {
         world.acquire(1, request, spec("a"));
         let (token, at_once) = (Token(100 + request), true);
@@ -551,7 +551,7 @@ fn newest_records_are_kept_and_lowest_open_ends_requests() {
     }
     let tokens: Vec<u64> = world.table.records().map(|record| record.token.0).collect();
     assert_eq!(tokens, (102..=101 + MAX_RECORDS as u64).collect::<Vec<_>>());
-    let (owner, request, lowest_open) = (replica_id(1), RequestNumber(900), RequestNumber(900));
+    let (owner, request, lowest_open) = (raft_id(1), RequestNumber(900), RequestNumber(900));
     world.apply(Change::Cancel {
         owner,
         request,

@@ -1,7 +1,7 @@
 //! Read access to the lock table.
 
 use super::{Holder, Lock, Record, Request, Table, Waiter};
-use crate::base::{NodeId, ReplicaId};
+use crate::base::{NodeId, RaftId};
 use crate::locks::key::Key;
 use crate::locks::numbers::{RequestNumber, Token};
 use crate::locks::runs::{RunRecord, Runs};
@@ -10,7 +10,7 @@ use core::ops::Bound;
 
 impl Table {
     /// Returns the tokens that a replica holds.
-    pub fn tokens_of(&self, owner: ReplicaId) -> Vec<Token> {
+    pub fn tokens_of(&self, owner: RaftId) -> Vec<Token> {
         let entry = self.owners.get(&owner).into_iter();
         let held = entry.flat_map(|entry| entry.requests.values());
         let held = held.filter_map(|request| match request {
@@ -44,7 +44,7 @@ impl Table {
 
     /// Returns the process of each replica in the table. A process with several replicas occurs several times.
     pub fn owners(&self) -> impl Iterator<Item = NodeId> {
-        self.owners.keys().map(|replica_id| replica_id.node)
+        self.owners.keys().map(|raft_id| raft_id.node)
     }
 
     /// Returns whether any replica of a process is in the table.
@@ -53,21 +53,21 @@ impl Table {
     }
 
     /// Returns whether a replica is in the table.
-    pub(crate) fn contains_replica(&self, replica_id: ReplicaId) -> bool {
-        self.owners.contains_key(&replica_id)
+    pub(crate) fn contains_replica(&self, raft_id: RaftId) -> bool {
+        self.owners.contains_key(&raft_id)
     }
 
     /// Returns the highest number of replicas of one process.
     #[cfg(feature = "simulation")]
     pub(crate) fn most_replicas(&self) -> usize {
-        let (mut most, mut last, mut replica_ids) = (0, None, 0);
+        let (mut most, mut last, mut raft_ids) = (0, None, 0);
         for node in self.owners() {
-            replica_ids = if last.replace(node) == Some(node) {
-                replica_ids + 1
+            raft_ids = if last.replace(node) == Some(node) {
+                raft_ids + 1
             } else {
                 1
             };
-            most = most.max(replica_ids);
+            most = most.max(raft_ids);
         }
         most
     }
@@ -94,7 +94,7 @@ impl Table {
     }
 
     /// Returns the token of a request, if it is granted and the lock is still held.
-    pub fn granted(&self, owner: ReplicaId, request: RequestNumber) -> Option<Token> {
+    pub fn granted(&self, owner: RaftId, request: RequestNumber) -> Option<Token> {
         match self.owners.get(&owner)?.requests.get(&request)? {
             &Request::Granted(token) => Some(token),
             Request::Waits(..) | Request::Ended => None,
@@ -102,7 +102,7 @@ impl Table {
     }
 
     /// Returns the lock that a request waits for.
-    pub fn waits_for(&self, owner: ReplicaId, request: RequestNumber) -> Option<&Key> {
+    pub fn waits_for(&self, owner: RaftId, request: RequestNumber) -> Option<&Key> {
         match self.owners.get(&owner)?.requests.get(&request)? {
             Request::Waits(key, _) => Some(key),
             Request::Granted(_) | Request::Ended => None,
@@ -110,7 +110,7 @@ impl Table {
     }
 
     /// Returns whether a request has ended, so that it will never be granted.
-    pub fn has_ended(&self, owner: ReplicaId, request: RequestNumber) -> bool {
+    pub fn has_ended(&self, owner: RaftId, request: RequestNumber) -> bool {
         self.owners.get(&owner).is_some_and(|entry| {
             let state = entry.requests.get(&request);
             matches!(state, Some(Request::Ended)) || (state.is_none() && request < entry.lowest_open)
@@ -118,7 +118,7 @@ impl Table {
     }
 
     /// Returns the lowest open request of a replica. Every lower request has ended, unless the table still has it.
-    pub fn lowest_open_of(&self, owner: ReplicaId) -> RequestNumber {
+    pub fn lowest_open_of(&self, owner: RaftId) -> RequestNumber {
         self.owners
             .get(&owner)
             .map_or(RequestNumber(0), |entry| entry.lowest_open)
@@ -128,7 +128,7 @@ impl Table {
     pub fn is_idle(&self, node: NodeId) -> bool {
         let mut entries = self
             .owners_of(node)
-            .filter_map(|replica_id| self.owners.get(&replica_id));
+            .filter_map(|raft_id| self.owners.get(&raft_id));
         entries.all(|entry| entry.requests.values().all(|request| *request == Request::Ended))
     }
 

@@ -115,7 +115,7 @@ fn exceeded_limit_is_reported() {
 /// Returns a frame in which a member cancels a request of another one of its own replicas. With `relayed`, it claims
 /// to relay the cancellation for an unknown process.
 fn cancel(leader: &Node, number: u32, relayed: bool) -> Vec<u8> {
-    let (group, replica_id) = (leader.replica().group().unwrap(), leader.replica().id());
+    let (group, raft_id) = (leader.replica().group().unwrap(), leader.replica().id());
     let mut body = Vec::new();
     if relayed {
         body.extend([0xab; 12]);
@@ -125,7 +125,7 @@ fn cancel(leader: &Node, number: u32, relayed: bool) -> Vec<u8> {
     body.extend(group.creator.node.to_bytes());
     body.extend(group.creator.generation.to_be_bytes());
     body.extend(group.attempt.to_be_bytes());
-    body.extend([number, replica_id.generation].map(u32::to_be_bytes).concat());
+    body.extend([number, raft_id.generation].map(u32::to_be_bytes).concat());
     body.push(6);
     body.extend([1_u64, 0].map(u64::to_be_bytes).concat());
     let mut frame = vec![if relayed { 0x51 } else { 0x4e }];

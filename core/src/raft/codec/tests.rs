@@ -17,8 +17,8 @@ fn number(g: &mut Gen) -> u64 {
     }
 }
 
-fn replica_id(g: &mut Gen) -> ReplicaId {
-    ReplicaId {
+fn raft_id(g: &mut Gen) -> RaftId {
+    RaftId {
         node: NodeId::from_bytes(u128::arbitrary(g).to_be_bytes()),
         generation: u32::arbitrary(g),
     }
@@ -26,14 +26,14 @@ fn replica_id(g: &mut Gen) -> ReplicaId {
 
 fn group(g: &mut Gen) -> GroupId {
     GroupId {
-        creator: replica_id(g),
+        creator: raft_id(g),
         attempt: number(g),
     }
 }
 
 fn seats(g: &mut Gen) -> Seats {
     let count = 1 + usize::arbitrary(g) % MAX_SEATS;
-    (0..count).map(|_| replica_id(g)).collect()
+    (0..count).map(|_| raft_id(g)).collect()
 }
 
 fn bootstrap(g: &mut Gen) -> Bootstrap {
@@ -55,8 +55,8 @@ fn command(g: &mut Gen) -> Command {
     match u8::arbitrary(g) % 7 {
         0 => Command::Bootstrap(bootstrap(g)),
         1 => Command::Noop,
-        2 => Command::Seat(SeatChange::Fill(replica_id(g))),
-        3 => Command::Seat(SeatChange::Empty(replica_id(g))),
+        2 => Command::Seat(SeatChange::Fill(raft_id(g))),
+        3 => Command::Seat(SeatChange::Empty(raft_id(g))),
         4 => Command::Open,
         5 => Command::Close,
         _ => Command::Data(Vec::<u8>::arbitrary(g).into()),
@@ -137,8 +137,8 @@ impl Arbitrary for Envelope {
     fn arbitrary(g: &mut Gen) -> Self {
         Self {
             group: group(g),
-            from: replica_id(g),
-            to: replica_id(g),
+            from: raft_id(g),
+            to: raft_id(g),
             message: message(g),
         }
     }
@@ -215,8 +215,8 @@ quickcheck! {
 }
 
 fn list_in_bounds(seats: &Seats) -> bool {
-    let replica_ids: Vec<_> = seats.iter().collect();
-    (1..=MAX_SEATS).contains(&replica_ids.len()) && replica_ids.is_sorted()
+    let raft_ids: Vec<_> = seats.iter().collect();
+    (1..=MAX_SEATS).contains(&raft_ids.len()) && raft_ids.is_sorted()
 }
 
 /// Whether all numbers are small enough for sums without overflow, and all lists are within their limits.
@@ -251,15 +251,15 @@ fn in_bounds(envelope: &Envelope) -> bool {
         }
 }
 
-const A: ReplicaId = ReplicaId {
+const A: RaftId = RaftId {
     node: NodeId::from_bytes([0xa1; 16]),
     generation: 0,
 };
-const B: ReplicaId = ReplicaId {
+const B: RaftId = RaftId {
     node: NodeId::from_bytes([0xb2; 16]),
     generation: 1,
 };
-const C: ReplicaId = ReplicaId {
+const C: RaftId = RaftId {
     node: NodeId::from_bytes([0xc3; 16]),
     generation: 2,
 };
@@ -295,18 +295,18 @@ fn append(entries: Vec<Entry>) -> Envelope {
     })
 }
 
-fn nth(n: u8) -> ReplicaId {
-    ReplicaId::first(NodeId::from_bytes([n; 16]))
+fn nth(n: u8) -> RaftId {
+    RaftId::first(NodeId::from_bytes([n; 16]))
 }
 
 #[test]
 fn seats_are_sorted_distinct_and_bounded() {
-    let seat_count = |replica_ids: &[ReplicaId]| {
+    let seat_count = |raft_ids: &[RaftId]| {
         let mut buf = Vec::new();
         GROUP.put(&mut buf);
         0_u64.put(&mut buf);
-        buf.push(replica_ids.len() as u8);
-        replica_ids.iter().for_each(|replica_id| replica_id.put(&mut buf));
+        buf.push(raft_ids.len() as u8);
+        raft_ids.iter().for_each(|raft_id| raft_id.put(&mut buf));
         Bootstrap::decode(&buf).map(|bootstrap| bootstrap.seats.len())
     };
     let ids: Vec<_> = (1..=16).map(nth).collect();

@@ -1,7 +1,7 @@
 //! The bootstrap of a group (docs/safety.md): votes of replicas with empty logs, and the first entry of the new log.
 
 use super::{GroupState, Hints, Leadership, RaftRole, Replica};
-use crate::base::{GroupId, Instant, ReplicaId};
+use crate::base::{GroupId, Instant, RaftId};
 use crate::raft::decisions::Gate;
 use crate::raft::entry::{Bootstrap, Command, Entry, MAX_TOKEN_BASE, Position, Term};
 use crate::raft::log::Snapshot;
@@ -16,7 +16,7 @@ pub struct Candidacy {
     /// The number of attempts so far.
     attempt: u64,
     /// The other replicas that vote for the current attempt, with their floors. `None` if this replica is no candidate.
-    votes: Option<BTreeMap<ReplicaId, u64>>,
+    votes: Option<BTreeMap<RaftId, u64>>,
 }
 
 /// The reason why a group was not created.
@@ -38,17 +38,17 @@ impl Candidacy {
 
     /// Returns the id of the group that takes over from `group`. Its attempt number is higher than that of `group` and
     /// than all earlier ones of this replica.
-    pub(super) fn next_group(&mut self, replica_id: ReplicaId, group: GroupId) -> GroupId {
+    pub(super) fn next_group(&mut self, raft_id: RaftId, group: GroupId) -> GroupId {
         self.votes = None;
         self.attempt = self.attempt.max(group.attempt).saturating_add(1);
         GroupId {
-            creator: replica_id,
+            creator: raft_id,
             attempt: self.attempt,
         }
     }
 
     /// Returns the number of the current attempt and its voters; `None` if this replica is no candidate.
-    pub fn current(&self) -> Option<(u64, impl Iterator<Item = ReplicaId> + '_)> {
+    pub fn current(&self) -> Option<(u64, impl Iterator<Item = RaftId> + '_)> {
         let votes = self.votes.as_ref()?;
         Some((self.attempt, votes.keys().copied()))
     }
@@ -76,14 +76,14 @@ impl Replica {
     }
 
     /// Requests the vote of a replica, or shows it that the candidate is still alive.
-    pub fn request_bootstrap_vote(&self, to: ReplicaId, out: &mut Vec<Envelope>) {
-        if self.candidacy.votes.is_some() && to != self.replica_id {
+    pub fn request_bootstrap_vote(&self, to: RaftId, out: &mut Vec<Envelope>) {
+        if self.candidacy.votes.is_some() && to != self.raft_id {
             self.send_to(self.proposed_group(), to, Message::BootstrapRequest, out);
         }
     }
 
     /// Removes the vote of a replica that has been silent for too long.
-    pub fn remove_vote(&mut self, voter: ReplicaId) {
+    pub fn remove_vote(&mut self, voter: RaftId) {
         if let Some(votes) = &mut self.candidacy.votes {
             votes.remove(&voter);
         }
@@ -91,7 +91,7 @@ impl Replica {
 
     const fn proposed_group(&self) -> GroupId {
         GroupId {
-            creator: self.replica_id,
+            creator: self.raft_id,
             attempt: self.candidacy.attempt,
         }
     }
@@ -100,7 +100,7 @@ impl Replica {
     pub(super) fn on_bootstrap_request(
         &mut self,
         group: GroupId,
-        from: ReplicaId,
+        from: RaftId,
         hints: Hints,
         out: &mut Vec<Envelope>,
     ) {
@@ -112,7 +112,7 @@ impl Replica {
         self.send_to(group, from, Message::BootstrapVote { floor }, out);
     }
 
-    pub(super) fn on_bootstrap_vote(&mut self, group: GroupId, from: ReplicaId, floor: u64) {
+    pub(super) fn on_bootstrap_vote(&mut self, group: GroupId, from: RaftId, floor: u64) {
         let expected = group == self.proposed_group();
         if let Some(votes) = &mut self.candidacy.votes
             && expected
@@ -140,7 +140,7 @@ impl Replica {
         if votes.len() + 1 < self.rules.bootstrap_quorum() {
             return Err(BootstrapError::TooFewVotes);
         }
-        let seats: Seats = core::iter::once(self.replica_id)
+        let seats: Seats = core::iter::once(self.raft_id)
             .chain(votes.keys().copied())
             .take(self.rules.seats())
             .collect();
@@ -157,7 +157,7 @@ impl Replica {
         };
         let mut state = GroupState::new(bootstrap, 1, self.is_pristine(), now);
         state.log.append(entry);
-        state.role = RaftRole::Leader(Leadership::new(1, &state.seats, self.replica_id, 0));
+        state.role = RaftRole::Leader(Leadership::new(1, &state.seats, self.raft_id, 0));
         self.withdraw();
         self.incoming = None;
         self.state = Some(state);
@@ -204,10 +204,10 @@ impl Replica {
         let Some(previous) = self.state.take_if(|_| self.rules.is_best_effort()) else {
             return Err(BootstrapError::TooFewVotes);
         };
-        let group = self.candidacy.next_group(self.replica_id, previous.group);
+        let group = self.candidacy.next_group(self.raft_id, previous.group);
         let bootstrap = Bootstrap {
             group,
-            seats: core::iter::once(self.replica_id).collect(),
+            seats: core::iter::once(self.raft_id).collect(),
             token_base,
         };
         let mut state = GroupState::new(bootstrap, 1, previous.pristine, now);

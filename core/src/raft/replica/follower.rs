@@ -3,7 +3,7 @@
 use super::bootstrap::empty_log_reply;
 use super::incoming::{add_piece, take_complete};
 use super::{GroupState, Hints, Leadership, RaftRole, Replica};
-use crate::base::{Instant, ReplicaId};
+use crate::base::{Instant, RaftId};
 use crate::raft::decisions::{Decisions, Gate};
 use crate::raft::entry::{Bootstrap, Command, Entry, Index, Position, Term};
 use crate::raft::log::Snapshot;
@@ -17,7 +17,7 @@ impl Replica {
     pub(super) fn on_append(
         &mut self,
         now: Instant,
-        from: ReplicaId,
+        from: RaftId,
         message: &Message,
         out: &mut Vec<Envelope>,
     ) {
@@ -68,7 +68,7 @@ impl Replica {
     pub(super) fn on_snapshot(
         &mut self,
         now: Instant,
-        from: ReplicaId,
+        from: RaftId,
         message: &Message,
         restore: impl FnOnce(&Bootstrap, &[u8]) -> bool,
         out: &mut Vec<Envelope>,
@@ -259,10 +259,10 @@ impl Replica {
         if !self.may_campaign() {
             return;
         }
-        let (replica_id, rules) = (self.replica_id, self.rules);
+        let (raft_id, rules) = (self.raft_id, self.rules);
         let Some(state) = &mut self.state else { return };
         state.role = RaftRole::PreCandidate {
-            granted: BTreeSet::from([replica_id]),
+            granted: BTreeSet::from([raft_id]),
         };
         if rules.quorum() <= 1 {
             return self.campaign(now, out);
@@ -279,12 +279,12 @@ impl Replica {
         if !self.may_campaign() {
             return;
         }
-        let replica_id = self.replica_id;
+        let raft_id = self.raft_id;
         let Some(state) = &mut self.state else { return };
         state.term += 1;
-        state.vote = Some(replica_id);
+        state.vote = Some(raft_id);
         state.role = RaftRole::Candidate {
-            granted: BTreeSet::from([replica_id]),
+            granted: BTreeSet::from([raft_id]),
         };
         let message = Message::RequestVote {
             term: state.term,
@@ -296,14 +296,14 @@ impl Replica {
 
     fn send_to_seats(&self, message: &Message, out: &mut Vec<Envelope>) {
         let seats = self.seats().into_iter().flat_map(Seats::iter);
-        for seat in seats.filter(|&seat| seat != self.replica_id) {
+        for seat in seats.filter(|&seat| seat != self.raft_id) {
             self.send(seat, message.clone(), out);
         }
     }
 
     pub(super) fn on_pre_vote(
         &self,
-        from: ReplicaId,
+        from: RaftId,
         term: Term,
         last: Position,
         hints: Hints,
@@ -322,7 +322,7 @@ impl Replica {
     pub(super) fn on_pre_vote_reply(
         &mut self,
         now: Instant,
-        from: ReplicaId,
+        from: RaftId,
         term: Term,
         granted: bool,
         out: &mut Vec<Envelope>,
@@ -344,7 +344,7 @@ impl Replica {
     /// least as up to date as this one. So no leader lacks an entry that may be committed.
     pub(super) fn on_request_vote(
         &mut self,
-        from: ReplicaId,
+        from: RaftId,
         term: Term,
         last: Position,
         out: &mut Vec<Envelope>,
@@ -365,7 +365,7 @@ impl Replica {
     pub(super) fn on_vote(
         &mut self,
         now: Instant,
-        from: ReplicaId,
+        from: RaftId,
         term: Term,
         granted: bool,
         out: &mut Vec<Envelope>,
@@ -391,7 +391,7 @@ impl Replica {
     }
 
     pub(super) fn become_leader(&mut self, now: Instant, out: &mut Vec<Envelope>) {
-        let replica_id = self.replica_id;
+        let raft_id = self.raft_id;
         let Some(state) = &mut self.state else { return };
         // SAFETY (close): this replica does not know when a former leader last detected the other group, so the wait
         // starts again.
@@ -399,7 +399,7 @@ impl Replica {
             state.grace_start = now;
         }
         let last = state.log.last().index;
-        state.role = RaftRole::Leader(Leadership::new(last + 1, &state.seats, replica_id, last));
+        state.role = RaftRole::Leader(Leadership::new(last + 1, &state.seats, raft_id, last));
         let entry = Entry {
             term: state.term,
             command: Command::Noop,
@@ -420,14 +420,14 @@ impl Replica {
     ///
     /// The successor needs a seat and the whole log, and every entry must be committed. Otherwise returns `None`,
     /// because the other replicas would not vote for it.
-    pub fn transfer(&mut self, successors: &[ReplicaId], out: &mut Vec<Envelope>) -> Option<ReplicaId> {
+    pub fn transfer(&mut self, successors: &[RaftId], out: &mut Vec<Envelope>) -> Option<RaftId> {
         let (state, leadership) = (self.state.as_ref()?, self.leadership()?);
         let last = state.log.last().index;
         let seated = successors
             .iter()
             .copied()
             .filter(|&successor| state.seats.contains(successor));
-        let is_up_to_date = |&successor: &ReplicaId| {
+        let is_up_to_date = |&successor: &RaftId| {
             leadership
                 .peer(successor)
                 .is_some_and(|peer| peer.matched() == last && state.commit == last)

@@ -2,7 +2,7 @@
 
 use super::progress::{Flow, MAX_BURST};
 use super::{GroupState, Progress, RaftRole, Replica};
-use crate::base::{Instant, ReplicaId};
+use crate::base::{Instant, RaftId};
 use crate::raft::codec::{MAX_DATA_BYTES, MAX_PIECE_BYTES};
 use crate::raft::decisions::Gate;
 use crate::raft::entry::{Command, Entry, Index, Position, Round};
@@ -22,13 +22,13 @@ pub struct Leadership {
     /// The first quorum round of the current seats.
     seats_round: Round,
     /// The followers and learners that receive the log.
-    peers: BTreeMap<ReplicaId, Progress>,
+    peers: BTreeMap<RaftId, Progress>,
     /// Whether there are new entries, or a new commit index, that the peers should receive now.
     unsent: bool,
 }
 
 impl Leadership {
-    pub(super) fn new(term_start: Index, seats: &Seats, me: ReplicaId, last: Index) -> Self {
+    pub(super) fn new(term_start: Index, seats: &Seats, me: RaftId, last: Index) -> Self {
         let peers = seats.iter().filter(|&seat| seat != me);
         Self {
             term_start,
@@ -50,13 +50,13 @@ impl Leadership {
     }
 
     /// Returns the progress of all followers and learners, in order of their ids.
-    pub fn peers(&self) -> impl Iterator<Item = (ReplicaId, &Progress)> {
+    pub fn peers(&self) -> impl Iterator<Item = (RaftId, &Progress)> {
         self.peers.iter().map(|(&peer, progress)| (peer, progress))
     }
 
     /// Returns the progress of a follower or learner.
-    pub fn peer(&self, replica_id: ReplicaId) -> Option<&Progress> {
-        self.peers.get(&replica_id)
+    pub fn peer(&self, raft_id: RaftId) -> Option<&Progress> {
+        self.peers.get(&raft_id)
     }
 
     /// Handles the compaction of all entries before `first`, in a log that ends at `last`.
@@ -77,7 +77,7 @@ impl Replica {
         };
         leadership.round += 1;
         let round = leadership.round;
-        let peers: Vec<ReplicaId> = leadership.peers.keys().copied().collect();
+        let peers: Vec<RaftId> = leadership.peers.keys().copied().collect();
         for peer in peers {
             self.send_appends(peer, out);
         }
@@ -85,7 +85,7 @@ impl Replica {
     }
 
     /// Sets the state of the path to a follower or learner.
-    pub fn set_flow(&mut self, peer: ReplicaId, flow: Flow) {
+    pub fn set_flow(&mut self, peer: RaftId, flow: Flow) {
         if let Some(progress) = self
             .leadership_mut()
             .and_then(|leadership| leadership.peers.get_mut(&peer))
@@ -113,7 +113,7 @@ impl Replica {
             .iter()
             .map(|seat| match leadership.peers.get(&seat) {
                 Some(progress) => progress.round(),
-                None if seat == self.replica_id => leadership.round,
+                None if seat == self.raft_id => leadership.round,
                 None => 0,
             })
             .collect();
@@ -183,7 +183,7 @@ impl Replica {
             .peers
             .iter()
             .filter(|(_, progress)| progress.has_unsent(last) || (unsent && progress.may_send_update(last)));
-        let ready: Vec<ReplicaId> = ready.map(|(&peer, _)| peer).collect();
+        let ready: Vec<RaftId> = ready.map(|(&peer, _)| peer).collect();
         for peer in ready {
             self.send_appends(peer, out);
         }
@@ -200,7 +200,7 @@ impl Replica {
     }
 
     /// Leaves probe mode and assumes that the peer's log still matches.
-    pub(super) fn stop_probing(&mut self, peer: ReplicaId) {
+    pub(super) fn stop_probing(&mut self, peer: RaftId) {
         if let Some(leadership) = self.leadership_mut()
             && let Some(progress) = leadership.peers.get_mut(&peer)
         {
@@ -209,7 +209,7 @@ impl Replica {
     }
 
     /// Sends a peer its next messages: at least one, which may be a heartbeat.
-    pub(super) fn send_appends(&mut self, to: ReplicaId, out: &mut Vec<Envelope>) {
+    pub(super) fn send_appends(&mut self, to: RaftId, out: &mut Vec<Envelope>) {
         for _ in 0..MAX_BURST {
             self.send_append(to, out);
             let last = self.last().index;
@@ -221,8 +221,8 @@ impl Replica {
     }
 
     /// Sends a peer its next message: entries, a piece of a snapshot, or a heartbeat.
-    pub(super) fn send_append(&mut self, to: ReplicaId, out: &mut Vec<Envelope>) {
-        let replica_id = self.replica_id;
+    pub(super) fn send_append(&mut self, to: RaftId, out: &mut Vec<Envelope>) {
+        let raft_id = self.raft_id;
         let piece_len = self.rules.snapshot_piece.clamp(1, MAX_PIECE_BYTES) as u32;
         let Some(state) = &mut self.state else { return };
         let (group, term, commit) = (state.group, state.term, state.commit);
@@ -237,7 +237,7 @@ impl Replica {
         let mut push = |message| {
             out.push(Envelope {
                 group,
-                from: replica_id,
+                from: raft_id,
                 to,
                 message,
             });
@@ -270,7 +270,7 @@ impl Replica {
         });
     }
 
-    pub(super) fn on_reply(&mut self, from: ReplicaId, message: &Message, out: &mut Vec<Envelope>) {
+    pub(super) fn on_reply(&mut self, from: RaftId, message: &Message, out: &mut Vec<Envelope>) {
         let best_effort = self.rules.is_best_effort();
         let Some(state) = &mut self.state else { return };
         let (first, last, commit) = (state.log.first_index(), state.log.last().index, state.commit);
@@ -340,7 +340,7 @@ impl Replica {
     /// Commits the entries that a quorum has stored.
     pub(super) fn advance_commit(&mut self) {
         let Some(state) = &mut self.state else { return };
-        let Some(commit) = state.committable(self.replica_id, &self.rules) else {
+        let Some(commit) = state.committable(self.raft_id, &self.rules) else {
             return;
         };
         // The leader itself answers for the application. So followers can receive the commit index of its entries
@@ -427,7 +427,7 @@ impl Replica {
                 .iter()
                 .all(|seat| match leadership.peers.get(&seat) {
                     Some(progress) => progress.matched() > 0 && progress.is_pristine(),
-                    None => seat == self.replica_id && state.pristine,
+                    None => seat == self.raft_id && state.pristine,
                 })
     }
 }
@@ -437,11 +437,11 @@ impl GroupState {
     ///
     /// **SAFETY (own term)** An entry of an earlier term is committed only by a later entry of the current term (Ongaro
     /// 2014, section 3.6.2).
-    fn committable(&self, me: ReplicaId, rules: &Rules) -> Option<Index> {
+    fn committable(&self, me: RaftId, rules: &Rules) -> Option<Index> {
         let RaftRole::Leader(leadership) = &self.role else {
             return None;
         };
-        let matched = |seat: ReplicaId| match leadership.peers.get(&seat) {
+        let matched = |seat: RaftId| match leadership.peers.get(&seat) {
             Some(progress) => progress.matched(),
             None if seat == me => self.log.last().index,
             None => 0,
@@ -469,31 +469,31 @@ impl GroupState {
 impl Replica {
     /// Sends the log to a replica without a seat, so that it can take one. Has no effect unless this replica leads and
     /// has committed an entry of its own term.
-    pub fn add_learner(&mut self, replica_id: ReplicaId, out: &mut Vec<Envelope>) {
-        let me = self.replica_id;
+    pub fn add_learner(&mut self, raft_id: RaftId, out: &mut Vec<Envelope>) {
+        let me = self.raft_id;
         let Some(state) = self.state.as_mut().filter(|state| state.has_committed_own_term()) else {
             return;
         };
         let last = state.log.last().index;
         if let RaftRole::Leader(leadership) = &mut state.role
-            && replica_id != me
-            && !leadership.peers.contains_key(&replica_id)
+            && raft_id != me
+            && !leadership.peers.contains_key(&raft_id)
         {
-            leadership.peers.insert(replica_id, Progress::new(last));
-            self.send_append(replica_id, out);
+            leadership.peers.insert(raft_id, Progress::new(last));
+            self.send_append(raft_id, out);
         }
     }
 
     /// Stops sending the log to a replica that has no seat.
-    pub fn remove_learner(&mut self, replica_id: ReplicaId) {
+    pub fn remove_learner(&mut self, raft_id: RaftId) {
         if let Some(GroupState {
             role: RaftRole::Leader(leadership),
             seats,
             ..
         }) = &mut self.state
-            && !seats.contains(replica_id)
+            && !seats.contains(raft_id)
         {
-            leadership.peers.remove(&replica_id);
+            leadership.peers.remove(&raft_id);
         }
     }
 
@@ -502,35 +502,35 @@ impl Replica {
     /// **SAFETY (refill)** A quorum of the current seats must have answered a round that began after the learner had
     /// caught up. Otherwise a leader without a quorum could fill its seats with restarted processes, and revive a group
     /// that another one has replaced.
-    pub fn can_take_seat(&self, replica_id: ReplicaId) -> bool {
+    pub fn can_take_seat(&self, raft_id: RaftId) -> bool {
         let caught_up_round = self
             .leadership()
-            .and_then(|leadership| leadership.peer(replica_id)?.caught_up_round());
-        let seated = self.seats().is_some_and(|seats| seats.contains(replica_id));
+            .and_then(|leadership| leadership.peer(raft_id)?.caught_up_round());
+        let seated = self.seats().is_some_and(|seats| seats.contains(raft_id));
         !seated && caught_up_round.is_some_and(|since| self.completed_round() >= since)
     }
 
     /// Gives an empty seat to a learner. Returns whether the change was appended; after `false` the caller may try
     /// again later.
-    pub fn fill_seat(&mut self, replica_id: ReplicaId) -> bool {
+    pub fn fill_seat(&mut self, raft_id: RaftId) -> bool {
         let full = self.seats().is_none_or(|seats| seats.len() >= self.rules.seats());
-        !full && self.can_take_seat(replica_id) && self.change_seat(SeatChange::Fill(replica_id))
+        !full && self.can_take_seat(raft_id) && self.change_seat(SeatChange::Fill(raft_id))
     }
 
     /// Empties the seat of a replica that left, was replaced, or failed. Returns whether the change was appended; after
     /// `false` the caller may try again later. Q seats always stay filled, and the leader keeps its own.
-    pub fn empty_seat(&mut self, replica_id: ReplicaId, out: &mut Vec<Envelope>) -> bool {
+    pub fn empty_seat(&mut self, raft_id: RaftId, out: &mut Vec<Envelope>) -> bool {
         let enough = self
             .seats()
-            .is_some_and(|seats| seats.contains(replica_id) && seats.len() > self.rules.quorum());
-        if replica_id == self.replica_id || !enough || !self.change_seat(SeatChange::Empty(replica_id)) {
+            .is_some_and(|seats| seats.contains(raft_id) && seats.len() > self.rules.quorum());
+        if raft_id == self.raft_id || !enough || !self.change_seat(SeatChange::Empty(raft_id)) {
             return false;
         }
         // The replica receives this change only once, now, because it is removed from the peers. It gets all missing
         // entries, even if it has not replied in this term.
-        self.stop_probing(replica_id);
-        self.send_appends(replica_id, out);
-        self.remove_learner(replica_id);
+        self.stop_probing(raft_id);
+        self.send_appends(raft_id, out);
+        self.remove_learner(raft_id);
         true
     }
 

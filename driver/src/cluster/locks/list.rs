@@ -112,10 +112,8 @@ impl Cluster {
     }
 
     async fn request_revocation(&self, token: u64, at_once: bool) -> Result<bool, LockError> {
-        let revoked = self
-            .call(|slot| Command::Lock(LockCommand::Revoke { token, at_once, slot }))
-            .await?;
-        revoked
+        self.call(|slot| Command::Lock(LockCommand::Revoke { token, at_once, slot }))
+            .await?
     }
 }
 

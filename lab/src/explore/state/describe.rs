@@ -3,20 +3,20 @@
 use super::super::locks::LockAction;
 use super::super::process::{Action, message_name, name, node};
 use super::{Space, State, Step};
-use quorate_core::ReplicaId;
+use quorate_core::RaftId;
 use std::fmt::Write as _;
 
 impl Space {
     pub(in super::super) fn describe(&self, state: &State, step: Step) -> String {
         let actor = |host| name(self.process(state, host).id());
-        let peer = |replica_id| name(*self.replica_ids.get(replica_id));
+        let peer = |raft_id| name(*self.raft_ids.get(raft_id));
         match step {
             Step::Tick => format!("the clock reaches {}", self.histories.get(state.history).now + 1),
             Step::Crash(host) => {
                 let mut text = format!("{} crashes", actor(host));
                 let next = node(self.histories.get(state.history).started);
                 if !self.config.same_identity {
-                    let _ = write!(text, "; {} starts in its place", name(ReplicaId::first(next)));
+                    let _ = write!(text, "; {} starts in its place", name(RaftId::first(next)));
                 }
                 text
             }
@@ -39,9 +39,9 @@ impl Space {
                     Action::Campaign => "campaigns".to_owned(),
                     Action::Heartbeat => "begins a round".to_owned(),
                     Action::Open => "appends Open".to_owned(),
-                    Action::Learn(replica_id) => format!("adds {} as a learner", peer(replica_id)),
-                    Action::Fill(replica_id) => format!("fills a seat with {}", peer(replica_id)),
-                    Action::Empty(replica_id) => format!("empties the seat of {}", peer(replica_id)),
+                    Action::Learn(raft_id) => format!("adds {} as a learner", peer(raft_id)),
+                    Action::Fill(raft_id) => format!("fills a seat with {}", peer(raft_id)),
+                    Action::Empty(raft_id) => format!("empties the seat of {}", peer(raft_id)),
                     Action::Client { leader, action } => {
                         let leader = name(self.processes.get(leader).id());
                         match action {

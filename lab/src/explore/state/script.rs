@@ -36,7 +36,7 @@ impl Space {
     }
 
     fn step_of(&mut self, state: &State, script_step: ScriptStep) -> Step {
-        let replica_id = |other| self.process(state, other).id();
+        let raft_id = |other| self.process(state, other).id();
         match script_step {
             ScriptStep::StartBootstrap(host) => Step::Action(host, Action::StartBootstrap),
             ScriptStep::CreateGroup(host) => Step::Action(host, Action::CreateGroup(self.wall(state))),
@@ -56,12 +56,12 @@ impl Space {
             ScriptStep::Campaign(host) => Step::Action(host, Action::Campaign),
             ScriptStep::Due(host) => Step::Action(host, Action::Due),
             ScriptStep::Empty(host, other) => {
-                let replica_id = replica_id(other);
-                Step::Action(host, Action::Empty(self.replica_ids.intern(replica_id)))
+                let raft_id = raft_id(other);
+                Step::Action(host, Action::Empty(self.raft_ids.intern(raft_id)))
             }
             ScriptStep::Learn(host, other) => {
-                let replica_id = replica_id(other);
-                Step::Action(host, Action::Learn(self.replica_ids.intern(replica_id)))
+                let raft_id = raft_id(other);
+                Step::Action(host, Action::Learn(self.raft_ids.intern(raft_id)))
             }
         }
     }

@@ -10,7 +10,7 @@ use crate::checkers::ensure;
 use crate::checkers::truth::Truth;
 use crate::world::{NodeIndex, Process, World};
 use quorate_core::raft::{Leadership, Progress, Replica, Seats};
-use quorate_core::{Config, Duration, Instant, Node, ReplicaId, Role};
+use quorate_core::{Config, Duration, Instant, Node, RaftId, Role};
 
 /// Tolerance for delays on a host without a fault.
 const SLACK: Duration = Duration::from_millis(500);
@@ -22,7 +22,7 @@ fn contact_timeout(config: &Config) -> Duration {
 
 /// Returns the number of other seats from which `node` has opened a datagram since then.
 fn count_contacted(world: &World, truth: &Truth, node: NodeIndex, seats: &Seats, since: Instant) -> usize {
-    let contacted = |seat: ReplicaId| {
+    let contacted = |seat: RaftId| {
         let other = world.find(seat.node).filter(|&other| other != node);
         other.is_some_and(|other| truth.path(other, node).opened_at >= since)
     };
@@ -47,7 +47,7 @@ pub(super) fn check_leader(
     ensure(contacted + 1 >= quorum, || {
         format!(
             "{} leads in term {}, but only {contacted} other seats were in contact within {:?}: a quorum is {quorum}",
-            observed.summary.replica_id,
+            observed.summary.raft_id,
             observed.summary.term,
             contact_timeout(config)
         )
@@ -62,7 +62,7 @@ pub(super) fn check_emptied(
     node: NodeIndex,
     remaining: &Seats,
     quorum: usize,
-    replica_id: ReplicaId,
+    raft_id: RaftId,
 ) -> Result<(), String> {
     let since = world.now() - contact_timeout(&world.process(node).config);
     let contacted = count_contacted(world, truth, node, remaining, since);
@@ -70,7 +70,7 @@ pub(super) fn check_emptied(
         contacted + 1 >= quorum || !truth.undisturbed_since(node, since - SLACK),
         || {
             format!(
-                "the seat of {replica_id} is emptied, but only {contacted} other seats were in contact: a quorum is {quorum}"
+                "the seat of {raft_id} is emptied, but only {contacted} other seats were in contact: a quorum is {quorum}"
             )
         },
     )
@@ -88,23 +88,21 @@ pub(super) fn check_rounds(
     leader: &ObservedReplica,
     leadership: &Leadership,
 ) -> Result<(), String> {
-    let empty = |replica_id: ReplicaId| {
-        let peer = world.find(replica_id.node);
+    let empty = |raft_id: RaftId| {
+        let peer = world.find(raft_id.node);
         let peer = peer.and_then(|peer| observed.get(peer.0)?.as_ref());
-        peer.is_some_and(|peer| {
-            peer.summary.replica_id == replica_id && peer.summary.group != leader.summary.group
-        })
+        peer.is_some_and(|peer| peer.summary.raft_id == raft_id && peer.summary.group != leader.summary.group)
     };
     let unstored = |progress: &Progress| progress.matched() == 0 && progress.round() > 0;
     let mut peers = leadership.peers();
-    let wrong = peers.find(|&(replica_id, progress)| unstored(progress) && empty(replica_id));
+    let wrong = peers.find(|&(raft_id, progress)| unstored(progress) && empty(raft_id));
     ensure(wrong.is_none(), || {
-        let (replica_id, round) = wrong.map_or((leader.summary.replica_id, 0), |(replica_id, progress)| {
-            (replica_id, progress.round())
+        let (raft_id, round) = wrong.map_or((leader.summary.raft_id, 0), |(raft_id, progress)| {
+            (raft_id, progress.round())
         });
         format!(
-            "{} counts an ack of round {round} by {replica_id}, which has not stored the bootstrap entry",
-            leader.summary.replica_id
+            "{} counts an ack of round {round} by {raft_id}, which has not stored the bootstrap entry",
+            leader.summary.raft_id
         )
     })
 }
@@ -115,13 +113,13 @@ fn follows_leader_since(
     world: &World,
     truth: &Truth,
     observed: &[Option<ObservedReplica>],
-    seat: ReplicaId,
+    seat: RaftId,
     since: Instant,
 ) -> bool {
-    let replica_of = |replica_id: ReplicaId| {
-        let index = world.find(replica_id.node)?;
+    let replica_of = |raft_id: RaftId| {
+        let index = world.find(raft_id.node)?;
         let replica = world.process(index).node().map(Node::replica)?;
-        (replica.id() == replica_id).then_some((index, replica))
+        (replica.id() == raft_id).then_some((index, replica))
     };
     let Some((index, replica)) = replica_of(seat) else {
         return false;
@@ -165,7 +163,7 @@ pub(super) fn check_candidate(
     // An approval may be as old as `since`, and the contact with the leader must have begun before it. A late approval
     // may be older.
     let earlier = since - contact_timeout(&world.process(node).config);
-    let refused = |seat: &ReplicaId| {
+    let refused = |seat: &RaftId| {
         let in_time = |other: NodeIndex| other != node && truth.path(other, node).disturbed_until < earlier;
         world.find(seat.node).is_some_and(in_time)
             && follows_leader_since(world, truth, observed, *seat, earlier)
@@ -175,7 +173,7 @@ pub(super) fn check_candidate(
     ensure(contacted + 1 >= quorum, || {
         format!(
             "{} stands for election in term {}, but at most {contacted} other seats accepted its pre-vote: a quorum is {quorum}",
-            summary.replica_id, summary.term
+            summary.raft_id, summary.term
         )
     })
 }
@@ -221,14 +219,14 @@ pub(super) fn check_vote(
     summary: &ReplicaSummary,
 ) -> Result<(), String> {
     let is_new = (before.term, before.vote) != (summary.term, summary.vote);
-    let Some(vote) = summary.vote.filter(|&vote| is_new && vote != summary.replica_id) else {
+    let Some(vote) = summary.vote.filter(|&vote| is_new && vote != summary.raft_id) else {
         return Ok(());
     };
     let candidate = world
         .find(vote.node)
         .and_then(|index| observed.get(index.0)?.as_ref());
     // The state of a candidate that continues as another replica is no longer known.
-    let Some(candidate) = candidate.filter(|candidate| candidate.summary.replica_id == vote) else {
+    let Some(candidate) = candidate.filter(|candidate| candidate.summary.raft_id == vote) else {
         return Ok(());
     };
     let (term, last) = candidate.campaign;
@@ -238,7 +236,7 @@ pub(super) fn check_vote(
         || {
             format!(
                 "{} votes for {vote} in term {}, but that replica last campaigned in term {term}",
-                summary.replica_id, summary.term
+                summary.raft_id, summary.term
             )
         },
     )?;
@@ -247,7 +245,7 @@ pub(super) fn check_vote(
     ensure(!is_behind, || {
         format!(
             "{} votes for {vote} in term {term}, but its own log ends at {:?}, and that of the candidate at {last:?}",
-            summary.replica_id, summary.last
+            summary.raft_id, summary.last
         )
     })
 }

@@ -5,7 +5,7 @@
 
 use crate::checkers::ensure;
 use crate::world::World;
-use quorate_core::ReplicaId;
+use quorate_core::RaftId;
 use quorate_core::raft::{Leadership, Seats};
 use std::collections::BTreeMap;
 
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub(super) struct Learners {
     /// For each learner that has caught up: the first round that began after that.
-    caught_up: BTreeMap<ReplicaId, u64>,
+    caught_up: BTreeMap<RaftId, u64>,
     /// Newest round that a quorum has answered.
     completed: u64,
 }
@@ -21,8 +21,8 @@ pub(super) struct Learners {
 impl Learners {
     /// Records the state of a leader after an input.
     pub(super) fn update(&mut self, leadership: &Leadership, seats: &Seats, completed: impl FnOnce() -> u64) {
-        let is_learner = |replica_id: ReplicaId| !seats.contains(replica_id);
-        if leadership.peers().all(|(replica_id, _)| !is_learner(replica_id)) {
+        let is_learner = |raft_id: RaftId| !seats.contains(raft_id);
+        if leadership.peers().all(|(raft_id, _)| !is_learner(raft_id)) {
             if !self.caught_up.is_empty() {
                 self.caught_up.clear();
             }
@@ -30,26 +30,23 @@ impl Learners {
         }
         self.completed = completed();
         let next = leadership.round() + 1;
-        for (replica_id, progress) in leadership
-            .peers()
-            .filter(|&(replica_id, _)| is_learner(replica_id))
-        {
+        for (raft_id, progress) in leadership.peers().filter(|&(raft_id, _)| is_learner(raft_id)) {
             if progress.is_caught_up() {
-                self.caught_up.entry(replica_id).or_insert(next);
+                self.caught_up.entry(raft_id).or_insert(next);
             }
         }
         self.caught_up
-            .retain(|&replica_id, _| leadership.peer(replica_id).is_some());
+            .retain(|&raft_id, _| leadership.peer(raft_id).is_some());
     }
 
     /// Checks that a replica which gets a seat had caught up before a completed round began.
-    pub(super) fn check_filled(&self, replica_id: ReplicaId) -> Result<(), String> {
-        let first_round = self.caught_up.get(&replica_id).copied();
+    pub(super) fn check_filled(&self, raft_id: RaftId) -> Result<(), String> {
+        let first_round = self.caught_up.get(&raft_id).copied();
         ensure(
             first_round.is_some_and(|first_round| self.completed >= first_round),
             || {
                 format!(
-                    "{replica_id} gets a seat after a quorum acknowledged round {}; {}",
+                    "{raft_id} gets a seat after a quorum acknowledged round {}; {}",
                     self.completed,
                     match first_round {
                         Some(first_round) => format!("it had caught up before round {first_round}"),
@@ -62,8 +59,8 @@ impl Learners {
 
     /// Checks that an emptied seat belongs to a process that leaves, or that a learner can take it. Otherwise, a
     /// process that is only unreachable for a while would lose its seat.
-    pub(super) fn check_emptied(&self, world: &World, replica_id: ReplicaId) -> Result<(), String> {
-        let process = world.find(replica_id.node).map(|index| world.process(index));
+    pub(super) fn check_emptied(&self, world: &World, raft_id: RaftId) -> Result<(), String> {
+        let process = world.find(raft_id.node).map(|index| world.process(index));
         let is_leaving = process.is_some_and(|process| process.leaving.is_some());
         let learner_waits = self
             .caught_up
@@ -71,15 +68,15 @@ impl Learners {
             .any(|&first_round| self.completed >= first_round);
         ensure(is_leaving || learner_waits, || {
             format!(
-                "the seat of {replica_id} is emptied, but that replica is not leaving and no learner can take the seat"
+                "the seat of {raft_id} is emptied, but that replica is not leaving and no learner can take the seat"
             )
         })
     }
 
     #[cfg(test)]
-    pub(super) fn of(replica_id: ReplicaId, caught_up: u64, completed: u64) -> Self {
+    pub(super) fn of(raft_id: RaftId, caught_up: u64, completed: u64) -> Self {
         Self {
-            caught_up: BTreeMap::from([(replica_id, caught_up)]),
+            caught_up: BTreeMap::from([(raft_id, caught_up)]),
             completed,
         }
     }

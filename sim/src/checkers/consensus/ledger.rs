@@ -12,7 +12,7 @@ use super::super::ensure;
 use super::view::{ReplicaRole, ReplicaSummary, View};
 use quorate_core::locks::{Change, Key, Table};
 use quorate_core::raft::{Bootstrap, Command, Gate, Index, SeatChange, Seats, Term};
-use quorate_core::{Duration, GroupId, Instant, ReplicaId};
+use quorate_core::{Duration, GroupId, Instant, RaftId};
 use std::collections::BTreeMap;
 
 pub(in crate::checkers) use leases::{Lease, LeaseEnd};
@@ -72,16 +72,16 @@ pub(super) enum RareEvent {
 #[derive(Debug, Default)]
 pub(super) struct ReplicaDiff {
     /// Replicas that were given a seat.
-    pub(super) filled: Vec<ReplicaId>,
+    pub(super) filled: Vec<RaftId>,
     /// Replicas whose seats were emptied.
-    pub(super) emptied: Vec<ReplicaId>,
+    pub(super) emptied: Vec<RaftId>,
     /// Whether an entry was committed that was not known to be committed before.
     pub(super) committed: bool,
     /// For an `Open` that the leader appended: the instant since which its clock must have been within the bound on
     /// drift.
     pub(super) opened_since: Option<Instant>,
     /// Requests that were dropped from a queue because their owners seemed to be silent.
-    pub(super) dropped_waiters: Vec<(ReplicaId, u64)>,
+    pub(super) dropped_waiters: Vec<(RaftId, u64)>,
     pub(super) rare_events: Vec<RareEvent>,
 }
 
@@ -92,7 +92,7 @@ struct StoredEntry {
     /// Term of the entry before it.
     before: Term,
     appended: Instant,
-    holders: Vec<ReplicaId>,
+    holders: Vec<RaftId>,
 }
 
 /// State of the replicated state machine after a committed entry.
@@ -132,14 +132,14 @@ pub(in crate::checkers) struct Ledger {
     /// Lower bounds for its first token: by the creator's wall clock, and by the floors of its voters.
     pub(super) wall_base: u64,
     pub(super) known_floor: u64,
-    leaders: BTreeMap<Term, ReplicaId>,
-    votes: BTreeMap<(Term, ReplicaId), ReplicaId>,
+    leaders: BTreeMap<Term, RaftId>,
+    votes: BTreeMap<(Term, RaftId), RaftId>,
     entries: BTreeMap<(Index, Term), StoredEntry>,
     committed: Vec<CommittedEntry>,
     /// The newest term with a committed entry, and when the first one was committed.
     first_commit: Option<(Term, Instant)>,
     seats: Vec<Seats>,
-    replicas: BTreeMap<ReplicaId, ReplicaInfo>,
+    replicas: BTreeMap<RaftId, ReplicaInfo>,
     /// When the newest committed entry was appended.
     pub(super) newest_entry: Instant,
     /// When the newest completed quorum round began.
@@ -167,11 +167,11 @@ impl Ledger {
     pub(super) fn new(view: &View<'_>, rules: Rules, now: Instant) -> Result<Self, String> {
         let (group, bootstrap) = (view.group, view.bootstrap);
         ensure(
-            view.summary.replica_id == group.creator && view.summary.leads(),
+            view.summary.raft_id == group.creator && view.summary.leads(),
             || {
                 format!(
                     "{} belongs to the group {group}, which {} never created",
-                    view.summary.replica_id, group.creator
+                    view.summary.raft_id, group.creator
                 )
             },
         )?;
@@ -217,8 +217,8 @@ impl Ledger {
     }
 
     /// Returns since when a replica answers calls as the newest leader: since an entry of its own term is committed.
-    pub(in crate::checkers) fn serves_since(&self, replica_id: ReplicaId) -> Option<Instant> {
-        let (led, _) = self.replicas.get(&replica_id)?.last_leadership?;
+    pub(in crate::checkers) fn serves_since(&self, raft_id: RaftId) -> Option<Instant> {
+        let (led, _) = self.replicas.get(&raft_id)?.last_leadership?;
         let (term, committed) = self.first_commit?;
         (led == self.newest_term() && led == term).then_some(committed)
     }
@@ -263,17 +263,17 @@ impl Ledger {
     ) -> Result<ReplicaDiff, String> {
         let mut diff = ReplicaDiff::default();
         let summary = &view.summary;
-        let has_requested = before.replica_id == summary.replica_id && before.has_requested;
+        let has_requested = before.raft_id == summary.raft_id && before.has_requested;
         // Its earlier state in this group.
-        let before = Some(before)
-            .filter(|before| before.group == summary.group && before.replica_id == summary.replica_id);
+        let before =
+            Some(before).filter(|before| before.group == summary.group && before.raft_id == summary.raft_id);
         ensure(*view.bootstrap == self.bootstrap, || {
             format!(
                 "{} has another bootstrap entry of the group {}",
-                summary.replica_id, self.group
+                summary.raft_id, self.group
             )
         })?;
-        self.replicas.entry(summary.replica_id).or_insert(ReplicaInfo {
+        self.replicas.entry(summary.raft_id).or_insert(ReplicaInfo {
             joined: at,
             has_requested,
             closed_at: None,
@@ -295,43 +295,40 @@ impl Ledger {
 
     fn check_vote(&mut self, summary: &ReplicaSummary) -> Result<(), String> {
         let Some(vote) = summary.vote else { return Ok(()) };
-        let first = *self
-            .votes
-            .entry((summary.term, summary.replica_id))
-            .or_insert(vote);
+        let first = *self.votes.entry((summary.term, summary.raft_id)).or_insert(vote);
         ensure(first == vote, || {
             format!(
                 "{} votes for {vote} in term {}, in which it has voted for {first}",
-                summary.replica_id, summary.term
+                summary.raft_id, summary.term
             )
         })
     }
 
     fn check_leader(&mut self, at: Moment, view: &View<'_>, diff: &mut ReplicaDiff) -> Result<(), String> {
-        let (replica_id, term) = (view.summary.replica_id, view.summary.term);
-        ensure(view.seats.contains(replica_id), || {
-            format!("{replica_id} leads the group {} without a seat", self.group)
+        let (raft_id, term) = (view.summary.raft_id, view.summary.term);
+        ensure(view.seats.contains(raft_id), || {
+            format!("{raft_id} leads the group {} without a seat", self.group)
         })?;
         if let Some(&leader) = self.leaders.get(&term) {
-            return ensure(leader == replica_id, || {
+            return ensure(leader == raft_id, || {
                 format!(
-                    "{replica_id} and {leader} both lead the group {} in term {term}",
+                    "{raft_id} and {leader} both lead the group {} in term {term}",
                     self.group
                 )
             });
         }
-        self.leaders.insert(term, replica_id);
-        if let Some(info) = self.replicas.get_mut(&replica_id) {
+        self.leaders.insert(term, raft_id);
+        if let Some(info) = self.replicas.get_mut(&raft_id) {
             info.last_leadership = Some((term, at));
         }
-        if term == 1 && replica_id == self.group.creator {
+        if term == 1 && raft_id == self.group.creator {
             return Ok(());
         }
         diff.rare_events.push(RareEvent::Elected);
-        let voted = |&seat: &ReplicaId| self.votes.get(&(term, seat)) == Some(&replica_id);
+        let voted = |&seat: &RaftId| self.votes.get(&(term, seat)) == Some(&raft_id);
         let (votes, quorum) = (view.seats.iter().filter(voted).count(), self.rules.quorum());
         ensure(votes >= quorum, || {
-            format!("{replica_id} leads in term {term} by the votes of {votes} seats: a quorum is {quorum}")
+            format!("{raft_id} leads in term {term} by the votes of {votes} seats: a quorum is {quorum}")
         })?;
         // Entries committed in earlier terms are in the log of every later leader (Ongaro 2014, section 3.6.3).
         let last_committed = self
@@ -345,7 +342,7 @@ impl Ledger {
         let has_entry = view.summary.base.index > index || view.term(index) == Some(expected);
         ensure(has_entry, || {
             format!(
-                "{replica_id} leads in term {term} without entry {index} of term {expected}, which was committed"
+                "{raft_id} leads in term {term} without entry {index} of term {expected}, which was committed"
             )
         })
     }
@@ -362,7 +359,7 @@ impl Ledger {
         ensure(summary.commit <= summary.last.index, || {
             format!(
                 "the commit index of {} is {}, but its log ends at {}",
-                summary.replica_id, summary.commit, summary.last.index
+                summary.raft_id, summary.commit, summary.last.index
             )
         })?;
         for index in known + 1..=summary.commit {
@@ -375,7 +372,7 @@ impl Ledger {
                     let term = known.map(|(&(_, term), _)| term).next_back().ok_or_else(|| {
                         format!(
                             "the snapshot of {} covers entry {index}, which was never committed",
-                            summary.replica_id
+                            summary.raft_id
                         )
                     })?;
                     self.commit_entry(at, index, term, view, diff)?;
@@ -387,7 +384,7 @@ impl Ledger {
                 ensure(term == expected, || {
                     format!(
                         "entry {index} was committed with term {expected}, but {} committed that of term {term}",
-                        summary.replica_id
+                        summary.raft_id
                     )
                 })?;
                 continue;
@@ -416,14 +413,13 @@ impl Ledger {
         // A seat change takes effect when it is appended. So a later entry may already have emptied a seat that
         // counted.
         let later = (index + 1..=view.summary.last.index).filter_map(|later| view.log.entry(later));
-        let emptied: Vec<ReplicaId> = later
+        let emptied: Vec<RaftId> = later
             .filter_map(|entry| match entry.command {
-                Command::Seat(SeatChange::Empty(replica_id)) => Some(replica_id),
+                Command::Seat(SeatChange::Empty(raft_id)) => Some(raft_id),
                 _ => None,
             })
             .collect();
-        let counts =
-            |replica_id: &&ReplicaId| view.seats.contains(**replica_id) || emptied.contains(replica_id);
+        let counts = |raft_id: &&RaftId| view.seats.contains(**raft_id) || emptied.contains(raft_id);
         let (seated, quorum) = (stored.holders.iter().filter(counts).count(), self.rules.quorum());
         ensure(seated >= quorum, || {
             format!("entry {index} of term {term} is committed by {seated} seats: a quorum is {quorum}")
@@ -431,7 +427,7 @@ impl Ledger {
         let named = stored
             .holders
             .iter()
-            .filter(|&&replica_id| self.bootstrap.seats.contains(replica_id));
+            .filter(|&&raft_id| self.bootstrap.seats.contains(raft_id));
         let (named, needed) = (named.count(), self.rules.bootstrap_quorum());
         ensure(index > 1 || named >= needed, || {
             format!(
@@ -501,7 +497,7 @@ impl Ledger {
             return ensure(applied == 0, || {
                 format!(
                     "{} has applied entry {applied}, which is not committed",
-                    view.summary.replica_id
+                    view.summary.raft_id
                 )
             });
         };
@@ -511,7 +507,7 @@ impl Ledger {
         ensure(is_same, || {
             format!(
                 "the state of {} after entry {applied} does not follow from the log: gate {:?}, counter {}, {} seats; expected {gate:?}, {counter}, {}",
-                view.summary.replica_id,
+                view.summary.raft_id,
                 decisions.gate,
                 view.table.last_token(),
                 decisions.seats.len(),
@@ -524,7 +520,7 @@ impl Ledger {
             || {
                 format!(
                     "the locks of {} after entry {applied} do not follow from the log",
-                    view.summary.replica_id
+                    view.summary.raft_id
                 )
             },
         )
@@ -532,11 +528,11 @@ impl Ledger {
 
     fn check_candidate(&self, view: &View<'_>) -> Result<(), String> {
         let unseated =
-            view.summary.role == ReplicaRole::Candidate && !view.seats.contains(view.summary.replica_id);
+            view.summary.role == ReplicaRole::Candidate && !view.seats.contains(view.summary.raft_id);
         ensure(!unseated, || {
             format!(
                 "{} stands for election in the group {} without a seat",
-                view.summary.replica_id, self.group
+                view.summary.raft_id, self.group
             )
         })
     }
@@ -554,7 +550,7 @@ fn check_seats(view: &View<'_>) -> Result<(), String> {
     ensure(*view.seats == seats, || {
         format!(
             "the seats of {} do not follow from its log: {:?}, expected {seats:?}",
-            view.summary.replica_id, view.seats
+            view.summary.raft_id, view.seats
         )
     })
 }

@@ -1,6 +1,6 @@
 mod creation;
 
-use super::ledger::tests::{FakeReplica, RULES, TestLedger, acquire, replica_id};
+use super::ledger::tests::{FakeReplica, RULES, TestLedger, acquire, raft_id};
 use super::*;
 use crate::checkers::testing::{A, B, C, cluster, secs};
 use crate::fault::{FaultKind, Host};
@@ -8,18 +8,18 @@ use crate::schedule::Schedule;
 use crate::sim::Sim;
 use quorate_core::ClusterEvent;
 use quorate_core::raft::{Command as Entry, Position};
-use quorate_core::{Duration, ReplicaId};
+use quorate_core::{Duration, RaftId};
 
 fn summary() -> ReplicaSummary {
     ReplicaSummary {
-        replica_id: replica_id(1),
+        raft_id: raft_id(1),
         group: Some(GroupId {
-            creator: replica_id(2),
+            creator: raft_id(2),
             attempt: 1,
         }),
         role: ReplicaRole::Follower,
         term: 3,
-        vote: Some(replica_id(2)),
+        vote: Some(raft_id(2)),
         commit: 4,
         applied: 4,
         last: Position { term: 3, index: 5 },
@@ -33,13 +33,13 @@ fn summary() -> ReplicaSummary {
 fn replica_change_is_reported_when_state_goes_back() {
     type Corrupt = fn(&mut ReplicaSummary);
     let cases: [(Corrupt, &str); 9] = [
-        (|summary| summary.replica_id = replica_id(4), "continues as"),
+        (|summary| summary.raft_id = raft_id(4), "continues as"),
         (|summary| summary.floor = 8, "fell from 9 to"),
         (|summary| summary.group = None, "without a new replica id"),
         (
             |summary| {
                 summary.group = Some(GroupId {
-                    creator: replica_id(3),
+                    creator: raft_id(3),
                     attempt: 1,
                 })
             },
@@ -50,30 +50,27 @@ fn replica_change_is_reported_when_state_goes_back() {
             |summary| summary.commit = 3,
             "went back from term 3 and commit index 4",
         ),
-        (
-            |summary| summary.vote = Some(replica_id(3)),
-            "changed its vote to",
-        ),
+        (|summary| summary.vote = Some(raft_id(3)), "changed its vote to"),
         (|summary| summary.vote = None, "changed its vote to"),
-        (|summary| summary.replica_id.generation = 1, ""),
+        (|summary| summary.raft_id.generation = 1, ""),
     ];
     for (corrupt, expected) in cases {
         let mut after = summary();
         corrupt(&mut after);
-        match check_replica_id(&summary(), &after, false) {
+        match check_raft_id(&summary(), &after, false) {
             Err(error) => assert!(!expected.is_empty() && error.contains(expected), "{error}"),
             // A new replica may change everything else.
             Ok(()) => assert_eq!(expected, ""),
         }
     }
     let mut older = summary();
-    older.replica_id.generation = 2;
-    let error = check_replica_id(&older, &summary(), false).unwrap_err();
+    older.raft_id.generation = 2;
+    let error = check_raft_id(&older, &summary(), false).unwrap_err();
     assert!(error.contains("continues as"), "{error}");
     // A different vote in a later term is correct.
     let mut later = summary();
-    (later.term, later.vote) = (4, Some(replica_id(3)));
-    assert_eq!(check_replica_id(&summary(), &later, false), Ok(()));
+    (later.term, later.vote) = (4, Some(raft_id(3)));
+    assert_eq!(check_raft_id(&summary(), &later, false), Ok(()));
 }
 
 #[test]
@@ -100,8 +97,8 @@ const fn at(secs: u64) -> Instant {
 
 /// Returns a group of two replicas that is open and has granted its creator a lock, with the first token above
 /// `token_base`.
-pub(in crate::checkers) fn group_with_lock(creator: ReplicaId, token_base: u64, created: u64) -> Ledger {
-    let other = replica_id(9);
+pub(in crate::checkers) fn group_with_lock(creator: RaftId, token_base: u64, created: u64) -> Ledger {
+    let other = raft_id(9);
     let mut leader = FakeReplica::of(creator, [creator, other].into_iter().collect(), token_base);
     let rules = Rules {
         grace: Duration::ZERO,
@@ -122,8 +119,8 @@ pub(in crate::checkers) fn group_with_lock(creator: ReplicaId, token_base: u64, 
 fn older_group_is_reported_when_active_after_younger() {
     let pair = |older: &Ledger, younger: &Ledger| between::check_pair(older, younger);
     let (mut older, younger) = (
-        group_with_lock(replica_id(1), 100, 1),
-        group_with_lock(replica_id(3), 200, 5),
+        group_with_lock(raft_id(1), 100, 1),
+        group_with_lock(raft_id(3), 200, 5),
     );
     assert_eq!(pair(&older, &younger), Ok(()));
     older.newest_entry = at(6);
@@ -144,8 +141,8 @@ fn older_group_is_reported_when_active_after_younger() {
 #[test]
 fn younger_group_is_reported_when_tokens_are_lower() {
     let (older, mut younger) = (
-        group_with_lock(replica_id(1), 100, 1),
-        group_with_lock(replica_id(3), 100, 5),
+        group_with_lock(raft_id(1), 100, 1),
+        group_with_lock(raft_id(3), 100, 5),
     );
     // The wall clock was set back, and no voter knew the older tokens.
     assert_eq!(between::check_pair(&older, &younger), Ok(()));
@@ -222,11 +219,11 @@ fn abandoned_group_is_reported_when_other_is_open() {
 
 #[test]
 fn filled_seat_is_reported_when_quorum_round_is_missing() {
-    let learners = |caught_up, completed| Learners::of(replica_id(4), caught_up, completed);
-    assert_eq!(learners(5, 5).check_filled(replica_id(4)), Ok(()));
-    let error = learners(5, 4).check_filled(replica_id(4)).unwrap_err();
+    let learners = |caught_up, completed| Learners::of(raft_id(4), caught_up, completed);
+    assert_eq!(learners(5, 5).check_filled(raft_id(4)), Ok(()));
+    let error = learners(5, 4).check_filled(raft_id(4)).unwrap_err();
     assert!(error.contains("it had caught up before round 5"), "{error}");
-    let error = learners(5, 9).check_filled(replica_id(3)).unwrap_err();
+    let error = learners(5, 9).check_filled(raft_id(3)).unwrap_err();
     assert!(error.contains("it had never caught up"), "{error}");
 }
 

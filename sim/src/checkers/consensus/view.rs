@@ -2,7 +2,7 @@
 
 use quorate_core::locks::{Service, Table};
 use quorate_core::raft::{Bootstrap, Decisions, Entry, Index, Log, Position, RaftRole, Replica, Seats, Term};
-use quorate_core::{GroupId, ReplicaId};
+use quorate_core::{GroupId, RaftId};
 
 /// Role of a replica inside its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
@@ -19,11 +19,11 @@ pub(super) enum ReplicaRole {
 /// Summary of a replica. If it has not changed, the replica need not be checked again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ReplicaSummary {
-    pub(super) replica_id: ReplicaId,
+    pub(super) raft_id: RaftId,
     pub(super) group: Option<GroupId>,
     pub(super) role: ReplicaRole,
     pub(super) term: Term,
-    pub(super) vote: Option<ReplicaId>,
+    pub(super) vote: Option<RaftId>,
     pub(super) commit: Index,
     pub(super) applied: Index,
     pub(super) last: Position,
@@ -58,7 +58,7 @@ pub(super) struct View<'a> {
 impl ReplicaSummary {
     pub(super) fn of(replica: &Replica) -> Self {
         Self {
-            replica_id: replica.id(),
+            raft_id: replica.id(),
             group: replica.group(),
             role: match replica.role() {
                 None => ReplicaRole::None,

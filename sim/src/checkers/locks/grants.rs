@@ -74,7 +74,7 @@ impl Locks {
             capacity: request.capacity,
             token,
             group,
-            replica_id: granted.owner,
+            raft_id: granted.owner,
             requested_at: pending.at,
             ttl,
             until,

@@ -8,7 +8,7 @@ use crate::fault::Host;
 use crate::world::{NodeIndex, World};
 use quorate_core::locks::{Key, Service, Token};
 use quorate_core::raft::Term;
-use quorate_core::{Duration, GroupId, Instant, NodeId, ReplicaId};
+use quorate_core::{Duration, GroupId, Instant, NodeId, RaftId};
 
 /// Rounding of leases: they are counted in milliseconds.
 const ROUNDED: Duration = Duration::from_millis(1);
@@ -23,7 +23,7 @@ pub(super) struct LocalLease {
     pub(super) token: u64,
     pub(super) group: GroupId,
     /// The replica that was granted the lock. A process that abandons its group continues as another one.
-    pub(super) replica_id: ReplicaId,
+    pub(super) raft_id: RaftId,
     /// When the lock was requested.
     pub(super) requested_at: Instant,
     /// Longest lease that the application has requested.
@@ -287,16 +287,14 @@ impl<'a> Judge<'a> {
     }
 
     /// **Abandon** When a process continues as another replica, all holders of the earlier replica were told to stop.
-    pub(super) fn check_replica_id<'b>(
+    pub(super) fn check_raft_id<'b>(
         &self,
         node: NodeIndex,
         mut held: impl Iterator<Item = &'b LocalLease>,
     ) -> Result<(), String> {
-        let replica_id = self.world.process(node).node().map(|node| node.replica().id());
+        let raft_id = self.world.process(node).node().map(|node| node.replica().id());
         let old = held.find(|local_lease| {
-            Some(local_lease.replica_id) != replica_id
-                && local_lease.is_valid(self.world)
-                && !local_lease.must_stop
+            Some(local_lease.raft_id) != raft_id && local_lease.is_valid(self.world) && !local_lease.must_stop
         });
         ensure(old.is_none(), || {
             format!(

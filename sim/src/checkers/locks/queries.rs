@@ -6,9 +6,7 @@ use crate::checkers::{ago, describe, ensure};
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
 use quorate_core::locks::{Table, Token};
-use quorate_core::{
-    GroupId, Instant, LockCursor, LockError, LockFilter, LockId, LockPage, LockRow, ReplicaId,
-};
+use quorate_core::{GroupId, Instant, LockCursor, LockError, LockFilter, LockId, LockPage, LockRow, RaftId};
 use std::collections::BTreeSet;
 
 /// A listing or revocation that has no reply yet.
@@ -58,7 +56,7 @@ impl Listing {
     /// **Complete listings** A holder or waiter that exists during the whole listing, and that the filter selects, is
     /// on one of the pages. No holder is on two pages.
     fn check(&self, after: &Table) -> Result<(), String> {
-        let selects = |owner: ReplicaId, is_holder: bool| {
+        let selects = |owner: RaftId, is_holder: bool| {
             let all = LockFilter::new();
             self.filter == all
                 || self.filter == all.clone().owner(owner.node)

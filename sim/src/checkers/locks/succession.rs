@@ -43,7 +43,7 @@ impl Locks {
             {
                 let knows = table
                     .holder(Token(local_lease.token))
-                    .is_some_and(|(_, holder)| holder.owner == local_lease.replica_id);
+                    .is_some_and(|(_, holder)| holder.owner == local_lease.raft_id);
                 let lease = consensus
                     .groups()
                     .get(&group)

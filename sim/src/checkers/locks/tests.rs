@@ -618,12 +618,12 @@ fn unused_lock_is_reported_when_never_removed() {
 fn lease_of_abandoned_replica_is_reported() {
     let (cluster, first, _) = two_leases(request_a());
     let check = |local_lease: &LocalLease| {
-        cluster.with_judge(|judge, _| judge.check_replica_id(A, [local_lease].into_iter()))
+        cluster.with_judge(|judge, _| judge.check_raft_id(A, [local_lease].into_iter()))
     };
     assert_eq!(check(&first), Ok(()));
-    let replica_id = ReplicaId::first(cluster.0.id(B));
+    let raft_id = RaftId::first(cluster.0.id(B));
     let other = LocalLease {
-        replica_id,
+        raft_id,
         ..first.clone()
     };
     expect_error(check(&other), "has abandoned its group");

@@ -6,7 +6,7 @@ use crate::checkers::{describe, ensure};
 use crate::world::{NodeIndex, World};
 use quorate_core::locks::Service;
 use quorate_core::raft::Replica;
-use quorate_core::{Duration, Instant, LockId, ReplicaId, Role};
+use quorate_core::{Duration, Instant, LockId, RaftId, Role};
 
 /// Maximum time between the end of a lease and the grant to the next waiter.
 const HANDOVER: Duration = Duration::from_millis(250);
@@ -149,7 +149,7 @@ impl Locks {
         world: &World,
         leader: NodeIndex,
         replica: &Replica,
-        waiter: ReplicaId,
+        waiter: RaftId,
         free_since: Instant,
     ) -> bool {
         let (truth, consensus) = (self.truth.borrow(), self.consensus.borrow());
@@ -157,12 +157,10 @@ impl Locks {
         let since = free_since - process.config.waiter_ttl;
         let ledger = Judge::new(world, &consensus).current_group();
         let elected = ledger.and_then(|ledger| ledger.serves_since(replica.id()));
-        let in_contact = |replica_id: &ReplicaId| {
-            let other = world.find(replica_id.node).filter(|&other| {
+        let in_contact = |raft_id: &RaftId| {
+            let other = world.find(raft_id.node).filter(|&other| {
                 let process = world.process(other);
-                process
-                    .node()
-                    .is_some_and(|node| node.replica().id() == *replica_id)
+                process.node().is_some_and(|node| node.replica().id() == *raft_id)
             });
             other.is_some_and(|other| truth.in_contact_since(world, leader, other, since))
         };

@@ -1,13 +1,13 @@
 //! Tests of the transfer of records to a group.
 
 use super::*;
-use crate::base::{NodeId, ReplicaId, WallTime};
+use crate::base::{NodeId, RaftId, WallTime};
 use alloc::vec::Vec;
 
 const NOW: Instant = Instant::ZERO;
 
 fn group(attempt: u64) -> GroupId {
-    let creator = ReplicaId::first(NodeId::from_bytes([1; 16]));
+    let creator = RaftId::first(NodeId::from_bytes([1; 16]));
     GroupId { creator, attempt }
 }
 

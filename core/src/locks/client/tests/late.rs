@@ -7,7 +7,7 @@ use crate::locks::lease::MAX_OPEN;
 
 fn other_group() -> GroupId {
     GroupId {
-        creator: replica_id(2),
+        creator: raft_id(2),
         attempt: 1,
     }
 }
@@ -122,7 +122,7 @@ fn releases_and_cancels_are_sent_until_acknowledged() {
     while let Some(next) = unanswered.poll_timeout().filter(|&next| next < at(60_000)) {
         unanswered.handle_timeout(next, &mut Actions::default());
     }
-    unanswered.set_leader(at(60_000), Some((group(), replica_id(2))));
+    unanswered.set_leader(at(60_000), Some((group(), raft_id(2))));
     let (tokens, request, lowest_open) = (vec![Token(101)], RequestNumber(2), RequestNumber(2));
     let released = LockCall::Release { tokens };
     assert_eq!(
@@ -132,7 +132,7 @@ fn releases_and_cancels_are_sent_until_acknowledged() {
 
     // A new leader receives them at once. The next replica does not send them.
     let mut redirected = client_with_pending_releases();
-    redirected.set_leader(at(150), Some((group(), replica_id(2))));
+    redirected.set_leader(at(150), Some((group(), raft_id(2))));
     assert_eq!(timeout(&mut redirected, 150).calls.len(), 2);
     let mut abandoned = client_with_pending_releases();
     abandoned.abandon_group(at(150), LostReason::Abandoned, &mut Actions::default());
@@ -278,7 +278,7 @@ fn acquire_is_delayed_when_far_above_lowest_open() {
         client.release(at(20), id, &mut Actions::default()).unwrap();
     }
     client.acquire(at(20), spec(10_000), None).unwrap();
-    client.set_leader(at(30), Some((group(), replica_id(2))));
+    client.set_leader(at(30), Some((group(), raft_id(2))));
     let mut calls = timeout(&mut client, 50).calls;
     assert!(
         matches!(
@@ -437,7 +437,7 @@ fn release_is_resent_before_acquire_of_same_lock() {
         assert!(expected, "{calls:?}");
     }
     // A new leader may receive the acquire without the release, or the release without the acquire. So both are sent.
-    client.set_leader(at(400), Some((group(), replica_id(2))));
+    client.set_leader(at(400), Some((group(), raft_id(2))));
     assert_eq!(timeout(&mut client, 410).calls.len(), 4);
     handle_reply(
         &mut client,

@@ -5,7 +5,7 @@ use crate::locks::{RequestNumber, SentAt, Token};
 
 fn next_group() -> GroupId {
     GroupId {
-        creator: replica_id(2),
+        creator: raft_id(2),
         attempt: 2,
     }
 }
@@ -20,7 +20,7 @@ fn handle_reply_of(client: &mut Client, millis: u64, group: GroupId, reply: &Loc
 fn moved() -> (Client, LockId) {
     let (mut client, id) = holder();
     client.may_move = true;
-    client.set_leader(at(1000), Some((next_group(), replica_id(2))));
+    client.set_leader(at(1000), Some((next_group(), raft_id(2))));
     let calls = timeout(&mut client, 1000).calls;
     let sent_at = SentAt::new(at(1000));
     let tokens = vec![Token(101)];
@@ -68,7 +68,7 @@ fn requests_move_and_ignore_grants_of_earlier_group() {
     client.may_move = true;
     let id = client.acquire(at(0), spec(10_000), None).unwrap();
     assert_eq!(timeout(&mut client, 0).calls.len(), 1);
-    client.set_leader(at(1000), Some((next_group(), replica_id(2))));
+    client.set_leader(at(1000), Some((next_group(), raft_id(2))));
     assert_eq!(
         handle_reply_of(&mut client, 1000, group(), &granted(0, 10_000)),
         []
@@ -91,7 +91,7 @@ fn requests_move_and_ignore_grants_of_earlier_group() {
 #[test]
 fn locks_do_not_move_with_quorum() {
     let (mut client, _) = holder();
-    client.set_leader(at(1000), Some((next_group(), replica_id(2))));
+    client.set_leader(at(1000), Some((next_group(), raft_id(2))));
     assert_eq!(
         handle_reply_of(&mut client, 1100, next_group(), &not_held(101, false)),
         []
@@ -154,7 +154,7 @@ fn revoked_lock_is_checked_at_once_by_next_group() {
             tokens: vec![Token(101)],
         },
     );
-    client.set_leader(at(1000), Some((next_group(), replica_id(2))));
+    client.set_leader(at(1000), Some((next_group(), raft_id(2))));
     let (sent_at, tokens) = (SentAt::new(at(1000)), vec![Token(101)]);
     assert_eq!(
         timeout(&mut client, 1000).calls,

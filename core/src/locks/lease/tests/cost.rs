@@ -29,7 +29,7 @@ fn expiry_visits_no_other_holders_when_many_end() {
         let before = VISITS.get();
         match leaves {
             true => leader.with(10_200, |leases, cx, actions| {
-                leases.owner_left(cx, replica_id(1).node, actions);
+                leases.owner_left(cx, raft_id(1).node, actions);
             }),
             false => leader.timeout(10_200),
         }

@@ -4,7 +4,7 @@ use super::queues::{contested, units};
 use super::*;
 
 /// Returns the refused clients with the reasons, in order.
-fn refused(leader: &mut Leader) -> Vec<(ReplicaId, Denial)> {
+fn refused(leader: &mut Leader) -> Vec<(RaftId, Denial)> {
     let replies = leader
         .replies()
         .into_iter()
@@ -50,7 +50,7 @@ fn requests_beyond_limits_change_nothing() {
         },
     );
     leader.acquire(1, 4, MAX_OPEN, spec("a"));
-    let denied = |request, reason| (replica_id(4), LockReply::Denied { request, reason });
+    let denied = |request, reason| (raft_id(4), LockReply::Denied { request, reason });
     assert_eq!(
         leader.replies(),
         [
@@ -76,7 +76,7 @@ fn appended_requests_count_for_limits() {
     leader.acquire(0, 4, 1, spec("b"));
     let denied = |client, reason| {
         (
-            replica_id(client),
+            raft_id(client),
             LockReply::Denied {
                 request: RequestNumber(1),
                 reason,
@@ -108,7 +108,7 @@ fn directly_granted_requests_do_not_count_as_waiters() {
         }
         let accepted = u8::try_from(capacity).unwrap_or(5) + 2;
         let expected: Vec<_> = (accepted + 1..=7)
-            .map(|client| (replica_id(client), Denial::TooManyWaiters(2)))
+            .map(|client| (raft_id(client), Denial::TooManyWaiters(2)))
             .collect();
         assert_eq!(refused(&mut leader), expected, "of {capacity}");
         leader.commit(0);
@@ -203,7 +203,7 @@ fn request_with_other_capacity_is_refused_as_such() {
     leader.limits.max_waiters = 1;
     leader.acquire(0, 3, 1, units(1, u32::MAX));
     leader.commit(0);
-    assert_eq!(refused(&mut leader), [(replica_id(3), Denial::OtherCapacity(1))]);
+    assert_eq!(refused(&mut leader), [(raft_id(3), Denial::OtherCapacity(1))]);
 }
 
 #[test]
@@ -217,7 +217,7 @@ fn requests_for_same_key_count_as_one_lock() {
     leader.acquire(0, 4, 1, spec("c"));
     assert_eq!(refused(&mut leader), []);
     leader.acquire(0, 5, 1, spec("d"));
-    assert_eq!(refused(&mut leader), [(replica_id(5), Denial::TableFull)]);
+    assert_eq!(refused(&mut leader), [(raft_id(5), Denial::TableFull)]);
 }
 
 #[test]
@@ -230,13 +230,13 @@ fn table_never_exceeds_max_bytes() {
     };
     for (request, spec) in [(1, with("bbb", b"12")), (2, with("b", b"1234"))] {
         leader.acquire(0, 2, request, spec);
-        assert_eq!(refused(&mut leader), [(replica_id(2), Denial::TableFull)]);
+        assert_eq!(refused(&mut leader), [(raft_id(2), Denial::TableFull)]);
     }
     leader.acquire(0, 2, 3, with("b", b"123"));
     leader.acquire(0, 3, 1, spec("c"));
     assert_eq!(
         refused(&mut leader),
-        [(replica_id(3), Denial::TableFull)],
+        [(raft_id(3), Denial::TableFull)],
         "pending requests count"
     );
     leader.commit(0);
@@ -244,7 +244,7 @@ fn table_never_exceeds_max_bytes() {
     leader.acquire(0, 3, 2, spec("a"));
     assert_eq!(
         refused(&mut leader),
-        [(replica_id(3), Denial::TableFull)],
+        [(raft_id(3), Denial::TableFull)],
         "waiters count, too"
     );
 }
@@ -252,7 +252,7 @@ fn table_never_exceeds_max_bytes() {
 #[test]
 fn cancel_appends_nothing_when_too_many_replicas_are_known() {
     let mut leader = Leader::new(0);
-    let node = replica_id(1).node;
+    let node = raft_id(1).node;
     let cancel = LockCall::Cancel {
         request: RequestNumber(1),
         lowest_open: RequestNumber(1),
@@ -261,7 +261,7 @@ fn cancel_appends_nothing_when_too_many_replicas_are_known() {
         leader.with(0, |leases, cx, actions| {
             leases.handle_call(
                 cx,
-                ReplicaId { node, generation },
+                RaftId { node, generation },
                 &cancel,
                 LogState {
                     round: 1,

@@ -23,7 +23,7 @@ pub(super) fn contested(waiters: &[u8]) -> Leader {
 fn grant(client: u8) -> Change {
     Change::Grant {
         key: Key::new("a").unwrap(),
-        owner: replica_id(client),
+        owner: raft_id(client),
         request: RequestNumber(1),
     }
 }
@@ -113,7 +113,7 @@ fn overtaken_waiter_is_granted_next_or_dropped_when_silent() {
         assert_eq!(leader.token_of(3, 1), Some(102));
         if silent {
             leader.timeout(3100);
-            let (owner, request) = (replica_id(2), RequestNumber(1));
+            let (owner, request) = (raft_id(2), RequestNumber(1));
             assert_eq!(leader.appended, [Change::DropWaiter { owner, request }]);
         } else {
             leader.wait(3200, 2, 1);
@@ -141,7 +141,7 @@ fn lease_from_queue_counts_from_newest_keepalive() {
     assert!(
         leader
             .replies()
-            .contains(&(replica_id(2), granted(1, 102, 1600, 1000)))
+            .contains(&(raft_id(2), granted(1, 102, 1600, 1000)))
     );
 
     // An older keepalive that arrives later does not count.
@@ -154,7 +154,7 @@ fn lease_from_queue_counts_from_newest_keepalive() {
     assert!(
         leader
             .replies()
-            .contains(&(replica_id(2), granted(1, 102, 2000, 3000)))
+            .contains(&(raft_id(2), granted(1, 102, 2000, 3000)))
     );
 }
 
@@ -172,7 +172,7 @@ fn new_leader_repeats_revocation_to_holder() {
     leader.replies();
     leader.timeout(100);
     let tokens = vec![Token(101)];
-    assert_eq!(leader.replies(), [(replica_id(1), LockReply::Stop { tokens })]);
+    assert_eq!(leader.replies(), [(raft_id(1), LockReply::Stop { tokens })]);
 }
 
 #[test]
@@ -240,5 +240,5 @@ fn revocation_is_repeated_until_holder_has_stopped() {
     assert_eq!(leader.leases.poll_timeout(), Some(at(250)));
     leader.timeout(250);
     let tokens = vec![Token(101)];
-    assert_eq!(leader.replies(), [(replica_id(1), LockReply::Stop { tokens })]);
+    assert_eq!(leader.replies(), [(raft_id(1), LockReply::Stop { tokens })]);
 }

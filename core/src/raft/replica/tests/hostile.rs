@@ -2,7 +2,7 @@
 
 use super::super::*;
 use super::counter::Counter;
-use super::units::{HINTS, NOW, replica, replica_id};
+use super::units::{HINTS, NOW, raft_id, replica};
 use crate::raft::seats::SeatChange;
 use alloc::collections::VecDeque;
 use core::cell::Cell;
@@ -14,7 +14,7 @@ fn members_and_learner() -> Vec<Counter> {
     let mut out = Vec::new();
     replicas[0].start_bootstrap();
     for name in 2..=3 {
-        replicas[0].request_bootstrap_vote(replica_id(name), &mut out);
+        replicas[0].request_bootstrap_vote(raft_id(name), &mut out);
     }
     deliver_all(&mut replicas, &mut out);
     replicas[0].create_group(NOW, 0, &mut out).unwrap();
@@ -25,7 +25,7 @@ fn members_and_learner() -> Vec<Counter> {
         replicas[0].append(Command::Noop);
         deliver_all(&mut replicas, &mut out);
     }
-    replicas[0].add_learner(replica_id(4), &mut out);
+    replicas[0].add_learner(raft_id(4), &mut out);
     deliver_all(&mut replicas, &mut out);
     assert!(replicas[3].log().is_some_and(|log| log.snapshot().is_some()));
     replicas
@@ -47,13 +47,7 @@ fn deliver_all(replicas: &mut [Counter], out: &mut Vec<Envelope>) {
 
 /// Makes one of the decisions that the owner of a replica can make.
 fn decide(replica: &mut Counter, choice: u8, out: &mut Vec<Envelope>) {
-    let others = [
-        replica_id(1),
-        replica_id(2),
-        replica_id(3),
-        replica_id(4),
-        replica_id(9),
-    ];
+    let others = [raft_id(1), raft_id(2), raft_id(3), raft_id(4), raft_id(9)];
     let other = others[usize::from(choice / 16) % others.len()];
     match choice % 16 {
         0 => replica.pre_campaign(NOW, out),
@@ -65,7 +59,7 @@ fn decide(replica: &mut Counter, choice: u8, out: &mut Vec<Envelope>) {
         8 => drop(replica.fill_seat(other)),
         9 => drop(replica.empty_seat(other, out)),
         10 => {
-            let seats: Vec<ReplicaId> = replica.seats().into_iter().flat_map(Seats::iter).collect();
+            let seats: Vec<RaftId> = replica.seats().into_iter().flat_map(Seats::iter).collect();
             let _ = replica.transfer(&seats, out);
         }
         11 => drop(replica.close(NOW)),
@@ -92,7 +86,7 @@ fn stays_in_bounds(start: u8, script: Vec<(Envelope, u8)>) -> bool {
         if choice % 4 > 0 {
             envelope.group = replica.group().unwrap_or(group);
             // A message in the replica's own group, mostly from a member, has an effect more often.
-            envelope.from = replica_id(1 + choice % 5);
+            envelope.from = raft_id(1 + choice % 5);
         }
         let before = replica.clone();
         let mut out = Vec::new();
@@ -174,7 +168,7 @@ fn grace_applies_when_member_is_not_pristine() {
         }
         replicas[0].start_bootstrap();
         for name in 2..=3 {
-            replicas[0].request_bootstrap_vote(replica_id(name), &mut out);
+            replicas[0].request_bootstrap_vote(raft_id(name), &mut out);
         }
         deliver_all(&mut replicas, &mut out);
         replicas[0].create_group(NOW, 0, &mut out).unwrap();

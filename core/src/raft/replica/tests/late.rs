@@ -2,15 +2,15 @@
 
 use super::super::*;
 use super::counter::Counter;
-use super::units::{HINTS, NOW, replica, replica_id};
+use super::units::{HINTS, NOW, raft_id, replica};
 use crate::raft::seats::SeatChange;
 
 /// Delivers a message in the group that replica 1 created. Returns the messages that it causes.
 fn deliver(to: &mut Counter, from: u8, message: Message) -> Vec<Envelope> {
-    let (creator, attempt) = (replica_id(1), 1);
+    let (creator, attempt) = (raft_id(1), 1);
     let envelope = Envelope {
         group: GroupId { creator, attempt },
-        from: replica_id(from),
+        from: raft_id(from),
         to: to.id(),
         message,
     };
@@ -41,12 +41,10 @@ fn append(
 
 /// Returns a follower in a group of the replicas 1 to 3. Its log ends with entry 1 of term 1, and nothing is committed.
 fn follower(name: u8) -> Counter {
-    let (creator, attempt) = (replica_id(1), 1);
+    let (creator, attempt) = (raft_id(1), 1);
     let bootstrap = Bootstrap {
         group: GroupId { creator, attempt },
-        seats: [replica_id(1), replica_id(2), replica_id(3)]
-            .into_iter()
-            .collect(),
+        seats: [raft_id(1), raft_id(2), raft_id(3)].into_iter().collect(),
         token_base: 0,
     };
     let mut follower = replica(name, 3);
@@ -133,15 +131,15 @@ fn later_entries_stay_when_snapshot_matches_log() {
 #[test]
 fn snapshot_seats_return_when_change_is_replaced() {
     let mut follower = follower(2);
-    let empty = Command::Seat(SeatChange::Empty(replica_id(3)));
+    let empty = Command::Seat(SeatChange::Empty(raft_id(3)));
     let changes = [empty, Command::Noop, Command::Noop];
     deliver(&mut follower, 1, append(1, (1, 1), changes, 4));
     assert!(follower.log().unwrap().snapshot().is_some());
-    let fill = Command::Seat(SeatChange::Fill(replica_id(4)));
+    let fill = Command::Seat(SeatChange::Fill(raft_id(4)));
     deliver(&mut follower, 1, append(1, (1, 4), [fill], 4));
-    assert!(follower.seats().unwrap().contains(replica_id(4)));
+    assert!(follower.seats().unwrap().contains(raft_id(4)));
     deliver(&mut follower, 1, append(2, (1, 4), [Command::Noop], 4));
-    let expected: Seats = [replica_id(1), replica_id(2)].into_iter().collect();
+    let expected: Seats = [raft_id(1), raft_id(2)].into_iter().collect();
     assert_eq!(follower.seats(), Some(&expected));
 }
 

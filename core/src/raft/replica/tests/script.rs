@@ -98,19 +98,19 @@ fn node_name(id: NodeId) -> char {
     id.to_bytes()[0] as char
 }
 
-fn replica_id(replica_id: ReplicaId) -> String {
-    match replica_id.generation {
-        0 => node_name(replica_id.node).to_string(),
-        generation => format!("{}.{generation}", node_name(replica_id.node)),
+fn raft_id(raft_id: RaftId) -> String {
+    match raft_id.generation {
+        0 => node_name(raft_id.node).to_string(),
+        generation => format!("{}.{generation}", node_name(raft_id.node)),
     }
 }
 
 fn group(group: GroupId) -> String {
-    format!("{}/{}", replica_id(group.creator), group.attempt)
+    format!("{}/{}", raft_id(group.creator), group.attempt)
 }
 
-fn replica_ids(replica_ids: impl IntoIterator<Item = ReplicaId>) -> String {
-    let names: Vec<String> = replica_ids.into_iter().map(replica_id).collect();
+fn raft_ids(raft_ids: impl IntoIterator<Item = RaftId>) -> String {
+    let names: Vec<String> = raft_ids.into_iter().map(raft_id).collect();
     names.join(" ")
 }
 
@@ -123,12 +123,12 @@ fn command(command: &Command) -> String {
         Command::Bootstrap(bootstrap) => format!(
             "Bootstrap({} seats {} base {})",
             group(bootstrap.group),
-            replica_ids(bootstrap.seats.iter()),
+            raft_ids(bootstrap.seats.iter()),
             bootstrap.token_base
         ),
         Command::Noop => "Noop".into(),
-        Command::Seat(SeatChange::Fill(seat)) => format!("Fill({})", replica_id(*seat)),
-        Command::Seat(SeatChange::Empty(seat)) => format!("Empty({})", replica_id(*seat)),
+        Command::Seat(SeatChange::Fill(seat)) => format!("Fill({})", raft_id(*seat)),
+        Command::Seat(SeatChange::Empty(seat)) => format!("Empty({})", raft_id(*seat)),
         Command::Data(_) => "Count".into(),
         Command::Open => "Open".into(),
         Command::Close => "Close".into(),
@@ -221,7 +221,7 @@ fn message(message: &Message) -> String {
 }
 
 fn link(envelope: &Envelope) -> String {
-    format!("{}>{}", replica_id(envelope.from), replica_id(envelope.to))
+    format!("{}>{}", raft_id(envelope.from), raft_id(envelope.to))
 }
 
 fn envelope_text(envelope: &Envelope) -> String {
@@ -240,12 +240,12 @@ fn state(replica: &Counter) -> Vec<(&'static str, String)> {
     let role = match replica.role() {
         None => none(),
         Some(RaftRole::Follower { leader: None }) => "follows nobody".into(),
-        Some(RaftRole::Follower { leader: Some(leader) }) => format!("follows {}", replica_id(*leader)),
+        Some(RaftRole::Follower { leader: Some(leader) }) => format!("follows {}", raft_id(*leader)),
         Some(RaftRole::PreCandidate { granted }) => {
-            format!("pre-candidate ({})", replica_ids(granted.iter().copied()))
+            format!("pre-candidate ({})", raft_ids(granted.iter().copied()))
         }
         Some(RaftRole::Candidate { granted }) => {
-            format!("candidate ({})", replica_ids(granted.iter().copied()))
+            format!("candidate ({})", raft_ids(granted.iter().copied()))
         }
         Some(RaftRole::Leader(_)) => "leads".into(),
     };
@@ -256,16 +256,16 @@ fn state(replica: &Counter) -> Vec<(&'static str, String)> {
         Gate::Closed => "closed",
     };
     Vec::from([
-        ("replica", replica_id(replica.id())),
+        ("replica", raft_id(replica.id())),
         (
             "stands",
             candidacy.map_or_else(none, |(attempt, votes)| {
-                format!("{}/{attempt} ({})", replica_id(replica.id()), replica_ids(votes))
+                format!("{}/{attempt} ({})", raft_id(replica.id()), raft_ids(votes))
             }),
         ),
         ("group", replica.group().map_or_else(none, group)),
         ("term", replica.term().to_string()),
-        ("vote", replica.vote().map_or_else(none, replica_id)),
+        ("vote", replica.vote().map_or_else(none, raft_id)),
         ("role", role),
         ("log", log.map_or_else(none, |log| position(log.last()))),
         (
@@ -278,9 +278,7 @@ fn state(replica: &Counter) -> Vec<(&'static str, String)> {
         ("commit", replica.commit().to_string()),
         (
             "seats",
-            replica
-                .seats()
-                .map_or_else(none, |seats| replica_ids(seats.iter())),
+            replica.seats().map_or_else(none, |seats| raft_ids(seats.iter())),
         ),
         ("gate", gate.into()),
         ("floor", replica.floor().to_string()),
@@ -318,9 +316,9 @@ impl World {
     }
 
     /// Returns the current replica of a process, or its first one if the process does not run.
-    fn replica_id_of(&self, name: char) -> ReplicaId {
+    fn raft_id_of(&self, name: char) -> RaftId {
         let process = self.processes.get(&name);
-        process.map_or_else(|| ReplicaId::first(node(name)), |process| process.replica.id())
+        process.map_or_else(|| RaftId::first(node(name)), |process| process.replica.id())
     }
 
     fn start(&mut self, name: char, eligible: bool) {
@@ -382,7 +380,7 @@ impl World {
         let read = read_envelope(envelope.from.node, envelope.to.node, kind, &body);
         let read = read.unwrap_or_else(|| panic!("{envelope:?} cannot be read"));
         assert_eq!(read, *envelope);
-        let isolated = [read.from, read.to].map(|replica_id| self.cut.contains(&node_name(replica_id.node)));
+        let isolated = [read.from, read.to].map(|raft_id| self.cut.contains(&node_name(raft_id.node)));
         let lost = isolated.contains(&true);
         if !self.quiet {
             self.print(
@@ -495,11 +493,11 @@ impl World {
                 self.in_flight.extend(copies);
             }
             "forge" => {
-                let creator = ReplicaId::first(node(names[0]));
+                let creator = RaftId::first(node(names[0]));
                 let group = GroupId { creator, attempt: 1 };
                 let bootstrap = Bootstrap {
                     group,
-                    seats: names[1..].iter().map(|&name| self.replica_id_of(name)).collect(),
+                    seats: names[1..].iter().map(|&name| self.raft_id_of(name)).collect(),
                     token_base: option("base").unwrap_or(0) as u64,
                 };
                 let (from, to) = on_link.expect("the command names a sender and a receiver");
@@ -552,9 +550,9 @@ impl World {
     /// Makes a decision for the owner of a replica. Returns its result, unless the state changes show it.
     fn decide(&mut self, verb: &str, names: &[char]) -> Option<String> {
         let me = names[0];
-        let other = names.get(1).map(|&name| self.replica_id_of(name));
-        let others: Vec<ReplicaId> = match other {
-            Some(_) => names[1..].iter().map(|&name| self.replica_id_of(name)).collect(),
+        let other = names.get(1).map(|&name| self.raft_id_of(name));
+        let others: Vec<RaftId> = match other {
+            Some(_) => names[1..].iter().map(|&name| self.raft_id_of(name)).collect(),
             None => {
                 let others = self.processes.values().map(|process| process.replica.id());
                 others.filter(|other| other.node != node(me)).collect()
@@ -590,7 +588,7 @@ impl World {
                 None
             }
             "transfer" => {
-                let seats: Vec<ReplicaId> = replica.seats().into_iter().flat_map(Seats::iter).collect();
+                let seats: Vec<RaftId> = replica.seats().into_iter().flat_map(Seats::iter).collect();
                 no_unless(replica.transfer(&seats, out).is_some())
             }
             "stepdown" => {

@@ -23,12 +23,12 @@ fn rules(cluster_size: u8) -> Rules {
     }
 }
 
-pub(super) fn replica_id(name: u8) -> ReplicaId {
-    ReplicaId::first(NodeId::from_bytes([name; 16]))
+pub(super) fn raft_id(name: u8) -> RaftId {
+    RaftId::first(NodeId::from_bytes([name; 16]))
 }
 
 pub(super) fn replica(name: u8, cluster_size: u8) -> Counter {
-    Counter::new(Replica::new(rules(cluster_size), replica_id(name).node, true))
+    Counter::new(Replica::new(rules(cluster_size), raft_id(name).node, true))
 }
 
 /// Returns the leader of an open group of one. Its log has been compacted.
@@ -102,7 +102,7 @@ fn leader_with_learner(log_limit: usize) -> (Counter, Counter) {
     let mut out = Vec::new();
     assert!(leader.start_bootstrap());
     leader.create_group(NOW, 0, &mut out).unwrap();
-    leader.add_learner(replica_id(2), &mut out);
+    leader.add_learner(raft_id(2), &mut out);
     leader.flush(&mut out);
     exchange(&mut leader, &mut learner, out);
     (leader, learner)
@@ -198,7 +198,7 @@ fn late_replies_cause_little_extra_traffic() {
 }
 
 /// Returns the pieces of the snapshot that a leader sends to a new learner.
-fn pieces(leader: &mut Counter, learner: ReplicaId) -> Vec<Envelope> {
+fn pieces(leader: &mut Counter, learner: RaftId) -> Vec<Envelope> {
     let mut out = Vec::new();
     leader.add_learner(learner, &mut out);
     let probe = out.pop().unwrap();
@@ -227,7 +227,7 @@ fn commit_noops(leader: &mut Counter, count: usize) {
 #[test]
 fn snapshot_stays_while_learner_receives_it() {
     let mut leader = compacted_leader(1);
-    let mut sent = pieces(&mut leader, replica_id(2));
+    let mut sent = pieces(&mut leader, raft_id(2));
     let snapshot = leader.log().unwrap().snapshot().cloned();
     commit_noops(&mut leader, 1_000);
     assert_eq!(leader.log().unwrap().snapshot(), snapshot.as_ref());
@@ -243,7 +243,7 @@ fn snapshot_stays_while_learner_receives_it() {
 #[test]
 fn snapshot_is_replaced_when_log_is_too_large() {
     let mut leader = compacted_leader(1);
-    pieces(&mut leader, replica_id(2));
+    pieces(&mut leader, raft_id(2));
     let first = leader.log().unwrap().first_index();
     let mut steps = 0;
     while leader.log().unwrap().first_index() == first {
@@ -260,7 +260,7 @@ fn snapshot_is_replaced_when_log_is_too_large() {
 #[test]
 fn transfer_restarts_when_snapshot_is_replaced() {
     let mut leader = compacted_leader(1);
-    let sent = pieces(&mut leader, replica_id(2)).len();
+    let sent = pieces(&mut leader, raft_id(2)).len();
     // A smaller snapshot replaces the first one, as after a seat was emptied.
     let state = leader.state.as_mut().unwrap();
     let last = state.log.snapshot().unwrap().last;
@@ -274,7 +274,7 @@ fn transfer_restarts_when_snapshot_is_replaced() {
     };
     state.log.compact(smaller, 0);
     let mut out = Vec::new();
-    leader.send_append(replica_id(2), &mut out);
+    leader.send_append(raft_id(2), &mut out);
     let is_restart = |envelope: &Envelope| {
         matches!(
             envelope.message,
@@ -291,7 +291,7 @@ fn transfer_restarts_when_snapshot_is_replaced() {
 #[test]
 fn reply_is_ignored_when_beyond_snapshot_end() {
     let mut leader = compacted_leader(1);
-    let sent = pieces(&mut leader, replica_id(2));
+    let sent = pieces(&mut leader, raft_id(2));
     let Message::Snapshot {
         term, last, total, ..
     } = sent[0].message
@@ -301,7 +301,7 @@ fn reply_is_ignored_when_beyond_snapshot_end() {
     for received in [total + 1, u32::MAX] {
         let mut out = Vec::new();
         let reply = Envelope {
-            from: replica_id(2),
+            from: raft_id(2),
             to: leader.id(),
             message: Message::SnapshotReply {
                 term,
@@ -324,7 +324,7 @@ fn reply_is_ignored_when_beyond_snapshot_end() {
 fn snapshot_pieces_of_two_groups_are_not_combined() {
     let (mut one, mut other) = (compacted_leader(1), compacted_leader(2));
     let mut learner = replica(3, 1);
-    let (first, second) = (pieces(&mut one, replica_id(3)), pieces(&mut other, replica_id(3)));
+    let (first, second) = (pieces(&mut one, raft_id(3)), pieces(&mut other, raft_id(3)));
     // Both snapshots have the same length and the same last entry.
     assert!(first.len() == 5 && second.len() == 5);
     let mut out = Vec::new();
@@ -349,7 +349,7 @@ fn snapshot_pieces_of_two_groups_are_not_combined() {
 fn transfer_restarts_when_learner_dropped_its_pieces() {
     let (mut one, mut other) = (compacted_leader(1), compacted_leader(2));
     let mut learner = replica(3, 1);
-    let (first, second) = (pieces(&mut one, replica_id(3)), pieces(&mut other, replica_id(3)));
+    let (first, second) = (pieces(&mut one, raft_id(3)), pieces(&mut other, raft_id(3)));
     let mut out = Vec::new();
     learner.receive(NOW, &first[0], HINTS, &mut out);
     one.receive(NOW, &out[0], HINTS, &mut Vec::new());
@@ -367,22 +367,20 @@ fn transfer_restarts_when_learner_dropped_its_pieces() {
 #[test]
 fn bootstrap_is_refused_when_it_names_another_group() {
     let group = |name| GroupId {
-        creator: replica_id(name),
+        creator: raft_id(name),
         attempt: 1,
     };
     let receive = |named: GroupId| {
         let mut replica = replica(3, 3);
         let bootstrap = Bootstrap {
             group: named,
-            seats: [replica_id(1), replica_id(2), replica_id(3)]
-                .into_iter()
-                .collect(),
+            seats: [raft_id(1), raft_id(2), raft_id(3)].into_iter().collect(),
             token_base: 0,
         };
         let envelope = Envelope {
             group: group(1),
-            from: replica_id(1),
-            to: replica_id(3),
+            from: raft_id(1),
+            to: raft_id(3),
             message: Message::Append {
                 term: 1,
                 prev: Position::default(),

@@ -210,7 +210,7 @@ fn leader_stream_waits_when_node_has_no_room() {
         node.pass();
     }
     let full = node.run(cluster.lock_info("k"));
-    assert_eq!(full, Err(LockError::TooManyRequests.into()));
+    assert_eq!(full, Err(LockError::TooManyRequests));
     node.handle_event(LockEvent::Changed { id: watch });
 
     let woken = Arc::new(Woken::default());
@@ -294,11 +294,8 @@ fn watch_cancelled_in_queue_frees_its_slot() {
 fn queries_time_out_without_leader() {
     let mut node = TestNode::member_of(3);
     let cluster = node.cluster.clone();
-    assert_eq!(node.run(cluster.revoke(7)), Err(LockError::Timeout.into()));
-    assert_eq!(
-        node.run(cluster.lock_info("k")).err(),
-        Some(LockError::Timeout.into())
-    );
+    assert_eq!(node.run(cluster.revoke(7)), Err(LockError::Timeout));
+    assert_eq!(node.run(cluster.lock_info("k")).err(), Some(LockError::Timeout));
 }
 
 #[test]
@@ -318,7 +315,7 @@ fn page_is_requested_again_after_cancellation_or_failure() {
     let mut node = TestNode::member_of(3);
     let mut pages = node.cluster.clone().locks(LockFilter::new());
     for _ in 0..2 {
-        assert_eq!(node.run(pages.next()), Some(Err(LockError::Timeout.into())));
+        assert_eq!(node.run(pages.next()), Some(Err(LockError::Timeout)));
     }
     // A list that cannot continue ends after the error.
     let mut pages = node.cluster.clone().locks(LockFilter::new().key(""));

@@ -200,7 +200,7 @@ fn replica_may_answer_and_join_another_group_without_quorum() {
 /// entry, and that replica now belongs to another group.
 #[derive(Default)]
 struct GroupChanges {
-    groups: BTreeMap<ReplicaId, Option<GroupId>>,
+    groups: BTreeMap<RaftId, Option<GroupId>>,
     after_reply: bool,
 }
 
@@ -220,9 +220,9 @@ impl Observer for GroupChanges {
         self.groups.insert(replica.id(), replica.group());
         let peers = replica.leadership().into_iter().flat_map(Leadership::peers);
         let mut answered = peers.filter(|(_, progress)| progress.matched() == 0 && progress.round() > 0);
-        let changes = answered.any(|(replica_id, _)| {
+        let changes = answered.any(|(raft_id, _)| {
             self.groups
-                .get(&replica_id)
+                .get(&raft_id)
                 .is_some_and(|&group| group != replica.group())
         });
         self.after_reply |= changes;

@@ -4,7 +4,7 @@ use super::{Ledger, Moment, RareEvent, ReplicaDiff, StoredEntry};
 use crate::checkers::consensus::view::{ReplicaSummary, View};
 use crate::checkers::ensure;
 use quorate_core::raft::{Command, Gate, Index, SeatChange, Term};
-use quorate_core::{Instant, ReplicaId};
+use quorate_core::{Instant, RaftId};
 
 impl Ledger {
     /// Records and checks the new entries of a log.
@@ -27,7 +27,7 @@ impl Ledger {
                 RareEvent::Compacted
             });
             if installed && view.decisions.gate == Gate::Closed {
-                self.record_closed(summary.replica_id, at);
+                self.record_closed(summary.raft_id, at);
             }
         }
         if before.is_some_and(|before| before.last == summary.last) {
@@ -37,7 +37,7 @@ impl Ledger {
         // time.
         let has_entry = |index: Index| {
             let stored = view.term(index).and_then(|term| self.entries.get(&(index, term)));
-            stored.is_some_and(|stored| stored.holders.contains(&summary.replica_id))
+            stored.is_some_and(|stored| stored.holders.contains(&summary.raft_id))
         };
         let known = (base + 1..=last)
             .rev()
@@ -63,7 +63,7 @@ impl Ledger {
         let Some(entry) = view.log.entry(index) else {
             return Err(format!(
                 "the log of {} has a gap at entry {index}",
-                summary.replica_id
+                summary.raft_id
             ));
         };
         let term = entry.term;
@@ -71,12 +71,12 @@ impl Ledger {
         let Some(before) = before.filter(|&before| before <= term && term <= summary.term) else {
             return Err(format!(
                 "the terms in the log of {} are out of order at entry {index}",
-                summary.replica_id
+                summary.raft_id
             ));
         };
         let is_bootstrap = matches!(entry.command, Command::Bootstrap(_));
         ensure(is_bootstrap == (index == 1), || {
-            format!("entry {index} of {} is {:?}", summary.replica_id, entry.command)
+            format!("entry {index} of {} is {:?}", summary.raft_id, entry.command)
         })?;
         let is_new = !self.entries.contains_key(&(index, term));
         let stored = self.entries.entry((index, term)).or_insert_with(|| StoredEntry {
@@ -88,14 +88,14 @@ impl Ledger {
         ensure(stored.command == entry.command && stored.before == before, || {
             format!(
                 "entry {index} of term {term} is {:?} after term {before} in the log of {}, and {:?} after term {} elsewhere",
-                entry.command, summary.replica_id, stored.command, stored.before
+                entry.command, summary.raft_id, stored.command, stored.before
             )
         })?;
-        if !stored.holders.contains(&summary.replica_id) {
-            stored.holders.push(summary.replica_id);
+        if !stored.holders.contains(&summary.raft_id) {
+            stored.holders.push(summary.raft_id);
         }
         if entry.command == Command::Close {
-            self.record_closed(summary.replica_id, at);
+            self.record_closed(summary.raft_id, at);
         }
         if is_new && summary.leads() && term == summary.term {
             self.check_appended(at, index, &entry.command, view, diff)?;
@@ -103,8 +103,8 @@ impl Ledger {
         Ok(())
     }
 
-    fn record_closed(&mut self, replica_id: ReplicaId, at: Moment) {
-        if let Some(info) = self.replicas.get_mut(&replica_id) {
+    fn record_closed(&mut self, raft_id: RaftId, at: Moment) {
+        if let Some(info) = self.replicas.get_mut(&raft_id) {
             info.closed_at = Some(at);
         }
     }
@@ -121,13 +121,13 @@ impl Ledger {
         match command {
             Command::Seat(change) => {
                 match *change {
-                    SeatChange::Fill(replica_id) => {
+                    SeatChange::Fill(raft_id) => {
                         diff.rare_events.push(RareEvent::SeatFilled);
-                        diff.filled.push(replica_id);
+                        diff.filled.push(raft_id);
                     }
-                    SeatChange::Empty(replica_id) => {
+                    SeatChange::Empty(raft_id) => {
                         diff.rare_events.push(RareEvent::SeatEmptied);
-                        diff.emptied.push(replica_id);
+                        diff.emptied.push(raft_id);
                     }
                 }
                 self.check_seat_change(index, view)
@@ -143,7 +143,7 @@ impl Ledger {
 
     fn check_seat_change(&self, index: Index, view: &View<'_>) -> Result<(), String> {
         let (summary, rules) = (&view.summary, &self.rules);
-        let leader = summary.replica_id;
+        let leader = summary.raft_id;
         let filled = view.seats.len();
         ensure((rules.quorum()..=rules.seats).contains(&filled), || {
             format!(
@@ -177,7 +177,7 @@ impl Ledger {
         view: &View<'_>,
         diff: &mut ReplicaDiff,
     ) -> Result<(), String> {
-        let Some(info) = self.replicas.get(&view.summary.replica_id) else {
+        let Some(info) = self.replicas.get(&view.summary.raft_id) else {
             return Ok(());
         };
         let was_open = self.is_open_before(index, view);
@@ -215,7 +215,7 @@ impl Ledger {
             None => Ok(()),
             Some(reason) => Err(format!(
                 "{} opens the group {} after {:.3} s instead of {:.3} s, though {reason}",
-                view.summary.replica_id,
+                view.summary.raft_id,
                 self.group,
                 waited.as_secs_f64(),
                 self.rules.grace.as_secs_f64()

@@ -2,12 +2,12 @@
 
 use super::{Index, Ledger, ReplicaDiff, Term};
 use quorate_core::locks::{Change, Effect, Key, Table};
-use quorate_core::{Instant, ReplicaId};
+use quorate_core::{Instant, RaftId};
 
 /// A lock that was granted.
 #[derive(Clone, Debug)]
 pub(in crate::checkers) struct Lease {
-    pub(in crate::checkers) owner: ReplicaId,
+    pub(in crate::checkers) owner: RaftId,
     pub(in crate::checkers) key: Key,
     pub(in crate::checkers) units: u32,
     pub(in crate::checkers) capacity: u32,
@@ -29,7 +29,7 @@ pub(in crate::checkers) struct LeaseEnd {
     /// When its commit was first observed.
     pub(in crate::checkers) committed_at: Instant,
     /// The leader that ended the lease because its deadline had passed. `None` if the lease ended for another reason.
-    pub(in crate::checkers) expired_by: Option<ReplicaId>,
+    pub(in crate::checkers) expired_by: Option<RaftId>,
     /// Whether the lock was revoked at once, without waiting until its holder has stopped.
     pub(in crate::checkers) revoked_at_once: bool,
 }

@@ -4,14 +4,14 @@
 //! the state of a leader. A waiter that was dropped or has cancelled no longer counts.
 
 use crate::checkers::ensure;
-use quorate_core::ReplicaId;
+use quorate_core::RaftId;
 use quorate_core::locks::{Change, Effect, Key, RequestNumber, Table};
 use std::collections::BTreeMap;
 
 /// A request in the queue of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Waiter {
-    owner: ReplicaId,
+    owner: RaftId,
     request: RequestNumber,
     priority: u8,
 }
@@ -97,7 +97,7 @@ impl Queues {
         waiting.iter().find(|waiter| waiter.priority == highest).copied()
     }
 
-    fn remove(&mut self, key: &Key, owner: ReplicaId, request: RequestNumber) {
+    fn remove(&mut self, key: &Key, owner: RaftId, request: RequestNumber) {
         if let Some(waiting) = self.waiting.get_mut(key) {
             waiting.retain(|waiter| (waiter.owner, waiter.request) != (owner, request));
             if waiting.is_empty() {
@@ -115,8 +115,8 @@ mod tests {
     use quorate_core::locks::Token;
     use std::sync::Arc;
 
-    fn owner(n: u8) -> ReplicaId {
-        ReplicaId::first(NodeId::from_bytes([n; 16]))
+    fn owner(n: u8) -> RaftId {
+        RaftId::first(NodeId::from_bytes([n; 16]))
     }
 
     fn key() -> Key {

@@ -7,8 +7,8 @@ use quorate_core::{Duration, NodeId};
 use std::sync::Arc;
 
 /// Returns the id of a fake replica. No node runs it: a test sets its state.
-pub(in crate::checkers::consensus) fn replica_id(number: u8) -> ReplicaId {
-    ReplicaId::first(NodeId::from_bytes([number; 16]))
+pub(in crate::checkers::consensus) fn raft_id(number: u8) -> RaftId {
+    RaftId::first(NodeId::from_bytes([number; 16]))
 }
 
 pub(in crate::checkers::consensus) const RULES: Rules = Rules {
@@ -40,11 +40,11 @@ impl Entries for FakeReplica {
 impl FakeReplica {
     /// Returns the creator of a group with these seats, in term 1.
     pub(in crate::checkers::consensus) fn creator(number: u8, seats: &[u8], token_base: u64) -> Self {
-        let seats = seats.iter().map(|&seat| replica_id(seat)).collect();
-        Self::of(replica_id(number), seats, token_base)
+        let seats = seats.iter().map(|&seat| raft_id(seat)).collect();
+        Self::of(raft_id(number), seats, token_base)
     }
 
-    pub(in crate::checkers::consensus) fn of(creator: ReplicaId, seats: Seats, token_base: u64) -> Self {
+    pub(in crate::checkers::consensus) fn of(creator: RaftId, seats: Seats, token_base: u64) -> Self {
         let group = GroupId { creator, attempt: 1 };
         let bootstrap = Bootstrap {
             group,
@@ -53,7 +53,7 @@ impl FakeReplica {
         };
         let mut replica = Self {
             summary: ReplicaSummary {
-                replica_id: creator,
+                raft_id: creator,
                 group: Some(group),
                 role: ReplicaRole::Leader,
                 term: 1,
@@ -82,16 +82,16 @@ impl FakeReplica {
 
     /// Returns another replica that has stored the same entries.
     pub(in crate::checkers::consensus) fn follower(&self, number: u8) -> Self {
-        self.follower_with_id(replica_id(number))
+        self.follower_with_id(raft_id(number))
     }
 
-    pub(in crate::checkers::consensus) fn follower_with_id(&self, replica_id: ReplicaId) -> Self {
+    pub(in crate::checkers::consensus) fn follower_with_id(&self, raft_id: RaftId) -> Self {
         let mut replica = self.clone();
         (
-            replica.summary.replica_id,
+            replica.summary.raft_id,
             replica.summary.role,
             replica.summary.vote,
-        ) = (replica_id, ReplicaRole::Follower, None);
+        ) = (raft_id, ReplicaRole::Follower, None);
         replica
     }
 
@@ -127,12 +127,12 @@ impl FakeReplica {
 
     pub(in crate::checkers::consensus) fn vote_for(&mut self, term: Term, number: u8) {
         (self.summary.term, self.summary.vote, self.summary.role) =
-            (term, Some(replica_id(number)), ReplicaRole::Follower);
+            (term, Some(raft_id(number)), ReplicaRole::Follower);
     }
 
     fn become_leader(&mut self, term: Term) {
         self.summary.role = ReplicaRole::Leader;
-        self.summary.vote = Some(self.summary.replica_id);
+        self.summary.vote = Some(self.summary.raft_id);
         self.summary.term = term;
     }
 
@@ -152,7 +152,7 @@ impl FakeReplica {
 /// A ledger, and the last observed state of each replica.
 pub(in crate::checkers::consensus) struct TestLedger {
     pub(in crate::checkers::consensus) ledger: Ledger,
-    before: BTreeMap<ReplicaId, ReplicaSummary>,
+    before: BTreeMap<RaftId, ReplicaSummary>,
     pub(in crate::checkers::consensus) now: Instant,
 }
 
@@ -182,7 +182,7 @@ impl TestLedger {
         };
         let before = self
             .before
-            .insert(replica.summary.replica_id, replica.summary)
+            .insert(replica.summary.raft_id, replica.summary)
             .unwrap_or(fresh);
         let at = Moment {
             now: self.now,
@@ -222,7 +222,7 @@ fn bootstrapped_group(rules: Rules) -> (TestLedger, [FakeReplica; 3]) {
 }
 
 /// Returns an entry that grants a lock if the group is open.
-pub(in crate::checkers) fn acquire(owner: ReplicaId) -> Command {
+pub(in crate::checkers) fn acquire(owner: RaftId) -> Command {
     let spec = LockSpec {
         key: LockKey::new("a").unwrap(),
         units: 1,
@@ -246,7 +246,7 @@ fn correct_group_is_accepted() {
     let (mut test, [mut a, _, mut c]) = bootstrapped_group(RULES);
     // The grace is skipped, then a lock is granted.
     a.append(Command::Open);
-    a.append(acquire(replica_id(3)));
+    a.append(acquire(raft_id(3)));
     let diff = test.check(&a).unwrap();
     let skipped = RareEvent::Opened {
         skipped: true,
@@ -258,7 +258,7 @@ fn correct_group_is_accepted() {
     a.commit(3);
     let diff = test.check(&a).unwrap();
     let lease = test.ledger.lease(101).unwrap();
-    assert!(diff.committed && (lease.owner, lease.index) == (replica_id(3), 3));
+    assert!(diff.committed && (lease.owner, lease.index) == (raft_id(3), 3));
     assert_eq!(test.ledger.tokens, Some((101, 101)));
     // The leader has crashed. Another replica is elected by its own vote and that of the third one.
     b.become_leader(2);
@@ -272,14 +272,14 @@ fn correct_group_is_accepted() {
     b.commit(4);
     test.check(&b).unwrap();
     // It empties the seat of the first leader, and gives it to a new process.
-    b.append(Command::Seat(SeatChange::Empty(replica_id(1))));
+    b.append(Command::Seat(SeatChange::Empty(raft_id(1))));
     assert_eq!(test.check(&b).unwrap().rare_events, [RareEvent::SeatEmptied]);
     c = b.follower(3);
     c.vote_for(2, 2);
     test.check(&c).unwrap();
     b.commit(5);
-    b.append(Command::Seat(SeatChange::Fill(replica_id(4))));
-    assert_eq!(test.check(&b).unwrap().filled, [replica_id(4)]);
+    b.append(Command::Seat(SeatChange::Fill(raft_id(4))));
+    assert_eq!(test.check(&b).unwrap().filled, [raft_id(4)]);
 }
 
 #[test]
@@ -367,7 +367,7 @@ fn logs_are_reported_when_entries_differ() {
     let (mut test, [mut a, mut b, _]) = bootstrapped_group(RULES);
     a.append(Command::Noop);
     test.check(&a).unwrap();
-    b.append(acquire(replica_id(2)));
+    b.append(acquire(raft_id(2)));
     test.expect_violation(&b, "elsewhere");
     // The same entry follows a different one.
     let (mut test, [mut a, mut b, _]) = bootstrapped_group(RULES);
@@ -419,7 +419,7 @@ fn commit_counts_seat_that_was_emptied_later() {
     test.check_all(&[&a, &a.follower(2)]);
     // The commit and the new seat change are observed in one input.
     a.commit(2);
-    a.append(Command::Seat(SeatChange::Empty(replica_id(2))));
+    a.append(Command::Seat(SeatChange::Empty(raft_id(2))));
     test.check(&a).unwrap();
 }
 
@@ -461,7 +461,7 @@ fn state_is_reported_when_log_implies_another() {
     for corrupt in corruptions {
         let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
         a.append(Command::Open);
-        a.append(acquire(replica_id(1)));
+        a.append(acquire(raft_id(1)));
         test.check_all(&[&a, &a.follower(2)]);
         a.commit(3);
         corrupt(&mut a.decisions, &mut a.table);
@@ -474,10 +474,10 @@ fn state_is_reported_when_log_implies_another() {
 
 #[test]
 fn seat_change_is_reported_when_previous_is_pending() {
-    let change = Command::Seat(SeatChange::Empty(replica_id(3)));
+    let change = Command::Seat(SeatChange::Empty(raft_id(3)));
     let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
     a.append(change.clone());
-    a.append(Command::Seat(SeatChange::Fill(replica_id(4))));
+    a.append(Command::Seat(SeatChange::Fill(raft_id(4))));
     test.expect_violation(&a, "before the previous change, entry 2, is committed");
     let (mut test, [_, mut b, mut c]) = bootstrapped_group(RULES);
     c.vote_for(2, 2);
@@ -487,13 +487,13 @@ fn seat_change_is_reported_when_previous_is_pending() {
     b.append(change.clone());
     test.expect_violation(&b, "before it has committed an entry of that term");
     let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
-    a.append(Command::Seat(SeatChange::Fill(replica_id(4))));
+    a.append(Command::Seat(SeatChange::Fill(raft_id(4))));
     test.expect_violation(&a, "so that 4 are filled: must be 2 to 3");
     let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
     a.append(change);
     test.check_all(&[&a, &a.follower(2)]);
     a.commit(2);
-    a.append(Command::Seat(SeatChange::Empty(replica_id(2))));
+    a.append(Command::Seat(SeatChange::Empty(raft_id(2))));
     test.expect_violation(&a, "so that 1 are filled: must be 2 to 3");
 }
 
@@ -576,10 +576,10 @@ fn closed_group_waits_again_under_each_leader() {
 #[test]
 fn seats_are_reported_when_they_do_not_follow_from_log() {
     let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
-    a.append(Command::Seat(SeatChange::Empty(replica_id(3))));
+    a.append(Command::Seat(SeatChange::Empty(raft_id(3))));
     test.check(&a).unwrap();
     a.append(Command::Noop);
-    a.seats.apply(SeatChange::Fill(replica_id(3)));
+    a.seats.apply(SeatChange::Fill(raft_id(3)));
     test.expect_violation(&a, "do not follow from its log");
 }
 

@@ -136,7 +136,7 @@ fn bootstrap_is_reported_when_creator_saw_objection() {
 fn bootstrap_is_reported_when_seat_never_ran() {
     let mut test = BootstrapTest::new();
     let creator = test.sim.node_of(A).replica().id();
-    let seats = [creator, replica_id(9)].into_iter().collect();
+    let seats = [creator, raft_id(9)].into_iter().collect();
     let error = test.bootstrap(seats, 5, 0).unwrap_err();
     assert!(error.contains("which never existed"), "{error}");
 }
