@@ -12,8 +12,8 @@ use crate::workload::Users;
 use crate::world::NodeIndex;
 use quorate_core::{Config, Duration, LockRequest, Role};
 
-/// Key of the locks. It is a part of the datagrams, so another key changes the trace hashes.
-const KEY: &str = "drill";
+/// Key of the locks.
+const KEY: &str = "aimed";
 /// Duration of a fault.
 const FAULT: Duration = Duration::from_secs(8);
 /// Number of leaders that are cut off.
