@@ -460,8 +460,8 @@ impl Node {
     /// - [`ReplyRefusal::TooLarge`]: the reply is larger than `max_message_size`. The request stays open.
     /// - [`ReplyRefusal::NotOpen`]: the request was already answered or ignored, its deadline has passed, or its sender
     ///   has departed.
-    /// - [`ReplyRefusal::Full`]: 1,024 replies to this peer are not acknowledged yet, or together they would exceed 1 MiB
-    ///   (or `max_message_size`, if that is larger). The request is closed, and its reply is lost.
+    /// - [`ReplyRefusal::Full`]: 1,024 replies to this peer are not acknowledged yet, or together they would exceed 1
+    ///   MiB (or `max_message_size`, if that is larger). The request is closed, and its reply is lost.
     pub fn reply(&mut self, now: Instant, to: ReplyTo, payload: Bytes) -> Result<(), ReplyRefusal> {
         let result = self.messaging.reply(context!(self, now), to, payload);
         self.stats.messages_refused += u64::from(result.is_err());

@@ -211,8 +211,8 @@ impl Cluster {
     /// - [`ReadyError::Misconfigured`] if no member was found and only a different setting can help.
     /// - [`ReadyError::Closed`] if the node has left the cluster.
     ///
-    /// While this call waits, [`Health::not_ready`] contains the reason. [`ClusterEvent::NotReady`](crate::ClusterEvent::NotReady) reports it after
-    /// 5 s.
+    /// While this call waits, [`Health::not_ready`] contains the reason.
+    /// [`ClusterEvent::NotReady`](crate::ClusterEvent::NotReady) reports it after 5 s.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
@@ -288,15 +288,15 @@ impl Cluster {
     /// first waits for a quorum. The recipients are the members at that moment.
     ///
     /// A process that was paused or disconnected is not a member for a while, and has no [`Delivery`]. When it is a
-    /// member again, it gets [`ClusterEvent::MessagesLost`](crate::ClusterEvent::MessagesLost). So does every other member that missed a message. If
-    /// broadcasts keep your caches up to date, reload the cache after this event.
+    /// member again, it gets [`ClusterEvent::MessagesLost`](crate::ClusterEvent::MessagesLost). So does every other
+    /// member that missed a message. If broadcasts keep your caches up to date, reload the cache after this event.
     ///
     /// # Errors
     /// - [`SendError::Refused`] if the message is too large, or if too many messages already wait for a quorum. If
     ///   there is only one other member, also if too many messages wait for that member. With several members, the
     ///   [`Delivery`] reports this.
-    /// - [`SendError::Undelivered`] with [`NoQuorum`](crate::messages::DeliveryError::NoQuorum) if no quorum was present in
-    ///   time.
+    /// - [`SendError::Undelivered`] with [`NoQuorum`](crate::messages::DeliveryError::NoQuorum) if no quorum was
+    ///   present in time.
     /// - [`SendError::Closed`] if the node is leaving or has left the cluster.
     ///
     /// # Cancel safety
@@ -439,7 +439,8 @@ impl Cluster {
     /// - [`SendError::Refused`] if the request is too large, or if too many messages already wait for a quorum. If
     ///   there is only one other member, also if too many messages wait for that member. With several members, the
     ///   [`Answer`] reports this.
-    /// - [`SendError::Undelivered`] with [`NoQuorum`](crate::messages::DeliveryError::NoQuorum) if no quorum was present in time.
+    /// - [`SendError::Undelivered`] with [`NoQuorum`](crate::messages::DeliveryError::NoQuorum) if no quorum was
+    ///   present in time.
     /// - [`SendError::Closed`] if the node is leaving or has left the cluster.
     ///
     /// # Cancel safety
@@ -548,8 +549,8 @@ impl Cluster {
     ///
     /// # Other calls
     /// Pending calls end at once. A call for one member, or one that still waits for a quorum, returns [`Closed`]. A
-    /// call for all members returns the results so far, with [`Leaving`](crate::messages::DeliveryError::Leaving) for each
-    /// missing one. New messages, requests and lock requests are refused.
+    /// call for all members returns the results so far, with [`Leaving`](crate::messages::DeliveryError::Leaving) for
+    /// each missing one. New messages, requests and lock requests are refused.
     ///
     /// Received messages can still be read. Requests can be answered until the node has left. Then [`Messages`] and
     /// [`Events`] end.

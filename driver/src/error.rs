@@ -68,8 +68,8 @@ pub enum SendError {
     /// The message was refused at once. Nothing was sent.
     #[error(transparent)]
     Refused(SendRefusal),
-    /// The message was not acknowledged, or no reply arrived. The variant shows whether the peer may still have received
-    /// the message.
+    /// The message was not acknowledged, or no reply arrived. The variant shows whether the peer may still have
+    /// received the message.
     #[error(transparent)]
     Undelivered(DeliveryError),
     /// The node is leaving or has left. A message in flight may still have arrived.

@@ -12,8 +12,8 @@ use core::net::SocketAddr;
 
 /// An event in the cluster, or a warning about this node.
 ///
-/// `LockAtRisk`, `LockLost` and `Lagged` occur only in the streams of `Cluster::events`. A sans-IO node reports its locks
-/// as `Event::Lock`, and never drops an event.
+/// `LockAtRisk`, `LockLost` and `Lagged` occur only in the streams of `Cluster::events`. A sans-IO node reports its
+/// locks as `Event::Lock`, and never drops an event.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]

@@ -19,8 +19,8 @@ const TRIAL_KEY: &str = "trial";
 const WATCHED_KEY: &str = "lock 0";
 /// The other locks. Each is requested as often as it is listed here, relative to the others.
 const KEYS: &[u8] = &[0, 0, 0, 0, 1, 1, 2, 3, 3, 3, 4, 4, 5];
-/// Locks that are used like elections: each member always holds them or waits for them. So whenever a fault strikes, some
-/// member has a long lease that the other members want.
+/// Locks that are used like elections: each member always holds them or waits for them. So whenever a fault strikes,
+/// some member has a long lease that the other members want.
 const ELECTIONS: [&str; 2] = ["election 0", "election 1"];
 /// Capacity of the semaphore.
 const CAPACITY: u32 = 3;

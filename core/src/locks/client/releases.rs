@@ -85,8 +85,8 @@ impl Releases {
         }
     }
 
-    /// Sends the releases that are due. A release must not overtake the record of a run, or the next holder would repeat
-    /// the run. Such a release is retransmitted later, like a lost release.
+    /// Sends the releases that are due. A release must not overtake the record of a run, or the next holder would
+    /// repeat the run. Such a release is retransmitted later, like a lost release.
     pub(super) fn send_due(&mut self, now: Instant, records: &Records, out: &mut Actions) {
         let mut due = self.backlog.take_due(now);
         due.retain(|&token| self.backlog.key(token).is_none_or(|key| !records.is_pending(key)));
