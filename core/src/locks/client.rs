@@ -125,7 +125,7 @@ impl Client {
     }
 
     /// **SAFETY (abandon)** Tells all holders to stop, because the replica ends. Each local lease stays until it is
-    /// released or expires, because its holder may rely on the end that it was told. The next replica repeats the open
+    /// released or expires, because its holder may rely on its last reported end. The next replica repeats the open
     /// requests.
     pub fn abandon_group(&mut self, now: Instant, reason: LostReason, out: &mut Actions) {
         self.expire_leases(now, out);

@@ -474,7 +474,7 @@ impl Receiver {
         self.drain(limits, stats, skip.lane);
     }
 
-    /// Asserts that the counters and indexes agree with what is stored, and are within their limits.
+    /// Asserts that the counters and indexes match the stored messages, and are within their limits.
     pub(super) fn check_accounts(&self, limits: &Limits) {
         debug_assert_eq!(self.open_requests.len(), self.open_deadlines.len());
         debug_assert!(self.open_requests.len() <= limits.open_requests);

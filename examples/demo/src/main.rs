@@ -2,7 +2,7 @@
 //!
 //!     cargo run -p demo
 //!
-//! This file tells the story. `replica.rs` has all calls of quorate, and `process.rs` controls the replicas.
+//! This file has the steps. `replica.rs` has all calls of quorate, and `process.rs` controls the replicas.
 //!
 //! ```text
 //! 1. Three replicas of a service start. There is no server.

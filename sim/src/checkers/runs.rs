@@ -2,7 +2,7 @@
 //!
 //! - **Not repeated.** A run is not done again in a group that has confirmed its record. It is not done in a new group
 //!   either, if a process knew of it before that group was created, is still alive, and was a member for its leader.
-//!   The exception is a process that the leader has waited for in vain, while there were faults.
+//!   The exception is a handover that has reached the leader's time limit while there were faults.
 //! - **Recorded before the release.** A run is not done again because its holder has released the lock.
 //! - **Not invented.** A holder reads only runs that have finished.
 //! - **Not early.** A run begins early only if most clocks that a leader can hear are ahead.
@@ -38,7 +38,7 @@ struct Job {
     /// The highest token under which a record was written, and the highest token that a removal may have cancelled.
     last_token: u64,
     removed: u64,
-    /// What the live processes know, and what each group has confirmed, since the last removal.
+    /// The latest run that each live process knows and each group has confirmed, since the last removal.
     processes: BTreeMap<NodeIndex, Knowledge>,
     groups: BTreeMap<GroupId, Knowledge>,
     /// The last holder that lost its lock after its run had finished: its process, its token and the run.

@@ -11,7 +11,7 @@ fn cluster(seed: u64, adjust: impl Fn(Host, Config) -> Config + 'static) -> Sim 
     Sim::builder().seed(seed).config(adjust).build()
 }
 
-/// What the holders of one lock have seen, in true time.
+/// The observations of the holders of one lock, in true time.
 #[derive(Debug, Default)]
 struct Log {
     /// The last end that `remaining` has promised to the first holder.
