@@ -93,24 +93,6 @@ impl fmt::Display for TransmitError {
     }
 }
 
-/// The part of the node that the next timeout belongs to.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[non_exhaustive]
-pub enum TimerKind {
-    /// Handshakes, re-keying and quarantine.
-    Session,
-    /// Seeds and name resolution.
-    Discovery,
-    /// Heartbeats, probes, suspicion and gossip.
-    Membership,
-    /// Retransmissions, acknowledgements and deadlines.
-    Messaging,
-    /// Elections, leadership, bootstrap and locks.
-    Consensus,
-    /// Broadcasts that wait for a quorum.
-    Broadcast,
-}
-
 /// Builds the [`Context`] of a call. It is a macro because it borrows single fields; a method would borrow the whole
 /// node.
 macro_rules! context {

@@ -4,6 +4,7 @@
 mod command;
 mod explore;
 mod forged;
+#[path = "../../sim/src/mutant.rs"]
 mod mutant;
 mod panics;
 

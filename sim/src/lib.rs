@@ -36,7 +36,6 @@ mod fault;
 pub mod html;
 // Tests of the checkers plant deliberate bugs.
 #[cfg(test)]
-#[path = "../../lab/src/mutant.rs"]
 mod mutant;
 mod network;
 mod observe;

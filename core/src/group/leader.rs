@@ -5,7 +5,7 @@ use super::runs::Handover;
 use super::sightings::{Sighting, max_age};
 use super::view::View;
 use crate::base::{Duration, Instant, RaftId};
-use crate::raft::{Leadership, Progress};
+use crate::raft::{Leadership, Progress, Round};
 use alloc::collections::BTreeMap;
 use alloc::collections::btree_map::Entry;
 use alloc::vec::Vec;
@@ -38,7 +38,7 @@ pub(super) struct Leader {
     /// When each learner was added.
     learners: BTreeMap<RaftId, Instant>,
     /// For each seat that leaves, the newest round at the time when the leader noticed it.
-    leaving: BTreeMap<RaftId, u64>,
+    leaving: BTreeMap<RaftId, Round>,
     /// Whether the leader has begun to answer lock calls.
     serves: bool,
     handover: Handover,
@@ -108,7 +108,7 @@ impl Leader {
     }
 
     /// Records that [`Step::BeginRound`] has begun this round. Returns whether the round is already complete.
-    pub(super) fn on_round_begun(&mut self, view: &View<'_>, round: u64) -> bool {
+    pub(super) fn on_round_begun(&mut self, view: &View<'_>, round: Round) -> bool {
         let is_complete = view.raft.completed_round() >= round;
         self.rounds.begin(view.now, view.config, round, is_complete);
         is_complete
@@ -219,7 +219,7 @@ impl Leader {
     }
 
     /// Returns whether a quorum without `seat` has answered a round after `round`, and still answers.
-    fn can_spare(&self, view: &View<'_>, seat: RaftId, round: u64) -> bool {
+    fn can_spare(&self, view: &View<'_>, seat: RaftId, round: Round) -> bool {
         let answers = |other: RaftId| {
             let progress = view
                 .raft

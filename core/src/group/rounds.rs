@@ -1,6 +1,7 @@
 //! The quorum rounds of a leader: when the next round begins, and when the leader last had a quorum.
 
 use crate::base::{Config, Duration, Instant};
+use crate::raft::Round;
 use alloc::collections::VecDeque;
 
 /// Maximum number of incomplete rounds with a recorded start.
@@ -27,7 +28,7 @@ pub(super) struct Rounds {
     /// Number of rounds in a row that all peers have answered.
     calm: u32,
     /// The rounds that no quorum has answered yet, and when they began.
-    incomplete: VecDeque<(u64, Instant)>,
+    incomplete: VecDeque<(Round, Instant)>,
     /// Start of the newest round that a quorum answered.
     confirmed: Option<Instant>,
 }
@@ -35,7 +36,7 @@ pub(super) struct Rounds {
 impl Rounds {
     /// Begins with the first round of a leader. A leader that `is_quorum` by itself is confirmed at once, so that it
     /// can announce itself. Otherwise other voters would take over from the previous leader as well.
-    pub(super) fn new(now: Instant, config: &Config, round: u64, is_quorum: bool) -> Self {
+    pub(super) fn new(now: Instant, config: &Config, round: Round, is_quorum: bool) -> Self {
         Self {
             next_at: now + config.tuning.consensus_heartbeat,
             unanswered: None,
@@ -66,7 +67,7 @@ impl Rounds {
     }
 
     /// Records that a round has begun. It `is_complete` at once if the leader is a quorum by itself.
-    pub(super) fn begin(&mut self, now: Instant, config: &Config, round: u64, is_complete: bool) {
+    pub(super) fn begin(&mut self, now: Instant, config: &Config, round: Round, is_complete: bool) {
         debug_assert!(self.incomplete.back().is_none_or(|&(last, _)| last < round));
         self.next_at = now + config.tuning.consensus_heartbeat;
         if self.unanswered.replace(now).is_some() {
@@ -82,7 +83,7 @@ impl Rounds {
     }
 
     /// Removes all rounds up to `completed`. Returns when the newest removed round began.
-    pub(super) fn complete(&mut self, completed: u64) -> Option<Instant> {
+    pub(super) fn complete(&mut self, completed: Round) -> Option<Instant> {
         let mut newest = None;
         while let Some(&(round, began)) = self.incomplete.front()
             && round <= completed

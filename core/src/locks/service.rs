@@ -104,7 +104,8 @@ impl Service {
             let Some(table) = Table::restore(bootstrap.token_base, data) else {
                 return false;
             };
-            (self.group, self.table) = (Some(bootstrap.group), table);
+            self.group = Some(bootstrap.group);
+            self.table = table;
             true
         };
         self.raft
@@ -186,7 +187,8 @@ impl Service {
             self.table.put(buf);
         };
         let group = self.raft.create_successor(now, floor, save, &mut actions.sends)?;
-        (self.group, self.leases) = (Some(group), None);
+        self.group = Some(group);
+        self.leases = None;
         self.settle(now, actions);
         Ok(group)
     }
@@ -235,7 +237,8 @@ impl Service {
     fn settle(&mut self, now: Instant, actions: &mut Actions) {
         if self.group != self.raft.group() {
             self.table = Table::new(self.raft.bootstrap().map_or(0, |bootstrap| bootstrap.token_base));
-            (self.group, self.leases) = (self.raft.group(), None);
+            self.group = self.raft.group();
+            self.leases = None;
         }
         self.leases
             .take_if(|(term, _)| self.raft.leadership().is_none() || *term != self.raft.term());

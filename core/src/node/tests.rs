@@ -228,7 +228,7 @@ fn timeouts_always_move_forward() {
         // The same instant may follow if something has changed: the seeds were tried, or a group was created.
         repeats = if next == now { repeats + 1 } else { 0 };
         let late = next < now || repeats > 2;
-        assert!(!late, "{next:?} after {now:?}: {:?}", node.timeout_reason());
+        assert!(!late, "{next:?} after {now:?}");
         now = next;
         node.handle_timeout(now);
     }

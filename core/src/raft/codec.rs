@@ -21,8 +21,8 @@ use bytes::Bytes;
 /// Maximum number of seats.
 const MAX_SEATS: usize = MAX_CLUSTER_SIZE as usize;
 
-const REPLICA_ID_LEN: usize = 20;
-const GROUP_LEN: usize = REPLICA_ID_LEN + 8;
+const RAFT_ID_LEN: usize = 20;
+const GROUP_LEN: usize = RAFT_ID_LEN + 8;
 /// Length of the part before the message itself: group, sender's generation and addressee's generation.
 const HEADER_LEN: usize = GROUP_LEN + 4 + 4;
 /// Length of the term and the type of an entry, in bytes.
@@ -42,7 +42,7 @@ pub(super) const MAX_PIECE_BYTES: usize = 1024;
 const _: () = assert!(APPEND_LEN + MAX_ENTRY_BYTES <= MAX_FRAME_BODY);
 const _: () = assert!(SNAPSHOT_LEN + MAX_PIECE_BYTES <= MAX_FRAME_BODY);
 // Raft's largest entry is a `Bootstrap` with all seats. An entry above the limit would never be sent.
-const _: () = assert!(ENTRY_HEADER_LEN + GROUP_LEN + 8 + 1 + MAX_SEATS * REPLICA_ID_LEN <= MAX_ENTRY_BYTES);
+const _: () = assert!(ENTRY_HEADER_LEN + GROUP_LEN + 8 + 1 + MAX_SEATS * RAFT_ID_LEN <= MAX_ENTRY_BYTES);
 
 /// An 8-bit count and the entries.
 mod entries {

@@ -194,7 +194,8 @@ impl Replica {
             self.used = false;
             self.candidacy = Candidacy::new();
         }
-        (self.state, self.incoming) = (None, None);
+        self.state = None;
+        self.incoming = None;
     }
 
     fn send_to(&self, group: GroupId, to: RaftId, message: Message, out: &mut Vec<Envelope>) {
@@ -470,7 +471,8 @@ impl GroupState {
                 seats_index = index;
             }
         }
-        (self.seats, self.seats_index) = (seats, seats_index);
+        self.seats = seats;
+        self.seats_index = seats_index;
     }
 
     /// Replaces applied entries by a snapshot when the log is too long.

@@ -6,6 +6,7 @@
 use super::index::SessionIndex;
 use super::keys::SharedKey;
 use crate::base::{Duration, KeyId, NodeId, Role, Settings};
+use crate::crypto::MESSAGE_OVERHEAD;
 use crate::crypto::{constant_time_eq, derive, mac128};
 use crate::wire::{Kind, Output, ProtocolFlavor, Reader, Wire, wire};
 use alloc::vec::Vec;
@@ -22,10 +23,9 @@ const RESERVED: usize = 8;
 pub(super) const M1_PAYLOAD_LEN: usize = 16 + 2 + 16 + 9 + 1 + RESERVED;
 /// Payload of M1, then the responder's session index and the initiator's address as the responder sees it.
 pub(super) const M2_PAYLOAD_LEN: usize = M1_PAYLOAD_LEN + 4 + 18;
-const NOISE_OVERHEAD: usize = 32 + 16;
-pub(super) const M1_LEN: usize = M1_CLEAR_LEN + NOISE_OVERHEAD + M1_PAYLOAD_LEN;
+pub(super) const M1_LEN: usize = M1_CLEAR_LEN + MESSAGE_OVERHEAD + M1_PAYLOAD_LEN;
 pub(super) const M2_CLEAR_LEN: usize = 2 + 4;
-pub(super) const M2_LEN: usize = M2_CLEAR_LEN + NOISE_OVERHEAD + M2_PAYLOAD_LEN;
+pub(super) const M2_LEN: usize = M2_CLEAR_LEN + MESSAGE_OVERHEAD + M2_PAYLOAD_LEN;
 
 // No answer is larger than its request, so attackers cannot use a node for amplification.
 const _: () = assert!(CHALLENGE_LEN <= HELLO_LEN && M2_LEN <= M1_LEN);

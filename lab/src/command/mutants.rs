@@ -27,8 +27,8 @@ const EDITED: &[&str] = &[
     "sim/src",
     "lab/src",
 ];
-/// Modules of this package that are modules of the core in the copy.
-const MOVED: &[&str] = &["forged", "mutant"];
+/// Modules that belong to the core in the copy, each with its package.
+const MOVED: &[(&str, &str)] = &[("lab", "forged"), ("sim", "mutant")];
 
 const FILES: &[&str] = &[
     include_str!("../../mutants/build.toml"),
@@ -209,8 +209,11 @@ pub(crate) fn write_copy() -> anyhow::Result<PathBuf> {
     let mut files = BTreeMap::new();
     read_dir(root, Path::new(""), &mut files)?;
     edit(&mut files)?;
-    for module in MOVED {
-        let (from, to) = (format!("lab/src/{module}.rs"), format!("core/src/{module}.rs"));
+    for (package, module) in MOVED {
+        let (from, to) = (
+            format!("{package}/src/{module}.rs"),
+            format!("core/src/{module}.rs"),
+        );
         let export = format!("pub(crate) use quorate_core::{module}::*;\n");
         let code = files
             .insert(from.as_str().into(), export.into_bytes())

@@ -22,7 +22,7 @@ mod stories;
 mod traffic;
 
 // Some ignored tests plant deliberate bugs.
-#[path = "../../../lab/src/mutant.rs"]
+#[path = "../../src/mutant.rs"]
 mod mutant;
 
 use quorate_sim::Duration;

@@ -218,8 +218,10 @@ impl Replica {
         state
             .log
             .install(Snapshot::new(&state.decisions, last, |buf| save(token_base, buf)));
-        (state.commit, state.applied) = (last.index, last.index);
-        (self.state, self.incoming) = (Some(state), None);
+        state.commit = last.index;
+        state.applied = last.index;
+        self.state = Some(state);
+        self.incoming = None;
         self.become_leader(now, out);
         Ok(group)
     }

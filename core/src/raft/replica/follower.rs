@@ -237,7 +237,8 @@ impl GroupState {
         } else {
             self.log.install(snapshot);
         }
-        (self.commit, self.applied) = (last.index, last.index);
+        self.commit = last.index;
+        self.applied = last.index;
         self.decisions = decisions;
         self.recompute_seats();
         self.recompute_gate();

@@ -213,7 +213,8 @@ impl Progress {
             if self.next - next > RECOVERY_WINDOW {
                 self.refused_round = Some(newest_round);
             }
-            (self.next, self.probing) = (next, true);
+            self.next = next;
+            self.probing = true;
         }
         moves_back
     }
@@ -230,7 +231,9 @@ impl Progress {
     /// after its next reply, because it may be dead.
     pub(super) fn on_compaction(&mut self, first: Index, last: Index) {
         if self.next < first {
-            (self.next, self.probing, self.transfer) = (last + 1, true, None);
+            self.next = last + 1;
+            self.probing = true;
+            self.transfer = None;
         }
     }
 
@@ -252,7 +255,8 @@ impl Progress {
             transfer.sent = transfer.total.min(start + piece_len);
             self.use_credit();
         }
-        (self.probing, self.transfer) = (false, Some(transfer));
+        self.probing = false;
+        self.transfer = Some(transfer);
         start..transfer.sent
     }
 
