@@ -20,6 +20,8 @@ pub(crate) use noise::{EPHEMERAL_LEN, MESSAGE_OVERHEAD, Noise, SplitKeys};
 pub(crate) use rng::{KeyRng, Rng, Stream, scramble};
 #[cfg(feature = "simulation")]
 pub use simulated::SimulatedAead;
+#[cfg(feature = "simulation")]
+pub(crate) use simulated::retag;
 
 /// The text was altered, or encrypted with another key, counter or header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

@@ -133,7 +133,7 @@ fn election_timeout(rng: &mut Rng, config: &Config) -> Duration {
 impl Participant {
     pub(crate) fn new(me: NodeId, config: &Config, seed: &[u8; 32], now: Instant, wall: WallTime) -> Self {
         let settings = Settings::of(config);
-        let (rules, limits) = (Rules::new(&settings), LockLimits::new(&settings, config));
+        let (rules, limits) = (Rules::new(&settings, config), LockLimits::new(&settings, config));
         let raft = Replica::new(rules, me, config.role == Role::Voter);
         let mut client = Client::default();
         client.apply_settings(limits.max_ttl, limits.drift_permille, rules.is_best_effort());
@@ -173,7 +173,11 @@ impl Participant {
 
     /// Applies the cluster's settings, which an observer takes over from its peers. They may forbid it to use locks.
     pub(crate) fn apply_settings(&mut self, cx: &mut Context<'_>, settings: &Settings) {
-        let (now, rules, limits) = (cx.now, Rules::new(settings), LockLimits::new(settings, cx.config));
+        let (now, rules, limits) = (
+            cx.now,
+            Rules::new(settings, cx.config),
+            LockLimits::new(settings, cx.config),
+        );
         self.client
             .apply_settings(limits.max_ttl, limits.drift_permille, rules.is_best_effort());
         self.locks.set_limits(limits);
@@ -382,6 +386,10 @@ impl Participant {
         }
         if state.committed {
             self.monitor.record_commit();
+        }
+        // The new leader has dropped the calls that arrived before its first commit.
+        if state.serves && !before.serves {
+            self.client.resend(cx.now);
         }
         if state.fresh
             && !before.fresh

@@ -9,7 +9,6 @@ mod liveness;
 mod mutants;
 mod output;
 mod plant;
-mod program;
 mod run;
 mod scenario;
 mod simulate;

@@ -22,6 +22,8 @@
 //!   adds messages, so every other order of steps remains possible.
 //! - Some messages are dropped after that. `Process::can_drop_answered` describes what the search loses by this.
 //!
+//! Stale messages are among the dropped ones. `stale.rs` checks for each state of a process that they do not matter.
+//!
 //! The search is breadth-first, so it finds a shortest path to a violation.
 
 mod config;
@@ -30,6 +32,7 @@ mod locks;
 mod pool;
 mod process;
 mod rules;
+mod stale;
 mod state;
 
 pub(crate) use config::{Config, configs};

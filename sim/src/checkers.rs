@@ -13,6 +13,7 @@ mod consensus;
 mod locks;
 mod membership;
 mod messaging;
+mod premises;
 mod promises;
 mod runs;
 mod session;
@@ -44,10 +45,12 @@ pub fn all() -> Vec<Box<dyn Observer>> {
         Box::new(timers::Timers::new(truth.clone())),
         Box::new(usage::Usage::new(truth.clone())),
         Box::new(promises::Promises::default()),
-        // Before the checkers of locks and runs, which read its groups.
+        // Before the checkers that read its groups.
         Box::new(consensus.clone()),
         Box::new(runs::Runs::new(consensus.clone(), tally.clone())),
-        Box::new(locks::Locks::new(truth.clone(), consensus, tally.clone())),
+        Box::new(locks::Locks::new(truth.clone(), consensus.clone(), tally.clone())),
+        Box::new(premises::Premises::new(consensus.clone())),
+        Box::new(locks::Progress::new(truth.clone(), consensus, tally.clone())),
         Box::new(Coverage::new(tally)),
         // Last, so that all others see the state before the event.
         Box::new(TruthRecorder(truth)),

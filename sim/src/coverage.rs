@@ -1,16 +1,18 @@
 //! Counters of rare situations. A situation that never occurs was never tested.
 
+mod combinations;
 #[cfg(test)]
 mod tests;
 
 use crate::fault::FaultKind;
 use crate::observe::{Command, Datagram, Fate, Observer, Provenance, SimEvent};
 use crate::world::{NodeIndex, World};
+pub(crate) use combinations::{Overlap, Overlapped};
 use quorate_core::{
     ClusterEvent, DeliveryError, DropReason, Duration, Event, Instant, LeaveReason, Node, RejectReason,
     SendRefusal,
 };
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -112,6 +114,7 @@ situations! {
     LockDeniedHeld "lock-denied-taken",
     LockOtherCapacity "lock-denied-other-capacity",
     LockTooManyWaiters "lock-denied-too-many-waiters",
+    LockTableFull "lock-denied-table-full",
     LockNotOpen "lock-denied-group-not-open",
     LockTimedOut "lock-request-timed-out",
     LockWithoutQuorum "lock-request-without-quorum",
@@ -172,11 +175,19 @@ struct NodeState {
 
 /// The counters. The checkers of groups and locks add to them too.
 #[derive(Clone, Debug)]
-pub(crate) struct Tally(Rc<[Cell<u64>; COUNT]>);
+pub(crate) struct Tally {
+    situations: Rc<[Cell<u64>; COUNT]>,
+    combinations: Rc<RefCell<BTreeMap<&'static str, u64>>>,
+}
 
 impl Default for Tally {
     fn default() -> Self {
-        Self(Rc::new([const { Cell::new(0) }; COUNT]))
+        Self {
+            situations: Rc::new([const { Cell::new(0) }; COUNT]),
+            combinations: Rc::new(RefCell::new(
+                combinations::names().map(|name| (name, 0)).collect(),
+            )),
+        }
     }
 }
 
@@ -185,8 +196,17 @@ impl Tally {
         self.add(situation, 1);
     }
 
+    /// Counts an action on a lock that is in the middle of another one.
+    pub(crate) fn count_overlap(&self, state: Overlapped, action: Overlap) {
+        self.count_combination(combinations::OVERLAPS[state as usize][action as usize]);
+    }
+
+    fn count_combination(&self, name: &'static str) {
+        *self.combinations.borrow_mut().entry(name).or_default() += 1;
+    }
+
     fn add(&self, situation: Situation, times: u64) {
-        let counter = &self.0[situation as usize];
+        let counter = &self.situations[situation as usize];
         counter.set(counter.get() + times);
     }
 }
@@ -204,8 +224,10 @@ pub struct Coverage {
 impl Coverage {
     /// Returns the number of occurrences of each situation, including zeros.
     pub fn counts(&self) -> BTreeMap<&'static str, u64> {
-        let counts = self.tally.0.iter().map(Cell::get);
-        NAMES.iter().copied().zip(counts).collect()
+        let counts = self.tally.situations.iter().map(Cell::get);
+        let mut all = self.tally.combinations.borrow().clone();
+        all.extend(NAMES.iter().copied().zip(counts));
+        all
     }
 
     pub(crate) fn new(tally: Tally) -> Self {
@@ -412,6 +434,9 @@ impl Coverage {
     fn on_fault(&mut self, world: &World, number: usize, kind: FaultKind) {
         let config = world.processes().next().map(|(_, process)| &process.config);
         let Some(config) = config else { return };
+        for name in combinations::of_fault(world, kind) {
+            self.tally.count_combination(name);
+        }
         match kind {
             FaultKind::Rotate => self.rotating.push(number),
             FaultKind::Rebind { .. } | FaultKind::Swap { .. } => self.count(Situation::PathChange),

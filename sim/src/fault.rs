@@ -1,5 +1,6 @@
 //! Faults of a run, as data.
 
+use crate::frame::FrameType;
 use quorate_core::Duration;
 use std::fmt;
 use std::str::FromStr;
@@ -261,6 +262,37 @@ pub enum FaultKind {
         /// Maximum size of a datagram that passes, in bytes.
         bytes: u16,
     },
+    /// Limits the rate at which each sender reaches each recipient.
+    Limit {
+        /// Senders.
+        from: HostSet,
+        /// Recipients.
+        to: HostSet,
+        /// Rate in kbit/s of UDP payload, 1 to 10,000,000.
+        kbit: u32,
+        /// Maximum time that a datagram waits for its turn, at most 60 s. A datagram that would wait longer is lost.
+        queue: Duration,
+    },
+    /// Removes all frames of one type. The other frames of a datagram arrive.
+    DropFrames {
+        /// Senders.
+        from: HostSet,
+        /// Recipients.
+        to: HostSet,
+        /// The type.
+        frame: FrameType,
+    },
+    /// Delays all datagrams that have a frame of one type.
+    DelayFrames {
+        /// Senders.
+        from: HostSet,
+        /// Recipients.
+        to: HostSet,
+        /// The type.
+        frame: FrameType,
+        /// Additional delay, at most 60 s.
+        by: Duration,
+    },
     /// Sends recorded datagrams again, evenly over the duration of the fault. A [`Sim`](crate::Sim) whose schedule has
     /// such a fault records the last 2,000 datagrams. Otherwise, call [`Sim::capture`](crate::Sim::capture) before.
     Replay {
@@ -316,6 +348,12 @@ pub enum FaultKind {
     /// Runs one more process on a new host. It leaves when the fault ends. Needs a `surge` of at least 1, or a
     /// `cluster_size` of 0.
     Surge,
+    /// Runs more members on new hosts. They leave when the fault ends. They are observers, or voters if `cluster_size`
+    /// is 0.
+    Crowd {
+        /// Number of members, 0 to 1,000.
+        count: u16,
+    },
     /// Runs a process with other settings on a new host. It crashes when the fault ends.
     Stranger {
         /// The setting that differs.
@@ -376,6 +414,9 @@ impl FaultKind {
         "bridge",
         "clog",
         "mtu",
+        "limit",
+        "drop-frames",
+        "delay-frames",
         "replay",
         "rebind",
         "swap",
@@ -386,6 +427,7 @@ impl FaultKind {
         "leave",
         "rolling-update",
         "surge",
+        "crowd",
         "stranger",
         "rotate",
         "unread",
@@ -411,6 +453,9 @@ impl FaultKind {
             Self::Bridge { .. } => "bridge",
             Self::Clog { .. } => "clog",
             Self::Mtu { .. } => "mtu",
+            Self::Limit { .. } => "limit",
+            Self::DropFrames { .. } => "drop-frames",
+            Self::DelayFrames { .. } => "delay-frames",
             Self::Replay { .. } => "replay",
             Self::Rebind { .. } => "rebind",
             Self::Swap { .. } => "swap",
@@ -421,6 +466,7 @@ impl FaultKind {
             Self::Leave { .. } => "leave",
             Self::RollingUpdate => "rolling-update",
             Self::Surge => "surge",
+            Self::Crowd { .. } => "crowd",
             Self::Stranger { .. } => "stranger",
             Self::Rotate => "rotate",
             Self::Unread { .. } => "unread",
@@ -442,4 +488,20 @@ pub struct Fault {
     pub duration: Duration,
     /// The kind of the fault, with its parameters.
     pub kind: FaultKind,
+    /// Aims the fault at a step of the protocol. From `at` on, the fault waits until a process sends a frame of this
+    /// type, and begins directly after that. In `kind`, host 0 then stands for the sender and host 1 for the
+    /// recipient. The fault ends with the chaos at the latest.
+    pub on: Option<FrameType>,
+}
+
+impl Fault {
+    /// Creates a fault that begins at a fixed time.
+    pub const fn new(at: Duration, duration: Duration, kind: FaultKind) -> Self {
+        Self {
+            at,
+            duration,
+            kind,
+            on: None,
+        }
+    }
 }

@@ -17,7 +17,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::fault::{FaultKind, Host};
+use crate::fault::Host;
 use crate::observe::{Fate, Provenance, Violation};
 use crate::recording::{
     Cause, Change, Class, Flight, FlightOutcome, MemberStatus, Process, Recording, Update,
@@ -102,7 +102,7 @@ fn data(recording: &Recording, about: &About<'_>) -> Value {
         .map(|violation| json!([time(violation.at), violation.source, violation.message]));
     let faults = recording.faults.iter().map(|period| {
         let is_affected = |&host: &usize| match &period.cause {
-            Cause::Simulated(kind) => affects(kind, Host(host)),
+            Cause::Simulated(kind) => kind.affects(Host(host)),
             Cause::Real { hosts, .. } => hosts.contains(&Host(host)),
         };
         let hosts: Vec<_> = (0..recording.hosts).filter(is_affected).collect();
@@ -306,32 +306,5 @@ fn kind(head: [u8; 2]) -> u64 {
     match head {
         [0x70 | 0x71 | 0x7f, kind @ 1..=5] => u64::from(kind) - 1,
         _ => 5,
-    }
-}
-
-/// Returns whether a fault affects a host, or the links from it or to it.
-fn affects(kind: &FaultKind, host: Host) -> bool {
-    match *kind {
-        FaultKind::Loss { from, to, .. }
-        | FaultKind::BurstLoss { from, to, .. }
-        | FaultKind::Duplicate { from, to, .. }
-        | FaultKind::Delay { from, to, .. }
-        | FaultKind::Reorder { from, to, .. }
-        | FaultKind::Corrupt { from, to, .. }
-        | FaultKind::OneWay { from, to }
-        | FaultKind::Clog { from, to }
-        | FaultKind::Mtu { from, to, .. } => from.contains(host) || to.contains(host),
-        FaultKind::Swap { host: first, with } => first == host || with == host,
-        FaultKind::Rebind { host: affected }
-        | FaultKind::Crash { host: affected }
-        | FaultKind::Pause { host: affected }
-        | FaultKind::Slow { host: affected, .. }
-        | FaultKind::Leave { host: affected }
-        | FaultKind::Unread { host: affected }
-        | FaultKind::Drift { host: affected, .. }
-        | FaultKind::Jump { host: affected, .. }
-        | FaultKind::Freeze { host: affected }
-        | FaultKind::Wall { host: affected, .. } => affected == host,
-        _ => true,
     }
 }

@@ -33,6 +33,7 @@ mod clock;
 mod coverage;
 mod dns;
 mod fault;
+mod frame;
 pub mod html;
 // Tests of the checkers plant deliberate bugs.
 #[cfg(test)]
@@ -40,6 +41,7 @@ mod mutant;
 mod network;
 mod observe;
 mod program;
+mod random;
 mod recording;
 mod run;
 mod schedule;
@@ -53,6 +55,7 @@ pub use app::{App, Cx, Idle, Recorder};
 pub use check::{Outcome, check};
 pub use coverage::only_beyond;
 pub use fault::{Corruption, Delay, Difference, DnsFault, Fault, FaultKind, Host, HostSet};
+pub use frame::FrameType;
 pub use network::{Captured, Link};
 pub use observe::{Command, Datagram, Fate, Observer, Provenance, SimEvent, Violation};
 pub use program::{Env, Sleep, Start, Task};

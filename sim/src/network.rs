@@ -9,7 +9,7 @@ pub use link::Link;
 
 use crate::fault::{Corruption, FaultKind, Host};
 use crate::observe::{Datagram, Fate, Provenance};
-use quorate_core::{Duration, Instant};
+use quorate_core::{Duration, Instant, tap};
 use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 use std::cmp::Ordering;
@@ -201,9 +201,22 @@ impl Network {
             self.fates.push((datagram, fate));
             return;
         }
+        let shorter;
+        let mut original = original;
+        let drops = |kind, body: &[u8]| self.drops_frame(path, kind, body);
+        if !self.active.is_empty() && tap::frames(original).any(|(kind, body)| drops(kind, body)) {
+            let rest = tap::with_frames(original, |kind, body| !drops(kind, body));
+            // Observers see a datagram that is lost, and then the rest of it.
+            self.fates.push((datagram, Fate::Lost));
+            let Some(rest) = rest else { return };
+            shorter = rest;
+            original = &shorter;
+            datagram.len = original.len();
+        }
         let Some(departure) = self.departure(now, path, original.len()) else {
             return self.fates.push((datagram, Fate::Lost));
         };
+        let departure = departure + self.frame_delay(path, original);
         let mut payload = self.copy(original);
         self.corrupt(path, &mut payload);
         // Two changes can undo each other. Only the bytes that arrive decide whether the datagram counts as altered.
@@ -228,13 +241,45 @@ impl Network {
         }
     }
 
+    fn drops_frame(&self, path: Path, kind: u8, body: &[u8]) -> bool {
+        self.active.iter().any(|active| match active.kind {
+            FaultKind::DropFrames { from, to, frame } => {
+                matches_path(path, from, to) && frame.matches(kind, body)
+            }
+            _ => false,
+        })
+    }
+
+    /// Returns the additional delay of a datagram because of its frames.
+    fn frame_delay(&self, path: Path, datagram: &[u8]) -> Duration {
+        let delays = self.active.iter().map(|active| match active.kind {
+            FaultKind::DelayFrames { from, to, frame, by }
+                if matches_path(path, from, to) && frame.is_in(datagram) =>
+            {
+                by
+            }
+            _ => Duration::ZERO,
+        });
+        delays.max().unwrap_or_default()
+    }
+
     /// Returns when a datagram has left the queue of its path; `None` if the queue is full.
     fn departure(&mut self, now: Instant, path: Path, len: usize) -> Option<Instant> {
-        let Some(nanos) = (len as u64 * 8_000_000).checked_div(self.link.kbit_per_second.into()) else {
+        let limit = self.active.iter().rev().find_map(|active| match active.kind {
+            FaultKind::Limit {
+                from,
+                to,
+                kbit,
+                queue,
+            } if matches_path(path, from, to) => Some((kbit, queue)),
+            _ => None,
+        });
+        let (kbit_per_second, max_wait) = limit.unwrap_or((self.link.kbit_per_second, self.link.max_wait));
+        let Some(nanos) = (len as u64 * 8_000_000).checked_div(kbit_per_second.into()) else {
             return Some(now);
         };
         let busy_until = self.busy_until.entry(path).or_default();
-        (*busy_until - now <= self.link.max_wait).then(|| {
+        (*busy_until - now <= max_wait).then(|| {
             *busy_until = now.max(*busy_until) + Duration::from_nanos(nanos);
             *busy_until
         })

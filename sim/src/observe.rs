@@ -2,6 +2,7 @@
 
 use crate::fault::FaultKind;
 use crate::world::{NodeIndex, World};
+use quorate_core::tap::Content;
 use quorate_core::{Config, Duration, Event, Instant, Message};
 pub use quorate_driver::journal::Command;
 use std::net::SocketAddr;
@@ -141,6 +142,20 @@ pub enum SimEvent<'a> {
         received_before: bool,
         /// Whether the process accepted it as authentic and new.
         opened: bool,
+    },
+    /// A process sends a frame of consensus or locks. Only with [`Crypto::Simulated`](crate::Crypto::Simulated).
+    FrameSent {
+        /// The process that wrote the frame.
+        node: NodeIndex,
+        /// Its content. The recipient in it is the process that has the destination address now.
+        content: &'a Content,
+    },
+    /// A process has handled a datagram with such a frame.
+    FrameReceived {
+        /// The process that the frame is for.
+        node: NodeIndex,
+        /// Its content.
+        content: &'a Content,
     },
     /// The timer of a process fired.
     Woke {

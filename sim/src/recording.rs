@@ -366,6 +366,7 @@ impl Observer for Recording {
         self.end = world.elapsed();
         self.hosts = world.host_count();
         match *sim_event {
+            SimEvent::FrameSent { .. } | SimEvent::FrameReceived { .. } => {}
             SimEvent::Started { node, config } => self.started(world, node, config),
             SimEvent::Stopped { node } => self.stopped(node),
             SimEvent::Paused { node } => self.paused(node),

@@ -1,19 +1,21 @@
 //! Runs a whole schedule: first the chaos, then a calm phase in which everything must work again.
 
-mod aimed;
-mod bulk;
+mod content;
 mod groups;
+mod single;
 #[cfg(test)]
 mod tests;
 
 use crate::app::{App, Idle};
 use crate::checkers::Coverage;
+use crate::fault::Host;
 use crate::observe::{Observer, Violation};
 use crate::program::Env;
-use crate::schedule::Schedule;
+use crate::schedule::{Schedule, Workload};
 use crate::sim::{Builder, Sim};
 use crate::witness;
-use crate::workload::{TRIAL_SIZE, Users};
+use crate::workload::program::Program;
+use crate::workload::{MAX_USERS, TRIAL_SIZE, Users};
 use crate::world::{NodeIndex, Process, START};
 use quorate_core::{Config, Duration};
 use quorate_driver::Cluster;
@@ -21,6 +23,7 @@ use std::any::Any;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::rc::Rc;
 
 pub use groups::group_bound;
 
@@ -52,14 +55,13 @@ pub struct Report {
     pub recovered_after: Option<Duration>,
 }
 
-/// Runs a schedule with the built-in users, and with all checkers if `checkers` is true. A panic counts as a violation.
+/// Runs a schedule with the built-in users or the built-in [program](Schedule::program), and with all checkers if
+/// `checkers` is true. A panic counts as a violation.
 ///
 /// # Panics
 /// If the schedule is not valid ([`Schedule::validate`]).
 pub fn run(schedule: &Schedule, checkers: bool) -> Report {
-    let build = |builder: Builder| build_with_users(schedule, builder);
-    let check = |sim: &mut Sim<Users>, config: &Config| check_users(sim, config, schedule);
-    drive(schedule, checkers, Vec::new(), build, check).0
+    drive_built_in(schedule, checkers, Vec::new()).0
 }
 
 /// As [`run`], with an additional observer, which is returned at the end.
@@ -67,9 +69,30 @@ pub fn run(schedule: &Schedule, checkers: bool) -> Report {
 /// # Panics
 /// If the schedule is not valid ([`Schedule::validate`]).
 pub fn run_observed<O: Observer>(schedule: &Schedule, checkers: bool, observer: O) -> (Report, O) {
-    let build = |builder: Builder| build_with_users(schedule, builder);
-    let check = |sim: &mut Sim<Users>, config: &Config| check_users(sim, config, schedule);
-    observed(drive(schedule, checkers, vec![Box::new(observer)], build, check))
+    observed(drive_built_in(schedule, checkers, vec![Box::new(observer)]))
+}
+
+fn drive_built_in(
+    schedule: &Schedule,
+    checkers: bool,
+    observers: Vec<Box<dyn Observer>>,
+) -> (Report, Vec<Box<dyn Observer>>) {
+    if !schedule.program {
+        let build = |builder: Builder| build_with_users(schedule, builder);
+        return drive(schedule, checkers, observers, build, |sim, config| {
+            check_users(sim, config, schedule)
+        });
+    }
+    let program = Program::new(schedule);
+    let build = |builder: Builder| {
+        let program = Rc::clone(&program);
+        builder
+            .program(move |cluster, env| Rc::clone(&program).run(cluster, env))
+            .build_with(|_| Idle)
+    };
+    drive(schedule, checkers, observers, build, |sim, config| {
+        check_program(sim, config, &program)
+    })
 }
 
 /// As [`run`], with your own program on every host instead of the built-in users. Each process that starts runs the
@@ -158,7 +181,14 @@ fn observed<O: Observer>((report, observers): (Report, Vec<Box<dyn Observer>>)) 
 /// Builds a simulation with the built-in users.
 pub fn build_with_users(schedule: &Schedule, builder: Builder) -> Sim<Users> {
     let (workload, until, max_ttl) = (schedule.workload, START + schedule.chaos, schedule.max_ttl);
-    builder.build_with(move |_| Users::new(workload, until, max_ttl))
+    let load = move |host: Host| {
+        if host.0 < MAX_USERS {
+            workload
+        } else {
+            Workload::default()
+        }
+    };
+    builder.build_with(move |host| Users::new(load(host), until, max_ttl))
 }
 
 fn drive<A: App>(
@@ -227,6 +257,10 @@ fn run_phases<A: App>(
 ) -> Option<Duration> {
     sim.run_for(schedule.chaos);
     sim.heal();
+    if schedule.program {
+        // The built-in program shuts some nodes down.
+        sim.refresh_all();
+    }
     let config = sim
         .world()
         .processes()
@@ -338,10 +372,39 @@ fn list_errors<A: App>(sim: &Sim<A>) -> Vec<String> {
 
 fn check_users(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {
     check_operations(sim, config);
-    bulk::check(sim, config, schedule);
-    if schedule.aimed_fault {
-        aimed::run(sim, schedule);
+    content::check(sim);
+    for number in 0..schedule.single_faults {
+        single::run(sim, schedule, number);
     }
+}
+
+/// Waits until the operations of the built-in program have ended, and lets it check the API.
+fn check_program(sim: &mut Sim<Idle>, config: &Config, program: &Program) {
+    let members: Vec<_> = sim.apps().map(|(index, _)| index).collect();
+    let members: Vec<_> = members
+        .into_iter()
+        .filter(|&index| groups::must_grant_to(sim, index))
+        .collect();
+    // Each open operation may hold its lock for some seconds, and a planned run waits for the records of all members.
+    let limit = groups::lock_bound(config)
+        + Duration::from_secs(10) * members.len() as u32
+        + 10 * config.tuning.heartbeat_timeout;
+    let mut wait = |is_done: fn(&Program, NodeIndex) -> bool, pause| {
+        let late = || members.iter().find(|&&index| !is_done(program, index));
+        if !sim.run_until(limit, |_| late().is_none())
+            && let Some(index) = late()
+        {
+            sim.violate(
+                "calm",
+                format!("in the calm phase, an operation of the program in {index} does not end"),
+            );
+        }
+        sim.run_for(pause);
+    };
+    // The leases of departed processes end in the pause, and all watches are repeated.
+    wait(Program::has_stopped, groups::lock_bound(config));
+    program.begin_checks();
+    wait(Program::has_checked, Duration::ZERO);
 }
 
 /// Every member sends a message and a request to every other one, and requests locks. All of this must succeed.
@@ -366,6 +429,8 @@ pub fn check_operations(sim: &mut Sim<Users>, config: &Config) {
                 users.lock(cx, config.message_timeout, lock_time);
                 users.read_run(cx, config.message_timeout);
             });
+        } else {
+            sim.with_app(from, Users::cancel_locks);
         }
     }
     await_trials(sim, config, &members);

@@ -30,7 +30,8 @@ pub enum Crypto {
 
 /// Load by the built-in [`Users`](crate::Users) of each member. By default there is none.
 ///
-/// One message or request in 32 comes with a burst of 50 short messages. The numbers here do not include these.
+/// One message or request in 32 comes with a burst: 50 short messages, or 3 requests of the maximum size. The numbers
+/// here do not include these.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Workload {
     /// Messages that each member sends in a minute on average, at most 60,000.
@@ -76,8 +77,11 @@ pub struct Schedule {
     pub crypto: Crypto,
     /// Whether members find each other by a DNS name. Otherwise, their seeds are the addresses of the first two hosts.
     pub by_name: bool,
-    /// Whether the built-in users may meet one more, aimed fault after the recovery. The seed chooses it.
-    pub aimed_fault: bool,
+    /// Whether [`run`](crate::run) gives each host the built-in async program instead of the built-in users. The
+    /// program uses the driver, as real applications do.
+    pub program: bool,
+    /// Number of single faults that the built-in users meet after the recovery, 0 to 100. The seed chooses them.
+    pub single_faults: u8,
     /// Duration of the faults and the load, at most 24 h. Afterwards all faults end, and the cluster has to recover.
     pub chaos: Duration,
     /// The load.
@@ -103,7 +107,8 @@ impl Default for Schedule {
             small: false,
             crypto: Crypto::Simulated,
             by_name: true,
-            aimed_fault: false,
+            program: false,
+            single_faults: 0,
             chaos: Duration::from_secs(60),
             workload: Workload::default(),
             faults: Vec::new(),

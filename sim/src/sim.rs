@@ -24,6 +24,7 @@ use crate::schedule::Crypto;
 use crate::trace::TraceHash;
 use crate::world::{NodeIndex, World, host_of};
 use faults::Agenda;
+use quorate_core::tap::{self, Content};
 use quorate_core::{Config, Duration, Event, Instant, Node, ResolveId, Stats};
 use quorate_driver::journal::Entry;
 use rand_chacha::ChaCha8Rng;
@@ -302,6 +303,11 @@ impl<A: App> Sim<A> {
         }
     }
 
+    #[cfg(test)]
+    pub(crate) fn remove_checker(&mut self, name: &str) {
+        self.observers.retain(|observer| observer.name() != name);
+    }
+
     /// # Panics
     /// Unless violations are collected.
     fn report_violation(&mut self, source: &'static str, message: String) {
@@ -367,7 +373,29 @@ impl<A: App> Sim<A> {
             received_before,
             opened,
         });
+        if let Some(sender) = in_flight.datagram.sender.filter(|_| opened) {
+            self.report_frames(sender, index, &in_flight.payload, false);
+        }
         self.network.recycle(in_flight.payload);
+    }
+
+    /// Reports the frames of consensus and locks that a process has written or read, but not those that it relays.
+    fn report_frames(&mut self, from: NodeIndex, to: NodeIndex, datagram: &[u8], is_sent: bool) {
+        if self.observers.is_empty() {
+            return;
+        }
+        let (from_id, to_id) = (self.id(from), self.id(to));
+        for (kind, body) in tap::frames(datagram) {
+            match &Content::read(from_id, to_id, kind, body) {
+                Some(content) if is_sent && content.ends().0 == from_id => {
+                    self.notify(&SimEvent::FrameSent { node: from, content });
+                }
+                Some(content) if !is_sent && content.ends().1 == to_id => {
+                    self.notify(&SimEvent::FrameReceived { node: to, content });
+                }
+                _ => {}
+            }
+        }
     }
 
     /// Executes everything that is due for a process: first waiting datagrams, then timers, as a real driver does.
@@ -579,6 +607,8 @@ impl<A: App> Sim<A> {
             head: head(payload),
             provenance: Provenance::Original,
         };
+        self.report_frames(sender, datagram.recipient.unwrap_or(sender), payload, true);
+        self.aim_faults(&datagram, payload);
         let path = (Some(self.world.process(sender).host), self.host_at(to));
         if lost {
             self.network.fates.push((datagram, Fate::Lost));

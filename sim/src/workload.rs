@@ -1,19 +1,25 @@
 //! The built-in users: an application that exchanges messages with all members, and checks everything that it receives.
 
 mod locks;
+mod probe;
+pub(crate) mod program;
 mod runs;
 
 use crate::app::{App, Cx};
+use crate::random::Random;
 use crate::schedule::Workload;
 use bytes::Bytes;
 use locks::Locks;
+use probe::Probe;
 use quorate_core::{
-    ClusterEvent, DeliveryError, Duration, Event, Instant, LockFilter, Message, NodeId, ReplyTo, RequestId,
-    SendId, SendRefusal, Target,
+    ClusterEvent, DeliveryError, Duration, Event, Instant, Message, NodeId, ReplyTo, RequestId, SendId,
+    SendRefusal, Target,
 };
 use runs::Runs;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+/// Number of hosts that have users. The further members of a large cluster only answer.
+pub(crate) const MAX_USERS: usize = 12;
 /// Maximum delay of a late reply, in nanoseconds.
 const MAX_REPLY_DELAY: u64 = 2_000_000_000;
 /// Maximum number of requests that wait for a late reply. Further ones get their reply at once.
@@ -45,11 +51,28 @@ pub struct Users {
     next_request: Option<Instant>,
     locks: Locks,
     runs: Runs,
+    pub(crate) probe: Probe,
+    /// The last reported leader and quorum, and the members by all reports so far.
+    pub(crate) known: Known,
     /// The member that departed last.
     departed: Option<NodeId>,
     delayed_replies: VecDeque<(Instant, ReplyTo, Bytes)>,
     /// Messages and requests after the chaos that have no outcome yet.
     trial: Trial,
+}
+
+/// The state of the cluster, as an application knows it from its events.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct Known {
+    pub(crate) leader: Option<NodeId>,
+    pub(crate) has_quorum: Option<bool>,
+    pub(crate) members: BTreeSet<NodeId>,
+}
+
+/// Returns a random stream that depends only on the process. So each user draws the same numbers with and without the
+/// other users.
+fn random_of(cx: &Cx<'_>, purpose: &str) -> Random {
+    Random::new(u128::from_be_bytes(cx.id().to_bytes()) as u64, purpose, 0)
 }
 
 /// Messages and requests that must all succeed.
@@ -81,6 +104,8 @@ impl Users {
             next_request: None,
             locks: Locks::new(workload.locks, max_ttl),
             runs: Runs::new(),
+            probe: Probe::default(),
+            known: Known::default(),
             departed: None,
             delayed_replies: VecDeque::new(),
             trial: Trial {
@@ -123,14 +148,14 @@ impl Users {
         self.run_due(cx);
     }
 
+    /// Cancels the lock requests that have no deadline, because no group has to grant them.
+    pub(crate) fn cancel_locks(&mut self, cx: &mut Cx<'_>) {
+        self.locks.cancel_all(cx);
+    }
+
     /// Reads the record of a job under its lock. The lock must be granted within `wait`, and the read must be answered.
     pub(crate) fn read_run(&mut self, cx: &mut Cx<'_>, wait: Duration) {
         self.runs.start_trial(cx, wait);
-    }
-
-    /// Requests all pages of a list of locks.
-    pub(crate) fn list_locks(&mut self, cx: &mut Cx<'_>) {
-        self.locks.list(cx, LockFilter::new(), None);
     }
 
     fn attempt(&mut self, cx: &mut Cx<'_>, attempt: Attempt) {
@@ -232,7 +257,7 @@ impl Users {
             return;
         };
         if cx.random().is_multiple_of(BURST_ONE_IN) {
-            self.burst(cx, to);
+            self.burst(cx, to, request);
         }
         let size = self.size(cx);
         let (payload, deadline) = (self.payload(cx, size), Self::deadline(cx));
@@ -251,8 +276,16 @@ impl Users {
         }
     }
 
-    /// Sends many messages at once. Some may be refused, or fill the queue of a peer.
-    fn burst(&mut self, cx: &mut Cx<'_>, to: Target) {
+    /// Sends many short messages at once, or a few requests of the maximum size. Some may be refused, or fill the queue
+    /// of a peer.
+    fn burst(&mut self, cx: &mut Cx<'_>, to: Target, requests: bool) {
+        if requests && to != Target::All {
+            for _ in 0..3 {
+                let payload = self.payload(cx, self.workload.max_size as usize);
+                let _ = cx.request(to, payload, None);
+            }
+            return;
+        }
         for _ in 0..BURST {
             let size = (cx.random() % SHORT) as usize;
             let payload = self.payload(cx, size);
@@ -366,9 +399,18 @@ impl App for Users {
             Event::Lock(event) => {
                 self.locks.event(cx, &event);
                 self.runs.event(cx, &event);
+                self.probe.event(cx, &event);
                 self.run_due(cx);
             }
-            Event::Cluster(ClusterEvent::MemberLeft { member, .. }) => self.departed = Some(member.id),
+            Event::Cluster(ClusterEvent::MemberJoined(member)) => _ = self.known.members.insert(member.id),
+            Event::Cluster(ClusterEvent::MemberLeft { member, .. }) => {
+                self.known.members.remove(&member.id);
+                self.departed = Some(member.id);
+            }
+            Event::Cluster(ClusterEvent::LeaderChanged { leader, .. }) => self.known.leader = leader,
+            Event::Cluster(ClusterEvent::QuorumChanged { has_quorum, .. }) => {
+                self.known.has_quorum = Some(has_quorum)
+            }
             _ => {}
         }
     }

@@ -41,6 +41,12 @@ impl Rtt {
         });
     }
 
+    /// Handles a timeout. The last samples may all have waited in a queue that is empty now. If the shortest time
+    /// stayed as long, each answer to a retransmission would be taken for an answer to the original.
+    pub(crate) const fn on_timeout(&mut self) {
+        self.shortest /= 2;
+    }
+
     /// Returns the shortest time after which the acknowledgement of a transmission can be expected.
     pub(crate) const fn shortest(&self) -> Duration {
         Duration::from_nanos(self.shortest)

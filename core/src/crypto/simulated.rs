@@ -83,13 +83,20 @@ impl AeadProvider for SimulatedAead {
 impl Checksum {
     fn tag(&self, counter: u64, aad: &[u8], text: &[u8]) -> [u8; 16] {
         let [a, b, c, d] = self.0;
-        let sum = checksum(&[a ^ counter, b, c, d], text);
-        let sum = checksum(&[b ^ sum, c, d, a ^ counter], aad);
-        let mut tag = [0; 16];
-        tag[..8].copy_from_slice(&sum.to_le_bytes());
-        tag[8..].copy_from_slice(&mix(sum ^ c, d ^ counter ^ PI[0]).to_le_bytes());
-        tag
+        let sum = checksum(&[a ^ counter, b, c, d], aad);
+        let keyed = u128::from(sum) << 64 | u128::from(mix(sum ^ c, d ^ counter ^ PI[0]));
+        (keyed ^ text_sum(text)).to_le_bytes()
     }
+}
+
+/// Returns the part of a tag that depends on the text. It needs no key, so that the network can remove frames.
+fn text_sum(text: &[u8]) -> u128 {
+    checksum(&key_words(&[0x5a; 32]), text).into()
+}
+
+/// Returns the tag for the text `new`, given the tag for the text `old`.
+pub(crate) fn retag(tag: [u8; 16], old: &[u8], new: &[u8]) -> [u8; 16] {
+    (u128::from_le_bytes(tag) ^ text_sum(old) ^ text_sum(new)).to_le_bytes()
 }
 
 impl Aead for Checksum {

@@ -249,6 +249,7 @@ mod tests {
     use super::super::testing::{NOW, Tested, announcement, replica};
     use super::super::view::view;
     use super::*;
+    use crate::base::Config;
 
     #[test]
     fn lowest_of_all_fresh_voters_becomes_candidate_unless_it_has_voted() {
@@ -269,5 +270,23 @@ mod tests {
         let steps = Search::default().handle_timeout(view, Instant::FAR_FUTURE, &mut node.state.rng);
         let [second, third] = [2, 3].map(|name| Step::RequestVote(replica(name)));
         assert_eq!(steps, [Step::BecomeCandidate, second, third]);
+    }
+
+    #[test]
+    fn candidate_waits_longer_only_if_all_votes_would_skip_grace() {
+        let mut node = Tested::new(1, 3);
+        node.state.cluster.voters = 3;
+        let candidacy = Candidacy {
+            since: NOW,
+            until: NOW,
+            request_at: NOW,
+            quorum_since: None,
+            voters: BTreeMap::new(),
+        };
+        let wait = |config: &Config| candidacy.wait_for_all_votes(view!(node.state, NOW, config));
+        let short = node.config.tuning.bootstrap_wait;
+        assert!(wait(&node.config) > short);
+        node.config.external_holders = true;
+        assert_eq!(wait(&node.config), short);
     }
 }

@@ -320,7 +320,12 @@ impl Participant {
             return;
         };
         match leaving.check(view, self.phase.leader(), &self.client) {
-            Some(leaving::Step::Transfer(to)) => _ = self.drive(cx, |raft, out| raft.transfer(&to, out)),
+            Some(leaving::Step::Transfer(to)) => {
+                let successor = self.drive(cx, |raft, out| raft.transfer(&to, out));
+                if let Some(leaving) = &mut self.leaving {
+                    leaving.on_transfer(successor);
+                }
+            }
             Some(leaving::Step::StepDown) => {
                 self.drive(cx, |raft, _| raft.step_down());
                 self.handle_changes(cx);

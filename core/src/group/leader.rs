@@ -292,4 +292,16 @@ mod tests {
         let now = NOW + node.config.tuning.election_timeout;
         assert_eq!(leader.update_learners(&View { now, ..*view }), []);
     }
+
+    #[test]
+    fn snapshots_are_resent_at_every_second_heartbeat() {
+        let node = Tested::leader(1);
+        let view = view!(node.state, NOW, &node.config);
+        let mut leader = Leader::new(view, view.raft.leadership().unwrap());
+        let resends = [10, 11, 12].map(|heartbeats| {
+            let now = NOW + node.config.tuning.consensus_heartbeat * heartbeats;
+            leader.resend_snapshots_if_due(&View { now, ..*view }).is_some()
+        });
+        assert_eq!(resends, [true, false, true]);
+    }
 }

@@ -32,6 +32,8 @@ pub(super) struct Leaving {
     check_at: Instant,
     /// Whether the node led at the last check, and another replica could take over.
     hands_over: bool,
+    /// The replica that was told to campaign since `check_at` was set. Two successors would split the votes.
+    successor: Option<RaftId>,
 }
 
 impl Leaving {
@@ -40,6 +42,7 @@ impl Leaving {
             stage: Stage::Holding,
             check_at: now,
             hands_over: false,
+            successor: None,
         }
     }
 
@@ -49,6 +52,11 @@ impl Leaving {
 
     pub(super) const fn hands_over(&self) -> bool {
         self.hands_over
+    }
+
+    /// Records the result of [`Step::Transfer`].
+    pub(super) fn on_transfer(&mut self, successor: Option<RaftId>) {
+        self.successor = self.successor.or(successor);
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
@@ -73,6 +81,7 @@ impl Leaving {
         };
         if self.check_at <= view.now {
             self.check_at = view.now + view.config.tuning.election_timeout;
+            self.successor = None;
         }
         // **SAFETY (local lease ends first)** LEAVE frees all locks of this node at once, so their holders stop first.
         // Until then a leader stays in office: it grants the released locks to the next waiters faster than a
@@ -95,7 +104,8 @@ impl Leaving {
         };
         if is_needed && view.now < deadline {
             self.stage = Stage::Needed { deadline };
-            (self.hands_over && !view.is_best_effort()).then_some(Step::Transfer(successors))
+            (self.hands_over && !view.is_best_effort())
+                .then(|| Step::Transfer(self.successor.map_or(successors, |chosen| [chosen].into())))
         } else {
             self.stage = Stage::Done;
             self.hands_over.then_some(Step::StepDown)

@@ -158,6 +158,7 @@ impl Monitor {
 
 #[cfg(test)]
 mod tests {
+    use super::super::testing::{node, replica};
     use super::*;
 
     #[test]
@@ -168,5 +169,14 @@ mod tests {
         assert_eq!(failed, [false, false, false, true]);
         monitor.record_commit();
         assert!(!monitor.has_bootstrap_failed(at(9_500)) && monitor.poll_timeout().is_none());
+    }
+
+    #[test]
+    fn departed_process_is_forgotten_with_its_seat() {
+        let mut monitor = Monitor::of_group(Instant::ZERO, Duration::from_millis(500));
+        monitor.record_departure(node(2));
+        monitor.record_departure(node(3));
+        monitor.prune_departed(&[replica(1), replica(3)].into_iter().collect());
+        assert!(monitor.departed_count() == 1 && monitor.has_departed(node(3)));
     }
 }

@@ -148,3 +148,20 @@ pub(super) fn log_usage(locks: &crate::locks::Service, usage: &mut crate::base::
         max_entries,
     );
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{NOW, Tested};
+    use super::super::view::view;
+    use super::*;
+
+    #[test]
+    fn lone_voter_reports_how_many_voters_it_needs() {
+        let node = Tested::new(1, 5);
+        let problem = problem(view!(node.state, NOW, &node.config), &Reports::default());
+        assert_eq!(
+            problem,
+            Some(ConsensusProblem::TooFewVoters { ready: 1, needed: 3 })
+        );
+    }
+}

@@ -82,3 +82,19 @@ pub(super) fn should_take_over(view: &View<'_>, election_at: Instant) -> bool {
     let is_lowest_voter = voters.all(|node| me.node < node || view.monitor.has_departed(node));
     is_lowest_member && (is_lowest_voter || election_at <= view.now)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::{NOW, Tested, group_of, sighting};
+    use super::super::view::view;
+    use super::*;
+    use crate::base::Instant;
+
+    #[test]
+    fn other_group_is_conflict_only_while_own_group_has_leader() {
+        let (node, other) = (Tested::leader(1), sighting(group_of(2), 0));
+        assert!(is_conflict(view!(node.state, NOW, &node.config), &other));
+        let much_later = Instant::from_millis(100_000);
+        assert!(!is_conflict(view!(node.state, much_later, &node.config), &other));
+    }
+}

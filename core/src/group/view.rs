@@ -154,6 +154,8 @@ pub(super) struct ReplicaState {
     pub(super) leads: bool,
     /// Whether the `Bootstrap` entry is committed.
     pub(super) committed: bool,
+    /// Whether an entry of the current term is committed. From then on, its leader answers lock calls.
+    pub(super) serves: bool,
     pub(super) gate: Gate,
     pub(super) fresh: bool,
     seated: bool,
@@ -167,6 +169,7 @@ impl ReplicaState {
             leader: view.raft.leader(),
             leads: view.raft.leadership().is_some(),
             committed: view.raft.commit() > 0,
+            serves: view.raft.log().and_then(|log| log.term(view.raft.commit())) == Some(view.raft.term()),
             gate: view.raft.gate(),
             fresh: bootstrap::is_fresh(view),
             seated: view.raft.is_seated(),

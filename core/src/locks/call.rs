@@ -248,7 +248,7 @@ pub enum LockReply {
     Watched {
         /// Request number.
         request: RequestNumber,
-        /// Differs whenever the holders or waiters have changed.
+        /// Differs from all earlier values if the holders or waiters may have changed.
         version: u64,
     },
     /// This node is not the leader.

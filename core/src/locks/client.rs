@@ -75,6 +75,11 @@ impl Client {
         {
             self.leases.move_to(now, group);
         }
+        self.resend(now);
+    }
+
+    /// Makes all open calls due, because the leader has not received them or has dropped them.
+    pub(crate) fn resend(&mut self, now: Instant) {
         self.leases.resend(now);
         self.acquires.resend(now);
         self.releases.resend(now);

@@ -2,7 +2,6 @@
 
 use super::numbers::Token;
 use super::table::Holder;
-use crate::crypto::scramble;
 use alloc::collections::BTreeMap;
 
 /// Holders of one lock by token, in the order of their grants.
@@ -15,18 +14,12 @@ pub(super) struct Holders {
     rest: BTreeMap<Token, Holder>,
     /// Sum of the units of all holders.
     units: u64,
-    /// Sum of one number for each holder, see [`version`](Self::version).
-    version: u64,
 }
 
 #[cfg(test)]
 std::thread_local! {
     /// Number of holders that this thread has iterated over. Tests measure the work by it.
     pub(super) static VISITS: core::cell::Cell<u64> = const { core::cell::Cell::new(0) };
-}
-
-fn holder_hash(token: Token, holder: &Holder) -> u64 {
-    scramble(scramble(token.0 << 1 | u64::from(holder.revoked)) ^ u64::from(holder.units))
 }
 
 impl Holders {
@@ -44,14 +37,9 @@ impl Holders {
             _ => self.rest.get_mut(&token),
         };
         if let Some(holder) = holder {
-            let before = holder_hash(token, holder);
             self.units -= u64::from(holder.units);
             change(holder);
             self.units += u64::from(holder.units);
-            self.version = self
-                .version
-                .wrapping_sub(before)
-                .wrapping_add(holder_hash(token, holder));
         }
     }
 
@@ -75,7 +63,6 @@ impl Holders {
     /// Adds a holder. Its token has to be higher than all others.
     pub(super) fn push(&mut self, token: Token, holder: Holder) {
         self.units += u64::from(holder.units);
-        self.version = self.version.wrapping_add(holder_hash(token, &holder));
         if self.first.is_none() {
             self.first = Some((token, holder));
         } else {
@@ -96,18 +83,12 @@ impl Holders {
             self.rest = BTreeMap::new();
         }
         self.units -= u64::from(removed.units);
-        self.version = self.version.wrapping_sub(holder_hash(token, &removed));
         debug_assert!(self.first.is_some() || self.rest.is_empty());
         Some(removed)
     }
 
     pub(super) const fn units(&self) -> u64 {
         self.units
-    }
-
-    /// Returns a hash of all tokens and their units, and of which ones are revoked.
-    pub(super) const fn version(&self) -> u64 {
-        self.version
     }
 
     pub(super) fn len(&self) -> usize {

@@ -289,7 +289,6 @@ impl Leases {
             self.due.remove(&(until, token));
         }
         self.revoked.remove(&token);
-        self.revokers.remove(&token);
         let ended = self.ended.remove(&token);
         if let Some(units) = ended
             && let Some(ended_units) = self.ended_units.get_mut(key)
@@ -406,7 +405,7 @@ impl Leases {
             }
             Query::Revoke { request, token } => {
                 let revoked = cx.holder(token).is_some_and(|holder| holder.revoked);
-                let held = revoked || cx.table.records().any(|record| record.token == token);
+                let held = revoked || cx.table.was_revoked(token);
                 actions.replies.push((to, LockReply::Revoked { request, held }));
             }
         }

@@ -72,7 +72,7 @@ impl SentAt {
     }
 
     /// Returns the instant on the clock of the client that sent the call.
-    pub(super) const fn instant(self) -> Instant {
+    pub const fn instant(self) -> Instant {
         Instant::from_nanos(self.0)
     }
 }

@@ -198,4 +198,16 @@ mod tests {
         let checked = request.check(Instant::ZERO, &config, 30_000);
         assert_eq!(checked.map(|(spec, _)| spec.ttl), Ok(9_000));
     }
+
+    #[test]
+    fn metadata_may_fill_its_limit_exactly() {
+        let encoded = |len| encode(&[("name".into(), "v".repeat(len))]).map(|bytes| bytes.len());
+        // Four bytes are lengths, and four the name.
+        assert_eq!(encoded(MAX_METADATA_BYTES - 8), Ok(MAX_METADATA_BYTES));
+        let (len, pairs) = (MAX_METADATA_BYTES, 1);
+        assert_eq!(
+            encoded(MAX_METADATA_BYTES - 7),
+            Err(LockError::Metadata { len, pairs })
+        );
+    }
 }

@@ -14,7 +14,6 @@ use super::key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
 use super::numbers::{RequestNumber, Token};
 use super::runs::Runs;
 use crate::base::{NodeId, RaftId};
-use crate::crypto::scramble;
 use crate::wire::Wire as _;
 use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, VecDeque};
@@ -104,13 +103,6 @@ impl Lock {
     /// Returns the waiters with their places, the next waiter first.
     pub(super) fn places(&self) -> impl Iterator<Item = (&Place, &Waiter)> {
         self.queue.iter()
-    }
-
-    /// Returns a hash of holders and queue, which is the same at every replica and never 0 or 1.
-    pub(super) fn version(&self) -> u64 {
-        let waiters = self.queue.keys().map(|place| !place.arrival);
-        let words = [self.holders.version()].into_iter().chain(waiters);
-        words.fold(1, |hash, word| scramble(hash ^ word)) | 2
     }
 
     fn is_idle(&self) -> bool {
@@ -292,8 +284,9 @@ impl Table {
                     .is_some_and(|(_, holder)| holder.owner == owner)
                 {
                     self.change_holder(token, |holder| holder.units = 1);
-                    effects.push(Effect::Downgraded { owner, token });
                 }
+                // The client waits for this answer even if the lock has become free meanwhile.
+                effects.push(Effect::Downgraded { owner, token });
             }
             &Change::Expire { token } => effects.extend(self.free(token, |_| true)),
             &Change::Revoke { by, token, at_once } => self.revoke(by, token, at_once, &mut effects),

@@ -603,7 +603,7 @@ impl Lane {
         [oldest, skip, self.probe_at].into_iter().flatten().min()
     }
 
-    pub(super) fn handle_timeout(&mut self, now: Instant, rtt: &Rtt) {
+    pub(super) fn handle_timeout(&mut self, now: Instant, rtt: &mut Rtt) {
         if self.probe_at.is_some_and(|at| at <= now) {
             self.probe_at = None;
             self.probe_due = true;
@@ -625,6 +625,7 @@ impl Lane {
             let count = if self.backoff == 0 { TAIL_PROBE } else { usize::MAX };
             self.mark_oldest_lost(count);
             self.timed_out = true;
+            rtt.on_timeout();
             if self.backoff > 0 {
                 self.congestion.restart();
             }

@@ -494,7 +494,7 @@ impl Sender {
             }
             Link::Open { .. } => {
                 for lane in &mut self.lanes {
-                    lane.handle_timeout(cx.now, &self.rtt);
+                    lane.handle_timeout(cx.now, &mut self.rtt);
                     lane.update_probe(cx.now, &self.rtt);
                 }
             }

@@ -1,7 +1,7 @@
 //! The settings that all members of a group share, and the quorums that follow from them.
 
 use super::codec::MAX_PIECE_BYTES;
-use crate::base::{Duration, Settings};
+use crate::base::{Config, Duration, Settings};
 
 /// The shared settings that consensus needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -21,21 +21,18 @@ pub struct Rules {
     pub snapshot_piece: usize,
 }
 
-/// Default of [`Rules::log_limit`]. The half that stays is more than a group decides in a round trip. So a follower
-/// that lost a message rarely needs a snapshot.
-const LOG_LIMIT: usize = 4 * MAX_UNCOMMITTED;
 /// Maximum number of entries that wait for a quorum.
 const MAX_UNCOMMITTED: usize = 1024;
 
 impl Rules {
-    /// Derives the rules from the settings of the cluster.
-    pub(crate) fn new(settings: &Settings) -> Self {
+    /// Derives the rules from the settings of the cluster and of this node.
+    pub(crate) fn new(settings: &Settings, config: &Config) -> Self {
         Self {
             cluster_size: settings.cluster_size,
             surge: settings.surge,
             allow_observers: settings.allow_observers,
             grace: with_drift(settings.max_ttl, settings.drift_permille),
-            log_limit: LOG_LIMIT,
+            log_limit: config.tuning.log_entries,
             snapshot_piece: MAX_PIECE_BYTES,
         }
     }

@@ -105,11 +105,7 @@ fn schedule(seed: u64) -> Schedule {
                 left: HostSet::of([host]),
             },
         };
-        Fault {
-            at: Duration::from_secs(5 + 12 * number),
-            duration: Duration::from_secs(8),
-            kind,
-        }
+        Fault::new(Duration::from_secs(5 + 12 * number), Duration::from_secs(8), kind)
     };
     Schedule {
         seed,

@@ -52,9 +52,6 @@ pub(crate) struct Mutant {
     /// Whether it only shows if more voters run than the settings permit.
     #[serde(default)]
     pub(crate) beyond: bool,
-    /// Whether it only shows if the hosts run the built-in program, which uses the driver.
-    #[serde(default)]
-    pub(crate) program: bool,
     /// The scenario that shows it, if random runs rarely do.
     pub(crate) scenario: Option<String>,
     /// The frame type with which `hostile` shows it.

@@ -5,7 +5,7 @@ use super::args::{self, DrawArgs, Seeds};
 use super::batch::{in_order, interrupted, stop_on_interrupt};
 use super::mutants::{self, Mutant, Suite};
 use super::output::{Progress, json_line};
-use super::simulate::{simulate, simulate_with};
+use super::simulate::simulate;
 use super::violation::repro_of_seed;
 use super::{hostile, scenario};
 use crate::explore::{config_for, explore};
@@ -171,7 +171,7 @@ fn find_seed(
         let schedule = Schedule::draw(seed, &draw);
         let violation = simulate(&schedule, Some(&bug.name)).violation?;
         // A seed that also fails without the bug proves nothing.
-        let is_clean = simulate_with(&schedule, None, bug.program).violation.is_none();
+        let is_clean = simulate(&schedule, None).violation.is_none();
         is_clean.then_some(violation)
     };
     let mut caught = None;

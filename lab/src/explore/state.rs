@@ -87,6 +87,8 @@ pub(super) struct Space {
     effective: Memo<(u32, u32, Tick)>,
     /// From process, inbox and clock to the messages that remain in the inbox.
     remaining: Memo<(u32, u32, Tick)>,
+    /// Processes that ignore stale messages.
+    checked_processes: Memo<u32>,
     /// Pairs of processes that satisfy all rules.
     checked_pairs: Memo<(u32, u32)>,
     /// Pairs of a leader and a holder whose local lease is covered by the leader's deadline.
@@ -133,6 +135,7 @@ impl Space {
             echoed: Memo::default(),
             effective: Memo::default(),
             remaining: Memo::default(),
+            checked_processes: Memo::default(),
             checked_pairs: Memo::default(),
             checked_leases: Memo::default(),
         }
@@ -604,10 +607,15 @@ impl Space {
         self.send(state, sends);
     }
 
-    /// Checks the rules for pairs of processes.
+    /// Checks the rules for single processes and for pairs.
     fn check(&mut self, before: &State, state: &State) -> Result<(), String> {
         let same = |host: usize| state.hosts[host].process == before.hosts[host].process;
         for a in 0..self.hosts() {
+            let process = state.hosts[a].process;
+            if !same(a) && self.checked_processes.get(&process).is_none() {
+                super::stale::check(self.processes.get(process), self.histories.get(state.history).now)?;
+                self.checked_processes.insert(process, 0);
+            }
             for b in (a + 1..self.hosts()).filter(|&b| !(same(a) && same(b))) {
                 let pair = (state.hosts[a].process, state.hosts[b].process);
                 if self.checked_pairs.get(&pair).is_none() {

@@ -12,7 +12,7 @@ use quorate_core::{Duration, Instant, MAX_DATAGRAM, Stats};
 /// Maximum wake-ups per second of a process without messages, under any conditions. A timer that is set to the past
 /// again and again exceeds it.
 const MAX_WAKES_PER_SECOND: u64 = 2_000;
-/// Maximum wake-ups of a process at the same instant.
+/// Maximum wake-ups of a process at the same instant, without a datagram in between.
 const MAX_WAKES_AT_ONCE: u32 = 200;
 /// Maximum datagrams per second of a node without messages, and the additional number for each member that it lists.
 const MAX_SENT_PER_SECOND: u64 = 3_000;
@@ -83,7 +83,9 @@ impl Observer for Bounds {
                 Ok(())
             }
             SimEvent::Arrived { node, .. } => {
-                slot(&mut self.loads, node.0).total_received += 1;
+                let load = slot(&mut self.loads, node.0);
+                load.total_received += 1;
+                load.wakes_at_once = 0;
                 Ok(())
             }
             SimEvent::Woke { node, late } => self.on_woke(world, node, late),

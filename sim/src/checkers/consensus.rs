@@ -582,6 +582,11 @@ impl Consensus {
                 if *reason == AbandonReason::QuorumLost {
                     contact::check_abandoned(world, &self.truth.borrow(), node)?;
                 }
+                if *reason == AbandonReason::NotBootstrapped
+                    && let Some(ledger) = self.groups.get(group)
+                {
+                    contact::check_patience(world, &self.truth.borrow(), node, ledger.created)?;
+                }
                 self.check_yield(world, node, *group, *reason)
             }
             _ => Ok(()),

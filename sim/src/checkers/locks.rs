@@ -9,6 +9,7 @@
 
 mod grants;
 mod local_leases;
+mod progress;
 mod queries;
 mod requests;
 mod resource;
@@ -24,8 +25,10 @@ use crate::coverage::{Situation, Tally};
 use crate::observe::{Command, Observer, SimEvent};
 use crate::world::{NodeIndex, Process, World};
 use local_leases::{Judge, LocalLease};
+pub(super) use progress::Progress;
 use queries::{Listing, Query, Subject};
-use quorate_core::locks::{Key, Service};
+use quorate_core::locks::{Key, LockCall, LockMessage, Service, Token};
+use quorate_core::tap::Content;
 use quorate_core::{
     Duration, Event, GroupId, Instant, LockEvent, LockId, LockRequest, LostReason, Node, RaftId, Role,
 };
@@ -106,6 +109,13 @@ impl Observer for Locks {
                 _ => Ok(()),
             },
             SimEvent::Command { node, command } => self.on_command(world, node, command),
+            SimEvent::FrameSent {
+                node,
+                content: Content::Lock(envelope),
+            } => match &envelope.message {
+                LockMessage::Call(LockCall::Release { tokens }) => self.check_released(world, node, tokens),
+                _ => Ok(()),
+            },
             SimEvent::Stopped { node } => {
                 self.clients.remove(&node);
                 self.resources.remove_process(node);
@@ -245,7 +255,7 @@ impl Locks {
             LockEvent::Changed { id } => {
                 let client = self.clients.get_mut(&node);
                 let watch = client.and_then(|client| client.watches.get_mut(&id));
-                let known = watch.map(|watch| watch.report(world.now()));
+                let known = watch.map(|watch| watch.report(&Judge::new(world, &self.consensus.borrow())));
                 ensure(known.is_some(), || {
                     format!(
                         "{} receives an event of {id:?}, which it does not watch",
@@ -320,6 +330,27 @@ impl Locks {
         }
     }
 
+    /// **Local lease ends first** A client sends a release only after the application has stopped to use the lock.
+    fn check_released(&self, world: &World, node: NodeIndex, tokens: &[Token]) -> Result<(), String> {
+        let Some(client) = self.clients.get(&node) else {
+            return Ok(());
+        };
+        let consensus = self.consensus.borrow();
+        let judge = Judge::new(world, &consensus);
+        let used = client.held.iter().find(|&(id, local_lease)| {
+            tokens.contains(&Token(local_lease.token))
+                && local_lease.is_valid(world)
+                && !(client.releasing.contains(id) || client.finishing.contains(id))
+                && judge.is_subject_to_rules(local_lease)
+        });
+        ensure(used.is_none(), || {
+            format!(
+                "{} releases a lock that is in use: {used:?}",
+                describe(world, node)
+            )
+        })
+    }
+
     fn count_end(&self, reason: LostReason) {
         self.tally.count(match reason {
             LostReason::Expired => Situation::LockLost,
@@ -374,8 +405,13 @@ impl Locks {
             let consensus = self.consensus.clone();
             let consensus = consensus.borrow();
             let judge = Judge::new(world, &consensus);
+            // With many locks, a check of all of them after each input would take most of the time.
             let local_leases = self.clients.values().flat_map(|client| client.held.values());
-            judge.check_deadlines(node, locks, local_leases)?;
+            judge.check_deadlines(
+                node,
+                locks,
+                local_leases.take(if is_due { usize::MAX } else { 32 }),
+            )?;
             self.check_grants(&judge, node, locks, false)?;
             self.check_waiters(world, node, locks)?;
         }
@@ -383,6 +419,7 @@ impl Locks {
             self.check_overdue(world)?;
             self.check_notified(world)?;
             self.check_watches(world)?;
+            self.check_isolated(world)?;
             let leaders = world
                 .processes()
                 // A process that has left no longer leads, even if its replica still does.
@@ -393,6 +430,7 @@ impl Locks {
             let judge = Judge::new(world, &consensus);
             for (index, locks) in leaders {
                 self.check_grants(&judge, index, locks, true)?;
+                Self::check_limits(world, index, locks.table())?;
             }
         }
         Ok(())

@@ -114,7 +114,11 @@ impl Promises {
                 };
                 self.requests.insert((node, id), request);
             }
-            Command::Unlock { id, .. } | Command::FinishRun { id, .. } => self.end((node, id)),
+            Command::Unlock { id, .. } | Command::FinishRun { id, .. } => {
+                // The event of the grant may still wait for the application.
+                self.requests.remove(&(node, id));
+                self.end((node, id));
+            }
             Command::DowngradeLock { id, .. } => {
                 if let Some(promise) = self.promises.get_mut(&(node, id)) {
                     promise.request.units = 1;

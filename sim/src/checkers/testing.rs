@@ -31,11 +31,7 @@ pub(super) fn cluster() -> Sim {
 
 /// Returns the same cluster with a fourth process, which is a stranger with another setting or key.
 pub(super) fn with_stranger(differs: Difference) -> Sim {
-    let stranger = Fault {
-        at: secs(1),
-        duration: secs(60),
-        kind: FaultKind::Stranger { differs },
-    };
+    let stranger = Fault::new(secs(1), secs(60), FaultKind::Stranger { differs });
     let schedule = Schedule {
         cluster_size: 3,
         chaos: secs(61),

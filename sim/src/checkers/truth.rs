@@ -4,7 +4,7 @@ use super::slot;
 use crate::fault::{FaultKind, Host};
 use crate::observe::{Datagram, Fate, Provenance, SimEvent};
 use crate::world::{NodeIndex, Process, World};
-use quorate_core::{ClusterEvent, Duration, Event, Instant, LeaveReason, Role};
+use quorate_core::{ClusterEvent, DropReason, Duration, Event, Instant, LeaveReason, Role};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -17,6 +17,9 @@ pub(super) type Shared = Rc<RefCell<Truth>>;
 pub(super) const PARTNERS: usize = 24;
 /// Delay above which a timer counts as late. Rules also use it as their tolerance.
 pub(super) const LATE: Duration = Duration::from_millis(100);
+/// Maximum delay of a datagram on a local network.
+const FAST: Duration = Duration::from_micros(500);
+
 /// Second byte of a sealed datagram, and of the last two datagrams of a handshake.
 pub(super) const SEALED: u8 = 5;
 pub(super) const M1: u8 = 3;
@@ -77,6 +80,9 @@ pub(super) struct Node {
     pub(super) voter_count: usize,
     pub(super) member_count: usize,
     pub(super) last_sent: Instant,
+    /// When it last dropped an outgoing frame, or led a group that took no new requests. The number of such frames.
+    pub(super) overloaded_at: Instant,
+    dropped_frames: u64,
     /// When its last input was handled.
     last_input: Instant,
     /// The last datagram that it received.
@@ -92,6 +98,8 @@ pub(super) struct Path {
     pub(super) lost_until: Instant,
     /// Until when datagrams were lost, late, altered or refused by the receiver.
     pub(super) disturbed_until: Instant,
+    /// Until when datagrams took longer than on a local network.
+    pub(super) slow_until: Instant,
     /// When the receiver last accepted a sealed datagram as authentic and new.
     pub(super) opened_at: Instant,
     /// Since when that happens without a silence.
@@ -161,7 +169,7 @@ impl Truth {
                 let node = &mut self.nodes[node.0];
                 node.disturbed_until = node.disturbed_until.max(now);
             }
-            SimEvent::Settled { node } => self.nodes[node.0].last_input = now,
+            SimEvent::Settled { node } => self.on_settled(world, node),
             SimEvent::Event { node, event } => self.on_event(world, node, event),
             SimEvent::Started { node, .. } => self.on_started(world, node),
             SimEvent::Stopped { .. } => self.last_disturbance = now,
@@ -209,10 +217,27 @@ impl Truth {
             voter_count: 0,
             member_count: 0,
             last_sent: now,
+            overloaded_at: Instant::ZERO,
+            dropped_frames: 0,
             last_input: now,
             last_received: None,
         });
         self.paths.push(Vec::new());
+    }
+
+    fn on_settled(&mut self, world: &World, index: NodeIndex) {
+        let own = &mut self.nodes[index.0];
+        own.last_input = world.now();
+        let Some(node) = world.process(index).node() else {
+            return;
+        };
+        let dropped =
+            node.stats().dropped(DropReason::OutboxFull) + node.stats().dropped(DropReason::NoRoute);
+        let replica = node.replica();
+        let refuses = replica.leadership().is_some() && (replica.is_full() || !replica.gate().is_open());
+        if std::mem::replace(&mut own.dropped_frames, dropped) < dropped || refuses {
+            own.overloaded_at = world.now();
+        }
     }
 
     fn on_sent(&mut self, now: Instant, datagram: &Datagram, fate: Fate) {
@@ -259,6 +284,11 @@ impl Truth {
         if let Some(to) = datagram.recipient {
             let path = self.path_mut(from, to);
             path.sent_at = now;
+            if let Fate::Arrives(at) = fate
+                && at - now > FAST
+            {
+                path.slow_until = path.slow_until.max(at);
+            }
             path.record_loss(disturbed_until);
         }
     }

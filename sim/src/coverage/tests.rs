@@ -8,7 +8,7 @@ fn counts(text: &str) -> std::collections::BTreeMap<&'static str, u64> {
 #[test]
 fn missing_situations_are_counted_as_zero() {
     let counts = counts("hosts 3\nchaos 10s");
-    assert_eq!(counts.len(), super::COUNT);
+    assert_eq!(counts.len(), super::COUNT + super::combinations::names().count());
     assert_eq!(counts["member-suspected"], 0);
     assert_eq!(counts["replayed-datagram-refused"], 0);
     assert_eq!(counts["ready"], 3);

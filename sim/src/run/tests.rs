@@ -22,11 +22,7 @@ fn busy(seed: u64, faults: Vec<Fault>) -> Schedule {
 }
 
 fn fault(at: u64, duration: u64, kind: FaultKind) -> Fault {
-    Fault {
-        at: secs(at),
-        duration: secs(duration),
-        kind,
-    }
+    Fault::new(secs(at), secs(duration), kind)
 }
 
 #[test]
@@ -188,4 +184,62 @@ fn message_of_maximum_size_must_arrive_in_the_calm() {
     let _planted = crate::mutant::plant(Some("expired-requests-keep-their-bytes"));
     let violation = run(&schedule, true).violation.expect("a violation");
     assert!(violation.message.contains("was never delivered"), "{violation}");
+}
+
+/// Returns three voters with the built-in users, after their recovery.
+fn recovered(seed: u64) -> (Sim<Users>, Schedule) {
+    let schedule = Schedule {
+        cluster_size: 3,
+        ..Schedule::calm(seed, 3)
+    };
+    let builder = Sim::builder().schedule(schedule.clone()).collect_violations();
+    let mut sim = build_with_users(&schedule, builder);
+    sim.run_for(Duration::from_secs(5));
+    (sim, schedule)
+}
+
+#[test]
+fn single_faults_are_reported_only_when_the_cluster_is_slow() {
+    for delay in [Duration::from_micros(200), Duration::from_millis(40)] {
+        let (mut sim, schedule) = recovered(1);
+        sim.set_link(sim.link().delay(delay, delay));
+        for number in 0..8 {
+            single::run(&mut sim, &schedule, number);
+        }
+        let sources: Vec<_> = sim
+            .violations()
+            .iter()
+            .map(|violation| violation.source)
+            .collect();
+        assert_eq!(
+            sources.first(),
+            (delay.as_millis() > 0).then_some(&"calm"),
+            "{:?}",
+            sim.violations()
+        );
+    }
+}
+
+#[test]
+fn stale_leader_of_an_application_is_reported() {
+    let (mut sim, _) = recovered(1);
+    content::check(&mut sim);
+    assert_eq!(sim.violations(), []);
+    sim.with_app(NodeIndex(0), |users, _| users.known.leader = None);
+    content::check(&mut sim);
+    assert!(sim.violations()[0].message.contains("knows from its events"));
+}
+
+#[test]
+fn built_in_program_checks_the_api() {
+    let schedule = Schedule {
+        cluster_size: 3,
+        program: true,
+        max_ttl: Duration::from_secs(2),
+        chaos: Duration::from_secs(20),
+        ..Schedule::calm(1, 3)
+    };
+    let report = run(&schedule, true);
+    assert_eq!(report.violation, None);
+    assert_eq!(report.coverage["program checked"], 3);
 }

@@ -2,6 +2,7 @@
 
 use super::{Crypto, MAX_CHAOS, Schedule, time};
 use crate::fault::{Corruption, Delay, Difference, DnsFault, FaultKind, Host, HostSet};
+use crate::frame::FrameType;
 use quorate_core::{Duration, parse_duration};
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -95,6 +96,20 @@ choices! {
     }
     Difference {
         ClusterSize = "cluster-size", MaxTtl = "max-ttl", Name = "name", Key = "key", Insecure = "insecure"
+    }
+}
+
+impl Choice for FrameType {
+    fn name(&self) -> &'static str {
+        Self::name(*self)
+    }
+
+    fn names(&self) -> &'static [&'static str] {
+        Self::NAMES
+    }
+
+    fn choose(&mut self, name: &str) -> bool {
+        Self::named(name).map(|frame| *self = frame).is_some()
     }
 }
 
@@ -274,7 +289,8 @@ impl Schedule {
         visit("small", Field::Flag(&mut self.small));
         visit("crypto", Field::Choice(&mut self.crypto));
         visit("by_name", Field::Flag(&mut self.by_name));
-        visit("aimed_fault", Field::Flag(&mut self.aimed_fault));
+        visit("program", Field::Flag(&mut self.program));
+        visit("single_faults", Field::Number(&mut self.single_faults, 0..=100));
         visit("chaos", Field::Time(&mut self.chaos, MAX_CHAOS));
         visit("messages", Field::Number(&mut self.workload.messages, 0..=60_000));
         visit("requests", Field::Number(&mut self.workload.requests, 0..=60_000));
@@ -292,6 +308,7 @@ impl FaultKind {
         const ALL: HostSet = HostSet::ALL;
         const HOST: Host = Host(0);
         const ZERO: Duration = Duration::ZERO;
+        const FRAME: FrameType = FrameType::of("join");
         [
             Self::Loss {
                 from: ALL,
@@ -339,6 +356,23 @@ impl FaultKind {
                 to: ALL,
                 bytes: 0,
             },
+            Self::Limit {
+                from: ALL,
+                to: ALL,
+                kbit: 1,
+                queue: ZERO,
+            },
+            Self::DropFrames {
+                from: ALL,
+                to: ALL,
+                frame: FRAME,
+            },
+            Self::DelayFrames {
+                from: ALL,
+                to: ALL,
+                frame: FRAME,
+                by: ZERO,
+            },
             Self::Replay {
                 count: 0,
                 elsewhere: false,
@@ -359,6 +393,7 @@ impl FaultKind {
             Self::Leave { host: HOST },
             Self::RollingUpdate,
             Self::Surge,
+            Self::Crowd { count: 0 },
             Self::Stranger {
                 differs: Difference::ClusterSize,
             },
@@ -372,6 +407,43 @@ impl FaultKind {
         ]
     }
 
+    /// Returns this fault with other hosts in the places of hosts 0 and 1. These two take the places of the others.
+    pub(crate) fn aimed_at(mut self, first: Host, second: Host) -> Self {
+        let swap = |host, a, b| {
+            if host == a {
+                b
+            } else if host == b {
+                a
+            } else {
+                host
+            }
+        };
+        let one = swap(Host(1), Host(0), first);
+        let replace = |host| swap(swap(host, Host(0), first), one, second);
+        self.each_field(&mut |_, field| match field {
+            Field::Host(host) => *host = replace(*host),
+            Field::Hosts(hosts) => {
+                *hosts = HostSet::of(hosts.hosts(super::MAX_HOSTS).map(|host| replace(host).0))
+            }
+            _ => {}
+        });
+        self
+    }
+
+    /// Returns whether the fault names a host, or the links from it or to it. A fault that names no host affects all.
+    pub(crate) fn affects(mut self, host: Host) -> bool {
+        if matches!(self, Self::Split { .. } | Self::Bridge { .. }) {
+            return true;
+        }
+        let mut is_named = None;
+        self.each_field(&mut |_, field| match field {
+            Field::Host(named) => *is_named.get_or_insert(false) |= *named == host,
+            Field::Hosts(named) => *is_named.get_or_insert(false) |= named.contains(host),
+            _ => {}
+        });
+        is_named.unwrap_or(true)
+    }
+
     /// Visits every field, in the order of the text format.
     pub(super) fn each_field(&mut self, visit: &mut dyn FnMut(&'static str, Field<'_>)) {
         // Most network faults have these two fields.
@@ -383,7 +455,10 @@ impl FaultKind {
         | Self::Corrupt { from, to, .. }
         | Self::OneWay { from, to }
         | Self::Clog { from, to }
-        | Self::Mtu { from, to, .. } = self
+        | Self::Mtu { from, to, .. }
+        | Self::Limit { from, to, .. }
+        | Self::DropFrames { from, to, .. }
+        | Self::DelayFrames { from, to, .. } = self
         {
             visit("from", Field::Hosts(from));
             visit("to", Field::Hosts(to));
@@ -411,6 +486,16 @@ impl FaultKind {
                 visit("over", Field::Host(over));
             }
             Self::Mtu { bytes, .. } => visit("bytes", Field::Number(bytes, 0..=65_535)),
+            Self::Limit { kbit, queue, .. } => {
+                visit("kbit", Field::Number(kbit, 1..=10_000_000));
+                visit("queue", Field::Time(queue, MAX_DELAY));
+            }
+            Self::DropFrames { frame, .. } => visit("frame", Field::Choice(frame)),
+            Self::DelayFrames { frame, by, .. } => {
+                visit("frame", Field::Choice(frame));
+                visit("by", Field::Time(by, MAX_DELAY));
+            }
+            Self::Crowd { count } => visit("count", Field::Number(count, 0..=1000)),
             Self::Replay {
                 count,
                 elsewhere,

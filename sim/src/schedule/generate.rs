@@ -4,20 +4,23 @@
 //! 1/2, because one kind can hide the effects of another. Each purpose has its own stream of random numbers, and so has
 //! each single fault. So leaving one out does not change the others.
 
+mod aimed;
 mod combinations;
 mod draws;
-mod random;
 #[cfg(test)]
 mod tests;
 
 use super::{Crypto, Invalid, Kinds, MAX_CHAOS, MAX_FAULTS, MAX_HOSTS, Schedule, Workload};
 use crate::fault::{Fault, FaultKind, HostSet};
+use crate::random::Random;
 use quorate_core::{Duration, MAX_CLUSTER_SIZE};
-use random::Random;
 use std::ops::RangeInclusive;
 
 /// Maximum time that a process needs to leave.
 const LEAVE_TIME: Duration = Duration::from_secs(15);
+
+/// Number of single faults after the recovery.
+const SINGLE_FAULTS: u8 = 4;
 
 /// Options for drawn schedules.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,9 +85,9 @@ impl Schedule {
     /// Draws the schedule of a seed. The same seed and options give the same schedule. Options that [`Draw::validate`]
     /// refuses are changed to the nearest allowed values.
     ///
-    /// A run leaves out each kind of fault with probability 1/2. In two minutes it has about a dozen faults. One run in
-    /// 16 has hardly any, and one in 16 has about a hundred. One in 8 also has crashes of several hosts at the same
-    /// time.
+    /// A run leaves out each kind of fault with probability 1/2. In two minutes it has about 30 faults. A third of them
+    /// affect only one type of frame, and a quarter are [aimed](Fault::on). One run in 16 has only aimed faults, and
+    /// one in 16 has several times as many faults. One in 8 also has crashes of several hosts at the same time.
     ///
     /// All faults end no later than the chaos. Unless [`Draw::beyond`] is set, there are never more living voters than
     /// seats, except during a [`FaultKind::Surge`].
@@ -109,9 +112,14 @@ impl Schedule {
                 false => Crypto::Simulated,
             },
             by_name: !Random::new(seed, "by_name", 0).one_in(4),
-            aimed_fault: options.kinds == Kinds::ALL,
+            program: Random::new(seed, "program", 0).one_in(6),
+            single_faults: if options.kinds == Kinds::ALL {
+                SINGLE_FAULTS
+            } else {
+                0
+            },
             chaos: options.chaos.min(MAX_CHAOS),
-            workload: draw_workload(seed),
+            workload: draw_workload(seed, hosts),
             faults: Vec::new(),
         };
         schedule.surge = draw_surge(seed, schedule.max_surge());
@@ -119,11 +127,11 @@ impl Schedule {
         if let Some(permille) = options.loss {
             let (from, to) = (HostSet::ALL, HostSet::ALL);
             let permille = permille.min(1000);
-            schedule.faults.push(Fault {
-                at: Duration::ZERO,
-                duration: schedule.chaos,
-                kind: FaultKind::Loss { from, to, permille },
-            });
+            schedule.faults.push(Fault::new(
+                Duration::ZERO,
+                schedule.chaos,
+                FaultKind::Loss { from, to, permille },
+            ));
         }
         schedule.faults.sort_by_key(|fault| fault.at);
         schedule
@@ -165,12 +173,13 @@ impl Schedule {
                     continue;
                 };
                 let at = self.draw_start(&mut random, duration, &moments);
-                let fault = Fault { at, duration, kind };
+                let fault = Fault::new(at, duration, kind);
                 if faults.iter().all(|other| !excludes(&fault, other)) {
                     faults.push(fault);
                 }
             }
         }
+        faults.extend(aimed::draw(self, &faults));
         // Kinds that are not allowed are removed only here. Otherwise, their place would be free for other faults, and
         // the schedule would change.
         faults.retain(|fault| allowed.contains(fault.kind.name()));
@@ -255,27 +264,21 @@ fn draw_surge(seed: u64, max: u8) -> u8 {
     }
 }
 
-fn draw_workload(seed: u64) -> Workload {
+/// Draws the load. Its sum over all hosts is limited, because many short runs find more than a few long ones. The
+/// users reach the limits of a node with their bursts.
+fn draw_workload(seed: u64, hosts: usize) -> Workload {
     let mut random = Random::new(seed, "workload", 0);
-    let load = random.below(8);
-    let mut locking = Random::new(seed, "locks", 0);
-    let mut locks = |low, high| locking.scale(low, high) as u32;
-    let large = random.choose(&[64, 256, 1100, 1100, 5000, 5000, 20_000, 100_000, 1 << 20]);
-    match load {
-        0 => Workload::default(),
-        // Many or large messages, but not both. Otherwise, the run would only measure the machine.
-        1 => Workload {
-            messages: random.scale(600, 3000) as u32,
-            requests: random.scale(300, 1500) as u32,
-            locks: locks(300, 1200),
-            max_size: large.min(20_000),
-        },
-        _ => Workload {
-            messages: random.scale(10, 300) as u32,
-            requests: random.scale(10, 300) as u32,
-            locks: locks(20, 300),
-            max_size: large,
-        },
+    if random.one_in(16) {
+        return Workload::default();
+    }
+    let max_size = random.choose(&[64, 256, 1100, 1100, 5000, 5000, 20_000, 100_000, 1 << 20]);
+    let max_messages = (20_000_000 / u64::from(max_size)).min(400);
+    let mut each = |low, high| random.scale(low, high).div_ceil(hosts as u64) as u32;
+    Workload {
+        messages: each(10, max_messages),
+        requests: each(10, max_messages),
+        locks: each(40, 600),
+        max_size,
     }
 }
 
@@ -305,7 +308,7 @@ fn conflict(a: &FaultKind, b: &FaultKind) -> bool {
         // A blackout sets the wall clocks of the processes that start after it.
         (K::Blackout { .. }, K::Wall { .. } | K::Surge) => true,
         // Only one additional process at a time.
-        (K::Surge, K::Surge) | (K::Dns { .. }, K::Dns { .. }) => true,
+        (K::Surge, K::Surge) | (K::Crowd { .. }, K::Crowd { .. }) | (K::Dns { .. }, K::Dns { .. }) => true,
         (K::Slow { host: a, .. }, K::Slow { host: b, .. })
         | (K::Unread { host: a }, K::Unread { host: b })
         | (K::Wall { host: a, .. }, K::Wall { host: b, .. })

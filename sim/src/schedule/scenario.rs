@@ -68,6 +68,8 @@ const TEXTS: &[(&str, &str)] = texts![
     "slow-reader",
     "slow-process",
     "flapping",
+    "one-type-of-frame",
+    "crowd-on-narrow-links",
     "long-delay",
     "answers-come-late",
     "observers",

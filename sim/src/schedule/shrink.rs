@@ -209,7 +209,8 @@ const LOAD_REDUCTIONS: &[fn(&mut Workload)] = &[
 const SIMPLER_SETTINGS: &[fn(&mut Schedule)] = &[
     |run| run.crypto = Crypto::Simulated,
     |run| run.by_name = false,
-    |run| run.aimed_fault = false,
+    |run| run.program = false,
+    |run| run.single_faults = 0,
     |run| {
         // Observers become voters, each with a seat.
         let observers = u8::try_from(std::mem::take(&mut run.observers)).unwrap_or(u8::MAX);

@@ -6,6 +6,7 @@ mod tests;
 use super::fields::Field;
 use super::{MAX_FAULTS, Schedule, time};
 use crate::fault::{Fault, FaultKind};
+use crate::frame::FrameType;
 use quorate_core::Duration;
 use std::fmt;
 use std::str::FromStr;
@@ -50,7 +51,11 @@ impl fmt::Display for Fault {
         if !self.duration.is_zero() {
             write!(f, " +{}", time::write(self.duration))?;
         }
-        write!(f, " {}", self.kind)
+        write!(f, " {}", self.kind)?;
+        match self.on {
+            Some(frame) => write!(f, " on={}", frame.name()),
+            None => Ok(()),
+        }
     }
 }
 
@@ -211,6 +216,7 @@ fn read_fault(words: &[Word<'_>]) -> Result<Fault, PositionedError> {
         ));
     };
     let mut given = Vec::new();
+    let mut on = None;
     for (column, word) in words {
         let Some((key, value)) = word.split_once('=') else {
             return Err((
@@ -222,7 +228,12 @@ fn read_fault(words: &[Word<'_>]) -> Result<Fault, PositionedError> {
             return Err((column, format!("{key} is given twice")));
         }
         given.push(key);
-        read_field(&mut kind, column, key, value)?;
+        if key == "on" {
+            let frame = on.insert(FrameType::of("join"));
+            read_value(key, &mut Field::Choice(frame), column, &[(column, value)])?;
+        } else {
+            read_field(&mut kind, column, key, value)?;
+        }
     }
     let mut missing = None;
     kind.each_field(&mut |name, field| {
@@ -235,7 +246,12 @@ fn read_fault(words: &[Word<'_>]) -> Result<Fault, PositionedError> {
     });
     match missing {
         Some(message) => Err((kind_column, message)),
-        None => Ok(Fault { at, duration, kind }),
+        None => Ok(Fault {
+            at,
+            duration,
+            kind,
+            on,
+        }),
     }
 }
 

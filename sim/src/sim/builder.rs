@@ -225,6 +225,10 @@ fn member_config(schedule: &Schedule, host: Host) -> Config {
             .name(format!("host {:0>1$}", host.0, MAX_NAME - "host ".len()))
             .metadata(vec![host.0 as u8; MAX_METADATA]);
     }
+    // A leader that is a quorum by itself could compact entries before the checkers have seen them.
+    if schedule.small && schedule.cluster_size > 1 {
+        config = config.tune(|tuning| tuning.log_entries(64_usize));
+    }
     if schedule.by_name {
         config = config.seed(CLUSTER);
     } else {
@@ -263,6 +267,7 @@ fn with_small_limits(config: Config) -> Config {
                 .challenges_per_second(50_u32)
         })
         .max_waiters(8_u32)
+        .max_locks(64_u32)
         // A node that has been alone for a quarter of this timeout forgets its former members. The timeout is longer
         // than any drawn delay of a datagram (at most 50 s). Otherwise, a late datagram could bring a departed member
         // back.

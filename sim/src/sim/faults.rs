@@ -5,8 +5,9 @@ use crate::app::App;
 use crate::fault::{Difference, Fault, FaultKind, Host};
 use crate::observe::{Datagram, Provenance, SimEvent};
 use crate::program::Lookup;
+use crate::schedule::MAX_HOSTS;
 use crate::world::{NodeIndex, START};
-use quorate_core::{Config, Duration, Instant, Key, KeyRing, ResolveId};
+use quorate_core::{Config, Duration, Instant, Key, KeyRing, ResolveId, Role};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -32,8 +33,8 @@ enum ScheduledAction {
 struct ActiveFault {
     number: usize,
     kind: FaultKind,
-    /// The process that was started for this fault.
-    extra_process: Option<NodeIndex>,
+    /// The processes that were started for this fault.
+    extra_processes: Vec<NodeIndex>,
 }
 
 /// Scheduled actions, and the faults in progress.
@@ -43,6 +44,8 @@ pub(super) struct Agenda {
     /// Time of the first item.
     next: Option<Instant>,
     action_count: u64,
+    /// Faults that wait for their frame.
+    aimed: Vec<Fault>,
     active: Vec<ActiveFault>,
     fault_count: usize,
     /// Number of rotation steps so far, three for each key.
@@ -113,7 +116,7 @@ impl<A: App> Sim<A> {
     /// Begins a fault now, with this duration.
     pub fn inject(&mut self, kind: FaultKind, duration: Duration) {
         let at = self.world.elapsed();
-        self.begin(Fault { at, duration, kind });
+        self.begin(Fault::new(at, duration, kind));
     }
 
     /// Gives a process an address that no process has had.
@@ -129,6 +132,7 @@ impl<A: App> Sim<A> {
     /// The effects of [`Sim::pause`] and [`Sim::set_link`] remain.
     pub fn heal(&mut self) {
         self.network.restore_all();
+        self.agenda.aimed.clear();
         self.agenda.actions.retain(|_, action| {
             matches!(
                 action,
@@ -152,12 +156,34 @@ impl<A: App> Sim<A> {
             Some(ScheduledAction::Start(host)) if self.is_leaving(host) && !self.is_down(host) => {
                 self.agenda.start(self.world.now + RETRY, host);
             }
+            Some(ScheduledAction::Begin(fault)) if fault.on.is_some() => self.agenda.aimed.push(fault),
             Some(ScheduledAction::Begin(fault)) => self.begin(fault),
             Some(ScheduledAction::End(number)) => self.end_fault(number),
             Some(ScheduledAction::Step(number, step)) => self.take_step(number, step),
             Some(ScheduledAction::Resolved(node, id, addrs)) => self.resolved(node, id, &addrs),
             Some(ScheduledAction::LookupDone(lookup, addrs)) => lookup.complete(&addrs),
             Some(ScheduledAction::Start(_)) | None => {}
+        }
+    }
+
+    /// Schedules the faults that wait for a frame of this datagram.
+    pub(super) fn aim_faults(&mut self, datagram: &Datagram, payload: &[u8]) {
+        if self.agenda.aimed.is_empty() {
+            return;
+        }
+        let (Some(sender), Some(recipient)) = (datagram.sender, datagram.recipient) else {
+            return;
+        };
+        let [sender, recipient] = [sender, recipient].map(|index| self.world.process(index).host);
+        // A set of hosts cannot name any others.
+        if sender.max(recipient).0 >= MAX_HOSTS {
+            return;
+        }
+        let is_due = |fault: &mut Fault| fault.on.is_some_and(|frame| frame.is_in(payload));
+        for fault in self.agenda.aimed.extract_if(.., is_due).collect::<Vec<_>>() {
+            let kind = fault.kind.aimed_at(sender, recipient);
+            self.agenda
+                .fault(Fault::new(self.world.elapsed(), fault.duration, kind));
         }
     }
 
@@ -169,7 +195,7 @@ impl<A: App> Sim<A> {
         self.agenda.active.push(ActiveFault {
             number,
             kind: fault.kind,
-            extra_process: None,
+            extra_processes: Vec::new(),
         });
         self.notify(&SimEvent::FaultBegan {
             number,
@@ -201,6 +227,15 @@ impl<A: App> Sim<A> {
             FaultKind::Surge => {
                 let config = self.template_for(Host(self.world.hosts.len()));
                 self.start_extra(number, config, true);
+            }
+            FaultKind::Crowd { count } => {
+                for _ in 0..count {
+                    let mut config = self.template_for(Host(self.world.hosts.len()));
+                    if config.cluster_size > 0 {
+                        config = config.role(Role::Observer).surge(0);
+                    }
+                    self.start_extra(number, config, true);
+                }
             }
             FaultKind::Stranger { differs } => {
                 let config = self.template_for(Host(self.world.hosts.len()));
@@ -240,14 +275,11 @@ impl<A: App> Sim<A> {
         };
         let ended = self.agenda.active.remove(index);
         self.network.end(self.world.now, number);
-        if let Some(extra_process) = ended
-            .extra_process
-            .filter(|&extra_process| self.is_running(extra_process))
-        {
-            if ended.kind == FaultKind::Surge {
-                self.request_leave(extra_process);
-            } else {
-                self.crash(extra_process);
+        for index in ended.extra_processes {
+            match ended.kind {
+                _ if !self.is_running(index) => {}
+                FaultKind::Stranger { .. } => self.crash(index),
+                _ => self.request_leave(index),
             }
         }
         if ended.kind == FaultKind::Rotate {
@@ -323,7 +355,7 @@ impl<A: App> Sim<A> {
         let host = self.add_host(config);
         let extra_process = self.start_on_as(host, member);
         if let Some(active) = self.agenda.active.iter_mut().find(|a| a.number == number) {
-            active.extra_process = Some(extra_process);
+            active.extra_processes.push(extra_process);
         }
     }
 
@@ -385,7 +417,8 @@ impl<A: App> Sim<A> {
         })
     }
 
-    fn refresh_all(&mut self) {
+    /// Applies the faults in progress to all hosts, and starts the processes that are missing.
+    pub(crate) fn refresh_all(&mut self) {
         let dns = self.agenda.last(|kind| match *kind {
             FaultKind::Dns { how } => Some(how),
             _ => None,

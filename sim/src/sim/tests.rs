@@ -437,11 +437,9 @@ fn heal_ends_current_and_future_faults() {
         (500, FaultKind::Crash { host }),
     ] {
         let duration = secs(1_000);
-        schedule.faults.push(crate::fault::Fault {
-            at: secs(at),
-            duration,
-            kind,
-        });
+        schedule
+            .faults
+            .push(crate::fault::Fault::new(secs(at), duration, kind));
     }
     let mut sim = Sim::builder().schedule(schedule).build();
     sim.run_for(secs(10));
@@ -479,7 +477,7 @@ fn crashed_host_starts_when_fault_ends() {
         ..Schedule::calm(6, 3)
     };
     let (at, duration, kind) = (Duration::ZERO, secs(5), FaultKind::Crash { host: Host(1) });
-    schedule.faults.push(crate::fault::Fault { at, duration, kind });
+    schedule.faults.push(crate::fault::Fault::new(at, duration, kind));
     let mut sim = Sim::builder().schedule(schedule).build();
     sim.run_for(secs(4));
     assert_eq!(sim.apps().count(), 2);
@@ -491,4 +489,56 @@ fn crashed_host_starts_when_fault_ends() {
 fn wall_error(host_state: &crate::world::HostState) -> i64 {
     let read = |clock: crate::clock::Clock| clock.wall(Instant::ZERO).as_unix_micros().cast_signed();
     read(host_state.clock) - read(crate::clock::Clock::default())
+}
+
+/// Returns three voters with these faults, after ten seconds.
+fn after_faults(faults: &str) -> Sim {
+    let schedule: Schedule = format!("cluster_size 3\n{faults}").parse().unwrap();
+    let mut sim = Sim::builder().schedule(schedule).build();
+    sim.run_for(Duration::from_secs(10));
+    sim
+}
+
+fn leader_of(sim: &Sim) -> Option<NodeIndex> {
+    let mut nodes = sim.apps().map(|(index, _)| index);
+    nodes.find(|&index| sim.node_of(index).replica().leadership().is_some())
+}
+
+#[test]
+fn aimed_fault_strikes_the_sender_or_the_recipient_of_its_frame() {
+    let leader = leader_of(&after_faults("")).unwrap();
+    assert!(!after_faults("5s +20s crash host=0 on=append").is_running(leader));
+    let sim = after_faults("5s +20s crash host=1 on=append");
+    assert!(sim.is_running(leader) && sim.apps().count() == 2);
+    assert_eq!(after_faults("5s +20s crash host=0 on=vote").apps().count(), 3);
+}
+
+#[test]
+fn other_frames_arrive_when_one_type_is_dropped() {
+    let sim = after_faults("5s +20s drop-frames frame=append");
+    assert!(
+        sim.apps()
+            .all(|(index, _)| sim.node_of(index).status(sim.now()).members_alive == 2)
+    );
+    assert!(
+        sim.apps()
+            .all(|(index, _)| sim.node_of(index).replica().term() > 1)
+    );
+}
+
+#[test]
+fn group_begins_later_when_its_votes_are_delayed() {
+    assert_eq!(
+        leader_of(&after_faults("0s +20s delay-frames frame=bootstrap-vote by=15s")),
+        None
+    );
+}
+
+#[test]
+fn crowd_joins_and_leaves() {
+    let members = |faults| after_faults(faults).node_of(NodeIndex(0)).members().count();
+    assert_eq!(
+        (members("2s +20s crowd count=5"), members("2s +4s crowd count=5")),
+        (7, 2)
+    );
 }

@@ -1,49 +1,70 @@
-//! Users that request locks, and release them early, late or never.
+//! Users that request locks, and release them early, late or never. They act in bursts, so that the operations of one
+//! client overlap.
 
 use super::RETRY_AFTER;
 use crate::app::Cx;
+use crate::random::Random;
 use quorate_core::{
     Duration, Instant, LockCursor, LockError, LockEvent, LockFilter, LockId, LockPage, LockRequest,
 };
-use rand_chacha::ChaCha8Rng;
-use rand_core::{Rng as _, SeedableRng as _};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Minimum length of a lease.
 const MIN_TTL: Duration = Duration::from_secs(1);
-/// Maximum time that a user waits, in milliseconds.
+/// Maximum time that a user with a deadline waits, in milliseconds.
 const LONGEST_WAIT: u64 = 20_000;
 /// The lock that is used only after the chaos.
 const TRIAL_KEY: &str = "trial";
-/// The lock that each member watches. Most requests are for this one.
-const WATCHED_KEY: &str = "lock 0";
-/// The other locks. Each is requested as often as it is listed here, relative to the others.
-const KEYS: &[u8] = &[0, 0, 0, 0, 1, 1, 2, 3, 3, 3, 4, 4, 5];
+/// The numbers of the locks. Each is requested as often as it is listed here, relative to the others. The last two are
+/// quiet: no later change hides a lost report about them.
+const KEYS: &[u8] = &[0, 0, 0, 0, 0, 0, 1, 1, 1, 2, 2, 3, 3, 3, 3, 3, 4, 4, 4, 5, 6];
 /// Locks that are used like elections: each member always holds them or waits for them. So whenever a fault strikes,
 /// some member has a long lease that the other members want.
 const ELECTIONS: [&str; 2] = ["election 0", "election 1"];
 /// Capacity of the semaphore.
 const CAPACITY: u32 = 3;
+/// Number of locks that a member watches.
+const WATCHES: usize = 2;
+/// Maximum number of locks that a user takes at once. It is more than a client releases without an answer.
+const MAX_BATCH: u64 = 600;
 
-/// Six in `LIST_ONE_IN` lock requests are followed by a request for a list of locks.
-const LIST_ONE_IN: u64 = 40;
-/// One in `REVOKE_ONE_IN` listed locks is revoked.
-const REVOKE_ONE_IN: u64 = 6;
+/// A step of a user on a lock or a lock request.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Action {
+    Release,
+    SetTtl,
+    Downgrade,
+    Revoke,
+    StopRenewing,
+    List,
+    /// Requests the same lock once more.
+    RequestAgain,
+}
 
-/// Plan of a user for a lock, or for a lock request.
-#[derive(Clone, Copy, Debug, Default)]
-struct Plan {
-    /// Time of the release, or of the cancellation while the request waits.
-    release_at: Option<Instant>,
-    /// Time between the grant and the release. `None` if the user never releases the lock.
-    hold_time: Option<Duration>,
-    /// Time between the grant and a change of the lease duration, and the new duration.
-    ttl_change: Option<(Duration, Duration)>,
-    ttl_change_at: Option<Instant>,
-    /// Time between the grant and a downgrade.
-    downgrade: Option<Duration>,
-    downgrade_at: Option<Instant>,
-    trial: Option<Trial>,
+/// The actions between the grant and the release, by their frequency.
+const ACTIONS: &[Action] = &[
+    Action::SetTtl,
+    Action::SetTtl,
+    Action::SetTtl,
+    Action::Downgrade,
+    Action::Downgrade,
+    Action::Revoke,
+    Action::List,
+    Action::RequestAgain,
+    Action::StopRenewing,
+];
+
+/// The purpose of a lock request.
+#[derive(Clone, Copy, Debug)]
+enum Purpose {
+    /// A lock with a random number. If it `lasts`, the request has no deadline and is not cancelled after the chaos.
+    Random {
+        key: u8,
+        lasts: bool,
+    },
+    /// The lock is held for this time.
+    Hold(Duration),
+    Trial(Trial),
 }
 
 /// A lock request that must succeed.
@@ -59,14 +80,15 @@ pub(super) struct Locks {
     /// Lock requests per minute.
     per_minute: u32,
     max_ttl: Duration,
-    rng: ChaCha8Rng,
-    /// Random stream for lists and revocations.
-    query_rng: ChaCha8Rng,
+    random: Random,
+    /// When the next request is made. `None` if the users have stopped.
     next: Option<Instant>,
-    plans: BTreeMap<LockId, Plan>,
-    /// The list of which a page was requested last, and the watch.
+    /// The open requests and the held locks, with their tokens.
+    open: BTreeMap<LockId, (Purpose, Option<u64>)>,
+    agenda: BTreeSet<(Instant, LockId, Action)>,
+    /// The list of which a page was requested last.
     listing: Option<(LockId, LockFilter)>,
-    watch: Option<LockId>,
+    watches: Vec<LockId>,
     /// The latest request for each lock in `ELECTIONS`.
     campaigns: BTreeMap<&'static str, LockId>,
     /// Trials that were refused because the lock had too many waiters, and when to retry them.
@@ -80,119 +102,139 @@ impl Locks {
         Self {
             per_minute,
             max_ttl: max_ttl.max(MIN_TTL),
-            rng: ChaCha8Rng::from_seed([0; 32]),
-            query_rng: ChaCha8Rng::from_seed([0; 32]),
+            random: Random::new(0, "locks", 0),
             next: None,
-            plans: BTreeMap::new(),
+            open: BTreeMap::new(),
+            agenda: BTreeSet::new(),
             listing: None,
-            watch: None,
+            watches: Vec::new(),
             campaigns: BTreeMap::new(),
             retries: Vec::new(),
             failures: Vec::new(),
         }
     }
 
-    /// Starts the load. The random streams are seeded with the id of the process, so that the other users of the member
-    /// draw the same numbers with and without locks.
     pub(super) fn start(&mut self, cx: &Cx<'_>) {
-        let mut seed = [0; 32];
-        seed[..16].copy_from_slice(&cx.id().to_bytes());
-        self.rng = ChaCha8Rng::from_seed(seed);
-        self.query_rng = ChaCha8Rng::from_seed(seed);
-        self.query_rng.set_stream(1);
+        self.random = super::random_of(cx, "locks");
         self.next = self.draw_next(cx.now());
     }
 
-    fn below(&mut self, bound: u64) -> u64 {
-        self.rng.next_u64() % bound.max(1)
-    }
-
-    fn one_in(&mut self, n: u64) -> bool {
-        self.below(n) == 0
-    }
-
-    fn millis(&mut self, low: u64, high: u64) -> Duration {
-        Duration::from_millis(low + self.below(high.saturating_sub(low) + 1))
-    }
-
+    /// Draws the time of the next request. One in three follows the previous one at once.
     fn draw_next(&mut self, now: Instant) -> Option<Instant> {
-        let mean = 60_000_000_000 / u64::from(self.per_minute.max(1));
-        let after = Duration::from_nanos(self.below(2 * mean));
+        let mean = 60_000 / u64::from(self.per_minute.max(1));
+        let after = if self.random.one_in(3) {
+            self.moment()
+        } else {
+            self.random.millis(0, 3 * mean)
+        };
         (self.per_minute > 0).then(|| now + after)
     }
 
+    /// Draws a time that is mostly shorter than a few round trips.
+    fn moment(&mut self) -> Duration {
+        Duration::from_micros(self.random.scale(20, 20_000) - 20)
+    }
+
     fn ttl(&mut self) -> Duration {
-        let max = self.max_ttl.as_millis() as u64;
-        match self.below(4) {
+        match self.random.below(3) {
             0 => MIN_TTL,
             1 => self.max_ttl,
-            _ => self.millis(1_000, max),
+            _ => self.random.millis(1_000, self.max_ttl.as_millis() as u64),
         }
     }
 
     /// Draws a request. The key decides about its kind: most locks are exclusive, one is also shared, and one a
     /// semaphore.
-    fn request(&mut self) -> LockRequest {
-        let key = KEYS[self.below(KEYS.len() as u64) as usize];
+    fn request(&mut self, key: u8) -> LockRequest {
         let name = format!("lock {key}");
         let request = match key {
-            3 if self.one_in(3) => LockRequest::new(name),
+            3 if self.random.one_in(3) => LockRequest::new(name),
             3 => LockRequest::read(name),
             4 => {
-                let units = 1 + self.below(u64::from(CAPACITY)) as u32;
+                let units = 1 + self.random.below(u64::from(CAPACITY)) as u32;
                 // Sometimes, a user assumes another capacity.
-                let capacity = CAPACITY + u32::from(self.one_in(16));
+                let capacity = CAPACITY + u32::from(self.random.one_in(16));
                 LockRequest::units(name, units, capacity)
             }
             _ => LockRequest::new(name),
         };
         let request = request.ttl(self.ttl());
-        let request = match self.below(8) {
+        let request = match self.random.below(8) {
             0..3 => request,
-            3 | 4 => request.wait(self.millis(50, 2_000)),
-            5 | 6 => request.wait(self.millis(2_000, LONGEST_WAIT / 2)),
-            _ => request.wait(self.millis(LONGEST_WAIT / 2, LONGEST_WAIT)),
+            3 | 4 => request.wait(self.random.millis(50, 2_000)),
+            5 | 6 => request.wait(self.random.millis(2_000, LONGEST_WAIT / 2)),
+            _ if self.random.one_in(3) => request.wait(Duration::MAX),
+            _ => request.wait(self.random.millis(LONGEST_WAIT / 2, LONGEST_WAIT)),
         };
-        let request = match self.below(8) {
-            0 => request.priority(self.below(256) as u8),
+        let request = match self.random.below(8) {
+            0 => request.priority(self.random.below(256) as u8),
             _ => request,
         };
-        match self.one_in(8) {
+        match self.random.one_in(8) {
             true => request.metadata("user", "somebody"),
             false => request,
         }
     }
 
-    fn plan(&mut self, now: Instant, ttl: Duration) -> Plan {
-        let hold_time = match self.below(32) {
-            0 => None,
-            1..4 => Some(ttl + self.millis(0, 2 * ttl.as_millis() as u64)),
-            4..8 => Some(self.millis(500, 3_000)),
-            _ => Some(self.millis(0, 500)),
-        };
-        let ttl_change = self.one_in(6).then(|| (self.millis(0, 1_000), self.ttl()));
-        let release_at = self.one_in(8).then(|| now + self.millis(0, 1_500));
-        Plan {
-            release_at,
-            hold_time,
-            ttl_change,
-            ttl_change_at: None,
-            downgrade: self.one_in(6).then(|| self.millis(0, 500)),
-            downgrade_at: None,
-            trial: None,
+    fn lock(&mut self, cx: &mut Cx<'_>, request: LockRequest, purpose: Purpose) -> Result<LockId, LockError> {
+        let id = cx.lock(request)?;
+        self.open.insert(id, (purpose, None));
+        Ok(id)
+    }
+
+    fn request_lock(&mut self, cx: &mut Cx<'_>, key: u8) {
+        let request = self.request(key);
+        let lasts = request.wait == Some(Duration::MAX);
+        // A refusal is a valid result. The checkers follow the calls that were accepted.
+        if let Ok(id) = self.lock(cx, request, Purpose::Random { key, lasts })
+            && self.random.one_in(6)
+        {
+            let after = if self.random.one_in(2) {
+                self.moment()
+            } else {
+                self.random.millis(0, 1_500)
+            };
+            self.agenda.insert((cx.now() + after, id, Action::Release));
         }
     }
 
-    fn request_lock(&mut self, cx: &mut Cx<'_>) {
-        let request = self.request();
-        let ttl = request.ttl.unwrap_or(MIN_TTL);
-        let plan = self.plan(cx.now(), ttl);
-        // A refusal is a valid result. The checkers follow the calls that were accepted.
-        if let Ok(id) = cx.lock(request) {
-            self.plans.insert(id, plan);
+    /// Plans the actions on a lock that was just granted.
+    fn plan(&mut self, now: Instant, id: LockId, ttl: Duration) {
+        let mut at = now;
+        if self.random.one_in(2) {
+            for _ in 0..self.random.between(1, 4) {
+                at += if self.random.one_in(4) {
+                    self.random.millis(0, 1_000)
+                } else {
+                    self.moment()
+                };
+                self.agenda.insert((at, id, self.random.choose(ACTIONS)));
+            }
         }
-        if self.watch.is_none() {
-            self.watch = cx.node_mut(|node, now| node.watch_lock(now, WATCHED_KEY)).ok();
+        let hold_time = match self.random.below(32) {
+            0 => return,
+            1..4 => ttl + self.random.millis(0, 2 * ttl.as_millis() as u64),
+            4..10 => self.random.millis(500, 3_000),
+            10..18 => self.moment(),
+            _ => self.random.millis(0, 500),
+        };
+        self.agenda.insert((at + hold_time, id, Action::Release));
+    }
+
+    /// Does one action. The lock may already be lost, or its request may have failed. So a refusal is a valid result.
+    fn act(&mut self, cx: &mut Cx<'_>, id: LockId, action: Action) {
+        let Some(&(purpose, token)) = self.open.get(&id) else {
+            return;
+        };
+        match (action, purpose, token) {
+            (Action::Release, ..) => _ = cx.unlock(id),
+            (Action::SetTtl, ..) => _ = cx.set_lock_ttl(id, self.ttl()),
+            (Action::Downgrade, ..) => _ = cx.node_mut(|node, now| node.downgrade_lock(now, id)),
+            (Action::StopRenewing, ..) => _ = cx.node_mut(|node, now| node.stop_renewing(now, id)),
+            (Action::Revoke, _, Some(token)) => _ = cx.revoke_lock(token, self.random.one_in(4)),
+            (Action::List, ..) => self.list_some(cx),
+            (Action::RequestAgain, Purpose::Random { key, .. }, _) => self.request_lock(cx, key),
+            _ => {}
         }
     }
 
@@ -202,50 +244,71 @@ impl Locks {
             if self
                 .campaigns
                 .get(key)
-                .is_some_and(|id| self.plans.contains_key(id))
+                .is_some_and(|id| self.open.contains_key(id))
             {
                 continue;
             }
-            let wait = Duration::from_millis(LONGEST_WAIT);
-            let plan = Plan {
-                hold_time: Some(self.millis(2_000, LONGEST_WAIT)),
-                ..Plan::default()
-            };
-            if let Ok(id) = cx.lock(LockRequest::new(key).ttl(self.max_ttl).wait(wait)) {
-                self.plans.insert(id, plan);
+            let request = LockRequest::new(key)
+                .ttl(self.max_ttl)
+                .wait(Duration::from_millis(LONGEST_WAIT));
+            let purpose = Purpose::Hold(self.random.millis(2_000, LONGEST_WAIT));
+            if let Ok(id) = self.lock(cx, request, purpose) {
                 self.campaigns.insert(key, id);
             }
         }
     }
 
-    /// Sometimes requests a list of locks.
-    fn list_locks(&mut self, cx: &mut Cx<'_>) {
+    /// Takes many locks at once, and releases them together. A list of them has several pages.
+    fn take_batch(&mut self, cx: &mut Cx<'_>) {
+        let purpose = Purpose::Hold(self.random.scaled_millis(10, 1_000));
+        for number in 0..self.random.scale(10, MAX_BATCH) {
+            let request = LockRequest::new(format!("batch {number}"))
+                .ttl(self.max_ttl)
+                .wait(Duration::from_secs(2));
+            if let Ok(id) = self.lock(cx, request, purpose)
+                && number == 0
+            {
+                self.agenda
+                    .insert((cx.now() + Duration::from_millis(8), id, Action::List));
+            }
+        }
+    }
+
+    /// Watches another lock, in place of the lock that was watched for longest.
+    fn watch(&mut self, cx: &mut Cx<'_>) {
+        if self.watches.len() == WATCHES {
+            let _ = cx.unlock(self.watches.remove(0));
+        }
+        let key = format!("lock {}", self.random.choose(&[0, 3, 5, 5, 6, 6]));
+        self.watches
+            .extend(cx.node_mut(|node, now| node.watch_lock(now, &key)).ok());
+    }
+
+    fn list_some(&mut self, cx: &mut Cx<'_>) {
         let filter = LockFilter::new();
-        let filter = match self.query_rng.next_u64() % LIST_ONE_IN {
-            0 => filter,
-            1 => filter.held(),
-            2 => filter.contested(),
-            3 => filter.key("lock ?"),
-            4 => filter.owner(cx.id()),
-            5 => filter.metadata("user", "some*"),
-            _ => return,
+        let filter = match self.random.below(7) {
+            0 => filter.held(),
+            1 => filter.contested(),
+            2 => filter.key("lock ?"),
+            3 => filter.owner(cx.id()),
+            4 => filter.metadata("user", "some*"),
+            _ => filter,
         };
         self.list(cx, filter, None);
     }
 
-    pub(super) fn list(&mut self, cx: &mut Cx<'_>, filter: LockFilter, after: Option<LockCursor>) {
-        // A refusal is a valid result.
+    fn list(&mut self, cx: &mut Cx<'_>, filter: LockFilter, after: Option<LockCursor>) {
         let listed = cx.list_locks(filter.clone(), after);
         self.listing = listed.ok().map(|id| (id, filter));
     }
 
-    /// Revokes some of the listed locks.
+    /// Sometimes revokes one of the listed locks.
     fn revoke_some(&mut self, cx: &mut Cx<'_>, page: &LockPage) {
-        for token in page.rows.iter().filter_map(|row| row.token) {
-            if self.query_rng.next_u64().is_multiple_of(REVOKE_ONE_IN) {
-                let at_once = self.query_rng.next_u64().is_multiple_of(3);
-                let _ = cx.revoke_lock(token, at_once);
-            }
+        let row = page
+            .rows
+            .get(self.random.below(2 * page.rows.len() as u64) as usize);
+        if let Some(token) = row.and_then(|row| row.token) {
+            let _ = cx.revoke_lock(token, self.random.one_in(3));
         }
     }
 
@@ -259,24 +322,20 @@ impl Locks {
 
     fn attempt(&mut self, cx: &mut Cx<'_>, trial: Trial) {
         let request = LockRequest::new(trial.key).wait(trial.wait).ttl(MIN_TTL);
-        let plan = Plan {
-            hold_time: Some(Duration::ZERO),
-            trial: Some(trial),
-            ..Plan::default()
-        };
-        match cx.lock(request) {
-            Ok(id) => drop(self.plans.insert(id, plan)),
-            Err(error) => self.failures.push(format!("{} refused: {error}", trial.key)),
+        if let Err(error) = self.lock(cx, request, Purpose::Trial(trial)) {
+            self.failures.push(format!("{} refused: {error}", trial.key));
         }
     }
 
-    /// Returns the number of trials without an outcome.
+    /// Returns the number of trials without an outcome. After the chaos, each request that is still open is a trial.
     pub(super) fn trials(&self) -> usize {
-        let pending = self.plans.values().filter(|plan| plan.trial.is_some());
-        pending.count() + self.retries.len()
+        let is_trial =
+            |(purpose, _): &&(Purpose, _)| self.next.is_none() || matches!(purpose, Purpose::Trial(_));
+        self.open.values().filter(is_trial).count() + self.retries.len()
     }
 
     pub(super) fn event(&mut self, cx: &mut Cx<'_>, event: &LockEvent) {
+        let now = cx.now();
         match *event {
             LockEvent::Listed { id, ref page } => {
                 // Users that have stopped do not revoke locks.
@@ -289,101 +348,111 @@ impl Locks {
                     self.list(cx, filter, page.next.clone());
                 }
             }
-            LockEvent::Granted { id, .. } => {
-                if let Some(plan) = self.plans.get_mut(&id) {
-                    plan.release_at = plan.hold_time.map(|hold_time| cx.now() + hold_time);
-                    plan.ttl_change_at = plan.ttl_change.map(|(after, _)| cx.now() + after);
-                    plan.downgrade_at = plan.downgrade.map(|after| cx.now() + after);
+            LockEvent::Granted { id, token, ttl, .. } => {
+                let Some(open) = self.open.get_mut(&id) else {
+                    return;
+                };
+                open.1 = Some(token);
+                match (open.0, self.next) {
+                    (Purpose::Random { .. }, Some(_)) => self.plan(now, id, ttl),
+                    (Purpose::Hold(time), Some(_)) => {
+                        _ = self.agenda.insert((now + time, id, Action::Release))
+                    }
+                    _ => self.act(cx, id, Action::Release),
                 }
             }
-            LockEvent::Failed { id, error } => match self.plans.get(&id).and_then(|plan| plan.trial) {
+            LockEvent::Failed { id, error } => match self.open.remove(&id) {
                 // Departed waiters keep their places in the queue for a while.
-                Some(trial) if matches!(error, LockError::TooManyWaiters(_)) => {
-                    self.plans.remove(&id);
-                    self.retries.push((cx.now() + RETRY_AFTER, trial));
+                Some((Purpose::Trial(trial), _))
+                    if matches!(error, LockError::TooManyWaiters(_) | LockError::TableFull) =>
+                {
+                    self.retries.push((now + RETRY_AFTER, trial));
                 }
-                _ => self.ended(id, || error.to_string()),
+                Some((Purpose::Trial(trial), _)) => self.failures.push(format!("{}: {error}", trial.key)),
+                _ => {}
             },
-            // Most holders stop soon. Some continue until their lease ends.
-            LockEvent::Stop { id, .. } => {
-                let release_at = (!self.one_in(8)).then(|| cx.now() + self.millis(0, 1_000));
-                if let Some(plan) = self.plans.get_mut(&id) {
-                    plan.release_at = release_at;
+            // Most holders stop soon. The others go on as planned, or until their lease ends.
+            LockEvent::Stop { id, .. } if !self.random.one_in(8) => {
+                let after = if self.random.one_in(2) {
+                    self.moment()
+                } else {
+                    self.random.millis(0, 1_000)
+                };
+                self.agenda.insert((now + after, id, Action::Release));
+            }
+            LockEvent::Lost { id, reason, .. } => {
+                if let Some((Purpose::Trial(trial), _)) = self.open.remove(&id) {
+                    self.failures.push(format!("{}: lost: {reason:?}", trial.key));
                 }
             }
-            LockEvent::Lost { id, reason, .. } => self.ended(id, || format!("lost: {reason:?}")),
-            LockEvent::Released { id } => drop(self.plans.remove(&id)),
+            LockEvent::Released { id } => _ = self.open.remove(&id),
             _ => {}
         }
     }
 
-    fn ended(&mut self, id: LockId, reason: impl FnOnce() -> String) {
-        if let Some(trial) = self.plans.remove(&id).and_then(|plan| plan.trial) {
-            self.failures.push(format!("{}: {}", trial.key, reason()));
+    /// Ends the load. Releases all locks, and cancels all requests that have a deadline.
+    fn stop(&mut self, cx: &mut Cx<'_>) {
+        self.next = None;
+        self.agenda.clear();
+        for (&id, open) in &self.open {
+            if !matches!(
+                open,
+                (Purpose::Trial(_), _) | (Purpose::Random { lasts: true, .. }, None)
+            ) {
+                let _ = cx.unlock(id);
+            }
         }
     }
 
-    /// Does everything that is due. If `has_stopped` is set, makes no new requests, and releases or cancels all
-    /// existing ones.
+    pub(super) fn cancel_all(&self, cx: &mut Cx<'_>) {
+        for &id in self.open.keys() {
+            let _ = cx.unlock(id);
+        }
+    }
+
+    /// Does everything that is due. If `has_stopped` is set, ends the load.
     pub(super) fn run_due(&mut self, cx: &mut Cx<'_>, has_stopped: bool) {
         let now = cx.now();
-        if has_stopped {
-            self.next = None;
-        } else if self.next.is_some_and(|at| at <= now) {
-            self.request_lock(cx);
+        if has_stopped && self.next.is_some() {
+            self.stop(cx);
+        }
+        if self.next.is_some_and(|at| at <= now) {
+            let key = self.random.choose(KEYS);
+            self.request_lock(cx, key);
             self.campaign(cx);
-            self.list_locks(cx);
+            match self.random.below(200) {
+                0 => self.take_batch(cx),
+                1..26 => self.list_some(cx),
+                draw if draw < 30 || self.watches.len() < WATCHES => self.watch(cx),
+                _ => {}
+            }
             self.next = self.draw_next(now);
         }
-        let (retries, later): (Vec<_>, Vec<_>) = std::mem::take(&mut self.retries)
-            .into_iter()
-            .partition(|&(at, _)| at <= now);
-        self.retries = later;
-        for (_, trial) in retries {
+        for (_, trial) in self
+            .retries
+            .extract_if(.., |&mut (at, _)| at <= now)
+            .collect::<Vec<_>>()
+        {
             self.attempt(cx, trial);
         }
-        let due = |at: Option<Instant>| at.is_some_and(|at| at <= now);
-        let plans: Vec<_> = self.plans.iter().map(|(&id, &plan)| (id, plan)).collect();
-        for (id, plan) in plans {
-            if due(plan.release_at) || (has_stopped && plan.trial.is_none()) {
-                // The lock may already be lost, or its request may have failed. The event for that, which ends the
-                // plan, follows.
-                let _: Result<(), LockError> = cx.unlock(id);
-                if let Some(plan) = self.plans.get_mut(&id) {
-                    plan.release_at = None;
-                }
-            } else if due(plan.downgrade_at) {
-                let _ = cx.node_mut(|node, now| node.downgrade_lock(now, id));
-                self.plans.insert(
-                    id,
-                    Plan {
-                        downgrade_at: None,
-                        ..plan
-                    },
-                );
-            } else if due(plan.ttl_change_at)
-                && let Some((_, ttl)) = plan.ttl_change
-            {
-                let _ = cx.set_lock_ttl(id, ttl);
-                if let Some(plan) = self.plans.get_mut(&id) {
-                    plan.ttl_change_at = None;
-                }
-            }
+        while self.agenda.first().is_some_and(|&(at, ..)| at <= now)
+            && let Some((_, id, action)) = self.agenda.pop_first()
+        {
+            self.act(cx, id, action);
         }
     }
 
     /// Returns when [`run_due`](Self::run_due) has something to do.
     pub(super) fn next_at(&self) -> Option<Instant> {
-        let plans = self.plans.values();
-        let times = plans
-            .flat_map(|plan| [plan.release_at, plan.ttl_change_at, plan.downgrade_at])
-            .flatten();
         let retries = self.retries.iter().map(|&(at, _)| at);
-        times.chain(self.next).chain(retries).min()
+        retries
+            .chain(self.next)
+            .chain(self.agenda.first().map(|&(at, ..)| at))
+            .min()
     }
 
-    /// Returns whether there are locks or lock requests.
-    pub(super) fn is_busy(&self) -> bool {
-        !self.plans.is_empty()
+    /// Returns whether the load has not ended.
+    pub(super) const fn is_busy(&self) -> bool {
+        self.next.is_some()
     }
 }

@@ -1,11 +1,10 @@
 //! Users that do planned runs, by the wall clock of their host.
 
 use crate::app::Cx;
+use crate::random::Random;
 use quorate_core::{
     Duration, FinishedRun, Instant, LockError, LockEvent, LockId, LockRequest, RunState, WallTime,
 };
-use rand_chacha::ChaCha8Rng;
-use rand_core::{Rng as _, SeedableRng as _};
 
 /// The jobs, with their periods in seconds. The daily job has a single run, which each new group could repeat.
 const JOBS: &[(&str, u64)] = &[("job 0", 5), ("job 1", 60), ("job 2", 86_400)];
@@ -37,7 +36,7 @@ struct Attempt {
 /// The planned runs of one member. It has one attempt at a time.
 #[derive(Debug)]
 pub(super) struct Runs {
-    rng: ChaCha8Rng,
+    random: Random,
     /// When the next attempt begins.
     next: Option<Instant>,
     attempt: Option<Attempt>,
@@ -48,7 +47,7 @@ pub(super) struct Runs {
 impl Runs {
     pub(super) fn new() -> Self {
         Self {
-            rng: ChaCha8Rng::from_seed([0; 32]),
+            random: Random::new(0, "runs", 0),
             next: None,
             attempt: None,
             failure: None,
@@ -57,18 +56,8 @@ impl Runs {
 
     /// Starts the load, with a random stream of its own.
     pub(super) fn start(&mut self, cx: &Cx<'_>) {
-        let mut seed = [1; 32];
-        seed[..16].copy_from_slice(&cx.id().to_bytes());
-        self.rng = ChaCha8Rng::from_seed(seed);
-        self.next = Some(cx.now() + self.millis(MAX_PAUSE));
-    }
-
-    fn millis(&mut self, max: u64) -> Duration {
-        Duration::from_millis(self.rng.next_u64() % max)
-    }
-
-    fn one_in(&mut self, n: u64) -> bool {
-        self.rng.next_u64().is_multiple_of(n)
+        self.random = super::random_of(cx, "runs");
+        self.next = Some(cx.now() + self.random.millis(0, MAX_PAUSE));
     }
 
     /// Reads the record of a job that no other member uses. That must succeed.
@@ -152,12 +141,12 @@ impl Runs {
         };
         match state.check(due, Duration::MAX) {
             // One run in ten fails.
-            Ok(()) if !self.one_in(10) => {}
-            Err(LockError::RunInFuture { .. }) if self.one_in(3) => run.due = None,
-            Err(LockError::RunFinished) if self.one_in(200) => run.due = None,
+            Ok(()) if !self.random.one_in(10) => {}
+            Err(LockError::RunInFuture { .. }) if self.random.one_in(3) => run.due = None,
+            Err(LockError::RunFinished) if self.random.one_in(200) => run.due = None,
             _ => return self.cancel(cx),
         }
-        let until = cx.now() + self.millis(1_000);
+        let until = cx.now() + self.random.millis(0, 1_000);
         if let Some(attempt) = &mut self.attempt {
             attempt.step = Step::Work(until, run);
         }
@@ -180,9 +169,9 @@ impl Runs {
                 self.cancel(cx);
             }
         } else if self.next.is_some_and(|at| at <= now) {
-            self.next = Some(now + self.millis(MAX_PAUSE));
+            self.next = Some(now + self.random.millis(0, MAX_PAUSE));
             if self.attempt.is_none() {
-                let (key, period) = JOBS[self.rng.next_u32() as usize % JOBS.len()];
+                let (key, period) = self.random.choose(JOBS);
                 let micros = cx.wall().as_unix_micros();
                 let due = WallTime::from_unix_micros(micros - micros % (period * 1_000_000));
                 // A refusal is a valid result.

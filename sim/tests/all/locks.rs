@@ -249,15 +249,19 @@ fn watch_continues_under_next_leader() {
     assert_eq!(changes(&sim), 2, "granted");
     sim.crash(leader);
     sim.run_for(Duration::from_secs(4));
-    assert_eq!(changes(&sim), 2, "the state is unchanged");
+    assert_eq!(
+        changes(&sim),
+        3,
+        "a new leader cannot know what the watcher has missed"
+    );
     sim.with(holder, |cx| cx.unlock(lock)).unwrap();
     sim.run_for(Duration::from_millis(100));
-    assert_eq!(changes(&sim), 3, "free");
+    assert_eq!(changes(&sim), 4, "free");
     sim.with(watcher, |cx| cx.node_mut(|node, now| node.unlock(now, id)))
         .unwrap();
     sim.with(holder, |cx| cx.lock(request)).unwrap();
     sim.run_for(Duration::from_secs(1));
-    assert_eq!(changes(&sim), 3);
+    assert_eq!(changes(&sim), 4);
 }
 
 /// Returns a grant that the group has not decided: a LOCK_REPLY from the leader, or one that another node relays in its

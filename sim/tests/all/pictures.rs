@@ -50,10 +50,8 @@ impl App for Talker {
 }
 
 fn schedule(seed: u64, hosts: usize, faults: &[(u64, u64, FaultKind)]) -> Schedule {
-    let fault = |&(at, duration, kind): &(u64, u64, FaultKind)| Fault {
-        at: Duration::from_millis(at),
-        duration: Duration::from_millis(duration),
-        kind,
+    let fault = |&(at, duration, kind): &(u64, u64, FaultKind)| {
+        Fault::new(Duration::from_millis(at), Duration::from_millis(duration), kind)
     };
     let faults: Vec<_> = faults.iter().map(fault).collect();
     Schedule {

@@ -131,4 +131,7 @@ tuning! {
     /// Maximum number of bytes of protocol frames that wait for one peer, 4 KiB to 16 MiB. Further frames are dropped
     /// and counted. Default 64 KiB.
     outbox_bytes: usize = 64 << 10,
+    /// Number of entries above which a voter replaces its log by a snapshot, 64 to 65,536. Up to half as many entries
+    /// stay for voters that lag. Default 4,096, so more entries stay than a group decides in a round trip.
+    log_entries: usize = 4096,
 }

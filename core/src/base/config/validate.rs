@@ -261,5 +261,6 @@ impl Config {
         faults.range("max_candidates", self.tuning.max_candidates, 8, 1 << 16);
         faults.range("max_tombstones", self.tuning.max_tombstones, 16, 1 << 16);
         faults.range("outbox_bytes", self.tuning.outbox_bytes, 4 << 10, 16 << 20);
+        faults.range("log_entries", self.tuning.log_entries, 64, 1 << 16);
     }
 }

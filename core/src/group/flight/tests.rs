@@ -90,3 +90,11 @@ fn many_losses_are_retransmitted_in_bursts() {
     });
     assert_eq!(bursts, [MAX_BURST, 2, 0]);
 }
+
+#[test]
+fn cleared_flight_retransmits_nothing_and_frees_its_window() {
+    let mut flight = flight();
+    flight.clear();
+    assert!(flight.poll_timeout().is_none() && flight.congestion.is_idle());
+    assert_eq!(retransmitted(&mut flight, 2_100), []);
+}

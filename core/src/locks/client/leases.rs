@@ -195,7 +195,8 @@ impl LocalLeases {
             held.at_risk = false;
             held.moved = false;
             held.raising &= lease < held.ttl;
-            if !held.raising {
+            // A late copy of a grant has a shorter lease, so the renewal that is under way goes on.
+            if lease == held.ttl {
                 held.renew_at = sent_at + third(held.ttl);
             }
             LockEvent::Renewed { id: held.id, until }

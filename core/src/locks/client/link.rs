@@ -6,12 +6,17 @@ use crate::base::{Duration, GroupId, Instant, RaftId, Rtt};
 /// Time without a direct reply from the leader after which other nodes relay the calls.
 const RELAY_AFTER: Duration = Duration::from_millis(400);
 
+/// Time for which calls are still relayed after a direct reply. That reply may answer a relayed call, if only the way
+/// to the leader is cut.
+const RELAY_FOR: Duration = Duration::from_secs(3);
+
 /// The leader that receives the calls, and how well it answers. A new leader gets a new link.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct Link {
     leader: Option<(GroupId, RaftId)>,
     /// When the first call was sent since the last direct reply of the leader.
     unanswered_since: Option<Instant>,
+    relay_until: Instant,
     /// Time that the leader needs to answer an acquire.
     rtt: Rtt,
 }
@@ -33,9 +38,12 @@ impl Link {
     }
 
     /// Records a reply that no other node has relayed, with its round-trip time if that is known.
-    pub(super) fn on_direct_reply(&mut self, from: RaftId, round_trip: Option<Duration>) {
+    pub(super) fn on_direct_reply(&mut self, now: Instant, from: RaftId, round_trip: Option<Duration>) {
         if self.leader.is_none_or(|(_, leader)| leader != from) {
             return;
+        }
+        if self.is_silent(now) {
+            self.relay_until = now + RELAY_FOR;
         }
         self.unanswered_since = None;
         if let Some(round_trip) = round_trip {
@@ -49,6 +57,10 @@ impl Link {
     }
 
     pub(super) fn needs_relay(&self, now: Instant) -> bool {
+        self.is_silent(now) || now < self.relay_until
+    }
+
+    fn is_silent(&self, now: Instant) -> bool {
         self.unanswered_since
             .is_some_and(|since| now - since >= RELAY_AFTER)
     }
@@ -60,15 +72,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn calls_are_relayed_until_leader_itself_replies() {
+    fn calls_are_relayed_until_leader_itself_has_replied_for_a_while() {
         let mut link = Link::new(Some((group(), raft_id(1))));
         link.on_call(at(0));
         link.on_call(at(300));
         assert!(!link.needs_relay(at(399)) && link.needs_relay(at(400)));
         let round_trip = Some(Duration::from_millis(1));
-        link.on_direct_reply(raft_id(2), round_trip);
+        link.on_direct_reply(at(400), raft_id(2), round_trip);
         assert!(link.needs_relay(at(400)) && link.resend_after() == RESEND_AFTER);
-        link.on_direct_reply(raft_id(1), round_trip);
-        assert!(!link.needs_relay(at(400)) && link.resend_after() < RESEND_AFTER);
+        link.on_direct_reply(at(400), raft_id(1), round_trip);
+        assert!(link.resend_after() < RESEND_AFTER);
+        assert!(link.needs_relay(at(3399)) && !link.needs_relay(at(3400)));
     }
 }

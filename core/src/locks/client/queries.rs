@@ -14,6 +14,8 @@ struct Query {
     call: LockCall,
     /// When the query fails; `None` for a watch.
     deadline: Option<Instant>,
+    /// When the call was last sent, and when it is sent again.
+    sent_at: Instant,
     send_at: Instant,
     backoff: Duration,
     /// Last reported state of a watched lock.
@@ -42,6 +44,7 @@ impl Queries {
         let query = Query {
             call: call(request),
             deadline,
+            sent_at: now,
             send_at: now,
             backoff: RESEND_AFTER,
             last_version: None,
@@ -109,19 +112,14 @@ impl Queries {
         });
     }
 
-    pub(super) fn on_watched(
-        &mut self,
-        now: Instant,
-        request: RequestNumber,
-        version: u64,
-        out: &mut Actions,
-    ) {
+    pub(super) fn on_watched(&mut self, request: RequestNumber, version: u64, out: &mut Actions) {
         let is_watch = |query: &&mut Query| matches!(query.call, LockCall::Watch { .. });
         let Some(watch) = self.0.get_mut(&request).filter(is_watch) else {
             return;
         };
-        // The watch is sent again, because the leader drops silent clients and its notifications may be lost.
-        watch.send_at = now + MAX_RESEND_AFTER;
+        // The watch is sent again, because the leader drops silent clients and its notifications may be lost. The
+        // interval counts from the call, because a notification does not keep the watch at the leader.
+        watch.send_at = watch.sent_at + MAX_RESEND_AFTER;
         watch.backoff = RESEND_AFTER;
         if watch.last_version.replace(version) != Some(version) {
             out.events.push(LockEvent::Changed { id: request.id() });
@@ -155,6 +153,7 @@ impl Queries {
             !timed_out
         });
         for query in self.0.values_mut().filter(|query| query.send_at <= now) {
+            query.sent_at = now;
             query.send_at = now + query.backoff;
             query.backoff = (query.backoff * 2).min(MAX_RESEND_AFTER);
             out.calls.push(query.call.clone());
@@ -181,7 +180,7 @@ mod tests {
         queries.on_revoked(request, true, &mut out);
         queries.on_page(request, &LockPage::default(), &mut out);
         queries.on_downgraded(token, &mut out);
-        queries.on_watched(at(1), request, 1, &mut out);
+        queries.on_watched(request, 1, &mut out);
         assert_eq!(out.events, []);
         assert_eq!(queries.take_read(request), Some(token));
         assert_eq!(queries.next_timeout(), None);

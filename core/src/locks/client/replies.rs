@@ -33,7 +33,7 @@ impl Client {
             LockReply::Revoked { request, held } => self.queries.on_revoked(request, held, out),
             LockReply::Downgraded { token } => self.queries.on_downgraded(token, out),
             LockReply::Page { request, ref page } => self.queries.on_page(request, page, out),
-            LockReply::Watched { request, version } => self.queries.on_watched(now, request, version, out),
+            LockReply::Watched { request, version } => self.queries.on_watched(request, version, out),
             LockReply::RunRead {
                 request,
                 record,
@@ -74,7 +74,7 @@ impl Client {
     /// Records a reply that was not relayed by another node.
     pub(crate) fn on_direct_reply(&mut self, now: Instant, from: RaftId, reply: &LockReply) {
         self.link
-            .on_direct_reply(from, self.acquires.round_trip(now, reply));
+            .on_direct_reply(now, from, self.acquires.round_trip(now, reply));
     }
 
     fn on_granted(&mut self, now: Instant, group: GroupId, grant: Grant, out: &mut Actions) {

@@ -557,3 +557,30 @@ fn request_is_unanswered_until_it_is_queued() {
     );
     assert_eq!(client.unanswered_requests(at(5_000)), 0);
 }
+
+#[test]
+fn renewal_is_repeated_when_a_late_copy_of_the_grant_arrives() {
+    let mut client = client();
+    client.acquire(at(0), spec(30_000), None).unwrap();
+    timeout(&mut client, 0);
+    handle_reply(&mut client, 10, &granted(0, 3000));
+    assert!(matches!(
+        timeout(&mut client, 10).calls[..],
+        [LockCall::Renew { .. }]
+    ));
+    handle_reply(&mut client, 500, &granted(400, 3000));
+    assert!(matches!(
+        timeout(&mut client, 1010).calls[..],
+        [LockCall::Renew { .. }]
+    ));
+}
+
+#[test]
+fn fast_grant_shortens_wait_before_retransmission() {
+    let mut client = client();
+    client.acquire(at(0), spec(10_000), None).unwrap();
+    timeout(&mut client, 0);
+    let unmeasured = client.link.resend_after();
+    client.on_direct_reply(at(1), raft_id(1), &granted(0, 10_000));
+    assert!(client.link.resend_after() < unmeasured);
+}

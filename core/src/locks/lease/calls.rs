@@ -320,15 +320,19 @@ impl Leases {
         actions: &mut Actions,
     ) {
         let is_revocable = |holder: &Holder| at_once || !holder.revoked;
-        if !cx.holder(token).is_some_and(is_revocable) || self.ended.contains_key(&token) {
+        if !cx.holder(token).is_some_and(is_revocable) {
             return;
         }
-        let by = from.node;
-        actions.changes.push(Change::Revoke { by, token, at_once });
         self.revokers
             .entry(token)
             .or_default()
             .insert((from, request, at_once));
+        // The client gets its reply when that end is applied.
+        if self.ended.contains_key(&token) {
+            return;
+        }
+        let by = from.node;
+        actions.changes.push(Change::Revoke { by, token, at_once });
         if at_once {
             self.end(cx, token);
             self.grant_next_of(cx, token, actions);

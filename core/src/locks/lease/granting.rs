@@ -163,6 +163,10 @@ impl Leases {
             } => {
                 let tokens = [token].into();
                 actions.replies.push((owner, LockReply::Released { tokens }));
+                for (to, request, _) in self.revokers.remove(&token).unwrap_or_default() {
+                    let held = cx.table.was_revoked(token);
+                    actions.replies.push((to, LockReply::Revoked { request, held }));
+                }
                 // If this leader appended the end, it granted the lock to the next waiters at the same time.
                 if !self.remove_token(key, token) {
                     self.grant_next(cx, key, actions);

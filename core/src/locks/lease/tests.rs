@@ -706,3 +706,26 @@ fn renewal_is_refused_when_sender_is_not_holder() {
     );
     assert_eq!(leader.deadline(101), before);
 }
+
+#[test]
+fn revocation_and_downgrade_are_answered_when_the_release_is_appended() {
+    let mut leader = Leader::new(0);
+    leader.acquire(0, 1, 1, spec("a"));
+    leader.commit(0);
+    leader.release(10, 1, 101);
+    let (request, token, at_once) = (RequestNumber(9), Token(101), false);
+    leader.call(
+        10,
+        2,
+        &LockCall::Revoke {
+            request,
+            token,
+            at_once,
+        },
+    );
+    leader.call(10, 1, &LockCall::Downgrade { token });
+    leader.commit(10);
+    let replies = leader.replies();
+    assert!(replies.contains(&(raft_id(2), LockReply::Revoked { request, held: false })));
+    assert!(replies.contains(&(raft_id(1), LockReply::Downgraded { token })));
+}

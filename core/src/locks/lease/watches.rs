@@ -10,17 +10,27 @@ use crate::locks::call::LockReply;
 use crate::locks::change::Effect;
 use crate::locks::key::Key;
 use crate::locks::numbers::RequestNumber;
-use crate::locks::table::{Lock, Table};
 use alloc::collections::BTreeMap;
 
-/// Maximum number of watches. Beyond it, a client gets the state of the lock only when it repeats its call.
+/// Maximum number of watches. Beyond it, a client is told of a possible change each time that it repeats its call.
 const MAX_WATCHES: usize = 4096;
 /// How long a watch is kept after the last call of its client.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Last reported version and time of the last call, by lock, client and request number.
-#[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
-pub(super) struct Watches(BTreeMap<(Key, RaftId, RequestNumber), (u64, Instant)>);
+/// The watch of one client.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Watch {
+    /// Rises with each change of the lock. It begins at the leader's clock, so that a client receives a new number from
+    /// a new leader too. A number that followed from the state of the lock would not do: the client may have read the
+    /// lock in another state in between, whose notification was lost.
+    version: u64,
+    /// When the client last repeated its call.
+    called_at: Instant,
+}
+
+/// The watches by lock, client and request number.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Watches(BTreeMap<(Key, RaftId, RequestNumber), Watch>);
 
 impl Watches {
     /// Reports the current version of a lock, and from now on each change.
@@ -34,13 +44,22 @@ impl Watches {
         key: &Key,
         actions: &mut Actions,
     ) {
-        let watch = (key.clone(), from, request);
-        if !self.0.contains_key(&watch) && self.0.len() >= MAX_WATCHES {
-            self.0.retain(|_, (_, at)| cx.now - *at < WATCH_TIMEOUT);
+        let id = (key.clone(), from, request);
+        let version = self
+            .0
+            .remove(&id)
+            .map_or(cx.now.as_nanos(), |watch| watch.version);
+        if self.0.len() >= MAX_WATCHES {
+            self.0.retain(|_, watch| cx.now - watch.called_at < WATCH_TIMEOUT);
         }
-        let version = version(cx.table, key);
-        if self.0.contains_key(&watch) || self.0.len() < MAX_WATCHES {
-            self.0.insert(watch, (version, cx.now));
+        if self.0.len() < MAX_WATCHES {
+            self.0.insert(
+                id,
+                Watch {
+                    version,
+                    called_at: cx.now,
+                },
+            );
         }
         actions
             .replies
@@ -57,28 +76,14 @@ impl Watches {
         };
         let lowest_id = RaftId::first(NodeId::from_bytes([0; 16]));
         let watches = self.0.range_mut((key.clone(), lowest_id, RequestNumber(0))..);
-        let mut watches = watches
-            .take_while(|((watched_key, ..), _)| watched_key == key)
-            .peekable();
-        if watches.peek().is_none() {
-            return;
-        }
-        let current = version(cx.table, key);
-        for ((_, owner, request), (reported, at)) in watches {
-            if *reported != current && cx.now - *at < WATCH_TIMEOUT {
-                *reported = current;
-                let (request, version) = (*request, current);
+        for (&(_, owner, request), watch) in watches.take_while(|((watched, ..), _)| watched == key) {
+            let version = watch.version + 1;
+            watch.version = version;
+            if cx.now - watch.called_at < WATCH_TIMEOUT {
                 actions
                     .replies
-                    .push((*owner, LockReply::Watched { request, version }));
+                    .push((owner, LockReply::Watched { request, version }));
             }
         }
     }
-}
-
-/// Returns a number that differs after the lock was granted, freed or revoked, or after its queue has changed.
-///
-/// The number is the same at every leader. It is never 0, and it is 1 for a lock without holders and waiters.
-fn version(table: &Table, key: &Key) -> u64 {
-    table.lock(key).map_or(1, Lock::version)
 }

@@ -157,4 +157,9 @@ impl Table {
     pub fn records(&self) -> impl Iterator<Item = &Record> {
         self.records.iter()
     }
+
+    /// Returns whether a token is among the recent revocations.
+    pub(in crate::locks) fn was_revoked(&self, token: Token) -> bool {
+        self.records().any(|record| record.token == token)
+    }
 }

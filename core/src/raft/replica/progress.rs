@@ -283,3 +283,22 @@ impl Progress {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_are_sent_only_while_path_has_credit() {
+        for (credit, sends) in [(None, true), (Some(1), true), (Some(0), false)] {
+            let mut peer = Progress::new(5);
+            peer.on_match(5, 1, false);
+            peer.set_flow(Flow {
+                credit,
+                repairs: true,
+            });
+            assert_eq!((peer.has_unsent(6), peer.may_send_update(6)), (sends, sends));
+            assert!(peer.may_send_update(5), "a new commit index needs no credit");
+        }
+    }
+}

@@ -199,6 +199,20 @@ pub(super) fn check_abandoned(world: &World, truth: &Truth, node: NodeIndex) -> 
     )
 }
 
+/// Checks that a replica waits two election timeouts for the commit of a `Bootstrap`.
+pub(super) fn check_patience(
+    world: &World,
+    truth: &Truth,
+    node: NodeIndex,
+    created: Instant,
+) -> Result<(), String> {
+    let age = world.now() - created;
+    let has_waited = age >= 2 * world.process(node).config.tuning.election_timeout;
+    ensure(has_waited || !truth.undisturbed_since(node, created), || {
+        format!("a group is abandoned {age:?} after its creation")
+    })
+}
+
 /// Checks that the first group of a process has all seats filled, or that the process has waited for more voters.
 pub(super) fn check_wait(config: &Config, uptime: Duration, filled: usize) -> Result<(), String> {
     let wait = config.tuning.bootstrap_delay + config.tuning.bootstrap_wait;

@@ -514,9 +514,13 @@ impl Ledger {
                 self.seats[seats].len()
             )
         })?;
-        // The locks after earlier entries are not stored.
+        // The locks after earlier entries are not stored. A comparison takes long, and a difference stays. So the
+        // tables are compared after each snapshot, but otherwise only once for as many entries as there are locks.
+        let step = 8 + self.table.locks().len() as Index;
+        let is_due = before
+            .is_none_or(|before| before.base != view.summary.base || before.applied / step < applied / step);
         ensure(
-            applied as usize != self.committed.len() || *view.table == self.table,
+            !is_due || applied as usize != self.committed.len() || *view.table == self.table,
             || {
                 format!(
                     "the locks of {} after entry {applied} do not follow from the log",

@@ -253,11 +253,11 @@ fn initial_drift_is_compared_with_bound() {
             .schedule(Schedule {
                 cluster_size: 3,
                 chaos: secs(60),
-                faults: vec![crate::fault::Fault {
-                    at: Duration::ZERO,
-                    duration: secs(60),
-                    kind: FaultKind::Drift { host: Host(1), ppm },
-                }],
+                faults: vec![crate::fault::Fault::new(
+                    Duration::ZERO,
+                    secs(60),
+                    FaultKind::Drift { host: Host(1), ppm },
+                )],
                 ..Schedule::calm(7, 3)
             })
             .build();

@@ -3,6 +3,7 @@
 use crate::checkers::consensus::Consensus;
 use crate::checkers::consensus::between::{created_by_member, tokens_must_rise};
 use crate::checkers::consensus::ledger::{Lease, Ledger};
+use crate::checkers::truth::Truth;
 use crate::checkers::{describe, ensure};
 use crate::fault::Host;
 use crate::world::{NodeIndex, World};
@@ -85,6 +86,48 @@ impl<'a> Judge<'a> {
         let is_stranger = !created_by_member(self.world, group);
         self.ledger(group)
             .filter(|_| is_stranger || current.group == group)
+    }
+
+    /// Returns whether nothing has delayed the calls of a process since then. One leader has served all the time, with
+    /// fast and lossless links to the process and to a quorum, and no queue was full.
+    pub(super) fn is_served(&self, truth: &Truth, node: NodeIndex, since: Instant) -> bool {
+        let world = self.world;
+        let Some(ledger) = self.current_group() else {
+            return false;
+        };
+        let leader = world.processes().find_map(|(index, process)| {
+            let replica = super::serving(process)?.raft();
+            let is_steady =
+                replica.group() == Some(ledger.group) && ledger.serves_since(replica.id())? < since;
+            (is_steady && process.is_live()).then_some((index, replica))
+        });
+        let Some((leader, replica)) = leader else {
+            return false;
+        };
+        let is_fast = |other: NodeIndex| {
+            truth.in_contact_since(world, leader, other, since)
+                && truth.node(other).overloaded_at < since
+                && truth
+                    .path(leader, other)
+                    .slow_until
+                    .max(truth.path(other, leader).slow_until)
+                    < since
+        };
+        let is_present = |seat: &RaftId| {
+            let process = world.find(seat.node).filter(|&index| is_fast(index));
+            process
+                .and_then(|index| world.process(index).node())
+                .is_some_and(|node| node.replica().id() == *seat)
+        };
+        let seats = replica.seats().into_iter().flat_map(|seats| seats.iter());
+        let process = world.process(node);
+        let group = process.node().and_then(|node| node.replica().group());
+        process.is_live()
+            && !super::is_barred(world, process)
+            && group.is_none_or(|group| group == ledger.group)
+            && is_fast(leader)
+            && is_fast(node)
+            && seats.filter(is_present).count() >= replica.rules().quorum()
     }
 
     pub(super) fn newest_term(&self, group: GroupId) -> Term {

@@ -265,6 +265,14 @@ impl Locks {
         // A token that is not held can no longer be revoked. So the record is older than the answer.
         let consensus = self.consensus.borrow();
         let ledger = Judge::new(world, &consensus).current_group();
+        let lease = ledger.and_then(|ledger| ledger.lease(token));
+        let is_unrevoked = lease.is_some_and(|lease| !lease.is_revoked);
+        ensure(!(revoked && is_unrevoked), || {
+            format!(
+                "{} is told that it has revoked token {token}, but the log has no revocation",
+                describe(world, node)
+            )
+        })?;
         let mut records = ledger.into_iter().flat_map(|ledger| ledger.table().records());
         ensure(
             revoked || !records.any(|record| record.token == Token(token)),

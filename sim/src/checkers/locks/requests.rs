@@ -4,7 +4,7 @@ use super::{Locks, PendingRequest, is_barred};
 use crate::checkers::{describe, ensure};
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
-use quorate_core::{Duration, LockError, LockId, LockRequest, Role};
+use quorate_core::{Config, Duration, LockError, LockId, LockRequest, Role};
 
 impl Locks {
     pub(super) fn on_request(
@@ -96,7 +96,17 @@ impl Locks {
                 let same_ttl = request.ttl.is_none_or(|ttl| ttl.as_millis() == ttl_ms);
                 process.config.role == Role::Observer && same_ttl && ttl_ms > max_ms.into()
             }
-            LockError::TableFull | LockError::TooManyRequests => true,
+            LockError::TableFull => {
+                self.tally.count(Situation::LockTableFull);
+                // A table of the default size has room for thousands of locks.
+                let mut limits = world
+                    .processes()
+                    .map(|(_, process)| (process.config.max_locks, process.config.max_lock_bytes));
+                let default = Config::default();
+                limits.any(|limits| limits != (default.max_locks, default.max_lock_bytes))
+                    || self.reported_tokens.len() > 1_000
+            }
+            LockError::TooManyRequests => true,
             LockError::Observer => is_barred(world, process),
             _ => false,
         };

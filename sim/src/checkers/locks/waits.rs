@@ -4,9 +4,9 @@
 use super::{Judge, Locks, PendingRequest, SLACK, UNDISTURBED, serving};
 use crate::checkers::{describe, ensure};
 use crate::world::{NodeIndex, World};
-use quorate_core::locks::Service;
+use quorate_core::locks::{Service, Table};
 use quorate_core::raft::Replica;
-use quorate_core::{Duration, Instant, LockId, RaftId, Role};
+use quorate_core::{ConsensusProblem, Duration, Instant, LockId, NodeId, RaftId, Role};
 
 /// Maximum time between the end of a lease and the grant to the next waiter.
 const HANDOVER: Duration = Duration::from_millis(250);
@@ -69,6 +69,36 @@ impl Locks {
                 describe(world, node)
             )
         })
+    }
+
+    /// A voter that has heard nobody for long reports that it has no quorum.
+    pub(super) fn check_isolated(&self, world: &World) -> Result<(), String> {
+        let truth = self.truth.borrow();
+        for (index, process) in world.processes().filter(|(_, process)| process.is_live()) {
+            let Some(node) = process.node().filter(|node| node.replica().is_seated()) else {
+                continue;
+            };
+            let tuning = &process.config.tuning;
+            let since = world.now() - 4 * tuning.election_timeout - 2 * tuning.heartbeat_timeout;
+            let is_isolated = process.config.cluster_size > 1
+                && truth.undisturbed_since(index, since)
+                && world
+                    .processes()
+                    .all(|(other, _)| truth.path(other, index).opened_at < since);
+            if is_isolated {
+                let problem = node.status(world.clock(process.host)).consensus.problem;
+                ensure(
+                    matches!(problem, Some(ConsensusProblem::NoQuorum { answering: 1, .. })),
+                    || {
+                        format!(
+                            "{} is isolated, but reports the problem {problem:?}",
+                            describe(world, index)
+                        )
+                    },
+                )?;
+            }
+        }
+        Ok(())
     }
 
     /// **Places in a queue** A leader drops a request only if its owner may have been silent for `waiter_ttl`, or no
@@ -175,6 +205,22 @@ impl Locks {
             && seats.filter(in_contact).count() >= replica.rules().quorum()
     }
 
+    /// **Limits** The table of a leader stays near its limits.
+    pub(super) fn check_limits(world: &World, leader: NodeIndex, table: &Table) -> Result<(), String> {
+        let config = &world.process(leader).config;
+        let waiters = table.locks().map(|(_, lock)| lock.waiting()).max().unwrap_or(0);
+        // A request for a lock in use is admitted, but the lock may be gone when the request is applied.
+        let fits = table.locks().len() <= 2 * config.max_locks as usize
+            && waiters <= 2 * config.max_waiters as usize;
+        ensure(fits, || {
+            format!(
+                "{} has {} locks, and {waiters} waiters for one",
+                describe(world, leader),
+                table.locks().len()
+            )
+        })
+    }
+
     /// No request stays open after its deadline.
     pub(super) fn check_overdue(&self, world: &World) -> Result<(), String> {
         for (&node, client) in &self.clients {
@@ -228,6 +274,20 @@ impl Locks {
             };
             let is_overdue =
                 since + service.raft().rules().grace + process.config.waiter_ttl + CLEANUP_TIME < world.now();
+            let truth = self.truth.borrow();
+            let has_left = |&owner: &NodeId| {
+                let entry = world
+                    .find(owner)
+                    .and_then(|owner| truth.member_entry(index, owner));
+                entry.is_some_and(|entry| entry.left && entry.until + CLEANUP_TIME < world.now())
+            };
+            let departed = service.table().owners().find(has_left);
+            ensure(!is_overdue || departed.is_none(), || {
+                format!(
+                    "{} keeps the requests of {departed:?}, which has left",
+                    describe(world, index)
+                )
+            })?;
             let unused = service.table().locks().next();
             ensure(!is_overdue || unused.is_none(), || {
                 format!(

@@ -2,8 +2,8 @@
 
 use super::draws::{MAX_DRIFT, draw_side};
 use super::excludes;
-use super::random::Random;
 use crate::fault::{Delay, Fault, FaultKind, Host, HostSet};
+use crate::random::Random;
 use crate::schedule::Schedule;
 use quorate_core::Duration;
 
@@ -11,8 +11,6 @@ use quorate_core::Duration;
 const CRASHES_ONE_IN: u64 = 8;
 /// In one run in `MAX_DRIFT_ONE_IN`, all clocks have the maximum allowed drift.
 const MAX_DRIFT_ONE_IN: u64 = 6;
-/// In one run in `ISOLATION_ONE_IN`, a voter is cut off from most others, and is paused meanwhile.
-const ISOLATION_ONE_IN: u64 = 8;
 /// In one run in `QUORUM_LOSS_ONE_IN`, two events in a row can cost a group its quorum.
 const QUORUM_LOSS_ONE_IN: u64 = 12;
 /// In one run in `RESTARTS_ONE_IN` of those that can skip the grace, most voters restart together.
@@ -24,7 +22,7 @@ const BOOTSTRAP_TIME: u64 = 4_000;
 ///
 /// - a surge from the start;
 /// - clocks with the maximum allowed drift, some fast and some slow, which is the critical case for leases;
-/// - the faults of [`draw_isolations`], [`draw_quorum_losses`] and [`draw_restarts`];
+/// - the faults of [`draw_quorum_losses`] and [`draw_restarts`];
 /// - hosts that crash together and restart soon, sometimes during a bootstrap: one voter, a quorum, one fewer, or all.
 ///   In addition, datagrams are delayed or held back, or the cluster is split.
 pub(super) fn draw(run: &Schedule) -> Vec<Fault> {
@@ -35,24 +33,26 @@ pub(super) fn draw(run: &Schedule) -> Vec<Fault> {
     if run.surge > 0 && Random::new(run.seed, "surge-from-the-start", 1).one_in(4) && duration <= run.chaos {
         let at = Duration::ZERO;
         let kind = FaultKind::Surge;
-        faults.push(Fault { at, duration, kind });
+        faults.push(Fault::new(at, duration, kind));
     }
     let mut drift_random = Random::new(run.seed, "edges", 0);
     if drift_random.one_in(MAX_DRIFT_ONE_IN) {
-        faults.extend((0..run.hosts).map(Host).map(|host| Fault {
-            at: Duration::ZERO,
-            duration: run.chaos,
-            kind: FaultKind::Drift {
-                host,
-                ppm: if drift_random.one_in(2) {
-                    MAX_DRIFT
-                } else {
-                    -MAX_DRIFT
+        faults.extend((0..run.hosts).map(Host).map(|host| {
+            Fault::new(
+                Duration::ZERO,
+                run.chaos,
+                FaultKind::Drift {
+                    host,
+                    ppm: if drift_random.one_in(2) {
+                        MAX_DRIFT
+                    } else {
+                        -MAX_DRIFT
+                    },
                 },
-            },
+            )
         }));
     }
-    for fault in [draw_isolations(run), draw_quorum_losses(run), draw_restarts(run)].concat() {
+    for fault in [draw_quorum_losses(run), draw_restarts(run)].concat() {
         if fault.end() <= run.chaos && faults.iter().all(|other| !excludes(&fault, other)) {
             faults.push(fault);
         }
@@ -69,7 +69,7 @@ pub(super) fn draw(run: &Schedule) -> Vec<Fault> {
         let count = random.choose(&[1, quorum - 1, quorum, hosts.len()]);
         let mut add = |at: u64, duration: Duration, kind: FaultKind| {
             let at = Duration::from_millis(at);
-            let fault = Fault { at, duration, kind };
+            let fault = Fault::new(at, duration, kind);
             if fault.end() <= run.chaos && faults.iter().all(|other| !excludes(&fault, other)) {
                 faults.push(fault);
             }
@@ -107,39 +107,6 @@ pub(super) fn draw(run: &Schedule) -> Vec<Fault> {
     faults
 }
 
-/// Draws splits that leave a voter with only one other host. Then the voter is paused for longer than the others need
-/// for an election. If it was the leader, it reads the requests from this time afterwards, as if no time had passed.
-fn draw_isolations(run: &Schedule) -> Vec<Fault> {
-    let mut random = Random::new(run.seed, "asides", 0);
-    let voters = run.hosts - run.observers;
-    // The other voters must be a quorum.
-    let isolated = if run.observers > 0 { 1 } else { 2 };
-    if voters < 3 || voters - isolated < voters / 2 + 1 || !random.one_in(ISOLATION_ONE_IN) {
-        return Vec::new();
-    }
-    let end = run.chaos.as_millis() as u64;
-    let mut faults = Vec::new();
-    for _ in 0..random.between(1, 1 + end / 60_000) {
-        let order = shuffled(&mut random, voters);
-        let host = Host(order[0]);
-        let user = if run.observers > 0 { voters } else { order[1] };
-        let at = random.millis(0, end);
-        let pause = random.millis(1_000, 4_000);
-        let left = HostSet::of([host.0, user]);
-        faults.push(Fault {
-            at,
-            duration: pause + random.millis(200, 3_000),
-            kind: FaultKind::Split { left },
-        });
-        faults.push(Fault {
-            at: at + random.millis(0, 100),
-            duration: pause,
-            kind: FaultKind::Pause { host },
-        });
-    }
-    faults
-}
-
 /// Draws two events that together can cost a group its quorum: a graceful stop soon after crashes, several graceful
 /// stops in a row, or the crash of a voter that some others could not reach for a while.
 fn draw_quorum_losses(run: &Schedule) -> Vec<Fault> {
@@ -151,7 +118,7 @@ fn draw_quorum_losses(run: &Schedule) -> Vec<Fault> {
     let order = shuffled(&mut random, voters);
     let redundant = (voters - 1) / 2;
     let at = random.millis(0, run.chaos.as_millis() as u64);
-    let fault = |at, duration, kind| Fault { at, duration, kind };
+    let fault = |at, duration, kind| Fault::new(at, duration, kind);
     // A leaving process needs time to wait for its replacement.
     let stop = |random: &mut Random, at, host| {
         let duration = random.millis(1_000, 15_000);
@@ -210,7 +177,7 @@ fn draw_restarts(run: &Schedule) -> Vec<Fault> {
         {
             let duration = random.scaled_millis(20, 1_000);
             let kind = FaultKind::Crash { host: Host(host) };
-            faults.push(Fault { at, duration, kind });
+            faults.push(Fault::new(at, duration, kind));
         }
     }
     faults
@@ -227,27 +194,22 @@ pub(super) fn draw_initial_split(run: &Schedule) -> Vec<Fault> {
     let restarts = run.max_ttl >= Duration::from_secs(30);
     let duration = random.scaled_millis(3_000, 30_000) + Duration::from_secs(if restarts { 40 } else { 0 });
     let duration = duration.min(run.chaos);
-    let mut faults = vec![Fault {
-        at: Duration::ZERO,
-        duration,
-        kind: FaultKind::Split { left },
-    }];
+    let mut faults = vec![Fault::new(Duration::ZERO, duration, FaultKind::Split { left })];
     if restarts {
         // The group of one side has long granted locks, and that of the other side is still in its grace.
         let at = duration.saturating_sub(random.millis(1_000, 5_000));
         let duration = Duration::from_millis(20);
-        faults.extend(left.hosts(run.hosts).map(|host| Fault {
-            at,
-            duration,
-            kind: FaultKind::Crash { host },
-        }));
+        faults.extend(
+            left.hosts(run.hosts)
+                .map(|host| Fault::new(at, duration, FaultKind::Crash { host })),
+        );
     }
     let crashes = random.below(3) as usize;
     for host in shuffled(&mut random, run.hosts).into_iter().take(crashes) {
         let at = duration + random.millis(300, 8_000);
         let duration = random.scaled_millis(20, 4_000);
         let kind = FaultKind::Crash { host: Host(host) };
-        faults.push(Fault { at, duration, kind });
+        faults.push(Fault::new(at, duration, kind));
     }
     faults.retain(|fault| fault.end() <= run.chaos);
     faults

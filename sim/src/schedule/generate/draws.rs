@@ -1,7 +1,8 @@
 //! Draws faults of each kind.
 
-use super::random::Random;
 use crate::fault::{Corruption, Delay, Difference, DnsFault, FaultKind, Host, HostSet};
+use crate::frame::FrameType;
+use crate::random::Random;
 use crate::schedule::Schedule;
 use quorate_core::Duration;
 
@@ -52,6 +53,10 @@ pub(super) const PLANS: &[Plan] = &[
         },
     }),
     large("surge", 700, |_, _| FaultKind::Surge),
+    // More members than exchange heartbeats with each other, and than one page of a member list has.
+    large("crowd", 250, |random, _| FaultKind::Crowd {
+        count: random.between(24, 36) as u16,
+    }),
     plan("leave", 800, |random, run| FaultKind::Leave {
         host: draw_host(random, run),
     }),
@@ -124,6 +129,32 @@ pub(super) const PLANS: &[Plan] = &[
         let bytes = random.choose(&[100, 576, 1100, 1199, 1200, 1280]);
         FaultKind::Mtu { from, to, bytes }
     }),
+    plan("limit", 1200, |random, run| {
+        let (from, to) = draw_path(random, run);
+        FaultKind::Limit {
+            from,
+            to,
+            kbit: random.scale(64, 20_000) as u32,
+            queue: random.scaled_millis(5, 1_000),
+        }
+    }),
+    plan("drop-frames", 10_000, |random, run| {
+        let (from, to) = draw_wide_path(random, run);
+        FaultKind::DropFrames {
+            from,
+            to,
+            frame: draw_frame(random),
+        }
+    }),
+    plan("delay-frames", 10_000, |random, run| {
+        let (from, to) = draw_wide_path(random, run);
+        FaultKind::DelayFrames {
+            from,
+            to,
+            frame: draw_frame(random),
+            by: random.scaled_millis(20, 5_000),
+        }
+    }),
     plan("replay", 1000, |random, _| FaultKind::Replay {
         count: random.scale(1, 500) as u16,
         elsewhere: random.one_in(3),
@@ -182,9 +213,10 @@ impl Plan {
             // Each host has at least two seconds to leave and to start again.
             FaultKind::RollingUpdate => random.scaled_millis(2_000, 8_000) * run.hosts as u32,
             FaultKind::Leave { .. } => duration.max(Duration::from_secs(1)),
-            FaultKind::Surge | FaultKind::Stranger { .. } | FaultKind::Dns { .. } => {
-                duration.max(Duration::from_secs(3))
-            }
+            FaultKind::Surge
+            | FaultKind::Crowd { .. }
+            | FaultKind::Stranger { .. }
+            | FaultKind::Dns { .. } => duration.max(Duration::from_secs(3)),
             _ => duration.min(run.chaos),
         };
         let has_effect = match kind {
@@ -254,6 +286,18 @@ fn draw_path(random: &mut Random, run: &Schedule) -> (HostSet, HostSet) {
         4 => (draw_single_host(random, run), draw_single_host(random, run)),
         _ => (draw_hosts(random, run), draw_hosts(random, run)),
     }
+}
+
+/// As [`draw_path`], but mostly all links, because the frames of most types travel on only a few links.
+fn draw_wide_path(random: &mut Random, run: &Schedule) -> (HostSet, HostSet) {
+    match random.one_in(2) {
+        true => (HostSet::ALL, HostSet::ALL),
+        false => draw_path(random, run),
+    }
+}
+
+fn draw_frame(random: &mut Random) -> FrameType {
+    FrameType::of(random.choose(FrameType::NAMES))
 }
 
 fn draw_delay(random: &mut Random) -> Delay {

@@ -133,7 +133,7 @@ fn excluded_kind_changes_no_other_faults() {
             };
             let without = Schedule::draw(seed, &options);
             let mut expected = all.clone();
-            expected.aimed_fault = false;
+            expected.single_faults = 0;
             expected.faults.retain(|fault| fault.kind.name() != *name);
             assert_eq!(without, expected, "seed {seed} without {name}");
         }
@@ -178,16 +178,20 @@ fn number_of_faults_follows_its_distribution() {
     let at = |permille: usize| counts[permille * counts.len() / 1000];
     let percentiles = [at(0), at(50), at(100), at(500), at(900), at(940), at(999)];
     println!("faults in a run, 0 5 10 50 90 94 99.9 %: {percentiles:?}");
-    assert!(at(50) <= 5 && at(100) >= 5 && (9..=17).contains(&at(500)) && at(900) <= 30 && at(970) >= 40);
-    assert!(at(999) <= 400);
+    assert!(at(50) <= 16 && at(100) >= 10 && (25..=40).contains(&at(500)) && at(900) <= 65 && at(970) >= 80);
+    assert!(at(999) <= 600);
 }
 
 #[test]
 fn every_kind_occurs_in_some_runs_only() {
     let mut runs = BTreeMap::new();
     for schedule in drawn_schedules() {
-        let names: std::collections::BTreeSet<_> =
-            schedule.faults.iter().map(|fault| fault.kind.name()).collect();
+        let names: std::collections::BTreeSet<_> = schedule
+            .faults
+            .iter()
+            .filter(|fault| fault.on.is_none())
+            .map(|fault| fault.kind.name())
+            .collect();
         names
             .into_iter()
             .for_each(|name| *runs.entry(name).or_insert(0) += 1);
@@ -211,8 +215,11 @@ fn cluster_settings_have_expected_shares() {
     assert!(is_near(count(|run| run.by_name), 0.75));
     assert!(is_near(count(|run| run.observers > 0), 0.25));
     assert!(is_near(count(|run| run.cluster_size == 0), 0.125));
-    assert!(is_near(count(|run| run.workload == Workload::default()), 0.125));
-    assert!(is_near(count(|run| run.workload.messages >= 600), 0.125));
+    assert!(is_near(
+        count(|run| run.workload == Workload::default()),
+        1.0 / 16.0
+    ));
+    assert!(is_near(count(|run| run.program), 1.0 / 6.0));
     for hosts in 3..=7 {
         assert!(is_near(
             share(runs.iter().filter(|run| run.hosts == hosts).count()),
@@ -271,7 +278,7 @@ fn group_settings_have_expected_shares() {
     assert!((0.85..0.97).contains(&short) && (short + long - 1.0).abs() < 1e-9);
     assert!((0.4..0.6).contains(&count(|run| run.surge > 0)));
     assert!((0.4..0.6).contains(&count(|run| run.allow_observers)));
-    assert!((0.8..0.95).contains(&count(|run| run.workload.locks > 0)));
+    assert!((0.9..0.97).contains(&count(|run| run.workload.locks > 0)));
     // At least a quorum of hosts crash within half a second.
     let together = |run: &Schedule| {
         let crashes: Vec<_> = faults_of(run, "crash").map(|fault| fault.at).collect();
@@ -296,7 +303,7 @@ fn faults_of_one_process_do_not_overlap() {
         let stopping: Vec<_> = schedule
             .faults
             .iter()
-            .filter(|fault| stopped_hosts(&fault.kind).is_some())
+            .filter(|fault| fault.on.is_none() && stopped_hosts(&fault.kind).is_some())
             .collect();
         for (i, a) in stopping.iter().enumerate() {
             for b in &stopping[..i] {
@@ -366,4 +373,17 @@ fn draws_stay_in_range() {
     // The distribution is log-uniform, so half of the numbers are below 1,024.
     let small = (0..1000).filter(|_| random.scale(1, 1 << 20) < 1 << 10).count();
     assert!((400..600).contains(&small), "{small}");
+}
+
+#[test]
+fn most_runs_have_a_leader_that_leaves_and_one_that_is_held_back() {
+    let aims = |line: &str| {
+        let has_it = |run: &Schedule| {
+            run.faults
+                .iter()
+                .any(|fault| fault.on.is_some() && fault.to_string().contains(line))
+        };
+        share(drawn_schedules().filter(has_it).count())
+    };
+    assert!(aims("leave host=0 on=append") > 0.6 && aims("clog from=0") > 0.6);
 }

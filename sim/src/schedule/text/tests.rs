@@ -34,7 +34,7 @@ impl Arbitrary for AnySchedule {
             kind.each_field(&mut |_, field| fill(g, field, hosts));
             let at = time(g, chaos);
             let duration = time(g, chaos - at);
-            schedule.faults.push(Fault { at, duration, kind });
+            schedule.faults.push(Fault::new(at, duration, kind));
         }
         schedule.surge = schedule.surge.min(schedule.max_surge());
         schedule.max_ttl = schedule.max_ttl.max(Duration::from_secs(1));
@@ -134,7 +134,7 @@ fn schedule_is_parsed_from_text() {
     assert_eq!(
         schedule.to_string(),
         "seed 0x2a\nhosts 3\nobservers 0\ncluster_size 0\nsurge 0\nmax_ttl 30s\nallow_observers false\nexternal_holders false\n\
-         fast false\nsmall false\ncrypto real\nby_name true\naimed_fault false\nchaos 120s\n\
+         fast false\nsmall false\ncrypto real\nby_name true\nprogram false\nsingle_faults 0\nchaos 120s\n\
          messages 60\nrequests 0\nlocks 0\nmax_size 0\n\
          1.5s +3s loss from=* to=0,1 permille=300\n\
          10s crash host=2\n\
@@ -198,7 +198,7 @@ fn error_has_position_and_allowed_values() {
         (
             "host 3",
             "line 1, column 1: 'host' is neither a time, where a fault begins, nor a setting: must be one of seed, \
-             hosts, observers, cluster_size, surge, max_ttl, allow_observers, external_holders, fast, small, crypto, by_name, aimed_fault, chaos, messages, requests, locks, max_size",
+             hosts, observers, cluster_size, surge, max_ttl, allow_observers, external_holders, fast, small, crypto, by_name, program, single_faults, chaos, messages, requests, locks, max_size",
         ),
         (
             "1 crash host=0",
@@ -326,7 +326,10 @@ fn documentation_lists_all_settings_and_faults() {
         let row = row(kind.name()).unwrap_or_else(|| panic!("{kind} has a row"));
         kind.each_field(&mut |name, field| {
             assert!(row.contains(&format!("`{name}`")), "{row} names {name}");
-            if let Field::Choice(choice) = field {
+            // The types of frames are too many for a row.
+            if let Field::Choice(choice) = field
+                && name != "frame"
+            {
                 let missing = choice
                     .names()
                     .iter()

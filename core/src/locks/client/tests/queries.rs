@@ -62,8 +62,8 @@ fn watch_reports_each_version_once_until_cancelled() {
     assert_eq!(handle_reply(&mut client, 210, &watched(1)), changed);
     assert_eq!(handle_reply(&mut client, 220, &watched(1)), []);
     assert_eq!(handle_reply(&mut client, 230, &watched(7)), changed);
-    assert_eq!(client.poll_timeout(), Some(at(1230)));
-    assert_eq!(timeout(&mut client, 1230).calls, [call]);
+    assert_eq!(client.poll_timeout(), Some(at(1200)), "a second after the call");
+    assert_eq!(timeout(&mut client, 1200).calls, [call]);
     let mut out = Actions::default();
     client.release(at(1240), id, &mut out).unwrap();
     assert_eq!(out, Actions::default());

@@ -2,6 +2,7 @@
 
 use super::queues::{contested, units};
 use super::*;
+use crate::locks::key::MAX_METADATA_BYTES;
 
 /// Returns the refused clients with the reasons, in order.
 fn refused(leader: &mut Leader) -> Vec<(RaftId, Denial)> {
@@ -281,4 +282,22 @@ fn cancel_appends_nothing_when_too_many_replicas_are_known() {
         leader.commit(0);
         assert_eq!(refused(&mut leader), []);
     }
+}
+
+#[test]
+fn metadata_may_fill_its_limit_exactly() {
+    let mut leader = Leader::new(0);
+    for (client, len) in [(2, MAX_METADATA_BYTES), (3, MAX_METADATA_BYTES + 1)] {
+        let metadata = vec![0; len].into();
+        leader.acquire(
+            0,
+            client,
+            1,
+            LockSpec {
+                metadata,
+                ..spec("a")
+            },
+        );
+    }
+    assert_eq!(refused(&mut leader), [(raft_id(3), Denial::Invalid)]);
 }

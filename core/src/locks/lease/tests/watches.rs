@@ -21,15 +21,15 @@ fn clients_are_notified_only_of_watched_locks() {
     watch(&mut leader, 0, 7, "a");
     watch(&mut leader, 0, 8, "b");
     watch(&mut leader, 0, 9, "a");
-    assert_eq!(notifications(&mut leader), [(7, 1), (8, 1), (9, 1)]);
-    let mut seen = vec![1];
+    assert_eq!(notifications(&mut leader), [(7, 0), (8, 0), (9, 0)]);
+    let mut seen = vec![0];
     let mut expect = |leader: &mut Leader| {
         let notified = notifications(leader);
         let [(7, version), (9, same)] = notified[..] else {
             panic!("{notified:?}");
         };
         assert_eq!(version, same);
-        assert!(!seen.contains(&version) || version == 1);
+        assert!(!seen.contains(&version));
         seen.push(version);
         version
     };
@@ -88,4 +88,18 @@ fn revocation_is_reported_before_holder_has_stopped() {
     leader.commit(100);
     let after = notifications(&mut leader);
     assert!(after.len() == 1 && after != before, "{before:?} {after:?}");
+}
+
+#[test]
+fn version_is_new_when_lock_returns_to_an_earlier_state() {
+    let mut leader = Leader::new(0);
+    watch(&mut leader, 0, 7, "a");
+    let before = notifications(&mut leader);
+    leader.acquire(100, 1, 1, spec("a"));
+    leader.commit(100);
+    leader.release(200, 1, 101);
+    leader.commit(200);
+    notifications(&mut leader);
+    watch(&mut leader, 1000, 7, "a");
+    assert_ne!(notifications(&mut leader), before);
 }

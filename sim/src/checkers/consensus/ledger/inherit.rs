@@ -63,6 +63,7 @@ impl Ledger {
                     index: 1,
                     term: 1,
                     since,
+                    is_revoked: holder.revoked,
                     end: None,
                 };
                 self.leases.insert(token.0, lease);

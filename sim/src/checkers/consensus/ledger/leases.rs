@@ -1,6 +1,7 @@
 //! Record of the locks that a group has granted, and of the end of each lease.
 
 use super::{Index, Ledger, ReplicaDiff, Term};
+use crate::checkers::ensure;
 use quorate_core::locks::{Change, Effect, Key, Table};
 use quorate_core::{Instant, RaftId};
 
@@ -18,6 +19,7 @@ pub(in crate::checkers) struct Lease {
     pub(in crate::checkers) term: Term,
     /// When the grant was first observed.
     pub(in crate::checkers) since: Instant,
+    pub(in crate::checkers) is_revoked: bool,
     pub(in crate::checkers) end: Option<LeaseEnd>,
 }
 
@@ -54,6 +56,61 @@ impl Ledger {
         self.leaders.last_key_value().map_or(0, |(&term, _)| term)
     }
 
+    /// Checks that a change grants a lock only in an open group, and frees only the lock that it names.
+    fn check_effect(&self, change: &Change, effect: &Effect, open: bool) -> Result<(), String> {
+        let is_allowed = match *effect {
+            Effect::Granted { token, .. } => open && self.tokens.is_none_or(|(_, last)| last < token.0),
+            Effect::Freed { owner, token, .. } => match *change {
+                Change::Release {
+                    owner: by,
+                    token: named,
+                } => (by, named) == (owner, token),
+                Change::Expire { token: named }
+                | Change::Revoke {
+                    token: named,
+                    at_once: true,
+                    ..
+                } => named == token,
+                Change::Cancel { owner: by, .. } => by == owner,
+                Change::DropOwner { node } => node == owner.node,
+                _ => false,
+            },
+            _ => true,
+        };
+        ensure(is_allowed, || format!("{change:?} has the effect {effect:?}"))
+    }
+
+    /// Checks that the table shows a change that was just applied.
+    fn check_applied(&self, change: &Change) -> Result<(), String> {
+        let table = &self.table;
+        let held = |owner, token| {
+            table
+                .holder(token)
+                .map(|(_, holder)| holder)
+                .filter(|holder| holder.owner == owner)
+        };
+        let is_shown = match *change {
+            Change::Acquire {
+                owner, lowest_open, ..
+            } => table.lowest_open_of(owner) >= lowest_open,
+            Change::Cancel { owner, request, .. } => table.has_ended(owner, request),
+            Change::Release { owner, token } => held(owner, token).is_none(),
+            Change::Raise { owner, token, ttl } => held(owner, token).is_none_or(|holder| holder.ttl >= ttl),
+            Change::Downgrade { owner, token } => held(owner, token).is_none_or(|holder| holder.units == 1),
+            Change::Expire { token } => table.holder(token).is_none(),
+            Change::Revoke { token, at_once, .. } => table
+                .holder(token)
+                .is_none_or(|(_, holder)| holder.revoked && !at_once),
+            Change::DropWaiter { owner, request } => table.waits_for(owner, request).is_none(),
+            Change::DropOwner { node } => !table.contains_node(node),
+            Change::HandedOver => table.is_handed_over(),
+            Change::Grant { .. } | Change::ForgetOwner { .. } | Change::Record { .. } => true,
+        };
+        ensure(is_shown, || {
+            format!("{change:?} is committed, but the table does not show it")
+        })
+    }
+
     /// Applies a committed change, and records the leases that it grants and ends. `end` is used for the latter.
     pub(super) fn apply_change(
         &mut self,
@@ -73,6 +130,13 @@ impl Ledger {
             {
                 self.changed.insert(key.clone(), now);
             }
+            if let Effect::Revoked { token, .. } | Effect::Downgraded { token, .. } = effect
+                && let Some(lease) = self.leases.get_mut(&token.0)
+            {
+                lease.is_revoked |= matches!(effect, Effect::Revoked { .. });
+                self.changed.insert(lease.key.clone(), now);
+            }
+            self.check_effect(change, &effect, open)?;
             match effect {
                 Effect::Granted {
                     owner,
@@ -92,6 +156,7 @@ impl Ledger {
                         index,
                         term,
                         since: now,
+                        is_revoked: false,
                         end: None,
                     };
                     self.leases.insert(token.0, lease);
@@ -113,6 +178,6 @@ impl Ledger {
                 _ => {}
             }
         }
-        Ok(())
+        self.check_applied(change)
     }
 }

@@ -5,11 +5,12 @@ use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
 /// Random numbers for one purpose. The number of draws here has no effect on other purposes.
-pub(super) struct Random(ChaCha8Rng);
+#[derive(Debug)]
+pub(crate) struct Random(ChaCha8Rng);
 
 impl Random {
     /// Returns the random numbers for item `number` of a purpose.
-    pub(super) fn new(seed: u64, purpose: &str, number: u64) -> Self {
+    pub(crate) fn new(seed: u64, purpose: &str, number: u64) -> Self {
         // FNV-1a. Purposes have names, so that a new one does not change the streams of the others.
         let mix = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
         let stream = purpose
@@ -22,24 +23,24 @@ impl Random {
     }
 
     /// Draws a number below `bound`, or 0 if `bound` is 0.
-    pub(super) fn below(&mut self, bound: u64) -> u64 {
+    pub(crate) fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.0.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 
     /// Draws a number from `low` to `high`, both included.
-    pub(super) fn between(&mut self, low: u64, high: u64) -> u64 {
+    pub(crate) fn between(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low).saturating_add(1))
     }
 
     /// Draws a number from `low` (at least 1) to `high`, with an approximately log-uniform distribution.
-    pub(super) fn scale(&mut self, low: u64, high: u64) -> u64 {
+    pub(crate) fn scale(&mut self, low: u64, high: u64) -> u64 {
         let doublings = u64::from((high / low).checked_ilog2().unwrap_or(0));
         let base = low << self.below(doublings + 1);
         self.between(base, high.min(base * 2))
     }
 
     /// Returns true with probability 1/`n`.
-    pub(super) fn one_in(&mut self, n: u64) -> bool {
+    pub(crate) fn one_in(&mut self, n: u64) -> bool {
         self.below(n) == 0
     }
 
@@ -47,17 +48,17 @@ impl Random {
     ///
     /// # Panics
     /// If `items` is empty.
-    pub(super) fn choose<T: Copy>(&mut self, items: &[T]) -> T {
+    pub(crate) fn choose<T: Copy>(&mut self, items: &[T]) -> T {
         items[self.below(items.len() as u64) as usize]
     }
 
     /// As [`Self::between`], in milliseconds.
-    pub(super) fn millis(&mut self, low: u64, high: u64) -> Duration {
+    pub(crate) fn millis(&mut self, low: u64, high: u64) -> Duration {
         Duration::from_millis(self.between(low, high))
     }
 
     /// As [`Self::scale`], in milliseconds.
-    pub(super) fn scaled_millis(&mut self, low: u64, high: u64) -> Duration {
+    pub(crate) fn scaled_millis(&mut self, low: u64, high: u64) -> Duration {
         Duration::from_millis(self.scale(low, high))
     }
 }

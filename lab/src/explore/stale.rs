@@ -1,0 +1,162 @@
+//! Stale messages: those of an earlier term, of another group, or for another replica of the process.
+//!
+//! The search drops such messages unread, because they would multiply its states. That would hide a bug that counts
+//! them. So each state of a process reads one stale message of each type here, with the most harmful content. The
+//! message must change nothing, and its only answer may be a refusal.
+
+use super::process::{Action, Frame, Process, Target, Tick, message_name, name};
+use quorate_core::locks::Actions;
+use quorate_core::raft::{Command, Entry, Envelope, Message, Position, Replica, Round, Term};
+use quorate_core::{GroupId, Instant, RaftId};
+
+/// Checks a process, and the same process after its election timer has fired.
+pub(super) fn check(process: &Process, now: Tick) -> Result<(), String> {
+    check_unchanged(process, now)?;
+    let mut timed_out = process.clone();
+    let pre_campaign = |raft: &mut Replica, out: &mut Vec<Envelope>| raft.pre_campaign(Instant::ZERO, out);
+    timed_out
+        .locks
+        .drive(Instant::ZERO, &mut Actions::default(), pre_campaign);
+    match timed_out.raft().term() == process.raft().term() && timed_out != *process {
+        true => check_unchanged(&timed_out, now),
+        false => Ok(()),
+    }
+}
+
+fn check_unchanged(process: &Process, now: Tick) -> Result<(), String> {
+    let mut after = process.clone();
+    // Sends what is left from the last step, so that it does not look like an answer.
+    after.perform(now, Action::Due, &Target::None);
+    let before = after.clone();
+    for envelope in stale_messages(process.raft()) {
+        let frame = Frame::Raft(envelope);
+        let effects = after.perform(now, Action::Read(0), &Target::Message(&frame));
+        if after != before || !effects.sends.iter().all(is_refusal) {
+            return Err(format!(
+                "{} acts on a stale message: {}",
+                name(process.id()),
+                message_name(&frame)
+            ));
+        }
+    }
+    Ok(())
+}
+
+const fn is_refusal(frame: &Frame) -> bool {
+    let Frame::Raft(Envelope { message, .. }) = frame else {
+        return false;
+    };
+    matches!(
+        message,
+        Message::PreVoteReply { granted: false, .. }
+            | Message::Vote { granted: false, .. }
+            | Message::AppendReply {
+                matched: false,
+                round: 0,
+                ..
+            }
+    )
+}
+
+fn stale_messages(replica: &Replica) -> Vec<Envelope> {
+    let me = replica.id();
+    let other_replica = RaftId {
+        generation: me.generation + 1,
+        ..me
+    };
+    let (Some(group), Some(seats)) = (replica.group(), replica.seats()) else {
+        // A vote for an earlier attempt.
+        let Some((attempt, _)) = replica.candidacy().current() else {
+            return Vec::new();
+        };
+        let (group, from) = (
+            GroupId {
+                creator: me,
+                attempt: attempt - 1,
+            },
+            RaftId::first(super::process::node(99)),
+        );
+        return vec![Envelope {
+            group,
+            from,
+            to: me,
+            message: Message::BootstrapVote { floor: 0 },
+        }];
+    };
+    let Some(from) = seats.iter().find(|&seat| seat.node != me.node) else {
+        return Vec::new();
+    };
+    let other_group = GroupId {
+        attempt: group.attempt + 1,
+        ..group
+    };
+    let (term, last) = (replica.term(), replica.last());
+    let headers = [
+        (group, me, term - 1),
+        (other_group, me, term),
+        (group, other_replica, term),
+    ];
+    let envelopes = headers.map(|(group, to, term)| {
+        harmful_messages(term, last).map(|message| Envelope {
+            group,
+            from,
+            to,
+            message,
+        })
+    });
+    envelopes.into_iter().flatten().collect()
+}
+
+/// Returns a message of each type that would change a replica with this log, if it were of its term.
+fn harmful_messages(term: Term, own: Position) -> [Message; 9] {
+    let (last, round) = (
+        Position {
+            term: own.term,
+            index: own.index + 1,
+        },
+        Round::MAX,
+    );
+    let entries = vec![Entry {
+        term,
+        command: Command::Noop,
+    }];
+    [
+        Message::PreVote { term, last },
+        // A pre-vote names the term after that of its candidate.
+        Message::PreVoteReply {
+            term: term + 1,
+            granted: true,
+        },
+        Message::RequestVote { term, last },
+        Message::Vote { term, granted: true },
+        Message::Append {
+            term,
+            prev: own,
+            entries,
+            commit: last.index,
+            round,
+        },
+        Message::AppendReply {
+            term,
+            index: own.index,
+            matched: true,
+            round,
+            pristine: true,
+        },
+        Message::Snapshot {
+            term,
+            last,
+            offset: 0,
+            total: 2,
+            data: vec![0].into(),
+            round,
+        },
+        Message::SnapshotReply {
+            term,
+            last,
+            received: 0,
+            round,
+        },
+        Message::TimeoutNow { term },
+    ]
+}

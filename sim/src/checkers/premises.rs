@@ -1,0 +1,408 @@
+//! The premises of the proof in `docs/safety.md`, checked against the frames that each process has sent and received.
+//!
+//! A broken rule gives a lock two holders only after a coincidence, but its premise is false in almost every run. For
+//! example, a leader that counts an answer which it never received is reported at once, whether or not another leader
+//! exists. Each message names the rule of the proof. This file has the rules of consensus, and `leases.rs` those of
+//! leases.
+
+mod leases;
+#[cfg(test)]
+mod tests;
+
+use super::{consensus, describe, ensure, slot};
+use crate::observe::{Observer, SimEvent};
+use crate::world::{NodeIndex, World};
+use leases::{Holder, Lessor};
+use quorate_core::locks::{LockCall, LockMessage, Service};
+use quorate_core::raft::{Envelope, Index, Message, Replica, Round, Term};
+use quorate_core::tap::Content;
+use quorate_core::{Config, Event, GroupId, Instant, LockEvent, RaftId};
+use std::collections::BTreeMap;
+
+/// Distance from the highest token that a node knows to its floor.
+const FLOOR_AHEAD: u64 = 1 << 32;
+
+/// A term of a group.
+type GroupTerm = (GroupId, Term);
+
+/// The messages that a replica has received in one term. Term 0 stands for the bootstrap.
+#[derive(Debug, Default)]
+struct Received {
+    /// Whether a candidate has requested a vote that this replica could give.
+    has_request: bool,
+    /// The replicas that have voted for this replica. At a bootstrap, each has its floor.
+    votes: BTreeMap<RaftId, u64>,
+    /// The newest round and the highest index that the leader has sent.
+    offered: (Round, Index),
+    /// The newest round and the highest index that each follower has acknowledged.
+    acknowledged: BTreeMap<RaftId, (Round, Index)>,
+}
+
+/// The true history of one replica.
+#[derive(Debug, Default)]
+struct History {
+    raft_id: Option<RaftId>,
+    received: BTreeMap<GroupTerm, Received>,
+    /// Whether the replica has sent a call that can lead to a lease.
+    has_called: bool,
+    /// Whether it was not pristine at the last input before it had a group.
+    joined_used: bool,
+    /// The last term that it has led, its commit index in that term, and the newest round that a quorum has answered.
+    led: Option<GroupTerm>,
+    commit: Index,
+    confirmed: Round,
+}
+
+#[derive(Debug, Default)]
+struct ProcessState {
+    /// Whether the frames of the process are readable.
+    is_tapped: bool,
+    history: History,
+    lessor: Lessor,
+    holder: Holder,
+}
+
+/// The state of a process directly after an input.
+struct Now<'a> {
+    /// The clock of its host.
+    local: Instant,
+    config: &'a Config,
+    service: &'a Service,
+    replica: &'a Replica,
+}
+
+impl Now<'_> {
+    fn quorum(&self) -> usize {
+        usize::from(self.config.cluster_size) / 2 + 1
+    }
+
+    /// Returns the term that the replica leads.
+    fn leads(&self) -> Option<GroupTerm> {
+        self.replica.leadership()?;
+        Some((self.replica.group()?, self.replica.term()))
+    }
+}
+
+/// Checks each step of a process against the messages that justify it.
+#[derive(Debug)]
+pub(super) struct Premises {
+    consensus: consensus::Shared,
+    processes: Vec<ProcessState>,
+}
+
+impl Premises {
+    pub(super) const fn new(consensus: consensus::Shared) -> Self {
+        Self {
+            consensus,
+            processes: Vec::new(),
+        }
+    }
+
+    fn check(&mut self, node: NodeIndex, now: &Now<'_>, sim_event: &SimEvent<'_>) -> Result<(), String> {
+        let ProcessState {
+            is_tapped,
+            history,
+            lessor,
+            holder,
+        } = slot(&mut self.processes, node.0);
+        let me = now.replica.id();
+        if history.raft_id != Some(me) {
+            *history = History {
+                raft_id: Some(me),
+                ..History::default()
+            };
+        }
+        match *sim_event {
+            SimEvent::FrameReceived { content, .. } => {
+                *is_tapped = true;
+                // A message for another replica of the process justifies nothing (addressed replicas).
+                match content {
+                    Content::Raft(envelope) if envelope.to == me => history.on_received(now, envelope)?,
+                    Content::Lock(envelope) if envelope.to == me => match &envelope.message {
+                        LockMessage::Call(call) => lessor.on_call(now, call),
+                        LockMessage::Reply(reply) => holder.on_reply(now, reply),
+                    },
+                    _ => {}
+                }
+            }
+            SimEvent::FrameSent { content, .. } => match content {
+                Content::Raft(envelope) if envelope.from == me => history.check_sent(now, envelope)?,
+                Content::Lock(envelope) if envelope.from == me => match &envelope.message {
+                    LockMessage::Call(call) => history.has_called |= !matches!(call, LockCall::Run(_)),
+                    LockMessage::Reply(reply) => lessor.on_reply(reply),
+                },
+                _ => {}
+            },
+            SimEvent::Command { command, .. } => holder.on_command(command),
+            SimEvent::Event {
+                event: Event::Lock(event),
+                ..
+            } => {
+                if let &LockEvent::Granted { token, .. } = event {
+                    check_floor(now.replica, token)?;
+                }
+                // A leader answers its own calls without frames.
+                holder.on_event(event, *is_tapped && !lessor.has_led() && now.leads().is_none())?;
+            }
+            SimEvent::Settled { .. } => {
+                check_floor(now.replica, now.service.table().last_token())?;
+                history.check_pristine(now, holder.has_lease(now.local))?;
+                if *is_tapped {
+                    history.check_leader(now)?;
+                }
+                let consensus = self.consensus.borrow();
+                let ledger = now
+                    .replica
+                    .group()
+                    .and_then(|group| consensus.groups().get(&group));
+                lessor.check(now, history, ledger)?;
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+impl Observer for Premises {
+    fn name(&self) -> &'static str {
+        "premises"
+    }
+
+    fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String> {
+        let (SimEvent::FrameReceived { node, .. }
+        | SimEvent::FrameSent { node, .. }
+        | SimEvent::Command { node, .. }
+        | SimEvent::Event { node, .. }
+        | SimEvent::Settled { node }) = *sim_event
+        else {
+            return Ok(());
+        };
+        let process = world.process(node);
+        let Some(service) = process.node().map(quorate_core::Node::locks) else {
+            return Ok(());
+        };
+        let now = Now {
+            local: world.clock(process.host),
+            config: &process.config,
+            service,
+            replica: service.raft(),
+        };
+        self.check(node, &now, sim_event)
+            .map_err(|message| format!("{} {message}", describe(world, node)))
+    }
+}
+
+fn raise(pair: &mut (Round, Index), round: Round, index: Index) {
+    *pair = (pair.0.max(round), pair.1.max(index));
+}
+
+impl History {
+    fn on_received(&mut self, now: &Now<'_>, envelope: &Envelope) -> Result<(), String> {
+        let term = envelope.message.term().unwrap_or(0);
+        let received = self.received.entry((envelope.group, term)).or_default();
+        match envelope.message {
+            Message::BootstrapRequest => received.has_request |= now.replica.group().is_none(),
+            Message::BootstrapVote { floor } => {
+                let lowest = received.votes.entry(envelope.from).or_insert(floor);
+                *lowest = floor.min(*lowest);
+            }
+            Message::RequestVote { .. } => received.has_request = true,
+            Message::Vote { granted: true, .. } => _ = received.votes.insert(envelope.from, 0),
+            Message::Append {
+                prev,
+                ref entries,
+                round,
+                ..
+            } => {
+                raise(&mut received.offered, round, prev.index + entries.len() as Index);
+            }
+            Message::Snapshot { last, round, .. } => raise(&mut received.offered, round, last.index),
+            Message::AppendReply {
+                index,
+                matched,
+                round,
+                ..
+            } => {
+                let stored = if matched { index } else { 0 };
+                raise(
+                    received.acknowledged.entry(envelope.from).or_default(),
+                    round,
+                    stored,
+                );
+            }
+            Message::SnapshotReply { round, .. } => {
+                raise(received.acknowledged.entry(envelope.from).or_default(), round, 0);
+            }
+            // These name a term that has not begun.
+            Message::PreVote { .. } | Message::PreVoteReply { granted: true, .. } => return Ok(()),
+            _ => {}
+        }
+        // A later frame of the same datagram may have made the replica join the group.
+        let is_stale = now.replica.group() == Some(envelope.group) && now.replica.term() < term;
+        ensure(!is_stale || now.replica.commit() == 0, || {
+            format!(
+                "stays in term {} after {:?} (one vote a term)",
+                now.replica.term(),
+                envelope.message
+            )
+        })
+    }
+
+    /// Checks that a reply answers a message that the replica has received, and says no more than is true.
+    fn check_sent(&self, now: &Now<'_>, envelope: &Envelope) -> Result<(), String> {
+        let (replica, message) = (now.replica, &envelope.message);
+        let term = message.term().unwrap_or(0);
+        let nothing = Received::default();
+        let received = self.received.get(&(envelope.group, term)).unwrap_or(&nothing);
+        // Without a quorum, the replica may have moved to another group since it wrote the frame.
+        let has_bootstrap = replica.group() == Some(envelope.group) || now.config.cluster_size == 0;
+        let is_past = replica.group() != Some(envelope.group) || replica.term() > term;
+        let require = |holds, rule| ensure(holds, || format!("sends {message:?} without a reason ({rule})"));
+        match *message {
+            Message::BootstrapVote { .. } => require(received.has_request, "fresh voters"),
+            Message::PreVoteReply { granted: true, .. } => require(has_bootstrap, "votes need bootstrap"),
+            Message::Vote { granted: true, .. } => {
+                require(has_bootstrap, "votes need bootstrap")?;
+                require(
+                    received.has_request && (is_past || replica.vote().is_some()),
+                    "one vote a term",
+                )
+            }
+            Message::AppendReply {
+                index,
+                matched,
+                round,
+                pristine,
+                ..
+            } => {
+                require(
+                    round == 0 || (has_bootstrap && round <= received.offered.0),
+                    "rounds",
+                )?;
+                let is_stored = index <= received.offered.1 && (is_past || index <= replica.last().index);
+                require(!matched || (has_bootstrap && is_stored), "quorum")?;
+                require(!(matched && pristine && self.joined_used) || is_past, "pristine")
+            }
+            Message::SnapshotReply { round, .. } => require(
+                round == 0 || (has_bootstrap && round <= received.offered.0),
+                "rounds",
+            ),
+            _ => Ok(()),
+        }
+    }
+
+    fn check_pristine(&mut self, now: &Now<'_>, has_lease: bool) -> Result<(), String> {
+        let is_used = self.has_called || now.config.external_holders;
+        if now.replica.group().is_none() {
+            self.joined_used = is_used;
+        }
+        ensure(!(is_used || has_lease) || !now.replica.is_pristine(), || {
+            "counts as pristine, although a lease may be in use (pristine)".to_owned()
+        })
+    }
+
+    /// Checks that a leader counts only the votes and answers that it has received in its term.
+    fn check_leader(&mut self, now: &Now<'_>) -> Result<(), String> {
+        let replica = now.replica;
+        let (Some(term), Some(leadership), Some(seats)) =
+            (now.leads(), replica.leadership(), replica.seats())
+        else {
+            return Ok(());
+        };
+        if self.led.replace(term) != Some(term) {
+            self.commit = replica.commit();
+            self.confirmed = 0;
+            self.check_election(now, term)?;
+        }
+        let acknowledged = |peer| {
+            let received = self.received.get(&term);
+            received
+                .and_then(|received| received.acknowledged.get(&peer).copied())
+                .unwrap_or_default()
+        };
+        for (peer, progress) in leadership.peers() {
+            let (round, index) = acknowledged(peer);
+            ensure(progress.round() <= round && progress.matched() <= index, || {
+                format!(
+                    "counts round {} and entry {} for {peer}, which has acknowledged round {round} and entry {index} in \
+                     term {} (own term)",
+                    progress.round(),
+                    progress.matched(),
+                    term.1
+                )
+            })?;
+        }
+        let answered = |seat| {
+            if seat == replica.id() {
+                leadership.round()
+            } else {
+                acknowledged(seat).0
+            }
+        };
+        let mut rounds: Vec<Round> = seats.iter().map(answered).collect();
+        rounds.sort_unstable();
+        let confirmed = rounds.iter().rev().nth(now.quorum() - 1).copied().unwrap_or(0);
+        ensure(replica.completed_round() <= confirmed, || {
+            format!(
+                "completes round {}, but a quorum has answered only {confirmed} (rounds)",
+                replica.completed_round()
+            )
+        })?;
+        self.confirmed = self.confirmed.max(confirmed);
+
+        let has_committed = std::mem::replace(&mut self.commit, replica.commit()) < replica.commit();
+        let committed_term = replica.log().and_then(|log| log.term(replica.commit()));
+        let is_own = committed_term.is_none_or(|committed| committed == term.1);
+        ensure(
+            is_own || !(has_committed || now.service.leases().is_some()),
+            || {
+                format!(
+                    "commits or serves in term {} with an entry of term {committed_term:?} (own term)",
+                    term.1
+                )
+            },
+        )
+    }
+
+    fn check_election(&self, now: &Now<'_>, (group, term): GroupTerm) -> Result<(), String> {
+        let (Some(bootstrap), Some(seats)) = (now.replica.bootstrap(), now.replica.seats()) else {
+            return Ok(());
+        };
+        let nothing = Received::default();
+        let votes = |term| &self.received.get(&(group, term)).unwrap_or(&nothing).votes;
+        if term > 1 {
+            let count = 1 + votes(term).keys().filter(|&&voter| seats.contains(voter)).count();
+            return ensure(count >= now.quorum(), || {
+                format!("leads in term {term} with {count} votes (quorum)")
+            });
+        }
+        let (votes, needed) = (votes(0), now.quorum() + usize::from(now.config.surge));
+        ensure(votes.len() + 1 >= needed, || {
+            format!(
+                "creates a group with {} votes instead of {needed} (surge)",
+                votes.len() + 1
+            )
+        })?;
+        for seat in bootstrap.seats.iter().filter(|&seat| seat != now.replica.id()) {
+            let floor = votes
+                .get(&seat)
+                .ok_or_else(|| format!("names {seat} without its vote (bootstrap seats)"))?;
+            ensure(bootstrap.token_base >= *floor, || {
+                format!("begins its tokens below the floor {floor} of {seat} (tokens across groups)")
+            })?;
+        }
+        Ok(())
+    }
+}
+
+fn check_floor(replica: &Replica, known: u64) -> Result<(), String> {
+    ensure(
+        known == 0 || replica.floor() >= known.saturating_add(FLOOR_AHEAD),
+        || {
+            format!(
+                "knows token {known}, but has the floor {} (tokens across groups)",
+                replica.floor()
+            )
+        },
+    )
+}

@@ -1,0 +1,329 @@
+//! The premises of the claim that a local lease ends before its lock is free.
+
+use super::{GroupTerm, History, Now};
+use crate::checkers::consensus::ledger::Ledger;
+use crate::checkers::ensure;
+use crate::observe::Command;
+use quorate_core::locks::{Change, Grant, LockCall, LockReply, Token};
+use quorate_core::raft::{self, Index, Round};
+use quorate_core::{Config, Duration, Instant, LockEvent, LockId};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Maximum number of calls that are kept for a leader. A reply to an older call is not checked.
+const MAX_CALLS: usize = 1024;
+
+/// Returns a length in milliseconds as a duration, longer (`sign` 1) or shorter (`sign` -1) by the maximum drift.
+fn with_drift(config: &Config, millis: u32, sign: i64) -> Duration {
+    let permille = 1000 + sign * i64::from(config.drift_permille);
+    Duration::from_micros(u64::from(millis) * permille.unsigned_abs())
+}
+
+/// A lease that a reply promises.
+#[derive(Clone, Copy, Debug)]
+struct Promise {
+    token: Token,
+    /// The stamp of the call that is answered, and the length of the lease in milliseconds.
+    sent_at: Instant,
+    lease: u32,
+    is_grant: bool,
+}
+
+impl Promise {
+    fn all_of(reply: &LockReply) -> Vec<Self> {
+        match *reply {
+            LockReply::Granted(Grant {
+                token,
+                sent_at,
+                lease,
+                ..
+            }) => {
+                vec![Self {
+                    token,
+                    sent_at: sent_at.instant(),
+                    lease,
+                    is_grant: true,
+                }]
+            }
+            LockReply::Renewed { sent_at, ref leases } => {
+                let renewal = |&(token, lease)| Self {
+                    token,
+                    sent_at: sent_at.instant(),
+                    lease,
+                    is_grant: false,
+                };
+                leases.iter().map(renewal).collect()
+            }
+            _ => Vec::new(),
+        }
+    }
+}
+
+/// The state of a leader when the first call with a stamp arrived.
+#[derive(Debug)]
+struct Arrival {
+    local: Instant,
+    round: Round,
+    /// The end of the log before the call.
+    last: Index,
+    /// For each token that the calls renew: whether its end or its revocation was appended before.
+    has_ended: BTreeMap<Token, bool>,
+}
+
+/// A process as the grantor of leases, in the last term that it has led.
+#[derive(Debug, Default)]
+pub(super) struct Lessor {
+    term: Option<GroupTerm>,
+    serves: bool,
+    /// The end of the log after the last input.
+    last: Index,
+    /// The calls by their stamps. Equal stamps of two clients are rare, and only make the checks weaker.
+    calls: BTreeMap<Instant, Arrival>,
+    /// The promises of the present input. They are checked when the ledger has the commits of this input.
+    unchecked: Vec<Promise>,
+    /// For each token: the instant before which the leader must not end its lease.
+    owed: BTreeMap<Token, Instant>,
+    /// The tokens whose end is appended.
+    ended: BTreeSet<Token>,
+}
+
+impl Lessor {
+    pub(super) const fn has_led(&self) -> bool {
+        self.term.is_some()
+    }
+
+    pub(super) fn on_call(&mut self, now: &Now<'_>, call: &LockCall) {
+        let Some(leadership) = now.replica.leadership().filter(|_| now.leads() == self.term) else {
+            return;
+        };
+        let (sent_at, tokens) = match call {
+            LockCall::Acquire { sent_at, .. } | LockCall::Wait { sent_at, .. } => (sent_at, &[][..]),
+            LockCall::Renew { sent_at, tokens } => (sent_at, &tokens[..]),
+            LockCall::Raise { sent_at, token, .. } => (sent_at, std::slice::from_ref(token)),
+            _ => return,
+        };
+        if self.calls.len() >= MAX_CALLS {
+            // A later copy of a dropped call would look like its first copy, so the oldest arrivals go first.
+            let mut times: Vec<_> = self.calls.values().map(|call| call.local).collect();
+            let median = *times.select_nth_unstable(MAX_CALLS / 2).1;
+            self.calls.retain(|_, call| call.local > median);
+        }
+        let arrival = self.calls.entry(sent_at.instant()).or_insert_with(|| Arrival {
+            local: now.local,
+            round: leadership.round(),
+            last: self.last,
+            has_ended: BTreeMap::new(),
+        });
+        for &token in tokens {
+            let is_revoked = now
+                .service
+                .table()
+                .holder(token)
+                .is_some_and(|(_, holder)| holder.revoked);
+            arrival
+                .has_ended
+                .entry(token)
+                .or_insert(is_revoked || self.ended.contains(&token));
+        }
+    }
+
+    pub(super) fn on_reply(&mut self, reply: &LockReply) {
+        self.unchecked.extend(Promise::all_of(reply));
+    }
+
+    /// Checks the process after an input.
+    pub(super) fn check(
+        &mut self,
+        now: &Now<'_>,
+        history: &History,
+        ledger: Option<&Ledger>,
+    ) -> Result<(), String> {
+        let (Some(term), Some(ledger)) = (now.leads(), ledger) else {
+            self.unchecked.clear();
+            return Ok(());
+        };
+        if self.term != Some(term) {
+            *self = Self {
+                term: Some(term),
+                last: now.replica.last().index,
+                ..Self::default()
+            };
+        }
+        if now.service.leases().is_some() && !std::mem::replace(&mut self.serves, true) {
+            self.check_restart(now, ledger)?;
+        }
+        for promise in std::mem::take(&mut self.unchecked) {
+            self.check_promise(now, history.confirmed, ledger, promise)?;
+        }
+        self.check_new_entries(now)
+    }
+
+    /// Checks that a new leader counts each lease of an earlier leader in full.
+    fn check_restart(&mut self, now: &Now<'_>, ledger: &Ledger) -> Result<(), String> {
+        for (_, lock) in now.service.table().locks() {
+            for (token, holder) in lock.holders() {
+                if ledger
+                    .lease(token.0)
+                    .is_some_and(|lease| lease.term < now.replica.term())
+                {
+                    self.owe(
+                        now,
+                        token,
+                        now.local + with_drift(now.config, holder.ttl, 1),
+                        "new leader",
+                    )?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_promise(
+        &mut self,
+        now: &Now<'_>,
+        confirmed: Round,
+        ledger: &Ledger,
+        promise: Promise,
+    ) -> Result<(), String> {
+        let Promise { token, lease, .. } = promise;
+        let (Some(call), Some(grant)) = (self.calls.get(&promise.sent_at), ledger.lease(token.0)) else {
+            return Ok(());
+        };
+        let require = |holds, rule| {
+            ensure(holds, || {
+                format!("sends {promise:?} for a call with {call:?} ({rule})")
+            })
+        };
+        // The commit of a grant shows a quorum after the call, as a round does.
+        let precedes_grant = promise.is_grant && grant.index > call.last;
+        require(
+            precedes_grant || confirmed > call.round,
+            if promise.is_grant {
+                "queue grants"
+            } else {
+                "rounds"
+            },
+        )?;
+        require(
+            promise.is_grant || call.has_ended.get(&token) != Some(&true),
+            "ended",
+        )?;
+        let is_short = Duration::from_millis(lease.into()) <= now.config.waiter_ttl;
+        require(is_short || !(promise.is_grant && grant.queued), "first lease")?;
+        require(is_short || !promise.is_grant || precedes_grant, "retransmission")?;
+        let Some((_, holder)) = now.service.table().holder(token) else {
+            return Ok(());
+        };
+        require(lease <= holder.ttl, "raise")?;
+        self.owe(
+            now,
+            token,
+            call.local + with_drift(now.config, lease, 1),
+            "leader's clock",
+        )
+    }
+
+    /// Records that a lease lasts until then, and checks that the leader's deadline covers all such records.
+    fn owe(&mut self, now: &Now<'_>, token: Token, until: Instant, rule: &str) -> Result<(), String> {
+        let owed = self.owed.entry(token).or_insert(until);
+        let rule = if *owed > until { "never earlier" } else { rule };
+        *owed = until.max(*owed);
+        let deadline = now.service.leases().and_then(|leases| leases.deadline(token));
+        ensure(deadline >= Some(*owed), || {
+            format!("ends the lease of {token} at {deadline:?}, before {owed:?} ({rule})")
+        })
+    }
+
+    fn check_new_entries(&mut self, now: &Now<'_>) -> Result<(), String> {
+        let last = now.replica.last().index;
+        let indexes = std::mem::replace(&mut self.last, last) + 1..=last;
+        for entry in indexes.filter_map(|index| now.replica.log()?.get(index)) {
+            let raft::Command::Data(data) = &entry.command else {
+                continue;
+            };
+            let token = match Change::from_entry(data) {
+                Some(Change::Expire { token }) => {
+                    let owed = self.owed.get(&token).copied().unwrap_or_default();
+                    ensure(owed <= now.local, || {
+                        format!(
+                            "ends the lease of {token} at {:?}, before {owed:?} (leader's clock)",
+                            now.local
+                        )
+                    })?;
+                    token
+                }
+                Some(
+                    Change::Release { token, .. }
+                    | Change::Revoke {
+                        token, at_once: true, ..
+                    },
+                ) => token,
+                _ => continue,
+            };
+            self.ended.insert(token);
+        }
+        Ok(())
+    }
+}
+
+/// A process as the holder of leases.
+#[derive(Debug, Default)]
+pub(super) struct Holder {
+    /// For each token: the latest end that a received reply allows.
+    allowed: BTreeMap<Token, Instant>,
+    /// The token and the last reported end of each lock that the application holds.
+    held: BTreeMap<LockId, (Token, Instant)>,
+}
+
+impl Holder {
+    pub(super) fn has_lease(&self, local: Instant) -> bool {
+        self.held.values().any(|&(_, until)| until > local)
+    }
+
+    pub(super) fn on_reply(&mut self, now: &Now<'_>, reply: &LockReply) {
+        for Promise {
+            token,
+            sent_at,
+            lease,
+            ..
+        } in Promise::all_of(reply)
+        {
+            let allowed = self.allowed.entry(token).or_default();
+            *allowed = (sent_at + with_drift(now.config, lease, -1)).max(*allowed);
+        }
+    }
+
+    pub(super) fn on_command(&mut self, command: &Command) {
+        match *command {
+            Command::Unlock { id, .. } | Command::FinishRun { id, .. } => _ = self.held.remove(&id),
+            Command::SetLockTtl {
+                id,
+                result: Ok(until),
+                ..
+            } => _ = self.held.entry(id).and_modify(|held| held.1 = until),
+            _ => {}
+        }
+    }
+
+    /// Handles an event. If `sees_replies`, checks that a received reply allows the reported end of a lease.
+    pub(super) fn on_event(&mut self, event: &LockEvent, sees_replies: bool) -> Result<(), String> {
+        let (id, token, until) = match *event {
+            LockEvent::Granted { id, token, until, .. } => (id, Token(token), until),
+            LockEvent::Renewed { id, until } => match self.held.get(&id) {
+                Some(&(token, _)) => (id, token, until),
+                None => return Ok(()),
+            },
+            LockEvent::Lost { id, .. } | LockEvent::Released { id } => {
+                self.held.remove(&id);
+                return Ok(());
+            }
+            _ => return Ok(()),
+        };
+        self.held.insert(id, (token, until));
+        let allowed = self.allowed.get(&token);
+        ensure(!sees_replies || allowed >= Some(&until), || {
+            format!(
+                "has a lease of {token} until {until:?}, but its replies allow {allowed:?} (stamps, holder's clock)"
+            )
+        })
+    }
+}

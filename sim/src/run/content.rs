@@ -1,0 +1,81 @@
+//! Compares what the applications know with the truth, when the network has been quiet for a while.
+
+use super::groups;
+use crate::sim::Sim;
+use crate::workload::{Known, Users};
+use crate::world::NodeIndex;
+use quorate_core::{ConsensusRole, Replication, Role};
+
+/// Checks the last events and the status of each member, if there must be a working group.
+pub(super) fn check(sim: &mut Sim<Users>) {
+    let wrong = sim.apps().find_map(|(index, _)| {
+        let difference = difference(sim, index)?;
+        Some(format!("on a quiet network, {index} {difference}"))
+    });
+    if let Some(message) = wrong.filter(|_| sim.violations().is_empty()) {
+        sim.violate("calm", message);
+    }
+}
+
+fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
+    let (world, node) = (sim.world(), sim.node_of(index));
+    let process = world.process(index);
+    let (leader, group) = groups::current_group(sim).ok()?;
+    let leading = sim.node_of(world.find(leader)?).locks();
+    let has_log = process.config.role == Role::Voter && node.replica().group().is_some();
+    let others = sim
+        .apps()
+        .filter(|&(other, _)| other != index && world.process(other).is_live());
+
+    let known = &sim.app(index).known;
+    let truth = Known {
+        leader: has_log.then_some(leader),
+        has_quorum: known.has_quorum.map(|_| true),
+        members: others.map(|(other, _)| sim.id(other)).collect(),
+    };
+    if *known != truth && process.is_live() {
+        return Some(format!(
+            "knows from its events {known:?}, but the truth is {truth:?}"
+        ));
+    }
+
+    let status = node.status(world.clock(process.host));
+    let own = &status.consensus;
+    let seats = leading.raft().seats()?;
+    let role = match (has_log, process.id == leader, seats.contains(own.raft_id)) {
+        (false, ..) => ConsensusRole::None,
+        (_, true, _) => ConsensusRole::Leader,
+        (_, _, true) => ConsensusRole::Follower,
+        _ => ConsensusRole::Learner,
+    };
+    let table = node.locks().table();
+    let is_true_peer = |peer: &Replication| {
+        let is_running = world
+            .find(peer.raft_id.node)
+            .is_some_and(|other| sim.is_running(other));
+        peer.seated == seats.contains(peer.raft_id) && (peer.seated || is_running)
+    };
+    let facts = [
+        ("role", own.role == role),
+        (
+            "leader",
+            own.leader == truth.leader && own.group == has_log.then_some(group),
+        ),
+        ("seats", !has_log || own.seats.iter().copied().eq(seats.iter())),
+        ("gate", own.open == has_log && own.grace_left.is_none()),
+        (
+            "problem",
+            own.problem.is_none() && !own.group_lost && own.surplus_voters == 0,
+        ),
+        ("readiness", status.not_ready.is_none() && node.is_settled()),
+        (
+            "count of locks",
+            own.locks.held == table.tokens().count() && own.locks.own_unanswered == 0,
+        ),
+        ("list of peers", own.peers.iter().all(is_true_peer)),
+    ];
+    let (wrong, _) = facts
+        .into_iter()
+        .find(|&(_, is_true)| !is_true && process.is_live())?;
+    Some(format!("reports a wrong {wrong}: {own:?}"))
+}

@@ -1,0 +1,459 @@
+//! Single faults in a cluster that has recovered.
+//!
+//! During the chaos, other faults excuse almost any delay. Here nothing else is wrong, so slowness is a violation. Each
+//! member measures its time without locks, and each fault has a bound that follows from the settings.
+
+mod throughput;
+
+use super::{content, groups, recover, recovery_bound};
+use crate::fault::{FaultKind, Host, HostSet};
+use crate::frame::FrameType;
+use crate::random::Random;
+use crate::schedule::Schedule;
+use crate::sim::Sim;
+use crate::workload::Users;
+use crate::world::NodeIndex;
+use quorate_core::{Config, Duration, Role};
+
+/// Maximum time without locks if the fault needs no timeout. It is shorter than every timeout of a node.
+const AT_ONCE: Duration = Duration::from_millis(50);
+/// Maximum time until a lost frame is repeated, or a call goes through a relay.
+const REPEATED: Duration = Duration::from_millis(1_500);
+/// Interval between two checks. At every fourth check, the next member begins an attempt.
+const STEP: Duration = Duration::from_millis(25);
+const ALL: HostSet = HostSet::ALL;
+
+/// Frames that only make the protocol faster, or that have a substitute. Locks are served without them.
+const OPTIONAL_FRAMES: &[&str] = &[
+    "kept",
+    "released",
+    "cancelled",
+    "unknown",
+    "gossip",
+    "digest",
+    "probe-request",
+    "pre-vote",
+    "relay",
+];
+/// Frames that a new leader or a lock needs. They are repeated until they arrive.
+#[rustfmt::skip]
+const REPEATED_FRAMES: &[&str] = &[
+    "pre-vote", "pre-vote-reply", "request-vote", "vote", "timeout-now", "announcement", "leave", "leave-ack", "seat",
+    "acquire", "wait", "queued", "granted", "release", "entries",
+];
+
+/// A fault, and the service that the cluster has to give while it lasts.
+#[derive(Debug)]
+struct Case {
+    faults: Vec<FaultKind>,
+    /// Faults that end after a second.
+    brief: Vec<FaultKind>,
+    /// The maximum time without locks, apart from elections.
+    outage: Duration,
+    /// Whether the leader may change. Each new term may take this time.
+    each_term: Option<Duration>,
+    /// The members that the fault strikes, and their maximum time without locks. With `None` they need no service.
+    victims: HostSet,
+    victim_outage: Option<Duration>,
+}
+
+impl Case {
+    fn new(faults: Vec<FaultKind>, victims: HostSet) -> Self {
+        Self {
+            faults,
+            brief: Vec::new(),
+            outage: AT_ONCE,
+            each_term: None,
+            victims,
+            victim_outage: None,
+        }
+    }
+}
+
+/// The cluster before the fault.
+struct Cluster {
+    config: Config,
+    leader: NodeIndex,
+    follower: NodeIndex,
+    /// The hosts of all voters.
+    voters: Vec<Host>,
+}
+
+/// Injects single fault `number` of a schedule, if the cluster can do without a voter.
+pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule, number: u8) {
+    let mut random = Random::new(schedule.seed, "single fault", number.into());
+    let Some(cluster) = Cluster::find(sim, &mut random) else {
+        return;
+    };
+    let config = &cluster.config;
+    let case = match random.below(18) {
+        _ if config.cluster_size == 0 => Some(cluster.draw_succession(sim)),
+        0 => {
+            restart(sim, &cluster, &mut random);
+            None
+        }
+        1 | 2 => {
+            throughput::change_path(sim, &cluster, &mut random);
+            None
+        }
+        3 => {
+            throughput::lose_datagrams(sim, &cluster, &mut random);
+            None
+        }
+        4 => {
+            throughput::count_work(sim, &cluster);
+            None
+        }
+        5 => {
+            fill_receiver(sim, &cluster);
+            None
+        }
+        _ => Some(cluster.draw_case(sim, &mut random)),
+    };
+    if let Some(case) = case {
+        measure(sim, &cluster, &case);
+    }
+    sim.heal();
+    // Silence from before the end of the fault can still remove a member.
+    sim.run_for(config.tuning.heartbeat_timeout);
+    recover(sim, recovery_bound(config));
+    groups::recover(sim, config);
+    sim.run_for(2 * config.tuning.heartbeat_timeout);
+    content::check(sim);
+}
+
+impl Cluster {
+    fn find(sim: &Sim<Users>, random: &mut Random) -> Option<Self> {
+        let leader = sim.world().find(groups::current_group(sim).ok()?.0)?;
+        let has_log = |&index: &NodeIndex| sim.node_of(index).replica().group().is_some();
+        let voters: Vec<_> = sim.apps().map(|(index, _)| index).filter(has_log).collect();
+        let config = sim.config_of(leader).clone();
+        let is_complete = config.cluster_size == 0 || voters.len() == usize::from(config.cluster_size);
+        if voters.len() < 3 || !is_complete || !sim.violations().is_empty() {
+            return None;
+        }
+        let followers: Vec<_> = voters.iter().copied().filter(|&index| index != leader).collect();
+        let voters = voters
+            .into_iter()
+            .map(|index| sim.world().process(index).host)
+            .collect();
+        Some(Self {
+            config,
+            leader,
+            follower: random.choose(&followers),
+            voters,
+        })
+    }
+
+    /// The leader of a group without a quorum leaves.
+    fn draw_succession(&self, sim: &Sim<Users>) -> Case {
+        let host = sim.world().process(self.leader).host;
+        let case = Case::new(vec![FaultKind::Leave { host }], HostSet::of([host.0]));
+        Case {
+            outage: 3 * self.config.tuning.election_timeout,
+            each_term: Some(Duration::ZERO),
+            ..case
+        }
+    }
+
+    fn draw_case(&self, sim: &Sim<Users>, random: &mut Random) -> Case {
+        let [leader, follower] = [self.leader, self.follower].map(|index| sim.world().process(index).host);
+        let [one, other] = [leader, follower].map(|host| HostSet::of([host.0]));
+        let timeout = self.config.tuning.election_timeout;
+        let failures = |host: Host| {
+            let one = HostSet::of([host.0]);
+            [
+                FaultKind::Crash { host },
+                FaultKind::Pause { host },
+                FaultKind::Split { left: one },
+                FaultKind::OneWay { from: one, to: ALL },
+                FaultKind::Clog { from: one, to: ALL },
+                FaultKind::Clog { from: ALL, to: one },
+            ]
+        };
+        let drop = |name| FaultKind::DropFrames {
+            from: ALL,
+            to: ALL,
+            frame: FrameType::of(name),
+        };
+        let planned = Case {
+            outage: 2 * AT_ONCE,
+            each_term: Some(Duration::ZERO),
+            ..Case::new(vec![FaultKind::Leave { host: leader }], one)
+        };
+        let failure = random.choose(&failures(leader));
+        // A leader that only receives nothing keeps its followers until it steps down.
+        let is_deaf = matches!(failure, FaultKind::Clog { from: ALL, .. });
+        let unplanned = Case {
+            outage: AT_ONCE
+                + if is_deaf {
+                    2 * timeout + self.config.tuning.consensus_heartbeat
+                } else {
+                    Duration::ZERO
+                },
+            each_term: Some(2 * timeout),
+            ..Case::new(vec![failure], one)
+        };
+        match random.below(12) {
+            0 | 1 => planned,
+            2 | 3 => unplanned,
+            4 => Case::new(vec![FaultKind::Leave { host: follower }], other),
+            5 => Case::new(vec![random.choose(&failures(follower))], other),
+            6 => {
+                let cuts = [(one, other), (other, one)].map(|(from, to)| FaultKind::OneWay { from, to });
+                let cuts = random.choose(&[&cuts[..1], &cuts[1..], &cuts]).to_vec();
+                Case {
+                    victim_outage: Some(3 * REPEATED),
+                    ..Case::new(cuts, other)
+                }
+            }
+            7 => self.draw_majority(random),
+            8 => Case {
+                outage: 2 * AT_ONCE,
+                ..Case::new(vec![drop(random.choose(OPTIONAL_FRAMES))], HostSet::NONE)
+            },
+            _ => {
+                let case = if random.one_in(2) { planned } else { unplanned };
+                Case {
+                    brief: vec![drop(random.choose(REPEATED_FRAMES))],
+                    outage: case.outage + Duration::from_secs(1) + REPEATED + 2 * timeout,
+                    each_term: Some(2 * timeout),
+                    ..case
+                }
+            }
+        }
+    }
+
+    /// Cuts random links, except those within a majority. That majority has to get its locks.
+    fn draw_majority(&self, random: &mut Random) -> Case {
+        let mut others = self.voters.clone();
+        let mut victims = Vec::new();
+        for _ in 0..(self.voters.len() - 1) / 2 {
+            victims.push(others.swap_remove(random.below(others.len() as u64) as usize).0);
+        }
+        let mut faults = Vec::new();
+        for &victim in &victims {
+            let mut some = || HostSet::of(self.voters.iter().map(|host| host.0).filter(|_| random.one_in(2)));
+            let one = HostSet::of([victim]);
+            faults.push(FaultKind::OneWay {
+                from: one,
+                to: some(),
+            });
+            faults.push(FaultKind::OneWay {
+                from: some(),
+                to: one,
+            });
+        }
+        let timeout = self.config.tuning.election_timeout;
+        Case {
+            outage: 3 * timeout + 3 * REPEATED,
+            each_term: Some(2 * timeout),
+            ..Case::new(faults, HostSet::of(victims))
+        }
+    }
+}
+
+fn users_of_locks(sim: &Sim<Users>) -> Vec<NodeIndex> {
+    let members = sim.apps().map(|(index, _)| index);
+    members
+        .filter(|&index| groups::must_grant_to(sim, index))
+        .collect()
+}
+
+fn highest_term(sim: &Sim<Users>) -> u64 {
+    sim.apps()
+        .map(|(index, _)| sim.node_of(index).replica().term())
+        .max()
+        .unwrap_or(0)
+}
+
+/// Injects the faults of a case, and checks the service until twice its bound has passed.
+fn measure(sim: &mut Sim<Users>, cluster: &Cluster, case: &Case) {
+    let (config, members) = (&cluster.config, users_of_locks(sim));
+    for &index in &members {
+        sim.with_app(index, |users, cx| users.probe.start(cx, config.max_ttl));
+    }
+    sim.run_for(AT_ONCE);
+    let longest =
+        case.outage.max(case.victim_outage.unwrap_or_default()) + case.each_term.unwrap_or_default();
+    let (term, began, duration) = (highest_term(sim), sim.now(), longest + REPEATED);
+    for &fault in &case.brief {
+        sim.inject(fault, Duration::from_secs(1));
+    }
+    for &fault in &case.faults {
+        sim.inject(fault, duration + STEP);
+    }
+    let mut step = 0;
+    while sim.violations().is_empty() && sim.now() < began + duration {
+        for (number, &index) in members.iter().enumerate() {
+            let process = sim.world().process(index);
+            let is_turn = step == 0 || step % (4 * members.len()) == 4 * number;
+            if is_turn && process.is_live() && process.paused.is_none() {
+                sim.with_app(index, |users, cx| users.probe.attempt(cx, 1));
+            }
+        }
+        sim.run_for(STEP);
+        step += 1;
+        let new_terms = highest_term(sim).saturating_sub(term);
+        if let Some(problem) = members
+            .iter()
+            .find_map(|&index| problem(sim, config, case, index, new_terms))
+        {
+            sim.violate(
+                "calm",
+                format!(
+                    "with the only fault {:?}, {problem}",
+                    [&case.faults[..], &case.brief].concat()
+                ),
+            );
+        }
+    }
+    if matches!(case.faults[..], [FaultKind::Leave { .. }])
+        && sim.apps().any(|(index, _)| !sim.world().process(index).is_live())
+    {
+        sim.violate(
+            "calm",
+            format!(
+                "with the only fault {:?}, the process has not left after {duration:?}",
+                case.faults
+            ),
+        );
+    }
+    sim.heal();
+    for &index in &members {
+        if sim.is_running(index) {
+            sim.with_app(index, |users, cx| users.probe.stop(cx));
+        }
+    }
+    // A voter that returns gets its seat back at once, and does not depose the leader.
+    let limit = config.tuning.bootstrap_delay + REPEATED;
+    let restarts = matches!(
+        case.faults[..],
+        [FaultKind::Leave { .. } | FaultKind::Crash { .. }]
+    );
+    if restarts && !sim.run_until(limit, |sim| groups::unmet_requirement(sim).is_none()) {
+        sim.violate(
+            "calm",
+            format!(
+                "{limit:?} after the only fault {:?}, {:?}",
+                case.faults,
+                groups::unmet_requirement(sim)
+            ),
+        );
+    }
+    sim.run_for(REPEATED);
+    if case.each_term.is_none() && highest_term(sim) != term {
+        sim.violate(
+            "calm",
+            format!("the only fault {:?} deposes the leader", case.faults),
+        );
+    }
+}
+
+/// Returns how the service of a member falls short of a case.
+fn problem(
+    sim: &Sim<Users>,
+    config: &Config,
+    case: &Case,
+    index: NodeIndex,
+    new_terms: u64,
+) -> Option<String> {
+    let (process, probe) = (sim.world().process(index), &sim.app(index).probe);
+    let elections = case.each_term.unwrap_or_default() * new_terms.max(1) as u32;
+    let mut bound = match case.victims.contains(process.host) {
+        true => case.victim_outage?,
+        false => case.outage + elections,
+    };
+    // An observer learns of a new leader from announcements.
+    if process.config.role == Role::Observer && case.each_term.is_some() {
+        bound += config.tuning.heartbeat_interval;
+    }
+    let waited = probe
+        .open_since()
+        .map_or(Duration::ZERO, |since| sim.now() - since);
+    if waited > bound {
+        return Some(format!(
+            "{index} gets no lock for {waited:?}; the bound is {bound:?}"
+        ));
+    }
+    // Two thirds of a lease remain when it is renewed.
+    let failure = probe.failure().filter(|_| bound < config.max_ttl / 2)?;
+    Some(format!("{index} fails: {failure}"))
+}
+
+/// Restarts all voters, or all but one. That one stays away, or goes on with the log of a group that has ended.
+fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Random) {
+    let (config, tuning) = (&cluster.config, &cluster.config.tuning);
+    let exception = sim.world().process(cluster.follower).host;
+    let needed = usize::from(config.cluster_size / 2 + 1 + config.surge);
+    let is_missing = cluster.voters.len() > needed && random.one_in(2);
+    let survives = !is_missing && config.surge == 0 && random.one_in(2);
+    let mut bound = tuning.bootstrap_delay + REPEATED;
+    if is_missing || survives {
+        bound += 4 * tuning.election_timeout + tuning.bootstrap_wait;
+    }
+    if survives {
+        // The survivor first has to find that its leader is gone.
+        bound += 2 * tuning.heartbeat_timeout;
+    }
+    let waits = is_missing || config.surge > 0 || config.allow_observers || config.external_holders;
+    let grace = AT_ONCE
+        + if waits {
+            config.max_ttl * 102 / 100
+        } else {
+            Duration::ZERO
+        };
+    if is_missing {
+        sim.inject(FaultKind::Crash { host: exception }, bound + grace + REPEATED);
+    }
+    if survives {
+        for &host in cluster.voters.iter().filter(|&&host| host != exception) {
+            sim.inject(FaultKind::Crash { host }, STEP);
+        }
+    } else {
+        sim.inject(
+            FaultKind::Blackout {
+                wall_back: Duration::ZERO,
+            },
+            STEP,
+        );
+    }
+    sim.run_for(STEP);
+    let serves = |sim: &Sim<Users>, is_open: bool| {
+        let mut services = sim.apps().map(|(index, _)| sim.node_of(index).locks());
+        services.any(|service| service.leases().is_some() && service.raft().gate().is_open() >= is_open)
+    };
+    let restart = format!("a restart (one voter is missing: {is_missing}, one survives: {survives})");
+    if !sim.run_until(bound, |sim| serves(sim, false)) {
+        sim.violate("calm", format!("{bound:?} after {restart}, there is no group"));
+    } else if !sim.run_until(grace, |sim| serves(sim, true)) {
+        sim.violate(
+            "calm",
+            format!("after {restart}, the new group is not open within {grace:?}"),
+        );
+    }
+}
+
+/// Fills the queue of a receiver, and loses its reports that it has room again. All messages must arrive.
+fn fill_receiver(sim: &mut Sim<Users>, cluster: &Cluster) {
+    let (host, peer) = (
+        sim.world().process(cluster.follower).host,
+        sim.id(cluster.follower),
+    );
+    let pause = Duration::from_millis(500);
+    sim.inject(FaultKind::Unread { host }, pause);
+    // Each trial is a message and a request.
+    for _ in 0..cluster.config.tuning.message_queue_size / 2 + 8 {
+        sim.with_app(cluster.leader, |users, cx| users.start_trial(cx, peer, 0));
+    }
+    sim.run_for(pause - STEP);
+    sim.inject(
+        FaultKind::DropFrames {
+            from: ALL,
+            to: ALL,
+            frame: FrameType::of("ack"),
+        },
+        3 * STEP,
+    );
+    super::await_trials(sim, &cluster.config, &[cluster.leader]);
+}

@@ -1,0 +1,78 @@
+//! A user that measures how long its member is without locks.
+
+use crate::app::Cx;
+use quorate_core::{Duration, Instant, LockEvent, LockId, LockRequest};
+
+/// Holds one lock all the time, and takes another lock again and again. No other member uses these locks.
+#[derive(Debug, Default)]
+pub(crate) struct Probe {
+    held: Option<LockId>,
+    /// The requests of the present attempt, and when it began in true time.
+    open: Vec<LockId>,
+    began: Instant,
+    /// Why a request has failed, or the held lock was lost.
+    failure: Option<String>,
+}
+
+impl Probe {
+    /// Takes the lock that stays, and ends the last measurement.
+    pub(crate) fn start(&mut self, cx: &mut Cx<'_>, ttl: Duration) {
+        self.stop(cx);
+        let request = LockRequest::new(format!("held {}", cx.id()))
+            .ttl(ttl)
+            .wait(Duration::MAX);
+        self.held = cx.lock(request).ok();
+    }
+
+    /// Releases all locks, and cancels all requests.
+    pub(crate) fn stop(&mut self, cx: &mut Cx<'_>) {
+        let old = std::mem::take(self);
+        for id in old.open.into_iter().chain(old.held) {
+            // The lock may be lost already.
+            let _ = cx.unlock(id);
+        }
+    }
+
+    /// Begins an attempt, unless one is open. It requests each of these locks twice, so that half of the grants come
+    /// from the queue.
+    pub(crate) fn attempt(&mut self, cx: &mut Cx<'_>, locks: usize) {
+        if !self.open.is_empty() {
+            return;
+        }
+        self.began = cx.true_time();
+        for number in 0..2 * locks {
+            match cx.lock(LockRequest::new(format!("probe {} {}", cx.id(), number / 2)).wait(Duration::MAX)) {
+                Ok(id) => self.open.push(id),
+                Err(error) => self.failure = Some(format!("a request is refused: {error}")),
+            }
+        }
+    }
+
+    /// Returns since when an attempt is open.
+    pub(crate) fn open_since(&self) -> Option<Instant> {
+        (!self.open.is_empty()).then_some(self.began)
+    }
+
+    pub(crate) const fn failure(&self) -> Option<&String> {
+        self.failure.as_ref()
+    }
+
+    pub(super) fn event(&mut self, cx: &mut Cx<'_>, event: &LockEvent) {
+        match *event {
+            LockEvent::Granted { id, .. } if self.open.contains(&id) => {
+                self.open.retain(|&open| open != id);
+                let _ = cx.unlock(id);
+            }
+            LockEvent::Failed { id, error } if self.open.contains(&id) => {
+                self.failure = Some(format!("a request fails: {error}"));
+            }
+            LockEvent::Stop { id, reason, .. } | LockEvent::Lost { id, reason, .. }
+                if self.held == Some(id) =>
+            {
+                self.failure = Some(format!("its lock is lost: {reason}"));
+                let _ = cx.unlock(id);
+            }
+            _ => {}
+        }
+    }
+}
