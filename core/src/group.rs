@@ -387,8 +387,8 @@ impl Participant {
         if state.committed {
             self.monitor.record_commit();
         }
-        // The new leader has dropped the calls that arrived before its first commit.
-        if state.serves && !before.serves {
+        // A leader drops the calls that arrive before its first commit, and refuses requests until the group is open.
+        if (state.serves && !before.serves) || (state.gate.is_open() && !before.gate.is_open()) {
             self.client.resend(cx.now);
         }
         if state.fresh

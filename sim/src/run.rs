@@ -269,7 +269,7 @@ fn run_phases<A: App>(
     let recovered = await_recovery(sim, &config)?;
     // Silence from before the end of the faults can still remove a member, and then fail a message to it.
     sim.run_for(config.tuning.heartbeat_timeout);
-    recover(sim, recovery_bound(&config))?;
+    await_recovery(sim, &config)?;
     check_operations(sim, &config);
     let group = groups::current_group(sim);
     let commit = groups::leader_commit(sim);

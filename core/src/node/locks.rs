@@ -35,7 +35,7 @@ impl Node {
     /// - A request for a lock, a list or a revocation: [`LockEvent::Failed`] follows with
     ///   [`LockError::Cancelled`]. A cancelled lock request leaves neither a waiter nor a holder behind. A cancelled
     ///   revocation may still take effect.
-    /// - A watch: it ends without an event.
+    /// - A watch: it ends without an event. [`poll_event`](Self::poll_event) still returns those that were queued.
     ///
     /// # Errors
     /// [`LockError::UnknownId`] if this node has no lock, open request or watch with this id.

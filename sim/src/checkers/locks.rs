@@ -62,6 +62,8 @@ struct Client {
     /// The last listing of which a page was received that is not the last one.
     listing: Option<Box<Listing>>,
     watches: BTreeMap<LockId, Watch>,
+    /// When each former watch ended.
+    unwatched: BTreeMap<LockId, Instant>,
 }
 
 /// Checks all requests for locks and their outcomes.
@@ -169,7 +171,7 @@ impl Locks {
             Command::Unlock { id, result: Ok(()) } => {
                 let client = self.clients.entry(node).or_default();
                 if client.watches.remove(id).is_some() {
-                    // No event follows.
+                    client.unwatched.insert(*id, world.now());
                     return Ok(());
                 }
                 let has_request = client.pending.contains_key(id) || client.queries.contains_key(id);
@@ -253,10 +255,12 @@ impl Locks {
             } => self.on_granted(world, node, id, key, token, until),
             LockEvent::Renewed { id, until } => self.on_renewed(world, node, id, until),
             LockEvent::Changed { id } => {
-                let client = self.clients.get_mut(&node);
-                let watch = client.and_then(|client| client.watches.get_mut(&id));
+                let client = self.clients.entry(node).or_default();
+                // The node may have queued the event before the watch ended.
+                let was_queued = client.unwatched.get(&id) == Some(&world.now());
+                let watch = client.watches.get_mut(&id);
                 let known = watch.map(|watch| watch.report(&Judge::new(world, &self.consensus.borrow())));
-                ensure(known.is_some(), || {
+                ensure(known.is_some() || was_queued, || {
                     format!(
                         "{} receives an event of {id:?}, which it does not watch",
                         describe(world, node)

@@ -5,7 +5,7 @@
 
 mod throughput;
 
-use super::{content, groups, recover, recovery_bound};
+use super::{await_recovery, content, groups};
 use crate::fault::{FaultKind, Host, HostSet};
 use crate::frame::FrameType;
 use crate::random::Random;
@@ -116,8 +116,7 @@ pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule, number: u8) {
     sim.heal();
     // Silence from before the end of the fault can still remove a member.
     sim.run_for(config.tuning.heartbeat_timeout);
-    recover(sim, recovery_bound(config));
-    groups::recover(sim, config);
+    await_recovery(sim, config);
     sim.run_for(2 * config.tuning.heartbeat_timeout);
     content::check(sim);
 }

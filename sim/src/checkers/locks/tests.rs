@@ -381,6 +381,7 @@ fn change_is_reported_when_lock_is_not_watched() {
     cluster.show_event(A, LockEvent::Changed { id });
     let result = Ok(());
     cluster.show_command(A, &Command::Unlock { id, result });
+    cluster.0.run_for(Duration::from_millis(1));
     cluster.expect_event_violation(A, LockEvent::Changed { id }, "which it does not watch");
 }
 

@@ -159,6 +159,8 @@ fn abandoned_group_is_reported_when_voters_are_out_of_reach() {
 #[ignore = "needs deliberate bugs: lab/README.md"]
 fn round_is_reported_when_answered_without_bootstrap() {
     let restart = |sim: &mut Sim| {
+        // That checker would report the answer first, if it can read the frames.
+        sim.remove_checker("premises");
         let [_, one, other] = leader_first(sim);
         let config = crate::config().cluster_size(3).seed(sim.addr(one).to_string());
         sim.crash(other);
