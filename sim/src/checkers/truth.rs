@@ -78,6 +78,8 @@ pub(super) struct Node {
     pub(super) last_pause: Option<(Instant, Instant, Instant)>,
     pub(super) members: BTreeMap<NodeIndex, MemberEntry>,
     pub(super) voter_count: usize,
+    /// When it last listed so many voters that only some of them were its partners.
+    pub(super) crowded_at: Option<Instant>,
     pub(super) member_count: usize,
     pub(super) last_sent: Instant,
     /// When it last dropped an outgoing frame, or led a group that took no new requests. The number of such frames.
@@ -103,7 +105,9 @@ pub(super) struct Path {
     /// When the receiver last accepted a sealed datagram as authentic and new.
     pub(super) opened_at: Instant,
     /// Since when that happens without a silence.
-    contact_since: Instant,
+    pub(super) contact_since: Instant,
+    /// Whether a fault holds datagrams back.
+    has_backlog: bool,
     /// When the first unaltered datagram after `opened_at` was refused.
     pub(super) refused_at: Option<Instant>,
     /// Highest number of the datagrams that the receiver has opened.
@@ -215,6 +219,7 @@ impl Truth {
             last_pause: None,
             members: BTreeMap::new(),
             voter_count: 0,
+            crowded_at: None,
             member_count: 0,
             last_sent: now,
             overloaded_at: Instant::ZERO,
@@ -284,6 +289,7 @@ impl Truth {
         if let Some(to) = datagram.recipient {
             let path = self.path_mut(from, to);
             path.sent_at = now;
+            path.has_backlog |= fate == Fate::Waits;
             if let Fate::Arrives(at) = fate
                 && at - now > FAST
             {
@@ -310,6 +316,9 @@ impl Truth {
             let path = self.path_mut(from, node);
             if path.opened_at == Instant::ZERO || now.saturating_since(path.opened_at) > silence {
                 path.contact_since = now;
+            }
+            if std::mem::take(&mut path.has_backlog) {
+                path.slow_until = path.slow_until.max(now);
             }
             path.opened_at = now;
             path.refused_at = None;
@@ -389,6 +398,9 @@ impl Truth {
             (true, false) if counts => *count = count.saturating_sub(1),
             _ => {}
         };
+        if node.voter_count >= PARTNERS {
+            node.crowded_at = Some(now);
+        }
         change(&mut node.voter_count, voter);
         change(&mut node.member_count, true);
         let since = match old {

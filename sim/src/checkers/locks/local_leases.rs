@@ -105,13 +105,15 @@ impl<'a> Judge<'a> {
             return false;
         };
         let is_fast = |other: NodeIndex| {
+            // Datagrams to a former address are lost on no path, but the contact begins anew afterwards.
+            let is_fast = |from, to| {
+                let path = truth.path(from, to);
+                path.slow_until < since && (from == to || path.contact_since < since)
+            };
             truth.in_contact_since(world, leader, other, since)
                 && truth.node(other).overloaded_at < since
-                && truth
-                    .path(leader, other)
-                    .slow_until
-                    .max(truth.path(other, leader).slow_until)
-                    < since
+                && is_fast(leader, other)
+                && is_fast(other, leader)
         };
         let is_present = |seat: &RaftId| {
             let process = world.find(seat.node).filter(|&index| is_fast(index));
@@ -122,9 +124,15 @@ impl<'a> Judge<'a> {
         let seats = replica.seats().into_iter().flat_map(|seats| seats.iter());
         let process = world.process(node);
         let group = process.node().and_then(|node| node.replica().group());
+        // A node without a log learns its leader from announcements, so a late one from any member misleads it.
+        let has_timely_news = || {
+            world
+                .processes()
+                .all(|(other, _)| truth.path(other, node).slow_until < since)
+        };
         process.is_live()
             && !super::is_barred(world, process)
-            && group.is_none_or(|group| group == ledger.group)
+            && group.map_or_else(has_timely_news, |group| group == ledger.group)
             && is_fast(leader)
             && is_fast(node)
             && seats.filter(is_present).count() >= replica.rules().quorum()

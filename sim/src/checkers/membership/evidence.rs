@@ -86,8 +86,9 @@ pub(super) fn check_failure(
         return Ok(());
     }
     let since = now - own.timeout;
+    let is_new_partner = listed.since > since || own.crowded_at > Some(since);
     ensure(
-        listed.since > since || !truth.connected_since(world, node, subject, since),
+        is_new_partner || !truth.connected_since(world, node, subject, since),
         || {
             format!(
                 "{} declares {} failed, which runs, although all datagrams between them arrived for {:.3} s",
