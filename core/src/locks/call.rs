@@ -248,7 +248,7 @@ pub enum LockReply {
     Watched {
         /// Request number.
         request: RequestNumber,
-        /// Differs from all earlier values if the holders or waiters may have changed.
+        /// Begins at the leader's clock, and rises with each change of the holders or waiters.
         version: u64,
     },
     /// This node is not the leader.

@@ -1,9 +1,9 @@
-//! The settings that all members of a group share, and the quorums that follow from them.
+//! The settings of consensus, and the quorums that follow from them.
 
 use super::codec::MAX_PIECE_BYTES;
 use crate::base::{Config, Duration, Settings};
 
-/// The shared settings that consensus needs.
+/// The settings that consensus needs. All members share them, except `log_limit`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Rules {
     /// Number of seats N, 1 to 15; 0 for groups without a quorum.

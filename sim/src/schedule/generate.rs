@@ -85,9 +85,9 @@ impl Schedule {
     /// Draws the schedule of a seed. The same seed and options give the same schedule. Options that [`Draw::validate`]
     /// refuses are changed to the nearest allowed values.
     ///
-    /// A run leaves out each kind of fault with probability 1/2. In two minutes it has about 30 faults. A third of them
-    /// affect only one type of frame, and a quarter are [aimed](Fault::on). One run in 16 has only aimed faults, and
-    /// one in 16 has several times as many faults. One in 8 also has crashes of several hosts at the same time.
+    /// In two minutes a run has about 30 faults. A third of them affect only one type of frame, and a quarter are
+    /// [aimed](Fault::on). Of the others, a run leaves out each kind with probability 1/2. One run in 16 has hardly any
+    /// of them, and one in 16 has several times as many. One in 8 also has crashes of several hosts at the same time.
     ///
     /// All faults end no later than the chaos. Unless [`Draw::beyond`] is set, there are never more living voters than
     /// seats, except during a [`FaultKind::Surge`].

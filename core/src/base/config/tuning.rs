@@ -133,5 +133,8 @@ tuning! {
     outbox_bytes: usize = 64 << 10,
     /// Number of entries above which a voter replaces its log by a snapshot, 64 to 65,536. Up to half as many entries
     /// stay for voters that lag. Default 4,096, so more entries stay than a group decides in a round trip.
+    ///
+    /// The log may always have as many entries as the table has locks. A value below 1,024 also limits the entries that
+    /// wait for a quorum: the leader drops further calls, and their clients repeat them.
     log_entries: usize = 4096,
 }

@@ -183,6 +183,8 @@ quickcheck! {
     /// Every chain of proposals ends.
     fn every_chain_of_steps_ends(schedule: Schedule, choices: Vec<usize>) -> bool {
         let mut schedule = schedule;
+        // Each fault may need a hundred steps.
+        schedule.faults.truncate(10);
         for step in 0..3000 {
             let choice = choices.get(step % choices.len().max(1)).copied().unwrap_or(step);
             let steps: Vec<_> = schedule.steps().collect();
