@@ -32,7 +32,7 @@ pub(super) struct Leaving {
     check_at: Instant,
     /// Whether the node led at the last check, and another replica could take over.
     hands_over: bool,
-    /// The replica that was told to campaign since `check_at` was set. Two successors would split the votes.
+    /// The replica that was sent TIMEOUT_NOW since `check_at` was set. Two successors would split the votes.
     successor: Option<RaftId>,
 }
 

@@ -78,7 +78,7 @@ pub(super) struct Node {
     pub(super) last_pause: Option<(Instant, Instant, Instant)>,
     pub(super) members: BTreeMap<NodeIndex, MemberEntry>,
     pub(super) voter_count: usize,
-    /// When it last listed so many voters that only some of them were its partners.
+    /// When it last listed at least `PARTNERS` voters. Then only some voters are its partners.
     pub(super) crowded_at: Option<Instant>,
     pub(super) member_count: usize,
     pub(super) last_sent: Instant,

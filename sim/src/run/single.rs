@@ -388,7 +388,7 @@ fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Random) {
     let is_missing = cluster.voters.len() > needed && random.one_in(2);
     let survives = !is_missing && config.surge == 0 && random.one_in(2);
     let mut bound = tuning.bootstrap_delay + REPEATED;
-    // With a surge, a bootstrap needs so many votes that two candidates easily block each other.
+    // With a surge, a bootstrap needs more votes, so two candidates easily block each other.
     if is_missing || survives || config.surge > 0 {
         bound += 4 * tuning.election_timeout + tuning.bootstrap_wait;
     }

@@ -12,7 +12,7 @@ use crate::locks::key::Key;
 use crate::locks::numbers::RequestNumber;
 use alloc::collections::BTreeMap;
 
-/// Maximum number of watches. Beyond it, a client is told of a possible change each time that it repeats its call.
+/// Maximum number of watches. Beyond it, the leader reports a possible change each time a client repeats its call.
 const MAX_WATCHES: usize = 4096;
 /// How long a watch is kept after the last call of its client.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(3);

@@ -105,7 +105,7 @@ impl<'a> Judge<'a> {
             return false;
         };
         let is_fast = |other: NodeIndex| {
-            // Datagrams to a former address are lost on no path, but the contact begins anew afterwards.
+            // No path counts datagrams to a former address as lost, but they interrupt the contact.
             let is_fast = |from, to| {
                 let path = truth.path(from, to);
                 path.slow_until < since && (from == to || path.contact_since < since)
