@@ -12,6 +12,8 @@ const MAX: Duration = Duration::from_secs(2);
 const MARGIN: u64 = 500_000;
 /// Minimum time to wait for a transmission that was overtaken, in nanoseconds. A coarse clock measures round trips of 0.
 const MIN_REORDERING: u64 = 50_000;
+/// Minimum step by which the shortest round-trip time can rise, in nanoseconds. Timeouts can reduce that time to 0.
+const MIN_RISE: u64 = 1_000;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct Rtt {
@@ -30,7 +32,7 @@ impl Rtt {
         // Rises by 1/128 with each sample, so that it follows a path that has become slower.
         self.shortest = match self.measured {
             None => rtt,
-            Some(_) => rtt.min(self.shortest + self.shortest / 128),
+            Some(_) => rtt.min(self.shortest + (self.shortest / 128).max(MIN_RISE)),
         };
         self.measured = Some(match self.measured {
             None => (rtt, rtt / 2),
@@ -98,5 +100,15 @@ mod tests {
         assert_eq!(rtt.timeout(40), MAX);
         rtt.sample(Duration::MAX);
         assert!(rtt.timeout(0) > Duration::from_millis(500));
+    }
+
+    #[test]
+    fn shortest_time_recovers_after_many_timeouts() {
+        let (mut rtt, path) = (Rtt::default(), Duration::from_millis(1));
+        rtt.sample(path);
+        (0..64).for_each(|_| rtt.on_timeout());
+        assert_eq!(rtt.shortest(), Duration::ZERO);
+        (0..500).for_each(|_| rtt.sample(path));
+        assert_eq!(rtt.shortest(), path);
     }
 }

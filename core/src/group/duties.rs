@@ -323,7 +323,7 @@ impl Participant {
             Some(leaving::Step::Transfer(to)) => {
                 let successor = self.drive(cx, |raft, out| raft.transfer(&to, out));
                 if let Some(leaving) = &mut self.leaving {
-                    leaving.on_transfer(successor);
+                    leaving.on_transfer(successor, cx.now + cx.config.tuning.election_timeout);
                 }
             }
             Some(leaving::Step::StepDown) => {

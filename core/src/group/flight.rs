@@ -261,6 +261,7 @@ impl Flight {
             // The reply to the newest message shows which earlier ones are missing.
             let newest = self.sent.iter().rposition(|sent| sent.state != State::Kept);
             self.probes += 1;
+            self.rtt.on_timeout();
             send(self.retransmit(now, newest.unwrap_or(self.sent.len() - 1)));
         }
         self.arm_repair(now);

@@ -54,9 +54,11 @@ impl Leaving {
         self.hands_over
     }
 
-    /// Records the result of [`Step::Transfer`].
-    pub(super) fn on_transfer(&mut self, successor: Option<RaftId>) {
-        self.successor = self.successor.or(successor);
+    /// Records the result of [`Step::Transfer`]. A new successor has until `deadline` to win its election.
+    pub(super) fn on_transfer(&mut self, successor: Option<RaftId>, deadline: Instant) {
+        if self.successor.is_none() && successor.is_some() {
+            (self.successor, self.check_at) = (successor, deadline);
+        }
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
@@ -172,6 +174,15 @@ mod tests {
     use crate::raft::{Envelope, codec};
     use crate::wire::kind;
     use bytes::Bytes;
+
+    #[test]
+    fn first_successor_has_time_for_its_election() {
+        let mut leaving = Leaving::new(Instant::from_millis(0));
+        leaving.on_transfer(None, Instant::from_millis(100));
+        leaving.on_transfer(Some(replica(2)), Instant::from_millis(200));
+        leaving.on_transfer(Some(replica(2)), Instant::from_millis(300));
+        assert_eq!(leaving.poll_timeout(), Some(Instant::from_millis(200)));
+    }
 
     /// Sends a request for a new lock, directly or through a relay.
     fn acquire(leader: &mut Participant, cx: &mut Context<'_>, request: u64, relayed: bool) {

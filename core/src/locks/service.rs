@@ -279,7 +279,7 @@ impl Service {
         }
         self.raft
             .compact(self.table.locks().len(), |buf| self.table.put(buf));
-        self.propose(actions);
+        self.with_leases(now, actions, Leases::notify_watchers);
     }
 
     /// Lets the leases act, if this replica answers calls, and appends their changes.

@@ -327,11 +327,17 @@ impl Consensus {
         self.follow_up(world, node, view.group, &diff)
     }
 
-    /// Returns the owner of a dropped request if it was in contact with the leader for `waiter_ttl`.
-    fn dropped_in_contact(&self, world: &World, leader: NodeIndex, owner: RaftId) -> Option<NodeIndex> {
-        let leads = self.observed[leader.0]
-            .as_ref()
-            .is_some_and(|observed| observed.summary.leads());
+    /// Returns the owner of a dropped request if it was in contact for `waiter_ttl` with the leader that dropped the
+    /// request in `term`. A later leader may commit that entry.
+    fn dropped_in_contact(
+        &self,
+        world: &World,
+        leader: NodeIndex,
+        term: Term,
+        owner: RaftId,
+    ) -> Option<NodeIndex> {
+        let replica = world.process(leader).node()?.replica();
+        let leads = replica.leadership().is_some() && replica.term() == term;
         let since = world.now() - world.process(leader).config.waiter_ttl;
         let waiter = world.find(owner.node).filter(|&waiter| {
             let process = world.process(waiter);
@@ -358,8 +364,8 @@ impl Consensus {
                 format!("a seat of the group {group} is given to {raft_id}, which is an observer")
             })?;
         }
-        for &(owner, request) in &diff.dropped_waiters {
-            let waiter = self.dropped_in_contact(world, node, owner);
+        for &(term, owner, request) in &diff.dropped_waiters {
+            let waiter = self.dropped_in_contact(world, node, term, owner);
             self.dropped.extend(waiter.map(|waiter| (waiter, request)));
         }
         for &rare in &diff.rare_events {

@@ -12,7 +12,7 @@ use crate::random::Random;
 use crate::schedule::Schedule;
 use crate::sim::Sim;
 use crate::workload::Users;
-use crate::world::NodeIndex;
+use crate::world::{NodeIndex, Process, host_of};
 use quorate_core::{Config, Duration, Role};
 
 /// Maximum time without locks if the fault needs no timeout. It is shorter than every timeout of a node.
@@ -77,12 +77,14 @@ struct Cluster {
     follower: NodeIndex,
     /// The hosts of all voters.
     voters: Vec<Host>,
+    /// Additional time in which a new process finds the others. If seeds have moved, the others have to find it.
+    discovery: Duration,
 }
 
 /// Injects single fault `number` of a schedule, if the cluster can do without a voter.
 pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule, number: u8) {
     let mut random = Random::new(schedule.seed, "single fault", number.into());
-    let Some(cluster) = Cluster::find(sim, &mut random) else {
+    let Some(cluster) = Cluster::find(sim, schedule, &mut random) else {
         return;
     };
     let config = &cluster.config;
@@ -122,7 +124,7 @@ pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule, number: u8) {
 }
 
 impl Cluster {
-    fn find(sim: &Sim<Users>, random: &mut Random) -> Option<Self> {
+    fn find(sim: &Sim<Users>, schedule: &Schedule, random: &mut Random) -> Option<Self> {
         let leader = sim.world().find(groups::current_group(sim).ok()?.0)?;
         let has_log = |&index: &NodeIndex| sim.node_of(index).replica().group().is_some();
         let voters: Vec<_> = sim.apps().map(|(index, _)| index).filter(has_log).collect();
@@ -136,7 +138,14 @@ impl Cluster {
             .into_iter()
             .map(|index| sim.world().process(index).host)
             .collect();
+        let has_moved =
+            |(_, process): (_, &Process)| process.is_live() && host_of(process.addr) != Some(process.host);
+        let discovery = match !schedule.by_name && sim.world().processes().any(has_moved) {
+            true => 2 * config.tuning.heal_interval,
+            false => Duration::ZERO,
+        };
         Some(Self {
+            discovery,
             config,
             leader,
             follower: random.choose(&followers),
@@ -266,6 +275,16 @@ fn highest_term(sim: &Sim<Users>) -> u64 {
         .unwrap_or(0)
 }
 
+/// Returns whether several candidates compete in the highest term, if that is after `term`. The votes may be split, so
+/// that one more election is needed.
+fn is_vote_split(sim: &Sim<Users>, term: u64) -> bool {
+    let highest = highest_term(sim);
+    let replicas = sim.apps().map(|(index, _)| sim.node_of(index).replica());
+    let candidates =
+        replicas.filter(|replica| replica.term() == highest && replica.vote() == Some(replica.id()));
+    highest > term && candidates.count() > 1
+}
+
 /// Injects the faults of a case, and checks the service until twice its bound has passed.
 fn measure(sim: &mut Sim<Users>, cluster: &Cluster, case: &Case) {
     let (config, members) = (&cluster.config, users_of_locks(sim));
@@ -293,7 +312,7 @@ fn measure(sim: &mut Sim<Users>, cluster: &Cluster, case: &Case) {
         }
         sim.run_for(STEP);
         step += 1;
-        let new_terms = highest_term(sim).saturating_sub(term);
+        let new_terms = highest_term(sim).saturating_sub(term) + u64::from(is_vote_split(sim, term));
         if let Some(problem) = members
             .iter()
             .find_map(|&index| problem(sim, config, case, index, new_terms))
@@ -325,7 +344,7 @@ fn measure(sim: &mut Sim<Users>, cluster: &Cluster, case: &Case) {
         }
     }
     // A voter that returns gets its seat back at once, and does not depose the leader.
-    let limit = config.tuning.bootstrap_delay + REPEATED;
+    let limit = cluster.discovery + config.tuning.bootstrap_delay + REPEATED;
     let restarts = matches!(
         case.faults[..],
         [FaultKind::Leave { .. } | FaultKind::Crash { .. }]
@@ -387,7 +406,7 @@ fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Random) {
     let needed = usize::from(config.cluster_size / 2 + 1 + config.surge);
     let is_missing = cluster.voters.len() > needed && random.one_in(2);
     let survives = !is_missing && config.surge == 0 && random.one_in(2);
-    let mut bound = tuning.bootstrap_delay + REPEATED;
+    let mut bound = cluster.discovery + tuning.bootstrap_delay + REPEATED;
     // With a surge, a bootstrap needs more votes, so two candidates easily block each other.
     if is_missing || survives || config.surge > 0 {
         bound += 4 * tuning.election_timeout + tuning.bootstrap_wait;

@@ -1,6 +1,7 @@
 use super::*;
 use crate::fault::{Corruption, Delay, Difference, DnsFault, FaultKind, HostSet};
 use crate::observe::Fate;
+use crate::observe::{Datagram, Provenance};
 use crate::schedule::Schedule;
 use crate::world::home_of;
 use quorate_core::ClusterEvent;

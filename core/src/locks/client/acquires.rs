@@ -314,12 +314,10 @@ impl Acquires {
             }
             return;
         }
-        let mut waiting = Vec::new();
+        // Keepalives go first, because a burst of acquires can fill the outbox.
+        self.send_keepalives(now, out);
         for (&request, acquire) in &mut self.open {
-            if acquire.queued && acquire.send_at <= now + Duration::from_millis(100) {
-                acquire.send_at = now + acquire.keepalive_interval();
-                waiting.push(request);
-            } else if acquire.send_at <= now && request >= lowest_open.after(MAX_OPEN) {
+            if acquire.send_at <= now && request >= lowest_open.after(MAX_OPEN) {
                 // The leader would refuse this number until it has acknowledged earlier requests.
                 acquire.send_at = now + RESEND_AFTER;
             } else if acquire.send_at <= now {
@@ -335,8 +333,19 @@ impl Acquires {
                 });
             }
         }
+    }
+
+    /// Sends the keepalives that are due, and with them those that would be due soon.
+    fn send_keepalives(&mut self, now: Instant, out: &mut Actions) {
+        let mut waiting = Vec::new();
+        for (&request, acquire) in &mut self.open {
+            if acquire.queued && acquire.send_at <= now + Duration::from_millis(100) {
+                acquire.send_at = now + acquire.keepalive_interval();
+                waiting.push(request);
+            }
+        }
         for requests in waiting.chunks(MAX_LIST) {
-            let requests = requests.to_vec();
+            let (sent_at, requests) = (SentAt::new(now), requests.to_vec());
             out.calls.push(LockCall::Wait { sent_at, requests });
         }
     }
@@ -416,5 +425,21 @@ mod tests {
         assert_eq!(acquires.lowest_open(last), last);
         acquires.on_cancelled(at(3), last, &mut { last });
         assert_eq!(acquires.lowest_open(last), last.after(1));
+    }
+
+    #[test]
+    fn keepalives_precede_acquires() {
+        let (mut acquires, mut out) = (Acquires::default(), Actions::default());
+        let link = Link::new(Some((group(), raft_id(1))));
+        let [first, last] = [1, 2].map(RequestNumber);
+        acquires.insert(at(0), first, spec(10_000), None, &link);
+        acquires.insert(at(0), last, spec(10_000), None, &link);
+        acquires.on_queued(at(0), last);
+        acquires.send_due(at(950), last, &link, &mut out);
+        assert!(
+            matches!(out.calls[..], [LockCall::Wait { .. }, LockCall::Acquire { .. }]),
+            "{:?}",
+            out.calls
+        );
     }
 }

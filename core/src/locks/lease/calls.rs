@@ -14,6 +14,10 @@ use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 
+/// Maximum number of calls that wait for the revocation of one token. Further calls get their reply when their clients
+/// repeat them.
+pub(super) const MAX_REVOKERS: usize = 64;
+
 impl Leases {
     /// Handles a call of a client.
     ///
@@ -323,10 +327,10 @@ impl Leases {
         if !cx.holder(token).is_some_and(is_revocable) {
             return;
         }
-        self.revokers
-            .entry(token)
-            .or_default()
-            .insert((from, request, at_once));
+        let revokers = self.revokers.entry(token).or_default();
+        if revokers.len() < MAX_REVOKERS {
+            revokers.insert((from, request, at_once));
+        }
         // The client gets its reply when that end is applied.
         if self.ended.contains_key(&token) {
             return;

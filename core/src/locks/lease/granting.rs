@@ -95,9 +95,14 @@ impl Leases {
         }
     }
 
+    /// Notifies the watchers of the locks that the applied entries have changed.
+    pub(crate) fn notify_watchers(&mut self, cx: &LeaseContext<'_>, actions: &mut Actions) {
+        self.watches.notify(cx, actions);
+    }
+
     /// Handles the effect of an applied entry of the leader's own term.
     pub(crate) fn applied(&mut self, cx: &LeaseContext<'_>, effect: &Effect, actions: &mut Actions) {
-        self.watches.notify(cx, effect, actions);
+        self.watches.record(cx, effect);
         match *effect {
             Effect::Granted {
                 owner,

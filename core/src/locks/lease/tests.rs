@@ -136,6 +136,7 @@ impl Leader {
                 self.with(now, |leases, cx, actions| leases.applied(cx, &effect, actions));
             }
         }
+        self.with(now, Leases::notify_watchers);
     }
 
     /// Completes a round.

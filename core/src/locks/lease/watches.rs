@@ -10,7 +10,7 @@ use crate::locks::call::LockReply;
 use crate::locks::change::Effect;
 use crate::locks::key::Key;
 use crate::locks::numbers::RequestNumber;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of watches. Beyond it, the leader reports a possible change each time a client repeats its call.
 const MAX_WATCHES: usize = 4096;
@@ -28,9 +28,14 @@ struct Watch {
     called_at: Instant,
 }
 
-/// The watches by lock, client and request number.
+/// The watches at a leader.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(super) struct Watches(BTreeMap<(Key, RaftId, RequestNumber), Watch>);
+pub(super) struct Watches {
+    /// The watches by lock, client and request number.
+    watches: BTreeMap<(Key, RaftId, RequestNumber), Watch>,
+    /// The locks that have changed since the last notification.
+    changed: BTreeSet<Key>,
+}
 
 impl Watches {
     /// Reports the current version of a lock, and from now on each change.
@@ -46,14 +51,15 @@ impl Watches {
     ) {
         let id = (key.clone(), from, request);
         let version = self
-            .0
+            .watches
             .remove(&id)
             .map_or(cx.now.as_nanos(), |watch| watch.version);
-        if self.0.len() >= MAX_WATCHES {
-            self.0.retain(|_, watch| cx.now - watch.called_at < WATCH_TIMEOUT);
+        if self.watches.len() >= MAX_WATCHES {
+            self.watches
+                .retain(|_, watch| cx.now - watch.called_at < WATCH_TIMEOUT);
         }
-        if self.0.len() < MAX_WATCHES {
-            self.0.insert(
+        if self.watches.len() < MAX_WATCHES {
+            self.watches.insert(
                 id,
                 Watch {
                     version,
@@ -66,23 +72,29 @@ impl Watches {
             .push((from, LockReply::Watched { request, version }));
     }
 
-    /// Notifies the clients that watch the changed lock.
-    pub(super) fn notify(&mut self, cx: &LeaseContext<'_>, effect: &Effect, actions: &mut Actions) {
-        if self.0.is_empty() {
-            return;
+    /// Records which lock an effect has changed.
+    pub(super) fn record(&mut self, cx: &LeaseContext<'_>, effect: &Effect) {
+        if !self.watches.is_empty() {
+            self.changed.extend(effect.changed_key(cx.table).cloned());
         }
-        let Some(key) = effect.changed_key(cx.table) else {
-            return;
-        };
+    }
+
+    /// Notifies the clients that watch a changed lock. Each watch gets one notification for all recorded changes,
+    /// because one entry can free thousands of units of a lock.
+    pub(super) fn notify(&mut self, cx: &LeaseContext<'_>, actions: &mut Actions) {
         let lowest_id = RaftId::first(NodeId::from_bytes([0; 16]));
-        let watches = self.0.range_mut((key.clone(), lowest_id, RequestNumber(0))..);
-        for (&(_, owner, request), watch) in watches.take_while(|((watched, ..), _)| watched == key) {
-            let version = watch.version + 1;
-            watch.version = version;
-            if cx.now - watch.called_at < WATCH_TIMEOUT {
-                actions
-                    .replies
-                    .push((owner, LockReply::Watched { request, version }));
+        while let Some(key) = self.changed.pop_first() {
+            let watches = self
+                .watches
+                .range_mut((key.clone(), lowest_id, RequestNumber(0))..);
+            for (&(_, owner, request), watch) in watches.take_while(|((watched, ..), _)| *watched == key) {
+                let version = watch.version + 1;
+                watch.version = version;
+                if cx.now - watch.called_at < WATCH_TIMEOUT {
+                    actions
+                        .replies
+                        .push((owner, LockReply::Watched { request, version }));
+                }
             }
         }
     }

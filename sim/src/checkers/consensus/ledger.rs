@@ -80,8 +80,8 @@ pub(super) struct ReplicaDiff {
     /// For an `Open` that the leader appended: the instant since which its clock must have been within the bound on
     /// drift.
     pub(super) opened_since: Option<Instant>,
-    /// Requests that were dropped from a queue because their owners seemed to be silent.
-    pub(super) dropped_waiters: Vec<(RaftId, u64)>,
+    /// Requests that were dropped from a queue because their owners seemed to be silent, with the term of the entry.
+    pub(super) dropped_waiters: Vec<(Term, RaftId, u64)>,
     pub(super) rare_events: Vec<RareEvent>,
 }
 

@@ -112,6 +112,7 @@ impl<'a> Judge<'a> {
             };
             truth.in_contact_since(world, leader, other, since)
                 && truth.node(other).overloaded_at < since
+                && truth.node(other).addr_since < since
                 && is_fast(leader, other)
                 && is_fast(other, leader)
         };

@@ -74,8 +74,9 @@ struct Arrival {
 pub(super) struct Lessor {
     term: Option<GroupTerm>,
     serves: bool,
-    /// The end of the log after the last input.
+    /// The end of the log and the round after the last input. A call is observed only after it was handled.
     last: Index,
+    round: Round,
     /// The calls by their stamps. Equal stamps of two clients are rare, and only make the checks weaker.
     calls: BTreeMap<Instant, Arrival>,
     /// The promises of the present input. They are checked when the ledger has the commits of this input.
@@ -92,9 +93,9 @@ impl Lessor {
     }
 
     pub(super) fn on_call(&mut self, now: &Now<'_>, call: &LockCall) {
-        let Some(leadership) = now.replica.leadership().filter(|_| now.leads() == self.term) else {
+        if self.term.is_none() || now.leads() != self.term {
             return;
-        };
+        }
         let (sent_at, tokens) = match call {
             LockCall::Acquire { sent_at, .. } | LockCall::Wait { sent_at, .. } => (sent_at, &[][..]),
             LockCall::Renew { sent_at, tokens } => (sent_at, &tokens[..]),
@@ -109,7 +110,7 @@ impl Lessor {
         }
         let arrival = self.calls.entry(sent_at.instant()).or_insert_with(|| Arrival {
             local: now.local,
-            round: leadership.round(),
+            round: self.round,
             last: self.last,
             has_ended: BTreeMap::new(),
         });
@@ -148,6 +149,10 @@ impl Lessor {
                 ..Self::default()
             };
         }
+        self.round = now
+            .replica
+            .leadership()
+            .map_or(0, |leadership| leadership.round());
         if now.service.leases().is_some() && !std::mem::replace(&mut self.serves, true) {
             self.check_restart(now, ledger)?;
         }

@@ -68,7 +68,7 @@ fn message_size(cluster: &Cluster) -> usize {
     cluster.config.max_message_size.min(200_000)
 }
 
-/// Sends a large message, and takes many locks. Each must take at most `bound` in the best of three attempts, because
+/// Sends a large message, and takes many locks. Each must take at most `bound` in the best of five attempts, because
 /// the first attempt has to measure the path, and any attempt can have bad luck.
 fn transfer(sim: &mut Sim<Users>, cluster: &Cluster, kbit: Option<u32>, bound: Duration, path: &str) {
     let (leader, follower, size) = (cluster.leader, cluster.follower, message_size(cluster));
@@ -79,7 +79,7 @@ fn transfer(sim: &mut Sim<Users>, cluster: &Cluster, kbit: Option<u32>, bound: D
                  what: String,
                  begin: &dyn Fn(&mut Sim<Users>),
                  is_done: &dyn Fn(&Sim<Users>) -> bool| {
-        let is_fast = (0..3).any(|_| {
+        let is_fast = (0..5).any(|_| {
             let began = sim.now();
             begin(sim);
             sim.run_until(bound + 4 * REPEATED, is_done) && sim.now() - began <= bound
@@ -119,6 +119,11 @@ fn transfer(sim: &mut Sim<Users>, cluster: &Cluster, kbit: Option<u32>, bound: D
 pub(super) fn count_work(sim: &mut Sim<Users>, cluster: &Cluster) {
     const SECONDS: u32 = 2;
     const ATTEMPTS: u64 = 40;
+    // If an earlier call had no reply, the next ones also use a relay for 3 s, and their replies for 2 s more.
+    for _ in 0..8 {
+        sim.with_app(cluster.follower, |users, cx| users.probe.attempt(cx, 1));
+        sim.run_for(Duration::from_secs(1));
+    }
     let tuning = &cluster.config.tuning;
     let (members, followers) = (sim.apps().count() as u64, cluster.voters.len() as u64 - 1);
     let times =

@@ -301,3 +301,24 @@ fn metadata_may_fill_its_limit_exactly() {
     }
     assert_eq!(refused(&mut leader), [(raft_id(3), Denial::Invalid)]);
 }
+
+#[test]
+fn calls_that_wait_for_one_revocation_are_limited() {
+    let mut leader = Leader::new(0);
+    leader.acquire(0, 1, 1, spec("a"));
+    leader.commit(0);
+    let (token, at_once) = (Token(101), true);
+    for request in (1..=1000).map(RequestNumber) {
+        leader.call(
+            0,
+            2,
+            &LockCall::Revoke {
+                request,
+                token,
+                at_once,
+            },
+        );
+    }
+    assert_eq!(leader.leases.revokers[&token].len(), calls::MAX_REVOKERS);
+    assert_eq!(leader.appended.len(), 1);
+}

@@ -48,12 +48,8 @@ fn clients_are_notified_only_of_watched_locks() {
     let token = leader.table.tokens().next().unwrap();
     leader.call(1300, 1, &LockCall::Release { tokens: vec![token] });
     leader.commit(1300);
-    let notified = notifications(&mut leader);
-    assert_eq!(
-        notified.len(),
-        4,
-        "free, then granted to the waiter: {notified:?}"
-    );
+    // The release and the grant to the waiter are applied together, so each watch gets one notification.
+    expect(&mut leader);
     leader.acquire(1400, 3, 1, spec("c"));
     leader.commit(1400);
     assert_eq!(leader.replies().len(), 1, "only the grant");

@@ -172,7 +172,7 @@ impl Ledger {
                     }
                 }
                 Effect::Ended { owner, request, .. } if matches!(change, Change::DropWaiter { .. }) => {
-                    diff.dropped_waiters.push((owner, request.0));
+                    diff.dropped_waiters.push((term, owner, request.0));
                     diff.rare_events.push(super::RareEvent::WaiterDropped);
                 }
                 _ => {}
