@@ -291,6 +291,9 @@ impl Participant {
             {
                 self.monitor.record_quorum(newest.confirmed);
             }
+            // The lock calls of a node without a seat follow the sightings.
+            let leader = locks::leader_for_calls(view!(self, cx));
+            self.wake_now |= leader.map(|(_, leader)| leader.node) != self.client.leader();
         }
         self.wake_now |= self.peers.record(cx, self.locks.wall(cx.now), announcement);
     }

@@ -273,6 +273,31 @@ mod tests {
     }
 
     #[test]
+    fn candidate_without_votes_gives_others_the_next_chance() {
+        let (mut node, mut search) = (Tested::new(1, 3), Search::default());
+        let mut steps_at = |now| {
+            for name in [2, 3] {
+                node.hear(
+                    now,
+                    Announcement {
+                        fresh: true,
+                        ..announcement(name)
+                    },
+                );
+            }
+            search.handle_timeout(
+                view!(node.state, now, &node.config),
+                Instant::FAR_FUTURE,
+                &mut node.state.rng,
+            )
+        };
+        assert_eq!(steps_at(NOW).first(), Some(&Step::BecomeCandidate));
+        let later = NOW + Duration::from_secs(10);
+        assert_eq!(steps_at(later), [Step::GiveUp]);
+        assert_eq!(steps_at(later), []);
+    }
+
+    #[test]
     fn candidate_waits_longer_only_if_all_votes_would_skip_grace() {
         let mut node = Tested::new(1, 3);
         node.state.cluster.voters = 3;

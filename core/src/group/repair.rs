@@ -165,14 +165,19 @@ impl Repair {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{NOW, Tested, append};
+    use super::super::testing::{NOW, Tested, append, group_of, replica};
     use super::*;
+    use crate::locks::LockReply;
 
     #[test]
     fn append_behind_gap_is_kept_until_gap_is_closed() {
         let (mut node, mut repair) = (Tested::leader(1), Repair::default());
         let mut early = append(node.raft().last().index + 2);
         early.group = node.raft().group().unwrap();
+        let foreign = Envelope {
+            group: group_of(9),
+            ..early.clone()
+        };
         let reply = Message::AppendReply {
             term: 1,
             index: 0,
@@ -181,11 +186,28 @@ mod tests {
             pristine: false,
         };
         node.at(NOW, |state, cx| {
+            repair.keep_if_early(cx, state.locks.raft(), &foreign, &reply);
+            assert!(repair.early.is_empty());
             repair.keep_if_early(cx, state.locks.raft(), &early, &reply);
             assert_eq!(repair.take_early(state.locks.raft()), None);
             // Any entry closes the gap.
             state.locks.end_handover();
             assert_eq!(repair.take_early(state.locks.raft()), Some(early));
         });
+    }
+
+    #[test]
+    fn copies_of_a_grant_are_spread_over_time() {
+        let (mut node, mut repair, token) = (Tested::leader(1), Repair::default(), Token(1));
+        let envelope = Envelope {
+            group: group_of(1),
+            from: replica(1),
+            to: replica(2),
+            message: LockMessage::Reply(LockReply::Downgraded { token }),
+        };
+        repair.grants.insert(token, (envelope, 0));
+        repair.grants_due.set(token, NOW);
+        node.at(NOW, |state, cx| repair.handle_timeout(cx, &mut state.locks));
+        assert_eq!(repair.poll_timeout(), Some(NOW + repair.grant_delay(1)));
     }
 }

@@ -183,7 +183,16 @@ impl ReplicaState {
 
     /// Returns whether other nodes may be waiting for the change from the state `before` to this state.
     pub(super) fn is_news_after(&self, before: &Self) -> bool {
-        let announced = |it: &Self| (it.group, it.leads, it.committed, it.gate, it.fresh);
+        // A leader announces itself only when it serves. Nodes without a log wait for that.
+        let announced = |it: &Self| {
+            (
+                it.group,
+                it.leads.then_some(it.serves),
+                it.committed,
+                it.gate,
+                it.fresh,
+            )
+        };
         announced(self) != announced(before)
     }
 }

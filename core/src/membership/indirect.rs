@@ -32,8 +32,8 @@ impl HelpRequest {
         number: ProbeNumber,
         target: NodeId,
     ) -> Option<Self> {
-        // The search is bounded. With many suspects among the peers, it finds fewer helpers.
-        let candidates = peers.draw(cx.rng).take(4 * HELPERS);
+        // All peers are candidates, because after a mass failure most sessions lead to former members.
+        let candidates = peers.draw(cx.rng);
         let helpers = candidates.filter(|&id| id != target && cx.table.alive(id).is_some());
         let mut silent = [None; HELPERS];
         for (slot, helper) in silent.iter_mut().zip(helpers) {

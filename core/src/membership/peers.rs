@@ -134,6 +134,15 @@ impl Peers {
         Some(core::mem::replace(&mut self.by_id.get_mut(&id)?.addr, addr))
     }
 
+    /// Forgets that peers have seen this node at `addr`.
+    pub(super) fn forget_observed(&mut self, addr: SocketAddr) {
+        for id in &self.ids {
+            if let Some(peer) = self.by_id.get_mut(id) {
+                peer.observed.take_if(|observed| *observed == addr);
+            }
+        }
+    }
+
     pub(super) fn set_observed(&mut self, id: NodeId, addr: SocketAddr) {
         if let Some(peer) = self.by_id.get_mut(&id) {
             peer.observed = Some(addr);

@@ -581,3 +581,18 @@ fn moved_node_adopts_address_that_live_members_see() {
         assert_eq!(m.own_addr(), Some(addr));
     });
 }
+
+#[test]
+fn outdated_report_of_one_member_does_not_keep_former_address() {
+    let mut net = Net::new(4, 1);
+    net.form();
+    let (first, second, addr) = (net.id(1), net.id(2), SocketAddr::from(([10, 9, 9, 9], 5000)));
+    net.with(0, |m, cx| {
+        m.peers.set_observed(first, addr);
+        m.check_addr(cx);
+        assert_ne!(m.own_addr(), Some(addr));
+        m.peers.set_observed(second, addr);
+        m.check_addr(cx);
+        assert_eq!(m.own_addr(), Some(addr));
+    });
+}

@@ -34,6 +34,8 @@ struct Load {
     /// Lowest number that its next datagram can have.
     next_number: u64,
     total_received: u64,
+    /// Whether the node has left. Its program may still run, but nobody reads its socket.
+    has_left: bool,
     /// Difference between the node's own counters and these two at the first check: sent, received.
     offsets: Option<(u64, u64)>,
     /// Chunks of messages that it had to send. The number decays over [`MESSAGES_COUNT`] seconds.
@@ -84,8 +86,15 @@ impl Observer for Bounds {
             }
             SimEvent::Arrived { node, .. } => {
                 let load = slot(&mut self.loads, node.0);
-                load.total_received += 1;
+                load.total_received += u64::from(!load.has_left);
                 load.wakes_at_once = 0;
+                Ok(())
+            }
+            SimEvent::Event {
+                node,
+                event: quorate_core::Event::LeaveDone,
+            } => {
+                slot(&mut self.loads, node.0).has_left = true;
                 Ok(())
             }
             SimEvent::Woke { node, late } => self.on_woke(world, node, late),

@@ -164,6 +164,12 @@ impl Locks {
                 self.clients.entry(node).or_default().finishing.insert(*id);
                 Ok(())
             }
+            Command::StopRenewing { id, result: Ok(()) } => {
+                if let Some(local_lease) = self.clients.entry(node).or_default().held.get_mut(id) {
+                    local_lease.is_renewed = false;
+                }
+                Ok(())
+            }
             &Command::ReadRun {
                 id,
                 result: Ok(query),
@@ -277,10 +283,12 @@ impl Locks {
             LockEvent::Downgraded { id } => self.on_downgraded(world, node, id),
             LockEvent::AtRisk { id, until } => {
                 self.tally.count(Situation::LockAtRisk);
-                let is_correct = self.local_lease(world, node, id)?.until >= until;
+                let local_lease = self.local_lease(world, node, id)?;
+                let left = until.saturating_since(world.clock(world.process(node).host));
+                let is_correct = local_lease.until >= until && left <= local_lease.ttl * 34 / 100;
                 ensure(is_correct, || {
                     format!(
-                        "{} receives a warning for {id:?} with an expiry after that of its local lease",
+                        "{} receives a warning for {id:?} {left:?} before its expiry, but has {local_lease:?}",
                         describe(world, node)
                     )
                 })

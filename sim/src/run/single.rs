@@ -382,8 +382,8 @@ fn problem(
         true => case.victim_outage?,
         false => case.outage + elections,
     };
-    // An observer learns of a new leader from announcements.
-    if process.config.role == Role::Observer && case.each_term.is_some() {
+    // An observer learns of a new leader from announcements. After a planned change it gets the first one.
+    if process.config.role == Role::Observer && case.each_term > Some(Duration::ZERO) {
         bound += config.tuning.heartbeat_interval;
     }
     let waited = probe

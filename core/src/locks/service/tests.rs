@@ -1,6 +1,6 @@
 use super::*;
 use crate::base::Duration;
-use crate::locks::{Denial, FLOOR_AHEAD, Key, LockSpec, RequestNumber, SentAt, Token, is_readable};
+use crate::locks::{Denial, FLOOR_AHEAD, Key, LockSpec, RequestNumber, RunBatch, SentAt, Token, is_readable};
 use crate::raft::{Command, Message, Rules};
 use alloc::collections::VecDeque;
 use alloc::{format, vec};
@@ -331,4 +331,16 @@ fn downgrade_admits_readers_up_to_first_writer() {
         );
     }
     assert_eq!(Table::decode(&leader.table.encode()), Some(leader.table));
+}
+
+#[test]
+fn known_runs_include_records_that_are_not_committed() {
+    let mut leader = leader(1);
+    let now = WallTime::from_unix_micros(1);
+    let batch = RunBatch {
+        forgotten: Some(now),
+        records: Vec::new(),
+    };
+    leader.record_runs(raft_id(2), 1, &batch, now, &mut Actions::default());
+    assert_eq!(leader.known_runs(), [RunBatch::default(), batch]);
 }

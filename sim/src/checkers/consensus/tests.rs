@@ -83,7 +83,7 @@ fn dropped_waiter_is_reported_when_in_contact() {
     let owner = sim.node_of(other).replica().id();
     let check = |sim: &Sim| {
         let consensus = sim.observer::<Shared>().expect("the checker exists").borrow();
-        consensus.dropped_in_contact(sim.world(), leader, owner)
+        consensus.dropped_in_contact(sim.world(), leader, sim.node_of(leader).replica().term(), owner)
     };
     assert_eq!(check(&sim), Some(other));
     sim.cut(leader, other);

@@ -80,6 +80,7 @@ impl Locks {
             until,
             capped_until: None,
             must_stop: false,
+            is_renewed: true,
             term: ledger.newest_term(),
         };
         let others = self.clients.values().flat_map(|client| client.held.values());

@@ -35,6 +35,8 @@ pub(super) struct LocalLease {
     pub(super) capped_until: Option<Instant>,
     /// Whether the holder was told to stop.
     pub(super) must_stop: bool,
+    /// Whether the application still lets the node renew the lease.
+    pub(super) is_renewed: bool,
     /// Newest term of the group when the lease was last extended.
     pub(super) term: Term,
 }
@@ -125,11 +127,13 @@ impl<'a> Judge<'a> {
         let seats = replica.seats().into_iter().flat_map(|seats| seats.iter());
         let process = world.process(node);
         let group = process.node().and_then(|node| node.replica().group());
-        // A node without a log learns its leader from announcements, so a late one from any member misleads it.
+        // A node without a log learns its leader from announcements. Any member can mislead it with one that is late,
+        // or that has not aged because the member's clock stands still.
         let has_timely_news = || {
-            world
-                .processes()
-                .all(|(other, _)| truth.path(other, node).slow_until < since)
+            world.processes().all(|(other, sender)| {
+                truth.path(other, node).slow_until < since
+                    && (!sender.is_live() || truth.disturbed_until(other) < since)
+            })
         };
         process.is_live()
             && !super::is_barred(world, process)

@@ -52,7 +52,9 @@ impl Locks {
                 let forced = lease
                     .and_then(|lease| lease.end)
                     .is_some_and(|end| end.revoked_at_once);
-                if local_lease.group == group || knows || forced {
+                // The notice is the reply to a renewal.
+                let renews = local_lease.is_renewed && !local_lease.must_stop;
+                if local_lease.group == group || knows || forced || !renews {
                     continue;
                 }
                 let before = self

@@ -61,6 +61,8 @@ impl Locks {
             .processes()
             .filter(|(_, process)| process.config.role == Role::Voter && process.member);
         let in_contact = voters
+            // Gossip can remove a member that is in contact. The checker of membership judges that.
+            .filter(|&(other, _)| other == node || truth.lists_since(node, other, since))
             .filter(|&(other, _)| truth.in_contact_since(world, node, other, since))
             .count();
         ensure(answering < needed && in_contact < needed, || {

@@ -107,6 +107,7 @@ pub(super) fn check_failure(
     let jumped = truth.jumped() >= isolation_timeout(world.process(node));
     if let Some((before, paused, resumed)) = own.last_pause
         && !jumped
+        && truth.undisturbed_since(node, resumed + Duration::from_nanos(1))
         && resumed.saturating_since(paused) + own.timeout * 2 < isolation_timeout(world.process(node))
         && resumed.saturating_since(paused) > own.interval + LATE * 2
         && paused.saturating_since(before) >= own.timeout * 2

@@ -83,12 +83,11 @@ impl Membership {
             };
             let disturbed_until = truth.disturbed_until(node);
             let own = truth.node(node);
-            let since = ended.max(listed.since).max(disturbed_until);
-            let bound = detection_bound(
-                &process.config,
-                own.member_count,
-                truth.are_partners(node, subject),
-            );
+            // A member becomes a direct partner only when the list of voters gets short.
+            let are_partners = truth.are_partners(node, subject);
+            let partner_since = own.crowded_at.filter(|_| are_partners).unwrap_or_default();
+            let since = ended.max(listed.since).max(disturbed_until).max(partner_since);
+            let bound = detection_bound(&process.config, own.member_count, are_partners);
             ensure(since > now || now.saturating_since(since) <= bound, || {
                 format!(
                     "{} still lists {}, which ended {}; the limit is {:.1} s",
