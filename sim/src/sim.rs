@@ -93,8 +93,8 @@ impl<A> Slot<A> {
 
 /// A cluster of simulated hosts in virtual time. Each process has a node and an application `A`.
 ///
-/// Checkers report violations, and so do applications with [`Cx::fail`]. A violation panics, unless
-/// [`Builder::collect_violations`] is set.
+/// Checkers report violations, and so do applications with [`Cx::fail`](crate::Cx::fail). A violation panics,
+/// unless [`Builder::collect_violations`] is set.
 pub struct Sim<A: App = Recorder> {
     seed: u64,
     world: World,
@@ -179,7 +179,8 @@ impl<A: App> Sim<A> {
         &self.violations
     }
 
-    /// Returns how often [`Cx::cover`] and [`Env::cover`](crate::Env::cover) were called so far, by name.
+    /// Returns how often [`Cx::cover`](crate::Cx::cover) and [`Env::cover`](crate::Env::cover) were called so far, by
+    /// name.
     pub const fn coverage(&self) -> &BTreeMap<&'static str, u64> {
         &self.covered
     }

@@ -66,6 +66,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "dns-empty-after-split",
     "dns-in-all-its-moods",
     "slow-reader",
+    "slow-drivers",
     "slow-process",
     "flapping",
     "one-type-of-frame",

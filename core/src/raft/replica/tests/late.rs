@@ -94,6 +94,19 @@ fn replies_to_earlier_terms_do_not_count() {
 }
 
 #[test]
+fn commit_ends_with_the_entries_of_the_append() {
+    let mut follower = follower(2);
+    deliver(
+        &mut follower,
+        1,
+        append(1, (1, 1), (0..3).map(|_| Command::Noop), 0),
+    );
+    // The next leader has committed four entries, but its entries 3 and 4 may differ from those of this follower.
+    deliver(&mut follower, 3, append(2, (1, 2), [], 4));
+    assert_eq!((follower.commit(), follower.last().index), (2, 4));
+}
+
+#[test]
 fn snapshot_from_earlier_term_is_refused() {
     let mut follower = follower(2);
     let last = Position { term: 1, index: 1 };
