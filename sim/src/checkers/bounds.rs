@@ -34,7 +34,7 @@ struct Load {
     /// Lowest number that its next datagram can have.
     next_number: u64,
     total_received: u64,
-    /// Whether the node has left. Its program may still run, but nobody reads its socket.
+    /// Whether the node has left. Its program may still run, but its socket is no longer read.
     has_left: bool,
     /// Difference between the node's own counters and these two at the first check: sent, received.
     offsets: Option<(u64, u64)>,
