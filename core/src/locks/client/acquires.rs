@@ -184,7 +184,9 @@ impl Acquires {
             _ => return None,
         };
         let acquire = self.open.get(&request).filter(|acquire| !acquire.queued)?;
-        Some(now - sent_at.unwrap_or(acquire.numbered_at))
+        // Karn's rule (RFC 6298, section 3): a reply that does not name its copy may answer any of them.
+        let sent_at = sent_at.or((acquire.copies == 1).then_some(acquire.numbered_at))?;
+        Some(now - sent_at)
     }
 
     /// Sends a request again under the number after `last`, because its old number can no longer be granted.
@@ -425,6 +427,19 @@ mod tests {
         assert_eq!(acquires.lowest_open(last), last);
         acquires.on_cancelled(at(3), last, &mut { last });
         assert_eq!(acquires.lowest_open(last), last.after(1));
+    }
+
+    #[test]
+    fn reply_to_one_of_several_copies_measures_no_round_trip() {
+        let (mut acquires, mut out) = (Acquires::default(), Actions::default());
+        let link = Link::new(Some((group(), raft_id(1))));
+        let request = RequestNumber(1);
+        let queued = LockReply::Queued { request };
+        acquires.insert(at(0), request, spec(10_000), None, &link);
+        acquires.send_due(at(0), request, &link, &mut out);
+        assert_eq!(acquires.round_trip(at(3), &queued), Some(at(3) - at(0)));
+        acquires.send_due(at(500), request, &link, &mut out);
+        assert_eq!(acquires.round_trip(at(503), &queued), None);
     }
 
     #[test]

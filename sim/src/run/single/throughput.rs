@@ -68,7 +68,7 @@ fn message_size(cluster: &Cluster) -> usize {
     cluster.config.max_message_size.min(200_000)
 }
 
-/// Sends a large message, and takes many locks. Each must take at most `bound` in the best of ten attempts, because
+/// Sends a large message, and takes many locks. Each must take at most `bound` in the best of five attempts, because
 /// the first attempt has to measure the path, and any attempt can have bad luck.
 fn transfer(sim: &mut Sim<Users>, cluster: &Cluster, kbit: Option<u32>, bound: Duration, path: &str) {
     let (leader, follower, size) = (cluster.leader, cluster.follower, message_size(cluster));
@@ -79,7 +79,7 @@ fn transfer(sim: &mut Sim<Users>, cluster: &Cluster, kbit: Option<u32>, bound: D
                  what: String,
                  begin: &dyn Fn(&mut Sim<Users>),
                  is_done: &dyn Fn(&Sim<Users>) -> bool| {
-        let is_fast = (0..10).any(|_| {
+        let is_fast = (0..5).any(|_| {
             let began = sim.now();
             begin(sim);
             sim.run_until(bound + 4 * REPEATED, is_done) && sim.now() - began <= bound
