@@ -412,8 +412,12 @@ impl Lane {
             self.probe_backoff = 0;
         }
         if last_sent_at.is_some() {
-            self.backoff = 0;
             self.acked_at = now;
+        }
+        // On a path that has become much faster, each retransmission seems spurious and reveals no other loss. The
+        // backoff stays, so that the next timeout retransmits everything.
+        if newest.is_some() {
+            self.backoff = 0;
         }
         if spurious {
             self.reorder_threshold = (self.reorder_threshold * 2).min(MAX_REORDER_THRESHOLD);

@@ -124,6 +124,26 @@ fn message_arrives_when_every_fragment_is_lost_once() {
 }
 
 #[test]
+fn backlog_arrives_after_two_timeouts_when_path_has_become_fast() {
+    let mut net = Net::new(2);
+    net.latency = ms(700);
+    for name in 0..40 {
+        net.send(0, name, 1, named(name), 4 * LONG);
+        net.run(LONG);
+    }
+    net.latency = ms(1);
+    net.loss_permille = 1000;
+    for name in 40..70 {
+        net.send(0, name, 1, named(name), 4 * LONG);
+    }
+    net.run(ms(100));
+    net.loss_permille = 0;
+    // Each acknowledgement comes so early that it seems to answer the first transmission.
+    net.run(ms(4100));
+    assert_eq!(net.payloads(1).len(), 70);
+}
+
+#[test]
 fn lost_fragment_is_retransmitted_when_later_ones_arrive() {
     let mut net = Net::new(2);
     net.send(0, 0, 1, named(0), LONG);
