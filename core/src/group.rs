@@ -433,7 +433,9 @@ impl Participant {
             self.client.poll_timeout(),
             self.leases_timeout(),
             self.repair.poll_timeout().map(|at| at.max(now)),
-            self.departed_owners.poll_timeout(&self.locks),
+            self.departed_owners
+                .poll_timeout(&self.locks)
+                .map(|at| at.max(now)),
             self.leaving.as_ref().and_then(Leaving::poll_timeout),
         ];
         let is_due = self.wake_now || view.raft.has_unsent();

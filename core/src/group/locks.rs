@@ -298,9 +298,8 @@ impl Participant {
             self.locks.handle_timeout(now, &mut actions);
         }
         let has_session = |node| self.peers.has_session(node);
-        let retry = cx.config.tuning.consensus_heartbeat;
         self.departed_owners
-            .handle_timeout(now, &mut self.locks, retry, has_session, &mut actions);
+            .handle_timeout(now, &mut self.locks, has_session, &mut actions);
         self.apply(cx, actions);
     }
 }

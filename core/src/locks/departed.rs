@@ -1,7 +1,7 @@
 //! Removes processes that left or failed from the lock table.
 
 use super::{Actions, Service};
-use crate::base::{Duration, Instant, NodeId};
+use crate::base::{Instant, NodeId};
 use alloc::collections::BTreeMap;
 
 /// A departed process that is in the lock table, or may still be added to it.
@@ -68,12 +68,11 @@ impl DepartedOwners {
         }
     }
 
-    /// Removes the owners that are due from the table. Those that it lacks yet are checked again after `retry`.
+    /// Removes the owners that are due from the table.
     pub(crate) fn handle_timeout(
         &mut self,
         now: Instant,
         locks: &mut Service,
-        retry: Duration,
         has_session: impl Fn(NodeId) -> bool,
         actions: &mut Actions,
     ) {
@@ -82,11 +81,12 @@ impl DepartedOwners {
         }
         self.prune(now, locks);
         for (&node, owner) in self.0.iter_mut().filter(|(_, owner)| owner.check_at <= now) {
-            owner.check_at = now + locks.raft().rules().grace;
             if !locks.table().contains_node(node) {
-                // A late request of this process may be committed at any moment.
-                owner.check_at = now + retry;
-            } else if owner.left.is_some() {
+                // The owner stays due, because a late request of this process may be committed at any moment.
+                continue;
+            }
+            owner.check_at = now + locks.raft().rules().grace;
+            if owner.left.is_some() {
                 locks.owner_left(now, node, actions);
             } else if !has_session(node) {
                 // With an open session, the process was only unreachable, or the session has outlived it.
@@ -95,10 +95,15 @@ impl DepartedOwners {
         }
     }
 
-    /// Returns when the next owner is due, if this node leads and answers calls.
+    /// Returns when the next owner is due, if this node leads and answers calls. A process that has left is due only
+    /// while the table contains it.
     pub(crate) fn poll_timeout(&self, locks: &Service) -> Option<Instant> {
         locks.leases()?;
-        self.0.values().map(|owner| owner.check_at).min()
+        let owners = self.0.iter();
+        owners
+            .filter(|&(&node, owner)| owner.left.is_none() || locks.table().contains_node(node))
+            .map(|(_, owner)| owner.check_at)
+            .min()
     }
 
     fn prune(&mut self, now: Instant, locks: &Service) {
