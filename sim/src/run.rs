@@ -405,6 +405,14 @@ fn check_program(sim: &mut Sim<Idle>, config: &Config, program: &Program) {
     wait(Program::has_stopped, groups::lock_bound(config));
     program.begin_checks();
     wait(Program::has_checked, Duration::ZERO);
+    for index in members {
+        if let Some(error) = program.error(index) {
+            sim.violate(
+                "calm",
+                format!("in the calm phase, a call of the program in {index} fails: {error}"),
+            );
+        }
+    }
 }
 
 /// Every member sends a message and a request to every other one, and requests locks. All of this must succeed.

@@ -38,6 +38,8 @@ use watches::Watch;
 
 /// Maximum delay of an event after its deadline, on the clock of a host without a disturbance.
 const SLACK: Duration = Duration::from_millis(200);
+/// The same for the end of a lease. The margin for drift of the shortest lease is 10 ms.
+const EXPIRY_SLACK: Duration = Duration::from_millis(2);
 /// Deadlines apply only to a process that has run for this long without a disturbance.
 const UNDISTURBED: Duration = Duration::from_secs(2);
 
@@ -74,6 +76,8 @@ pub(super) struct Locks {
     tally: Tally,
     clients: BTreeMap<NodeIndex, Client>,
     reported_tokens: BTreeSet<(GroupId, u64)>,
+    /// The tokens of all calls of `revoke_unsafely`. A leader acts on such a call before it is committed.
+    unsafely_revoked: BTreeSet<u64>,
     /// For each key: the local lease with the highest token so far, and the highest of those that had all units.
     highest: BTreeMap<Key, (LocalLease, Option<LocalLease>)>,
     resources: Resources,
@@ -141,6 +145,7 @@ impl Locks {
             tally,
             clients: BTreeMap::new(),
             reported_tokens: BTreeSet::new(),
+            unsafely_revoked: BTreeSet::new(),
             highest: BTreeMap::new(),
             resources: Resources::new(),
             checked_tokens: BTreeMap::new(),
@@ -245,7 +250,10 @@ impl Locks {
                 token,
                 at_once,
                 result: Ok(id),
-            } => self.on_query(world, node, id, Subject::Revoke { token, at_once }),
+            } => {
+                self.unsafely_revoked.extend(at_once.then_some(token));
+                self.on_query(world, node, id, Subject::Revoke { token, at_once })
+            }
             _ => Ok(()),
         }
     }
@@ -306,29 +314,7 @@ impl Locks {
                     )
                 })
             }
-            LockEvent::Lost { id, token, reason } => {
-                self.count_end(reason);
-                let local_lease = self.remove_held(world, node, id)?;
-                // The lease may have expired before the lock was released.
-                let local = world.clock(world.process(node).host);
-                let releasing = self.clients.get_mut(&node).map(|client| &mut client.releasing);
-                if releasing.is_some_and(|releasing| releasing.remove(&id)) {
-                    ensure(local_lease.until <= local, || {
-                        format!(
-                            "{} released {id:?} and receives a loss, though its local lease lasts until {:?}",
-                            describe(world, node),
-                            local_lease.until
-                        )
-                    })?;
-                }
-                ensure(local_lease.token == token, || {
-                    format!(
-                        "{} loses {id:?} with token {token}, but holds it with token {}",
-                        describe(world, node),
-                        local_lease.token
-                    )
-                })
-            }
+            LockEvent::Lost { id, token, reason } => self.on_lost(world, node, id, token, reason),
             LockEvent::Released { id } => {
                 self.tally.count(Situation::LockReleased);
                 let client = self.clients.entry(node).or_default();
@@ -340,6 +326,50 @@ impl Locks {
             }
             _ => Ok(()),
         }
+    }
+
+    /// **Expiry** A lease is lost at its last reported end. Only `revoke_unsafely` or a broken assumption ends it earlier.
+    fn on_lost(
+        &mut self,
+        world: &World,
+        node: NodeIndex,
+        id: LockId,
+        token: u64,
+        reason: LostReason,
+    ) -> Result<(), String> {
+        self.count_end(reason);
+        let local_lease = self.remove_held(world, node, id)?;
+        // The lease may have expired before the lock was released.
+        let was_released = self.clients.entry(node).or_default().releasing.remove(&id);
+        let may_end_early = !was_released
+            && (self.unsafely_revoked.contains(&token)
+                || !Judge::new(world, &self.consensus.borrow()).is_subject_to_rules(&local_lease));
+        let is_early = local_lease.is_valid(world) && !may_end_early;
+        ensure(local_lease.token == token && !is_early, || {
+            format!(
+                "{} loses token {token} ({reason}), but has {local_lease:?}",
+                describe(world, node)
+            )
+        })?;
+        self.check_expiry(world, &local_lease)
+    }
+
+    /// Checks that the loss of a lease is not overdue.
+    fn check_expiry(&self, world: &World, local_lease: &LocalLease) -> Result<(), String> {
+        let node = local_lease.node;
+        let is_overdue = local_lease.until + EXPIRY_SLACK < world.clock(world.process(node).host)
+            && self
+                .truth
+                .borrow()
+                .undisturbed_since(node, world.now() - UNDISTURBED);
+        ensure(!is_overdue, || {
+            format!(
+                "{} receives no loss of its lease of {}, which expired at {:?}",
+                describe(world, node),
+                local_lease.key,
+                local_lease.until
+            )
+        })
     }
 
     /// **Local lease ends first** A client sends a release only after the application has stopped to use the lock.
@@ -382,24 +412,8 @@ impl Locks {
                     client.releasing.first()
                 )
             })?;
-            let local = world.clock(world.process(node).host);
-            let expired = client
-                .held
-                .values()
-                .find(|local_lease| local_lease.until + SLACK < local);
-            if let Some(local_lease) = expired {
-                let undisturbed = self
-                    .truth
-                    .borrow()
-                    .undisturbed_since(node, world.now() - UNDISTURBED);
-                ensure(!undisturbed, || {
-                    format!(
-                        "{} receives no loss of its lease of {}, which expired at {:?}",
-                        describe(world, node),
-                        local_lease.key,
-                        local_lease.until
-                    )
-                })?;
+            for local_lease in client.held.values() {
+                self.check_expiry(world, local_lease)?;
             }
             let consensus = self.consensus.borrow();
             Judge::new(world, &consensus).check_raft_id(node, client.held.values())?;

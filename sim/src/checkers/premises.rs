@@ -64,6 +64,7 @@ struct ProcessState {
 
 /// The state of a process directly after an input.
 struct Now<'a> {
+    world: &'a World,
     /// The clock of its host.
     local: Instant,
     config: &'a Config,
@@ -182,6 +183,7 @@ impl Observer for Premises {
             return Ok(());
         };
         let now = Now {
+            world,
             local: world.clock(process.host),
             config: &process.config,
             service,

@@ -21,6 +21,8 @@ const AT_ONCE: Duration = Duration::from_millis(50);
 const REPEATED: Duration = Duration::from_millis(1_500);
 /// Interval between two checks. At every fourth check, the next member begins an attempt.
 const STEP: Duration = Duration::from_millis(25);
+/// Maximum number of terms that extend a bound. Otherwise elections that always fail would excuse themselves.
+const MAX_TERMS: u32 = 5;
 const ALL: HostSet = HostSet::ALL;
 
 /// Frames that only make the protocol faster, or that have a substitute. Locks are served without them.
@@ -285,7 +287,8 @@ fn is_vote_split(sim: &Sim<Users>, term: u64) -> bool {
     highest > term && candidates.count() > 1
 }
 
-/// Injects the faults of a case, and checks the service until twice its bound has passed.
+/// Injects the faults of a case, and checks the service. Attempts begin until its bound for one term has passed, and
+/// somewhat longer. The faults last until these attempts have ended.
 fn measure(sim: &mut Sim<Users>, cluster: &Cluster, case: &Case) {
     let (config, members) = (&cluster.config, users_of_locks(sim));
     for &index in &members {
@@ -299,14 +302,23 @@ fn measure(sim: &mut Sim<Users>, cluster: &Cluster, case: &Case) {
         sim.inject(fault, Duration::from_secs(1));
     }
     for &fault in &case.faults {
-        sim.inject(fault, duration + STEP);
+        sim.inject(fault, duration * (MAX_TERMS + 2));
     }
+    let is_waiting = |sim: &Sim<Users>, index| {
+        let needs_service =
+            case.victim_outage.is_some() || !case.victims.contains(sim.world().process(index).host);
+        needs_service && sim.app(index).probe.open_since().is_some()
+    };
     let mut step = 0;
-    while sim.violations().is_empty() && sim.now() < began + duration {
+    while sim.violations().is_empty() {
+        let is_over = sim.now() >= began + duration;
+        if is_over && !members.iter().any(|&index| is_waiting(sim, index)) {
+            break;
+        }
         for (number, &index) in members.iter().enumerate() {
             let process = sim.world().process(index);
             let is_turn = step == 0 || step % (4 * members.len()) == 4 * number;
-            if is_turn && process.is_live() && process.paused.is_none() {
+            if is_turn && !is_over && process.is_live() && process.paused.is_none() {
                 sim.with_app(index, |users, cx| users.probe.attempt(cx, 1));
             }
         }
@@ -377,7 +389,7 @@ fn problem(
     new_terms: u64,
 ) -> Option<String> {
     let (process, probe) = (sim.world().process(index), &sim.app(index).probe);
-    let elections = case.each_term.unwrap_or_default() * new_terms.max(1) as u32;
+    let elections = case.each_term.unwrap_or_default() * new_terms.clamp(1, MAX_TERMS.into()) as u32;
     let mut bound = match case.victims.contains(process.host) {
         true => case.victim_outage?,
         false => case.outage + elections,
@@ -394,9 +406,12 @@ fn problem(
             "{index} gets no lock for {waited:?}; the bound is {bound:?}"
         ));
     }
+    if let Some(error) = probe.error() {
+        return Some(format!("a request of {index} fails: {error}"));
+    }
     // Two thirds of a lease remain when it is renewed.
-    let failure = probe.failure().filter(|_| bound < config.max_ttl / 2)?;
-    Some(format!("{index} fails: {failure}"))
+    let reason = probe.loss().filter(|_| bound < config.max_ttl / 2)?;
+    Some(format!("{index} loses its lock: {reason}"))
 }
 
 /// Restarts all voters, or all but one. That one stays away, or goes on with the log of a group that has ended.

@@ -1,7 +1,7 @@
 //! A user that measures how long its member is without locks.
 
 use crate::app::Cx;
-use quorate_core::{Duration, Instant, LockEvent, LockId, LockRequest};
+use quorate_core::{Duration, Instant, LockError, LockEvent, LockId, LockRequest, LostReason};
 
 /// Holds one lock all the time, and takes another lock again and again. No other member uses these locks.
 #[derive(Debug, Default)]
@@ -10,8 +10,10 @@ pub(crate) struct Probe {
     /// The requests of the present attempt, and when it began in true time.
     open: Vec<LockId>,
     began: Instant,
-    /// Why a request has failed, or the held lock was lost.
-    failure: Option<String>,
+    /// Why a request was refused or has failed.
+    error: Option<LockError>,
+    /// Why the held lock was lost.
+    loss: Option<LostReason>,
 }
 
 impl Probe {
@@ -43,7 +45,7 @@ impl Probe {
         for number in 0..2 * locks {
             match cx.lock(LockRequest::new(format!("probe {} {}", cx.id(), number / 2)).wait(Duration::MAX)) {
                 Ok(id) => self.open.push(id),
-                Err(error) => self.failure = Some(format!("a request is refused: {error}")),
+                Err(error) => self.error = Some(error),
             }
         }
     }
@@ -53,8 +55,12 @@ impl Probe {
         (!self.open.is_empty()).then_some(self.began)
     }
 
-    pub(crate) const fn failure(&self) -> Option<&String> {
-        self.failure.as_ref()
+    pub(crate) const fn error(&self) -> Option<LockError> {
+        self.error
+    }
+
+    pub(crate) const fn loss(&self) -> Option<LostReason> {
+        self.loss
     }
 
     pub(super) fn event(&mut self, cx: &mut Cx<'_>, event: &LockEvent) {
@@ -64,12 +70,12 @@ impl Probe {
                 let _ = cx.unlock(id);
             }
             LockEvent::Failed { id, error } if self.open.contains(&id) => {
-                self.failure = Some(format!("a request fails: {error}"));
+                self.error = Some(error);
             }
             LockEvent::Stop { id, reason, .. } | LockEvent::Lost { id, reason, .. }
                 if self.held == Some(id) =>
             {
-                self.failure = Some(format!("its lock is lost: {reason}"));
+                self.loss = Some(reason);
                 let _ = cx.unlock(id);
             }
             _ => {}

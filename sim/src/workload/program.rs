@@ -32,10 +32,11 @@ pub(crate) struct Program {
     is_exclusive: bool,
     /// The leases under which tasks work, by token.
     writers: RefCell<BTreeMap<u64, Lease>>,
-    /// The processes whose tasks have ended after the load, and those that have passed their checks.
+    /// The processes whose tasks have ended after the load.
     stopped: RefCell<BTreeSet<NodeIndex>>,
     may_check: Cell<bool>,
-    checked: RefCell<BTreeSet<NodeIndex>>,
+    /// The processes whose checks have ended, with the error that has ended them early.
+    checked: RefCell<BTreeMap<NodeIndex, Option<AcquireError>>>,
 }
 
 /// The claim of a task that it is the only writer. It ends when it is dropped.
@@ -77,7 +78,16 @@ impl Program {
     }
 
     pub(crate) fn has_checked(&self, process: NodeIndex) -> bool {
-        self.checked.borrow().contains(&process)
+        self.checked.borrow().contains_key(&process)
+    }
+
+    /// Returns the error of a call in the checks of a process. Only a process that may not take locks should have one.
+    pub(crate) fn error(&self, process: NodeIndex) -> Option<String> {
+        self.checked
+            .borrow()
+            .get(&process)?
+            .as_ref()
+            .map(ToString::to_string)
     }
 
     /// Runs in each process.
@@ -96,6 +106,7 @@ impl Program {
                 let _ = message.reply_now(payload);
             }
         });
+        let mut error = None;
         // A large cluster has only a few users.
         if env.host().is_some_and(|host| host.0 < super::MAX_USERS) {
             let subscriber = user("subscriber").subscribe().await;
@@ -107,13 +118,15 @@ impl Program {
             while !self.may_check.get() {
                 env.sleep(IN_TIME).await;
             }
-            // An error means that this node may not take locks.
-            if user("checks").check(subscriber).await.is_ok() {
+            error = user("checks").check(subscriber).await.err();
+            if error.is_none() {
                 env.cover("program checked");
             }
         }
         self.stopped.borrow_mut().extend(env.process());
-        self.checked.borrow_mut().extend(env.process());
+        self.checked
+            .borrow_mut()
+            .extend(env.process().map(|process| (process, error)));
         // The node would leave if the program ended.
         std::future::pending::<()>().await;
     }
@@ -356,7 +369,7 @@ impl User {
             }
             drop(guard);
             self.expect(
-                env.timeout(IN_TIME, next).await.is_some(),
+                env.timeout(IN_TIME, next).await.transpose()?.is_some(),
                 "a dropped lock does not reach its waiter",
             );
         }

@@ -79,6 +79,8 @@ pub(super) struct Lessor {
     round: Round,
     /// The calls by their stamps. Equal stamps of two clients are rare, and only make the checks weaker.
     calls: BTreeMap<Instant, Arrival>,
+    /// The stamps of all calls, also of earlier terms, because a reply can wait in the outbox.
+    stamps: BTreeSet<Instant>,
     /// The promises of the present input. They are checked when the ledger has the commits of this input.
     unchecked: Vec<Promise>,
     /// For each token: the instant before which the leader must not end its lease.
@@ -92,10 +94,23 @@ impl Lessor {
         self.term.is_some()
     }
 
-    pub(super) fn on_call(&mut self, now: &Now<'_>, call: &LockCall) {
-        if self.term.is_none() || now.leads() != self.term {
-            return;
+    fn begin_term_if_new(&mut self, now: &Now<'_>, term: GroupTerm) {
+        if self.term != Some(term) {
+            *self = Self {
+                term: Some(term),
+                last: now.replica.last().index,
+                stamps: std::mem::take(&mut self.stamps),
+                ..Self::default()
+            };
         }
+    }
+
+    pub(super) fn on_call(&mut self, now: &Now<'_>, call: &LockCall) {
+        let Some(term) = now.leads() else {
+            return;
+        };
+        // A call can share its datagram with the vote that decides the election.
+        self.begin_term_if_new(now, term);
         let (sent_at, tokens) = match call {
             LockCall::Acquire { sent_at, .. } | LockCall::Wait { sent_at, .. } => (sent_at, &[][..]),
             LockCall::Renew { sent_at, tokens } => (sent_at, &tokens[..]),
@@ -108,6 +123,7 @@ impl Lessor {
             let median = *times.select_nth_unstable(MAX_CALLS / 2).1;
             self.calls.retain(|_, call| call.local > median);
         }
+        self.stamps.insert(sent_at.instant());
         let arrival = self.calls.entry(sent_at.instant()).or_insert_with(|| Arrival {
             local: now.local,
             round: self.round,
@@ -142,13 +158,7 @@ impl Lessor {
             self.unchecked.clear();
             return Ok(());
         };
-        if self.term != Some(term) {
-            *self = Self {
-                term: Some(term),
-                last: now.replica.last().index,
-                ..Self::default()
-            };
-        }
+        self.begin_term_if_new(now, term);
         self.round = now
             .replica
             .leadership()
@@ -190,6 +200,9 @@ impl Lessor {
         promise: Promise,
     ) -> Result<(), String> {
         let Promise { token, lease, .. } = promise;
+        ensure(self.stamps.contains(&promise.sent_at), || {
+            format!("sends {promise:?}, but has received no such call as leader (stamps, addressed replicas)")
+        })?;
         let (Some(call), Some(grant)) = (self.calls.get(&promise.sent_at), ledger.lease(token.0)) else {
             return Ok(());
         };
@@ -262,6 +275,13 @@ impl Lessor {
                         token, at_once: true, ..
                     },
                 ) => token,
+                Some(Change::DropOwner { node }) => {
+                    let owner = now.world.find(node).map(|index| now.world.process(index));
+                    ensure(owner.is_none_or(|owner| owner.leaving.is_some()), || {
+                        format!("frees the locks of {node}, which has not begun to leave (failed owners)")
+                    })?;
+                    continue;
+                }
                 _ => continue,
             };
             self.ended.insert(token);

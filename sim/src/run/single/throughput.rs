@@ -112,6 +112,9 @@ fn transfer(sim: &mut Sim<Users>, cluster: &Cluster, kbit: Option<u32>, bound: D
         &|sim| sim.with_app(follower, |users, cx| users.probe.attempt(cx, locks)),
         &|sim| sim.app(follower).probe.open_since().is_none(),
     );
+    if let Some(error) = sim.app(follower).probe.error() {
+        sim.violate("calm", format!("a request fails on {path}: {error}"));
+    }
 }
 
 /// Counts the datagrams and wake-ups of an idle cluster, and those of single locks. Nothing is lost, so nothing may be
