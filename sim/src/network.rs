@@ -169,6 +169,11 @@ impl Network {
         self.in_flight.peek().map(|datagram| datagram.at)
     }
 
+    /// Returns when the last datagram in flight arrives.
+    pub(crate) fn last_at(&self) -> Option<Instant> {
+        self.in_flight.iter().map(|datagram| datagram.at).max()
+    }
+
     pub(crate) fn take(&mut self) -> Option<InFlight> {
         self.in_flight.pop()
     }

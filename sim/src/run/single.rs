@@ -85,6 +85,11 @@ struct Cluster {
 
 /// Injects single fault `number` of a schedule, if the cluster can do without a voter.
 pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule, number: u8) {
+    // A datagram that the chaos has delayed would be a second fault.
+    let flight = sim.longest_flight();
+    if flight > AT_ONCE {
+        sim.run_for(flight + REPEATED);
+    }
     let mut random = Random::new(schedule.seed, "single fault", number.into());
     let Some(cluster) = Cluster::find(sim, schedule, &mut random) else {
         return;

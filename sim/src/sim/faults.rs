@@ -147,6 +147,13 @@ impl<A: App> Sim<A> {
         self.notify(&SimEvent::Healed);
     }
 
+    /// Returns the time until all datagrams in flight have arrived. Healing does not shorten their delays.
+    pub(crate) fn longest_flight(&self) -> Duration {
+        self.network
+            .last_at()
+            .map_or(Duration::ZERO, |at| at - self.world.now)
+    }
+
     pub(super) fn run_next_action(&mut self) {
         match self.agenda.take() {
             Some(ScheduledAction::Start(host)) if self.running(host).is_none() && !self.is_down(host) => {
