@@ -17,6 +17,9 @@ use alloc::vec::Vec;
 const BURST: u32 = 32;
 /// Time after which a request without a reply counts as unanswered.
 const UNANSWERED_AFTER: Duration = Duration::from_secs(1);
+/// Minimum time between the acquires of two new numbers. If each denial is lost, the leader answers the second copy of
+/// each acquire with a cancel, and the request would be renumbered in each round trip.
+const RENUMBER_AFTER: Duration = Duration::from_millis(10);
 
 /// When a lock request ends without a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -192,11 +195,12 @@ impl Acquires {
     /// Sends a request again under the number after `last`, because its old number can no longer be granted.
     pub(super) fn renumber(&mut self, now: Instant, request: RequestNumber, last: &mut RequestNumber) {
         if let Some(old) = self.open.remove(&request) {
+            let is_repeated = old.id != request.id() && now - old.numbered_at < 2 * RENUMBER_AFTER;
             let acquire = Acquire {
                 numbered_at: now,
                 queued: false,
                 copies: 0,
-                send_at: now,
+                send_at: if is_repeated { now + RENUMBER_AFTER } else { now },
                 backoff: RESEND_AFTER,
                 ..old
             };
@@ -440,6 +444,22 @@ mod tests {
         assert_eq!(acquires.round_trip(at(3), &queued), Some(at(3) - at(0)));
         acquires.send_due(at(500), request, &link, &mut out);
         assert_eq!(acquires.round_trip(at(503), &queued), None);
+    }
+
+    #[test]
+    fn request_that_is_renumbered_again_and_again_is_paced() {
+        let (mut acquires, mut out) = (Acquires::default(), Actions::default());
+        let link = Link::new(Some((group(), raft_id(1))));
+        let mut last = RequestNumber(1);
+        acquires.insert(at(0), last, spec(10_000), None, &link);
+        for millis in 0..100 {
+            let sent = out.calls.len();
+            acquires.send_due(at(millis), last, &link, &mut out);
+            if out.calls.len() > sent {
+                acquires.on_cancelled(at(millis), last, &mut last);
+            }
+        }
+        assert_eq!(out.calls.len(), 11);
     }
 
     #[test]
