@@ -144,7 +144,7 @@ impl Membership {
     }
 
     /// Handles a record about this node itself.
-    fn merge_own_record(&mut self, cx: &mut Context<'_>, record: &Record, from: NodeId) {
+    pub(super) fn merge_own_record(&mut self, cx: &mut Context<'_>, record: &Record, from: NodeId) {
         let own = self.table.own_record();
         if !own.incarnation.can_rise_to(record.incarnation) {
             // The sender may have stored this incarnation. A JOIN corrects it.
@@ -155,6 +155,10 @@ impl Membership {
             return;
         }
         if record.rank() > own.rank() {
+            if record.replaced {
+                // Another process answers at that address. Members that have seen this node there may be cut off.
+                self.peers.forget_observed(record.addr);
+            }
             self.table.raise_incarnation(record.incarnation);
             self.spread(cx, own.id);
             if record.state != State::Alive {

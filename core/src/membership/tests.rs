@@ -583,6 +583,24 @@ fn moved_node_adopts_address_that_live_members_see() {
 }
 
 #[test]
+fn replaced_node_adopts_address_that_only_one_member_reports() {
+    let mut net = Net::new(4, 1);
+    net.form();
+    let (reporter, addr) = (net.id(1), SocketAddr::from(([10, 9, 9, 9], 5000)));
+    net.with(0, |m, cx| {
+        m.peers.set_observed(reporter, addr);
+        let tombstone = Record {
+            state: State::Failed,
+            replaced: true,
+            ..m.table.own_record()
+        };
+        m.merge_own_record(cx, &tombstone, reporter);
+        m.check_addr(cx);
+        assert_eq!(m.own_addr(), Some(addr));
+    });
+}
+
+#[test]
 fn outdated_report_of_one_member_does_not_keep_former_address() {
     let mut net = Net::new(4, 1);
     net.form();
