@@ -48,13 +48,12 @@ impl Locks {
                     .groups()
                     .get(&group)
                     .and_then(|ledger| ledger.lease(local_lease.token));
-                // The holder of a lock that was revoked at once may learn that only from its next renewal.
-                let forced = lease
-                    .and_then(|lease| lease.end)
-                    .is_some_and(|end| end.revoked_at_once);
+                // If this group had the lock, `revoke_unsafely` or a wrong clock has ended it. The holder may learn that
+                // only from its next renewal.
+                let has_ended = lease.is_some_and(|lease| lease.end.is_some());
                 // The notice is the reply to a renewal.
                 let renews = local_lease.is_renewed && !local_lease.must_stop;
-                if local_lease.group == group || knows || forced || !renews {
+                if local_lease.group == group || knows || has_ended || !renews {
                     continue;
                 }
                 let before = self
