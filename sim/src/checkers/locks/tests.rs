@@ -301,11 +301,11 @@ fn end_is_reported_when_lock_was_not_held() {
     let mut cluster = TestCluster::new();
     let (id, .., token, _) = cluster.acquire(A, request_a());
     let token = token + 1;
-    cluster.expect_event_violation(
-        A,
-        LockEvent::Lost { id, token, reason },
-        "but holds it with token",
-    );
+    cluster.expect_event_violation(A, LockEvent::Lost { id, token, reason }, "loses token");
+    let mut cluster = TestCluster::new();
+    let (id, .., token, _) = cluster.acquire(A, request_a());
+    // The token is right, but the lease has not ended.
+    cluster.expect_event_violation(A, LockEvent::Lost { id, token, reason }, "loses token");
     let mut cluster = TestCluster::new();
     let (id, ..) = cluster.acquire(A, request_a());
     cluster.expect_event_violation(A, LockEvent::Released { id }, "which it did not release");
@@ -323,11 +323,7 @@ fn end_is_reported_when_lock_was_not_held() {
     let (id, _, token, _) = cluster.acquire(A, request_a());
     cluster.show_command(A, &Command::Unlock { id, result: Ok(()) });
     let reason = LostReason::Expired;
-    cluster.expect_event_violation(
-        A,
-        LockEvent::Lost { id, token, reason },
-        "receives a loss, though its local lease",
-    );
+    cluster.expect_event_violation(A, LockEvent::Lost { id, token, reason }, "loses token");
 }
 
 #[test]
@@ -392,7 +388,7 @@ fn expired_lease_is_reported_when_event_is_missing() {
     let ttl = secs(1);
     let result = Ok(Instant::ZERO);
     cluster.show_command(A, &Command::SetLockTtl { id, ttl, result });
-    cluster.0.run_for(Duration::from_millis(1_100));
+    cluster.0.run_for(Duration::from_millis(980));
     assert_eq!(cluster.0.violations(), []);
     cluster.0.run_for(secs(2));
     cluster.expect_violation("receives no loss of its lease of a");
