@@ -39,6 +39,5 @@ pub(crate) use rtt::{ACK_DELAY, Rtt};
 pub(crate) use time::earliest;
 pub(crate) use timers::Timers;
 
-/// Maximum number of nodes that all exchange heartbeats or probes with each other: the 22 voters that a cluster with
-/// seats can have (15, and 7 of a surge), and two more.
+/// Maximum number of nodes that all exchange heartbeats or probes with each other. That is more than a group has seats.
 pub(crate) const SMALL_CLUSTER: usize = 24;

@@ -331,6 +331,12 @@ impl Discovery {
         self.ready
     }
 
+    /// Returns whether the seeds name an address at which no node answers.
+    pub(crate) fn has_silent_seed(&self) -> bool {
+        let mut contacts = self.contacts.values();
+        contacts.any(|contact| matches!(contact, Contact::Silent { .. }))
+    }
+
     /// Returns why the seeds lead to no member, if a reason is known.
     ///
     /// Faults that an administrator has to fix come first, then seeds that may only be late. Addresses without a route

@@ -32,13 +32,42 @@ pub struct ResolveRequest {
     pub port: u16,
 }
 
+/// Id of a call from [`Node::poll_witness`](crate::Node::poll_witness).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct WitnessCallId(pub(crate) u64);
+
+/// A call that the adapter has to pass to the witness.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum WitnessCall {
+    /// Reads the record. The result may be stale.
+    Read,
+    /// Stores `new` only if the record is `old`, in one atomic step. The call must not be repeated.
+    Swap {
+        /// The expected record. `None` stands for no record.
+        old: Option<String>,
+        /// The new record: one line of text, without a line break.
+        new: String,
+    },
+}
+
+/// The result of a [`WitnessCall`].
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub enum WitnessAnswer {
+    /// The record, or `None` if there is no record.
+    Read(Option<String>),
+    /// Whether the new record was stored for good.
+    Swapped(bool),
+    /// The call has failed for this reason, which appears in logs. A swap may still take effect.
+    Failed(String),
+}
+
 /// Recipients of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Target {
     /// One member. The message does not wait for a quorum.
     Node(NodeId),
-    /// All other members at the time of the call. With `cluster_size` set, the message waits for a quorum, and goes
-    /// to the members at that time.
+    /// All other members at the time of the call. With `cluster_size` or `voters`, the message waits for a quorum, and
+    /// goes to the members at that time.
     All,
 }
 

@@ -1,6 +1,6 @@
-//! Decides when a node acts in its group: when it bootstraps, campaigns, changes seats, abandons and leaves.
+//! Decides when a node acts in its group: when it creates a group, campaigns, changes seats, abandons and leaves.
 //!
-//! No code here can make two groups commit entries side by side: the replica itself refuses each unsafe step.
+//! No code here can make two groups grant locks side by side: the lock service itself refuses each unsafe step.
 //!
 //! [`Participant`] owns the parts. A part keeps its own state, reads all other state through a [`View`](view::View),
 //! and returns the steps that it wants the replica to take. The participant takes these steps. This file has its
@@ -26,15 +26,15 @@ mod rounds;
 mod runs;
 mod sightings;
 mod status;
-mod succession;
 mod surplus;
 #[cfg(test)]
 mod testing;
 mod view;
+mod witness;
 
-use crate::base::{Config, ConsensusStatus, DropReason, Duration, Instant, NodeId, Role, Settings, WallTime};
+use crate::base::{Config, ConsensusStatus, DropReason, Duration, Instant, LockMode, NodeId, Role, WallTime};
 use crate::crypto::{Rng, Stream};
-use crate::event::LeaveReason;
+use crate::event::{LeaveReason, WitnessCall, WitnessCallId};
 use crate::locks::{Actions, Client, DepartedOwners, LockLimits, Service, is_readable};
 use crate::outbox::{BadFrame, Context};
 use crate::raft::{Envelope, Hints, Message, Replica, Rules, codec};
@@ -50,8 +50,9 @@ use peers::Peers;
 use relay::Routes;
 use repair::Repair;
 use reports::Reports;
-use sightings::Sightings;
+use sightings::{Sighting, Sightings};
 use view::{ReplicaState, View, view};
+use witness::WitnessCalls;
 
 /// State of discovery, sessions and membership that consensus depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,8 +63,8 @@ pub(crate) struct ClusterView {
     pub(crate) voters: usize,
     /// A voter of this cluster that is in quarantine, if there is one.
     pub(crate) quarantined: Option<NodeId>,
-    /// Whether the leader named by [`Participant::followed_leader`] is a member; `true` if there is no such leader.
-    pub(crate) leader_present: bool,
+    /// Whether this node has no member, although its seeds name other addresses.
+    pub(crate) is_cut_off: bool,
 }
 
 /// The activity of a node, with the state that only this activity needs. `handle_changes` selects the phase.
@@ -107,6 +108,7 @@ pub(crate) struct Participant {
     announcer: Announcer,
     routes: Routes,
     reports: Reports,
+    witness: WitnessCalls,
     leaving: Option<Leaving>,
     /// State of the replica at the last call of `handle_changes`. The next three fields belong to that state.
     last_state: ReplicaState,
@@ -117,11 +119,13 @@ pub(crate) struct Participant {
     election_at: Instant,
     /// Whether a heartbeat of Raft was just sent or answered.
     has_heartbeat: bool,
-    /// Whether a wait for the next `Open` began in the last `handle_timeout`.
+    /// Whether the wait for `Open` began in the last `handle_timeout`.
     wait_began: bool,
     /// Whether `handle_timeout` has to run at once, because a change may have made further steps due.
     wake_now: bool,
     wake_at: Instant,
+    /// When `handle_timeout` last ran.
+    handled_at: Instant,
 }
 
 /// Draws an election timeout, one to two times the configured timeout.
@@ -132,15 +136,12 @@ fn election_timeout(rng: &mut Rng, config: &Config) -> Duration {
 
 impl Participant {
     pub(crate) fn new(me: NodeId, config: &Config, seed: &[u8; 32], now: Instant, wall: WallTime) -> Self {
-        let settings = Settings::of(config);
-        let (rules, limits) = (Rules::new(&settings, config), LockLimits::new(&settings, config));
-        let raft = Replica::new(rules, me, config.role == Role::Voter);
-        let mut client = Client::default();
-        client.apply_settings(limits.max_ttl, limits.drift_permille, rules.is_best_effort());
-        client.set_room_for_runs(limits.room_for_runs());
+        let (rules, limits) = (Rules::new(config), LockLimits::new(config));
+        let is_eligible = config.role == Role::Voter && rules.mode != LockMode::Off;
+        let raft = Replica::new(rules, me, is_eligible);
         let mut participant = Self {
             locks: Service::new(raft, limits, now, wall),
-            client,
+            client: Client::new(limits),
             departed_owners: DepartedOwners::default(),
             started: now,
             rng: Rng::new(seed, Stream::Consensus),
@@ -148,13 +149,14 @@ impl Participant {
                 ready: false,
                 voters: 0,
                 quarantined: None,
-                leader_present: true,
+                is_cut_off: false,
             },
             peers: Peers::default(),
             sightings: Sightings::default(),
             announcer: Announcer::new(now),
             routes: Routes::default(),
             reports: Reports::default(),
+            witness: WitnessCalls::default(),
             leaving: None,
             last_state: ReplicaState::default(),
             monitor: Monitor::without_group(now),
@@ -166,26 +168,10 @@ impl Participant {
             wake_now: false,
             // The first announcement is due.
             wake_at: now,
+            handled_at: now,
         };
         participant.update_pristine(config);
         participant
-    }
-
-    /// Applies the cluster's settings, which an observer takes over from its peers. They may forbid it to use locks.
-    pub(crate) fn apply_settings(&mut self, cx: &mut Context<'_>, settings: &Settings) {
-        let (now, rules, limits) = (
-            cx.now,
-            Rules::new(settings, cx.config),
-            LockLimits::new(settings, cx.config),
-        );
-        self.client
-            .apply_settings(limits.max_ttl, limits.drift_permille, rules.is_best_effort());
-        self.locks.set_limits(limits);
-        self.drive(cx, |raft, _| raft.set_rules(rules));
-        let raft = self.locks.raft();
-        if !self.peers.may_use_locks(raft, raft.id().node) {
-            self.with_client(cx, |client, actions| client.deny_access(now, actions));
-        }
     }
 
     /// Sets the wall clock at `now`.
@@ -234,10 +220,14 @@ impl Participant {
 
     /// Sends this node's announcement to these peers.
     pub(crate) fn announce_to(&mut self, cx: &mut Context<'_>, to: impl IntoIterator<Item = NodeId>) {
+        let view = view!(self, cx);
+        // An observer without a setting for locks passes on the leader of its cluster, if the cluster has one.
+        if view.mode() == LockMode::Off && !view.has_sighting() {
+            return;
+        }
         let mut own = None;
         for id in to {
-            let own =
-                own.get_or_insert_with(|| self.announcer.announcement(view!(self, cx), self.phase.leader()));
+            let own = own.get_or_insert_with(|| self.announcer.announcement(view!(self, cx), self.phase.leader()));
             self.peers.announce_to(cx, id, own);
         }
     }
@@ -278,29 +268,43 @@ impl Participant {
         if !self.peers.is_peer(announcement.raft_id.node) {
             return;
         }
+        let from = announcement.raft_id;
+        if self.locks.raft().rules().mode == LockMode::BestEffort {
+            self.locks.raise_floor(announcement.floor);
+        }
         if let Some((sighting, age)) = announcement.sighting {
-            let ours = self.locks.raft().group();
-            self.sightings.learn(cx.now, cx.config, sighting, age);
-            self.announcer.hear(cx, ours, &announcement);
-            self.wake_now |= sighting.awaits_runs;
-            if self.locks.raft().rules().is_best_effort() {
-                self.locks.record_token(sighting.token_base);
+            self.on_sighting(cx, sighting, age);
+            self.announcer.hear(cx, self.locks.raft().group(), &announcement);
+            if sighting.leader == from && announce::is_unknown_to_leader(view!(self, cx), from.node) {
+                self.announce_to(cx, [from.node]);
             }
-            if Some(sighting.group) == ours
-                && let Some(newest) = self.sightings.get(sighting.group)
-            {
-                self.monitor.record_quorum(newest.confirmed);
-            }
-            // The lock calls of a node without a seat follow the sightings.
-            let leader = locks::leader_for_calls(view!(self, cx));
-            self.wake_now |= leader.map(|(_, leader)| leader.node) != self.client.leader();
         }
         self.wake_now |= self.peers.record(cx, self.locks.wall(cx.now), announcement);
     }
 
+    fn on_sighting(&mut self, cx: &Context<'_>, sighting: Sighting, age: Duration) {
+        let ours = self.locks.raft().group();
+        let before = self.sightings.get(sighting.group).map(|known| known.leader);
+        self.sightings.learn(cx.now, cx.config, sighting, age);
+        let Some(newest) = self.sightings.get(sighting.group) else {
+            return;
+        };
+        if ours.is_none_or(|ours| ours == sighting.group) {
+            self.monitor.record_sighting(newest.confirmed);
+        }
+        // The leader has dropped the calls that arrived before its mandate.
+        if self.locks.raft().rules().mode == LockMode::Witness && before != Some(newest.leader) {
+            self.client.resend(cx.now);
+        }
+        self.wake_now |= sighting.awaits_runs || sighting.mandate_left.is_some();
+        // The lock calls of a node without a seat follow the sightings.
+        let leader = locks::leader_for_calls(view!(self, cx));
+        self.wake_now |= leader.map(|(_, leader)| leader.node) != self.client.leader();
+    }
+
     fn handle_message(&mut self, cx: &mut Context<'_>, envelope: &Envelope) {
         let view = view!(self, cx);
-        if succession::is_outranked(view, envelope) {
+        if conflict::is_outranked(view, envelope) {
             return;
         }
         if !plausible::is_plausible_message(view, envelope) {
@@ -356,7 +360,7 @@ impl Participant {
                 self.monitor.record_quorum(began);
             }
             // A change of the seats or of the leader should not wait for the next heartbeat.
-            self.wake_now |= leader.awaits_seat_change(view!(self, cx)) || self.is_handing_over();
+            self.wake_now |= leader.awaits_seat_change() || self.leaving.is_some() || self.witness.is_failing();
         }
     }
 
@@ -386,12 +390,14 @@ impl Participant {
         if !state.has_phase_of(&before) {
             self.phase = Phase::begin(view!(self, cx));
             self.repair = Repair::default();
+            if state.leads && !state.has_mandate {
+                self.witness.read_at_once();
+            }
         }
         if state.committed {
             self.monitor.record_commit();
         }
-        // A leader drops the calls that arrive before its first commit, and refuses requests until the group is open.
-        if (state.serves && !before.serves) || (state.gate.is_open() && !before.gate.is_open()) {
+        if state.accepts_more_than(&before) {
             self.client.resend(cx.now);
         }
         if state.fresh
@@ -417,19 +423,22 @@ impl Participant {
         let (now, view) = (cx.now, view!(self, cx));
         let phase = match &self.phase {
             Phase::Searching(search) => search.poll_timeout(view, self.election_at),
-            // Best-effort groups have no elections.
-            Phase::Following => (view.raft.is_seated() && !view.is_best_effort()).then_some(self.election_at),
+            Phase::Following => view.raft.is_seated().then_some(self.election_at),
             Phase::Leading(leader) => Some(leader.poll_timeout()),
         };
-        let opens_at = if self.last_state.gate.is_open() {
+        let opens_at = if self.last_state.is_open {
             None
         } else {
             view.raft.opens_at()
         };
+        // These instants stay after they have passed, if something else prevents a new group.
+        let replace_at = [self.monitor.replace_at(), self.locks.takeover_at().filter(|_| !view.is_served())];
         let deadlines = [
             phase,
             opens_at.map(|at| at.max(now)),
             self.monitor.poll_timeout(),
+            replace_at.into_iter().flatten().filter(|&at| at > self.handled_at).min(),
+            self.witness.poll_timeout(view, self.is_closing()),
             self.client.poll_timeout(),
             self.leases_timeout(),
             self.repair.poll_timeout().map(|at| at.max(now)),
@@ -461,9 +470,14 @@ impl Participant {
         &self.locks
     }
 
-    /// Returns the leader whose departure this node has to notice, because this node may have to take over.
-    pub(crate) fn followed_leader(&self) -> Option<NodeId> {
-        succession::followed_leader(self.locks.raft())
+    /// Returns the next call to the witness.
+    pub(crate) fn poll_witness(&mut self) -> Option<(WitnessCallId, WitnessCall)> {
+        self.witness.take_call()
+    }
+
+    /// Returns whether this node has recently heard of a leader that can take its calls.
+    pub(crate) fn is_served(&self, now: Instant, config: &Config) -> bool {
+        view!(self, now, config).is_served()
     }
 
     /// Returns whether a voter has fully joined its group: it has a seat, or live members hold all seats.

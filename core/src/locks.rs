@@ -16,6 +16,7 @@ mod holders;
 mod key;
 mod lease;
 mod list;
+mod mandate;
 mod numbers;
 mod outcome;
 mod request;
@@ -34,6 +35,7 @@ pub use key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
 pub(crate) use lease::MAX_REPLICAS_PER_NODE;
 pub use lease::{Leases, LockLimits, Reply};
 pub use list::{LockCursor, LockFilter, LockPage, LockRow, matches_pattern};
+pub use mandate::{Purpose, Signature, WitnessRecord, WitnessState};
 pub use numbers::{RequestNumber, SentAt, Token};
 pub use outcome::{LockError, LockEvent, LockId, LostReason};
 pub use request::{FinishedRun, LockRequest};
@@ -41,7 +43,9 @@ pub(crate) use runs::median;
 pub use runs::{MAX_EARLY_START, RunBatch, RunRecord, RunState};
 pub use service::Service;
 pub use table::{Holder, Lock, Place, Record, Table, Waiter};
-pub(crate) use tokens::{FLOOR_AHEAD, MAX_CLOCK_BASE};
+#[cfg(test)]
+pub(crate) use tokens::{FLOOR_AHEAD, MAX_NEW_TOKENS};
+pub(crate) use tokens::{MAX_CLOCK_BASE, is_plausible_token};
 
 use crate::raft::Envelope;
 use alloc::vec::Vec;

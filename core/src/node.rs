@@ -8,12 +8,13 @@ mod tests;
 mod views;
 mod waiting;
 
-use crate::base::{Config, ConfigError, KeyRing, ReplyRefusal, Security, SendRefusal};
+use crate::base::{Config, ConfigError, KeyRing, ReplyRefusal, Role, Security, SendRefusal};
 use crate::base::{DropReason, Duration, Instant, NodeId, Path, Stats, WallTime};
 use crate::crypto::{AeadProvider, Crypto};
 use crate::crypto::{Rng, Stream};
 use crate::discovery::Discovery;
 use crate::event::{ClusterEvent, Event, ReplyTo, RequestId, ResolveId, SendId, Target};
+use crate::event::{WitnessAnswer, WitnessCallId};
 use crate::group::Participant;
 use crate::membership::Membership;
 use crate::messaging::Messaging;
@@ -151,14 +152,23 @@ impl Node {
     }
 
     fn build(
-        config: Config,
+        mut config: Config,
         mut seed: [u8; 32],
         now: Instant,
         wall: WallTime,
         crypto: Crypto,
     ) -> Result<Self, ConfigError> {
         config.validate()?;
-        let id = NodeId::from_bytes(Rng::new(&seed, Stream::Identity).bytes());
+        let mut id = NodeId::from_bytes(Rng::new(&seed, Stream::Identity).bytes());
+        if !config.voters.is_empty() {
+            if config.name.is_empty() {
+                return Err(ConfigError::one("name", "\"\"", "set if voters is set"));
+            }
+            match config.voter_index() {
+                Some(index) => id = id.with_voter_index(index),
+                None => config.role = Role::Observer,
+            }
+        }
         let mut node = Self {
             id,
             sessions: Sessions::new(&config, id, &seed, crypto),
@@ -182,7 +192,7 @@ impl Node {
         seed.zeroize();
         // The sessions have already derived their keys. A copy here would outlive a key rotation.
         node.config.security = Security::Unset;
-        node.has_quorum = node.count_quorum();
+        node.has_quorum = node.count_quorum(now);
         node.settle(now);
         Ok(node)
     }
@@ -320,6 +330,17 @@ impl Node {
         }
     }
 
+    /// Handles the answer to a call from [`Node::poll_witness`]. The answer to an earlier call is ignored.
+    ///
+    /// **SAFETY (takeover)** `now` must be read after the answer has arrived. The wait for the leases of another group
+    /// counts from `now`, and the process can be stopped between any two steps.
+    pub fn handle_witness(&mut self, now: Instant, id: WitnessCallId, answer: WitnessAnswer) {
+        if self.state != State::Left {
+            self.participant.handle_witness(context!(self, now), id, answer);
+            self.settle(now);
+        }
+    }
+
     /// Records that the operating system refused to send a datagram to this address, and counts it in [`Stats`].
     pub fn handle_transmit_error(&mut self, _now: Instant, to: SocketAddr, error: TransmitError) {
         self.sessions.send_failed(to, error);
@@ -328,8 +349,8 @@ impl Node {
 
     /// Sends a message. One [`Event::SendDone`] follows for each recipient, and then one [`Event::SendFinished`].
     ///
-    /// The node gives up at `deadline`; `None` means `message_timeout` from now. If `cluster_size` is set, a message
-    /// to [`Target::All`] waits for a quorum. Without one until `deadline`, it fails with
+    /// The node gives up at `deadline`; `None` means `message_timeout` from now. With `cluster_size` or `voters`,
+    /// a message to [`Target::All`] waits for a quorum. Without one until `deadline`, it fails with
     /// [`DeliveryError::NoQuorum`](crate::DeliveryError::NoQuorum).
     ///
     /// # Errors
@@ -395,7 +416,7 @@ impl Node {
         match to {
             Target::Node(peer) if self.membership.get(peer).is_none() => Err(SendRefusal::UnknownPeer(peer)),
             Target::Node(peer) => self.dispatch(now, command, &[peer], payload, deadline),
-            Target::All if self.has_quorum => self.dispatch_to_all(now, command, payload, deadline),
+            Target::All if self.may_broadcast() => self.dispatch_to_all(now, command, payload, deadline),
             Target::All => self.waiting.hold(
                 &self.config,
                 WaitingBroadcast {

@@ -1,8 +1,9 @@
-//! Consensus without a disk: a group of at most N seats that decides by a quorum Q of them.
+//! Consensus without a disk: a group of seats that decides by a quorum Q of them.
 //!
 //! A small Raft (Ongaro 2014) with pre-vote, check-quorum, changes of one seat at a time, snapshots, leadership
 //! transfer and numbered quorum rounds. Further rules make it safe without a disk: a seat belongs to a replica, which
-//! ends when its memory is lost, and only replicas with empty logs bootstrap a group. `docs/safety.md` has the proof.
+//! ends when its memory is lost, and only replicas with empty logs bootstrap a group. Without a fixed number of seats,
+//! one replica creates a group alone, and the application keeps groups apart. `docs/safety.md` has the proof.
 //! The code marks each rule that the proof needs with **SAFETY**.
 //!
 //! The entries and the state of the application are bytes. An application
@@ -22,7 +23,8 @@ mod replica;
 mod rules;
 mod seats;
 
-pub use decisions::{Decisions, Gate};
+pub use decisions::Decisions;
+pub(crate) use entry::MAX_TOKEN_BASE;
 pub use entry::{Bootstrap, Command, Committed, Entry, Index, Position, Round, Term};
 #[cfg(feature = "simulation")]
 pub(crate) use log::MAX_KEPT_ENTRIES;
@@ -30,4 +32,5 @@ pub use log::{Log, Snapshot};
 pub use message::{Envelope, Message};
 pub use replica::{BootstrapError, Candidacy, Flow, Hints, Leadership, Progress, RaftRole, Replica};
 pub use rules::Rules;
+pub(crate) use rules::with_drift;
 pub use seats::{SeatChange, Seats};

@@ -59,7 +59,6 @@ pub(crate) enum SessionEvent {
         role: Role,
         /// Highest version that both nodes support.
         version: u8,
-        settings: Settings,
         /// Address of this node as the peer sees it. `None` if the peer dialled.
         observed: Option<SocketAddr>,
         /// Whether this node dialled.
@@ -367,11 +366,6 @@ impl Sessions {
     pub(crate) fn reject(&mut self, cx: &mut Context<'_>, peer: NodeId, reason: RejectReason) {
         self.table
             .close(lend!(self, cx), peer, kind::REJECT, &reason.encode());
-    }
-
-    /// Records whether a former member is lost or has returned.
-    pub(crate) fn set_lost(&mut self, peer: NodeId, lost: bool) {
-        self.table.set_lost(peer, lost);
     }
 
     /// Replaces the key ring. Has no effect in an insecure cluster, which has only the published key.

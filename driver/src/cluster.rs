@@ -146,13 +146,13 @@ impl Cluster {
     }
 
     /// Returns whether a quorum is present: at least [`quorum_size`](Cluster::quorum_size) live voters, including
-    /// this node if it is a voter. Always true if `cluster_size` is unset. False after the node has left.
+    /// this node if it is a voter. Always true without `cluster_size` and `voters`, except with a witness: then it is
+    /// whether this node knows a leader that can grant locks. False after the node has left.
     pub fn has_quorum(&self) -> bool {
         self.handle.shared.view().has_quorum
     }
 
-    /// Returns the number of voters in a quorum, or 0 if `cluster_size` is unset. An observer uses the value of the
-    /// cluster that it joins.
+    /// Returns the number of voters in a quorum, or 0 without `cluster_size` and `voters`.
     pub fn quorum_size(&self) -> usize {
         self.handle.shared.view().quorum_size
     }
@@ -197,14 +197,15 @@ impl Cluster {
     /// Waits until this node takes part in the cluster.
     ///
     /// The node is ready when discovery has tried every seed and has requested the members from those that answered.
-    /// With `cluster_size` set, a voter also needs a seat, or must be able to take one if all seats are taken.
+    /// With `cluster_size` or `voters`, a voter also needs a seat, or must be able to take one if all seats are taken.
+    /// With a witness, readiness does not depend on locks.
     ///
     /// Start the voters of a new cluster at the same time. Do not wait for one voter to be ready before you start the
     /// next: no voter is ready until a quorum of them runs.
     ///
     /// A ready node may still have to wait for locks. The group grants them a moment later, or `max_ttl` later if it
-    /// was bootstrapped without one of its voters, or with `surge` or `allow_observers`. Until then, `acquire` waits
-    /// and `try_acquire` returns [`LockError::NotOpen`](quorate_core::LockError::NotOpen).
+    /// was bootstrapped without one of its voters, or with `voters`, or at the very first start with a witness. Until
+    /// then, `acquire` waits, and `try_acquire` returns [`LockError::NotOpen`](quorate_core::LockError::NotOpen) or times out.
     /// [`Health::can_lock`](crate::Health::can_lock) shows when locks are available.
     ///
     /// # Errors
@@ -218,13 +219,13 @@ impl Cluster {
     /// Cancel safe: dropping the future has no effect.
     ///
     /// # Limits
-    /// With `cluster_size` set, there is no time limit. Without it, the call takes as long as the slowest seed, a few
+    /// With `cluster_size` or `voters`, there is no time limit. Otherwise the call takes as long as the slowest seed, a few
     /// seconds at most. If no seed answers, the node is then ready, and alone.
     pub async fn ready(&self) -> Result<(), ReadyError> {
         self.handle.shared.wait(View::readiness).await
     }
 
-    /// Waits until a quorum is present. Returns at once if `cluster_size` is unset.
+    /// Waits until [`has_quorum`](Cluster::has_quorum) is true.
     ///
     /// # Errors
     /// [`Closed`] if the node has left the cluster.
@@ -284,7 +285,7 @@ impl Cluster {
     /// Sends a message to every other member. Returns one [`Delivery`] per member, in the order in which they
     /// complete.
     ///
-    /// A delivery succeeds when the message is in the queue of the receiving node. With `cluster_size` set, the call
+    /// A delivery succeeds when the message is in the queue of the receiving node. With fixed voters, the call
     /// first waits for a quorum. The recipients are the members at that moment.
     ///
     /// A process that was paused or disconnected is not a member for a while, and has no [`Delivery`]. When it is a
@@ -368,7 +369,7 @@ impl Cluster {
 
     /// Sends a message to every other member without waiting for the outcomes, like [`Cluster::cast`].
     ///
-    /// With `cluster_size` set, the message waits in this node for a quorum. A member for which too many messages
+    /// With fixed voters, the message waits in this node for a quorum. A member for which too many messages
     /// already wait does not get it. [`Stats::messages_refused`] counts each such member.
     ///
     /// # Errors
@@ -431,7 +432,7 @@ impl Cluster {
 
     /// Sends a request to every other member. Returns one [`Answer`] per member, in the order of arrival.
     ///
-    /// With `cluster_size` set, the call first waits for a quorum. The recipients are the members at that moment. The
+    /// With fixed voters, the call first waits for a quorum. The recipients are the members at that moment. The
     /// call ends before the timeout if every member has answered, left or failed. Without other members, the result
     /// is empty.
     ///

@@ -10,6 +10,7 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 mod view;
+mod witness;
 
 use crate::cluster::{
     COMMAND_QUEUE, Cluster, Command, Handle, InboxMessage, OpKey, Outcome, Shared, SlotWriter, View,
@@ -31,6 +32,7 @@ use quorate_core::{ConfigError, DeliveryError, Duration, Event, Instant, MAX_DAT
 use resolver::Resolver;
 pub use setup::Setup;
 use view::ViewUpdater;
+use witness::WitnessCaller;
 
 /// Maximum number of datagrams received in a pass.
 const RECEIVE_BOUND: usize = 256;
@@ -95,6 +97,7 @@ pub struct Driver<I: Io> {
     shared: Arc<Shared>,
     commands: async_channel::Receiver<Command>,
     resolver: Resolver,
+    witness: Option<WitnessCaller>,
     view: ViewUpdater,
     problem_log: ProblemLog,
     batch: SendBatch,
@@ -140,9 +143,11 @@ impl<I: Io> Driver<I> {
     pub fn new(setup: Setup, io: I) -> Result<(Cluster, Self), ConfigError> {
         let mut setup = setup;
         // `Cluster` removes the keys from this copy.
-        let copy = setup.config().clone();
+        let mut copy = setup.config().clone();
+        let witness = setup.take_witness()?.map(WitnessCaller::new);
         let (now, wall) = (io.now(), io.wall());
         let node = setup.node(now, wall)?;
+        copy.role = node.config().role;
         #[cfg(feature = "simulation")]
         let node = Node::new(node);
         let view = View {
@@ -151,7 +156,7 @@ impl<I: Io> Driver<I> {
             settled: node.is_settled(),
             ..View::default()
         };
-        let updater = ViewUpdater::new(&copy, &view, now);
+        let updater = ViewUpdater::new(&view, now);
         let shared = Arc::new(Shared::new(view, copy.tuning.window_bytes, io.clock()));
         let (sender, commands) = async_channel::bounded(COMMAND_QUEUE);
         let handle = Handle::new(Arc::clone(&shared), sender);
@@ -172,6 +177,7 @@ impl<I: Io> Driver<I> {
             shared,
             commands,
             resolver: Resolver::default(),
+            witness,
             view: updater,
             problem_log: ProblemLog::new(now),
             batch: SendBatch::default(),
@@ -247,6 +253,9 @@ impl<I: Io> Driver<I> {
                 self.start_leaving();
                 self.run_timers();
                 self.more |= self.resolve(cx);
+                if let Some(witness) = &mut self.witness {
+                    self.more |= witness.poll(cx, || self.io.now(), &mut self.node);
+                }
                 self.stage = Stage::Deliver;
             }
             Stage::Deliver => {
@@ -426,9 +435,8 @@ impl<I: Io> Driver<I> {
         if self.leave_deadline.is_none() && self.shared.leave_requested() {
             let now = self.io.now();
             self.node.leave(now);
-            // The node first waits until its locks are released or their leases end. An observer uses the `max_ttl`
-            // of the cluster.
-            let max_ttl = self.node.status(now).settings.max_ttl;
+            // The node first waits until its locks are released or their leases end.
+            let max_ttl = self.node.config().max_ttl;
             self.leave_deadline = Some(now + max_ttl + self.node.config().max_leave_duration() + LEAVE_GRACE);
         }
     }

@@ -254,7 +254,7 @@ mod tests {
     fn no_message_repeats_its_source() {
         let io = || io::Error::other("refused by the system");
         let addr = SocketAddr::from(([10, 0, 0, 1], 5000));
-        let config = || ConfigError::one("surge", 9, "0 to 1");
+        let config = || ConfigError::one("max_seats", 0, "1 to 13");
         let problem = ConsensusProblem::NoQuorum {
             answering: 1,
             needed: 2,
@@ -266,7 +266,7 @@ mod tests {
         let (refused, undelivered) = (SendRefusal::QueueFull { limit: 8 }, DeliveryError::NoQuorum);
         let not_acquired = AcquireError::Refused(LockError::NotOpen);
         let errors: Vec<(Box<dyn Error>, &str)> = Vec::from([
-            (StartError::Config(config()).into(), "surge = 9"),
+            (StartError::Config(config()).into(), "max_seats = 0"),
             (
                 StartError::Bind { addr, error: io() }.into(),
                 "refused by the system",
@@ -283,7 +283,7 @@ mod tests {
             (ReadyError::Closed(Closed).into(), "left"),
             (ReadyError::Misconfigured(not_ready.clone()).into(), "max_members"),
             (not_ready.into(), "max_members"),
-            (NotReady::Undecided(problem).into(), "quorum"),
+            (NotReady::Undecided(problem.clone()).into(), "quorum"),
             (problem.into(), "quorum"),
             (SendError::Refused(refused).into(), "send_queue_size"),
             (SendError::Undelivered(undelivered).into(), "quorum"),

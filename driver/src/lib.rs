@@ -78,9 +78,14 @@ pub use testing::Filter;
 /// The parts of a [`Config`], their limits and their errors.
 pub mod config {
     pub use quorate_core::{
-        ConfigFault, DEFAULT_PORT, KeyError, KeyId, KeyText, MAX_CLUSTER_SIZE, MAX_METADATA, MAX_NAME,
-        ParseDurationError, Seed, SeedError, Tuning, parse_duration,
+        ConfigFault, DEFAULT_PORT, KeyError, KeyId, KeyText, LockMode, MAX_CLUSTER_SIZE, MAX_METADATA, MAX_NAME,
+        ParseDurationError, Seed, SeedError, Tuning, WitnessUrl, parse_duration,
     };
+}
+
+/// For a witness in another system than those that [`WitnessUrl`](config::WitnessUrl) can name.
+pub mod witness {
+    pub use quorate_witness::{Error, Witness};
 }
 
 /// Lists and watches of locks.

@@ -23,8 +23,9 @@ fn ms(duration: Duration) -> u64 {
 }
 
 pub(crate) fn started(node: NodeId, addr: SocketAddr, config: &Config) {
-    let (cluster_name, role, cluster_size) = (config.cluster_name.as_str(), config.role, config.cluster_size);
-    info!(target: CLUSTER, %node, %addr, cluster_name, %role, cluster_size, "this node starts");
+    let (cluster_name, role, locks) = (config.cluster_name.as_str(), config.role, config.lock_mode());
+    let witness = config.witness.is_set().then(|| config.witness.name());
+    info!(target: CLUSTER, %node, %addr, cluster_name, %role, %locks, witness, "this node starts");
 }
 
 pub(crate) fn stopped(node: NodeId, result: &Result<(), DriverError>) {
@@ -110,6 +111,8 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
                 "too many voters are alive, so a network failure can give one lock to two holders"
             );
         }
+        ClusterEvent::WitnessFailed(problem) => log!(warn, %problem, "the witness fails"),
+        ClusterEvent::WitnessRecovered => log!(info, "the witness works again"),
         ClusterEvent::ClockSkewed { id, by } => {
             log!(warn, peer = %id, by_ms = ms(*by), "the wall clock of a peer differs by more than an hour");
         }

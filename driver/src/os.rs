@@ -15,17 +15,24 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 pub use clock::Clock;
 use core::net::IpAddr;
-use quorate_core::Config;
+use quorate_core::{Config, MAX_NAME};
 use std::io;
 use std::net::ToSocketAddrs as _;
 pub use udp::Udp;
 use zeroize::Zeroizing;
 
-/// Validates the settings and prepares a node: its random seed, encryption, and the bound socket.
+/// Validates the settings and prepares a node: its random seed, encryption, and the bound socket. A node without a
+/// `name` gets the host name.
 ///
 /// # Errors
 /// Invalid settings, an address that cannot be bound, or a failure of the system's random number generator.
-pub fn prepare(config: Config) -> Result<(crate::runtime::Setup, Udp), StartError> {
+pub fn prepare(mut config: Config) -> Result<(crate::runtime::Setup, Udp), StartError> {
+    if config.name.is_empty() {
+        config.name = gethostname::gethostname().to_string_lossy().into_owned();
+        while config.name.len() > MAX_NAME {
+            config.name.pop();
+        }
+    }
     config.validate()?;
     let addr = config.bind_addr()?;
     let udp = Udp::bind(addr).map_err(|error| StartError::Bind { addr, error })?;

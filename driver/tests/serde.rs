@@ -11,7 +11,7 @@ fn config_is_read_from_a_file() {
     let config: Config = from_str(
         r#"{
             "seeds": ["a.example"], "bind": 7000, "advertise": "10.0.0.1:5000", "role": "observer",
-            "cluster_size": 3, "max_ttl": "15s", "allow_observers": true, "tuning": { "refresh_interval": null }
+            "cluster_size": 3, "max_ttl": "15s", "external_holders": true, "tuning": { "refresh_interval": null }
         }"#,
     )
     .unwrap();
@@ -23,7 +23,7 @@ fn config_is_read_from_a_file() {
         (config.cluster_size, config.max_ttl),
         (3, Duration::from_secs(15))
     );
-    assert!(config.allow_observers);
+    assert!(config.external_holders);
     assert_eq!(config.tuning.refresh_interval, None);
     assert_eq!(config.max_locks, Config::default().max_locks);
     assert!(matches!(config.security, Security::Unset));

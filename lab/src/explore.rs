@@ -11,8 +11,10 @@
 //!   group, campaigns, begins a round, requests a lock, changes seats or abandons its group.
 //! - A crash. A new process starts on the host.
 //! - A tick of the clock.
+//! - With a witness: a process reads the record, sends a write or receives its confirmation; a write lands; the record
+//!   is deleted.
 //!
-//! Only the grace and the leases depend on time. Leaders' clocks are as fast as the drift bound allows, and
+//! Only the grace, the witness and the leases depend on time. Leaders' clocks are as fast as the drift bound allows, and
 //! holders' clocks are as slow. A process may do what is due at any later moment.
 //!
 //! **The network** is a set of messages. Each may be read later, again, or never. Three reductions keep the search
@@ -34,6 +36,7 @@ mod process;
 mod rules;
 mod stale;
 mod state;
+mod witness;
 
 pub(crate) use config::{Config, configs};
 pub(crate) use rules::config_for;

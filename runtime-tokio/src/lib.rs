@@ -14,6 +14,7 @@ use quorate_driver::Filter;
 use quorate_driver::runtime::{
     Alarm, Clock, Driver, Io, Path, ResolveFuture, SendBatch, Setup, SteadyClock, Udp, WallTime, prepare,
 };
+use quorate_driver::witness::Witness;
 use quorate_driver::{Cluster, Config, Duration, Instant, StartError};
 use std::io;
 use tokio::io::Interest;
@@ -34,6 +35,20 @@ use tokio::time::Sleep;
 pub async fn start(config: Config) -> Result<Cluster, StartError> {
     let (setup, udp) = prepare(config)?;
     launch(setup, udp)
+}
+
+/// Starts a node with a witness of your own. For the witnesses that a URL can name, use [`start`] and the setting
+/// `witness`.
+///
+/// Set `witness` here too if a rollout could mix different witnesses: nodes compare that text.
+///
+/// Cancel safe: if the future is dropped before it completes, no node is started.
+///
+/// # Errors
+/// Those of [`start`].
+pub async fn start_with_witness(config: Config, witness: impl Witness) -> Result<Cluster, StartError> {
+    let (setup, udp) = prepare(config)?;
+    launch(setup.witness(witness), udp)
 }
 
 /// Starts a node whose outgoing datagrams pass through a filter. Exists only with the feature `testing`.

@@ -128,3 +128,8 @@ fn slot<T: Default>(list: &mut Vec<T>, index: usize) -> &mut T {
     }
     &mut list[index]
 }
+
+/// Returns the fixed number of voters: `cluster_size`, or the length of `voters`. 0 without both.
+pub(crate) fn fixed_voters(config: &quorate_core::Config) -> usize {
+    config.voters.len().max(config.cluster_size.into())
+}

@@ -11,6 +11,7 @@ mod tests;
 #[cfg(any(feature = "std", feature = "serde"))]
 mod text;
 mod validate;
+mod witness;
 
 use crate::base::Duration;
 use alloc::string::{String, ToString as _};
@@ -23,6 +24,7 @@ pub use key::{Key, KeyError, KeyId, KeyRing, KeyText};
 pub use seed::{DEFAULT_PORT, Seed, SeedError};
 pub use tuning::Tuning;
 pub use validate::{ConfigError, ConfigFault};
+pub use witness::WitnessUrl;
 
 /// Whether a node takes part in elections and quorums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
@@ -31,9 +33,40 @@ pub enum Role {
     /// Can have a seat, votes, and counts for the quorum.
     #[default]
     Voter,
-    /// Never votes and never counts for the quorum. It can send to all members, and adopts the settings of the
-    /// cluster.
+    /// Never has a seat, and never counts for the quorum. It can send to all members. It can take locks, unless the
+    /// cluster has `cluster_size`.
+    ///
+    /// An observer without a setting for locks may join any cluster, for its members and messages.
     Observer,
+}
+
+/// The setting by which a cluster makes sure that only one group grants its locks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
+#[non_exhaustive]
+pub enum LockMode {
+    /// No setting: the node has members and messages, but no locks.
+    Off,
+    /// [`Config::cluster_size`](Config#structfield.cluster_size).
+    ClusterSize,
+    /// [`Config::voters`](Config#structfield.voters).
+    Voters,
+    /// [`Config::witness`](Config#structfield.witness).
+    Witness,
+    /// [`Config::best_effort_locks`](Config#structfield.best_effort_locks).
+    BestEffort,
+}
+
+impl Display for LockMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Off => "none",
+            Self::ClusterSize => "cluster_size",
+            Self::Voters => "voters",
+            Self::Witness => "witness",
+            Self::BestEffort => "best_effort_locks",
+        })
+    }
 }
 
 impl Display for Role {
@@ -76,6 +109,14 @@ macro_rules! setter {
             self
         }
     };
+    (voters Vec<String>) => {
+        /// Sets [`voters`](#structfield.voters).
+        #[must_use]
+        pub fn voters(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+            self.voters = names.into_iter().map(Into::into).collect();
+            self
+        }
+    };
     ($field:ident u8) => { setter!($field: u8, core::convert::identity); };
     ($field:ident u16) => { setter!($field: u16, core::convert::identity); };
     ($field:ident u32) => { setter!($field: u32, core::convert::identity); };
@@ -97,11 +138,23 @@ macro_rules! config {
         ///
         /// let config = Config::new("orders.svc.local:5000")
         ///     .key(Key::from_bytes([7; 32]))
-        ///     .max_waiters(1_000)
+        ///     .max_locks(1_000)
         ///     .cluster_size(3);
         /// assert_eq!(config.quorum_size(), 2);
         /// assert!(config.validate().is_ok());
         /// ```
+        ///
+        /// # Locks need one setting
+        ///
+        /// | setting | for | your promise |
+        /// |---|---|---|
+        /// | [`witness`](#structfield.witness) | any number of replicas | all replicas use the same witness |
+        /// | [`voters`](#structfield.voters) | replicas with fixed names | at most one live process has each name |
+        /// | [`cluster_size`](#structfield.cluster_size) | a fixed number of replicas | no more voters are alive |
+        /// | [`best_effort_locks`](#structfield.best_effort_locks) | caches | none, and a lock can have two holders |
+        ///
+        /// All replicas of a service have the same settings. Without any of these four, a node has members and
+        /// messages, and lock requests fail.
         ///
         /// # From variables and files
         ///
@@ -166,38 +219,45 @@ config! {
     /// Name of the cluster, 1 to 64 bytes. Nodes refuse peers with another name, also if both have the same key.
     /// Default `quorate`.
     cluster_name: String = String::from("quorate"),
-    /// Display name of this node in member lists, at most 64 bytes. Default empty.
+    /// Name of this node in member lists and for `voters`, at most 64 bytes. Default empty, which the runtimes replace
+    /// by the host name.
     name: String = String::new(),
     /// Data of the application that all members receive, at most 512 bytes. Default empty.
     metadata: Vec<u8> = Vec::new(),
     /// Whether this node votes and counts for quorums. Default [`Role::Voter`].
     role: Role = Role::Voter,
 
-    /// Expected number of voters N, 1 to 15. All voters need the same value. Broadcasts and locks need a quorum of
-    /// N/2 + 1 voters. Never run more than N voters (plus `surge`) at the same time, paused ones included: two groups
-    /// could then grant the same lock.
-    ///
-    /// Default 0: broadcasts do not wait for a quorum, and lock requests fail unless `best_effort_locks` is set.
+    /// Where the witness is: a small record in another system, which makes locks safe with any number of replicas. The
+    /// leader rewrites the record ten times in each `max_ttl`. **All locks are lost** if the witness is away for longer
+    /// than 0.9 times `max_ttl`, or while the leader changes. [`WitnessUrl`] lists the forms. Default empty.
+    witness: WitnessUrl = WitnessUrl::default(),
+    /// The names of the voters, 1 to 15 different ones. A process votes if its `name` is in the list. All other
+    /// processes are observers, and take locks too. Broadcasts and locks need a majority of the list. Never run two
+    /// processes with one of these names at the same time, paused ones included: two groups could then grant the same
+    /// lock. Default empty.
+    voters: Vec<String> = Vec::new(),
+    /// The number of voters N, 1 to 15. Only voters take locks. Broadcasts and locks need a quorum of N/2 + 1 voters.
+    /// Never run more than N voters at the same time, paused ones included: two groups could then grant the same lock.
+    /// Default 0, which stands for not set.
     cluster_size: u8 = 0,
-    /// Whether locks work without a `cluster_size`. One member decides alone then, and two holders are possible after a
-    /// network failure. No effect if `cluster_size` is set. Default `false`.
+    /// Whether locks work without `witness`, `voters` or `cluster_size`. A lock can then have two holders after a
+    /// network failure, or after half of the seats have failed. No effect if one of the three is set. Default `false`.
     best_effort_locks: bool = false,
-    /// Maximum length of a lease, 1 s to 5 min. All voters need the same value. A new group may have to wait as long
-    /// before it grants locks, because leases of an earlier group may still be valid. Default 30 s.
+    /// Maximum number of replicas that vote about locks, with `witness` or `best_effort_locks`, 1 to 13. The group keeps
+    /// an odd number of seats, and goes on at once if less than half of them fail. The value of the leader counts.
+    /// Default 5.
+    max_seats: u8 = 5,
+    /// Maximum length of a lease, 1 s to 5 min. A new group may have to wait as long before it grants locks, because
+    /// leases of an earlier group may still be valid. With `voters` or `cluster_size`, all nodes need the same value.
+    /// Otherwise the leader shortens leases to its own value. Default 30 s.
     max_ttl: Duration = secs(30),
-    /// Maximum error of the rate of any member's clock, in thousandths (10 is 1 %), 1 to 100. All voters need the
-    /// same value. Locks are exclusive only if all clocks are within this bound. Default 10.
+    /// Maximum error of the rate of this node's clock, in thousandths (10 is 1 %), 1 to 100. Locks are exclusive only
+    /// if the clock of each node is within its bound. Default 10.
     drift_permille: u16 = 10,
-    /// Number of voters above `cluster_size` that may be alive at the same time, for rolling updates that start the
-    /// new process first. 0 to N minus the quorum; 0 for an observer. All voters need the same value. With a surge, a
-    /// new group needs as many more votes, and always waits for earlier leases. Default 0.
-    surge: u8 = 0,
-    /// Whether observers may take locks. All voters need the same value. If set, a new group always waits for earlier
-    /// leases. Default `false`.
-    allow_observers: bool = false,
     /// Whether work under a lock can outlive the node that holds the lock, for example in a child process or in a
-    /// client of the HTTP interface. Set it on all voters then. At their first start and after a restart of a
-    /// majority, they wait for `max_ttl` before they grant locks, because such work may still go on. Default `false`.
+    /// client of the HTTP interface. With `cluster_size`, set it on all voters then. At their first start and after a
+    /// restart of a majority, they wait for `max_ttl` before they grant locks, because such work may still go on. The
+    /// other settings for locks do not need it. Default `false`.
     external_holders: bool = false,
 
     /// Length of a lease if the lock request sets none, 1 s to `max_ttl`. Default `None`: 15 s, or `max_ttl` if that
@@ -206,8 +266,9 @@ config! {
     /// Silence after which a waiter loses its place in the queue. Also the maximum length of a lease that was granted
     /// from the queue, until its holder renews it. 2 s to 1 min. The value of the leader counts. Default 3 s.
     waiter_ttl: Duration = secs(3),
-    /// Maximum number of waiters for one lock, 1 to 65,536. The value of the leader counts. Default 100.
-    max_waiters: u32 = 100,
+    /// Maximum number of waiters for one lock, 1 to 65,536. The value of the leader counts. Default 4,096, so that
+    /// each member can wait.
+    max_waiters: u32 = 4096,
     /// Maximum number of locks that are held or waited for, 1 to 65,536. The value of the leader counts.
     /// Default 20,000.
     max_locks: u32 = 20_000,
@@ -234,7 +295,7 @@ pub const MAX_CLUSTER_SIZE: u8 = 15;
 /// Valid values of `max_ttl`.
 pub(crate) const MAX_TTL: RangeInclusive<Duration> = secs(1)..=secs(300);
 /// Valid values of `drift_permille`.
-pub(crate) const DRIFT_PERMILLE: RangeInclusive<u16> = 1..=100;
+const DRIFT_PERMILLE: RangeInclusive<u16> = 1..=100;
 
 impl Config {
     /// Creates a config with one seed: a host name (`host:port`, or `host` for port 5000) or an IP address.
@@ -341,11 +402,32 @@ impl Config {
         Duration::from_nanos(self.tuning.tombstone_timeout.as_nanos() as u64 / 4)
     }
 
-    /// Returns the number of voters in a quorum: `cluster_size / 2 + 1`, or 0 if `cluster_size` is 0.
-    pub fn quorum_size(&self) -> usize {
-        match self.cluster_size {
-            0 => 0,
-            n => usize::from(n) / 2 + 1,
+    /// Returns the setting that decides how locks are granted.
+    pub fn lock_mode(&self) -> LockMode {
+        if self.witness.is_set() {
+            LockMode::Witness
+        } else if !self.voters.is_empty() {
+            LockMode::Voters
+        } else if self.cluster_size > 0 {
+            LockMode::ClusterSize
+        } else if self.best_effort_locks {
+            LockMode::BestEffort
+        } else {
+            LockMode::Off
         }
+    }
+
+    /// Returns the number of voters in a quorum: a majority of `cluster_size` or of `voters`, or 0 without both.
+    pub fn quorum_size(&self) -> usize {
+        match usize::from(self.cluster_size).max(self.voters.len()) {
+            0 => 0,
+            n => n / 2 + 1,
+        }
+    }
+
+    /// Returns the position of `name` among the sorted `voters`; `None` if it is not one of them.
+    pub(crate) fn voter_index(&self) -> Option<u8> {
+        let before = self.voters.iter().filter(|voter| **voter < self.name).count();
+        self.voters.contains(&self.name).then_some(before as u8)
     }
 }

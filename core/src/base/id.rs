@@ -23,6 +23,17 @@ impl NodeId {
         (self.0 >> 96) as u32
     }
 
+    /// Returns the position of the node's name in the sorted setting `voters`. It has a meaning only for the voters of a
+    /// cluster with that setting. Their ids end with it, so that each vote and each seat shows its name.
+    pub const fn voter_index(self) -> u8 {
+        self.0 as u8
+    }
+
+    /// Returns the id with this [`voter_index`](Self::voter_index).
+    pub(crate) const fn with_voter_index(self, index: u8) -> Self {
+        Self(self.0 & !0xff | index as u128)
+    }
+
     /// The smallest id. Ids are random, so no node has it.
     pub(crate) const MIN: Self = Self(0);
 }
@@ -106,13 +117,11 @@ impl fmt::Display for RaftId {
 }
 
 /// One replicated log, from its bootstrap to its end. Terms count inside a group.
-///
-/// Without a quorum, a group that takes over from another one has a higher `attempt` than that one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId {
     /// The voter that created the group.
     pub creator: RaftId,
-    /// Number of bootstraps that the creator has tried, this one included.
+    /// Number of groups that the creator has tried to create, this one included.
     pub attempt: u64,
 }
 

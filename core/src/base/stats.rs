@@ -192,6 +192,12 @@ stats! {
     groups_abandoned: Counter in groups,
     /// Other groups that this node met. Each is also an event, `ConflictDetected`.
     conflicts: Counter in groups,
+    /// Reads of the witness that this node has begun.
+    witness_reads: Counter in calls,
+    /// Writes to the witness that this node has begun.
+    witness_writes: Counter in calls,
+    /// Calls to the witness that failed or got no answer in time.
+    witness_failures: Counter in calls,
     /// Locks that were granted to this node.
     locks_granted: Counter in locks,
     /// Renewals of leases of this node.
@@ -217,12 +223,16 @@ stats! {
     members: Gauge in members,
     /// Number of voters that are members, this node included if it is one.
     voters_present: Gauge in members,
-    /// 1 if a quorum of voters is present, otherwise 0. Always 1 without `cluster_size`.
+    /// 1 if a quorum of voters is present, or with a witness if a leader can grant locks. Otherwise 0.
     has_quorum: Gauge in boolean,
     /// 1 if the group can decide about locks, as far as this node knows, otherwise 0.
     can_decide: Gauge in boolean,
-    /// Number of live voters above `cluster_size` plus `surge`, once there have been too many for a minute.
+    /// Number of live voters above the number that the settings allow, once there have been too many for a minute.
     surplus_voters: Gauge in members,
+    /// 1 if the witness fails for this node or for the leader, otherwise 0.
+    witness_fails: Gauge in boolean,
+    /// Whole seconds until all locks are lost, while the witness fails for the leader. Otherwise 0.
+    locks_lost_in: Gauge in seconds,
     /// Number of locks that this node holds.
     locks_held: Gauge in locks,
     /// Number of open lock requests of this node.

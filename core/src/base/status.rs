@@ -2,9 +2,8 @@
 
 #[cfg(feature = "serde")]
 use super::serialize;
-use super::{
-    Config, DRIFT_PERMILLE, Duration, GroupId, KeyId, MAX_CLUSTER_SIZE, MAX_TTL, NodeId, RaftId, Role,
-};
+use super::{Config, Duration, GroupId, KeyId, LockMode, NodeId, RaftId, Role};
+use crate::crypto::hash128;
 use alloc::string::String;
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -54,50 +53,36 @@ pub struct Member {
     pub incarnation: u32,
 }
 
-/// The settings that all voters of a cluster must share. Voters with different values quarantine each other.
+/// The settings that all nodes of a cluster must share. Nodes with different values quarantine each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct Settings {
-    /// Expected number of voters; 0 if it is not set.
+    /// The setting for locks.
+    pub locks: LockMode,
+    /// The fixed number of voters: `cluster_size`, or the length of `voters`. 0 without both.
     pub cluster_size: u8,
-    /// Maximum length of a lease.
+    /// Maximum length of a lease. It has to agree only if the number of voters is fixed.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::duration"))]
     pub max_ttl: Duration,
-    /// Maximum error of a clock's rate, in thousandths.
-    pub drift_permille: u16,
-    /// Number of voters above `cluster_size` that may be alive at the same time.
-    pub surge: u8,
-    /// Whether observers may take locks.
-    pub allow_observers: bool,
+    /// Hash of the sorted `voters`, or of the name of the witness.
+    #[cfg_attr(feature = "serde", serde(skip))]
+    pub(crate) digest: [u8; 8],
 }
 
 impl Settings {
-    /// Returns the settings at the start of a node.
-    ///
-    /// An observer does not know the settings of its cluster before it meets a voter. Until then it accepts every
-    /// lock request that some cluster could allow, and the request waits.
+    /// Returns the settings of a valid config.
     pub(crate) fn of(config: &Config) -> Self {
-        let open = config.role == Role::Observer;
+        let mut names = config.voters.clone();
+        names.sort_unstable();
+        names.push(config.witness.name());
+        let hash = hash128("quorate v1 settings", names.join("\n").as_bytes());
         Self {
-            cluster_size: config.cluster_size,
-            max_ttl: if open { *MAX_TTL.end() } else { config.max_ttl },
-            drift_permille: config.drift_permille,
-            surge: config.surge,
-            allow_observers: open || config.allow_observers,
+            locks: config.lock_mode(),
+            cluster_size: config.cluster_size.max(config.voters.len() as u8),
+            max_ttl: config.max_ttl,
+            digest: core::array::from_fn(|index| hash[index]),
         }
-    }
-
-    /// Returns whether the values are in range. A peer can send any values.
-    pub(crate) fn is_valid(&self) -> bool {
-        let quorum = match self.cluster_size {
-            0 => 0,
-            n => n / 2 + 1,
-        };
-        self.cluster_size <= MAX_CLUSTER_SIZE
-            && self.surge <= self.cluster_size - quorum
-            && MAX_TTL.contains(&self.max_ttl)
-            && DRIFT_PERMILLE.contains(&self.drift_permille)
     }
 }
 
@@ -106,11 +91,23 @@ impl Settings {
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum QuarantineReason {
-    /// A setting is different.
+    /// The two processes use different settings for locks.
+    LockMode {
+        /// The setting of this node.
+        ours: LockMode,
+        /// The setting of the other process.
+        theirs: LockMode,
+    },
+    /// The names in `voters`, or the name of the `witness`, are different. Only their hashes are compared.
+    Names {
+        /// Name of the setting.
+        setting: &'static str,
+    },
+    /// A number in the settings is different.
     Setting {
         /// Name of the setting.
         name: &'static str,
-        /// Value of this node. Durations are in milliseconds, switches are 0 or 1.
+        /// Value of this node. Durations are in milliseconds.
         ours: u64,
         /// Value of the other process.
         theirs: u64,
@@ -127,6 +124,10 @@ pub enum QuarantineReason {
 impl fmt::Display for QuarantineReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            Self::LockMode { ours, theirs } => {
+                write!(f, "the setting for locks is {ours} here and {theirs} there")
+            }
+            Self::Names { setting } => write!(f, "the setting {setting} has another value there"),
             Self::Setting { name, ours, theirs } => write!(f, "{name} is {ours} here and {theirs} there"),
             Self::Version { ours, theirs } => {
                 write!(
@@ -226,6 +227,14 @@ pub enum NotReady {
         /// Reason of the refusal.
         reason: RejectReason,
     },
+    /// A process of this cluster answers, but its settings or protocol versions do not match.
+    #[error("{addr} has other settings ({reason}): give all nodes the same settings")]
+    OtherSettings {
+        /// Address of the process.
+        addr: SocketAddr,
+        /// The first difference.
+        reason: QuarantineReason,
+    },
     /// All seeds lead to this node itself.
     #[error("the seeds lead to this node itself ({addr}) and to no other one")]
     OnlyItself {
@@ -266,8 +275,7 @@ pub struct Status {
     pub role: Role,
     /// Address at which other nodes reach this one; `None` until it is known.
     pub addr: Option<SocketAddr>,
-    /// Settings in force. An observer adopts those of the cluster when it meets the first voter. Until then its
-    /// `max_ttl` is 5 min, and `allow_observers` is `true`.
+    /// The settings that this node shares with the others.
     pub settings: Settings,
     /// Whether all seeds were tried; see [`ClusterEvent::Ready`](crate::ClusterEvent::Ready).
     pub ready: bool,
@@ -281,9 +289,9 @@ pub struct Status {
     pub members_suspect: usize,
     /// Number of voters that are members, suspects included. This node counts if it is a voter.
     pub voters_present: usize,
-    /// Number of voters in a quorum; 0 if `cluster_size` is not set.
+    /// Number of voters in a quorum; 0 without `cluster_size` and `voters`.
     pub quorum_size: usize,
-    /// Whether `voters_present` is at least `quorum_size`. Broadcasts are sent only then.
+    /// See [`Node::has_quorum`](crate::Node::has_quorum).
     pub has_quorum: bool,
     /// Number of peers with an open session.
     pub sessions: usize,
@@ -354,9 +362,6 @@ pub struct Replication {
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
 pub struct ConsensusStatus {
-    /// Whether the group decides without a quorum, because `cluster_size` is not set. Its locks are best effort: one
-    /// member leads alone. If it leaves or fails, another one takes over with its own copy of the locks.
-    pub best_effort: bool,
     /// Current id of this node in Raft.
     pub raft_id: RaftId,
     /// Role of this node in the group.
@@ -380,6 +385,10 @@ pub struct ConsensusStatus {
     /// Time until the group grants locks, while it waits for the leases of another group to end.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::duration"))]
     pub grace_left: Option<Duration>,
+    /// Time for which this node may still grant and renew locks without another write to the witness. `None` unless
+    /// this node leads a group with a witness.
+    #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::duration"))]
+    pub mandate_left: Option<Duration>,
     /// Replication to each peer. Empty unless this node leads.
     pub peers: Vec<Replication>,
     /// Whether the group counts as lost: it had no leader with a quorum for `max_ttl`, or too few of its seats are
@@ -387,8 +396,8 @@ pub struct ConsensusStatus {
     pub group_lost: bool,
     /// Numbers of locks, according to the entries that are applied here.
     pub locks: LockCounts,
-    /// Number of live voters above `cluster_size` plus `surge`, once there have been too many for a minute. Otherwise
-    /// 0.
+    /// Number of live voters above the number that the settings allow, once there have been too many for a minute.
+    /// Otherwise 0.
     pub surplus_voters: usize,
     /// The most urgent problem of the group; `None` if this node knows of no problem.
     pub problem: Option<ConsensusProblem>,
@@ -396,7 +405,7 @@ pub struct ConsensusStatus {
 
 /// Numbers of locks in the table of the group, and of this node.
 ///
-/// Voters have a copy of the table. Observers have none: there, only the numbers of this node are set.
+/// Nodes with a seat, and a few others, have a copy of the table. On all other nodes, only the numbers of this node are set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -417,8 +426,8 @@ pub struct LockCounts {
     pub own_unanswered: usize,
 }
 
-/// A problem of the group. All but [`SurplusVoters`](Self::SurplusVoters) keep it from granting locks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+/// A problem of the group. [`blocks_locks`](Self::blocks_locks) tells whether the group still grants locks.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum ConsensusProblem {
@@ -451,10 +460,28 @@ pub enum ConsensusProblem {
     /// The group waits until all leases of another group have ended.
     #[error("leases of an earlier group may still be valid: locks are granted when all of them have ended")]
     Grace,
-    /// For more than a minute, more voters have been alive than `cluster_size` and `surge` allow. The group still
-    /// grants locks.
+    /// The witness does not answer, refuses a call, or has a record that is of no use.
+    #[error("the witness fails ({error}): {}", effect_on_locks(*.locks_lost_in))]
+    WitnessFails {
+        /// What has failed.
+        error: String,
+        /// Time until all locks are lost, unless the leader writes to the witness before. Zero if no locks are granted
+        /// now. `None` if the leader has no problem with the witness.
+        #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::duration"))]
+        locks_lost_in: Option<Duration>,
+    },
+    /// A leader keeps rewriting the record of the witness, but this node does not hear of that leader.
     #[error(
-        "{seen} voters are alive, and cluster_size and surge allow {allowed}: a network failure can give one lock to two holders. Stop the surplus voters"
+        "the leader {leader:?} writes to the witness, but this node cannot reach it: repair the network, or give each service a witness of its own"
+    )]
+    LeaderUnreachable {
+        /// The `name` of the leader, from the record.
+        leader: String,
+    },
+    /// For more than a minute, more voters have been alive than the settings allow: more than `cluster_size`, or two
+    /// with the same name in `voters`. The group still grants locks.
+    #[error(
+        "{seen} voters are alive, and cluster_size or their names in voters allow {allowed}: a network failure can give one lock to two holders. Stop the surplus voters"
     )]
     SurplusVoters {
         /// Number of live voters.
@@ -467,7 +494,19 @@ pub enum ConsensusProblem {
 impl ConsensusProblem {
     /// Returns whether the group grants no locks while it has this problem.
     pub const fn blocks_locks(&self) -> bool {
-        !matches!(self, Self::SurplusVoters { .. })
+        match self {
+            Self::SurplusVoters { .. } => false,
+            Self::WitnessFails { locks_lost_in, .. } => matches!(locks_lost_in, Some(left) if left.is_zero()),
+            _ => true,
+        }
+    }
+}
+
+fn effect_on_locks(lost_in: Option<Duration>) -> String {
+    match lost_in {
+        None => "locks work, but this node could not take over as the leader".into(),
+        Some(Duration::ZERO) => "no locks are granted until it works again".into(),
+        Some(left) => alloc::format!("all locks are lost in {} ms unless it works again", left.as_millis()),
     }
 }
 
@@ -476,8 +515,8 @@ impl ConsensusProblem {
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum BootstrapRefusal {
-    /// More voters are alive than `cluster_size` and `surge` allow, so two groups could be created side by side.
-    #[error("{seen} voters are alive, and cluster_size and surge allow {allowed}: stop the surplus ones")]
+    /// More voters are alive than `cluster_size` or `voters` allows, so two groups could be created side by side.
+    #[error("{seen} voters are alive, and cluster_size or their names in voters allow {allowed}: stop the surplus ones")]
     TooManyVoters {
         /// Number of live voters, this node included.
         seen: usize,

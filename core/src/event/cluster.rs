@@ -29,7 +29,7 @@ pub enum ClusterEvent {
         /// Why the process is no longer a member.
         reason: LeaveReason,
     },
-    /// A quorum was reached or lost.
+    /// A quorum was reached or lost, see [`Node::has_quorum`](crate::Node::has_quorum).
     QuorumChanged {
         /// Whether a quorum is present now.
         has_quorum: bool,
@@ -103,8 +103,7 @@ pub enum ClusterEvent {
     },
     /// This node left its group and deleted the state of that group. Next, it joins another group or bootstraps one.
     ///
-    /// With `cluster_size` set, all holders of this node have to stop. Without it, their locks move to the next group,
-    /// unless that group does not know them.
+    /// All holders of this node have to stop.
     GroupAbandoned {
         /// The abandoned group.
         group: GroupId,
@@ -113,8 +112,8 @@ pub enum ClusterEvent {
     },
     /// Two groups of this cluster met, and both have a quorum. One of them yields.
     ///
-    /// At some time, more than `cluster_size` + `surge` voters were alive. Without `cluster_size`, the two groups
-    /// were bootstrapped independently.
+    /// At some time, more voters were alive than `cluster_size` or `voters` allows. With `best_effort_locks`, the
+    /// network was split.
     ConflictDetected {
         /// The group of this node.
         ours: GroupId,
@@ -127,7 +126,7 @@ pub enum ClusterEvent {
         /// Why the node must not bootstrap a group.
         reason: BootstrapRefusal,
     },
-    /// For a minute, more voters have been alive than `cluster_size` and `surge` allow. A network failure can give one
+    /// For a minute, more voters have been alive than `cluster_size` or `voters` allows. A network failure can give one
     /// lock to two holders then. Reported again only if the surplus ends and returns.
     SurplusVoters {
         /// Number of live voters.
@@ -135,6 +134,11 @@ pub enum ClusterEvent {
         /// Maximum number of live voters.
         allowed: usize,
     },
+    /// The witness has begun to fail, for this node or for the leader. The problem is
+    /// [`ConsensusProblem::WitnessFails`]. Reported again when its effect on locks changes.
+    WitnessFailed(ConsensusProblem),
+    /// The witness works again.
+    WitnessRecovered,
     /// The wall clock of a peer differs from the clock of this node by more than an hour.
     ///
     /// Only lock tokens and planned runs depend on wall clocks. Tokens can decrease if all voters stop and the first
@@ -198,7 +202,7 @@ impl fmt::Display for ClusterEvent {
             Self::QuorumChanged { present, .. } => {
                 write!(
                     f,
-                    "the quorum was lost (voters that answer: {present}): start the others"
+                    "the quorum was lost (voters that answer: {present}): start the others, or check the witness"
                 )
             }
             Self::Ready => f.write_str("all seeds were tried"),
@@ -247,12 +251,14 @@ impl fmt::Display for ClusterEvent {
             }
             Self::ConflictDetected { ours, theirs } => write!(
                 f,
-                "the groups {ours} and {theirs} have met: run no more voters than cluster_size and surge allow"
+                "the groups {ours} and {theirs} have met, and may have granted the same lock: use a witness, or run no more voters than the settings allow"
             ),
             Self::BootstrapRefused { reason } => write!(f, "this node must not form a group: {reason}"),
             &Self::SurplusVoters { seen, allowed } => {
                 ConsensusProblem::SurplusVoters { seen, allowed }.fmt(f)
             }
+            Self::WitnessFailed(problem) => problem.fmt(f),
+            Self::WitnessRecovered => f.write_str("the witness works again"),
             Self::ClockSkewed { id, by } => write!(
                 f,
                 "the wall clock of {id} differs by {} s: set both clocks",
@@ -341,10 +347,9 @@ impl fmt::Display for LeaderLostReason {
 pub enum AbandonReason {
     /// The bootstrap of the group was not completed in time.
     NotBootstrapped,
-    /// The group has lost its quorum for good, and enough voters are ready to bootstrap a new one.
+    /// The group has lost its quorum or its witness for good, and a new group replaces it.
     QuorumLost,
-    /// Another group has a quorum, and this one has none. Without `cluster_size`: another group took over from this
-    /// one.
+    /// Another group has taken over from this group.
     Superseded,
     /// Two groups met, and this one yielded; see [`ClusterEvent::ConflictDetected`].
     Conflict,
@@ -356,9 +361,7 @@ impl fmt::Display for AbandonReason {
             Self::NotBootstrapped => "its bootstrap was not completed in time",
             Self::QuorumLost => "it had lost its quorum for good",
             Self::Superseded => "another group has taken over",
-            Self::Conflict => {
-                "it met another group and yielded: run no more voters than cluster_size and surge allow"
-            }
+            Self::Conflict => "it met another group and yielded",
         })
     }
 }

@@ -10,8 +10,8 @@ use super::announcement::{AnnouncedLog, Announcement};
 use super::leader::Leader;
 use super::sightings::{Sighting, Sightings};
 use super::view::View;
-use super::{bootstrap, lost, succession};
-use crate::base::{Config, GroupId, Instant, NodeId, Role, SMALL_CLUSTER};
+use super::{bootstrap, lost};
+use crate::base::{Config, GroupId, Instant, LockMode, NodeId, Role, SMALL_CLUSTER};
 use crate::outbox::Context;
 use crate::wire::kind;
 use alloc::vec::Vec;
@@ -72,7 +72,7 @@ impl Announcer {
 
     /// Returns the recipients of the announcement that is due. News goes to voters and observers. A routine
     /// announcement goes only to the voters that take part in consensus and have had no heartbeat.
-    pub(super) fn next_recipients(&mut self, cx: &mut Context<'_>, view: &View<'_>) -> Vec<NodeId> {
+    pub(super) fn next_recipients(&mut self, cx: &mut Context<'_>, view: &View<'_>, leader: Option<&Leader>) -> Vec<NodeId> {
         let (peers, interval) = (view.peers, view.config.tuning.heartbeat_interval);
         self.announce_at = view.now + interval;
         let mut to = Vec::new();
@@ -90,6 +90,14 @@ impl Announcer {
                 for &id in peers.voters().range(..bound).filter(|&&id| !peers.is_peer(id)) {
                     cx.send(id, kind::KEEPALIVE, |_| {});
                 }
+            }
+        }
+        if leader.is_some_and(Leader::lacks_learners) && view.bound_of_first_voters().is_some() {
+            // The first voters may all be leaving. Later voters announce themselves only to a leader that asks.
+            let unknown = peers.voters().iter().copied().filter(|&id| view.announcement_of(id).is_none());
+            for id in self.recipients(view, unknown) {
+                cx.send(id, kind::KEEPALIVE, |_| {});
+                to.push(id);
             }
         }
         self.next_recipient = self.next_recipient.wrapping_add(MAX_RECIPIENTS);
@@ -110,13 +118,15 @@ impl Announcer {
         let own = leader.and_then(|leader| leader.sighting(view));
         let sighting = own.or_else(|| self.sighting_to_pass_on(view));
         let (fresh, lost) = (bootstrap::is_fresh(view), lost::is_lost(view));
-        debug_assert!(!(fresh && lost), "only a node without a group is fresh");
+        debug_assert!(!(fresh && lost), "a group is lost only if its nodes have to abandon it first");
         Announcement {
             raft_id: view.raft.id(),
             wall: view.locks.wall(view.now),
             fresh,
             lost,
             leaving: view.is_leaving,
+            reaches_witness: view.witness.has_just_read(view.now),
+            floor: if view.mode() == LockMode::BestEffort { view.raft.floor() } else { 0 },
             log: AnnouncedLog::of(view.raft),
             sighting: sighting.map(|sighting| (sighting, view.now - sighting.confirmed)),
         }
@@ -133,11 +143,13 @@ impl Announcer {
             return Some(sighting);
         }
         let live = || self.first_hand.live(view.now, view.config);
-        // Perhaps only this node has met the other group, and this node's leader still has to raise the tokens.
-        let ahead = live().find(|other| {
-            group.is_some_and(|group| group != other.group) && succession::may_have_higher_tokens(view, other)
-        });
         let ours = live().find(|sighting| Some(sighting.group) == group);
-        ahead.or(ours).or_else(|| view.preferred(live())).copied()
+        ours.or_else(|| view.preferred(live())).copied()
     }
+}
+
+/// Returns whether this node could take a seat, but sends the leader no routine announcements.
+pub(super) fn is_unknown_to_leader(view: &View<'_>, leader: NodeId) -> bool {
+    let is_recent = |at| view.now - at < view.config.tuning.heartbeat_interval;
+    view.raft.is_eligible() && !view.takes_part() && !view.peers.announced_at(leader).is_some_and(is_recent)
 }

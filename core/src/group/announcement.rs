@@ -2,7 +2,7 @@
 
 use super::sightings::Sighting;
 use crate::base::{Duration, GroupId, Instant, NodeId, RaftId, WallTime};
-use crate::raft::{Gate, Position, Replica, Seats};
+use crate::raft::{Position, Replica, Seats};
 use crate::wire::{Reader, Wire, known_flags, put_flags, wire};
 use alloc::vec::Vec;
 
@@ -32,11 +32,15 @@ impl AnnouncedLog {
 pub(super) struct Announcement {
     pub(super) raft_id: RaftId,
     pub(super) wall: WallTime,
-    /// Whether the sender is ready for a bootstrap.
+    /// Whether the sender is ready for a new group.
     pub(super) fresh: bool,
     /// Whether the sender's group is lost.
     pub(super) lost: bool,
     pub(super) leaving: bool,
+    /// Whether the sender has just read the witness.
+    pub(super) reaches_witness: bool,
+    /// The floor of the sender in a best-effort cluster, otherwise 0.
+    pub(super) floor: u64,
     pub(super) log: Option<AnnouncedLog>,
     /// The latest sighting of a leader, and its age. The recipient computes `confirmed` from the age.
     pub(super) sighting: Option<(Sighting, Duration)>,
@@ -61,7 +65,7 @@ impl Announcement {
     pub(super) fn read(node: NodeId, body: &[u8]) -> Option<Self> {
         let reader = &mut Reader::new(body);
         let (generation, micros) = <(u32, u64)>::read(reader)?;
-        let [fresh, lost, leaving, has_log, has_sighting] = known_flags(reader.u8()?);
+        let [fresh, lost, leaving, has_log, has_sighting, reaches_witness, has_floor] = known_flags(reader.u8()?);
         Some(Self {
             raft_id: RaftId { node, generation },
             wall: WallTime::from_unix_micros(micros),
@@ -74,24 +78,32 @@ impl Announcement {
             } else {
                 None
             },
+            reaches_witness,
+            floor: if has_floor { reader.u64()? } else { 0 },
         })
     }
 
     pub(super) fn put(&self, buf: &mut Vec<u8>) {
         (self.raft_id.generation, self.wall.as_unix_micros()).put(buf);
         let (has_log, has_sighting) = (self.log.is_some(), self.sighting.is_some());
-        put_flags([self.fresh, self.lost, self.leaving, has_log, has_sighting], buf);
+        let flags = [self.fresh, self.lost, self.leaving, has_log, has_sighting, self.reaches_witness, self.floor > 0];
+        put_flags(flags, buf);
         if let Some(log) = &self.log {
             log.put(buf);
         }
         if let Some((sighting, age)) = self.sighting {
             let millis = |duration: Duration| u32::try_from(duration.as_millis()).unwrap_or(u32::MAX);
             (sighting.group, sighting.leader, millis(age), sighting.token_base).put(buf);
-            let open = sighting.gate.is_open();
-            put_flags([open, sighting.gate != Gate::Initial, sighting.awaits_runs], buf);
-            if !open {
+            put_flags([sighting.is_open, sighting.mandate_left.is_some(), sighting.awaits_runs], buf);
+            if !sighting.is_open {
                 millis(sighting.opens_after).put(buf);
             }
+            if let Some(left) = sighting.mandate_left {
+                millis(left).put(buf);
+            }
+        }
+        if self.floor > 0 {
+            self.floor.put(buf);
         }
     }
 }
@@ -99,19 +111,16 @@ impl Announcement {
 fn read_sighting(reader: &mut Reader<'_>) -> Option<(Sighting, Duration)> {
     let duration = |millis: u32| Duration::from_millis(millis.into());
     let (group, leader, age, token_base) = Wire::read(reader)?;
-    let [open, decided, awaits_runs] = known_flags(reader.u8()?);
+    let [is_open, witness_fails, awaits_runs] = known_flags(reader.u8()?);
     let sighting = Sighting {
         group,
         leader,
         confirmed: Instant::ZERO,
         token_base,
-        gate: match (decided, open) {
-            (false, _) => Gate::Initial,
-            (true, true) => Gate::Open,
-            (true, false) => Gate::Closed,
-        },
-        opens_after: duration(if open { 0 } else { reader.u32()? }),
+        is_open,
+        opens_after: duration(if is_open { 0 } else { reader.u32()? }),
         awaits_runs,
+        mandate_left: if witness_fails { Some(duration(reader.u32()?)) } else { None },
     };
     Some((sighting, duration(age)))
 }
@@ -134,30 +143,34 @@ mod tests {
             fresh: true,
             lost: false,
             leaving: false,
+            reaches_witness: false,
+            floor: 0,
             log: None,
             sighting: None,
         };
-        let closed = Sighting {
-            gate: Gate::Closed,
+        let failing = Sighting {
+            mandate_left: Some(Duration::from_secs(9)),
             ..sighting(group, 1 << 40)
         };
         let full = Announcement {
             fresh: false,
             lost: true,
             leaving: true,
+            reaches_witness: true,
+            floor: 1 << 41,
             log: Some(AnnouncedLog {
                 group,
                 last: Position { term: 3, index: 9 },
                 seats: [creator, sender].into_iter().collect(),
             }),
-            sighting: Some((closed, Duration::from_millis(123))),
+            sighting: Some((failing, Duration::from_millis(123))),
             ..bare
         };
         let mut vectors = Vec::new();
         for (name, announcement) in [("announcement.full", full), ("announcement.bare", bare)] {
             let mut buf = Vec::new();
             announcement.put(&mut buf);
-            assert!(buf.len() <= 423);
+            assert!(buf.len() <= 435);
             assert_eq!(Announcement::read(sender.node, &buf), Some(announcement));
             for cut in 0..buf.len() {
                 assert_eq!(Announcement::read(sender.node, &buf[..cut]), None, "cut at {cut}");

@@ -1,28 +1,26 @@
 //! Decides when a node without a group bootstraps one, and which candidate it votes for.
 
 use super::election_timeout;
-use super::succession;
 use super::view::View;
-use crate::base::{BootstrapRefusal, Duration, Instant, RaftId};
+use crate::base::{BootstrapRefusal, Duration, Instant, LockMode, RaftId};
 use crate::crypto::Rng;
 use crate::raft::Replica;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
-/// Returns whether this node can take part in a bootstrap: it has searched for a group without success, and nothing
-/// forbids a new group.
+/// Returns whether this node is ready for a new group: it has searched for a leader without success, and nothing
+/// forbids a new group. A bootstrap by votes also needs an empty log.
 pub(super) fn is_fresh(view: &View<'_>) -> bool {
-    view.raft.group().is_none()
+    (view.raft.group().is_none() || !view.has_fixed_seats())
         && needs_group(view)
         && view.now - view.started >= view.config.tuning.bootstrap_delay
         && view.takes_part()
-        && !succession::awaits_successor(view)
         && refusal(view).is_none()
 }
 
 /// Returns whether this node is a voter that stays, has tried all seeds, and has heard of no leader.
 pub(super) fn needs_group(view: &View<'_>) -> bool {
-    view.raft.is_eligible() && !view.is_leaving && view.cluster.ready && !view.has_sighting()
+    view.raft.is_eligible() && !view.is_leaving && view.cluster.ready && !view.is_served() && !view.has_sighting()
 }
 
 /// Returns the reason why no group may be bootstrapped, if there is one.
@@ -36,8 +34,16 @@ pub(super) fn refusal(view: &View<'_>) -> Option<BootstrapRefusal> {
 
 /// Returns the number of voters present and its maximum, if there are too many.
 pub(super) fn too_many_voters(view: &View<'_>) -> Option<(usize, usize)> {
-    let (seen, allowed) = (view.cluster.voters, view.raft.rules().max_voters());
-    (!view.is_best_effort() && seen > allowed).then_some((seen, allowed))
+    let allowed = match view.mode() {
+        LockMode::ClusterSize => view.raft.rules().seats(),
+        LockMode::Voters => {
+            let me = view.raft.is_eligible().then_some(view.raft.id().node);
+            let voters = view.peers.voters().iter().copied().chain(me);
+            voters.map(|id| id.voter_index()).collect::<BTreeSet<_>>().len()
+        }
+        LockMode::Off | LockMode::Witness | LockMode::BestEffort => return None,
+    };
+    (view.cluster.voters > allowed).then_some((view.cluster.voters, allowed))
 }
 
 /// Returns the peers that can take part in a bootstrap.
@@ -77,9 +83,9 @@ impl Candidacy {
     /// opens without a grace period. So the wait is longer if more voters are present: they may first have to abandon
     /// a group that has ended.
     fn wait_for_all_votes(&self, view: &View<'_>) -> Duration {
-        let (rules, tuning) = (view.raft.rules(), &view.config.tuning);
+        let tuning = &view.config.tuning;
         let others_present = view.cluster.voters > self.voters.len() + 1;
-        let may_skip_grace = rules.surge == 0 && !rules.allow_observers && !view.config.external_holders;
+        let may_skip_grace = view.mode() == LockMode::ClusterSize && !view.config.external_holders;
         if others_present && may_skip_grace {
             tuning.bootstrap_wait + tuning.heartbeat_timeout * 2
         } else {
@@ -211,13 +217,7 @@ impl Search {
             return false;
         }
         let is_lowest = fresh_peers(view).all(|peer| view.raft.id() < peer);
-        let has_timed_out = election_at <= view.now;
-        if rules.is_best_effort() {
-            // The number of voters is unknown. The timeout lets nodes that start together find each other.
-            is_lowest && has_timed_out
-        } else {
-            (fresh >= rules.seats() && is_lowest && !self.has_given_up) || has_timed_out
-        }
+        (fresh >= rules.seats() && is_lowest && !self.has_given_up) || election_at <= view.now
     }
 
     pub(super) fn poll_timeout(&self, view: &View<'_>, election_at: Instant) -> Option<Instant> {

@@ -1,45 +1,39 @@
-//! Resolves conflicts between two groups with a quorum each. They arise only if too many voters were alive.
+//! Decides which of two groups with a quorum each remains. Two such groups arise in a best-effort cluster after a
+//! partition, and with fixed seats if too many voters were alive. With a witness, only one group has a mandate.
 
 use super::leader::Leader;
 use super::sightings::Sighting;
 use super::view::View;
-use crate::base::{GroupId, Instant};
-use crate::raft::Gate;
+use crate::base::{GroupId, Instant, LockMode};
+use crate::raft::{Envelope, Message};
 
-/// The reaction of a node to a conflict.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Resolution {
-    /// Abandon this group.
-    Yield,
-    /// Stop granting locks until the leases of the other group have ended.
-    Close,
+/// Returns the rank of a group. The group with the lower rank yields.
+///
+/// With fixed seats, that is a group in its grace, or else the older group, whose tokens are lower. In a best-effort
+/// cluster it is the younger group, so that a node that starts alone does not take the locks from all others.
+pub(super) fn rank(mode: LockMode, group: &Sighting) -> (bool, u64, GroupId) {
+    match mode {
+        LockMode::BestEffort => (true, u64::MAX - group.token_base, group.group),
+        _ => (group.is_open, group.token_base, group.group),
+    }
 }
 
-/// Returns the rank of a group. The group with the lower rank yields: a group in its grace period, else the older one.
-fn rank(gate: Gate, token_base: u64, group: GroupId) -> (bool, u64, GroupId) {
-    (gate != Gate::Initial, token_base, group)
-}
-
-/// Returns what this node has to do now about another group, which it first `detected` at that instant.
-pub(super) fn resolve(
-    view: &View<'_>,
-    leader: Option<&Leader>,
-    other: &Sighting,
-    detected: Instant,
-) -> Option<Resolution> {
-    let decisions = view.raft.decisions()?;
-    let ours = &decisions.bootstrap;
+/// Returns whether this node has to abandon its group for another group, which it first `detected` at that instant.
+pub(super) fn must_yield(view: &View<'_>, leader: Option<&Leader>, other: &Sighting, detected: Instant) -> bool {
     let own = leader.and_then(|leader| leader.sighting(view));
-    let own = own.or_else(|| view.sightings.get(ours.group).copied())?;
+    let Some(own) = own.or_else(|| view.sightings.get(view.raft.group()?).copied()) else {
+        return false;
+    };
     // There is a conflict only if both groups have confirmed a quorum since the detection.
-    if other.confirmed <= detected || own.confirmed <= detected {
-        return None;
-    }
-    if rank(decisions.gate, ours.token_base, ours.group) < rank(other.gate, other.token_base, other.group) {
-        // SAFETY (close): this group keeps its grants until the other one has stopped granting.
-        return (other.gate == Gate::Closed).then_some(Resolution::Yield);
-    }
-    view.raft.leadership().is_some().then_some(Resolution::Close)
+    other.confirmed > detected && own.confirmed > detected && rank(view.mode(), &own) < rank(view.mode(), other)
+}
+
+/// Returns whether this message would make a replica without a group join a best-effort group that has to yield.
+pub(super) fn is_outranked(view: &View<'_>, envelope: &Envelope) -> bool {
+    let invites = matches!(envelope.message, Message::Append { .. } | Message::Snapshot { .. });
+    let is_free = view.mode() == LockMode::BestEffort && view.raft.group().is_none();
+    let outranks = |highest: &Sighting| highest.group != envelope.group;
+    is_free && invites && view.preferred(view.live_sightings()).is_some_and(outranks)
 }
 
 #[cfg(test)]
@@ -49,28 +43,22 @@ mod tests {
     use super::*;
     use crate::base::Duration;
 
-    /// The process is paused between reading its clock and appending `Close`.
     #[test]
-    fn close_wait_counts_from_next_clock_reading() {
+    fn older_group_stays_only_in_best_effort_cluster() {
         let at = |secs: u64| Instant::from_millis(secs * 1000);
-        let mut leader = Tested::leader(1);
-        assert_eq!(leader.raft().gate(), Gate::Open);
-        for now in [at(20), at(21)] {
-            let sighting = Some((sighting(group_of(2), 0), Duration::ZERO));
-            leader.hear(
-                now,
-                Announcement {
-                    sighting,
-                    ..announcement(2)
-                },
-            );
-            leader.run_timers(now);
+        for (cluster_size, other_is_older, stays) in [(1, true, true), (1, false, false), (0, true, false), (0, false, true)] {
+            let mut leader = Tested::leader(cluster_size);
+            let ours = leader.raft().bootstrap().unwrap().clone();
+            let other = Sighting {
+                is_open: true,
+                ..sighting(group_of(2), if other_is_older { 1 } else { ours.token_base + 1 })
+            };
+            for now in [at(11), at(12)] {
+                let sighting = Some((other, Duration::ZERO));
+                leader.hear(now, Announcement { sighting, ..announcement(2) });
+                leader.run_timers(now);
+            }
+            assert_eq!(leader.raft().group() == Some(ours.group), stays, "{cluster_size} {other_is_older}");
         }
-        assert_eq!(leader.raft().gate(), Gate::Closed);
-        leader.run_timers(at(81));
-        assert_eq!(
-            leader.raft().opens_at(),
-            Some(at(81) + leader.raft().rules().grace)
-        );
     }
 }

@@ -1,15 +1,15 @@
 //! The timed steps of a participant. The parts decide which steps are due, and the methods here take them.
 
-use super::conflict::{self, Resolution};
 use super::leader::{self, Leader};
 use super::leaving::{self, Leaving};
 use super::sightings::Sighting;
 use super::view::{ReplicaState, View, view};
-use super::{Participant, Phase, bootstrap, lost, succession};
+use super::{Participant, Phase, bootstrap, conflict, lost};
+use crate::base::LockMode;
 use crate::event::{AbandonReason, ClusterEvent};
 use crate::locks::Actions;
 use crate::outbox::Context;
-use crate::raft::{BootstrapError, Replica};
+use crate::raft::{BootstrapError, Envelope, Replica};
 use alloc::vec::Vec;
 
 impl Participant {
@@ -20,6 +20,7 @@ impl Participant {
             return;
         }
         self.wake_now = false;
+        self.handled_at = now;
         // **SAFETY (grace)** The clock reading of the call that created the entry may be much older than the entry.
         // The reading for this call is newer, so the wait counts from here.
         if core::mem::take(&mut self.wait_began) {
@@ -28,24 +29,23 @@ impl Participant {
         self.sightings.expire(now, cx.config);
         self.announcer.expire(now, cx.config);
         self.monitor.prune_groups(&self.sightings);
-        let is_best_effort = self.locks.raft().rules().is_best_effort();
-        if is_best_effort {
-            self.merge_groups(cx);
-        }
         self.repair.handle_timeout(cx, &mut self.locks);
+        if self.locks.raft().group().is_none() || !self.locks.raft().rules().has_fixed_seats() {
+            self.reports.update_refusal(cx, view!(self, cx));
+        }
         debug_assert!(ReplicaState::of(view!(self, cx)).has_phase_of(&self.last_state));
         match self.phase {
             Phase::Searching(_) => self.search(cx),
             Phase::Following => self.follow(cx),
             Phase::Leading(_) => self.lead(cx),
         }
-        if !is_best_effort {
-            self.resolve_conflicts(cx);
-            self.abandon_if_lost(cx);
-        }
+        self.resolve_conflicts(cx);
+        self.abandon_if_lost(cx);
+        self.create_best_effort_group_if_due(cx);
         self.client_due(cx);
         self.leases_due(cx);
         self.leave_due(cx);
+        self.witness_due(cx);
         // All entries and commits of this pass share their messages.
         self.drive(cx, Replica::flush);
         self.handle_changes(cx);
@@ -55,8 +55,7 @@ impl Participant {
     /// Runs the bootstrap of a node without a group.
     fn search(&mut self, cx: &mut Context<'_>) {
         let view = view!(self, cx);
-        self.reports.update_refusal(cx, view);
-        if !bootstrap::is_fresh(view) {
+        if !view.has_fixed_seats() || !bootstrap::is_fresh(view) {
             return self.withdraw(cx);
         }
         // `handle_changes` first has to announce that this node is fresh, and to start its election timer.
@@ -108,18 +107,14 @@ impl Participant {
         self.apply(cx, actions);
     }
 
-    /// Campaigns if the leader is silent. In a best-effort group, takes over from a departed leader instead.
+    /// Campaigns if the leader is silent.
     fn follow(&mut self, cx: &mut Context<'_>) {
         let now = cx.now;
         if self.monitor.has_bootstrap_failed(now) {
             self.abandon(cx, AbandonReason::NotBootstrapped);
-        } else if self.locks.raft().rules().is_best_effort() {
-            if succession::should_take_over(view!(self, cx), self.election_at) {
-                self.create_successor_group(cx);
-            }
         } else if self.election_at <= now {
             self.restart_election_timer(cx);
-            self.drive(cx, |raft, out| raft.pre_campaign(now, out));
+            self.drive(cx, Replica::pre_campaign);
         }
     }
 
@@ -133,12 +128,16 @@ impl Participant {
             self.drive(cx, |raft, _| raft.step_down());
             return self.restart_election_timer(cx);
         }
+        if let Some(sighting) = leader.sighting(view!(self, cx)) {
+            self.monitor.record_sighting(sighting.confirmed);
+        }
         if self.monitor.is_bootstrapped() {
             self.perform(cx, Leader::update_learners);
             // Another entry would delay the successor, which needs the whole log.
             if !self.is_handing_over() {
                 self.perform(cx, Leader::update_seats);
                 self.perform(cx, Leader::end_handover_if_complete);
+                self.perform(cx, Leader::lift_tokens);
             }
         }
         self.drive(cx, |raft, _| raft.open(now));
@@ -161,17 +160,20 @@ impl Participant {
             match step {
                 leader::Step::AddLearner(id) => self.drive(cx, |raft, out| raft.add_learner(id, out)),
                 leader::Step::RemoveLearner(id) => self.drive(cx, |raft, _| raft.remove_learner(id)),
-                leader::Step::FillSeat(id) => _ = self.drive(cx, |raft, _| raft.fill_seat(id)),
-                leader::Step::EmptySeat(id) => {
-                    // A learner can take the empty seat only after the other seats have answered another round.
-                    if self.drive(cx, |raft, out| raft.empty_seat(id, out)) {
-                        self.expedite_round(cx);
-                    }
-                }
+                leader::Step::FillSeat(id) => self.change_seat(cx, |raft, _| raft.fill_seat(id)),
+                leader::Step::EmptySeat(id) => self.change_seat(cx, |raft, out| raft.empty_seat(id, out)),
+                leader::Step::LiftTokens(floor) => self.locks.lift_tokens(floor),
                 leader::Step::EndHandover => self.locks.end_handover(),
                 leader::Step::ResendSnapshots => self.drive(cx, |raft, _| raft.resend_snapshots()),
                 leader::Step::BeginRound => self.begin_round(cx),
             }
+        }
+    }
+
+    fn change_seat(&mut self, cx: &mut Context<'_>, change: impl FnOnce(&mut Replica, &mut Vec<Envelope>) -> bool) {
+        // The next change has to wait until the new seats have answered a round.
+        if self.drive(cx, change) {
+            self.expedite_round(cx);
         }
     }
 
@@ -194,61 +196,37 @@ impl Participant {
 
     /// Resolves conflicts with all other groups that have a quorum.
     fn resolve_conflicts(&mut self, cx: &mut Context<'_>) {
-        let (now, view) = (cx.now, view!(self, cx));
-        // A group without a quorum is not in conflict: `abandon_if_lost` handles it.
-        let (Some(ours), false) = (view.raft.group(), view.is_leaderless()) else {
+        let view = view!(self, cx);
+        // A group without a quorum is not in conflict: `abandon_if_lost` handles it. With a witness, the sighting of
+        // another group is only late.
+        let (Some(ours), false) = (view.raft.group(), view.is_leaderless() || view.mode() == LockMode::Witness) else {
             return;
         };
         let others: Vec<Sighting> = view.other_groups().copied().collect();
         for other in others {
             let detected = self.monitor.report_group(cx, ours, other.group);
-            match conflict::resolve(view!(self, cx), self.phase.leader(), &other, detected) {
-                Some(Resolution::Yield) => return self.abandon(cx, AbandonReason::Conflict),
-                Some(Resolution::Close) => {
-                    if !self.drive(cx, |raft, _| raft.close(now)) {
-                        self.drive(cx, |raft, _| raft.prolong_close(now));
-                    }
-                    self.wait_began = true;
-                }
-                None => {}
+            if conflict::must_yield(view!(self, cx), self.phase.leader(), &other, detected) {
+                return self.abandon(cx, AbandonReason::Conflict);
             }
         }
     }
 
-    /// Moves to a younger best-effort group, if one is announced. If the other group is older, its holders and
-    /// resources move to this group. So a leader makes sure that its tokens are above those of the older group.
-    fn merge_groups(&mut self, cx: &mut Context<'_>) {
+    /// Creates a best-effort group if no leader is known, and this node has the lowest id of the voters that are ready.
+    fn create_best_effort_group_if_due(&mut self, cx: &mut Context<'_>) {
         let view = view!(self, cx);
-        let (Some(ours), Some(&other)) = (view.raft.bootstrap(), view.preferred(view.other_groups())) else {
+        if view.mode() != LockMode::BestEffort {
             return;
-        };
-        let is_conflict = succession::is_conflict(view, &other);
-        let is_younger =
-            succession::order(other.group, other.token_base) > succession::order(ours.group, ours.token_base);
-        // All open lock calls are first committed and answered in the present group.
-        let is_idle = view.raft.leadership().is_some() && !view.raft.has_unsent();
-        let raises_tokens = is_idle && succession::may_have_higher_tokens(view, &other);
-        if is_conflict {
-            self.monitor.report_group(cx, ours.group, other.group);
         }
-        if is_younger {
-            self.abandon(
-                cx,
-                if is_conflict {
-                    AbandonReason::Conflict
-                } else {
-                    AbandonReason::Superseded
-                },
-            );
-        } else if raises_tokens {
-            self.create_successor_group(cx);
+        let is_lowest = bootstrap::is_fresh(view) && bootstrap::fresh_peers(view).all(|peer| view.raft.id() < peer);
+        // The wait lets nodes that start together, or that have lost their leader together, find each other.
+        let wait = cx.config.tuning.election_timeout;
+        if !self.monitor.record_replaceable(cx.now, wait, is_lowest) {
+            return;
         }
-    }
-
-    fn create_successor_group(&mut self, cx: &mut Context<'_>) {
+        self.abandon(cx, AbandonReason::QuorumLost);
         let mut actions = Actions::default();
-        match self.locks.create_successor(cx.now, &mut actions) {
-            Ok(_) => cx.stats.groups_bootstrapped += 1,
+        match self.locks.create_best_effort_group(cx.now, &mut actions) {
+            Ok(()) => cx.stats.groups_bootstrapped += 1,
             Err(_) => self.reports.report_exhausted_tokens(cx),
         }
         self.apply(cx, actions);
@@ -265,9 +243,13 @@ impl Participant {
         if lost::is_superseded(view) {
             return self.abandon(cx, AbandonReason::Superseded);
         }
+        if !view.has_fixed_seats() {
+            return;
+        }
         let is_outnumbered = lost::is_outnumbered(view);
         let is_replaceable = lost::is_lost(view) && lost::is_replaceable(view);
-        let has_waited = self.monitor.record_replaceable(cx.now, cx.config, is_replaceable);
+        let wait = cx.config.tuning.heartbeat_timeout * 2;
+        let has_waited = self.monitor.record_replaceable(cx.now, wait, is_replaceable);
         // A holder would have to stop early, and its lease would make the next group wait for the whole grace.
         if !self.client.is_holder() && (has_waited || is_outnumbered) {
             self.abandon(cx, AbandonReason::QuorumLost);
@@ -275,14 +257,11 @@ impl Participant {
     }
 
     /// Abandons the group and continues with an empty log. The holders of its locks have to stop.
-    fn abandon(&mut self, cx: &mut Context<'_>, reason: AbandonReason) {
+    pub(super) fn abandon(&mut self, cx: &mut Context<'_>, reason: AbandonReason) {
         let Some(group) = self.locks.raft().group() else {
             return;
         };
-        // In a best-effort group, the local leases move to the next group.
-        if !self.locks.raft().rules().is_best_effort() {
-            self.stop_holders(cx, reason);
-        }
+        self.stop_holders(cx, reason);
         self.client.keep_runs(&self.locks.known_runs());
         cx.emit(ClusterEvent::GroupAbandoned { group, reason });
         cx.stats.groups_abandoned += 1;
@@ -312,6 +291,11 @@ impl Participant {
     /// Returns whether this replica leads, is leaving and refuses new requests.
     pub(super) fn is_handing_over(&self) -> bool {
         self.leaving.as_ref().is_some_and(Leaving::hands_over) && self.locks.raft().leadership().is_some()
+    }
+
+    /// Returns whether this replica leads, is leaving, and knows of no voter that stays.
+    pub(super) fn is_closing(&self) -> bool {
+        self.leaving.as_ref().is_some_and(Leaving::closes)
     }
 
     fn leave_due(&mut self, cx: &mut Context<'_>) {
@@ -347,7 +331,7 @@ impl Participant {
             leader.prune(leadership);
         }
         self.peers.expire(cx.now, cx.config);
-        let to = self.announcer.next_recipients(cx, view!(self, cx));
+        let to = self.announcer.next_recipients(cx, view!(self, cx), self.phase.leader());
         self.announce_to(cx, to);
     }
 }

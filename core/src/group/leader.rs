@@ -1,14 +1,14 @@
 //! The timed duties of a leader: heartbeats, the check for a quorum, learners and seats.
 
+mod seats;
+
 use super::rounds::Rounds;
 use super::runs::Handover;
 use super::sightings::{Sighting, max_age};
 use super::view::View;
-use crate::base::{Duration, Instant, RaftId};
-use crate::raft::{Leadership, Progress, Round};
+use crate::base::{Duration, Instant, LockMode, RaftId};
+use crate::raft::{Leadership, Round};
 use alloc::collections::BTreeMap;
-use alloc::collections::btree_map::Entry;
-use alloc::vec::Vec;
 
 /// Maximum number of learners that receive the log. That is enough to fill all seats of the largest cluster.
 pub(super) const MAX_LEARNERS: usize = 16;
@@ -22,6 +22,8 @@ pub(super) enum Step {
     EmptySeat(RaftId),
     /// Append that all members have handed over their records of planned runs.
     EndHandover,
+    /// Append that all further tokens are above this number.
+    LiftTokens(u64),
     ResendSnapshots,
     BeginRound,
 }
@@ -39,6 +41,12 @@ pub(super) struct Leader {
     learners: BTreeMap<RaftId, Instant>,
     /// For each seat that leaves, the newest round at the time when the leader noticed it.
     leaving: BTreeMap<RaftId, Round>,
+    /// Whether a change of seats only waits for replies.
+    awaits_seat_change: bool,
+    /// Whether the group could use more learners than the leader has found.
+    lacks_learners: bool,
+    /// The last number that the tokens were lifted above.
+    lifted: u64,
     /// Whether the leader has begun to answer lock calls.
     serves: bool,
     handover: Handover,
@@ -46,7 +54,7 @@ pub(super) struct Leader {
 
 impl Leader {
     pub(super) fn new(view: &View<'_>, leadership: &Leadership) -> Self {
-        let is_quorum = view.raft.rules().quorum() <= 1;
+        let is_quorum = view.raft.quorum() <= 1;
         let rounds = Rounds::new(view.now, view.config, leadership.round(), is_quorum);
         Self {
             since: view.now,
@@ -55,6 +63,9 @@ impl Leader {
             last_contact: BTreeMap::new(),
             learners: BTreeMap::new(),
             leaving: BTreeMap::new(),
+            awaits_seat_change: false,
+            lacks_learners: false,
+            lifted: 0,
             serves: false,
             handover: Handover::default(),
         }
@@ -92,18 +103,21 @@ impl Leader {
         self.silence(view.now, peer) < view.config.tuning.election_timeout
     }
 
-    /// Returns the leader's sighting of itself, if a quorum answered recently.
+    /// Returns the leader's sighting of itself, if it has a mandate and a quorum has answered recently.
     pub(super) fn sighting(&self, view: &View<'_>) -> Option<Sighting> {
         let (confirmed, decisions) = (self.rounds.confirmed()?, view.raft.decisions()?);
         let has_committed = view.raft.leadership()?.term_start() <= view.raft.commit();
-        (has_committed && view.now - confirmed < max_age(view.config)).then_some(Sighting {
+        let is_recent = view.now - confirmed < max_age(view.config);
+        let mandate_left = view.locks.mandate_left(view.now).filter(|_| view.witness.is_failing());
+        (has_committed && is_recent && view.locks.has_mandate(view.now)).then_some(Sighting {
             group: decisions.bootstrap.group,
             leader: view.raft.id(),
             confirmed,
             token_base: decisions.bootstrap.token_base,
-            gate: decisions.gate,
+            is_open: decisions.is_open,
             opens_after: view.raft.opens_at().map_or(Duration::ZERO, |at| at - confirmed),
             awaits_runs: self.awaits_runs(),
+            mandate_left: mandate_left.map(|left| left + (view.now - confirmed)),
         })
     }
 
@@ -128,110 +142,29 @@ impl Leader {
     }
 
     /// Returns whether a change of seats only waits for replies.
-    pub(super) fn awaits_seat_change(&self, view: &View<'_>) -> bool {
-        !self.leaving.is_empty() || (!self.learners.is_empty() && has_empty_seat(view))
+    pub(super) const fn awaits_seat_change(&self) -> bool {
+        self.awaits_seat_change
+    }
+
+    pub(super) const fn lacks_learners(&self) -> bool {
+        self.lacks_learners
     }
 
     /// Check-quorum (Ongaro 2014, section 6.2): a leader that no quorum follows steps down and serves no clients.
     pub(super) fn has_lost_quorum(&self, view: &View<'_>) -> bool {
         let silence = view.now - self.rounds.confirmed().unwrap_or(self.since);
-        silence >= view.config.tuning.election_timeout * 2 && view.raft.rules().quorum() > 1
+        silence >= view.config.tuning.election_timeout * 2 && view.raft.quorum() > 1
     }
 
-    /// Updates the list of learners: voters without a group, and voters of this group without a seat.
-    pub(super) fn update_learners(&mut self, view: &View<'_>) -> Vec<Step> {
-        let mut steps = Vec::new();
-        // A replica that joins a group without a quorum cannot help to bootstrap the replacement of that group.
-        let is_recent = |confirmed| view.now - confirmed < view.config.tuning.election_timeout;
-        if !self.rounds.confirmed().is_some_and(is_recent) {
-            return steps;
+    /// Keeps the tokens of a best-effort group above those of all other groups that its nodes have heard of. The holders
+    /// and the resources of those groups move to this group.
+    pub(super) fn lift_tokens(&mut self, view: &View<'_>) -> Option<Step> {
+        let floor = view.locks.foreign_floor()?;
+        if view.mode() != LockMode::BestEffort || view.locks.leases().is_none() || floor <= self.lifted {
+            return None;
         }
-        let desired: Vec<RaftId> = view
-            .connected_voters()
-            .filter(|voter| voter.log.is_none() || voter.group() == view.raft.group())
-            .filter(|voter| !voter.leaving && !view.is_seated(voter.raft_id))
-            .map(|voter| voter.raft_id)
-            .take(MAX_LEARNERS)
-            .collect();
-        for (peer, _) in view.raft.leadership().into_iter().flat_map(Leadership::peers) {
-            if !view.is_seated(peer) && !desired.contains(&peer) {
-                self.learners.remove(&peer);
-                self.last_contact.remove(&peer);
-                steps.push(Step::RemoveLearner(peer));
-            }
-        }
-        for learner in desired {
-            if let Entry::Vacant(entry) = self.learners.entry(learner) {
-                entry.insert(view.now);
-                // A learner needs rounds to take a seat.
-                self.rounds.end_calm(view.now, view.config);
-            }
-            steps.push(Step::AddLearner(learner));
-        }
-        steps
-    }
-
-    /// Fills an empty seat with a learner, or empties a seat. A seat is emptied only for a learner that can take it,
-    /// or as the permission for a voter to leave. In all other cases the group would lose a vote when a voter that
-    /// was only unreachable returns.
-    pub(super) fn update_seats(&mut self, view: &View<'_>) -> Option<Step> {
-        self.notice_leaving_seats(view);
-        let learner = self.next_learner(view);
-        if has_empty_seat(view) && learner.is_some() {
-            return learner.map(Step::FillSeat);
-        }
-        let replaced = learner.and_then(|_| self.least_active_seat(view));
-        let mut leaving = self.leaving.iter().map(|(&seat, &round)| (seat, round));
-        let leaving =
-            leaving.find(|&(seat, round)| view.is_seated(seat) && self.can_spare(view, seat, round));
-        replaced.or(leaving.map(|(seat, _)| seat)).map(Step::EmptySeat)
-    }
-
-    /// Records the round in which the leader noticed that a seat leaves. The next round begins at once. It shows
-    /// whether a quorum answers without that seat.
-    fn notice_leaving_seats(&mut self, view: &View<'_>) {
-        for seat in view.seats() {
-            // A node that holds locks keeps its seat and its vote until all holders have stopped.
-            if view.announcement_of(seat.node).is_some_and(|last| last.leaving)
-                && view.locks.table().tokens_of(seat).is_empty()
-                && let Entry::Vacant(entry) = self.leaving.entry(seat)
-            {
-                entry.insert(view.raft.leadership().map_or(0, Leadership::round));
-                self.rounds.expedite(view.now);
-            }
-        }
-    }
-
-    /// Returns the learner that has waited longest, of the learners that can take a seat.
-    fn next_learner(&self, view: &View<'_>) -> Option<RaftId> {
-        let is_ready = |learner| view.raft.can_take_seat(learner) && self.is_responsive(view, learner);
-        let ready = self.learners.iter().filter(|&(&learner, _)| is_ready(learner));
-        let (_, learner) = ready.map(|(&learner, &since)| (since, learner)).min()?;
-        Some(learner)
-    }
-
-    /// Returns the seat that a learner should take: a seat whose replica has ended, or else the longest silent seat.
-    fn least_active_seat(&self, view: &View<'_>) -> Option<RaftId> {
-        view.seats()
-            .filter(|&seat| seat != view.raft.id() && self.can_spare(view, seat, 0))
-            .filter(|&seat| view.has_ended(seat) || !self.is_responsive(view, seat))
-            .max_by_key(|&seat| (view.has_ended(seat), self.silence(view.now, seat), seat))
-    }
-
-    /// Returns whether a quorum without `seat` has answered a round after `round`, and still answers.
-    fn can_spare(&self, view: &View<'_>, seat: RaftId, round: Round) -> bool {
-        let answers = |other: RaftId| {
-            let progress = view
-                .raft
-                .leadership()
-                .and_then(|leadership| leadership.peer(other));
-            progress.map_or(0, Progress::round) > round && self.is_responsive(view, other)
-        };
-        let others = view.seats().filter(|&other| other != seat);
-        others
-            .filter(|&other| other == view.raft.id() || answers(other))
-            .count()
-            >= view.raft.rules().quorum()
+        self.lifted = floor;
+        Some(Step::LiftTokens(floor))
     }
 
     pub(super) fn end_handover_if_complete(&mut self, view: &View<'_>) -> Option<Step> {
@@ -262,10 +195,6 @@ impl Leader {
     pub(super) fn follower_count(&self) -> usize {
         self.last_contact.len().max(self.learners.len())
     }
-}
-
-fn has_empty_seat(view: &View<'_>) -> bool {
-    view.seats().count() < view.raft.rules().seats()
 }
 
 #[cfg(test)]

@@ -1,7 +1,9 @@
 //! Graceful departure of a node. The group keeps each seat that it needs, and a leader hands over before it departs.
+//! The last leader of a group with a witness releases the record, so that the next group need not wait.
 
-use super::leader::{Leader, MAX_LEARNERS};
+use super::leader::Leader;
 use super::view::View;
+use super::witness;
 use crate::base::{Instant, RaftId};
 use crate::locks::Client;
 use alloc::vec::Vec;
@@ -32,6 +34,8 @@ pub(super) struct Leaving {
     check_at: Instant,
     /// Whether the node led at the last check, and another replica could take over.
     hands_over: bool,
+    /// Whether the node led at the last check, its seats follow the replicas, and no voter stays.
+    closes: bool,
     /// The replica that was sent TIMEOUT_NOW since `check_at` was set. Two successors would split the votes.
     successor: Option<RaftId>,
 }
@@ -42,6 +46,7 @@ impl Leaving {
             stage: Stage::Holding,
             check_at: now,
             hands_over: false,
+            closes: false,
             successor: None,
         }
     }
@@ -52,6 +57,10 @@ impl Leaving {
 
     pub(super) const fn hands_over(&self) -> bool {
         self.hands_over
+    }
+
+    pub(super) const fn closes(&self) -> bool {
+        self.closes
     }
 
     /// Records the result of [`Step::Transfer`]. A new successor has until `deadline` to win its election.
@@ -93,20 +102,20 @@ impl Leaving {
         let has_records = client.has_pending_runs() && view.is_served();
         let leads = !holds && !has_records && view.raft.leadership().is_some();
         let successors = leader.map_or_else(Vec::new, |leader| successors(view, leader));
-        // A group with one or two seats ends in any case.
-        let has_successor = view.raft.rules().seats() >= 3 && !successors.is_empty();
-        self.hands_over = leads && (view.is_best_effort() || has_successor);
+        self.hands_over = leads && can_replace_seats(view) && !successors.is_empty();
+        let needs_successor = leads && !view.has_fixed_seats();
+        self.closes = needs_successor && !self.hands_over && !may_any_voter_stay(view);
         if holds {
             return None;
         }
-        // A leader stays until another replica leads; in a best-effort group, until its successors have the whole log.
-        let is_needed = match self.hands_over {
-            true => !view.is_best_effort() || is_any_lagging(view, &successors),
-            false => has_records || is_seat_needed(view),
+        let is_needed = if self.closes {
+            view.seats().count() > 1 || !witness::is_released(view)
+        } else {
+            self.hands_over || needs_successor || has_records || is_seat_needed(view)
         };
         if is_needed && view.now < deadline {
             self.stage = Stage::Needed { deadline };
-            (self.hands_over && !view.is_best_effort())
+            self.hands_over
                 .then(|| Step::Transfer(self.successor.map_or(successors, |chosen| [chosen].into())))
         } else {
             self.stage = Stage::Done;
@@ -115,40 +124,34 @@ impl Leaving {
     }
 }
 
-/// Returns the possible successors: voters that stay and answer. Except in a best-effort group, they need a seat.
-fn successors(view: &View<'_>, leader: &Leader) -> Vec<RaftId> {
-    let staying = view
-        .voters()
-        .filter(|voter| !voter.leaving)
-        .map(|voter| voter.raft_id);
-    let can_lead = |replica| view.is_best_effort() || view.is_seated(replica);
+/// Returns whether the group can go on without one of its seats. With one or two fixed seats it ends in any case.
+const fn can_replace_seats(view: &View<'_>) -> bool {
+    view.raft.rules().seats() >= 3
+}
+
+/// Returns the possible successors: seats that stay and answer.
+pub(super) fn successors(view: &View<'_>, leader: &Leader) -> Vec<RaftId> {
+    let staying = view.voters().filter(|voter| !voter.leaving);
     staying
-        .filter(|&replica| can_lead(replica) && leader.is_responsive(view, replica))
+        .map(|voter| voter.raft_id)
+        .filter(|&replica| view.is_seated(replica) && leader.is_responsive(view, replica))
         .collect()
 }
 
-/// Returns whether one of the successors lacks entries that it can still receive.
-fn is_any_lagging(view: &View<'_>, successors: &[RaftId]) -> bool {
-    let Some(leadership) = view.raft.leadership() else {
-        return false;
-    };
-    successors
-        .iter()
-        .any(|&successor| match leadership.peer(successor) {
-            Some(progress) => progress.matched() < view.raft.last().index,
-            None => leadership.peers().count() < MAX_LEARNERS,
-        })
+/// Returns whether a member is a voter that has not announced that it leaves.
+fn may_any_voter_stay(view: &View<'_>) -> bool {
+    let is_leaving = |&id| view.peers.last_announcement(id).is_some_and(|last| last.leaving);
+    !view.peers.voters().iter().all(is_leaving)
 }
 
 /// Returns whether the group still needs the seat of this node.
 ///
 /// A node with a seat stays until the leader has emptied that seat. The leader empties one seat at a time, and only
 /// while a quorum answers without it. So the group keeps its quorum even if several nodes leave at once. If other nodes
-/// leave too and the remaining voters cannot form a quorum, the group ends in any case, and this node need not stay.
+/// leave too and the remaining voters cannot form a quorum of fixed seats, the group ends in any case, and this node need not stay.
 fn is_seat_needed(view: &View<'_>) -> bool {
-    let (me, rules) = (view.raft.id(), view.raft.rules());
-    // With one or two seats, no seat can be refilled.
-    if rules.seats() < 3 || !view.raft.is_seated() || view.is_leaderless() {
+    let me = view.raft.id();
+    if !can_replace_seats(view) || !view.raft.is_seated() || view.is_leaderless() {
         return false;
     }
     let others = || view.voters().filter(|voter| voter.raft_id != me);
@@ -160,7 +163,7 @@ fn is_seat_needed(view: &View<'_>) -> bool {
     let other_seat_departs = view.monitor.departed_count() > 0
         || others().any(|voter| voter.leaving && view.is_seated(voter.raft_id));
     let staying = others().filter(|voter| !voter.leaving).count();
-    !other_seat_departs || staying + 1 >= rules.quorum()
+    !view.has_fixed_seats() || !other_seat_departs || staying + 1 >= view.raft.quorum()
 }
 
 #[cfg(test)]

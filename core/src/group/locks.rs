@@ -2,9 +2,10 @@
 //! nodes may call.
 
 use super::leader::Leader;
+use super::sightings::Sighting;
 use super::view::{View, view};
 use super::{Participant, Phase, plausible, relay, runs};
-use crate::base::{Config, DropReason, GroupId, Instant, NodeId, RaftId};
+use crate::base::{Config, DropReason, GroupId, Instant, LockMode, NodeId, RaftId};
 use crate::event::{AbandonReason, Event};
 use crate::locks::codec::MAX_LIST;
 use crate::locks::{
@@ -112,6 +113,8 @@ impl Participant {
             return;
         };
         match *call {
+            // A leader without a mandate answers no query.
+            RunCall::Read { .. } if !self.locks.has_mandate(cx.now) => {}
             RunCall::Read { request, token } => {
                 if let Phase::Leading(leader) = &mut self.phase
                     && leader.handover().begin(view)
@@ -202,10 +205,10 @@ impl Participant {
     }
 
     /// Checks that this node may send new requests.
-    pub(crate) fn check_access(&self, config: &Config) -> Result<(), LockError> {
+    pub(crate) fn check_access(&self) -> Result<(), LockError> {
         let raft = self.locks.raft();
-        if config.cluster_size == 0 && !config.best_effort_locks && raft.is_eligible() {
-            return Err(LockError::NoClusterSize);
+        if raft.rules().mode == LockMode::Off {
+            return Err(LockError::NotConfigured);
         }
         if !self.peers.may_use_locks(raft, raft.id().node) {
             return Err(LockError::Observer);
@@ -220,24 +223,33 @@ impl Participant {
     pub(super) fn client_due(&mut self, cx: &mut Context<'_>) {
         let view = view!(self, cx);
         let leader = leader_for_calls(view);
+        let mut actions = Actions::default();
+        if let Some((group, _)) = leader
+            && view.mode() == LockMode::BestEffort
+            && self.client.group() != Some(group)
+        {
+            // This group may already have granted the locks that a node without a log has from another group.
+            let reason = match view.live_sightings().any(|other| other.group != group) {
+                true => LostReason::Conflict,
+                false => LostReason::Abandoned,
+            };
+            self.client.abandon_all_but(group, reason, &mut actions);
+        }
         self.client.set_leader(cx.now, leader);
-        // A replica of another group has records of runs that the client gets only when the replica ends.
         let group = leader.map(|(group, _)| group);
-        let group = group.filter(|&group| view.raft.group().is_none_or(|ours| ours == group));
         let sighting = group.and_then(|group| self.sightings.get(group));
         let is_announced = sighting.is_some_and(|sighting| sighting.awaits_runs);
         let is_awaited = self.phase.leader().map_or(is_announced, Leader::awaits_runs);
         self.client.hand_over_to(cx.now, group, is_awaited);
         if self.client.poll_timeout().is_some_and(|at| at <= cx.now) {
-            let mut actions = Actions::default();
             if let Some(error) = missing_quorum(view) {
                 // Before all seeds have answered, the other voters may still be found.
                 let certain = self.cluster.ready;
                 self.client.quorum_missing(cx.now, error, certain, &mut actions);
             }
             self.client.handle_timeout(cx.now, &mut actions);
-            self.apply(cx, actions);
         }
+        self.apply(cx, actions);
     }
 
     /// Returns when the next lease or waiter may expire. Nothing expires while the leader hands over, because it
@@ -311,7 +323,9 @@ pub(super) fn leader_for_calls(view: &View<'_>) -> Option<(GroupId, RaftId)> {
         return None;
     }
     let Some((group, leader)) = view.raft.group().zip(view.raft.leader()) else {
-        let preferred = view.preferred(view.live_sightings())?;
+        // A replica has to abandon its group before it joins another one, and would then lose the locks of that group.
+        let is_ours = |sighting: &&Sighting| view.raft.group().is_none_or(|ours| ours == sighting.group);
+        let preferred = view.preferred(view.live_sightings().filter(is_ours))?;
         return Some((preferred.group, preferred.leader));
     };
     if view.raft.is_seated() || view.raft.leadership().is_some() {
@@ -331,15 +345,11 @@ pub(super) fn leader_for_calls(view: &View<'_>) -> Option<(GroupId, RaftId)> {
 
 /// Returns the error for lock requests if this node knows too few voters.
 fn missing_quorum(view: &View<'_>) -> Option<LockError> {
-    if view.is_served() || view.is_best_effort() {
+    if view.is_served() || !view.has_fixed_seats() {
         return None;
     }
     // Members that belong to another group, or to no group, can soon form a group with this node.
-    let answering = view.cluster.voters;
-    let needed = match view.raft.group() {
-        Some(_) => view.raft.rules().quorum(),
-        None => view.raft.rules().bootstrap_quorum(),
-    };
+    let (answering, needed) = (view.cluster.voters, view.raft.quorum());
     (answering < needed).then_some(LockError::NoQuorum { answering, needed })
 }
 

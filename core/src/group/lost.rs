@@ -7,13 +7,14 @@ use crate::base::RaftId;
 use alloc::vec::Vec;
 
 /// Returns whether the group is lost, as far as this node can tell: it has had no leader with a quorum for `max_ttl`,
-/// or fewer than Q of its seats remain.
+/// or fewer than Q of its seats remain. Only a group with fixed seats is ever lost, because only its nodes have to
+/// abandon it before a new group can begin.
 pub(super) fn is_lost(view: &View<'_>) -> bool {
-    if view.is_best_effort() || view.raft.group().is_none() {
+    if !view.has_fixed_seats() || view.raft.group().is_none() {
         return false;
     }
     let remaining = view.seats().filter(|&seat| !view.has_ended(seat));
-    remaining.count() < view.raft.rules().quorum()
+    remaining.count() < view.raft.quorum()
         || view.monitor.time_without_quorum(view.now) >= view.config.max_ttl
         || (!view.raft.is_seated() && seats_announce_loss(view))
 }
@@ -28,12 +29,12 @@ fn seats_announce_loss(view: &View<'_>) -> bool {
     seats.peek().is_some() && seats.all(|seat| seat.lost)
 }
 
-/// Returns whether the group has no leader, while another group has a leader with a quorum.
+/// Returns whether the group has no leader that can take calls, while another group has such a leader.
 pub(super) fn is_superseded(view: &View<'_>) -> bool {
-    view.is_leaderless() && view.other_groups().next().is_some()
+    !view.is_served() && view.other_groups().next().is_some()
 }
 
-/// Returns whether the group has no leader, and N + s - Q + 1 voters without a log are alive. At most N + s voters are
+/// Returns whether the group has no leader, and N - Q + 1 voters without a log are alive. At most N voters are
 /// alive, so fewer than Q seats remain, and waiting for them is useless.
 pub(super) fn is_outnumbered(view: &View<'_>) -> bool {
     // If too many voters are present, some of the voters without a log may have ended.
@@ -42,10 +43,10 @@ pub(super) fn is_outnumbered(view: &View<'_>) -> bool {
     }
     // A replica that `Bootstrap` names can still join the group.
     let outsiders = bootstrap::fresh_peers(view).filter(|&replica| !view.is_seated(replica));
-    outsiders.count() > view.raft.rules().max_voters() - view.raft.rules().quorum()
+    outsiders.count() > view.raft.rules().seats() - view.raft.quorum()
 }
 
-/// Returns whether Q + s voters, including this node, are fresh or have a lost group, and could not elect a leader of
+/// Returns whether Q voters, including this node, are fresh or have a lost group, and could not elect a leader of
 /// this group. To be elected, a candidate needs a seat and the votes of Q seats. Its own log decides which replicas
 /// have a seat, and replicas with a newer log do not vote for it.
 pub(super) fn is_replaceable(view: &View<'_>) -> bool {
@@ -58,12 +59,12 @@ pub(super) fn is_replaceable(view: &View<'_>) -> bool {
         ready += 1;
         logs.extend(voter.log_of(own.group).map(|log| (voter.raft_id, log)));
     }
-    let rules = view.raft.rules();
+    let quorum = view.raft.quorum();
     let is_electable = |&(candidate, log): &(RaftId, &AnnouncedLog)| {
         let votes = logs
             .iter()
             .filter(|(voter, theirs)| log.seats.contains(*voter) && theirs.last <= log.last);
-        log.seats.contains(candidate) && votes.count() >= rules.quorum()
+        log.seats.contains(candidate) && votes.count() >= quorum
     };
-    ready >= rules.bootstrap_quorum() && !logs.iter().any(is_electable)
+    ready >= quorum && !logs.iter().any(is_electable)
 }

@@ -1,7 +1,7 @@
 //! The observations of a node since it joined its group: quorums, departed seats and other groups.
 
 use super::sightings::Sightings;
-use crate::base::{Config, Duration, GroupId, Instant, NodeId};
+use crate::base::{Duration, GroupId, Instant, NodeId};
 use crate::event::ClusterEvent;
 use crate::outbox::Context;
 use crate::raft::Seats;
@@ -28,12 +28,14 @@ pub(super) struct Monitor {
     bootstrap: BootstrapWait,
     /// When the group last had a leader with a quorum, as far as this node can tell. At first, when it was joined.
     last_quorum: Instant,
+    /// The time of the newest sighting of the leader, or of any leader without a group. At first, when the value began.
+    last_sighting: Instant,
     /// When the last message of the leader arrived.
     leader_contact: Option<Instant>,
     /// Processes with a seat that left or were replaced.
     departed: BTreeSet<NodeId>,
-    /// Since when the group is lost and enough voters are ready for a new group.
-    replaceable_since: Option<Instant>,
+    /// When this node gives the group up for a new group, if that stays possible until then.
+    replace_at: Option<Instant>,
     /// Other groups, each with the time of its first detection.
     other_groups: BTreeMap<GroupId, Instant>,
 }
@@ -54,6 +56,7 @@ impl Monitor {
     pub(super) fn without_group(now: Instant) -> Self {
         Self {
             last_quorum: now,
+            last_sighting: now,
             ..Self::default()
         }
     }
@@ -95,6 +98,16 @@ impl Monitor {
         now - self.last_quorum
     }
 
+    /// Records that the leader had a quorum at this instant, and a mandate when it announced that.
+    pub(super) fn record_sighting(&mut self, at: Instant) {
+        self.last_sighting = self.last_sighting.max(at);
+        self.record_quorum(at);
+    }
+
+    pub(super) fn time_without_sighting(&self, now: Instant) -> Duration {
+        now - self.last_sighting
+    }
+
     /// Records a message of the leader. A leader without a quorum steps down, so the message also shows a quorum.
     pub(super) fn record_leader_contact(&mut self, now: Instant) {
         self.leader_contact = Some(now);
@@ -130,13 +143,18 @@ impl Monitor {
         self.departed.len()
     }
 
-    /// Records whether a new group could replace this group now. Returns whether that has been so for long enough.
-    pub(super) fn record_replaceable(&mut self, now: Instant, config: &Config, is_replaceable: bool) -> bool {
+    /// Records whether a new group could replace this group now. Returns whether that has been so for the time `wait`.
+    pub(super) fn record_replaceable(&mut self, now: Instant, wait: Duration, is_replaceable: bool) -> bool {
         if !is_replaceable {
-            self.replaceable_since = None;
+            self.replace_at = None;
             return false;
         }
-        now - *self.replaceable_since.get_or_insert(now) >= config.tuning.heartbeat_timeout * 2
+        *self.replace_at.get_or_insert(now + wait) <= now
+    }
+
+    /// Returns when the wait of [`record_replaceable`](Self::record_replaceable) ends.
+    pub(super) const fn replace_at(&self) -> Option<Instant> {
+        self.replace_at
     }
 
     /// Reports another group when it is first detected. Returns the time of that detection.

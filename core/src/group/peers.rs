@@ -1,7 +1,7 @@
 //! The other nodes: members, sessions, and the last announcement of each peer.
 
 use super::announcement::Announcement;
-use crate::base::{Config, Duration, IdMap, Instant, NodeId, Role, WallTime};
+use crate::base::{Config, Duration, IdMap, Instant, LockMode, NodeId, Role, WallTime};
 use crate::event::{ClusterEvent, LeaveReason};
 use crate::outbox::Context;
 use crate::raft::Replica;
@@ -143,14 +143,14 @@ impl Peers {
         self.peers.get(&id).is_some_and(|peer| peer.has_session)
     }
 
-    /// Returns whether a peer or this node may use locks: each voter may, an observer only with `allow_observers`.
+    /// Returns whether a peer or this node may use locks: each voter may, and an observer without `cluster_size`.
     pub(super) fn may_use_locks(&self, raft: &Replica, id: NodeId) -> bool {
         let is_voter = if id == raft.id().node {
             raft.is_eligible()
         } else {
             self.is_voter(id)
         };
-        is_voter || raft.rules().allow_observers
+        is_voter || raft.rules().mode != LockMode::ClusterSize
     }
 
     /// Returns the peers with this role that have a session, in order of their ids.

@@ -11,16 +11,14 @@ mod tests;
 use super::announcement::Announcement;
 use super::view::View;
 use crate::base::GroupId;
-use crate::locks::{LockCall, LockMessage, LockReply, MAX_CLOCK_BASE, RunCall, RunRecord};
+use crate::locks::{self, LockCall, LockMessage, LockReply, MAX_CLOCK_BASE, RunCall, RunRecord};
 use crate::raft::{Envelope, Index, Message, Replica, Term};
 
-/// Size of a block of terms, or of attempts to bootstrap. A number may lie in the block of the known one, or in the
+/// Size of a block of terms. A term may lie in the block of the known one, or in the
 /// next. Members whose known numbers differ slightly accept the same ones, so they always agree on the next term.
 const BLOCK: u64 = 1 << 32;
 /// Maximum number of entries that a leader appends between two announcements.
 const MAX_NEW_ENTRIES: Index = 1 << 20;
-/// Maximum number of tokens that a group grants while a member receives none of them.
-const MAX_NEW_TOKENS: u64 = 1 << 40;
 
 const fn is_in_reach(number: u64, known: u64) -> bool {
     number / BLOCK <= known / BLOCK + 1
@@ -57,7 +55,7 @@ pub(super) fn is_plausible_message(view: &View<'_>, envelope: &Envelope) -> bool
         Message::BootstrapVote { floor } => is_plausible_token(raft, floor, MAX_CLOCK_BASE),
         ref message => message
             .term()
-            .is_none_or(|term| is_plausible_term(raft, term, known.term)),
+            .is_none_or(|term| is_in_reach(term, known.term)),
     }
 }
 
@@ -99,34 +97,19 @@ fn token_base_bound(view: &View<'_>, group: GroupId) -> u64 {
     }
 }
 
-fn is_plausible_term(raft: &Replica, term: Term, known: Term) -> bool {
-    if raft.rules().is_best_effort() {
-        // A best-effort group has no elections, and one leader, in the first term.
-        return term <= 1;
-    }
-    is_in_reach(term, known)
-}
-
 /// Returns whether the sender can be the leader of its group in this term: no other leader of that term is known.
 fn may_lead(raft: &Replica, envelope: &Envelope, term: Term, known: Term) -> bool {
     let is_current = raft.group() == Some(envelope.group) && raft.term() == term;
     let has_other_leader = is_current && raft.leader().is_some_and(|leader| leader != envelope.from);
-    is_plausible_term(raft, term, known) && !has_other_leader
+    is_in_reach(term, known) && !has_other_leader
 }
 
 /// Returns whether an honest peer can send this token. `announced` is an upper bound for its group's first token.
 fn is_plausible_token(raft: &Replica, token: u64, announced: u64) -> bool {
-    let known = raft.floor().max(announced);
-    token <= known.saturating_add(MAX_NEW_TOKENS)
+    locks::is_plausible_token(token, raft.floor(), announced)
 }
 
-/// Returns whether an honest peer can have sent this announcement. Only best-effort groups need this check: their
-/// members follow the youngest group that is announced, and begin their own tokens above those of that group.
+/// Returns whether an honest peer can have sent this announcement. A best-effort node takes over its floor.
 pub(super) fn is_plausible_announcement(raft: &Replica, announcement: &Announcement) -> bool {
-    let Some((leader, _)) = announcement.sighting else {
-        return true;
-    };
-    let known = raft.group().map_or(0, |group| group.attempt);
-    let near = is_in_reach(leader.group.attempt, known);
-    !raft.rules().is_best_effort() || (near && is_plausible_token(raft, leader.token_base, MAX_CLOCK_BASE))
+    is_plausible_token(raft, announcement.floor, MAX_CLOCK_BASE)
 }

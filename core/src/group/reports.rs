@@ -1,9 +1,9 @@
 //! Events about the leader, the seats and the bootstrap of the group. Each change is reported once.
 
-use super::bootstrap;
 use super::surplus::Surplus;
 use super::view::{ReplicaState, View};
-use crate::base::{BootstrapRefusal, RaftId};
+use super::{bootstrap, witness};
+use crate::base::{BootstrapRefusal, ConsensusProblem, Duration, RaftId};
 use crate::event::{ClusterEvent, Event, LeaderLostReason};
 use crate::outbox::Context;
 use crate::raft::Seats;
@@ -15,6 +15,8 @@ pub(super) struct Reports {
     seats: Option<Seats>,
     refusal: Option<BootstrapRefusal>,
     surplus: Surplus,
+    /// While the witness fails: whether the leader is affected, and if so, whether its mandate has ended.
+    witness_failure: Option<Option<bool>>,
 }
 
 impl Reports {
@@ -82,6 +84,20 @@ impl Reports {
             && let Some((seen, allowed)) = too_many
         {
             cx.emit(ClusterEvent::SurplusVoters { seen, allowed });
+        }
+    }
+
+    /// Reports that the witness has begun to fail, that the effect on locks has changed, or that it works again.
+    pub(super) fn report_witness(&mut self, cx: &mut Context<'_>, view: &View<'_>) {
+        let problem = witness::failure(view);
+        let failure = match &problem {
+            Some(ConsensusProblem::WitnessFails { locks_lost_in, .. }) => {
+                Some(locks_lost_in.as_ref().map(Duration::is_zero))
+            }
+            _ => None,
+        };
+        if core::mem::replace(&mut self.witness_failure, failure) != failure {
+            cx.emit(problem.map_or(ClusterEvent::WitnessRecovered, ClusterEvent::WitnessFailed));
         }
     }
 

@@ -35,7 +35,7 @@ pub(super) struct Rounds {
 
 impl Rounds {
     /// Begins with the first round of a leader. A leader that `is_quorum` by itself is confirmed at once, so that it
-    /// can announce itself. Otherwise other voters would take over from the previous leader as well.
+    /// can announce itself.
     pub(super) fn new(now: Instant, config: &Config, round: Round, is_quorum: bool) -> Self {
         Self {
             next_at: now + config.tuning.consensus_heartbeat,

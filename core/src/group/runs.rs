@@ -5,7 +5,7 @@
 //! nothing for them.
 
 use super::view::View;
-use crate::base::{Instant, NodeId, WallTime};
+use crate::base::{Instant, LockMode, NodeId, WallTime};
 use crate::locks::median;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -20,7 +20,7 @@ pub(super) fn cluster_time(view: &View<'_>) -> Option<WallTime> {
     let mut clocks = Vec::from([view.locks.wall(view.now)]);
     let voters = view.peers.voter_announcements(view.now, view.config);
     clocks.extend(voters.map(|(age, voter)| voter.wall.after(age)));
-    if clocks.len() < view.raft.rules().quorum() {
+    if clocks.len() < view.raft.quorum() {
         return None;
     }
     median(clocks)
@@ -113,9 +113,9 @@ impl Handover {
         else {
             return false;
         };
-        let users = match view.raft.rules().allow_observers {
-            true => view.peers.members(),
-            false => view.peers.voters(),
+        let users = match view.mode() {
+            LockMode::ClusterSize => view.peers.voters(),
+            _ => view.peers.members(),
         };
         let has_waited = view.now - *progress_at >= view.config.tuning.heartbeat_timeout * PATIENCE;
         let is_complete = view.cluster.ready

@@ -1,13 +1,12 @@
 //! The leaders that this node has heard of, and when each last had a quorum.
 
 use crate::base::{Config, Duration, GroupId, Instant, RaftId};
-use crate::raft::Gate;
 use alloc::collections::BTreeMap;
 
 /// Maximum number of groups with a recorded sighting. A healthy cluster has one group.
 const MAX_SIGHTINGS: usize = 8;
 
-/// A leader, and when it last had a quorum.
+/// A leader, and when it last had a quorum. With a witness, only a leader with a mandate is sighted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Sighting {
     pub(super) group: GroupId,
@@ -15,11 +14,14 @@ pub(super) struct Sighting {
     /// Start of the newest round that a quorum answered, as far as this node can tell.
     pub(super) confirmed: Instant,
     pub(super) token_base: u64,
-    pub(super) gate: Gate,
+    /// Whether the group grants locks.
+    pub(super) is_open: bool,
     /// Time from `confirmed` until the group opens. Zero if it is open.
     pub(super) opens_after: Duration,
     /// Whether the leader waits for the members to hand over their records of planned runs.
     pub(super) awaits_runs: bool,
+    /// Time from `confirmed` until the mandate ends, while the witness fails for the leader.
+    pub(super) mandate_left: Option<Duration>,
 }
 
 /// Returns the age at which a sighting expires: two election timeouts of maximum length, and two announcement

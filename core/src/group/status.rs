@@ -3,9 +3,9 @@
 use super::peers::Peers;
 use super::reports::Reports;
 use super::view::View;
-use super::{Phase, bootstrap, lost};
+use super::{Phase, bootstrap, lost, witness};
 use crate::base::{
-    ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, LockCounts, RaftId, Replication,
+    ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, LockCounts, LockMode, RaftId, Replication,
 };
 use crate::locks::Client;
 use crate::raft::{Leadership, RaftRole, Replica};
@@ -27,7 +27,6 @@ pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &
         None
     };
     ConsensusStatus {
-        best_effort: view.is_best_effort(),
         raft_id: raft.id(),
         role: role(raft, phase),
         group: raft.group(),
@@ -36,8 +35,9 @@ pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &
         last: raft.last().index,
         commit: raft.commit(),
         applied: raft.applied(),
-        open: raft.gate().is_open(),
+        open: raft.has_opened(),
         grace_left: grace_left(view),
+        mandate_left: view.locks.mandate_left(view.now),
         seats: view.seats().collect(),
         peers: peers.collect(),
         group_lost: lost::is_lost(view),
@@ -51,13 +51,25 @@ pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &
             bytes: table.bytes(),
         },
         surplus_voters: surplus.map_or(0, |(seen, allowed)| seen - allowed),
-        problem: problem(view, reports)
+        problem: most_urgent(witness::failure(view), problem(view, reports))
             .or(surplus.map(|(seen, allowed)| ConsensusProblem::SurplusVoters { seen, allowed })),
     }
 }
 
-/// Returns the time until the group opens, if its leader waits for the leases of another group to end.
+/// Returns the failure of the witness, unless locks have another problem and the failure does not block them.
+fn most_urgent(failure: Option<ConsensusProblem>, other: Option<ConsensusProblem>) -> Option<ConsensusProblem> {
+    match failure {
+        Some(failure) if other.is_none() || failure.blocks_locks() => Some(failure),
+        _ => other,
+    }
+}
+
+/// Returns the time until the leases of an earlier group have ended, if locks wait for that.
 fn grace_left(view: &View<'_>) -> Option<Duration> {
+    if !view.has_fixed_seats() && view.mode() != LockMode::Off {
+        let waits = !view.is_served() && !view.locks.has_own_record();
+        return view.locks.takeover_at().filter(|_| waits).map(|at| at - view.now);
+    }
     if view.raft.leadership().is_some() || view.raft.is_open() {
         return view.raft.opens_at().map(|at| at - view.now);
     }
@@ -66,7 +78,7 @@ fn grace_left(view: &View<'_>) -> Option<Duration> {
         view.live_sightings()
             .filter(|sighting| is_relevant(sighting.group)),
     )?;
-    (!sighting.gate.is_open()).then(|| sighting.confirmed + sighting.opens_after - view.now)
+    (!sighting.is_open).then(|| sighting.confirmed + sighting.opens_after - view.now)
 }
 
 fn role(raft: &Replica, phase: &Phase) -> ConsensusRole {
@@ -84,6 +96,15 @@ fn role(raft: &Replica, phase: &Phase) -> ConsensusRole {
 /// Returns why the group cannot grant locks now, if it cannot.
 fn problem(view: &View<'_>, reports: &Reports) -> Option<ConsensusProblem> {
     let (raft, rules) = (view.raft, view.raft.rules());
+    if view.mode() == LockMode::Off {
+        return None;
+    }
+    if !view.has_fixed_seats() && !view.is_served() {
+        let refusal = reports.refusal().or_else(|| bootstrap::refusal(view));
+        let grace = || grace_left(view).filter(|left| !left.is_zero()).map(|_| ConsensusProblem::Grace);
+        let problem = refusal.map(ConsensusProblem::Refused).or_else(|| witness::unreachable_leader(view));
+        return problem.or_else(grace).or(Some(ConsensusProblem::InProgress));
+    }
     if raft.group().is_none() {
         if view.has_sighting() {
             return grace_left(view).map(|_| ConsensusProblem::Grace);
@@ -96,11 +117,11 @@ fn problem(view: &View<'_>, reports: &Reports) -> Option<ConsensusProblem> {
         if ready < needed {
             return Some(ConsensusProblem::TooFewVoters { ready, needed });
         }
-    } else if view.is_leaderless() && !rules.is_best_effort() {
+    } else if view.is_leaderless() {
         let seats = view
             .voters()
             .filter(|voter| voter.group() == raft.group() && view.is_seated(voter.raft_id));
-        let (answering, needed) = (seats.count() + usize::from(raft.is_seated()), rules.quorum());
+        let (answering, needed) = (seats.count() + usize::from(raft.is_seated()), raft.quorum());
         if answering < needed {
             return Some(ConsensusProblem::NoQuorum { answering, needed });
         }
@@ -108,11 +129,11 @@ fn problem(view: &View<'_>, reports: &Reports) -> Option<ConsensusProblem> {
     if raft.leader().is_none() || raft.commit() == 0 || view.is_leaderless() {
         return Some(ConsensusProblem::InProgress);
     }
-    (!raft.gate().is_open()).then_some(ConsensusProblem::Grace)
+    (!raft.has_opened()).then_some(ConsensusProblem::Grace)
 }
 
 pub(super) fn is_settled(raft: &Replica, peers: &Peers) -> bool {
-    if raft.rules().is_best_effort() || !raft.is_eligible() {
+    if !raft.rules().has_fixed_seats() || !raft.is_eligible() {
         return true;
     }
     let is_held = |&seat: &RaftId| {

@@ -5,7 +5,7 @@ use super::announcement::{AnnouncedLog, Announcement};
 use super::sightings::Sighting;
 use crate::base::{Config, Duration, GroupId, Instant, NodeId, RaftId, Role, Stats, WallTime};
 use crate::outbox::{Context, Outbox};
-use crate::raft::{Command, Entry, Envelope, Gate, Index, Message, Position, Replica};
+use crate::raft::{Command, Entry, Envelope, Index, Message, Position, Replica};
 use alloc::collections::VecDeque;
 
 pub(super) const NOW: Instant = Instant::from_millis(10_000);
@@ -35,6 +35,8 @@ pub(super) fn announcement(name: u8) -> Announcement {
         fresh: false,
         lost: false,
         leaving: false,
+        reaches_witness: false,
+        floor: 0,
         log: None,
         sighting: None,
     }
@@ -53,9 +55,10 @@ pub(super) fn sighting(group: GroupId, token_base: u64) -> Sighting {
         leader: group.creator,
         confirmed: Instant::ZERO,
         token_base,
-        gate: Gate::Initial,
+        is_open: false,
         opens_after: Duration::ZERO,
         awaits_runs: false,
+        mandate_left: None,
     }
 }
 
@@ -99,8 +102,12 @@ pub(super) struct Tested {
 }
 
 impl Tested {
+    /// Creates a voter of a cluster with this size, or of a best-effort cluster if the size is 0.
     pub(super) fn new(name: u8, cluster_size: u8) -> Self {
-        let config = Config::default().cluster_size(cluster_size);
+        Self::with_config(name, Config::default().cluster_size(cluster_size).best_effort_locks(true))
+    }
+
+    pub(super) fn with_config(name: u8, config: Config) -> Self {
         let mut state = Participant::new(node(name), &config, &[0; 32], Instant::ZERO, WALL);
         state.cluster.ready = true;
         state.cluster.voters = 1;

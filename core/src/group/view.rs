@@ -4,10 +4,11 @@ use super::announcement::Announcement;
 use super::monitor::Monitor;
 use super::peers::Peers;
 use super::sightings::{Sighting, Sightings, max_age};
-use super::{ClusterView, bootstrap, succession};
-use crate::base::{Config, GroupId, Instant, NodeId, RaftId, SMALL_CLUSTER};
+use super::witness::WitnessCalls;
+use super::{ClusterView, bootstrap, conflict};
+use crate::base::{Config, GroupId, Instant, LockMode, NodeId, RaftId, SMALL_CLUSTER};
 use crate::locks::Service;
-use crate::raft::{Gate, Replica, Term};
+use crate::raft::{Replica, Term};
 
 /// All that a node knows about its group at one instant. A view cannot change anything.
 #[derive(Debug)]
@@ -23,6 +24,7 @@ pub(super) struct View<'a> {
     pub(super) peers: &'a Peers,
     pub(super) sightings: &'a Sightings,
     pub(super) monitor: &'a Monitor,
+    pub(super) witness: &'a WitnessCalls,
 }
 
 /// Borrows the [`View`] of a participant. Unlike a method, it leaves the other fields free to be changed.
@@ -42,14 +44,19 @@ macro_rules! view {
             peers: &$participant.peers,
             sightings: &$participant.sightings,
             monitor: &$participant.monitor,
+            witness: &$participant.witness,
         }
     };
 }
 pub(super) use view;
 
 impl<'a> View<'a> {
-    pub(super) fn is_best_effort(&self) -> bool {
-        self.raft.rules().is_best_effort()
+    pub(super) const fn mode(&self) -> LockMode {
+        self.raft.rules().mode
+    }
+
+    pub(super) const fn has_fixed_seats(&self) -> bool {
+        self.raft.rules().has_fixed_seats()
     }
 
     /// Returns the replicas that have a seat at the end of this node's log.
@@ -94,7 +101,7 @@ impl<'a> View<'a> {
         self.peers.voters().iter().nth(SMALL_CLUSTER - 1).copied()
     }
 
-    /// Returns whether this node takes part in consensus. Without `cluster_size` there can be many voters. Then only
+    /// Returns whether this node takes part in consensus. Without fixed seats there can be many voters. Then only
     /// the first voters by id take part, and the voters that have a log. The others behave like observers.
     pub(super) fn takes_part(&self) -> bool {
         let is_first = || {
@@ -119,13 +126,13 @@ impl<'a> View<'a> {
         self.live_sightings().next().is_some()
     }
 
-    /// Returns the sighting that was confirmed last, or in best-effort groups the sighting of the youngest group.
+    /// Returns the sighting that was confirmed last, or in best-effort groups the sighting with the highest rank.
     pub(super) fn preferred<'s>(
         &self,
         sightings: impl Iterator<Item = &'s Sighting>,
     ) -> Option<&'s Sighting> {
-        if self.is_best_effort() {
-            sightings.max_by_key(|sighting| succession::order(sighting.group, sighting.token_base))
+        if self.mode() == LockMode::BestEffort {
+            sightings.max_by_key(|sighting| conflict::rank(self.mode(), sighting))
         } else {
             sightings.max_by_key(|sighting| sighting.confirmed)
         }
@@ -136,9 +143,13 @@ impl<'a> View<'a> {
         self.monitor.time_without_quorum(self.now) >= max_age(self.config)
     }
 
-    /// Returns whether this node has recently heard of a leader with a quorum that can take its calls.
+    /// Returns whether this node has recently heard of a leader that can take its calls: a leader with a quorum and, if
+    /// the cluster has a witness, with a mandate.
     pub(super) fn is_served(&self) -> bool {
         match self.raft.group() {
+            Some(_) if self.mode() == LockMode::Witness => {
+                self.monitor.time_without_sighting(self.now) < max_age(self.config)
+            }
             Some(_) => !self.is_leaderless(),
             None => self.has_sighting(),
         }
@@ -156,7 +167,9 @@ pub(super) struct ReplicaState {
     pub(super) committed: bool,
     /// Whether an entry of the current term is committed. From then on, its leader answers lock calls.
     pub(super) serves: bool,
-    pub(super) gate: Gate,
+    pub(super) is_open: bool,
+    /// Whether the replica may grant locks if it leads.
+    pub(super) has_mandate: bool,
     pub(super) fresh: bool,
     seated: bool,
 }
@@ -170,7 +183,8 @@ impl ReplicaState {
             leads: view.raft.leadership().is_some(),
             committed: view.raft.commit() > 0,
             serves: view.raft.log().and_then(|log| log.term(view.raft.commit())) == Some(view.raft.term()),
-            gate: view.raft.gate(),
+            is_open: view.raft.has_opened(),
+            has_mandate: view.locks.has_mandate(view.now),
             fresh: bootstrap::is_fresh(view),
             seated: view.raft.is_seated(),
         }
@@ -181,15 +195,22 @@ impl ReplicaState {
         (self.group, self.term, self.leads) == (other.group, other.term, other.leads)
     }
 
+    /// Returns whether a leader now takes calls that it has dropped or refused in the state `before`.
+    pub(super) const fn accepts_more_than(&self, before: &Self) -> bool {
+        (self.serves && !before.serves)
+            || (self.is_open && !before.is_open)
+            || (self.has_mandate && !before.has_mandate)
+    }
+
     /// Returns whether other nodes may be waiting for the change from the state `before` to this state.
     pub(super) fn is_news_after(&self, before: &Self) -> bool {
         // A leader announces itself only when it serves. Nodes without a log wait for that.
         let announced = |it: &Self| {
             (
                 it.group,
-                it.leads.then_some(it.serves),
+                it.leads.then_some((it.serves, it.has_mandate)),
                 it.committed,
-                it.gate,
+                it.is_open,
                 it.fresh,
             )
         };

@@ -158,11 +158,9 @@ pub enum Denial {
     TableFull,
     /// The client has too many open requests, or its process has used locks as too many replicas.
     TooManyRequests,
-    /// `units` is 0 or higher than `capacity`, or the metadata is too large.
+    /// `units` is 0 or higher than `capacity`, `ttl` is below 1 s, or the metadata is too large.
     Invalid,
-    /// `ttl` is out of range. The value is the maximum, in milliseconds.
-    Ttl(u32),
-    /// The group does not grant locks now.
+    /// The group does not grant locks yet.
     NotOpen,
 }
 
@@ -274,6 +272,13 @@ pub enum LockReply {
         /// Token of the lock.
         token: Token,
     },
+    /// The group has committed a [`LockCall::Raise`]. It promises no time: only [`Renewed`](Self::Renewed) does.
+    Raised {
+        /// Token of the lock.
+        token: Token,
+        /// The ttl of the call, in milliseconds. The leases of this leader can be shorter.
+        ttl: u32,
+    },
 }
 
 impl LockReply {
@@ -338,6 +343,7 @@ wire! { enum LockReply {
     14 = RunRead { request, record, forgotten, now },
     15 = Recorded { number },
     16 = Downgraded { token },
+    17 = Raised { token, ttl },
 } }
 
 wire! { enum Denial {
@@ -348,5 +354,4 @@ wire! { enum Denial {
     5 = TooManyRequests,
     6 = Invalid,
     7 = NotOpen,
-    8 = Ttl(max_ttl),
 } }

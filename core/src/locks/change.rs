@@ -111,6 +111,11 @@ pub enum Change {
     },
     /// Records that each member has handed over its records of planned runs, or has failed.
     HandedOver,
+    /// Makes all further tokens higher than those of another group.
+    LiftTokens {
+        /// A number above the tokens of the other group.
+        floor: u64,
+    },
 }
 
 wire! { enum Change {
@@ -127,7 +132,22 @@ wire! { enum Change {
     11 = Record { owner, number, room, batch },
     12 = Downgrade { owner, token },
     13 = HandedOver,
+    14 = LiftTokens { floor: token_base },
 } }
+
+/// A number that leaves as many tokens as the base of a new group.
+mod token_base {
+    use crate::raft::MAX_TOKEN_BASE;
+    use crate::wire::{Output, Reader, Wire as _};
+
+    pub(super) fn put(base: &u64, out: &mut impl Output) {
+        base.put(out);
+    }
+
+    pub(super) fn read(reader: &mut Reader<'_>) -> Option<u64> {
+        u64::read(reader).filter(|&base| base <= MAX_TOKEN_BASE)
+    }
+}
 
 impl Change {
     /// Returns the bytes of the log entry.

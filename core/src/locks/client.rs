@@ -18,6 +18,7 @@ mod tests;
 
 use super::Actions;
 use super::key::Key;
+use super::lease::LockLimits;
 use super::numbers::{RequestNumber, Token};
 use super::outcome::{LockError, LockId, LostReason};
 use super::runs::RunBatch;
@@ -40,8 +41,6 @@ pub(super) const MAX_OPEN_REQUESTS: usize = 1024;
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Client {
     max_ttl: u32,
-    /// Whether locks and requests move to the group that takes over. Only groups without `cluster_size` do this.
-    may_move: bool,
     /// The last number of a request or query.
     last_number: RequestNumber,
     link: Link,
@@ -53,15 +52,15 @@ pub struct Client {
 }
 
 impl Client {
-    /// Applies the settings of the cluster: maximum lease in milliseconds, maximum clock drift in thousandths, and
-    /// whether locks and requests move to the group that takes over.
-    ///
-    /// Requests that were not sent yet get at most the new `max_ttl`.
-    pub fn apply_settings(&mut self, max_ttl: u32, drift_permille: u16, may_move: bool) {
-        self.max_ttl = max_ttl;
-        self.may_move = may_move;
-        self.leases.set_drift(drift_permille);
-        self.acquires.limit_ttl(max_ttl);
+    /// Creates the client of a node with these limits.
+    pub fn new(limits: LockLimits) -> Self {
+        let mut client = Self {
+            max_ttl: limits.max_ttl,
+            ..Self::default()
+        };
+        client.leases.set_drift(limits.drift_permille);
+        client.records.set_room(limits.room_for_runs() as usize);
+        client
     }
 
     /// Sets the leader that receives the calls; `None` if it is unknown.
@@ -70,11 +69,6 @@ impl Client {
             return;
         }
         self.link = Link::new(leader);
-        if self.may_move
-            && let Some((group, _)) = leader
-        {
-            self.leases.move_to(now, group);
-        }
         self.resend(now);
     }
 
@@ -134,18 +128,14 @@ impl Client {
     /// requests.
     pub fn abandon_group(&mut self, now: Instant, reason: LostReason, out: &mut Actions) {
         self.expire_leases(now, out);
-        self.leases.abandon(reason, out);
+        self.leases.abandon(None, reason, out);
         self.releases.abandon();
         self.acquires.abandon(now, &mut self.last_number);
     }
 
-    /// Stops all holders and ends all requests of an observer that may no longer use locks.
-    ///
-    /// The cluster was restarted with `allow_observers` off. It has no locks of this node, so nothing is released.
-    pub fn deny_access(&mut self, now: Instant, out: &mut Actions) {
-        self.abandon_group(now, LostReason::Abandoned, out);
-        self.acquires.fail_all(now, LockError::Observer, &self.link, out);
-        self.queries.fail_all(LockError::Observer, out);
+    /// Tells the holders of all other groups to stop, because `group` has taken their place.
+    pub(crate) fn abandon_all_but(&mut self, group: GroupId, reason: LostReason, out: &mut Actions) {
+        self.leases.abandon(Some(group), reason, out);
     }
 
     /// Tells all holders to stop, and fails all requests. The node leaves when the locks are released.
@@ -162,11 +152,6 @@ impl Client {
     pub fn quorum_missing(&mut self, now: Instant, error: LockError, certain: bool, out: &mut Actions) {
         self.acquires
             .fail_unanswered(now, error, certain, &self.link, out);
-    }
-
-    /// Sets the maximum size of the records that this process keeps, in bytes.
-    pub(crate) const fn set_room_for_runs(&mut self, room: u32) {
-        self.records.set_room(room as usize);
     }
 
     /// Keeps the records of a replica that ends, for the next group.
@@ -187,6 +172,11 @@ impl Client {
     /// Returns the maximum length of a lease, in milliseconds.
     pub const fn max_ttl(&self) -> u32 {
         self.max_ttl
+    }
+
+    /// Returns the group that receives the calls.
+    pub(crate) fn group(&self) -> Option<GroupId> {
+        self.link.leader().map(|(group, _)| group)
     }
 
     /// Returns the node that receives the calls.

@@ -16,7 +16,8 @@ use super::key::Key;
 use super::list::{LockCursor, LockFilter, page};
 use super::numbers::{RequestNumber, SentAt, Token};
 use super::table::{Holder, Table};
-use crate::base::{Config, Duration, Instant, RaftId, Settings};
+use super::tokens::FLOOR_AHEAD;
+use crate::base::{Config, Duration, Instant, RaftId};
 use crate::raft::Round;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
@@ -40,6 +41,8 @@ pub struct LockLimits {
     pub max_locks: u32,
     /// Maximum size of the table in bytes, as [`Table::bytes`] counts.
     pub max_bytes: u32,
+    /// Number of tokens that one write to the witness allows.
+    pub tokens_per_write: u64,
 }
 
 /// Minimum length of a lease, in milliseconds.
@@ -59,29 +62,22 @@ const RESEND_AFTER: Duration = Duration::from_millis(250);
 impl Default for LockLimits {
     /// Returns the limits of a cluster with default settings.
     fn default() -> Self {
-        Self {
-            max_ttl: 30_000,
-            drift_permille: 10,
-            waiter_ttl: 3000,
-            max_waiters: 100,
-            max_locks: 20_000,
-            max_bytes: 4 << 20,
-        }
+        Self::new(&Config::default())
     }
 }
 
 impl LockLimits {
-    /// Derives the limits from the settings of the cluster and of this node.
-    pub(crate) fn new(settings: &Settings, config: &Config) -> Self {
+    pub(crate) fn new(config: &Config) -> Self {
         // Every duration that the configuration allows fits.
         let millis = |duration: Duration| u32::try_from(duration.as_millis()).unwrap_or(u32::MAX);
         Self {
-            max_ttl: millis(settings.max_ttl),
-            drift_permille: settings.drift_permille,
+            max_ttl: millis(config.max_ttl),
+            drift_permille: config.drift_permille,
             waiter_ttl: millis(config.waiter_ttl),
             max_waiters: config.max_waiters,
             max_locks: config.max_locks,
             max_bytes: config.max_lock_bytes,
+            tokens_per_write: FLOOR_AHEAD,
         }
     }
 
@@ -115,6 +111,9 @@ pub(crate) struct LeaseContext<'a> {
     pub(crate) now: Instant,
     pub(crate) limits: LockLimits,
     pub(crate) table: &'a Table,
+    /// **SAFETY (cap)** The longest lease that a reply may name now, in milliseconds. `None` without a mandate: the
+    /// leader then grants and renews nothing, and answers no query.
+    pub(crate) cap: Option<u32>,
 }
 
 impl<'a> LeaseContext<'a> {
@@ -226,8 +225,6 @@ pub struct Leases {
     /// Clients that wait for the result of a revocation, by token: replica, request number and `at_once`.
     revokers: BTreeMap<Token, BTreeSet<(RaftId, RequestNumber, bool)>>,
     watches: Watches,
-    /// Whether the group grants locks, according to the applied entries.
-    open: bool,
 }
 
 impl Leases {
@@ -235,11 +232,8 @@ impl Leases {
     ///
     /// **SAFETY (new leader)** An earlier leader may have extended any lease until now. So each lease lasts for the
     /// whole ttl in the table from now on, also a lease that was granted from the queue and never renewed.
-    pub(crate) fn serve(cx: &LeaseContext<'_>, open: bool) -> Self {
-        let mut leases = Self {
-            open,
-            ..Self::default()
-        };
+    pub(crate) fn serve(cx: &LeaseContext<'_>) -> Self {
+        let mut leases = Self::default();
         for token in cx.table.tokens() {
             if let Some(holder) = cx.holder(token) {
                 leases.extend(cx.now, token, cx.limits.deadline(cx.now, holder.ttl));
@@ -375,9 +369,10 @@ impl Leases {
     }
 
     /// **SAFETY (rounds)** Sends the replies that waited for this round. A quorum followed this leader after it had
-    /// received the calls.
+    /// received the calls. Without a mandate, the replies go on waiting.
     pub(crate) fn round_completed(&mut self, cx: &LeaseContext<'_>, round: Round, actions: &mut Actions) {
-        while self.awaited_round().is_some_and(|needed| needed <= round)
+        while cx.cap.is_some()
+            && self.awaited_round().is_some_and(|needed| needed <= round)
             && let Some(pending) = self.pending.pop_front()
         {
             self.send_reply(cx, pending, actions);
@@ -424,7 +419,7 @@ impl Leases {
         for (token, lease) in renewals {
             let is_revoked = |holder: &Holder| holder.owner == to && holder.revoked;
             if lease > 0 && self.may_hold(cx, to, token) {
-                leases.push((token, lease));
+                leases.extend(cx.cap.map(|cap| (token, lease.min(cap))));
             } else if cx.holder(token).is_some_and(is_revoked) {
                 revoked.push(token);
             } else {

@@ -152,11 +152,9 @@ pub enum LockError {
         /// Number of voters that are needed to grant locks.
         needed: usize,
     },
-    /// `cluster_size` is not set, so it is unknown how many voters have to agree.
-    #[error(
-        "cluster_size is not set; set the number of voters, or best_effort_locks if one member may decide alone"
-    )]
-    NoClusterSize,
+    /// The node has no setting for locks.
+    #[error("locks need one of the settings witness, voters, cluster_size or best_effort_locks")]
+    NotConfigured,
     /// The request was not granted or answered before its deadline.
     #[error("not granted in time")]
     Timeout,
@@ -169,8 +167,8 @@ pub enum LockError {
     /// This node has no request and no lock with this id.
     #[error("this node has no lock with this id")]
     UnknownId,
-    /// This node is an observer, and `allow_observers` is off.
-    #[error("this node is an observer, and the cluster does not let observers take locks (allow_observers)")]
+    /// This node is an observer, and with `cluster_size` only voters take locks.
+    #[error("this node is an observer, and with cluster_size only voters take locks: use voters or a witness")]
     Observer,
 }
 
@@ -226,11 +224,9 @@ pub enum LostReason {
     Expired,
     /// The lock was revoked, see [`Node::revoke_lock`](crate::Node::revoke_lock).
     Revoked,
-    /// The node abandoned its group, which another group has replaced. Or the node is an observer, and the cluster was
-    /// restarted with `allow_observers` off.
+    /// The node abandoned its group, which another group has replaced.
     Abandoned,
-    /// Two groups met, and the group that had granted the lock yielded. Without `cluster_size`: the group that took
-    /// over does not have the lock, or has granted it to another holder.
+    /// Two groups met, and the group that had granted the lock yielded.
     Conflict,
     /// This node is leaving the cluster, or has stopped.
     Leaving,

@@ -3,13 +3,15 @@
 mod runs;
 #[cfg(test)]
 mod tests;
+mod witness;
 
 use super::call::{LockCall, LockReply};
 use super::change::Change;
 use super::lease::{LeaseContext, Leases, LockLimits, LogState};
+use super::mandate::WitnessState;
 use super::table::Table;
 use super::{Actions, tokens};
-use crate::base::{GroupId, Instant, NodeId, RaftId, WallTime};
+use crate::base::{GroupId, Instant, LockMode, NodeId, RaftId, WallTime};
 use crate::raft::{Bootstrap, BootstrapError, Envelope, Flow, Hints, Leadership, Replica, Term};
 use crate::wire::Wire as _;
 use alloc::boxed::Box;
@@ -29,6 +31,7 @@ pub struct Service {
     /// **SAFETY (own term)** The leases and their term. They exist only while this replica leads and has applied an
     /// entry of its own term. No call is answered without them.
     leases: Option<(Term, Box<Leases>)>,
+    witness: WitnessState,
     /// The last reading of the wall clock, and its instant.
     clock: (Instant, WallTime),
 }
@@ -42,6 +45,7 @@ impl Service {
             group: None,
             table: Table::default(),
             leases: None,
+            witness: WitnessState::default(),
             clock: (now, wall),
         }
     }
@@ -64,11 +68,6 @@ impl Service {
     /// Returns the limits of leases and of the table.
     pub const fn limits(&self) -> LockLimits {
         self.limits
-    }
-
-    /// Replaces the limits. An observer adopts those of the cluster.
-    pub(crate) const fn set_limits(&mut self, limits: LockLimits) {
-        self.limits = limits;
     }
 
     /// Returns the wall clock at `now`.
@@ -163,45 +162,48 @@ impl Service {
         wall: WallTime,
         actions: &mut Actions,
     ) -> Result<GroupId, BootstrapError> {
-        let floor = self.next_floor(wall)?;
+        let floor = tokens::floor_of_clock(wall).ok_or(BootstrapError::TokensExhausted)?;
         self.drive(now, actions, |raft, out| raft.create_group(now, floor, out))
     }
 
-    /// Creates the group that takes over from the current one. Only without a quorum.
-    ///
-    /// The new group starts with the same locks, holders and queues. Every lease starts again with its full length. New
-    /// tokens are above all that the former leader can have granted. Grants that this replica has not received are
-    /// lost: their holders are informed when they renew.
+    /// Returns the token base of a group that this node creates alone: above `floor`, the wall clock and its own floor.
+    fn token_base(&self, wall: WallTime, floor: u64) -> Result<u64, BootstrapError> {
+        let clock = tokens::floor_of_clock(wall).ok_or(BootstrapError::TokensExhausted)?;
+        self.raft.token_base(floor.max(clock))
+    }
+
+    /// Creates a best-effort group, which asks neither voters nor a witness. The replica must have no group.
     ///
     /// # Errors
-    /// [`BootstrapError`]; the replica keeps its group.
-    pub fn create_successor(
+    /// [`BootstrapError`]; nothing has changed.
+    pub(crate) fn create_best_effort_group(
         &mut self,
         now: Instant,
         actions: &mut Actions,
-    ) -> Result<GroupId, BootstrapError> {
-        self.drive(now, actions, |raft, _| raft.commit_all());
-        let floor = self.next_floor(self.wall(now))?;
-        let save = |token_base, buf: &mut Vec<u8>| {
-            self.table.pass_on(token_base);
-            self.table.put(buf);
-        };
-        let group = self.raft.create_successor(now, floor, save, &mut actions.sends)?;
-        self.group = Some(group);
-        self.leases = None;
-        self.settle(now, actions);
-        Ok(group)
+    ) -> Result<(), BootstrapError> {
+        debug_assert_eq!(self.raft.rules().mode, LockMode::BestEffort);
+        // Two nodes may create groups at the same instant, from the same floors. The node id separates their tokens.
+        let offset = u64::from(self.raft.id().node.short());
+        let base = self.token_base(self.wall(now), 0)? + offset;
+        let group = self.raft.next_group(1);
+        let created = self.drive(now, actions, |raft, out| raft.create_alone(now, group, base, out));
+        created.then_some(()).ok_or(BootstrapError::TokensExhausted)
     }
 
-    /// Returns the floor of a group that this node creates now.
-    fn next_floor(&self, wall: WallTime) -> Result<u64, BootstrapError> {
-        let floor = tokens::floor_of_clock(wall).ok_or(BootstrapError::TokensExhausted)?;
-        if !self.raft.rules().is_best_effort() {
-            return Ok(floor);
-        }
-        // Two nodes may create groups at the same instant, from the same floors. The node id separates their tokens.
-        let offset = self.raft.id().node.short();
-        Ok(floor.max(self.raft.highest_floor()).saturating_add(offset.into()))
+    /// Returns the floor of this node if it comes from another group, whose tokens may be above those of this group.
+    pub(crate) fn foreign_floor(&self) -> Option<u64> {
+        let is_foreign = self.raft.floor() > tokens::floor_of_token(self.table.last_token());
+        self.raft.token_base(0).ok().filter(|_| is_foreign)
+    }
+
+    /// Appends that all further tokens are above `floor`.
+    pub(crate) fn lift_tokens(&mut self, floor: u64) {
+        self.raft.propose(&Change::LiftTokens { floor }.to_entry());
+    }
+
+    /// Raises the floor of this node to that of a peer.
+    pub(crate) fn raise_floor(&mut self, floor: u64) {
+        self.raft.raise_floor(floor);
     }
 
     /// Ends expired leases, and removes waiters that have been silent for too long.
@@ -257,21 +259,22 @@ impl Service {
 
     fn apply_committed(&mut self, now: Instant, actions: &mut Actions) {
         let (term, limits) = (self.raft.term(), self.limits);
+        let mandate = self.mandate(now);
         while let Some(entry) = self.raft.poll_committed() {
             // `is_readable` keeps unknown changes out of the log.
             let change = entry.data.and_then(Change::from_entry);
-            let effects = change.map_or_else(Vec::new, |change| self.table.apply(&change, entry.open));
+            let effects = change.map_or_else(Vec::new, |change| self.table.apply(&change));
             // SAFETY (own term): a leader replies only for entries that it appended itself in the current term.
             if entry.own_term {
                 let cx = LeaseContext {
                     now,
                     limits,
                     table: &self.table,
+                    cap: mandate.cap(self.table.last_token()),
                 };
                 let (_, leases) = self
                     .leases
-                    .get_or_insert_with(|| (term, Box::new(Leases::serve(&cx, entry.open))));
-                leases.set_open(&cx, entry.open, actions);
+                    .get_or_insert_with(|| (term, Box::new(Leases::serve(&cx))));
                 for effect in &effects {
                     leases.applied(&cx, effect, actions);
                 }
@@ -293,6 +296,7 @@ impl Service {
             now,
             limits: self.limits,
             table: &self.table,
+            cap: self.cap(now),
         };
         if let Some((_, leases)) = &mut self.leases {
             act(leases, &cx, actions);

@@ -225,15 +225,8 @@ impl Table {
         self.last_token
     }
 
-    /// Prepares the table for a group that takes over from its group. The next tokens are above `token_base`.
-    pub(super) const fn pass_on(&mut self, token_base: u64) {
-        self.last_token = token_base;
-        // Other nodes may have records that this replica has not received.
-        self.is_handed_over = false;
-    }
-
-    /// Applies a change, and returns its effects. Grants nothing if the group is not `open`.
-    pub fn apply(&mut self, change: &Change, open: bool) -> Vec<Effect> {
+    /// Applies a change, and returns its effects.
+    pub fn apply(&mut self, change: &Change) -> Vec<Effect> {
         let mut effects = Vec::new();
         match change {
             &Change::Acquire {
@@ -241,9 +234,9 @@ impl Table {
                 request,
                 lowest_open,
                 ref spec,
-            } => effects.extend(self.acquire(owner, request, lowest_open, spec, open)),
+            } => effects.extend(self.acquire(owner, request, lowest_open, spec)),
             Change::Grant { key, owner, request } => {
-                let granted = self.grant(key, *owner, *request, open);
+                let granted = self.grant(key, *owner, *request);
                 effects.push(granted.unwrap_or_else(|| Effect::NotGranted {
                     owner: *owner,
                     request: *request,
@@ -264,6 +257,7 @@ impl Table {
                 effects.push(Effect::Recorded { owner, number });
             }
             Change::HandedOver => self.is_handed_over = true,
+            &Change::LiftTokens { floor } => self.last_token = self.last_token.max(floor),
             &Change::Raise { owner, token, ttl } => {
                 if self
                     .holder(token)
@@ -328,7 +322,6 @@ impl Table {
         request: RequestNumber,
         lowest_open: RequestNumber,
         spec: &Arc<LockSpec>,
-        open: bool,
     ) -> Option<Effect> {
         let entry = self.owners.entry(owner).or_default();
         entry.raise_lowest_open(lowest_open);
@@ -352,9 +345,6 @@ impl Table {
                 reason,
             })
         };
-        if !open {
-            return denied(Denial::NotOpen);
-        }
         let lock = self.locks.get(&spec.key);
         let capacity = lock.map_or(spec.capacity, Lock::capacity);
         if capacity != spec.capacity || spec.units == 0 || spec.units > capacity {
@@ -440,8 +430,8 @@ impl Table {
         }
     }
 
-    fn grant(&mut self, key: &Key, owner: RaftId, request: RequestNumber, open: bool) -> Option<Effect> {
-        let lock = self.locks.get_mut(key).filter(|_| open)?;
+    fn grant(&mut self, key: &Key, owner: RaftId, request: RequestNumber) -> Option<Effect> {
+        let lock = self.locks.get_mut(key)?;
         let first = lock.queue.first_entry()?;
         let waiter = first.get();
         if (waiter.owner, waiter.request) != (owner, request) {

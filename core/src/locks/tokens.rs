@@ -8,6 +8,8 @@ pub(crate) const FLOOR_AHEAD: u64 = 1 << 32;
 /// Maximum token base that a wall clock can give, reached in the year 2082. Higher bases come only from floors, which
 /// rise in small steps. So one absurd clock does not use up the tokens.
 pub(crate) const MAX_CLOCK_BASE: u64 = (1 << 63) - (1 << 60);
+/// Maximum number of tokens that a group grants while a member receives none of them.
+pub(crate) const MAX_NEW_TOKENS: u64 = 1 << 40;
 /// 2020-01-01 in microseconds since 1970.
 const EPOCH_MICROS: u64 = 1_577_836_800_000_000;
 
@@ -19,6 +21,12 @@ pub(super) const fn floor_of_token(token: u64) -> u64 {
     } else {
         token.saturating_add(FLOOR_AHEAD)
     }
+}
+
+/// Returns whether an honest process can send this token to a node with this floor. `announced` is an upper bound for
+/// the first token of its group.
+pub(crate) fn is_plausible_token(token: u64, floor: u64, announced: u64) -> bool {
+    token <= floor.max(announced).saturating_add(MAX_NEW_TOKENS)
 }
 
 /// Returns the floor at this time: 4,096 tokens for each microsecond since 2020. `None` if the clock is absurd.

@@ -304,7 +304,7 @@ impl Membership {
     /// Puts a process in quarantine, because it has other settings than this node. It stops being a member, and records
     /// from other members do not admit it. The removal is not gossiped and leaves no tombstone.
     ///
-    /// Observers have no settings of their own and may have adopted the settings of other members. Through them, two
+    /// An observer without a setting for locks is a member for nodes with any settings. Through such observers, two
     /// parts of a cluster with different settings can receive records about each other.
     pub(crate) fn on_quarantine(&mut self, cx: &mut Context<'_>, id: NodeId) {
         self.quarantined.insert(id);

@@ -20,9 +20,10 @@ impl Node {
     ///   range.
     /// - [`LockError::TooManyRequests`]: this node has 1,024 open lock requests.
     /// - [`LockError::Leaving`]: this node is leaving.
-    /// - [`LockError::Observer`]: this node is an observer, and `allow_observers` is off.
+    /// - [`LockError::NotConfigured`]: this node has no setting for locks.
+    /// - [`LockError::Observer`]: this node is an observer, and the cluster has `cluster_size`.
     pub fn lock(&mut self, now: Instant, request: LockRequest) -> Result<LockId, LockError> {
-        self.participant.check_access(&self.config)?;
+        self.participant.check_access()?;
         let (spec, deadline) = request.check(now, &self.config, self.participant.locks().limits().max_ttl)?;
         self.with_client(now, |client, _| client.acquire(now, spec, deadline))
     }
@@ -56,7 +57,7 @@ impl Node {
     /// Nothing is requested then. [`LockError::UnknownId`] if this node does not hold the lock, and the errors of
     /// [`Node::revoke_lock`].
     pub fn read_run(&mut self, now: Instant, id: LockId) -> Result<LockId, LockError> {
-        self.participant.check_access(&self.config)?;
+        self.participant.check_access()?;
         let deadline = now + self.config.message_timeout;
         self.with_client(now, |client, _| client.read_run(now, id, deadline))
     }
@@ -99,7 +100,7 @@ impl Node {
     /// Nothing is requested then. [`LockError::UnknownId`] if this node does not hold the lock, and the errors of
     /// [`Node::revoke_lock`].
     pub fn downgrade_lock(&mut self, now: Instant, id: LockId) -> Result<LockId, LockError> {
-        self.participant.check_access(&self.config)?;
+        self.participant.check_access()?;
         let deadline = now + self.config.message_timeout;
         self.with_client(now, |client, _| client.downgrade(now, id, deadline))
     }
@@ -130,7 +131,7 @@ impl Node {
         filter: LockFilter,
         after: Option<LockCursor>,
     ) -> Result<LockId, LockError> {
-        self.participant.check_access(&self.config)?;
+        self.participant.check_access()?;
         if let Some(error) = filter.error {
             return Err(error);
         }
@@ -148,7 +149,7 @@ impl Node {
     /// [`LockError::TooManyRequests`] if 1,024 watches are open, and [`LockError::Leaving`] or
     /// [`LockError::Observer`] as for [`Node::lock`].
     pub fn watch_lock(&mut self, now: Instant, key: &str) -> Result<LockId, LockError> {
-        self.participant.check_access(&self.config)?;
+        self.participant.check_access()?;
         let key = Key::new(key).ok_or(LockError::Key { len: key.len() })?;
         self.with_client(now, |client, _| client.watch(now, key))
     }
@@ -168,7 +169,7 @@ impl Node {
     /// Nothing is requested then. [`LockError::TooManyRequests`] if 1,024 lists and revocations are open, and
     /// [`LockError::Leaving`] or [`LockError::Observer`] as for [`Node::lock`].
     pub fn revoke_lock(&mut self, now: Instant, token: u64, at_once: bool) -> Result<LockId, LockError> {
-        self.participant.check_access(&self.config)?;
+        self.participant.check_access()?;
         let deadline = now + self.config.message_timeout;
         self.with_client(now, |client, _| {
             client.revoke(now, Token(token), at_once, deadline)

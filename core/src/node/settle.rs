@@ -2,7 +2,7 @@
 
 use super::waiting::WaitingBroadcast;
 use super::{Node, State, context};
-use crate::base::{DeliveryError, DropReason, Instant, NodeId, NotReady, RejectReason};
+use crate::base::{DeliveryError, DropReason, Instant, LockMode, NodeId, NotReady, RejectReason};
 use crate::event::{ClusterEvent, Event, LeaveReason};
 use crate::group::ClusterView;
 use crate::membership::Dial;
@@ -41,10 +41,7 @@ impl Node {
             ready: self.discovery.is_ready(),
             voters: self.membership.voters_present(),
             quarantined: self.sessions.quarantined_voter(),
-            leader_present: self
-                .participant
-                .followed_leader()
-                .is_none_or(|leader| self.membership.get(leader).is_some()),
+            is_cut_off: self.alone && self.discovery.has_silent_seed(),
         };
         self.participant.set_view(context!(self, now), cluster);
         if self.state == State::Leaving && self.participant.can_leave() {
@@ -81,8 +78,6 @@ impl Node {
                 self.membership
                     .peer_up(context!(self, now), peer, addr, role, observed, expected);
                 self.messaging.link_up(peer);
-                let settings = self.sessions.settings();
-                self.participant.apply_settings(context!(self, now), &settings);
                 self.participant.peer_up(context!(self, now), peer, role);
                 self.awaiting_session.remove(&peer);
                 self.outbox.relist(peer);
@@ -176,7 +171,6 @@ impl Node {
             match event {
                 Event::Cluster(ClusterEvent::MemberLeft { member, reason }) => {
                     let (peer, reason) = (member.id, *reason);
-                    self.sessions.set_lost(peer, true);
                     self.messaging.member_left(context!(self, now), peer, reason);
                     self.participant.member_left(context!(self, now), peer, reason);
                     // A leaving node closes its sessions itself, once it has its acknowledgements.
@@ -188,7 +182,6 @@ impl Node {
                     self.drain_sessions(now);
                 }
                 Event::Cluster(ClusterEvent::MemberJoined(member)) => {
-                    self.sessions.set_lost(member.id, false);
                     self.messaging.member_joined(member.id);
                     self.participant.member_joined(member.id, member.role);
                 }
@@ -208,12 +201,20 @@ impl Node {
         self.alone = alone;
     }
 
-    pub(super) fn count_quorum(&self) -> bool {
+    /// Returns whether enough voters are present for a message to all members.
+    pub(super) fn may_broadcast(&self) -> bool {
         self.membership.voters_present() >= self.quorum_size()
     }
 
+    pub(super) fn count_quorum(&self, now: Instant) -> bool {
+        match self.config.lock_mode() {
+            LockMode::Witness => self.participant.is_served(now, &self.config),
+            _ => self.may_broadcast(),
+        }
+    }
+
     fn update_quorum(&mut self, now: Instant) {
-        let has_quorum = self.count_quorum();
+        let has_quorum = self.count_quorum(now);
         if has_quorum != self.has_quorum {
             self.has_quorum = has_quorum;
             let present = self.membership.voters_present();
@@ -222,7 +223,7 @@ impl Node {
                 present,
             }));
         }
-        if !has_quorum || self.state != State::Running {
+        if !self.may_broadcast() || self.state != State::Running {
             return;
         }
         while let Some(WaitingBroadcast {

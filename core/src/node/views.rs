@@ -4,7 +4,7 @@ use super::{Node, State};
 #[cfg(feature = "simulation")]
 use crate::base::Usage;
 use crate::base::{Config, ConsensusProblem, NodeId};
-use crate::base::{Instant, Member, MemberState, NotReady, Stats, Status};
+use crate::base::{Instant, Member, MemberState, NotReady, Quarantined, Stats, Status};
 use core::fmt;
 use core::net::SocketAddr;
 
@@ -15,6 +15,7 @@ impl Node {
     }
 
     /// Returns the settings that the node was created with. The keys are removed: `security` is always `Unset`.
+    /// A node whose name is not in `voters` has the role of an observer.
     pub const fn config(&self) -> &Config {
         &self.config
     }
@@ -34,17 +35,15 @@ impl Node {
         self.member(self.membership.member_at(addr)?)
     }
 
-    /// Returns how many voters make a quorum, or 0 if `cluster_size` is not set. An observer knows the number after
-    /// it has met a voter.
+    /// Returns how many voters make a quorum, or 0 without `cluster_size` and `voters`.
     pub fn quorum_size(&self) -> usize {
-        match self.sessions.settings().cluster_size {
-            0 => 0,
-            n => usize::from(n) / 2 + 1,
-        }
+        self.config.quorum_size()
     }
 
-    /// Returns whether broadcasts are sent at once: at least [`quorum_size`](Self::quorum_size) voters are present,
-    /// including this node if it is a voter.
+    /// Returns whether at least [`quorum_size`](Self::quorum_size) voters are present, including this node if it is a
+    /// voter. Broadcasts wait for that.
+    ///
+    /// With a witness, broadcasts never wait. The result is then whether this node knows a leader that can grant locks.
     pub const fn has_quorum(&self) -> bool {
         self.has_quorum
     }
@@ -72,7 +71,7 @@ impl Node {
     }
 
     /// Returns whether this voter has a seat in its group, or is ready to take one while live members have all seats.
-    /// Always true for observers, and without `cluster_size`.
+    /// Always true for observers, and without `cluster_size` and `voters`.
     pub fn is_settled(&self) -> bool {
         self.participant.is_settled()
     }
@@ -89,13 +88,20 @@ impl Node {
         if self.discovery.is_ready() && self.is_settled() {
             return None;
         }
+        // Such a process answers, so the silence of other seeds is the smaller problem.
+        if self.membership.member_count() == 0
+            && let Some(Quarantined { addr, reasons, .. }) = self.sessions.quarantined().first()
+            && let Some(&reason) = reasons.first()
+        {
+            return Some(NotReady::OtherSettings { addr: *addr, reason });
+        }
         let undecided = || {
             let problem = self.participant.status(now, &self.config).problem;
             problem.filter(ConsensusProblem::blocks_locks).map(NotReady::from)
         };
         // A node with a group has found the others before, so its seeds are not the problem.
         let has_group = self.participant.locks().raft().group().is_some();
-        if (self.has_quorum || has_group) && self.discovery.is_ready() {
+        if (self.may_broadcast() || has_group) && self.discovery.is_ready() {
             return undecided();
         }
         seed_problem.or_else(undecided)

@@ -7,7 +7,7 @@
 #[cfg(test)]
 mod tests;
 
-use super::decisions::{Decisions, Gate};
+use super::decisions::Decisions;
 use super::entry::{Bootstrap, Command, Entry, Position};
 use super::message::{Envelope, Message};
 use super::seats::{SeatChange, Seats};
@@ -94,9 +94,6 @@ SNAPSHOT_REPLY = SnapshotReply { term: number, last, round: number, received },
 TIMEOUT_NOW = TimeoutNow { term: number },
 } }
 
-const OPEN: u8 = 5;
-const CLOSE: u8 = 6;
-
 impl Wire for Command {
     fn put(&self, out: &mut impl Output) {
         match self {
@@ -107,8 +104,7 @@ impl Wire for Command {
             Self::Noop => out.bytes(&[2]),
             Self::Seat(SeatChange::Fill(raft_id)) => (3_u8, *raft_id).put(out),
             Self::Seat(SeatChange::Empty(raft_id)) => (4_u8, *raft_id).put(out),
-            Self::Open => out.bytes(&[OPEN]),
-            Self::Close => out.bytes(&[CLOSE]),
+            Self::Open => out.bytes(&[5]),
             Self::Data(data) => {
                 // `MAX_DATA_BYTES` bounds the length.
                 (8_u8, data.len() as u16).put(out);
@@ -123,8 +119,7 @@ impl Wire for Command {
             2 => Self::Noop,
             3 => Self::Seat(SeatChange::Fill(Wire::read(reader)?)),
             4 => Self::Seat(SeatChange::Empty(Wire::read(reader)?)),
-            OPEN => Self::Open,
-            CLOSE => Self::Close,
+            5 => Self::Open,
             8 => Self::Data(Arc::from(
                 reader.long_bytes().filter(|data| data.len() <= MAX_DATA_BYTES)?,
             )),
@@ -157,26 +152,16 @@ impl Wire for Decisions {
         out.bytes(&[LAYOUT]);
         self.bootstrap.put(out);
         self.seats.put(out);
-        out.bytes(&[match self.gate {
-            Gate::Initial => 0,
-            Gate::Open => OPEN,
-            Gate::Closed => CLOSE,
-        }]);
+        self.is_open.put(out);
     }
 
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
         reader.u8().filter(|&layout| layout == LAYOUT)?;
         let (bootstrap, seats) = Wire::read(reader)?;
-        let gate = match reader.u8()? {
-            0 => Gate::Initial,
-            OPEN => Gate::Open,
-            CLOSE => Gate::Closed,
-            _ => return None,
-        };
         Some(Self {
             bootstrap,
             seats,
-            gate,
+            is_open: Wire::read(reader)?,
         })
     }
 }

@@ -22,7 +22,7 @@ pub struct Position {
 }
 
 /// Maximum token base of a group. It leaves 2^48 tokens below 2^63.
-pub(super) const MAX_TOKEN_BASE: u64 = (1 << 63) - (1 << 48);
+pub(crate) const MAX_TOKEN_BASE: u64 = (1 << 63) - (1 << 48);
 
 /// The first entry of every log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -37,9 +37,10 @@ pub struct Bootstrap {
 
 impl Bootstrap {
     /// **SAFETY (bootstrap seats)** Returns whether this entry can begin a group: it fills at least Q and at most N
-    /// seats, one of them for the creator, and leaves enough tokens.
+    /// seats, one of them for the creator, and leaves enough tokens. Without fixed seats, it fills only that seat.
     pub(super) fn is_valid(&self, rules: &Rules) -> bool {
-        (rules.quorum()..=rules.seats()).contains(&self.seats.len())
+        let max = usize::from(rules.cluster_size).max(1);
+        (rules.bootstrap_quorum()..=max).contains(&self.seats.len())
             && self.seats.contains(self.group.creator)
             && self.token_base <= MAX_TOKEN_BASE
     }
@@ -54,10 +55,8 @@ pub enum Command {
     Noop,
     /// Fills or empties one seat. The change is in force as soon as it is appended.
     Seat(SeatChange),
-    /// Opens the gate: all promises of earlier groups have ended.
+    /// Lets the group make promises, because all promises of earlier groups have ended.
     Open,
-    /// Closes the gate until the next `Open`, because another group was detected.
-    Close,
     /// An entry of the application, at most 989 bytes.
     Data(Arc<[u8]>),
 }
@@ -78,8 +77,6 @@ pub struct Committed<'a> {
     pub index: Index,
     /// The bytes of the application; `None` for an entry of Raft itself.
     pub data: Option<&'a [u8]>,
-    /// Whether the gate is open after this entry.
-    pub open: bool,
     /// Whether this replica leads and has appended the entry in its current term.
     pub own_term: bool,
 }

@@ -13,7 +13,7 @@ mod progress;
 #[cfg(test)]
 mod tests;
 
-use super::decisions::{Decisions, Gate};
+use super::decisions::Decisions;
 use super::entry::{Bootstrap, Command, Committed, Entry, Index, Position, Term};
 use super::log::{Log, MAX_KEPT_BYTES, Snapshot};
 use super::message::{Envelope, Message};
@@ -73,12 +73,12 @@ struct GroupState {
     /// The seats at the end of the log, and the last entry that changed them.
     seats: Seats,
     seats_index: Index,
-    /// The gate at the end of the log. It follows entries that are not applied yet, too.
-    gate: Gate,
+    /// Whether the log contains `Open`, applied or not.
+    is_open: bool,
     commit: Index,
     applied: Index,
     decisions: Decisions,
-    /// Start of the wait before the next `Open`: when this replica stored `Bootstrap` or the last `Close`, or later.
+    /// Start of the wait before `Open`: when this replica stored `Bootstrap`, or later.
     grace_start: Instant,
     incoming: Option<IncomingSnapshot>,
     role: RaftRole,
@@ -156,16 +156,16 @@ impl Replica {
         match &envelope.message {
             Message::PreVote { term, last } => self.on_pre_vote(from, *term, *last, hints, out),
             Message::PreVoteReply { term, granted } => {
-                self.on_pre_vote_reply(now, from, *term, *granted, out)
+                self.on_pre_vote_reply(from, *term, *granted, out)
             }
             Message::RequestVote { term, last } => self.on_request_vote(from, *term, *last, out),
-            Message::Vote { term, granted } => self.on_vote(now, from, *term, *granted, out),
-            Message::Append { .. } => self.on_append(now, from, &envelope.message, out),
-            Message::Snapshot { .. } => self.on_snapshot(now, from, &envelope.message, restore, out),
+            Message::Vote { term, granted } => self.on_vote(from, *term, *granted, out),
+            Message::Append { .. } => self.on_append(from, &envelope.message, out),
+            Message::Snapshot { .. } => self.on_snapshot(from, &envelope.message, restore, out),
             Message::AppendReply { .. } | Message::SnapshotReply { .. } => {
                 self.on_reply(from, &envelope.message, out);
             }
-            Message::TimeoutNow { term } => self.on_timeout_now(now, *term, out),
+            Message::TimeoutNow { term } => self.on_timeout_now(*term, out),
             Message::BootstrapRequest | Message::BootstrapVote { .. } => {}
         }
     }
@@ -186,14 +186,10 @@ impl Replica {
 
     /// **SAFETY (abandon)** Leaves the group in the same way as a restart: drops the log and the votes, and begins a
     /// new replica. Only the floor stays, and the fact that a promise is [in use](Self::set_promised).
-    ///
-    /// Without a quorum the replica stays the same, because it has never voted.
     pub fn abandon(&mut self) {
-        if !self.rules.is_best_effort() {
-            self.raft_id.generation += 1;
-            self.used = false;
-            self.candidacy = Candidacy::new();
-        }
+        self.raft_id.generation += 1;
+        self.used = false;
+        self.candidacy = Candidacy::new();
         self.state = None;
         self.incoming = None;
     }
@@ -226,7 +222,6 @@ impl Replica {
                 Command::Data(data) => Some(data),
                 _ => None,
             },
-            open: state.decisions.gate.is_open(),
             own_term: entry.term == state.term && matches!(state.role, RaftRole::Leader(_)),
         })
     }
@@ -256,9 +251,9 @@ impl Replica {
         &self.rules
     }
 
-    /// Replaces the rules. An observer adopts those of the cluster.
-    pub(crate) const fn set_rules(&mut self, rules: Rules) {
-        self.rules = rules;
+    /// Returns the quorum of the seats at the end of the log; without a group, the quorum of a bootstrap.
+    pub fn quorum(&self) -> usize {
+        self.rules.quorum(self.seats().map_or(0, Seats::len))
     }
 
     /// Returns the id of the current replica.
@@ -288,14 +283,14 @@ impl Replica {
         self.promised = promised;
     }
 
-    /// Returns the gate after the last applied entry; [`Gate::Initial`] without a group.
-    pub fn gate(&self) -> Gate {
-        self.decisions().map_or(Gate::Initial, |decisions| decisions.gate)
+    /// Returns whether the entry `Open` is applied.
+    pub fn has_opened(&self) -> bool {
+        self.decisions().is_some_and(|decisions| decisions.is_open)
     }
 
-    /// Returns whether the gate is open at the end of the log.
+    /// Returns whether the log contains `Open`, applied or not.
     pub fn is_open(&self) -> bool {
-        self.state.as_ref().is_some_and(|state| state.gate == Gate::Open)
+        self.state.as_ref().is_some_and(|state| state.is_open)
     }
 
     /// Returns whether too many entries wait for a quorum. The application should then propose only urgent ones.
@@ -399,7 +394,7 @@ impl GroupState {
             log: Log::default(),
             seats: bootstrap.seats.clone(),
             seats_index: 1,
-            gate: Gate::Initial,
+            is_open: false,
             commit: 0,
             applied: 0,
             decisions: Decisions::new(&bootstrap),
@@ -440,7 +435,7 @@ impl GroupState {
             Command::Seat(change) => Some(change),
             _ => None,
         };
-        self.gate = self.gate.after(&entry);
+        self.is_open |= entry.command == Command::Open;
         let index = self.log.append(entry);
         if let Some(change) = change {
             self.seats.apply(change);
@@ -453,7 +448,7 @@ impl GroupState {
     fn truncate_from(&mut self, index: Index) {
         debug_assert!(index > self.commit, "committed entries stay");
         self.log.truncate_from(index);
-        self.recompute_gate();
+        self.recompute_open();
         if self.seats_index >= index {
             self.recompute_seats();
         }
@@ -517,8 +512,8 @@ impl GroupState {
         self.log.bytes() < MAX_KEPT_BYTES && leadership.peers().any(|(_, peer)| peer.is_catching_up())
     }
 
-    fn recompute_gate(&mut self) {
-        let unapplied = (self.applied + 1..=self.log.last().index).filter_map(|index| self.log.get(index));
-        self.gate = unapplied.fold(self.decisions.gate, Gate::after);
+    fn recompute_open(&mut self) {
+        let mut unapplied = (self.applied + 1..=self.log.last().index).filter_map(|index| self.log.get(index));
+        self.is_open = self.decisions.is_open || unapplied.any(|entry| entry.command == Command::Open);
     }
 }

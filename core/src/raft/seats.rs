@@ -3,7 +3,7 @@
 use crate::base::RaftId;
 use alloc::vec::Vec;
 
-/// The replicas that have a seat, in order of their ids. The other seats, up to N, are empty.
+/// The replicas that have a seat, in order of their ids.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Seats(Vec<RaftId>);
 

@@ -3,11 +3,8 @@
 use super::accept::Accepted;
 use super::dialer::{Answered, Caller};
 use super::index::SessionIndex;
-use super::message::NodeInfo;
-use super::profile::differences;
-use super::state::Session;
 use super::{Scope, SessionEvent, Sessions, lend};
-use crate::base::{DropReason, NodeId, Path, RejectReason, Role};
+use crate::base::{DropReason, NodeId, Path, RejectReason};
 use crate::outbox::Context;
 use crate::wire::{Frames, Wire as _, kind};
 use core::net::SocketAddr;
@@ -115,7 +112,6 @@ impl Sessions {
         let (info, peer) = (handshake.info, session.peer());
         cx.stats.handshakes += 1;
         let was_open = self.is_open(peer);
-        self.adopt_settings(cx, &info);
         let cx = lend!(self, cx);
         match self.profile.check(&info) {
             Ok(version) => {
@@ -128,7 +124,6 @@ impl Sessions {
                     expected: caller.expected,
                     role: info.role,
                     version,
-                    settings: info.settings,
                     observed,
                     initiator: handshake.initiator,
                     replaced_session: was_open,
@@ -150,27 +145,6 @@ impl Sessions {
             }
         }
         true
-    }
-
-    /// Lets an observer adopt the settings of a voter, and closes the sessions with voters that have other settings.
-    ///
-    /// Such a voter is lost. It could otherwise return on its old session, where its settings are not checked again.
-    fn adopt_settings(&mut self, cx: &mut Context<'_>, info: &NodeInfo) {
-        let is_voter =
-            |session: &Session| session.handshake().info.role == Role::Voter && !session.is_quarantined();
-        // The session of a lost voter stays in the table for minutes. If it counted, the voters of a restarted cluster
-        // would be quarantined for that time.
-        let counts = |id| id != info.id && !self.table.is_lost(id);
-        let has_other_voters = || self.table.peers_with(is_voter).into_iter().any(counts);
-        if self.profile.adopt(info, has_other_voters) {
-            let differs = |session: &Session| {
-                let theirs = &session.handshake().info.settings;
-                is_voter(session) && differences(&info.settings, theirs).next().is_some()
-            };
-            for id in self.table.peers_with(differs) {
-                self.close(cx, id);
-            }
-        }
     }
 
     /// Ends the quarantine of a process that has rejected this node or has left its address `addr`.

@@ -5,7 +5,7 @@
 
 use super::index::SessionIndex;
 use super::keys::SharedKey;
-use crate::base::{Duration, KeyId, NodeId, Role, Settings};
+use crate::base::{Duration, KeyId, LockMode, NodeId, Role, Settings};
 use crate::crypto::MESSAGE_OVERHEAD;
 use crate::crypto::{constant_time_eq, derive, mac128};
 use crate::wire::{Kind, Output, ProtocolFlavor, Reader, Wire, wire};
@@ -18,9 +18,9 @@ pub(super) const HELLO_LEN: usize = OPENING_LEN + 16;
 pub(super) const CHALLENGE_LEN: usize = 2 + 4 + 16 + 16;
 /// Clear bytes of M1, all covered by the Noise prologue.
 pub(super) const M1_CLEAR_LEN: usize = OPENING_LEN + 16;
-const RESERVED: usize = 8;
+const RESERVED: usize = 3;
 /// Node id, versions, cluster name hash, settings, role, reserved bytes.
-pub(super) const M1_PAYLOAD_LEN: usize = 16 + 2 + 16 + 9 + 1 + RESERVED;
+pub(super) const M1_PAYLOAD_LEN: usize = 16 + 2 + 16 + 14 + 1 + RESERVED;
 /// Payload of M1, then the responder's session index and the initiator's address as the responder sees it.
 pub(super) const M2_PAYLOAD_LEN: usize = M1_PAYLOAD_LEN + 4 + 18;
 pub(super) const M1_LEN: usize = M1_CLEAR_LEN + MESSAGE_OVERHEAD + M1_PAYLOAD_LEN;
@@ -110,17 +110,18 @@ pub(super) struct NodeInfo {
     /// Oldest and newest supported protocol version.
     pub(super) versions: (u8, u8),
     pub(super) cluster: [u8; 16],
-    /// Settings that must be equal on all voters. Ignored if the sender is an observer.
     pub(super) settings: Settings,
     pub(super) role: Role,
 }
+
+wire! { enum LockMode { 0 = Off, 1 = ClusterSize, 2 = Voters, 3 = Witness, 4 = BestEffort } }
 
 impl Wire for NodeInfo {
     fn put(&self, out: &mut impl Output) {
         let settings = &self.settings;
         (self.id, self.versions, self.cluster).put(out);
-        (settings.cluster_size, millis(settings.max_ttl)).put(out);
-        (settings.drift_permille, settings.surge, settings.allow_observers).put(out);
+        (settings.locks, settings.cluster_size).put(out);
+        (millis(settings.max_ttl), settings.digest).put(out);
         (self.role, [0; RESERVED]).put(out);
     }
 
@@ -130,11 +131,10 @@ impl Wire for NodeInfo {
             versions: Wire::read(reader)?,
             cluster: Wire::read(reader)?,
             settings: Settings {
+                locks: Wire::read(reader)?,
                 cluster_size: reader.u8()?,
                 max_ttl: Duration::from_millis(reader.u32()?.into()),
-                drift_permille: reader.u16()?,
-                surge: reader.u8()?,
-                allow_observers: reader.u8()? != 0,
+                digest: Wire::read(reader)?,
             },
             role: Wire::read(reader)?,
         };

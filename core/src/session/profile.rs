@@ -1,7 +1,7 @@
 //! The version and settings of this node, and their comparison with the values of a peer.
 
 use super::message::{NodeInfo, millis};
-use crate::base::{Config, NodeId, QuarantineReason, Role, Settings};
+use crate::base::{Config, LockMode, NodeId, QuarantineReason, Role, Settings};
 use crate::crypto::hash128;
 use crate::wire::PROTOCOL_VERSIONS;
 use alloc::vec::Vec;
@@ -13,32 +13,31 @@ fn common_version(ours: (u8, u8), theirs: (u8, u8)) -> Option<u8> {
 }
 
 /// Returns the settings that differ, compared with the precision of the wire format.
-pub(super) fn differences(ours: &Settings, theirs: &Settings) -> impl Iterator<Item = QuarantineReason> {
-    let values = |s: &Settings| {
-        [
-            ("cluster_size", u64::from(s.cluster_size)),
-            ("max_ttl", u64::from(millis(s.max_ttl))),
-            ("drift_permille", u64::from(s.drift_permille)),
-            ("surge", u64::from(s.surge)),
-            ("allow_observers", u64::from(s.allow_observers)),
-        ]
+fn differences(ours: &Settings, theirs: &Settings) -> Vec<QuarantineReason> {
+    if ours.locks != theirs.locks {
+        let (ours, theirs) = (ours.locks, theirs.locks);
+        return [QuarantineReason::LockMode { ours, theirs }].into();
+    }
+    let number = |name, read: fn(&Settings) -> u64| {
+        let (ours, theirs) = (read(ours), read(theirs));
+        (ours != theirs).then_some(QuarantineReason::Setting { name, ours, theirs })
     };
-    let pairs = values(ours).into_iter().zip(values(theirs));
-    pairs
-        .filter(|(a, b)| a.1 != b.1)
-        .map(|(a, b)| QuarantineReason::Setting {
-            name: a.0,
-            ours: a.1,
-            theirs: b.1,
-        })
+    let names = |setting| (ours.digest != theirs.digest).then_some(QuarantineReason::Names { setting });
+    let size = number("cluster_size", |settings| settings.cluster_size.into());
+    let max_ttl = number("max_ttl", |settings| millis(settings.max_ttl).into());
+    let differences = match ours.locks {
+        LockMode::ClusterSize => [size, max_ttl],
+        LockMode::Voters => [names("voters"), max_ttl],
+        LockMode::Witness => [names("witness"), None],
+        LockMode::Off | LockMode::BestEffort => [None, None],
+    };
+    differences.into_iter().flatten().collect()
 }
 
 /// The description of this node that a handshake carries.
 #[derive(Debug)]
 pub(super) struct Profile {
-    /// Contains the settings of the config, or the settings that an observer has adopted.
     info: NodeInfo,
-    adopted: bool,
 }
 
 impl Profile {
@@ -50,28 +49,11 @@ impl Profile {
             settings: Settings::of(config),
             role: config.role,
         };
-        Self { info, adopted: false }
+        Self { info }
     }
 
     pub(super) const fn info(&self) -> &NodeInfo {
         &self.info
-    }
-
-    /// Adopts the settings of `peer` if this node is an observer that needs settings. Returns whether it did.
-    ///
-    /// An observer adopts the settings of its first voter. When it has lost all voters, it adopts new settings,
-    /// because the cluster may have been restarted with other settings.
-    pub(super) fn adopt(&mut self, peer: &NodeInfo, has_other_voters: impl FnOnce() -> bool) -> bool {
-        let adopts = self.info.role == Role::Observer
-            && peer.role == Role::Voter
-            && common_version(self.info.versions, peer.versions).is_some()
-            && peer.settings.is_valid()
-            && !(self.adopted && has_other_voters());
-        if adopts {
-            self.info.settings = peer.settings;
-            self.adopted = true;
-        }
-        adopts
     }
 
     /// Returns the protocol version to use with a process of this cluster, or the reasons to quarantine it.
@@ -82,8 +64,9 @@ impl Profile {
         if version.is_none() {
             reasons.push(QuarantineReason::Version { ours, theirs });
         }
-        let unset = self.info.role == Role::Observer && !self.adopted && peer.settings.is_valid();
-        if peer.role == Role::Voter && !unset {
+        // An observer without a setting for locks neither votes nor holds a lease, so it fits into any cluster.
+        let fits_anywhere = |info: &NodeInfo| info.role == Role::Observer && info.settings.locks == LockMode::Off;
+        if !fits_anywhere(&self.info) && !fits_anywhere(peer) {
             reasons.extend(differences(&self.info.settings, &peer.settings));
         }
         match version {
@@ -96,20 +79,51 @@ impl Profile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::session::tests::{base, node};
+    use crate::base::Duration;
+    use crate::session::tests::node;
+    use alloc::string::{String, ToString as _};
+
+    fn reasons(ours: &Config, theirs: &Config) -> Vec<String> {
+        let result = Profile::new(ours, node(1)).check(Profile::new(theirs, node(2)).info());
+        let reasons = result.err().into_iter().flatten();
+        reasons.map(|reason| reason.to_string()).collect()
+    }
 
     #[test]
-    fn observer_keeps_settings_while_it_has_other_voters() {
-        let voter = |size| *Profile::new(&base().cluster_size(size), node(1)).info();
-        let config = Config {
-            role: Role::Observer,
-            ..Config::default()
-        };
-        let mut observer = Profile::new(&config, node(2));
-        assert!(observer.adopt(&voter(3), || true));
-        assert!(!observer.adopt(&voter(5), || true));
-        assert!(observer.check(&voter(3)).is_ok() && observer.check(&voter(5)).is_err());
-        assert!(observer.adopt(&voter(5), || false));
-        assert!(observer.check(&voter(5)).is_ok());
+    fn max_ttl_has_to_agree_only_when_voters_are_fixed() {
+        for (config, count) in [
+            (Config::default().cluster_size(3), 1),
+            (Config::default().voters(["a", "b"]), 1),
+            (Config::default().witness("file:/a"), 0),
+            (Config::default().best_effort_locks(true), 0),
+            (Config::default(), 0),
+        ] {
+            let other = config.clone().max_ttl(Duration::from_secs(7)).drift_permille(50);
+            assert_eq!(reasons(&config, &other).len(), count, "{}", config.lock_mode());
+        }
+    }
+
+    #[test]
+    fn names_are_compared_without_their_order_and_credentials() {
+        let voters = |names: [&str; 2]| Config::default().voters(names);
+        assert!(reasons(&voters(["a", "b"]), &voters(["b", "a"])).is_empty());
+        assert_eq!(
+            reasons(&voters(["a", "b"]), &voters(["a", "c"])),
+            ["the setting voters has another value there"]
+        );
+        let [old, new, other] = ["me:old@db", "me:new@db", "me:old@other"]
+            .map(|place| Config::default().witness(alloc::format!("postgres://{place}/shop")));
+        assert!(reasons(&old, &new).is_empty());
+        assert_eq!(reasons(&old, &other), ["the setting witness has another value there"]);
+    }
+
+    #[test]
+    fn observer_fits_any_cluster_only_without_setting_for_locks() {
+        let (voter, observer) = (Config::default().witness("file:/a"), Config::default().role(Role::Observer));
+        assert!(reasons(&voter, &observer).is_empty() && reasons(&observer, &voter).is_empty());
+        assert_eq!(
+            reasons(&voter, &observer.cluster_size(3)),
+            ["the setting for locks is witness here and cluster_size there"]
+        );
     }
 }

@@ -21,8 +21,6 @@ struct Peer {
     /// All confirmed sessions including the current one, oldest first. At most `PER_PEER`.
     sessions: Vec<SessionIndex>,
     quarantined: bool,
-    /// Whether it was a member and is not a member now. Its sessions stay open, so that it can return on them.
-    lost: bool,
 }
 
 #[derive(Default)]
@@ -73,16 +71,6 @@ impl SessionTable {
             .filter(|session| filter(session))
             .map(Session::peer)
             .collect()
-    }
-
-    pub(super) fn is_lost(&self, peer: NodeId) -> bool {
-        self.peers.get(&peer).is_some_and(|peer| peer.lost)
-    }
-
-    pub(super) fn set_lost(&mut self, peer: NodeId, lost: bool) {
-        if let Some(peer) = self.peers.get_mut(&peer) {
-            peer.lost = lost;
-        }
     }
 
     /// Adds a half-open session, and returns its index.
@@ -162,7 +150,6 @@ impl SessionTable {
             current: local,
             sessions: old.iter().copied().chain([local]).collect(),
             quarantined,
-            lost: false,
         };
         self.peers.insert(id, peer);
         for &other in &old {

@@ -3,7 +3,7 @@
 use super::{Cluster, View};
 use crate::error::{Closed, ReadyError};
 use core::net::SocketAddr;
-use quorate_core::{ConsensusProblem, Duration, NodeId, NotReady, Role, Status};
+use quorate_core::{ConsensusProblem, Duration, LockMode, NodeId, NotReady, Role, Status};
 
 /// The state of a node at one instant, from its own point of view. Returned by [`Cluster::health`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -17,9 +17,9 @@ pub struct Health {
     pub not_ready: Option<NotReady>,
     /// Whether the node is leaving the cluster.
     pub leaving: bool,
-    /// Whether a quorum of live voters is present. Always true if `cluster_size` is unset.
+    /// See [`Cluster::has_quorum`].
     pub has_quorum: bool,
-    /// The leader of the group, if known. Always `None` for an observer, which belongs to no group.
+    /// The leader of the group, if known. `None` on a node that has no copy of the log, such as an observer.
     pub leader: Option<NodeId>,
     /// The address of the leader, if the leader is a member. If this node leads, its own address, which it knows from
     /// `advertise` or from other members.
@@ -32,11 +32,11 @@ pub struct Health {
         serde(serialize_with = "quorate_core::serialize::duration")
     )]
     pub grace_left: Option<Duration>,
-    /// Whether locks are best effort because `cluster_size` is unset. Two holders can then have the same lock when
-    /// members fail or are disconnected. See `docs/safety.md` in the repository.
-    pub best_effort: bool,
-    /// Whether the settings allow this node to take locks: it is a voter, or `allow_observers` is on. Also true for
-    /// an observer that has not met a voter yet, because it gets these settings from the first one.
+    /// The setting for locks. With [`LockMode::BestEffort`], two holders can have the same lock when members fail or
+    /// are disconnected.
+    pub lock_mode: LockMode,
+    /// Whether the settings allow this node to take locks: it has a setting for locks, and is not an observer in a
+    /// cluster with `cluster_size`.
     pub may_lock: bool,
     /// Number of locks that this node holds.
     pub own_held: usize,
@@ -45,9 +45,10 @@ pub struct Health {
 }
 
 impl Health {
-    /// Returns whether the node is ready, has a quorum and is not leaving. Use it for a readiness probe.
+    /// Returns whether the node is ready, has a quorum and is not leaving. Use it for the readiness probe of a service
+    /// that cannot work without a quorum. With a witness it does not need a quorum, because messages work without.
     pub const fn is_serving(&self) -> bool {
-        self.ready && self.has_quorum && !self.leaving
+        self.ready && (self.has_quorum || matches!(self.lock_mode, LockMode::Witness)) && !self.leaving
     }
 
     /// Returns whether the group can probably grant locks to this node now.
@@ -73,10 +74,14 @@ impl Health {
             has_quorum: status.has_quorum,
             leader: group.leader,
             leader_addr: group.leader.and_then(addr),
-            problem: obstacle_of(status).or(group.problem),
+            problem: obstacle_of(status).or_else(|| group.problem.clone()),
             grace_left: group.grace_left,
-            best_effort: group.best_effort,
-            may_lock: status.role == Role::Voter || status.settings.allow_observers,
+            lock_mode: status.settings.locks,
+            may_lock: match status.settings.locks {
+                LockMode::Off => false,
+                LockMode::ClusterSize => status.role == Role::Voter,
+                _ => true,
+            },
             own_held: group.locks.own_held,
             own_waiting: group.locks.own_waiting,
         }
@@ -91,8 +96,8 @@ pub(crate) fn obstacle_of(status: &Status) -> Option<ConsensusProblem> {
         answering: status.voters_present,
         needed: status.quorum_size,
     };
-    let problem = status.consensus.problem.filter(ConsensusProblem::blocks_locks);
-    problem.or((!status.has_quorum).then_some(too_few))
+    let problem = status.consensus.problem.clone().filter(ConsensusProblem::blocks_locks);
+    problem.or((status.voters_present < status.quorum_size).then_some(too_few))
 }
 
 impl Cluster {

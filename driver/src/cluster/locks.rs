@@ -34,7 +34,7 @@ pub(crate) use lease::Hold;
 /// the order of the requests. A grant is a lease: if the holder dies, the lock is free when the lease ends. Each
 /// grant of a key has a higher token than the one before.
 ///
-/// Without `cluster_size`, all this is best effort: it holds only while no leader fails or is disconnected.
+/// With `best_effort_locks`, all this holds only while the network is not split and most seats stay alive.
 /// The guide `quorate::guide::locks` explains how to use locks safely.
 ///
 /// | to hold | use |
@@ -216,7 +216,7 @@ impl LockBuilder {
     ///
     /// - [`LockError::Timeout`] if the time set with [`LockBuilder::wait`] has passed, or [`LockError::NoQuorum`] if
     ///   there was no quorum to answer in that time.
-    /// - [`LockError::NoClusterSize`] if the settings have no `cluster_size`.
+    /// - [`LockError::NotConfigured`] if the node has no setting for locks.
     /// - [`LockError::TooManyWaiters`], [`LockError::TableFull`], [`LockError::TooManyRequests`],
     ///   [`LockError::OtherCapacity`], or the error of an invalid request. These are returned without waiting for the
     ///   lock.

@@ -3,7 +3,7 @@
 use super::Driver;
 use crate::cluster::obstacle_of;
 use crate::io::Io;
-use quorate_core::{Instant, Stats};
+use quorate_core::{ConsensusProblem, Instant, Stats};
 
 impl<I: Io> Driver<I> {
     /// Returns the counters of the node, with the present values that it does not count.
@@ -15,6 +15,10 @@ impl<I: Io> Driver<I> {
         stats.has_quorum = status.has_quorum.into();
         stats.can_decide = obstacle_of(&status).is_none().into();
         stats.surplus_voters = status.consensus.surplus_voters as u64;
+        if let Some(ConsensusProblem::WitnessFails { locks_lost_in, .. }) = status.consensus.problem {
+            stats.witness_fails = 1;
+            stats.locks_lost_in = locks_lost_in.map_or(0, |left| left.as_secs());
+        }
         stats.locks_held = status.consensus.locks.own_held as u64;
         stats.lock_requests_open = status.consensus.locks.own_waiting as u64;
         self.locks.add_times(&mut stats);

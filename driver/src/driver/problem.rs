@@ -45,11 +45,11 @@ impl ProblemLog {
         if problem != self.problem {
             let is_urgent = match problem {
                 Some(ConsensusProblem::InProgress | ConsensusProblem::Grace) => false,
-                Some(ConsensusProblem::Refused(_)) => true,
+                Some(ConsensusProblem::Refused(_) | ConsensusProblem::LeaderUnreachable { .. }) => true,
                 _ => self.was_able,
             };
             log::problem_changed(status.id, problem.as_ref(), is_urgent);
-            self.problem = problem;
+            self.problem.clone_from(&problem);
         }
         let grace_left = status.consensus.grace_left.filter(|left| !left.is_zero());
         if let Some(left) = grace_left

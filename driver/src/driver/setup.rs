@@ -3,6 +3,7 @@
 use alloc::boxed::Box;
 use core::{fmt, mem};
 use quorate_core::{AeadProvider, Config, ConfigError, Instant, WallTime};
+use quorate_witness::{AnyWitness, Witness};
 use zeroize::Zeroizing;
 
 /// Everything that a node needs, except for an [`Io`](crate::runtime::Io).
@@ -10,6 +11,7 @@ pub struct Setup {
     config: Config,
     seed: Zeroizing<[u8; 32]>,
     aead: Option<Box<dyn AeadProvider>>,
+    witness: Option<AnyWitness>,
     #[cfg(feature = "simulation")]
     simulated: bool,
     #[cfg(feature = "testing")]
@@ -35,6 +37,7 @@ impl Setup {
             config,
             seed: Zeroizing::new(seed),
             aead: None,
+            witness: None,
             #[cfg(feature = "simulation")]
             simulated: false,
             #[cfg(feature = "testing")]
@@ -47,6 +50,27 @@ impl Setup {
     pub fn aead(mut self, aead: Box<dyn AeadProvider>) -> Self {
         self.aead = Some(aead);
         self
+    }
+
+    /// Uses this witness. The setting `witness` then only names it, so that nodes with different witnesses quarantine
+    /// each other. If the setting is empty, the name is `custom:`.
+    #[must_use]
+    pub fn witness(mut self, witness: impl Witness) -> Self {
+        if !self.config.witness.is_set() {
+            self.config.witness = "custom:".into();
+        }
+        self.witness = Some(AnyWitness::new(witness));
+        self
+    }
+
+    /// Returns the witness that was set, or else opens the witness of the settings.
+    pub(super) fn take_witness(&mut self) -> Result<Option<AnyWitness>, ConfigError> {
+        let Config { witness: url, cluster_name, .. } = &self.config;
+        if self.witness.is_some() || url.kind().is_none() {
+            return Ok(self.witness.take());
+        }
+        let opened = AnyWitness::open(url.expose(), cluster_name);
+        opened.map(Some).map_err(|error| ConfigError::one("witness", url, error))
     }
 
     /// Replaces encryption by a checksum, as [`Node::simulated`](quorate_core::Node::simulated) does. Exists

@@ -2,7 +2,7 @@
 
 use crate::cluster::{Shared, View};
 use crate::log;
-use quorate_core::{ClusterEvent, Config, Duration, Instant, Node, NotReady, Role};
+use quorate_core::{ClusterEvent, Duration, Instant, Node, NotReady};
 
 /// Minimum time between two copies of the members for readers. Their states change without an event.
 const COPY_INTERVAL: Duration = Duration::from_millis(500);
@@ -14,19 +14,16 @@ pub(crate) struct ViewUpdater {
     ready: bool,
     settled: bool,
     misconfigured: Option<NotReady>,
-    /// Whether this node is an observer, which adopts the settings of the cluster.
-    is_observer: bool,
     copied_at: Instant,
 }
 
 impl ViewUpdater {
-    pub(crate) fn new(config: &Config, view: &View, now: Instant) -> Self {
+    pub(crate) fn new(view: &View, now: Instant) -> Self {
         Self {
             has_quorum: view.has_quorum,
             ready: view.ready,
             settled: view.settled,
             misconfigured: None,
-            is_observer: config.role == Role::Observer,
             copied_at: now,
         }
     }
@@ -45,15 +42,6 @@ impl ViewUpdater {
             ClusterEvent::QuorumChanged { has_quorum, .. } => self.set_quorum(shared, *has_quorum),
             ClusterEvent::Ready => self.set_readiness(node, shared, now, true),
             _ => {}
-        }
-        if self.is_observer
-            && matches!(
-                event,
-                ClusterEvent::MemberJoined(_) | ClusterEvent::QuorumChanged { .. }
-            )
-        {
-            let quorum_size = node.status(now).quorum_size;
-            shared.update(|view| view.quorum_size = quorum_size);
         }
         log::cluster_event(node.id(), &event);
         shared.for_subscribers(|subscriber| subscriber.push(event.clone()));

@@ -1,7 +1,10 @@
 //! Configs of the search: the steps before it, and its bounds.
 
 mod locks;
+mod witness;
 
+use quorate_core::LockMode;
+use quorate_core::locks::Purpose;
 use quorate_core::raft::{Index, Term};
 
 /// Behaviour of the wall clock between the creation of two groups.
@@ -20,11 +23,13 @@ pub(crate) struct Config {
     pub(crate) name: &'static str,
     /// Subject of the search, in one line.
     pub(crate) about: &'static str,
-    /// `cluster_size`, the number of seats.
+    /// The setting for locks.
+    pub(crate) mode: LockMode,
+    /// The fixed number of seats; 0 with a witness.
     pub(crate) seats: u8,
-    /// Number of voters above `seats` that may be alive.
-    pub(crate) surge: u8,
-    /// Number of observers. If there are any, observers may take locks.
+    /// Number of voters in addition to `seats`. With fixed seats they break the assumption, so no group may begin.
+    pub(crate) spares: u8,
+    /// Number of observers.
     pub(crate) observers: u8,
     /// Highest term in a group.
     pub(crate) terms: Term,
@@ -42,6 +47,16 @@ pub(crate) struct Config {
     pub(crate) abandons: u8,
     /// Maximum number of seat changes.
     pub(crate) changes: u8,
+    /// If set, this many seat changes fill seats, and the later changes empty seats.
+    pub(crate) fills: Option<u8>,
+    /// Maximum number of writes to the witness.
+    pub(crate) writes: u8,
+    /// Hosts that may use the witness.
+    pub(crate) writers: &'static [usize],
+    /// Maximum number of deletions of the record.
+    pub(crate) deletions: u8,
+    /// Whether a read may return the record before the present one.
+    pub(crate) stale_reads: bool,
     /// Highest number of a quorum round that a leader may begin by itself.
     pub(crate) rounds: u64,
     /// Maximum number of lock requests.
@@ -57,6 +72,10 @@ pub(crate) struct Config {
     pub(crate) copies: u8,
     /// Length of a lease, in ticks.
     pub(crate) ttl: u8,
+    /// Hosts whose `max_ttl` is only one tick.
+    pub(crate) short_ttl: &'static [usize],
+    /// Hosts whose clock is slow also when they lead, so that their mandates last as long as possible.
+    pub(crate) slow_leaders: &'static [usize],
     /// Time that a waiter may be silent, in ticks.
     pub(crate) waiter_ttl: u8,
     /// Deviation of the clocks, in permille. Leaders' clocks are fast, and clients' clocks are slow.
@@ -94,6 +113,7 @@ impl Config {
             crashes: more(self.crashes),
             abandons: more(self.abandons),
             locks: more(self.locks),
+            writes: more(self.writes),
             terms: if self.terms == 1 { 1 } else { self.terms + 1 },
             log: self.log + 2,
             steps: self.steps.saturating_add(8),
@@ -118,6 +138,10 @@ pub(crate) enum ScriptStep {
     Open(usize),
     /// Empties the seat of the replica on the second host.
     Empty(usize, usize),
+    /// Gives a seat to the replica on the second host.
+    Fill(usize, usize),
+    /// Reads the record, and sends a write, which lands and is confirmed.
+    Write(usize, Purpose),
     /// Adds the replica on the second host as a learner.
     Learn(usize, usize),
     /// Crashes. A new process starts on the host.
@@ -142,8 +166,9 @@ const ANYWHERE: &[usize] = &[0, 1, 2, 3, 4];
 pub(super) const NO_STEPS: Config = Config {
     name: "",
     about: "",
+    mode: LockMode::ClusterSize,
     seats: 3,
-    surge: 0,
+    spares: 0,
     observers: 0,
     terms: 1,
     bootstraps: 0,
@@ -153,6 +178,11 @@ pub(super) const NO_STEPS: Config = Config {
     crashers: ANYWHERE,
     abandons: 0,
     changes: 0,
+    fills: None,
+    writes: 0,
+    writers: ANYWHERE,
+    deletions: 0,
+    stale_reads: false,
     rounds: 1,
     locks: 0,
     owners: ANYWHERE,
@@ -160,6 +190,8 @@ pub(super) const NO_STEPS: Config = Config {
     releases: 0,
     copies: 0,
     ttl: 1,
+    short_ttl: &[],
+    slow_leaders: &[],
     waiter_ttl: 1,
     drift: 0,
     ticks: 0,
@@ -186,18 +218,6 @@ const HELD: &[ScriptStep] = &[
     Settle,
     CreateGroup(0),
     Settle,
-    Open(0),
-    Settle,
-    Lock(2, 0),
-    Settle,
-];
-/// As [`HELD`], but the group opens one tick later, when the grace has ended.
-const HELD_LATER: &[ScriptStep] = &[
-    StartBootstrap(0),
-    Settle,
-    CreateGroup(0),
-    Settle,
-    Tick,
     Open(0),
     Settle,
     Lock(2, 0),
@@ -340,8 +360,8 @@ const CONSENSUS: &[Config] = &[
     },
     Config {
         name: "seats",
-        about: "surge 1: two seat changes and an election",
-        surge: 1,
+        about: "a fourth voter: two seat changes and an election",
+        spares: 1,
         script: &[
             StartBootstrap(0),
             Settle,
@@ -390,58 +410,9 @@ const CONSENSUS: &[Config] = &[
         ..NO_STEPS
     },
     Config {
-        name: "surge",
-        about: "surge 1: a new group needs three votes and three copies of its first entry",
-        surge: 1,
-        script: &[StartBootstrap(0)],
-        bootstraps: 1,
-        crashes: 1,
-        ..NO_STEPS
-    },
-    Config {
-        name: "surge-succession",
-        about: "surge 1: a group loses its quorum, and other processes create another group",
-        surge: 1,
-        script: HELD_LATER,
-        bootstraps: 1,
-        crashes: 2,
-        locks: 1,
-        ticks: 1,
-        log: 4,
-        owners: &[0],
-        ..NO_STEPS
-    },
-    Config {
-        name: "surge-refill",
-        about: "surge 1: a group fills a seat while other processes create another group",
-        surge: 1,
-        script: &[
-            StartBootstrap(0),
-            Settle,
-            CreateGroup(0),
-            Settle,
-            Tick,
-            Open(0),
-            Settle,
-            Heartbeat(0),
-            Settle,
-            Empty(0, 2),
-            Settle,
-            Crash(2),
-        ],
-        bootstraps: 1,
-        crashes: 1,
-        locks: 1,
-        owners: &[0],
-        changes: 1,
-        rounds: 2,
-        log: 6,
-        steps: 13,
-        ..NO_STEPS
-    },
-    Config {
         name: "observers",
         about: "an observer holds a lock while the voters restart and create another group",
+        mode: LockMode::Voters,
         observers: 1,
         script: &[
             StartBootstrap(0),
@@ -492,5 +463,5 @@ const CONSENSUS: &[Config] = &[
 
 /// Returns all configs.
 pub(crate) fn configs() -> impl Iterator<Item = &'static Config> {
-    CONSENSUS.iter().chain(locks::ALL)
+    CONSENSUS.iter().chain(locks::ALL).chain(witness::ALL)
 }

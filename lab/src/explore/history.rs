@@ -1,8 +1,9 @@
 //! The true history of all groups and locks, which no process knows, and the rules that it must satisfy.
 
 use super::process::{Effects, Grant, Process, Tick, entry_name, group_name, name};
+use super::witness::Witness;
 use quorate_core::raft::{Entry, Index, Replica, Term};
-use quorate_core::{GroupId, RaftId};
+use quorate_core::{GroupId, RaftId, WitnessCall};
 
 /// Used part of the bounds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -16,6 +17,9 @@ pub(super) struct StepCounts {
     /// Lock requests.
     pub(super) locks: u8,
     pub(super) releases: u8,
+    /// Writes to the witness.
+    pub(super) writes: u8,
+    pub(super) deletions: u8,
     /// Client requests that were read and can be read again.
     pub(super) copies: u8,
 }
@@ -53,6 +57,7 @@ pub(super) struct History {
     /// Number of processes ever started.
     pub(super) started: u8,
     pub(super) counts: StepCounts,
+    pub(super) witness: Witness,
     /// Highest token for which any process ever had a local lease.
     highest_token: u64,
     groups: Vec<GroupHistory>,
@@ -84,6 +89,10 @@ impl History {
     /// A description of the violated rule.
     pub(super) fn record(&mut self, process: &Process, effects: &Effects) -> Result<(), String> {
         self.record_group(process.raft(), effects)?;
+        if let Some(WitnessCall::Swap { old, new }) = &effects.write {
+            self.witness.send(process.id().node, old.as_deref(), new);
+            self.counts.writes += 1;
+        }
         for &token in &effects.new_leases {
             if token <= self.highest_token {
                 return Err(format!(
@@ -105,6 +114,7 @@ impl History {
             let older_leaderships = self
                 .groups
                 .iter()
+                .filter(|_| replica.rules().has_fixed_seats())
                 .map(|history| history.leaderships.clone())
                 .collect();
             self.groups.push(GroupHistory {
@@ -135,8 +145,12 @@ impl History {
         history.record_leadership(replica)?;
         history.record_commit(replica)?;
         history.check_leader_completeness(replica)?;
-        self.record_rounds(index, replica);
         self.record_grants(index, &effects.grants)?;
+        // With a witness, an older group may go on committing entries. It only gives no leases.
+        if !replica.rules().has_fixed_seats() {
+            return Ok(());
+        }
+        self.record_rounds(index, replica);
         self.check_older_groups()
     }
 

@@ -48,6 +48,9 @@ impl Process {
     }
 
     pub(super) fn leader_clock(&self, now: Tick) -> Instant {
+        if self.is_slow {
+            return self.holder_clock(now);
+        }
         leader_clock(now, self.drift())
     }
 
@@ -101,13 +104,14 @@ impl Process {
         self.update_leases(now, group, effects);
     }
 
-    /// Tells the holder to stop, before the replica abandons its group.
-    pub(super) fn abandon_group(&mut self, now: Tick) {
+    /// Tells the holder to stop, and abandons the group.
+    pub(super) fn abandon_group(&mut self, now: Tick, out: &mut Actions) {
         let mut actions = Actions::default();
         let clock = self.holder_clock(now);
         self.client
             .abandon_group(clock, LostReason::Abandoned, &mut actions);
         self.handle_events(&actions.events);
+        self.locks.drive(self.leader_clock(now), out, |raft, _| raft.abandon());
     }
 
     /// Clears `lock` when it has ended.

@@ -1,9 +1,11 @@
 //! One process of the search, and its acts.
 
+use super::config::Config;
 use super::locks::{LockAction, granted};
-use quorate_core::locks::{Actions, Change, Client, LockId, LockLimits, LockMessage, LockReply, Service};
-use quorate_core::raft::{Command, Entry, Envelope, Hints, Message, RaftRole, Replica, Rules, Term};
-use quorate_core::{GroupId, Instant, NodeId, RaftId, WallTime};
+use super::state::rules;
+use quorate_core::locks::{Actions, Change, Client, LockId, LockMessage, LockReply, Purpose, Service, Signature};
+use quorate_core::raft::{Command, Entry, Envelope, Hints, Message, RaftRole, Replica, Term};
+use quorate_core::{GroupId, Instant, NodeId, RaftId, WallTime, WitnessCall};
 
 /// Time in ticks of the search.
 pub(super) type Tick = u8;
@@ -11,10 +13,15 @@ pub(super) type Tick = u8;
 /// 2020-01-01 in microseconds since 1970. Tokens count from there.
 const EPOCH_MICROS: u64 = 1_577_836_800_000_000;
 
-/// Returns the id of a process by its position in the order of starts.
-pub(super) fn node(number: u8) -> NodeId {
+fn wall_time(micros: u8) -> WallTime {
+    WallTime::from_unix_micros(EPOCH_MICROS + u64::from(micros))
+}
+
+/// Returns the id of a process by its position in the order of starts. Its host is its name for `voters`.
+pub(super) fn node(number: u8, host: usize) -> NodeId {
     let mut bytes = [0; 16];
     bytes[0] = number;
+    bytes[15] = host as u8;
     NodeId::from_bytes(bytes)
 }
 
@@ -80,6 +87,16 @@ pub(super) enum Action {
     Fill(u32),
     Empty(u32),
     Abandon,
+    /// Reads this content of the witness.
+    ReadWitness(u32),
+    /// Sends the write with this number to the witness. The wall clock is as for `CreateGroup`.
+    Write {
+        purpose: Purpose,
+        number: u8,
+        wall: u8,
+    },
+    /// Receives the confirmation of the open write.
+    Confirm,
     /// Lets the client act, and sends its calls to a leader.
     Client {
         leader: u32,
@@ -98,6 +115,7 @@ pub(super) enum Target<'a> {
     Message(&'a Frame),
     Leader(GroupId, RaftId, Term),
     Peer(RaftId),
+    Content(Option<&'a str>),
 }
 
 /// Effects of an act.
@@ -106,6 +124,7 @@ pub(super) struct Effects {
     pub(super) sends: Vec<Frame>,
     pub(super) grants: Vec<Grant>,
     pub(super) created: bool,
+    pub(super) write: Option<WitnessCall>,
     /// Tokens of local leases that began.
     pub(super) new_leases: Vec<u64>,
 }
@@ -120,23 +139,26 @@ pub(super) struct Process {
     /// The leader to which the client last sent its calls.
     last_leader: Option<(GroupId, Term)>,
     pub(super) leases: Vec<LocalLease>,
+    /// Whether the clock of its service is slow, and not fast.
+    pub(super) is_slow: bool,
 }
 
 impl Process {
-    pub(super) fn new((rules, limits): (Rules, LockLimits), number: u8, eligible: bool) -> Self {
-        let mut client = Client::default();
-        client.apply_settings(limits.max_ttl, limits.drift_permille, false);
+    pub(super) fn new(config: &Config, number: u8, host: usize) -> Self {
+        let (rules, limits) = rules(config, host);
+        let eligible = host < usize::from(config.seats + config.spares);
         Self {
             locks: Service::new(
-                Replica::new(rules, node(number), eligible),
+                Replica::new(rules, node(number, host), eligible),
                 limits,
                 Instant::ZERO,
                 WallTime::default(),
             ),
-            client,
+            client: Client::new(limits),
             lock: None,
             last_leader: None,
             leases: Vec::new(),
+            is_slow: config.slow_leaders.contains(&host),
         }
     }
 
@@ -154,7 +176,7 @@ impl Process {
 
     /// Whether this process leads an open group, as far as it knows.
     pub(super) fn grants(&self) -> bool {
-        self.leads() && self.raft().gate().is_open()
+        self.leads() && self.raft().has_opened()
     }
 
     /// Whether the client may send calls to this leader. It never returns to a leader of an earlier term. Otherwise
@@ -183,12 +205,26 @@ impl Process {
                 self.route(now, envelope.clone(), &mut actions, &mut effects)
             }
             (Action::CreateGroup(micros), _) => {
-                let wall = WallTime::from_unix_micros(EPOCH_MICROS + u64::from(micros));
-                effects.created = self.locks.create_group(clock, wall, &mut actions).is_ok();
+                effects.created = self.locks.create_group(clock, wall_time(micros), &mut actions).is_ok();
             }
-            (Action::Abandon, _) => {
-                self.abandon_group(now);
-                self.locks.drive(clock, &mut actions, |raft, _| raft.abandon());
+            (Action::Abandon, _) => self.abandon_group(now, &mut actions),
+            (Action::ReadWitness(_), &Target::Content(text)) => {
+                if self.locks.on_witness_read(clock, text, &mut actions) {
+                    self.abandon_group(now, &mut actions);
+                }
+            }
+            (Action::Write { purpose, number, wall }, _) => {
+                let signature = Signature { nonce: u128::from(number) + 1, wall: wall_time(wall), name: "" };
+                effects.write = self.locks.begin_write(clock, purpose, signature);
+            }
+            (Action::Confirm, _) => {
+                let takes_over = self.locks.witness().is_taking_over();
+                if takes_over && self.raft().group().is_some() {
+                    self.abandon_group(now, &mut actions);
+                }
+                self.locks.confirm_write(clock, &mut actions);
+                effects.created = takes_over && self.leads();
+                self.locks.drive(clock, &mut actions, |raft, _| raft.open(clock));
             }
             (Action::Client { action, .. }, &Target::Leader(group, to, term)) => {
                 self.last_leader = Some((group, term));
@@ -208,7 +244,7 @@ impl Process {
                         if raft.leadership().is_some() {
                             raft.step_down();
                         }
-                        raft.campaign(clock, out);
+                        raft.campaign(out);
                     }
                     (Action::Heartbeat, _) => _ = raft.heartbeat(out),
                     (Action::Open, _) => _ = raft.open(clock),
@@ -380,7 +416,6 @@ pub(super) fn entry_name(entry: &Entry) -> String {
             format!("Empty[{}]", name(*raft_id))
         }
         Command::Open => "Open".to_owned(),
-        Command::Close => "Close".to_owned(),
         Command::Data(data) => match Change::from_entry(data).expect("a leader has encoded it") {
             Change::Acquire { owner, request, .. } => {
                 format!("Acquire[{} #{request}]", name(owner))

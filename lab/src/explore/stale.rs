@@ -13,7 +13,7 @@ use quorate_core::{GroupId, Instant, RaftId};
 pub(super) fn check(process: &Process, now: Tick) -> Result<(), String> {
     check_unchanged(process, now)?;
     let mut timed_out = process.clone();
-    let pre_campaign = |raft: &mut Replica, out: &mut Vec<Envelope>| raft.pre_campaign(Instant::ZERO, out);
+    let pre_campaign = Replica::pre_campaign;
     timed_out
         .locks
         .drive(Instant::ZERO, &mut Actions::default(), pre_campaign);

@@ -2,15 +2,17 @@
 
 mod describe;
 mod script;
+mod witness_steps;
 
 use super::config::{Config, Wall};
 use super::history::{History, StepCounts, check_pair};
 use super::locks::{LockAction, millis};
 use super::pool::{Memo, Pool};
 use super::process::{Action, Effects, Frame, Process, Target, Tick};
+use super::witness::{Content, Witness};
 use quorate_core::locks::LockLimits;
 use quorate_core::raft::{Message, Rules};
-use quorate_core::{Duration, RaftId};
+use quorate_core::{Duration, LockMode, RaftId};
 
 /// Maximum number of hosts in a config.
 pub(super) const HOSTS: usize = 5;
@@ -37,6 +39,10 @@ pub(super) enum Step {
     Copy(usize, u32),
     /// The process on this host crashes, and a new one starts.
     Crash(usize),
+    /// The write with this number lands in the witness.
+    Land(usize),
+    /// The record of the witness is deleted.
+    Delete,
     /// The clock advances by one tick.
     Tick,
 }
@@ -67,13 +73,13 @@ pub(super) struct Space {
     config: Config,
     /// Bounds that the script has used.
     script_counts: StepCounts,
-    rules: (Rules, LockLimits),
     histories: Pool<History>,
     processes: Pool<Process>,
     messages: Pool<Frame>,
     /// Sorted lists of messages: inboxes, and messages that are sent together. The first list is empty.
     lists: Pool<Vec<u32>>,
     raft_ids: Pool<RaftId>,
+    contents: Pool<Content>,
     outcomes: Vec<Outcome>,
     /// From process, act and clock to the outcome.
     acted: Memo<(u32, Action, Tick)>,
@@ -95,14 +101,13 @@ pub(super) struct Space {
     checked_leases: Memo<(u32, u32)>,
 }
 
-/// Returns the settings that all replicas share.
-pub(super) const fn rules(config: &Config) -> (Rules, LockLimits) {
-    let max_ttl = millis(config.ttl);
+/// Returns the settings of the processes on a host.
+pub(super) fn rules(config: &Config, host: usize) -> (Rules, LockLimits) {
+    let max_ttl = millis(if config.short_ttl.contains(&host) { 1 } else { config.ttl });
     let rules = Rules {
         cluster_size: config.seats,
-        surge: config.surge,
-        allow_observers: config.observers > 0,
-        grace: Duration::from_millis(max_ttl as u64 * (1000 + config.drift as u64) / 1000),
+        mode: config.mode,
+        grace: Duration::from_millis(u64::from(max_ttl) * (1000 + u64::from(config.drift)) / 1000),
         log_limit: config.compact,
         snapshot_piece: 1024,
     };
@@ -113,6 +118,7 @@ pub(super) const fn rules(config: &Config) -> (Rules, LockLimits) {
         max_waiters: 8,
         max_locks: 8,
         max_bytes: 1024,
+        tokens_per_write: 1,
     };
     (rules, limits)
 }
@@ -122,12 +128,12 @@ impl Space {
         Self {
             config: config.clone(),
             script_counts: StepCounts::default(),
-            rules: rules(config),
             histories: Pool::default(),
             processes: Pool::default(),
             messages: Pool::default(),
             lists: Pool::default(),
             raft_ids: Pool::default(),
+            contents: Pool::default(),
             outcomes: Vec::new(),
             acted: Memo::default(),
             recorded: Memo::default(),
@@ -143,23 +149,27 @@ impl Space {
 
     /// Returns the number of hosts. The last ones are for observers.
     fn hosts(&self) -> usize {
-        usize::from(self.config.seats + self.config.surge + self.config.observers)
+        usize::from(self.config.seats + self.config.spares + self.config.observers)
     }
 
     fn is_eligible(&self, host: usize) -> bool {
-        host < usize::from(self.config.seats + self.config.surge)
+        host < usize::from(self.config.seats + self.config.spares)
     }
 
     /// Returns a state with a new process on each host, and without messages.
     pub(super) fn initial_state(&mut self) -> State {
-        let history = self.histories.intern(History::new(self.hosts() as u8));
+        let mut history = History::new(self.hosts() as u8);
+        if self.config.mode == LockMode::Witness {
+            history.witness = Witness::released(self.config.stale_reads);
+        }
+        let history = self.histories.intern(history);
         let nothing = self.lists.intern(Vec::new());
         let mut hosts = [Host {
             process: UNCHANGED,
             inbox: UNCHANGED,
         }; HOSTS];
         for (number, host) in (0..self.hosts()).zip(&mut hosts) {
-            let process = Process::new(self.rules, number as u8, self.is_eligible(number));
+            let process = Process::new(&self.config, number as u8, number);
             *host = Host {
                 process: self.processes.intern(process),
                 inbox: nothing,
@@ -197,6 +207,7 @@ impl Space {
         let may_crash = counts.crashes - script_counts.crashes < self.config.crashes;
         let may_abandon = counts.abandons - script_counts.abandons < self.config.abandons;
         let may_change = counts.changes - script_counts.changes < self.config.changes;
+        let is_growing = self.config.fills.map(|fills| counts.changes - script_counts.changes < fills);
         let may_lock = counts.locks - script_counts.locks < self.config.locks;
         let may_release = counts.releases - script_counts.releases < self.config.releases;
         let may_copy = counts.copies - script_counts.copies < self.config.copies;
@@ -272,17 +283,20 @@ impl Space {
                     .map(|(raft_id, _)| raft_id)
                     .filter(|raft_id| !seats.contains(raft_id))
                     .collect();
+                let may_fill = |_: &RaftId| is_growing != Some(false);
                 steps.extend(
                     new_peers
                         .into_iter()
+                        .filter(may_fill)
                         .map(|raft_id| Step::Action(host, Action::Learn(self.raft_ids.intern(raft_id)))),
                 );
                 steps.extend(
                     learners
                         .into_iter()
+                        .filter(may_fill)
                         .map(|raft_id| Step::Action(host, Action::Fill(self.raft_ids.intern(raft_id)))),
                 );
-                let others = seats.into_iter().filter(|&raft_id| raft_id != own_id);
+                let others = seats.into_iter().filter(|&raft_id| raft_id != own_id && is_growing != Some(true));
                 steps.extend(
                     others.map(|raft_id| Step::Action(host, Action::Empty(self.raft_ids.intern(raft_id)))),
                 );
@@ -307,6 +321,7 @@ impl Space {
                 steps.push(Step::Crash(host));
             }
         }
+        self.witness_steps(state, steps);
         if now < ticks {
             steps.push(Step::Tick);
         }
@@ -323,7 +338,7 @@ impl Space {
                 let (host, action) = match step {
                     Step::Copy(host, message) => (host, Action::Read(message)),
                     Step::Action(host, action) => (host, action),
-                    Step::Crash(_) | Step::Tick => return Ok(None),
+                    Step::Crash(_) | Step::Land(_) | Step::Delete | Step::Tick => return Ok(None),
                 };
                 let now = self.histories.get(state.history).now;
                 let number = self.perform(state.hosts[host].process, action, now);
@@ -364,11 +379,12 @@ impl Space {
                 } else {
                     next.hosts[host].inbox = self.lists.intern(Vec::new());
                 }
-                let process = Process::new(self.rules, number, true);
+                let process = Process::new(&self.config, number, host);
                 next.hosts[host].process = self.processes.intern(process);
                 next.history = self.histories.intern(history);
                 self.repeat_bootstrap_requests(&mut next);
             }
+            Step::Land(_) | Step::Delete => next.history = self.change_witness(state.history, step),
             Step::Tick => {
                 let mut history = self.histories.get(state.history).clone();
                 history.now += 1;
@@ -411,6 +427,7 @@ impl Space {
             Action::Learn(raft_id) | Action::Fill(raft_id) | Action::Empty(raft_id) => {
                 Target::Peer(*self.raft_ids.get(raft_id))
             }
+            Action::ReadWitness(content) => Target::Content(self.contents.get(content).as_deref()),
             _ => Target::None,
         };
         let mut after = before.clone();
@@ -624,6 +641,8 @@ impl Space {
                 }
             }
         }
+        let witness = &self.histories.get(state.history).witness;
+        (0..self.hosts()).try_for_each(|host| witness.check_leases(self.process(state, host)))?;
         self.check_newest_leaders(state)
     }
 

@@ -17,7 +17,7 @@ fn small_systems_are_exhausted() {
         terms: 1,
         ..config("bootstrap")
     };
-    for config in [quiet, config("five"), config("surge"), config("locks-drift")] {
+    for config in [quiet, config("five"), config("witness-drift"), config("locks-drift")] {
         let report = search(&config);
         assert_eq!(report.violation, None, "{}: {:#?}", config.name, report.trace);
         assert!(
@@ -111,6 +111,7 @@ fn search_finds_violation_when_rule_is_left_out() {
         ("abandon-ends-leases", "at the same time"),
         ("new-leader-cuts-leases", "does not wait"),
         ("expired-lease-revives", "starts a local lease"),
+        ("lease-outlasts-mandate", "holds until tick"),
     ];
     for (bug, expected) in cases {
         let _planted = crate::mutant::plant(Some(bug));
@@ -128,16 +129,15 @@ fn mismatching_logs_are_detected() {
     use process::{Action, Process, Target};
     use quorate_core::raft::{Envelope, Message};
     use quorate_core::{GroupId, RaftId};
-    let rules = state::rules(&config("bootstrap"));
     let creator = |voter: u8| {
-        let mut process = Process::new(rules, 0, true);
+        let mut process = Process::new(&config("bootstrap"), 0, 0);
         process.perform(0, Action::StartBootstrap, &Target::None);
         let vote = Envelope {
             group: GroupId {
                 creator: process.id(),
                 attempt: 1,
             },
-            from: RaftId::first(process::node(voter)),
+            from: RaftId::first(process::node(voter, voter.into())),
             to: process.id(),
             message: Message::BootstrapVote { floor: 0 },
         };

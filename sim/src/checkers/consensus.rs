@@ -15,16 +15,16 @@ mod view;
 
 use super::clocks::Clocks;
 use super::truth;
-use super::{describe, describe_id, ensure, slot};
+use super::{describe, describe_id, ensure, fixed_voters, slot};
 use crate::coverage::{Situation, Tally};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, Process, World};
 use learners::Learners;
 use ledger::{Ledger, Moment, RareEvent, ReplicaDiff, Rules};
-use quorate_core::locks::{Service, Table};
-use quorate_core::raft::{Position, Replica, Snapshot, Term};
+use quorate_core::locks::Service;
+use quorate_core::raft::{Position, Replica, Term};
 use quorate_core::{
-    AbandonReason, BootstrapRefusal, ClusterEvent, Config, Event, GroupId, Instant, NodeId, RaftId, Role,
+    AbandonReason, BootstrapRefusal, ClusterEvent, Config, Event, GroupId, Instant, LockMode, NodeId, RaftId, Role,
 };
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -75,11 +75,13 @@ pub(super) struct Consensus {
     observed: Vec<Option<ObservedReplica>>,
     groups: BTreeMap<GroupId, Ledger>,
     clocks: Clocks,
-    /// Whether there were ever more voters alive than allowed, or more than one group without a quorum. From then on,
-    /// only the rules inside each group apply.
+    /// Whether there were ever more voters alive than allowed, more than one best-effort group, or a deleted record
+    /// and different values of `max_ttl`. From then on, only the rules inside each group apply.
     broken: bool,
-    /// Whether the groups of this run work without a quorum.
-    best_effort: bool,
+    /// The setting for locks of the members.
+    mode: LockMode,
+    /// Whether the record of the witness was ever deleted.
+    was_deleted: bool,
     /// Requests that lost their places in a queue although their owners were in contact with the leader.
     pub(super) dropped: Vec<(NodeIndex, u64)>,
 }
@@ -111,9 +113,9 @@ impl Consensus {
         self.broken
     }
 
-    /// Returns whether there was ever more than one group without a quorum. The locks of such groups are best effort.
+    /// Returns whether there was ever more than one best-effort group.
     pub(super) const fn is_split(&self) -> bool {
-        self.broken && self.best_effort
+        self.broken && matches!(self.mode, LockMode::BestEffort)
     }
 
     /// Adds a group whose bootstrap was not observed.
@@ -138,6 +140,13 @@ impl Consensus {
                 self.clocks.record_begin(world.now(), number, kind);
                 Ok(())
             }
+            SimEvent::RecordDeleted => {
+                let mut members = world.processes().map(|(_, process)| process).filter(|process| process.member);
+                let first = members.next().map(|process| process.config.max_ttl);
+                self.broken |= members.any(|process| Some(process.config.max_ttl) != first);
+                self.was_deleted = true;
+                Ok(())
+            }
             SimEvent::FaultEnded { number } => {
                 self.clocks.record_end(world.now(), number);
                 Ok(())
@@ -154,7 +163,8 @@ impl Consensus {
             groups: BTreeMap::new(),
             clocks: Clocks::default(),
             broken: false,
-            best_effort: false,
+            mode: LockMode::Off,
+            was_deleted: false,
             dropped: Vec::new(),
         }
     }
@@ -165,15 +175,19 @@ impl Consensus {
         }
         // The first process that starts may be a stranger.
         if world.process(node).member {
-            self.best_effort = config.cluster_size == 0;
+            self.mode = config.lock_mode();
+            // The first record after a deletion has to cover the leases from before.
+            let is_longer = |(_, other): (NodeIndex, &Process)| other.member && other.config.max_ttl > config.max_ttl;
+            self.broken |= self.was_deleted && world.processes().any(is_longer);
         }
         let votes = |process: &Process| process.member && process.config.role == Role::Voter;
-        let alive = world
-            .processes()
-            .filter(|(_, process)| process.ended.is_none() && votes(process));
-        let allowed = usize::from(config.cluster_size) + usize::from(config.surge);
-        let counts = votes(world.process(node)) && config.cluster_size > 0;
-        if counts && alive.count() > allowed && !self.broken {
+        let alive = world.processes().map(|(_, process)| process).filter(|process| process.ended.is_none() && votes(process));
+        let is_surplus = match self.mode {
+            LockMode::ClusterSize => alive.count() > fixed_voters(config),
+            LockMode::Voters => alive.filter(|process| process.config.name == config.name).count() > 1,
+            _ => false,
+        };
+        if votes(world.process(node)) && is_surplus && !self.broken {
             self.broken = true;
             self.tally.count(Situation::AssumptionBroken);
         }
@@ -230,9 +244,6 @@ impl Consensus {
         }
         self.check_contact(world, node, &before, replica)
             .map_err(|message| format!("{message}; seen at {}", describe(world, node)))?;
-        if self.best_effort {
-            contact::check_successor(world, &self.truth.borrow(), node, replica)?;
-        }
         let (present, quarantined) = {
             let truth = self.truth.borrow();
             let voter = world.process(node).config.role == Role::Voter;
@@ -240,8 +251,7 @@ impl Consensus {
             (listed + usize::from(voter), self.observed[node.0].as_ref())
         };
         let config = &world.process(node).config;
-        let allowed = usize::from(config.cluster_size) + usize::from(config.surge);
-        let surplus = config.cluster_size > 0 && present > allowed;
+        let surplus = (1..present).contains(&fixed_voters(config));
         let forbidden = surplus || quarantined.is_some_and(|observed| !observed.quarantined.is_empty());
         if let Some(observed) = self.observed[node.0].as_mut() {
             observed.must_not_bootstrap = forbidden;
@@ -259,10 +269,10 @@ impl Consensus {
         let (Some(observed), Some(seats)) = (self.observed[node.0].as_ref(), replica.seats()) else {
             return Ok(());
         };
-        let (truth, quorum) = (self.truth.borrow(), replica.rules().quorum());
+        let (truth, quorum) = (self.truth.borrow(), replica.quorum());
         match observed.summary.role {
             ReplicaRole::Leader => {
-                if let Some(leadership) = replica.leadership().filter(|_| !replica.rules().is_best_effort()) {
+                if let Some(leadership) = replica.leadership() {
                     contact::check_rounds(world, &self.observed, observed, leadership)?;
                 }
                 contact::check_leader(world, &truth, node, observed, seats, quorum)
@@ -284,8 +294,7 @@ impl Consensus {
         locks: &Service,
     ) -> Result<(), String> {
         let (process, replica) = (world.process(node), locks.raft());
-        let may_move = process.config.cluster_size == 0;
-        check_raft_id(before, &summary, may_move)?;
+        check_raft_id(before, &summary)?;
         contact::check_vote(world, &self.observed, before, &summary)?;
         let Some(view) = View::of(summary, locks) else {
             return Ok(());
@@ -298,10 +307,7 @@ impl Consensus {
             local: world.clock(process.host),
         };
         if !self.groups.contains_key(&view.group) {
-            let snapshot = replica.log().and_then(|log| log.snapshot());
-            let inherited =
-                snapshot.and_then(|snapshot| Table::restore(0, Snapshot::split(&snapshot.data)?.1));
-            self.create(world, node, before, &view, inherited)?;
+            self.create(world, node, before, &view)?;
         }
         let Some(ledger) = self.groups.get_mut(&view.group) else {
             return Ok(());
@@ -318,9 +324,11 @@ impl Consensus {
             diff.filled
                 .iter()
                 .try_for_each(|&raft_id| learners.check_filled(raft_id))?;
-            let (truth, quorum) = (self.truth.borrow(), replica.rules().quorum());
+            let (truth, quorum) = (self.truth.borrow(), replica.quorum());
             diff.emptied.iter().try_for_each(|&raft_id| {
-                learners.check_emptied(world, raft_id)?;
+                if replica.rules().has_fixed_seats() {
+                    learners.check_emptied(world, raft_id)?;
+                }
                 contact::check_emptied(world, &truth, node, view.seats, quorum, raft_id)
             })?;
         }
@@ -371,10 +379,8 @@ impl Consensus {
         for &rare in &diff.rare_events {
             self.tally.count(match rare {
                 RareEvent::Elected => Situation::Elected,
-                RareEvent::Opened { reopened: true, .. } => Situation::GroupReopened,
-                RareEvent::Opened { skipped: true, .. } => Situation::GraceSkipped,
+                RareEvent::Opened { skipped: true } => Situation::GraceSkipped,
                 RareEvent::Opened { .. } => Situation::GraceWaited,
-                RareEvent::Closed => Situation::GroupClosed,
                 RareEvent::SeatEmptied => Situation::SeatEmptied,
                 RareEvent::SeatFilled => Situation::SeatFilled,
                 RareEvent::SnapshotInstalled => Situation::SnapshotInstalled,
@@ -407,19 +413,20 @@ impl Consensus {
         node: NodeIndex,
         before: &ReplicaSummary,
         view: &View<'_>,
-        inherited: Option<Table>,
     ) -> Result<(), String> {
-        let floor = before.floor;
         let config = &world.process(node).config;
+        let floor = if config.witness.is_set() { 0 } else { before.floor };
         let rules = Rules {
-            best_effort: config.cluster_size == 0,
-            seats: usize::from(config.cluster_size).max(1),
-            surge: usize::from(config.surge),
-            observers: config.allow_observers,
+            mode: config.lock_mode(),
+            seats: fixed_voters(config),
             grace: config.max_ttl + config.max_ttl * u32::from(config.drift_permille) / 1000,
         };
         let mut ledger = Ledger::new(view, rules, world.now())?;
         ledger.wall_base = between::wall_base(world, node);
+        // A takeover chooses its base when it is sent. The checker of the witness looks at that moment.
+        if rules.mode == LockMode::Witness {
+            ledger.wall_base = 0;
+        }
         ensure(ledger.bootstrap.token_base >= ledger.wall_base, || {
             format!(
                 "the tokens of the group {} begin at {}, below the wall clock of its creator: {}",
@@ -433,25 +440,17 @@ impl Consensus {
             )
         })?;
         ledger.known_floor = floor;
-        if !rules.best_effort && view.summary.raft_id.generation == 0 {
+        ledger.knows_ceiling = rules.mode == LockMode::Witness && !self.was_deleted;
+        if rules.is_fixed() && view.summary.raft_id.generation == 0 {
             let process = world.process(node);
             let uptime = world.clock(process.host).saturating_since(process.started_local);
             contact::check_wait(config, uptime, ledger.bootstrap.seats.len())?;
         }
-        let predecessor = before
-            .group
-            .filter(|_| rules.best_effort && before.raft_id == view.summary.raft_id);
-        if let Some(predecessor) = predecessor {
+        if !rules.is_fixed() && !self.groups.is_empty() {
             self.tally.count(Situation::GroupTakenOver);
-            let inherited = inherited
-                .ok_or_else(|| format!("the creator's lock table from the group {predecessor} is missing"))?;
-            let predecessor = self.groups.get(&predecessor);
-            let predecessor = predecessor
-                .ok_or_else(|| format!("the group {} takes over from an unknown group", view.group))?;
-            ledger.inherit(predecessor, before.commit, &inherited)?;
         }
         self.broken |=
-            rules.best_effort && between::created_by_member(world, view.group) && !self.groups.is_empty();
+            rules.mode == LockMode::BestEffort && between::created_by_member(world, view.group) && !self.groups.is_empty();
         self.tally.count(Situation::GroupBootstrapped);
         if ledger.bootstrap.seats.len() < rules.seats {
             self.tally.count(Situation::BootstrappedWithEmptySeats);
@@ -465,10 +464,11 @@ impl Consensus {
             let (before, quarantined) = observed.map_or((false, false), |observed| {
                 (observed.must_not_bootstrap, !observed.quarantined.is_empty())
             });
-            let surplus = !rules.best_effort && present > rules.seats + rules.surge;
+            let surplus = rules.is_fixed() && present > rules.seats;
             before && (surplus || quarantined)
         };
-        ensure(predecessor.is_some() || !forbidden(node), || {
+        // The write of a takeover was sent some time before.
+        ensure(rules.mode == LockMode::Witness || !forbidden(node), || {
             format!(
                 "the creator of the group {} lists too many voters or a node with other settings",
                 view.group
@@ -494,7 +494,7 @@ impl Consensus {
             };
             let alive = world.process(other).ended.is_none();
             // A floor that it learned from the new group, or from another one since then, does not count.
-            let is_unchanged = alive && summary.raft_id == seat && summary.group.is_none();
+            let is_unchanged = rules.is_fixed() && alive && summary.raft_id == seat && summary.group.is_none();
             let other_floor = if is_unchanged { summary.floor } else { 0 };
             ledger.known_floor = ledger.known_floor.max(other_floor);
             ensure(view.bootstrap.token_base >= other_floor, || {
@@ -506,7 +506,7 @@ impl Consensus {
                 )
             })?;
         }
-        if ledger.bootstrap.token_base > ledger.wall_base {
+        if rules.is_fixed() && ledger.bootstrap.token_base > ledger.wall_base {
             self.tally.count(Situation::TokenByFloor);
         }
         self.groups.insert(view.group, ledger);
@@ -585,7 +585,7 @@ impl Consensus {
                     AbandonReason::Superseded => Situation::AbandonedForNewerGroup,
                     _ => Situation::AbandonedForConflict,
                 });
-                if *reason == AbandonReason::QuorumLost {
+                if *reason == AbandonReason::QuorumLost && fixed_voters(&world.process(node).config) > 0 {
                     contact::check_abandoned(world, &self.truth.borrow(), node)?;
                 }
                 if *reason == AbandonReason::NotBootstrapped
@@ -609,8 +609,8 @@ impl Consensus {
         }
     }
 
-    /// Checks that a replica abandons its group because of a conflict only after `Close` was committed in a group
-    /// that it met. A group in use does not yield to one that never granted locks.
+    /// Checks that a replica abandons its group because of a conflict only for a group that it has met, and that has
+    /// a higher rank. A group in use does not yield to one that never granted locks.
     fn check_yield(
         &self,
         world: &World,
@@ -618,29 +618,17 @@ impl Consensus {
         group: GroupId,
         reason: AbandonReason,
     ) -> Result<(), String> {
-        // Without a quorum, no group waits for the `Close` of another one.
-        if reason != AbandonReason::Conflict || self.best_effort {
+        if reason != AbandonReason::Conflict {
             return Ok(());
         }
         let conflicting = self.observed[node.0]
             .as_ref()
             .map_or(&[][..], |observed| &observed.conflicting_groups);
-        let closed = conflicting
-            .iter()
-            .filter_map(|other| self.groups.get(other))
-            .filter(|other| other.was_closed());
-        let closed: Vec<&Ledger> = closed.collect();
-        ensure(!closed.is_empty(), || {
-            format!(
-                "{} abandons the group {group} because of a conflict, but no conflicting group was closed",
-                describe(world, node)
-            )
-        })?;
-        let ours = self.groups.get(&group);
-        let yields = ours.is_none_or(|ours| closed.iter().any(|other| ours.may_yield_to(other)));
+        let mut others = conflicting.iter().filter_map(|other| self.groups.get(other));
+        let yields = self.groups.get(&group).is_none_or(|ours| others.any(|other| ours.may_yield_to(other)));
         ensure(yields, || {
             format!(
-                "{} abandons the group {group}, which has granted locks, for one that never did",
+                "{} abandons the group {group} because of a conflict, but has met no group with a higher rank",
                 describe(world, node)
             )
         })
@@ -650,9 +638,8 @@ impl Consensus {
 /// Checks how a replica may change from one input to the next.
 ///
 /// Its generation and its floor never decrease. While the replica stays the same, it keeps its group, its term and
-/// commit index never decrease, and it never changes its vote in a term. With `may_move` (no quorum), it may go to
-/// another group.
-fn check_raft_id(before: &ReplicaSummary, summary: &ReplicaSummary, may_move: bool) -> Result<(), String> {
+/// commit index never decrease, and it never changes its vote in a term.
+fn check_raft_id(before: &ReplicaSummary, summary: &ReplicaSummary) -> Result<(), String> {
     let (old, new) = (before.raft_id, summary.raft_id);
     ensure(new >= old && new.node == old.node, || {
         format!("{old} continues as {new}")
@@ -663,7 +650,7 @@ fn check_raft_id(before: &ReplicaSummary, summary: &ReplicaSummary, may_move: bo
             before.floor, summary.floor
         )
     })?;
-    if new != old || (may_move && before.group != summary.group) {
+    if new != old {
         return Ok(());
     }
     ensure(before.group.is_none() || before.group == summary.group, || {

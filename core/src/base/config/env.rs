@@ -41,7 +41,7 @@ impl Config {
     ///
     /// | setting | form |
     /// |---|---|
-    /// | `seeds` | separated by commas: `a.example:5000,b.example` |
+    /// | `seeds`, `voters` | separated by commas: `a.example:5000,b.example` |
     /// | `role` | `voter` or `observer` |
     /// | durations | a whole number of `ms`, `s`, `m` or `h`: `500ms`, `15s` |
     /// | optional values | `none` for `None` |
@@ -116,7 +116,11 @@ impl Variables {
                 self.found.push((field, name));
             }
             None => {
-                let value = value.to_string_lossy().into_owned();
+                // The URL of a witness may contain a password.
+                let value = match field {
+                    "witness" => String::from("(hidden)"),
+                    _ => value.to_string_lossy().into_owned(),
+                };
                 self.fault(name, value, T::FORM);
             }
         }
@@ -215,7 +219,7 @@ mod tests {
             ("QUORATE_ROLE", "observer"),
             ("QUORATE_CLUSTER_SIZE", "3"),
             ("QUORATE_MAX_TTL", "15s"),
-            ("QUORATE_ALLOW_OBSERVERS", "true"),
+            ("QUORATE_EXTERNAL_HOLDERS", "true"),
             ("QUORATE_REFRESH_INTERVAL", "none"),
             ("QUORATE_GOSSIP_FANOUT", "4"),
             ("QUORATE_INSECURE", "true"),
@@ -231,7 +235,7 @@ mod tests {
             (config.cluster_size, config.max_ttl),
             (3, Duration::from_secs(15))
         );
-        assert!(config.allow_observers);
+        assert!(config.external_holders);
         assert_eq!(config.tuning.refresh_interval, None);
         assert_eq!(config.tuning.gossip_fanout, 4);
         assert!(matches!(config.security, Security::Insecure));

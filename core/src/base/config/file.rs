@@ -1,10 +1,11 @@
 //! Reads settings from files, with serde.
 
 use super::text::Text;
-use alloc::string::ToString as _;
+use alloc::string::{String, ToString as _};
+use alloc::vec::Vec;
 use core::fmt;
 use core::marker::PhantomData;
-use serde::de::{Deserializer, Error, Unexpected, Visitor};
+use serde::de::{Deserializer, Error, SeqAccess, Unexpected, Visitor};
 
 /// Reads the value of a setting. It has the same form as in an environment variable; numbers and switches may also
 /// have their own types.
@@ -20,7 +21,7 @@ impl<T: Text> Setting<T> {
     }
 }
 
-impl<T: Text> Visitor<'_> for Setting<T> {
+impl<'de, T: Text> Visitor<'de> for Setting<T> {
     type Value = T;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -41,6 +42,14 @@ impl<T: Text> Visitor<'_> for Setting<T> {
 
     fn visit_i64<E: Error>(self, value: i64) -> Result<T, E> {
         self.read(&value.to_string(), Unexpected::Signed(value))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut seq: A) -> Result<T, A::Error> {
+        let mut items: Vec<String> = Vec::new();
+        while let Some(item) = seq.next_element()? {
+            items.push(item);
+        }
+        T::from_list(items).ok_or_else(|| Error::invalid_type(Unexpected::Seq, &self))
     }
 
     /// JSON has `null` for a value that is not set.

@@ -13,7 +13,9 @@ fn presets_and_defaults_are_valid() {
         valid(),
         valid().local(),
         valid().wan(),
-        valid().cluster_size(15).surge(7),
+        valid().cluster_size(15),
+        valid().voters(["a", "b"]).best_effort_locks(true),
+        valid().witness("kubernetes:orders"),
         Config::default().insecure(),
     ] {
         assert_eq!(config.validate(), Ok(()));
@@ -24,7 +26,7 @@ fn presets_and_defaults_are_valid() {
 fn validate_reports_all_faults_with_range() {
     let config = Config::new("host:0")
         .cluster_size(16)
-        .surge(9)
+        .max_seats(14)
         .tune(|tuning| tuning.heartbeat_interval(Duration::ZERO))
         .metadata(alloc::vec![0; 513])
         .tune(|tuning| tuning.window_bytes(5_usize))
@@ -37,7 +39,7 @@ fn validate_reports_all_faults_with_range() {
         "bind",
         "metadata",
         "cluster_size",
-        "surge",
+        "max_seats",
         "heartbeat_interval",
         "probe_timeout",
         "window_bytes",
@@ -212,7 +214,7 @@ quickcheck! {
         let config = Config::new("a").tune(|tuning| tuning
             .heartbeat_interval(Duration::from_nanos(a)))
             .cluster_size(b)
-            .surge(b)
+            .max_seats(b)
             .max_message_size(c)
             .drift_permille(d);
         let _ = config.validate();
@@ -246,5 +248,18 @@ fn lock_settings_out_of_range_are_rejected() {
     ] {
         let fault = config.validate().err().map(|error| error.faults[0].field);
         assert_eq!(fault, Some(field));
+    }
+}
+
+#[test]
+fn settings_for_locks_are_refused_when_they_contradict_each_other() {
+    for (config, text) in [
+        (valid().voters(["a"]).cluster_size(1), "cluster_size = 1: must be 0 if witness or voters is set"),
+        (valid().voters(["a"]).witness("file:/a"), "voters = [\"a\"]: must be empty if witness is set"),
+        (valid().voters(["a", "b", "a"]), "voters = \"a\": must be different names of 1 to 64 bytes"),
+        (valid().witness("host=db password=secret"), "witness = \"(hidden)\": must be a URL"),
+    ] {
+        let error = config.validate().unwrap_err().to_string();
+        assert!(error.contains(text), "{error}");
     }
 }

@@ -1,6 +1,6 @@
 //! How people write the values of settings, in environment variables and in files.
 
-use super::Role;
+use super::{Role, WitnessUrl};
 use crate::base::{Duration, parse_duration};
 use alloc::string::{String, ToString as _};
 use alloc::vec::Vec;
@@ -13,6 +13,27 @@ pub(super) trait Text: Sized {
 
     /// Reads a value. Returns `None` if the text has another form.
     fn read(text: &str) -> Option<Self>;
+
+    /// Takes a list from a file. Returns `None` if the setting is not a list.
+    #[cfg(feature = "serde")]
+    fn from_list(_: Vec<String>) -> Option<Self> {
+        None
+    }
+}
+
+impl Text for Vec<String> {
+    const FORM: &'static str = "a list, separated by commas";
+
+    fn read(text: &str) -> Option<Self> {
+        let entries = text.split(',').map(str::trim);
+        let entries = entries.filter(|entry| !entry.is_empty());
+        Some(entries.map(String::from).collect())
+    }
+
+    #[cfg(feature = "serde")]
+    fn from_list(items: Vec<String>) -> Option<Self> {
+        Some(items)
+    }
 }
 
 macro_rules! text {
@@ -31,24 +52,16 @@ macro_rules! text {
 text! {
     String, "text", |text| Some(text.to_string());
     Vec<u8>, "text", |text| Some(text.as_bytes().to_vec());
-    Vec<String>, "names and addresses, separated by commas", |text| Some(list(text));
     bool, "true or false", |text| text.parse().ok();
     u8, "a whole number up to 255", |text| text.parse().ok();
     u16, "a whole number up to 65535", |text| text.parse().ok();
     u32, "a whole number up to 4294967295", |text| text.parse().ok();
     usize, "a whole number", |text| text.parse().ok();
+    WitnessUrl, "a URL such as kubernetes:orders", |text| Some(text.into());
     Role, "voter or observer", role;
     Duration, "a duration such as 500ms, 15s, 2m or 1h", duration;
     Option<Duration>, "none, or a duration such as 500ms, 15s, 2m or 1h", |text| optional(text, duration);
     Option<SocketAddr>, "none, or ip:port", |text| optional(text, |text| text.parse().ok());
-}
-
-fn list(text: &str) -> Vec<String> {
-    let entries = text.split(',').map(str::trim);
-    entries
-        .filter(|entry| !entry.is_empty())
-        .map(String::from)
-        .collect()
 }
 
 fn role(text: &str) -> Option<Role> {

@@ -86,12 +86,12 @@ tuning! {
     /// Time that a bootstrap candidate with enough votes waits for the remaining voters, 0 to 1 min. Default 3 s.
     ///
     /// If some of them are members already, it waits twice `heartbeat_timeout` longer, because a group that begins
-    /// with all voters can grant locks at once. With `surge`, `allow_observers` or `external_holders` no group can, so
+    /// with all voters can grant locks at once. With `voters` or `external_holders` no group can, so
     /// the wait is not longer.
     bootstrap_wait: Duration = secs(3),
-    /// Maximum time that a leaving node stays while its group needs its vote or its records of planned runs, or while
-    /// another node takes over the leadership from it. 0 to 10 min. It begins when all locks of the node are released.
-    /// Default 10 s.
+    /// Maximum time that a leaving node stays while its group needs its vote or its records of planned runs, while
+    /// another node takes over the leadership from it, or while the last leader releases the witness. 0 to 10 min. It
+    /// begins when all locks of the node are released. Default 10 s.
     leave_wait: Duration = secs(10),
 
     /// Maximum number of received messages of one peer that wait for the application, 1 to 65,536. Beyond it, the

@@ -1,7 +1,7 @@
 //! Validates a config. All faults are reported at once, each with the field, its value and the allowed range.
 
 use super::{
-    Config, DRIFT_PERMILLE, MAX_CLUSTER_SIZE, MAX_METADATA, MAX_NAME, MAX_TTL, Role, Security, Seed, ms, secs,
+    Config, DRIFT_PERMILLE, MAX_CLUSTER_SIZE, MAX_METADATA, MAX_NAME, MAX_TTL, Security, Seed, ms, secs,
 };
 use crate::base::{Duration, is_shareable};
 use alloc::format;
@@ -143,16 +143,19 @@ impl Config {
 
     fn check_cluster(&self, faults: &mut Faults) {
         faults.range("cluster_size", self.cluster_size, 0, MAX_CLUSTER_SIZE);
-        if self.role == Role::Observer && self.surge > 0 {
-            faults.add(
-                "surge",
-                self.surge,
-                "0 for an observer, which adopts the cluster's settings",
-            );
-        } else {
-            let spare = usize::from(self.cluster_size).saturating_sub(self.quorum_size());
-            faults.range("surge", usize::from(self.surge), 0, spare);
+        self.check_voters(faults);
+        if self.witness.is_set() && self.witness.kind().is_none() {
+            let allowed = "a URL such as kubernetes:orders, postgres://host/database or file:/path";
+            faults.add("witness", &self.witness, allowed);
         }
+        if self.witness.is_set() && !self.voters.is_empty() {
+            faults.add("voters", &self.voters, "empty if witness is set");
+        }
+        if self.cluster_size > 0 && (self.witness.is_set() || !self.voters.is_empty()) {
+            faults.add("cluster_size", self.cluster_size, "0 if witness or voters is set");
+        }
+        // A group has one or two more seats while it replaces some.
+        faults.range("max_seats", self.max_seats, 1, MAX_CLUSTER_SIZE - 2);
         faults.range("max_ttl", self.max_ttl, *MAX_TTL.start(), *MAX_TTL.end());
         let drift = self.drift_permille;
         faults.range(
@@ -161,6 +164,17 @@ impl Config {
             *DRIFT_PERMILLE.start(),
             *DRIFT_PERMILLE.end(),
         );
+    }
+
+    fn check_voters(&self, faults: &mut Faults) {
+        if self.voters.len() > MAX_CLUSTER_SIZE.into() {
+            faults.add("voters", self.voters.len(), format!("at most {MAX_CLUSTER_SIZE} names"));
+        }
+        for (index, name) in self.voters.iter().enumerate() {
+            if !(1..=MAX_NAME).contains(&name.len()) || self.voters[..index].contains(name) {
+                faults.add("voters", name, format!("different names of 1 to {MAX_NAME} bytes"));
+            }
+        }
     }
 
     fn check_timing(&self, faults: &mut Faults) {

@@ -2,7 +2,7 @@ use super::super::testing::{NOW, Tested, announcement, group_of, log, replica, s
 use super::super::view::view;
 use super::*;
 use crate::base::{Duration, RaftId};
-use crate::locks::{FLOOR_AHEAD, Grant, RequestNumber, SentAt, Token};
+use crate::locks::{FLOOR_AHEAD, Grant, MAX_NEW_TOKENS, RequestNumber, SentAt, Token};
 use crate::raft::{Command, Entry, Position};
 
 const FIRST: Position = Position { term: 1, index: 1 };
@@ -59,12 +59,6 @@ fn terms_are_accepted_near_known_ones() {
 }
 
 #[test]
-fn best_effort_group_accepts_only_first_term() {
-    let leader = Tested::leader(0);
-    assert!(accepts_term(&leader, 1) && !accepts_term(&leader, 2));
-}
-
-#[test]
 fn second_leader_and_falling_terms_are_refused() {
     let leader = Tested::leader(1);
     let noop = |&term: &Term| Entry {
@@ -112,19 +106,6 @@ fn vote_floors_are_accepted_for_any_wall_clock() {
 }
 
 #[test]
-fn absurd_announcements_are_refused_in_best_effort_groups() {
-    for (cluster_size, is_refused) in [(0, true), (1, false)] {
-        for (attempt, token_base) in [((1 << 62) - 1, 0), (2, u64::MAX)] {
-            let mut leader = Tested::leader(cluster_size);
-            let creator = replica(2);
-            let group = GroupId { creator, attempt };
-            announce(&mut leader, group, FIRST, token_base);
-            assert_eq!(leader.state.sightings.get(group).is_none(), is_refused);
-        }
-    }
-}
-
-#[test]
 fn granted_token_raises_floor_of_its_addressee() {
     let mut leader = Tested::leader(1);
     let token = leader.raft().floor();
@@ -164,4 +145,15 @@ fn removal_is_accepted_when_it_follows_the_highest_accepted_record() {
     let highest = MAX_CLOCK_BASE + MAX_NEW_TOKENS + wall.as_unix_micros();
     assert!(accepts(NOW, highest) && !accepts(NOW, highest + 1));
     assert!(accepts(NOW + Duration::from_millis(1), highest + 1));
+}
+
+#[test]
+fn announced_floor_lifts_best_effort_tokens_unless_it_is_absurd() {
+    let high = MAX_CLOCK_BASE;
+    for (cluster_size, floor, is_lifted) in [(0, high, true), (0, u64::MAX, false), (1, high, false)] {
+        let mut leader = Tested::leader(cluster_size);
+        leader.hear(NOW, Announcement { floor, ..announcement(2) });
+        leader.run_timers(NOW + Duration::from_secs(1));
+        assert_eq!(leader.state.locks.table().last_token() >= high, is_lifted);
+    }
 }

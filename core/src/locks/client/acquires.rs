@@ -126,13 +126,6 @@ impl Acquires {
         self.open.remove(&request);
     }
 
-    /// Shortens the leases that unsent requests ask for.
-    pub(super) fn limit_ttl(&mut self, max_ttl: u32) {
-        for acquire in self.open.values_mut().filter(|acquire| acquire.copies == 0) {
-            acquire.spec.ttl = acquire.spec.ttl.min(max_ttl);
-        }
-    }
-
     pub(super) fn on_queued(&mut self, now: Instant, request: RequestNumber) {
         if let Some(acquire) = self.open.get_mut(&request) {
             acquire.queued = true;
@@ -404,10 +397,6 @@ fn error_of(denial: Denial, spec: &LockSpec) -> LockError {
             capacity: spec.capacity,
         },
         Denial::NotOpen => LockError::NotOpen,
-        Denial::Ttl(max_ms) => LockError::Ttl {
-            ttl_ms: spec.ttl.into(),
-            max_ms,
-        },
     }
 }
 

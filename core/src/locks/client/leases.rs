@@ -11,6 +11,9 @@ use crate::locks::outcome::{LockError, LockEvent, LockId, LostReason};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
+/// Minimum interval between two renewals of a lease.
+const MIN_INTERVAL: Duration = Duration::from_millis(80);
+
 /// Lock that this node holds.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Held {
@@ -21,6 +24,9 @@ struct Held {
     numbered_at: Instant,
     /// Requested length of the lease, in milliseconds.
     ttl: u32,
+    /// Length of the lease in the last renewal, in milliseconds; at first `ttl`. It is below `ttl` if the leader has a
+    /// lower `max_ttl`, or if its mandate ends earlier.
+    lease: u32,
     /// End of the local lease.
     until: Instant,
     renew_at: Instant,
@@ -29,9 +35,7 @@ struct Held {
     at_risk: bool,
     /// Whether a longer `ttl` still has to be confirmed by the leader.
     raising: bool,
-    /// Whether another group granted the lock, and the current group has not renewed it yet.
-    moved: bool,
-    /// Whether the replica that was granted the lock has ended. No leader takes calls about the lock then.
+    /// Whether the group of the lock, or the replica that was granted the lock, has ended. No leader takes calls about the lock then.
     abandoned: bool,
     /// Why the lease is no longer renewed; `None` if it is renewed.
     end_reason: Option<LostReason>,
@@ -53,8 +57,23 @@ impl Held {
     /// The leader does not answer the first call for a longer ttl. That call is repeated soon, while the current,
     /// shorter lease lasts.
     fn resend_after(&self) -> Duration {
-        let ttl = if self.raising { 0 } else { self.ttl };
-        Duration::from_millis(u64::from(ttl / 12).clamp(80, 1000))
+        let lease = if self.raising { 0 } else { self.lease.min(self.ttl) };
+        Duration::from_millis(u64::from(lease / 12)).clamp(MIN_INTERVAL, Duration::from_secs(1))
+    }
+
+    /// Plans the next renewal by the length of the lease in a reply.
+    fn follow(&mut self, sent_at: Instant, lease: u32, has_extended: bool) {
+        let lease = lease.min(self.ttl);
+        let next = sent_at + third(lease).max(MIN_INTERVAL);
+        if has_extended && !self.raising {
+            self.renew_at = next;
+        } else if lease < self.ttl {
+            // The present lease is longer than any that this leader gives. The next renewal must not come too late.
+            self.renew_at = self.renew_at.min(next);
+        }
+        if has_extended || lease < self.lease {
+            self.lease = lease;
+        }
     }
 
     fn is_due_soon(&self, now: Instant) -> bool {
@@ -129,13 +148,13 @@ impl LocalLeases {
             group,
             numbered_at: request.numbered_at,
             ttl,
+            lease: ttl,
             until,
             // A lease that was granted from the queue is short, so it is renewed at once.
             renew_at: if lease < ttl { now } else { sent_at + third(ttl) },
             risk_at: sent_at + 2 * third(lease),
             at_risk: false,
             raising: false,
-            moved: false,
             abandoned: false,
             end_reason: None,
         };
@@ -161,9 +180,26 @@ impl LocalLeases {
         leases: &[(Token, u32)],
         out: &mut Actions,
     ) {
+        let sent_at = sent_at.instant();
         for &(token, lease) in leases {
-            out.events
-                .extend(self.extend(now, group, token, sent_at.instant(), lease));
+            let renewed = self.extend(now, group, token, sent_at, lease);
+            let is_current = |held: &Held| held.group == group && held.end_reason.is_none() && sent_at <= now;
+            if self.held.get(&token).is_some_and(is_current) {
+                self.change(token, |held| held.follow(sent_at, lease, renewed.is_some()));
+            }
+            out.events.extend(renewed);
+        }
+    }
+
+    /// Handles a late copy of a grant. It may have a shorter lease, so the renewal that is under way goes on.
+    pub(super) fn on_granted_again(&mut self, now: Instant, group: GroupId, grant: Grant, out: &mut Actions) {
+        let renewed = self.extend(now, group, grant.token, grant.sent_at.instant(), grant.lease);
+        out.events.extend(renewed);
+    }
+
+    pub(super) fn on_raised(&mut self, group: GroupId, token: Token, ttl: u32) {
+        if self.is_of_group(token, group) {
+            self.change(token, |held| held.raising &= ttl < held.ttl);
         }
     }
 
@@ -190,15 +226,13 @@ impl LocalLeases {
             return None;
         }
         self.change(token, |held| {
-            held.until = until;
-            held.risk_at = sent_at + 2 * third(lease);
-            held.at_risk = false;
-            held.moved = false;
-            held.raising &= lease < held.ttl;
-            // A late copy of a grant has a shorter lease, so the renewal that is under way goes on.
-            if lease == held.ttl {
-                held.renew_at = sent_at + third(held.ttl);
+            // While the mandate of the leader runs out, each renewal names almost the same end. That does not lower
+            // the risk.
+            if lease == held.ttl || until - held.until >= third(lease) / 2 {
+                held.risk_at = sent_at + 2 * third(lease);
+                held.at_risk = false;
             }
+            held.until = until;
             LockEvent::Renewed { id: held.id, until }
         })
     }
@@ -250,19 +284,6 @@ impl LocalLeases {
         }
     }
 
-    /// Renews the locks of an earlier group at the group that took over. Locks that this group does not have are lost.
-    pub(super) fn move_to(&mut self, now: Instant, group: GroupId) {
-        for token in self.select(|held| held.group != group) {
-            self.change(token, |held| {
-                held.group = group;
-                held.moved = true;
-                if held.end_reason.is_none_or(|reason| reason == LostReason::Revoked) {
-                    held.renew_at = now;
-                }
-            });
-        }
-    }
-
     pub(super) fn stop_renewing(&mut self, id: LockId) -> Result<(), LockError> {
         self.change_renewed(id, |held| held.stop_renewing(LostReason::Expired))
     }
@@ -287,10 +308,10 @@ impl LocalLeases {
         }
     }
 
-    /// Stops all holders of a replica that ends. Their leases stay, but no further call mentions them.
-    pub(super) fn abandon(&mut self, reason: LostReason, out: &mut Actions) {
-        self.stop_all(reason, out);
-        for token in self.select(|_| true) {
+    /// Stops the holders of all groups except `kept`. Their leases stay, but no further call mentions them.
+    pub(super) fn abandon(&mut self, kept: Option<GroupId>, reason: LostReason, out: &mut Actions) {
+        for token in self.select(|held| Some(held.group) != kept) {
+            self.stop_holder(token, reason, out);
             self.change(token, |held| {
                 held.abandoned = true;
                 held.renew_at = Instant::FAR_FUTURE;
@@ -358,8 +379,6 @@ impl LocalLeases {
         let mut held = self.remove(token)?;
         if revoked {
             held.end_reason = Some(LostReason::Revoked);
-        } else if held.moved {
-            held.end_reason = Some(LostReason::Conflict);
         }
         out.events.push(held.lost(token));
         Some(held.key)
@@ -462,7 +481,7 @@ mod tests {
         leases.finish(request.id).unwrap();
         assert_eq!(leases.expire(at(2999), &mut out), []);
         let mut abandoned = leases.clone();
-        abandoned.abandon(LostReason::Abandoned, &mut out);
+        abandoned.abandon(None, LostReason::Abandoned, &mut out);
         assert_eq!(
             leases.expire(at(3000), &mut out),
             [(grant.token, request.spec.key.clone())]

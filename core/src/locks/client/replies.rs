@@ -27,6 +27,7 @@ impl Client {
             LockReply::Renewed { sent_at, ref leases } => {
                 self.leases.on_renewed(now, group, sent_at, leases, out);
             }
+            LockReply::Raised { token, ttl } => self.leases.on_raised(group, token, ttl),
             LockReply::NotHeld { ref tokens, revoked } => self.on_not_held(now, group, tokens, revoked, out),
             LockReply::Stop { ref tokens } => self.on_stop(now, group, tokens, out),
             LockReply::Released { ref tokens } => self.releases.on_released(now, tokens),
@@ -49,8 +50,9 @@ impl Client {
     fn accepts(&self, group: GroupId, reply: &LockReply) -> bool {
         let is_current = self.link.leader().is_some_and(|(current, _)| current == group);
         match reply {
-            // After a move to another group, the client repeats its requests and releases until that group answers.
-            LockReply::Granted(_) | LockReply::Released { .. } => is_current || !self.may_move,
+            // No leader would renew the lease of an earlier group. The request goes to the current group instead.
+            LockReply::Granted(_) => is_current || self.link.leader().is_none(),
+            LockReply::Released { .. } => true,
             // Only the current group decides about open requests.
             LockReply::Queued { .. }
             | LockReply::Denied { .. }
@@ -58,6 +60,7 @@ impl Client {
             | LockReply::Cancelled { .. } => is_current,
             // Each lease and each batch of records has its own group, which its part compares.
             LockReply::Renewed { .. }
+            | LockReply::Raised { .. }
             | LockReply::NotHeld { .. }
             | LockReply::Stop { .. }
             | LockReply::Recorded { .. } => true,
@@ -80,8 +83,7 @@ impl Client {
     fn on_granted(&mut self, now: Instant, group: GroupId, grant: Grant, out: &mut Actions) {
         let Grant { request, token, .. } = grant;
         if self.leases.contains(token) {
-            let renewal = [(token, grant.lease)];
-            return self.leases.on_renewed(now, group, grant.sent_at, &renewal, out);
+            return self.leases.on_granted_again(now, group, grant, out);
         }
         if self.releases.contains(token) {
             return;
@@ -127,7 +129,6 @@ impl Client {
 
     /// Releases a revoked lock that this client does not hold. Its grant may be in transit, and arrive later.
     fn release_revoked(&mut self, now: Instant, group: GroupId, token: Token, key: Option<Key>) {
-        // A lock that moved to another group can only be revoked by that group.
         if self.leases.contains(token) {
             return;
         }

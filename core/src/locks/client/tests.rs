@@ -1,7 +1,7 @@
 //! Tests of the client: its leases and requests.
 
 mod late;
-mod moving;
+mod leaders;
 mod queries;
 mod runs;
 
@@ -46,8 +46,7 @@ pub(super) fn spec(ttl: u32) -> LockSpec {
 }
 
 fn client() -> Client {
-    let mut client = Client::default();
-    client.apply_settings(30_000, 10, false);
+    let mut client = Client::new(LockLimits::default());
     client.set_leader(at(0), Some((group(), raft_id(1))));
     client
 }
@@ -133,28 +132,6 @@ fn lease_counts_from_sent_at_up_to_requested_ttl() {
     assert_eq!(until(&client), Some(14_900));
     // A reply to a message that was never sent has no effect.
     assert_eq!(handle_reply(&mut client, 5000, &renewed(5001, 10_000)), []);
-}
-
-/// An observer may have a higher limit in its own settings until it receives the one of the group.
-#[test]
-fn request_fails_with_group_limit_when_ttl_is_too_long() {
-    let mut client = client();
-    let id = client.acquire(at(0), spec(20_000), None).unwrap();
-    timeout(&mut client, 0);
-    let reason = Denial::Ttl(15_000);
-    let events = handle_reply(
-        &mut client,
-        10,
-        &LockReply::Denied {
-            request: RequestNumber(1),
-            reason,
-        },
-    );
-    let error = LockError::Ttl {
-        ttl_ms: 20_000,
-        max_ms: 15_000,
-    };
-    assert_eq!(events, [LockEvent::Failed { id, error }]);
 }
 
 #[test]
@@ -413,6 +390,7 @@ fn ttl_is_raised_when_earlier_raise_was_higher() {
         timeout(&mut client, 200).calls,
         [LockCall::Raise { sent_at, token, ttl }]
     );
+    handle_reply(&mut client, 300, &LockReply::Raised { token, ttl });
     handle_reply(&mut client, 300, &renewed(200, 20_000));
     assert_eq!(until(&client), Some(200 + 19_800));
     assert!(matches!(

@@ -218,7 +218,6 @@ fn denial(g: &mut Gen) -> Denial {
         3 => Denial::TableFull,
         4 => Denial::TooManyRequests,
         5 => Denial::Invalid,
-        6 => Denial::Ttl(number),
         _ => Denial::NotOpen,
     }
 }
@@ -292,8 +291,7 @@ fn reply(g: &mut Gen) -> LockReply {
 fn table(g: &mut Gen) -> Table {
     let mut table = Table::new(100);
     for _ in 0..u8::arbitrary(g) % 24 {
-        let open = u8::arbitrary(g) % 8 > 0;
-        table.apply(&change(g), open);
+        table.apply(&change(g));
     }
     table
 }
@@ -352,6 +350,8 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         },
         Change::Downgrade { owner, token },
         Change::HandedOver,
+        Change::LiftTokens { floor: 1 << 40 },
+        Change::LiftTokens { floor: 1 << 40 },
     ];
     let (tokens, requests, spec) = (vec![token], vec![request], sample_spec());
     let calls = vec![
@@ -418,7 +418,6 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         Denial::TooManyRequests,
         Denial::Invalid,
         Denial::NotOpen,
-        Denial::Ttl(60_000),
     ];
     let mut replies = vec![
         LockReply::Granted(Grant {
@@ -460,6 +459,8 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         },
         LockReply::Recorded { number: 3 },
         LockReply::Downgraded { token },
+        LockReply::Raised { token, ttl: 20_000 },
+        LockReply::Raised { token, ttl: 20_000 },
     ]);
     (changes, calls, replies)
 }
@@ -467,7 +468,7 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
 fn sample_page(owner: RaftId) -> LockPage {
     let mut table = Table::new(0x1000);
     for change in history(owner) {
-        table.apply(&change, true);
+        table.apply(&change);
     }
     let now = crate::base::Instant::from_millis(1000);
     let deadline = |_| Some(crate::base::Instant::from_millis(10_000));
@@ -541,14 +542,14 @@ fn batch_is_refused_when_it_does_not_fit_into_an_entry() {
 
 /// Random changes in random order, each with whether the group is open.
 #[derive(Clone, Debug)]
-struct RandomChanges(Vec<(Change, bool)>);
+struct RandomChanges(Vec<Change>);
 
 impl Arbitrary for RandomChanges {
     fn arbitrary(g: &mut Gen) -> Self {
         let count = usize::arbitrary(g) % 40;
         Self(
             (0..count)
-                .map(|_| (change(g), u8::arbitrary(g) % 8 > 0))
+                .map(|_| change(g))
                 .collect(),
         )
     }
@@ -628,9 +629,9 @@ quickcheck! {
     /// Applying a change again, other than a grant, gives no further token.
     fn random_changes_keep_table_valid(changes: RandomChanges) -> Result<(), String> {
         let mut table = Table::new(100);
-        for (change, open) in &changes.0 {
+        for change in &changes.0 {
             let before = table.last_token();
-            let effects = table.apply(change, *open);
+            let effects = table.apply(change);
             for effect in &effects {
                 if let crate::locks::Effect::Granted { token, .. } = effect
                     && *token <= Token(before)
@@ -642,7 +643,7 @@ quickcheck! {
                 return Err(fault);
             }
             let mut copy = table.clone();
-            let repeated = copy.apply(change, *open);
+            let repeated = copy.apply(change);
             if copy.last_token() != table.last_token() && !matches!(change, Change::Grant { .. }) {
                 return Err(format!("{change:?} twice: {repeated:?}"));
             }
@@ -659,7 +660,7 @@ quickcheck! {
     }
 
     fn changes_round_trip(changes: RandomChanges) -> bool {
-        changes.0.iter().all(|(change, _)| has_one_encoding(change))
+        changes.0.iter().all(has_one_encoding)
     }
 
     /// After a change of one byte, a message is refused, or an honest sender could have written it.
@@ -705,7 +706,7 @@ fn frames_match_the_documented_vectors() {
     };
     let table = |changes: &[Change]| {
         let mut table = Table::new(0x1000);
-        changes.iter().for_each(|change| drop(table.apply(change, true)));
+        changes.iter().for_each(|change| drop(table.apply(change)));
         table.encode()
     };
     let (changes, calls, replies) = samples(owner);

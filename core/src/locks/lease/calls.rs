@@ -22,7 +22,8 @@ impl Leases {
     /// Handles a call of a client.
     ///
     /// Uncommitted entries cannot be compacted. So a full log takes no call that needs an entry, and the client
-    /// retransmits it. Renewals and keepalives still count, so leases and places in the queue do not expire.
+    /// retransmits it. Renewals and keepalives still count, so leases and places in the queue do not expire. A leader
+    /// without a mandate drops new requests and queries in the same way.
     pub(in crate::locks) fn handle_call(
         &mut self,
         cx: &LeaseContext<'_>,
@@ -46,6 +47,7 @@ impl Leases {
                 if self.handle_retransmission(cx, from, request, receipt(sent_at), round, actions)
                     || request < lowest_open
                     || log.full
+                    || cx.cap.is_none()
                 {
                     return;
                 }
@@ -82,15 +84,19 @@ impl Leases {
             }
             LockCall::Raise { sent_at, token, ttl } => {
                 let lease = self.renew(cx, from, token, receipt(sent_at), true);
-                let is_settled = ttl <= lease || lease == 0 || ttl > cx.limits.max_ttl;
-                if is_settled || log.full {
+                let allowed = ttl.min(cx.limits.max_ttl);
+                if allowed <= lease {
+                    actions.replies.push((from, LockReply::Raised { token, ttl }));
+                }
+                if allowed <= lease || lease == 0 || log.full {
                     self.defer_renewal_reply(from, sent_at, [(token, lease)].into(), None, round);
                 } else {
                     // SAFETY (raise): a longer lease is promised only when it is committed.
-                    let owner = from;
+                    let (owner, ttl) = (from, allowed);
                     actions.changes.push(Change::Raise { owner, token, ttl });
                 }
             }
+            LockCall::Revoke { .. } | LockCall::List { .. } | LockCall::Watch { .. } if cx.cap.is_none() => {}
             LockCall::Release { .. }
             | LockCall::Cancel { .. }
             | LockCall::Revoke { .. }
@@ -150,7 +156,11 @@ impl Leases {
                 .replies
                 .push((from, LockReply::Denied { request, reason }));
         }
-        let spec = Arc::new(spec.clone());
+        let spec = Arc::new(LockSpec {
+            // The client may have a higher `max_ttl` than this leader.
+            ttl: spec.ttl.min(cx.limits.max_ttl),
+            ..spec.clone()
+        });
         // The lease counts from the first copy of the acquire, so it is no longer than its client expects.
         self.appended.insert((from, request), (receipt, spec.clone()));
         actions.changes.push(Change::Acquire {
@@ -172,11 +182,8 @@ impl Leases {
     ) -> Option<Denial> {
         let (table, limits) = (cx.table, cx.limits);
         let units = (1..=spec.capacity).contains(&spec.units);
-        if !units || spec.metadata.len() > MAX_METADATA_BYTES {
+        if !units || spec.metadata.len() > MAX_METADATA_BYTES || spec.ttl < MIN_TTL {
             return Some(Denial::Invalid);
-        }
-        if !(MIN_TTL..=limits.max_ttl).contains(&spec.ttl) {
-            return Some(Denial::Ttl(limits.max_ttl));
         }
         if exceeds_limits(cx, from, request, lowest_open) {
             return Some(Denial::TooManyRequests);

@@ -38,14 +38,10 @@ impl Leases {
         }
     }
 
-    /// Sets whether the group grants locks. When it opens, waiters are granted.
-    pub(crate) fn set_open(&mut self, cx: &LeaseContext<'_>, open: bool, actions: &mut Actions) {
-        let opens = open && !self.open;
-        self.open = open;
-        if opens {
-            for (key, _) in cx.table.locks().filter(|(_, lock)| lock.waiting() > 0) {
-                self.grant_next(cx, key, actions);
-            }
+    /// Appends the grants that have waited for a mandate.
+    pub(crate) fn grant_all(&mut self, cx: &LeaseContext<'_>, actions: &mut Actions) {
+        for (key, _) in cx.table.locks() {
+            self.grant_next(cx, key, actions);
         }
     }
 
@@ -60,7 +56,7 @@ impl Leases {
     /// **SAFETY (queue grants)** A grant counts from the last message of the waiter that this leader received in its
     /// term before it appended the grant. A waiter without such a message is not granted.
     pub(super) fn grant_next(&mut self, cx: &LeaseContext<'_>, key: &Key, actions: &mut Actions) {
-        let Some(lock) = cx.table.lock(key).filter(|lock| self.open && lock.waiting() > 0) else {
+        let Some(lock) = cx.table.lock(key).filter(|lock| cx.cap.is_some() && lock.waiting() > 0) else {
             return;
         };
         let ended_units = self.ended_units.get(key).copied().unwrap_or_default();
@@ -234,11 +230,13 @@ impl Leases {
         };
         let lease = cx.limits.first_lease(holder.ttl, holder.queued);
         self.extend(cx.now, token, cx.limits.deadline(receipt.received_at, lease));
+        // If the mandate has ended since the grant was appended, the client finds the grant with a later call.
+        let Some(cap) = cx.cap else { return };
         let granted = LockReply::Granted(Grant {
             request,
             token,
             sent_at: receipt.sent_at,
-            lease,
+            lease: lease.min(cap),
         });
         actions.replies.push((owner, granted));
     }

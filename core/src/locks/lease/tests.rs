@@ -37,6 +37,7 @@ struct Leader {
     leases: Leases,
     table: Table,
     limits: LockLimits,
+    cap: Option<u32>,
     round: u64,
     appended: VecDeque<Change>,
     replies: Vec<Reply>,
@@ -48,11 +49,11 @@ impl Leader {
             leases: Leases::default(),
             table: Table::new(100),
             limits: LockLimits::default(),
+            cap: Some(u32::MAX),
             round: 1,
             appended: VecDeque::new(),
             replies: Vec::new(),
         };
-        leader.set_open(now, true);
         leader.serve(now);
         leader
     }
@@ -63,20 +64,22 @@ impl Leader {
             now: at(now),
             limits: self.limits,
             table: &self.table,
+            cap: self.cap,
         };
         act(&mut self.leases, &cx, &mut actions);
         self.appended.extend(actions.changes);
         self.replies.extend(actions.replies);
     }
 
-    fn set_open(&mut self, now: u64, open: bool) {
-        self.with(now, |leases, cx, actions| leases.set_open(cx, open, actions));
+    fn set_cap(&mut self, now: u64, cap: Option<u32>) {
+        self.cap = cap;
+        self.with(now, Leases::grant_all);
     }
 
     /// Replaces the leader by a new one with the same table. Changes that are not applied are lost.
     fn serve(&mut self, now: u64) {
         self.appended.clear();
-        self.with(now, |leases, cx, _| *leases = Leases::serve(cx, leases.open));
+        self.with(now, |leases, cx, _| *leases = Leases::serve(cx));
     }
 
     fn call(&mut self, now: u64, from: u8, call: &LockCall) {
@@ -132,7 +135,7 @@ impl Leader {
     /// Commits and applies all appended changes.
     fn commit(&mut self, now: u64) {
         while let Some(change) = self.appended.pop_front() {
-            for effect in self.table.apply(&change, true) {
+            for effect in self.table.apply(&change) {
                 self.with(now, |leases, cx, actions| leases.applied(cx, &effect, actions));
             }
         }
@@ -422,7 +425,8 @@ fn longer_ttl_is_promised_when_committed() {
     leader.commit(1500);
     leader.call(2000, 1, &raise(SentAt(2000)));
     leader.round();
-    assert_eq!(leader.replies(), [(raft_id(1), renewed(101, 2000, 20_000))]);
+    let raised = LockReply::Raised { token: Token(101), ttl: 20_000 };
+    assert_eq!(leader.replies(), [(raft_id(1), raised), (raft_id(1), renewed(101, 2000, 20_000))]);
     assert_eq!(leader.deadline(101), Some(22_200));
 }
 
@@ -557,12 +561,12 @@ fn waiters_are_not_granted_while_group_is_closed() {
     leader.acquire(0, 1, 1, spec("a"));
     leader.acquire(0, 2, 1, spec("a"));
     leader.commit(0);
-    leader.set_open(1, false);
+    leader.set_cap(1, None);
     leader.wait(1000, 2, 1);
     leader.release(1000, 1, 101);
     leader.commit(1000);
     assert_eq!(leader.token_of(2, 1), None);
-    leader.set_open(2000, true);
+    leader.set_cap(2000, Some(u32::MAX));
     leader.commit(2000);
     assert_eq!(leader.token_of(2, 1), Some(102));
 }

@@ -30,8 +30,9 @@ fn acquire(table: &mut Table, node: u8, request: u64, key: &str, priority: u8, p
         lowest_open: RequestNumber(0),
         spec: Arc::new(spec),
     };
-    table.pass_on(100 + table.tokens().max().map_or(0, |token| token.0));
-    table.apply(&change, true);
+    let floor = 100 + table.tokens().max().map_or(0, |token| token.0);
+    table.apply(&Change::LiftTokens { floor });
+    table.apply(&change);
 }
 
 /// Reads all pages, and returns a description of each row.
@@ -139,9 +140,7 @@ fn pages_contain_each_row_once_despite_changes() {
         table.apply(
             &Change::DropOwner {
                 node: raft_id(seen[0]).node,
-            },
-            true,
-        );
+            });
     }
     seen.sort_unstable();
     assert_eq!(seen, (0..60).collect::<Vec<_>>());

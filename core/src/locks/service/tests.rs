@@ -20,8 +20,7 @@ fn raft_id(name: u8) -> RaftId {
 fn service(name: u8, cluster_size: u8) -> Service {
     let rules = Rules {
         cluster_size,
-        surge: 0,
-        allow_observers: false,
+        mode: LockMode::ClusterSize,
         grace: Duration::from_secs(30),
         log_limit: LOG_LIMIT,
         snapshot_piece: 1024,
@@ -127,19 +126,12 @@ fn tokens_begin_above_clock_and_known_tokens() {
 }
 
 #[test]
-fn acquire_is_denied_during_grace_and_after_close() {
+fn acquire_is_denied_during_grace() {
     let mut used = service(1, 1);
     used.record_call();
     bootstrap(&mut used, 0).unwrap();
-    let mut closed = leader(1);
-    step(&mut closed, |raft, _| raft.close(NOW));
-    for mut service in [used, closed] {
-        let (request, reason) = (RequestNumber(1), Denial::NotOpen);
-        assert_eq!(
-            call(&mut service, NOW, &acquire(1, "a")),
-            [LockReply::Denied { request, reason }]
-        );
-    }
+    let (request, reason) = (RequestNumber(1), Denial::NotOpen);
+    assert_eq!(call(&mut used, NOW, &acquire(1, "a")), [LockReply::Denied { request, reason }]);
 }
 
 #[test]
@@ -149,7 +141,7 @@ fn leases_last_for_one_term() {
     let later = NOW + Duration::from_secs(4);
     leader.drive(later, &mut Actions::default(), |raft, out| {
         raft.step_down();
-        raft.campaign(later, out);
+        raft.campaign(out);
     });
     assert!(leader.leases().unwrap().deadline(token) > Some(later + Duration::from_secs(5)));
     step(&mut leader, |raft, _| raft.step_down());
@@ -252,44 +244,6 @@ fn append_is_unreadable_when_change_is_unknown() {
         entries[0].command = Command::Data([u8::MAX].into());
     }
     assert!(!is_readable(&append));
-}
-
-#[test]
-fn successor_keeps_locks_and_raises_tokens() {
-    let (mut former, mut next) = (leader(0), service(2, 0));
-    let token = lock(&mut former, 1, "a");
-    teach(&mut former, &mut next, |_| {});
-    let group = next.create_successor(NOW, &mut Actions::default()).unwrap();
-    assert_eq!(group.creator, raft_id(2));
-    assert!(next.table.holder(token).is_some() && next.table.last_token() >= token.0 + FLOOR_AHEAD);
-    // The lease starts again with its full length, extended by the clock drift.
-    assert!(next.leases().unwrap().deadline(token) > Some(NOW + Duration::from_secs(5)));
-    // A replica gets the whole state after each loss, even if the leader did not notice it. It keeps its id.
-    for _ in 0..2 {
-        step(&mut former, |raft, _| raft.abandon());
-        assert_eq!((former.raft.id(), former.group), (raft_id(1), None));
-        teach(&mut next, &mut former, |_| {});
-        assert_eq!((former.group, &former.table), (Some(group), &next.table));
-    }
-}
-
-#[test]
-fn group_ids_are_unique_and_quorum_forbids_succession() {
-    let mut alone = leader(0);
-    for attempt in 2..=4 {
-        let group = alone.create_successor(NOW, &mut Actions::default());
-        assert_eq!(group.unwrap().attempt, attempt);
-    }
-    bootstrap(&mut alone, 0).unwrap();
-    assert_eq!(alone.group.unwrap().attempt, 5);
-
-    let mut with_quorum = leader(1);
-    assert!(
-        with_quorum
-            .create_successor(NOW, &mut Actions::default())
-            .is_err()
-    );
-    assert_eq!(with_quorum, leader(1));
 }
 
 #[test]

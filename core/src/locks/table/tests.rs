@@ -37,7 +37,7 @@ impl World {
     }
 
     fn apply(&mut self, change: Change) -> Vec<Effect> {
-        let effects = self.table.apply(&change, true);
+        let effects = self.table.apply(&change);
         // A snapshot contains the whole table, after any change.
         let mut buf = Vec::new();
         self.table.put(&mut buf);
@@ -348,37 +348,6 @@ fn cancel_ends_waiting_and_granted_requests() {
         world.cancel(1, 1)[..],
         [Effect::Ended { key: None, .. }]
     ));
-}
-
-#[test]
-fn nothing_is_granted_while_group_is_closed() {
-    let mut world = World::new();
-    world.acquire(1, 1, spec("a"));
-    world.acquire(2, 1, spec("a"));
-    world.release(1, 101);
-    let grant = Change::Grant {
-        key: Key::new("a").unwrap(),
-        owner: raft_id(2),
-        request: RequestNumber(1),
-    };
-    let closed = world.table.apply(&grant, false);
-    assert!(matches!(closed[..], [Effect::NotGranted { .. }]));
-    let acquire = Change::Acquire {
-        owner: raft_id(3),
-        request: RequestNumber(1),
-        lowest_open: RequestNumber(0),
-        spec: Arc::new(spec("b")),
-    };
-    let closed = world.table.apply(&acquire, false);
-    assert!(matches!(
-        closed[..],
-        [Effect::Denied {
-            reason: Denial::NotOpen,
-            ..
-        }]
-    ));
-    // The request has not ended, so it may be sent again.
-    assert_eq!(granted(&world.apply(acquire)), Some(102));
 }
 
 #[test]

@@ -58,7 +58,6 @@ fn command(g: &mut Gen) -> Command {
         2 => Command::Seat(SeatChange::Fill(raft_id(g))),
         3 => Command::Seat(SeatChange::Empty(raft_id(g))),
         4 => Command::Open,
-        5 => Command::Close,
         _ => Command::Data(Vec::<u8>::arbitrary(g).into()),
     }
 }
@@ -78,7 +77,7 @@ impl Arbitrary for Decisions {
         Self {
             bootstrap,
             seats: seats(g),
-            gate: *g.choose(&[Gate::Initial, Gate::Open, Gate::Closed]).unwrap(),
+            is_open: bool::arbitrary(g),
         }
     }
 }
@@ -437,7 +436,6 @@ fn frames_match_the_documented_vectors() {
         entry(Command::Seat(SeatChange::Fill(C))),
         entry(Command::Seat(SeatChange::Empty(B))),
         entry(Command::Open),
-        entry(Command::Close),
         entry(Command::Data([0xda, 0x7a].into())),
     ];
     let append = |prev, entries| Message::Append {
@@ -449,7 +447,7 @@ fn frames_match_the_documented_vectors() {
     };
     let mut decisions = Decisions::new(&sample_bootstrap());
     decisions.seats.apply(SeatChange::Fill(C));
-    decisions.gate = Gate::Open;
+    decisions.is_open = true;
     let decisions = decisions.encode();
     let reply = |matched, pristine| Message::AppendReply {
         term,

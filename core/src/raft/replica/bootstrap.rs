@@ -1,10 +1,8 @@
-//! The bootstrap of a group (docs/safety.md): votes of replicas with empty logs, and the first entry of the new log.
+//! The beginning of a group (docs/safety.md): votes of replicas with empty logs, and the first entry of the new log.
 
 use super::{GroupState, Hints, Leadership, RaftRole, Replica};
 use crate::base::{GroupId, Instant, RaftId};
-use crate::raft::decisions::Gate;
-use crate::raft::entry::{Bootstrap, Command, Entry, MAX_TOKEN_BASE, Position, Term};
-use crate::raft::log::Snapshot;
+use crate::raft::entry::{Bootstrap, Command, Entry, MAX_TOKEN_BASE, Term};
 use crate::raft::message::{Envelope, Message};
 use crate::raft::seats::Seats;
 use alloc::collections::BTreeMap;
@@ -36,17 +34,6 @@ impl Candidacy {
         }
     }
 
-    /// Returns the id of the group that takes over from `group`. Its attempt number is higher than that of `group` and
-    /// than all earlier ones of this replica.
-    pub(super) fn next_group(&mut self, raft_id: RaftId, group: GroupId) -> GroupId {
-        self.votes = None;
-        self.attempt = self.attempt.max(group.attempt).saturating_add(1);
-        GroupId {
-            creator: raft_id,
-            attempt: self.attempt,
-        }
-    }
-
     /// Returns the number of the current attempt and its voters; `None` if this replica is no candidate.
     pub fn current(&self) -> Option<(u64, impl Iterator<Item = RaftId> + '_)> {
         let votes = self.votes.as_ref()?;
@@ -60,9 +47,10 @@ impl Replica {
         self.eligible && self.state.is_none()
     }
 
-    /// Becomes the candidate for a new group. Returns `false` if this replica is an observer or has a group.
+    /// Becomes the candidate for a new group. Returns `false` if this replica is an observer or has a group, or if
+    /// the seats are not fixed.
     pub fn start_bootstrap(&mut self) -> bool {
-        if !self.eligible || self.state.is_some() {
+        if !self.may_join_group() || !self.rules.has_fixed_seats() {
             return false;
         }
         self.candidacy.attempt = self.candidacy.attempt.saturating_add(1);
@@ -113,16 +101,18 @@ impl Replica {
     }
 
     pub(super) fn on_bootstrap_vote(&mut self, group: GroupId, from: RaftId, floor: u64) {
-        let expected = group == self.proposed_group();
+        let (expected, me, rules) = (group == self.proposed_group(), self.raft_id, self.rules);
+        let is_rival = |voter: &RaftId| *voter != from && rules.have_same_name(*voter, from);
         if let Some(votes) = &mut self.candidacy.votes
             && expected
+            && !votes.keys().chain([&me]).any(is_rival)
         {
             votes.insert(from, floor);
         }
     }
 
-    /// Creates the group if this candidate has Q + s votes, its own included. Its token base is `floor`, or
-    /// [`highest_floor`](Self::highest_floor) if that is higher.
+    /// Creates the group if this candidate has Q votes, its own included. Its token base is `floor`, or the
+    /// highest floor of this replica and of its voters if that is higher.
     ///
     /// **SAFETY (bootstrap seats)** The seats go to this replica and to at most N - 1 of its voters.
     ///
@@ -150,6 +140,42 @@ impl Replica {
             seats,
             token_base,
         };
+        Ok(self.begin_group(now, bootstrap, out))
+    }
+
+    /// Returns the id of a group that this process creates alone, after it has abandoned its present group.
+    pub fn next_group(&self, attempt: u64) -> GroupId {
+        let creator = RaftId {
+            generation: self.raft_id.generation + u32::from(self.state.is_some()),
+            ..self.raft_id
+        };
+        GroupId { creator, attempt }
+    }
+
+    /// Creates a group whose only seat is this replica. It needs no votes. Returns `false` if the seats are fixed, if
+    /// this replica has a group, or if `group` names another creator.
+    pub fn create_alone(
+        &mut self,
+        now: Instant,
+        group: GroupId,
+        token_base: u64,
+        out: &mut Vec<Envelope>,
+    ) -> bool {
+        let bootstrap = Bootstrap {
+            group,
+            seats: core::iter::once(self.raft_id).collect(),
+            token_base,
+        };
+        let may_create =
+            self.may_join_group() && !self.rules.has_fixed_seats() && bootstrap.is_valid(&self.rules);
+        if may_create {
+            self.begin_group(now, bootstrap, out);
+        }
+        may_create
+    }
+
+    /// Stores the first entry of a new group, and leads the group.
+    fn begin_group(&mut self, now: Instant, bootstrap: Bootstrap, out: &mut Vec<Envelope>) -> GroupId {
         let group = bootstrap.group;
         let entry = Entry {
             term: 1,
@@ -163,67 +189,24 @@ impl Replica {
         self.state = Some(state);
         self.heartbeat(out);
         self.advance_commit();
-        Ok(group)
+        group
     }
 
     /// Returns the highest floor of this replica and of its voters.
-    pub fn highest_floor(&self) -> u64 {
+    fn highest_floor(&self) -> u64 {
         let floors = self.candidacy.votes.iter().flat_map(BTreeMap::values);
         floors.copied().fold(self.floor, u64::max)
     }
 
     /// **SAFETY (tokens across groups)** Returns the token base of a new group: no known floor is higher.
-    fn token_base(&self, floor: u64) -> Result<u64, BootstrapError> {
+    ///
+    /// # Errors
+    /// [`BootstrapError::TokensExhausted`] if the base would leave too few tokens.
+    pub fn token_base(&self, floor: u64) -> Result<u64, BootstrapError> {
         let base = floor.max(self.highest_floor());
         (base <= MAX_TOKEN_BASE)
             .then_some(base)
             .ok_or(BootstrapError::TokensExhausted)
-    }
-
-    /// Commits the whole log of a group without a quorum. Its leader decides alone, so it may have applied every entry
-    /// that it sent.
-    pub fn commit_all(&mut self) {
-        if let Some(state) = self.state.as_mut().filter(|_| self.rules.is_best_effort()) {
-            state.commit = state.log.last().index;
-        }
-    }
-
-    /// Creates the group that takes over from the current one, with this replica as its leader. Only without a quorum.
-    /// The group begins open, with the state that `save` appends for the given token base.
-    ///
-    /// # Errors
-    /// [`BootstrapError`]; the replica keeps its group, and `save` is not called.
-    pub fn create_successor(
-        &mut self,
-        now: Instant,
-        floor: u64,
-        save: impl FnOnce(u64, &mut Vec<u8>),
-        out: &mut Vec<Envelope>,
-    ) -> Result<GroupId, BootstrapError> {
-        let token_base = self.token_base(floor)?;
-        let Some(previous) = self.state.take_if(|_| self.rules.is_best_effort()) else {
-            return Err(BootstrapError::TooFewVotes);
-        };
-        let group = self.candidacy.next_group(self.raft_id, previous.group);
-        let bootstrap = Bootstrap {
-            group,
-            seats: core::iter::once(self.raft_id).collect(),
-            token_base,
-        };
-        let mut state = GroupState::new(bootstrap, 1, previous.pristine, now);
-        state.gate = Gate::Open;
-        state.decisions.gate = Gate::Open;
-        // `Bootstrap` cannot hold the state. So the group begins with this snapshot in place of its first entry.
-        let last = Position { term: 1, index: 1 };
-        state
-            .log
-            .install(Snapshot::new(&state.decisions, last, |buf| save(token_base, buf)));
-        state.commit = last.index;
-        state.applied = last.index;
-        self.state = Some(state);
-        self.incoming = None;
-        self.become_leader(now, out);
-        Ok(group)
     }
 
     /// Joins a group with the first entries of its log, or with a snapshot.
@@ -257,7 +240,7 @@ impl Replica {
                 self.withdraw();
                 self.incoming = None;
                 self.state = Some(GroupState::new(bootstrap.clone(), *term, self.is_pristine(), now));
-                self.on_append(now, from, &envelope.message, out);
+                self.on_append(from, &envelope.message, out);
             }
             Message::Snapshot { .. } => self.on_first_snapshot(now, envelope, restore, out),
             _ => {}

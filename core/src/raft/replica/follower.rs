@@ -4,7 +4,7 @@ use super::bootstrap::empty_log_reply;
 use super::incoming::{add_piece, take_complete};
 use super::{GroupState, Hints, Leadership, RaftRole, Replica};
 use crate::base::{Instant, RaftId};
-use crate::raft::decisions::{Decisions, Gate};
+use crate::raft::decisions::Decisions;
 use crate::raft::entry::{Bootstrap, Command, Entry, Index, Position, Term};
 use crate::raft::log::Snapshot;
 use crate::raft::message::{Envelope, Message};
@@ -16,7 +16,6 @@ use bytes::Bytes;
 impl Replica {
     pub(super) fn on_append(
         &mut self,
-        now: Instant,
         from: RaftId,
         message: &Message,
         out: &mut Vec<Envelope>,
@@ -53,7 +52,7 @@ impl Replica {
         let mut index = prev.index;
         for entry in entries {
             index += 1;
-            state.store(now, index, entry);
+            state.store(index, entry);
         }
         // Entries behind the last one of this message may come from another leader. So the commit index does not cover
         // them yet.
@@ -67,7 +66,6 @@ impl Replica {
 
     pub(super) fn on_snapshot(
         &mut self,
-        now: Instant,
         from: RaftId,
         message: &Message,
         restore: impl FnOnce(&Bootstrap, &[u8]) -> bool,
@@ -111,7 +109,7 @@ impl Replica {
                 decisions.bootstrap == state.bootstrap && restore(&decisions.bootstrap, rest)
             });
             let Some((decisions, _)) = restored else { return };
-            state.install(now, *last, decisions, data);
+            state.install(*last, decisions, data);
         }
         let message = Message::AppendReply {
             term: *term,
@@ -168,7 +166,7 @@ impl Replica {
         self.withdraw();
         let mut state = GroupState::new(decisions.bootstrap.clone(), term, self.is_pristine(), now);
         state.become_follower(term, Some(from));
-        state.install(now, last, decisions, data);
+        state.install(last, decisions, data);
         self.state = Some(state);
         let message = Message::AppendReply {
             term,
@@ -203,7 +201,7 @@ impl GroupState {
     }
 
     /// Stores one entry of the leader at its index. Entries that conflict with it are dropped.
-    fn store(&mut self, now: Instant, index: Index, entry: &Entry) {
+    fn store(&mut self, index: Index, entry: &Entry) {
         if index < self.log.first_index() || self.log.term(index) == Some(entry.term) {
             return;
         }
@@ -214,18 +212,12 @@ impl GroupState {
         if index <= self.log.last().index {
             self.truncate_from(index);
         }
-        if entry.command == Command::Close {
-            self.grace_start = now;
-        }
         self.append(entry.clone());
     }
 
     /// Replaces the log and the decisions by a snapshot.
-    fn install(&mut self, now: Instant, last: Position, decisions: Decisions, data: Bytes) {
+    fn install(&mut self, last: Position, decisions: Decisions, data: Bytes) {
         let log_matches = self.log.term(last.index) == Some(last.term);
-        if decisions.gate == Gate::Closed {
-            self.grace_start = now;
-        }
         let snapshot = Snapshot {
             last,
             seats: decisions.seats.clone(),
@@ -241,7 +233,7 @@ impl GroupState {
         self.applied = last.index;
         self.decisions = decisions;
         self.recompute_seats();
-        self.recompute_gate();
+        self.recompute_open();
         self.assert_indexes();
     }
 }
@@ -256,17 +248,17 @@ impl Replica {
 
     /// Checks whether a quorum would vote for this replica, and campaigns if so. Replicas in contact with a leader
     /// refuse. So a replica that was cut off, or has lost its seat, cannot depose the leader.
-    pub fn pre_campaign(&mut self, now: Instant, out: &mut Vec<Envelope>) {
+    pub fn pre_campaign(&mut self, out: &mut Vec<Envelope>) {
         if !self.may_campaign() {
             return;
         }
-        let (raft_id, rules) = (self.raft_id, self.rules);
+        let (raft_id, quorum) = (self.raft_id, self.quorum());
         let Some(state) = &mut self.state else { return };
         state.role = RaftRole::PreCandidate {
             granted: BTreeSet::from([raft_id]),
         };
-        if rules.quorum() <= 1 {
-            return self.campaign(now, out);
+        if quorum <= 1 {
+            return self.campaign(out);
         }
         let message = Message::PreVote {
             term: state.term + 1,
@@ -276,7 +268,7 @@ impl Replica {
     }
 
     /// Starts an election in a new term.
-    pub fn campaign(&mut self, now: Instant, out: &mut Vec<Envelope>) {
+    pub fn campaign(&mut self, out: &mut Vec<Envelope>) {
         if !self.may_campaign() {
             return;
         }
@@ -292,7 +284,7 @@ impl Replica {
             last: state.log.last(),
         };
         self.send_to_seats(&message, out);
-        self.count_votes(now, out);
+        self.count_votes(out);
     }
 
     fn send_to_seats(&self, message: &Message, out: &mut Vec<Envelope>) {
@@ -322,21 +314,20 @@ impl Replica {
 
     pub(super) fn on_pre_vote_reply(
         &mut self,
-        now: Instant,
         from: RaftId,
         term: Term,
         granted: bool,
         out: &mut Vec<Envelope>,
     ) {
-        let rules = self.rules;
+        let quorum = self.quorum();
         let Some(state) = &mut self.state else { return };
         let RaftRole::PreCandidate { granted: voters } = &mut state.role else {
             return;
         };
         if granted && term == state.term + 1 && state.seats.contains(from) {
             voters.insert(from);
-            if voters.len() >= rules.quorum() {
-                self.campaign(now, out);
+            if voters.len() >= quorum {
+                self.campaign(out);
             }
         }
     }
@@ -365,7 +356,6 @@ impl Replica {
 
     pub(super) fn on_vote(
         &mut self,
-        now: Instant,
         from: RaftId,
         term: Term,
         granted: bool,
@@ -378,27 +368,22 @@ impl Replica {
             && state.seats.contains(from)
         {
             voters.insert(from);
-            self.count_votes(now, out);
+            self.count_votes(out);
         }
     }
 
-    fn count_votes(&mut self, now: Instant, out: &mut Vec<Envelope>) {
+    fn count_votes(&mut self, out: &mut Vec<Envelope>) {
         let Some(state) = &self.state else { return };
         if let RaftRole::Candidate { granted } = &state.role
-            && granted.len() >= self.rules.quorum()
+            && granted.len() >= self.quorum()
         {
-            self.become_leader(now, out);
+            self.become_leader(out);
         }
     }
 
-    pub(super) fn become_leader(&mut self, now: Instant, out: &mut Vec<Envelope>) {
+    fn become_leader(&mut self, out: &mut Vec<Envelope>) {
         let raft_id = self.raft_id;
         let Some(state) = &mut self.state else { return };
-        // SAFETY (close): this replica does not know when a former leader last detected the other group, so the wait
-        // starts again.
-        if state.gate == Gate::Closed {
-            state.grace_start = now;
-        }
         let last = state.log.last().index;
         state.role = RaftRole::Leader(Leadership::new(last + 1, &state.seats, raft_id, last));
         let entry = Entry {
@@ -411,9 +396,9 @@ impl Replica {
     }
 
     /// Campaigns at once, because the leader leaves and has chosen this replica as its successor.
-    pub(super) fn on_timeout_now(&mut self, now: Instant, term: Term, out: &mut Vec<Envelope>) {
+    pub(super) fn on_timeout_now(&mut self, term: Term, out: &mut Vec<Envelope>) {
         if self.term() == term {
-            self.campaign(now, out);
+            self.campaign(out);
         }
     }
 

@@ -1,10 +1,9 @@
-//! The leader: replication, quorum rounds, the commit index, the gate, and seat changes.
+//! The leader: replication, quorum rounds, the commit index, the grace, and seat changes.
 
 use super::progress::{Flow, MAX_BURST};
 use super::{GroupState, Progress, RaftRole, Replica};
-use crate::base::{Instant, RaftId};
+use crate::base::{Instant, LockMode, RaftId};
 use crate::raft::codec::{MAX_DATA_BYTES, MAX_PIECE_BYTES};
-use crate::raft::decisions::Gate;
 use crate::raft::entry::{Command, Entry, Index, Position, Round};
 use crate::raft::message::{Envelope, Message};
 use crate::raft::rules::Rules;
@@ -118,8 +117,7 @@ impl Replica {
             })
             .collect();
         rounds.sort_unstable_by(|a, b| b.cmp(a));
-        let quorum = self.rules.quorum();
-        let completed = rounds.get(quorum - 1).copied().unwrap_or(0);
+        let completed = rounds.get(self.quorum() - 1).copied().unwrap_or(0);
         if completed < leadership.seats_round {
             0
         } else {
@@ -271,7 +269,6 @@ impl Replica {
     }
 
     pub(super) fn on_reply(&mut self, from: RaftId, message: &Message, out: &mut Vec<Envelope>) {
-        let best_effort = self.rules.is_best_effort();
         let Some(state) = &mut self.state else { return };
         let (first, last, commit) = (state.log.first_index(), state.log.last().index, state.commit);
         let own_term_committed = state.has_committed_own_term();
@@ -310,14 +307,8 @@ impl Replica {
                 round,
                 ..
             } => {
-                // Without a quorum a replica keeps its id when it changes groups. So it may come back with an empty
-                // log.
-                let has_restarted = best_effort && index == 0 && progress.next() > 1;
-                if has_restarted {
-                    *progress = Progress::new(0);
-                }
                 progress.on_round(round.min(newest_round));
-                progress.on_refusal(index, newest_round) || has_restarted
+                progress.on_refusal(index, newest_round)
             }
             Message::SnapshotReply {
                 last: snapshot_last,
@@ -359,13 +350,11 @@ impl Replica {
     /// no entry of its own term is committed.
     pub fn opens_at(&self) -> Option<Instant> {
         let state = self.state.as_ref()?;
-        if !state.has_committed_own_term() || state.gate == Gate::Open {
+        if !state.has_committed_own_term() || state.is_open {
             return None;
         }
-        // Without a quorum it is unknown which promises earlier groups made, and for how long. Waiting would only cost
-        // time.
-        let skips_grace = self.rules.is_best_effort() || self.may_skip_grace();
-        if state.gate == Gate::Initial && skips_grace {
+        // The creator of a group without fixed seats has waited for the witness, or promises nothing between groups.
+        if !self.rules.has_fixed_seats() || self.may_skip_grace() {
             return Some(Instant::ZERO);
         }
         Some(state.grace_start + self.rules.grace)
@@ -378,31 +367,7 @@ impl Replica {
         due && self.append(Command::Open).is_some()
     }
 
-    /// **SAFETY (close)** Closes the gate, because another group was detected. The wait for the next `Open`
-    /// begins. Returns whether `Close` was appended.
-    pub fn close(&mut self, now: Instant) -> bool {
-        let Some(state) = self.state.as_mut().filter(|state| state.has_committed_own_term()) else {
-            return false;
-        };
-        if state.gate == Gate::Closed {
-            return false;
-        }
-        state.grace_start = now;
-        self.append(Command::Close).is_some()
-    }
-
-    /// Restarts the wait for the next `Open`, because the other group still has a quorum.
-    pub fn prolong_close(&mut self, now: Instant) {
-        if self
-            .state
-            .as_ref()
-            .is_some_and(|state| state.gate == Gate::Closed)
-        {
-            self.wait_from(now);
-        }
-    }
-
-    /// Counts the wait for the next `Open` from `now`, if it counts from an earlier instant.
+    /// Counts the wait for `Open` from `now`, if it counts from an earlier instant.
     pub fn wait_from(&mut self, now: Instant) {
         if let Some(state) = &mut self.state {
             state.grace_start = state.grace_start.max(now);
@@ -411,13 +376,13 @@ impl Replica {
 
     /// **SAFETY (skip)** Whether the group may open without the grace, because no live process has a promise of an
     /// earlier group. `Bootstrap` must name N replicas, and each must have stored it. Each must have been pristine then.
-    /// This does not hold with a surge, or if observers may use the application.
+    /// This holds only with `cluster_size`, where no other process may use the application.
     fn may_skip_grace(&self) -> bool {
         let (Some(state), Some(leadership)) = (&self.state, self.leadership()) else {
             return false;
         };
         let rules = &self.rules;
-        if rules.surge > 0 || rules.allow_observers {
+        if rules.mode != LockMode::ClusterSize {
             return false;
         }
         state.bootstrap.seats.len() == rules.seats()
@@ -448,24 +413,12 @@ impl GroupState {
         };
         let mut indexes: Vec<Index> = self.seats.iter().map(matched).collect();
         indexes.sort_unstable_by(|a, b| b.cmp(a));
-        let stored = *indexes.get(rules.quorum() - 1)?;
-        if stored <= self.commit || self.log.term(stored) != Some(self.term) {
-            return None;
-        }
-        // SAFETY (surge): `Bootstrap`, and with it every later entry, is committed only when Q + s of the replicas that
-        // it names have stored it.
-        let bootstrap_acks = self
-            .bootstrap
-            .seats
-            .iter()
-            .filter(|&seat| matched(seat) > 0)
-            .count();
-        let is_bootstrapped = self.commit > 0 || bootstrap_acks >= rules.bootstrap_quorum();
-        is_bootstrapped.then_some(stored)
+        let stored = *indexes.get(rules.quorum(self.seats.len()) - 1)?;
+        (stored > self.commit && self.log.term(stored) == Some(self.term)).then_some(stored)
     }
 }
 
-/// Seat changes, one at a time (Ongaro 2014, chapter 4). An empty seat counts as an absent member.
+/// Seat changes, one at a time (Ongaro 2014, chapter 4).
 impl Replica {
     /// Sends the log to a replica without a seat, so that it can take one. Has no effect unless this replica leads and
     /// has committed an entry of its own term.
@@ -514,15 +467,21 @@ impl Replica {
     /// again later.
     pub fn fill_seat(&mut self, raft_id: RaftId) -> bool {
         let full = self.seats().is_none_or(|seats| seats.len() >= self.rules.seats());
-        !full && self.can_take_seat(raft_id) && self.change_seat(SeatChange::Fill(raft_id))
+        !full && self.seat_with_name_of(raft_id).is_none() && self.can_take_seat(raft_id) && self.change_seat(SeatChange::Fill(raft_id))
+    }
+
+    /// Returns the seat that has the same name in the setting `voters` as this replica.
+    pub fn seat_with_name_of(&self, raft_id: RaftId) -> Option<RaftId> {
+        let mut seats = self.seats()?.iter();
+        seats.find(|&seat| self.rules.have_same_name(seat, raft_id))
     }
 
     /// Empties the seat of a replica that left, was replaced, or failed. Returns whether the change was appended; after
-    /// `false` the caller may try again later. Q seats always stay filled, and the leader keeps its own.
+    /// `false` the caller may try again later. A quorum of seats always stays filled, and the leader keeps its own.
     pub fn empty_seat(&mut self, raft_id: RaftId, out: &mut Vec<Envelope>) -> bool {
         let enough = self
             .seats()
-            .is_some_and(|seats| seats.contains(raft_id) && seats.len() > self.rules.quorum());
+            .is_some_and(|seats| seats.contains(raft_id) && seats.len() > self.rules.bootstrap_quorum());
         if raft_id == self.raft_id || !enough || !self.change_seat(SeatChange::Empty(raft_id)) {
             return false;
         }

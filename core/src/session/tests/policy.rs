@@ -150,7 +150,7 @@ fn clusters_with_different_names_reject_each_other() {
 
 #[test]
 fn peer_with_other_settings_is_quarantined_until_silent() {
-    let mut net = Net::new([base(), base().cluster_size(5).surge(1)]);
+    let mut net = Net::new([base(), base().cluster_size(5).max_ttl(Duration::from_secs(9))]);
     net.dial(A, B);
     net.run_secs(1);
     let reasons = vec![
@@ -160,9 +160,9 @@ fn peer_with_other_settings_is_quarantined_until_silent() {
             theirs: 5,
         },
         QuarantineReason::Setting {
-            name: "surge",
-            ours: 0,
-            theirs: 1,
+            name: "max_ttl",
+            ours: 30_000,
+            theirs: 9_000,
         },
     ];
     let (peer, addr) = (net.id(B), net.sides[B].addr);
@@ -203,7 +203,7 @@ fn peer_with_other_settings_is_quarantined_until_silent() {
 
 #[test]
 fn quarantined_peer_is_not_dialled_on_request() {
-    let mut net = Net::new([base(), base().surge(1)]);
+    let mut net = Net::new([base(), base().cluster_size(5)]);
     net.dial(A, B);
     net.run_secs(1);
     let (id, addr, now, sent) = (net.id(B), net.sides[B].addr, net.now, net.log.len());
@@ -220,7 +220,7 @@ fn quarantined_peer_is_not_dialled_on_request() {
 
 #[test]
 fn frames_of_quarantined_peer_are_dropped() {
-    let mut net = Net::new([base(), base().surge(1)]);
+    let mut net = Net::new([base(), base().cluster_size(5)]);
     net.dial(A, B);
     net.run_secs(1);
     // B has quarantined A too. So it sends on its session directly.
@@ -236,7 +236,7 @@ fn frames_of_quarantined_peer_are_dropped() {
 #[test]
 fn number_of_quarantined_peers_is_bounded() {
     let mut configs = vec![base()];
-    configs.extend((0..80).map(|_| base().surge(1)));
+    configs.extend((0..80).map(|_| base().cluster_size(5)));
     let mut net = Net::new(configs);
     for other in 1..=80 {
         net.dial(other, A);
@@ -244,91 +244,6 @@ fn number_of_quarantined_peers_is_bounded() {
     net.run_secs(2);
     assert_eq!(net.sides[A].sessions.quarantined().len(), 64);
     assert_eq!(net.sides[A].sessions.table.currents().count(), 64);
-}
-
-#[test]
-fn observer_adopts_settings_of_first_voter() {
-    let observer = Config::default().key(key(1)).role(Role::Observer);
-    let mut net = Net::new([
-        observer,
-        base().max_ttl(Duration::from_secs(60)),
-        base().cluster_size(5),
-    ]);
-    net.dial(A, B);
-    net.run_secs(1);
-    net.assert_open();
-    assert_eq!(net.sides[A].sessions.settings().cluster_size, 3);
-    assert_eq!(net.sides[A].sessions.settings().max_ttl, Duration::from_secs(60));
-    net.dial(A, 2);
-    net.run_secs(1);
-    assert!(net.sides[A].sessions.is_quarantined(net.id(2)));
-    assert!(
-        net.sides[2].sessions.is_open(net.id(A)),
-        "an observer has no settings of its own"
-    );
-    // Without a voter, the observer can adopt other settings.
-    let (id, now) = (net.id(B), net.now);
-    net.sides[A].with(now, |s, cx| s.close(cx, id));
-    net.run_secs(12);
-    assert_eq!(net.sides[A].sessions.settings().cluster_size, 5);
-    assert!(net.sides[A].sessions.is_open(net.id(2)));
-}
-
-/// The local lease depends on the limit for clock drift, so an observer must not adopt an invalid one.
-#[test]
-fn observer_refuses_invalid_settings() {
-    let invalid = [
-        base().drift_permille(2000_u16),
-        base().max_ttl(Duration::from_secs(3600)),
-        base().cluster_size(200_u8),
-        base().surge(2_u8),
-    ];
-    for invalid in invalid {
-        let observer = Config::default().key(key(1)).role(Role::Observer);
-        let mut net = Net::new([observer, invalid, base()]);
-        let before = net.sides[A].sessions.settings();
-        net.dial(A, B);
-        net.run_secs(1);
-        assert!(net.sides[A].sessions.is_quarantined(net.id(B)));
-        assert_eq!(net.sides[A].sessions.settings(), before);
-        net.dial(A, 2);
-        net.run_secs(1);
-        assert_eq!(net.sides[A].sessions.settings().cluster_size, 3);
-        assert!(net.sides[A].sessions.is_open(net.id(2)));
-    }
-}
-
-#[test]
-fn observer_adopts_new_settings_when_voters_are_lost() {
-    let observer = Config::default().key(key(1)).role(Role::Observer);
-    let mut net = Net::new([observer, base().cluster_size(1), base(), base()]);
-    let ids = [1, 2, 3].map(|side| net.id(side));
-    net.dial(A, 1);
-    net.run_secs(1);
-    assert_eq!(net.sides[A].sessions.settings().cluster_size, 1);
-    // The voter is lost and returns on the same session, so it still counts.
-    for lost in [true, false] {
-        net.sides[A].sessions.set_lost(ids[0], lost);
-    }
-    net.dial(A, 2);
-    net.run_secs(1);
-    assert!(net.sides[A].sessions.is_quarantined(ids[1]));
-    // A voter that stays lost does not count, although its session is still in the table.
-    net.sides[A].sessions.set_lost(ids[0], true);
-    net.dial(A, 3);
-    net.run_secs(1);
-    assert_eq!(net.sides[A].sessions.settings().cluster_size, 3);
-    assert!(net.sides[A].sessions.is_open(ids[2]));
-    assert!(
-        !net.sides[A].sessions.is_open(ids[0]),
-        "an open session would admit it without a check"
-    );
-    net.run_secs(11);
-    assert!(net.sides[A].sessions.is_open(ids[1]) && !net.sides[A].sessions.is_quarantined(ids[1]));
-    // If the lost voter returns, its settings do not match any longer.
-    net.dial(1, A);
-    net.run_secs(1);
-    assert!(net.sides[A].sessions.is_quarantined(ids[0]));
 }
 
 #[test]

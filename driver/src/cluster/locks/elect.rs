@@ -211,8 +211,8 @@ impl Leader {
 /// A stream of the leaders of an election: the one at the call of [`Election::observe`], and each later one. An item is
 /// `None` while there is no leader.
 ///
-/// It ends when the node leaves the cluster. It also ends on an observer that meets a cluster without
-/// `allow_observers`. It is a [handle](crate::Cluster) that keeps the node running.
+/// It ends when the node leaves the cluster.
+/// It is a [handle](crate::Cluster) that keeps the node running.
 ///
 /// # Limits
 /// A new leader is reported two round trips after its election. Without a quorum, the last report can be outdated. If

@@ -44,7 +44,7 @@ impl Cluster {
     /// # Errors
     /// - [`LockError::Key`] if the key is empty or longer than 255 bytes.
     /// - [`LockError::Timeout`] if the group does not answer in time.
-    /// - [`LockError::Observer`] if this node is an observer and observers may not take locks.
+    /// - [`LockError::Observer`] if this node is an observer in a cluster with `cluster_size`.
     /// - [`LockError::TooManyRequests`] if this node already has 1,024 open lists and revocations.
     /// - [`LockError::Leaving`] if the node is leaving or has left the cluster.
     ///

@@ -18,7 +18,7 @@ impl Cluster {
     ///
     /// # Errors
     /// - [`LockError::Key`] if the key is empty or longer than 255 bytes.
-    /// - [`LockError::Observer`] if this node is an observer and observers may not take locks.
+    /// - [`LockError::Observer`] if this node is an observer in a cluster with `cluster_size`.
     /// - [`LockError::TooManyRequests`] if this node already has 1,024 watches.
     /// - [`LockError::Leaving`] if the node is leaving or has left the cluster.
     ///
@@ -60,8 +60,8 @@ impl Cluster {
 
 /// A stream of the holders and waiters of a lock: those at the call of [`Cluster::watch`], and those after each change.
 ///
-/// It ends when the node leaves the cluster. It also ends on an observer that meets a cluster without
-/// `allow_observers`. Dropping it ends the watch. It is a [handle](crate::Cluster) that keeps the node running.
+/// It ends when the node leaves the cluster.
+/// Dropping it ends the watch. It is a [handle](crate::Cluster) that keeps the node running.
 ///
 /// # Limits
 /// Without a quorum, no change is reported. Changes in quick succession are reported as one. A report can be equal to

@@ -12,9 +12,14 @@ impl Space {
         let peer = |raft_id| name(*self.raft_ids.get(raft_id));
         match step {
             Step::Tick => format!("the clock reaches {}", self.histories.get(state.history).now + 1),
+            Step::Land(index) => {
+                let witness = &self.histories.get(state.history).witness;
+                format!("the witness stores: {}", witness.describe_write(index))
+            }
+            Step::Delete => "the record is deleted".to_owned(),
             Step::Crash(host) => {
                 let mut text = format!("{} crashes", actor(host));
-                let next = node(self.histories.get(state.history).started);
+                let next = node(self.histories.get(state.history).started, host);
                 if !self.config.same_identity {
                     let _ = write!(text, "; {} starts in its place", name(RaftId::first(next)));
                 }
@@ -50,6 +55,11 @@ impl Space {
                             LockAction::Release => format!("releases the lock at {leader}"),
                         }
                     }
+                    Action::ReadWitness(content) => {
+                        format!("reads the witness: {}", self.contents.get(content).as_deref().unwrap_or("no record"))
+                    }
+                    Action::Write { purpose, .. } => format!("sends a write to the witness: {purpose:?}"),
+                    Action::Confirm => "receives the confirmation of its write".to_owned(),
                     Action::Due => "handles due lock deadlines".to_owned(),
                     Action::Abandon => "abandons its group".to_owned(),
                     Action::Wake(_) => "wakes".to_owned(),

@@ -4,6 +4,7 @@ use super::super::config::ScriptStep;
 use super::super::locks::LockAction;
 use super::super::process::Action;
 use super::{HOSTS, NO_MESSAGES, Space, State, Step};
+use quorate_core::locks::Purpose;
 use std::array;
 use std::collections::BTreeSet;
 
@@ -20,6 +21,7 @@ impl Space {
                     self.settle(&mut state, &array::from_fn::<_, HOSTS, _>(|host| host), trace)?
                 }
                 ScriptStep::Between(one, other) => self.settle(&mut state, &[one, other], trace)?,
+                ScriptStep::Write(host, purpose) => self.write(&mut state, host, purpose, trace)?,
                 _ => {
                     let step = self.step_of(&state, script_step);
                     let has_changed = self.take_step(&mut state, step, trace)?;
@@ -40,7 +42,7 @@ impl Space {
         match script_step {
             ScriptStep::StartBootstrap(host) => Step::Action(host, Action::StartBootstrap),
             ScriptStep::CreateGroup(host) => Step::Action(host, Action::CreateGroup(self.wall(state))),
-            ScriptStep::Settle | ScriptStep::Between(..) => unreachable!("not a single step"),
+            ScriptStep::Settle | ScriptStep::Between(..) | ScriptStep::Write(..) => unreachable!("not a single step"),
             ScriptStep::Heartbeat(host) => Step::Action(host, Action::Heartbeat),
             ScriptStep::Open(host) => Step::Action(host, Action::Open),
             ScriptStep::Crash(host) => Step::Crash(host),
@@ -59,11 +61,27 @@ impl Space {
                 let raft_id = raft_id(other);
                 Step::Action(host, Action::Empty(self.raft_ids.intern(raft_id)))
             }
+            ScriptStep::Fill(host, other) => {
+                let raft_id = raft_id(other);
+                Step::Action(host, Action::Fill(self.raft_ids.intern(raft_id)))
+            }
             ScriptStep::Learn(host, other) => {
                 let raft_id = raft_id(other);
                 Step::Action(host, Action::Learn(self.raft_ids.intern(raft_id)))
             }
         }
+    }
+
+    /// Lets a process read the record and send a write, which lands and is confirmed.
+    fn write(&mut self, state: &mut State, host: usize, purpose: Purpose, trace: &mut Vec<String>) -> Result<(), String> {
+        let present = self.histories.get(state.history).witness.readable().next().cloned().flatten();
+        let read = Action::ReadWitness(self.contents.intern(present));
+        self.take_step(state, Step::Action(host, read), trace)?;
+        for step in [self.write_step(state, host, purpose), Step::Land(0), Step::Action(host, Action::Confirm)] {
+            let has_changed = self.take_step(state, step, trace)?;
+            assert!(has_changed, "the script of {} stops at: {trace:#?}", self.config.name);
+        }
+        Ok(())
     }
 
     /// Takes a step of the script. Returns whether it changed anything.

@@ -24,16 +24,16 @@ pub(in crate::checkers) fn created_by_member(world: &World, group: GroupId) -> b
 
 /// Returns whether the tokens of the younger group must be above those of the older one.
 ///
-/// They must if the creator's wall clock was ahead of the older tokens, or if one of its voters knew them. Otherwise,
-/// all processes that knew them had ended, and the wall clock had been set back.
+/// They must if the creator's wall clock was ahead of the older tokens, or if the witness or one of its voters knew
+/// them. Otherwise, all processes that knew them had ended, and the wall clock had been set back.
 pub(in crate::checkers) fn tokens_must_rise(older: &Ledger, younger: &Ledger) -> bool {
     let highest = older.tokens.map_or(older.bootstrap.token_base, |(_, last)| last);
-    younger.wall_base > highest || younger.known_floor > highest
+    younger.knows_ceiling || younger.wall_base > highest || younger.known_floor > highest
 }
 
 /// Checks a changed group against all others.
 ///
-/// When a group is bootstrapped, Q (+ s) live processes have empty logs. At most N (+ s) voters are alive, so fewer
+/// With fixed seats, when a group is bootstrapped, Q live processes have empty logs. At most N voters are alive, so fewer
 /// than Q of them belong to any older group. These cannot commit an entry that was appended later, nor complete a
 /// quorum round that began later.
 pub(super) fn check(
@@ -61,7 +61,7 @@ pub(super) fn check(
 
 pub(super) fn check_pair(older: &Ledger, younger: &Ledger) -> Result<(), String> {
     let created = younger.created;
-    if younger.is_bootstrapped() {
+    if younger.rules.is_fixed() && younger.is_bootstrapped() {
         ensure(older.newest_entry <= created, || {
             format!(
                 "the group {} commits an entry that was appended after the younger group {} was created",

@@ -6,10 +6,10 @@ mod tests;
 
 use super::ObservedReplica;
 use super::view::{ReplicaRole, ReplicaSummary};
-use crate::checkers::ensure;
+use crate::checkers::{ensure, fixed_voters};
 use crate::checkers::truth::Truth;
-use crate::world::{NodeIndex, Process, World};
-use quorate_core::raft::{Leadership, Progress, Replica, Seats};
+use crate::world::{NodeIndex, World};
+use quorate_core::raft::{Leadership, Progress, Seats};
 use quorate_core::{Config, Duration, Instant, Node, RaftId, Role};
 
 /// Tolerance for delays on a host without a fault.
@@ -79,9 +79,7 @@ pub(super) fn check_emptied(
 /// Checks that a leader counts an answer to a quorum round only if the replica has stored the group's `Bootstrap`.
 /// Without it, the replica may still join another group.
 ///
-/// A replica keeps its `Bootstrap` once it has stored one, so its present group shows whether it was this one. This
-/// does not hold without `cluster_size`: there a replica keeps its id when it moves to another group, and the leader
-/// alone is a quorum.
+/// A replica keeps its `Bootstrap` once it has stored one, so its present group shows whether it was this one.
 pub(super) fn check_rounds(
     world: &World,
     observed: &[Option<ObservedReplica>],
@@ -137,7 +135,8 @@ fn follows_leader_since(
 }
 
 /// Checks that a replica begins an election in a new term only if a quorum can have granted its pre-vote (section
-/// 9.6). Seats in contact with a leader refuse it, so that a replica without that contact deposes no leader. A leader that leaves may have requested the election, so the rule does not apply while a seat is leaving.
+/// 9.6). Seats in contact with a leader refuse it, so that a replica without that contact deposes no leader. A leader
+/// may have requested the election, so the rule does not apply while a seat is leaving or the witness fails for it.
 pub(super) fn check_candidate(
     world: &World,
     truth: &Truth,
@@ -151,7 +150,8 @@ pub(super) fn check_candidate(
     let since = world.now() - contact_timeout(&world.process(node).config);
     let may_be_transfer = seats.iter().any(|seat| {
         let process = world.find(seat.node).map(|other| world.process(other));
-        process.is_some_and(|process| process.leaving.is_some())
+        let witness_fails = |node: &Node| node.stats().witness_failures > 0;
+        process.is_some_and(|process| process.leaving.is_some() || process.node().is_some_and(witness_fails))
     });
     if !has_begun
         || may_be_transfer
@@ -188,7 +188,7 @@ pub(super) fn check_abandoned(world: &World, truth: &Truth, node: NodeIndex) -> 
         votes && other != node && truth.path(other, node).opened_at >= since
     });
     let ready = voters.count() + 1;
-    let needed = usize::from(config.cluster_size / 2 + 1 + config.surge);
+    let needed = config.quorum_size();
     ensure(
         ready >= needed || !truth.undisturbed_since(node, since - SLACK),
         || {
@@ -216,7 +216,7 @@ pub(super) fn check_patience(
 /// Checks that the first group of a process has all seats filled, or that the process has waited for more voters.
 pub(super) fn check_wait(config: &Config, uptime: Duration, filled: usize) -> Result<(), String> {
     let wait = config.tuning.bootstrap_delay + config.tuning.bootstrap_wait;
-    let is_full = filled >= usize::from(config.cluster_size);
+    let is_full = filled >= fixed_voters(config);
     ensure(is_full || uptime >= wait, || {
         format!(
             "a group begins with {filled} seats {uptime:?} after the start of its creator: must wait for {wait:?}"
@@ -264,34 +264,3 @@ pub(super) fn check_vote(
     })
 }
 
-/// Checks that another voter takes over soon after the leader of a group without a quorum has left.
-pub(super) fn check_successor(
-    world: &World,
-    truth: &Truth,
-    node: NodeIndex,
-    replica: &Replica,
-) -> Result<(), String> {
-    let Some(leader) = replica.leader().and_then(|leader| world.find(leader.node)) else {
-        return Ok(());
-    };
-    let config = &world.process(node).config;
-    let since = world.now() - config.tuning.election_timeout * 3;
-    let knows = |index: NodeIndex| {
-        let entry = truth.member_entry(index, leader);
-        entry.is_some_and(|entry| entry.left && !entry.present && entry.until <= since)
-    };
-    // Another voter that has just ended, or cannot be reached, may be the expected successor.
-    let before = since - config.tuning.heartbeat_timeout;
-    let is_ready = |(index, process): (NodeIndex, &Process)| {
-        let ended = process.ended.is_some_and(|at| at < before);
-        let is_other = process.member && process.config.role == Role::Voter && index != leader;
-        !is_other
-            || ended
-            || index == node
-            || (knows(index) && truth.connected_since(world, node, index, before))
-    };
-    let overdue = knows(node) && truth.undisturbed_since(node, before) && world.processes().all(is_ready);
-    ensure(!overdue || !world.process(node).is_live(), || {
-        format!("{node} still follows {leader}, which left more than three election timeouts ago")
-    })
-}

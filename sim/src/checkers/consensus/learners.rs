@@ -1,7 +1,7 @@
 //! Rules for changes of seats.
 //!
-//! A learner gets a seat only after a quorum has answered a round that began after the learner had caught up. A seat
-//! is emptied only if such a learner can take it, or if its process leaves.
+//! A learner gets a seat only after a quorum has answered a round that began after the learner had caught up. A fixed
+//! seat is emptied only if such a learner can take it, or if its process leaves.
 
 use crate::checkers::ensure;
 use crate::world::World;

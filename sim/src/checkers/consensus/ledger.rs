@@ -2,7 +2,6 @@
 //! entries.
 
 mod append;
-mod inherit;
 mod leases;
 mod queues;
 #[cfg(test)]
@@ -11,15 +10,13 @@ pub(super) mod tests;
 use super::super::ensure;
 use super::view::{ReplicaRole, ReplicaSummary, View};
 use quorate_core::locks::{Change, Key, Table};
-use quorate_core::raft::{Bootstrap, Command, Gate, Index, SeatChange, Seats, Term};
-use quorate_core::{Duration, GroupId, Instant, RaftId};
+use quorate_core::raft::{Bootstrap, Command, Index, SeatChange, Seats, Term};
+use quorate_core::{Duration, GroupId, Instant, LockMode, RaftId};
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 pub(in crate::checkers) use leases::{Lease, LeaseEnd};
 use queues::Queues;
-
-/// Time after which other groups know that a group is open.
-const NEWS: Duration = Duration::from_secs(20);
 
 /// Half of the shortest lease.
 const SLOW_COMMIT: Duration = Duration::from_millis(500);
@@ -27,22 +24,25 @@ const SLOW_COMMIT: Duration = Duration::from_millis(500);
 /// Settings of a group, as its creator has them. All members must agree on them.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::checkers) struct Rules {
-    /// Whether the group works without a quorum: it has one seat, and grants locks at once.
-    pub(super) best_effort: bool,
+    pub(super) mode: LockMode,
+    /// The fixed number of seats; 0 if the seats follow the replicas.
     pub(super) seats: usize,
-    pub(super) surge: usize,
-    pub(super) observers: bool,
     /// Time that a group waits before it grants locks.
     pub(in crate::checkers) grace: Duration,
 }
 
 impl Rules {
-    pub(super) const fn quorum(&self) -> usize {
-        self.seats / 2 + 1
+    pub(super) const fn is_fixed(&self) -> bool {
+        self.seats > 0
     }
 
-    pub(super) const fn bootstrap_quorum(&self) -> usize {
-        self.quorum() + self.surge
+    pub(super) fn quorum(&self, seats: &Seats) -> usize {
+        self.seats.max(seats.len()) / 2 + 1
+    }
+
+    /// Returns how many seats may be filled. A group without fixed seats has at most `limit`.
+    fn allowed_seats(&self, limit: u8) -> RangeInclusive<usize> {
+        self.seats / 2 + 1..=if self.is_fixed() { self.seats } else { limit.into() }
     }
 }
 
@@ -57,8 +57,7 @@ pub(super) struct Moment {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RareEvent {
     Elected,
-    Opened { skipped: bool, reopened: bool },
-    Closed,
+    Opened { skipped: bool },
     SeatEmptied,
     SeatFilled,
     SnapshotInstalled,
@@ -98,7 +97,7 @@ struct StoredEntry {
 /// State of the replicated state machine after a committed entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct State {
-    gate: Gate,
+    is_open: bool,
     counter: u64,
     /// Index of its seats in [`Ledger::seats`].
     seats: usize,
@@ -118,8 +117,7 @@ struct ReplicaInfo {
     joined: Moment,
     /// Whether it had requested a token before it joined.
     has_requested: bool,
-    /// When it last learned that the group was closed, and the last term in which it became leader, with the time.
-    closed_at: Option<Moment>,
+    /// The last term in which it became leader, with the time.
     last_leadership: Option<(Term, Moment)>,
 }
 
@@ -132,6 +130,8 @@ pub(in crate::checkers) struct Ledger {
     /// Lower bounds for its first token: by the creator's wall clock, and by the floors of its voters.
     pub(super) wall_base: u64,
     pub(super) known_floor: u64,
+    /// Whether it began with a witness whose record was never deleted, so that it is above all earlier tokens.
+    pub(super) knows_ceiling: bool,
     leaders: BTreeMap<Term, RaftId>,
     votes: BTreeMap<(Term, RaftId), RaftId>,
     entries: BTreeMap<(Index, Term), StoredEntry>,
@@ -178,13 +178,9 @@ impl Ledger {
         ensure(bootstrap.group == group, || {
             format!("the group {group} begins with the entry of {}", bootstrap.group)
         })?;
-        let count = bootstrap.seats.len();
-        ensure((rules.quorum()..=rules.seats).contains(&count), || {
-            format!(
-                "the group {group} is created with {count} seats: must be {} to {}",
-                rules.quorum(),
-                rules.seats
-            )
+        let (count, allowed) = (bootstrap.seats.len(), rules.allowed_seats(1));
+        ensure(allowed.contains(&count), || {
+            format!("the group {group} is created with {count} seats: must be {} to {}", allowed.start(), allowed.end())
         })?;
         ensure(bootstrap.seats.contains(group.creator), || {
             format!("the creator of the group {group} has no seat in it")
@@ -198,6 +194,7 @@ impl Ledger {
             created: now,
             wall_base: 0,
             known_floor: 0,
+            knows_ceiling: false,
             leaders: BTreeMap::new(),
             votes: BTreeMap::new(),
             entries: BTreeMap::new(),
@@ -228,30 +225,18 @@ impl Ledger {
         !self.committed.is_empty()
     }
 
-    /// Returns whether a `Close` was ever committed.
-    pub(super) fn was_closed(&self) -> bool {
-        self.committed
-            .iter()
-            .any(|committed| committed.state.gate == Gate::Closed)
+    /// Returns whether `Open` is committed.
+    pub(in crate::checkers) fn is_open(&self) -> bool {
+        self.committed.last().is_some_and(|last| last.state.is_open)
     }
 
-    /// Returns when the entry was appended that first led to such a state.
-    fn first_time(&self, holds: impl Fn(&State) -> bool) -> Option<Instant> {
-        let at = self
-            .committed
-            .iter()
-            .position(|committed| holds(&committed.state))?;
-        let stored = self.entries.get(&(at as Index + 1, self.committed[at].term))?;
-        Some(stored.appended)
-    }
-
-    /// Returns whether this group may yield to another one that was closed: that one was open before, or this one was
-    /// not open yet, as far as the other one could know.
+    /// Returns whether this group may yield to another group, as far as the nodes can know which groups are open.
     pub(super) fn may_yield_to(&self, other: &Self) -> bool {
-        let opened = self.first_time(|state| state.gate.is_open());
-        let closed = other.first_time(|state| state.gate == Gate::Closed);
-        let knew = |(opened, closed): (Instant, Instant)| closed.saturating_since(opened) > NEWS;
-        other.first_time(|state| state.gate.is_open()).is_some() || !opened.zip(closed).is_some_and(knew)
+        let is_older = self.bootstrap.token_base <= other.bootstrap.token_base;
+        match self.rules.mode {
+            LockMode::BestEffort => self.bootstrap.token_base >= other.bootstrap.token_base,
+            _ => other.is_open() || (is_older && self.tokens.is_none()) || !self.is_open(),
+        }
     }
 
     /// Compares a replica that has changed with its earlier state `before`, which may belong to another group.
@@ -276,7 +261,6 @@ impl Ledger {
         self.replicas.entry(summary.raft_id).or_insert(ReplicaInfo {
             joined: at,
             has_requested,
-            closed_at: None,
             last_leadership: None,
         });
         self.check_vote(summary)?;
@@ -326,7 +310,7 @@ impl Ledger {
         }
         diff.rare_events.push(RareEvent::Elected);
         let voted = |&seat: &RaftId| self.votes.get(&(term, seat)) == Some(&raft_id);
-        let (votes, quorum) = (view.seats.iter().filter(voted).count(), self.rules.quorum());
+        let (votes, quorum) = (view.seats.iter().filter(voted).count(), self.rules.quorum(view.seats));
         ensure(votes >= quorum, || {
             format!("{raft_id} leads in term {term} by the votes of {votes} seats: a quorum is {quorum}")
         })?;
@@ -396,7 +380,7 @@ impl Ledger {
 
     /// Records an entry whose commit was not observed before.
     ///
-    /// A quorum of seats must have stored it. For the first entry, so must Q + s of the replicas that it names.
+    /// A quorum of seats must have stored it.
     fn commit_entry(
         &mut self,
         at: Moment,
@@ -410,34 +394,28 @@ impl Ledger {
                 "entry {index} of term {term} is committed, but no replica has it"
             ));
         };
-        // A seat change takes effect when it is appended. So a later entry may already have emptied a seat that
-        // counted.
-        let later = (index + 1..=view.summary.last.index).filter_map(|later| view.log.entry(later));
-        let emptied: Vec<RaftId> = later
-            .filter_map(|entry| match entry.command {
-                Command::Seat(SeatChange::Empty(raft_id)) => Some(raft_id),
-                _ => None,
-            })
-            .collect();
-        let counts = |raft_id: &&RaftId| view.seats.contains(**raft_id) || emptied.contains(raft_id);
-        let (seated, quorum) = (stored.holders.iter().filter(counts).count(), self.rules.quorum());
+        // A seat change takes effect when it is appended. So the seats that counted may be those before a later entry.
+        let count = |seats: &Seats| {
+            let seated = stored.holders.iter().filter(|&&holder| seats.contains(holder));
+            (seated.count(), self.rules.quorum(seats))
+        };
+        let mut seats = view.seats.clone();
+        let (mut seated, mut quorum) = count(&seats);
+        for entry in (index + 1..=view.summary.last.index).rev().filter_map(|later| view.log.entry(later)) {
+            if let (true, Command::Seat(change)) = (seated < quorum, &entry.command) {
+                seats.apply(match *change {
+                    SeatChange::Fill(raft_id) => SeatChange::Empty(raft_id),
+                    SeatChange::Empty(raft_id) => SeatChange::Fill(raft_id),
+                });
+                (seated, quorum) = count(&seats);
+            }
+        }
         ensure(seated >= quorum, || {
             format!("entry {index} of term {term} is committed by {seated} seats: a quorum is {quorum}")
         })?;
-        let named = stored
-            .holders
-            .iter()
-            .filter(|&&raft_id| self.bootstrap.seats.contains(raft_id));
-        let (named, needed) = (named.count(), self.rules.bootstrap_quorum());
-        ensure(index > 1 || named >= needed, || {
-            format!(
-                "the group {} is created by {named} of the replicas that it names: must be {needed}",
-                self.group
-            )
-        })?;
         let mut state = self.committed.last().map_or(
             State {
-                gate: Gate::Initial,
+                is_open: false,
                 counter: self.bootstrap.token_base,
                 seats: 0,
             },
@@ -452,8 +430,7 @@ impl Ledger {
                 self.seats.push(seats);
                 state.seats = self.seats.len() - 1;
             }
-            Command::Open => state.gate = Gate::Open,
-            Command::Close => state.gate = Gate::Closed,
+            Command::Open => state.is_open = true,
             Command::Data(ref data) => {
                 let change = Change::from_entry(data).ok_or_else(|| format!("entry {index} is malformed"))?;
                 let leader = self.leaders.get(&term).copied();
@@ -463,7 +440,7 @@ impl Ledger {
                     expired_by: leader.filter(|_| matches!(change, Change::Expire { .. })),
                     revoked_at_once: matches!(change, Change::Revoke { at_once: true, .. }),
                 };
-                self.apply_change((index, term), &change, end, state.gate.is_open(), diff)?;
+                self.apply_change((index, term), &change, end, state.is_open, diff)?;
                 state.counter = self.table.last_token();
             }
         }
@@ -501,14 +478,14 @@ impl Ledger {
                 )
             });
         };
-        let State { gate, counter, seats } = committed.state;
-        let is_same = (decisions.gate, view.table.last_token()) == (gate, counter)
+        let State { is_open, counter, seats } = committed.state;
+        let is_same = (decisions.is_open, view.table.last_token()) == (is_open, counter)
             && decisions.seats == self.seats[seats];
         ensure(is_same, || {
             format!(
-                "the state of {} after entry {applied} does not follow from the log: gate {:?}, counter {}, {} seats; expected {gate:?}, {counter}, {}",
+                "the state of {} after entry {applied} does not follow from the log: open {}, counter {}, {} seats; expected {is_open}, {counter}, {}",
                 view.summary.raft_id,
-                decisions.gate,
+                decisions.is_open,
                 view.table.last_token(),
                 decisions.seats.len(),
                 self.seats[seats].len()

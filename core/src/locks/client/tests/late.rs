@@ -238,33 +238,6 @@ fn unsent_acquire_is_not_cancelled() {
     assert_eq!(timeout(&mut client, 0), Actions::default());
 }
 
-#[test]
-fn barred_observer_stops_holders_and_drops_requests() {
-    let (mut client, held) = holder();
-    let cancelled = client.acquire(at(60), spec(10_000), None).unwrap();
-    let pending = client.acquire(at(60), spec(10_000), None).unwrap();
-    timeout(&mut client, 60);
-    client
-        .release(at(70), cancelled, &mut Actions::default())
-        .unwrap();
-    let list = client.list(at(80), LockFilter::new(), None, at(5000)).unwrap();
-    let watch = client.watch(at(80), Key::new("a").unwrap()).unwrap();
-    let mut out = Actions::default();
-    client.deny_access(at(90), &mut out);
-    let (id, until, reason) = (held, at(9900), LostReason::Abandoned);
-    let failed = |id| LockEvent::Failed {
-        id,
-        error: LockError::Observer,
-    };
-    let stop = LockEvent::Stop { id, reason, until };
-    let changed = LockEvent::Changed { id: watch };
-    assert_eq!(out.events, [stop, failed(pending), failed(list), changed]);
-    assert_eq!((client.open_requests(), client.held().count()), (0, 1));
-    assert_eq!(out.calls, []);
-    let calls = timeout(&mut client, 5000).calls;
-    assert!(matches!(calls[..], [LockCall::Watch { .. }]), "{calls:?}");
-}
-
 /// The leader refuses request numbers that are too far above `lowest_open`.
 #[test]
 fn acquire_is_delayed_when_far_above_lowest_open() {

@@ -9,7 +9,6 @@ const DUE: WallTime = WallTime::from_unix_micros(1000);
 /// Returns a client that holds token 101, and has finished a run under it at 100 ms.
 fn finished() -> (Client, LockId) {
     let (mut client, id) = holder();
-    client.set_room_for_runs(4096);
     client.hand_over_to(at(100), Some(group()), false);
     assert_eq!(client.finish_run(at(100), id, &run()), Ok(()));
     (client, id)

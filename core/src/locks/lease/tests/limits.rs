@@ -34,13 +34,13 @@ fn requests_beyond_limits_change_nothing() {
     leader.commit(0);
     leader.replies();
     let before = leader.table.clone();
-    let long = LockSpec {
-        ttl: 30_001,
+    let short = LockSpec {
+        ttl: 999,
         ..spec("a")
     };
     leader.acquire(1, 4, 1, spec("a"));
     leader.acquire(1, 4, 2, spec("c"));
-    leader.acquire(1, 4, 3, long);
+    leader.acquire(1, 4, 3, short);
     leader.acquire(
         1,
         4,
@@ -57,7 +57,7 @@ fn requests_beyond_limits_change_nothing() {
         [
             denied(RequestNumber(1), Denial::TooManyWaiters(1)),
             denied(RequestNumber(2), Denial::TableFull),
-            denied(RequestNumber(3), Denial::Ttl(30_000)),
+            denied(RequestNumber(3), Denial::Invalid),
             denied(RequestNumber(4), Denial::Invalid),
             denied(RequestNumber(MAX_OPEN), Denial::TooManyRequests),
         ]

@@ -178,8 +178,7 @@ fn new_leader_repeats_revocation_to_holder() {
 #[test]
 fn invalid_calls_are_not_appended() {
     let mut leader = contested(&[]);
-    let (sent_at, token, ttl) = (SentAt(0), Token(101), leader.limits.max_ttl + 1);
-    leader.call(0, 1, &LockCall::Raise { sent_at, token, ttl });
+    let sent_at = SentAt(0);
     let (request, lowest_open, spec) = (RequestNumber(2), RequestNumber(5), spec("b"));
     leader.call(
         0,
@@ -241,4 +240,16 @@ fn revocation_is_repeated_until_holder_has_stopped() {
     leader.timeout(250);
     let tokens = vec![Token(101)];
     assert_eq!(leader.replies(), [(raft_id(1), LockReply::Stop { tokens })]);
+}
+
+#[test]
+fn raise_is_shortened_to_max_ttl() {
+    let mut leader = contested(&[]);
+    let (sent_at, token, ttl) = (SentAt(0), Token(101), leader.limits.max_ttl + 1);
+    leader.call(0, 1, &LockCall::Raise { sent_at, token, ttl });
+    leader.commit(0);
+    assert_eq!(leader.table.holder(token).unwrap().1.ttl, leader.limits.max_ttl);
+    leader.replies();
+    leader.call(0, 1, &LockCall::Raise { sent_at, token, ttl });
+    assert_eq!(leader.replies(), [(raft_id(1), LockReply::Raised { token, ttl })]);
 }

@@ -55,7 +55,7 @@ impl Counter {
         }
         let before = self.raft.applied();
         while let Some(entry) = self.raft.poll_committed() {
-            let step = entry.data.filter(|_| entry.open).and_then(u64::decode);
+            let step = entry.data.and_then(u64::decode);
             self.value = self.value.saturating_add(step.unwrap_or(0));
         }
         if self.raft.applied() > before {

@@ -50,8 +50,8 @@ fn decide(replica: &mut Counter, choice: u8, out: &mut Vec<Envelope>) {
     let others = [raft_id(1), raft_id(2), raft_id(3), raft_id(4), raft_id(9)];
     let other = others[usize::from(choice / 16) % others.len()];
     match choice % 16 {
-        0 => replica.pre_campaign(NOW, out),
-        1 | 2 => replica.campaign(NOW, out),
+        0 => replica.pre_campaign(out),
+        1 | 2 => replica.campaign(out),
         3 | 4 => drop(replica.heartbeat(out)),
         5 => drop(replica.append(Command::Noop)),
         6 => drop(replica.append(Command::Seat(SeatChange::Empty(other)))),
@@ -62,8 +62,7 @@ fn decide(replica: &mut Counter, choice: u8, out: &mut Vec<Envelope>) {
             let seats: Vec<RaftId> = replica.seats().into_iter().flat_map(Seats::iter).collect();
             let _ = replica.transfer(&seats, out);
         }
-        11 => drop(replica.close(NOW)),
-        12 => drop(replica.open(Instant::FAR_FUTURE)),
+        11 | 12 => drop(replica.open(Instant::FAR_FUTURE)),
         13 => {
             replica.abandon();
             assert!(replica.start_bootstrap());
@@ -148,7 +147,7 @@ quickcheck! {
         };
         let mut out = Vec::new();
         learner.receive(NOW, &envelope, HINTS, &mut out);
-        learner.campaign(NOW, &mut out);
+        learner.campaign(&mut out);
         learner.heartbeat(&mut out);
         learner.decisions().is_none_or(|decisions| {
             decisions.bootstrap.group == leader.group().unwrap()

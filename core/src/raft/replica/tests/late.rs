@@ -77,7 +77,7 @@ fn whole_snapshot(follower: &Counter, term: Term, index: Index) -> Message {
 #[test]
 fn replies_to_earlier_terms_do_not_count() {
     let mut leader = follower(2);
-    leader.campaign(NOW, &mut Vec::new());
+    leader.campaign(&mut Vec::new());
     let (term, granted) = (2, true);
     deliver(&mut leader, 3, Message::Vote { term, granted });
     let reply = |term| Message::AppendReply {
@@ -159,7 +159,7 @@ fn snapshot_seats_return_when_change_is_replaced() {
 #[test]
 fn refused_pre_vote_raises_term() {
     let mut follower = follower(2);
-    follower.pre_campaign(NOW, &mut Vec::new());
+    follower.pre_campaign(&mut Vec::new());
     let (term, granted) = (5, false);
     deliver(&mut follower, 3, Message::PreVoteReply { term, granted });
     assert_eq!(follower.term(), 5);

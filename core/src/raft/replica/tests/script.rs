@@ -9,8 +9,8 @@
 //!
 //! | command | effect |
 //! |---|---|
-//! | `nodes 3 [surge S] [observers] [log L] [piece B]` | starts 3 voters and sets the rules |
-//! | | `surge`: surge S; `observers`: observers may use the application |
+//! | `nodes 3 [voters] [log L] [piece B]` | starts 3 voters and sets the rules |
+//! | | `voters`: the setting `voters` in place of `cluster_size` |
 //! | | `log`: compaction above L entries; `piece`: snapshot pieces of B bytes |
 //! | `start d`, `observer o`, `crash a` | starts a voter, starts an observer, ends a process |
 //! | `stand a`, `withdraw a` | `a` becomes a bootstrap candidate, or gives up |
@@ -28,8 +28,7 @@
 //! | `count a` | the leader `a` appends an entry that increments the counter |
 //! | `learner a d`, `unlearner a d` | the leader `a` starts, or stops, sending its log to `d` |
 //! | `fill a d`, `empty a c` | the leader `a` gives `d` a seat, or empties the seat of `c` |
-//! | `open a`, `close a` | the leader `a` appends `Open` or `Close` |
-//! | `prolong a`, `opens a` | `a` restarts the wait for `Open`, prints when that wait ends |
+//! | `open a`, `opens a` | the leader `a` appends `Open`, or prints when it may |
 //! | `abandon a` | `a` abandons its group and continues as its next replica |
 //! | `tick MS` | advances the clock of all processes |
 //! | `deliver` | delivers all messages in flight, and all that follow from them |
@@ -131,7 +130,6 @@ fn command(command: &Command) -> String {
         Command::Seat(SeatChange::Empty(seat)) => format!("Empty({})", raft_id(*seat)),
         Command::Data(_) => "Count".into(),
         Command::Open => "Open".into(),
-        Command::Close => "Close".into(),
     }
 }
 
@@ -250,11 +248,7 @@ fn state(replica: &Counter) -> Vec<(&'static str, String)> {
         Some(RaftRole::Leader(_)) => "leads".into(),
     };
     let log = replica.log();
-    let gate = match replica.gate() {
-        Gate::Initial => "never opened",
-        Gate::Open => "open",
-        Gate::Closed => "closed",
-    };
+    let gate = if replica.has_opened() { "open" } else { "never opened" };
     Vec::from([
         ("replica", raft_id(replica.id())),
         (
@@ -292,8 +286,7 @@ impl World {
             now: Instant::from_millis(1000),
             rules: Rules {
                 cluster_size: 0,
-                surge: 0,
-                allow_observers: false,
+                mode: crate::LockMode::ClusterSize,
                 grace: Duration::from_secs(30),
                 log_limit: 100,
                 snapshot_piece: 1024,
@@ -450,8 +443,9 @@ impl World {
         match words[0] {
             "nodes" => {
                 self.rules.cluster_size = numbers[0] as u8;
-                self.rules.surge = option("surge").unwrap_or(0) as u8;
-                self.rules.allow_observers = words.contains(&"observers");
+                if words.contains(&"voters") {
+                    self.rules.mode = crate::LockMode::Voters;
+                }
                 self.rules.log_limit = option("log").unwrap_or(self.rules.log_limit);
                 self.rules.snapshot_piece = option("piece").unwrap_or(self.rules.snapshot_piece);
                 ('a'..)
@@ -580,11 +574,11 @@ impl World {
                 Err(error) => Some(format!("{error:?}")),
             },
             "precampaign" => {
-                replica.pre_campaign(now, out);
+                replica.pre_campaign(out);
                 None
             }
             "campaign" => {
-                replica.campaign(now, out);
+                replica.campaign(out);
                 None
             }
             "transfer" => {
@@ -614,11 +608,6 @@ impl World {
             "fill" => no_unless(replica.fill_seat(other?)),
             "empty" => no_unless(replica.empty_seat(other?, out)),
             "open" => no_unless(replica.open(now)),
-            "close" => no_unless(replica.close(now)),
-            "prolong" => {
-                replica.prolong_close(now);
-                None
-            }
             "opens" => Some(match replica.opens_at() {
                 None => "never".to_owned(),
                 Some(at) if at <= now => "now".to_owned(),

@@ -15,8 +15,7 @@ pub(super) const NOW: Instant = Instant::from_millis(1000);
 fn rules(cluster_size: u8) -> Rules {
     Rules {
         cluster_size,
-        surge: 0,
-        allow_observers: false,
+        mode: crate::LockMode::ClusterSize,
         grace: Duration::from_secs(30),
         log_limit: 2,
         snapshot_piece: 20,
@@ -424,7 +423,7 @@ fn committed_entries_name_gate_and_own_term() {
     assert!(leader.open(NOW));
     leader.propose(b"inherited");
     leader.step_down();
-    leader.campaign(NOW, out);
+    leader.campaign(out);
     leader.propose(b"own");
     assert_eq!(leader.propose(&[0; 990]), None);
     leader.heartbeat(out);
@@ -433,11 +432,35 @@ fn committed_entries_name_gate_and_own_term() {
         entries.extend(
             entry
                 .data
-                .map(|data| (entry.index, data.len(), entry.open, entry.own_term)),
+                .map(|data| (entry.index, data.len(), entry.own_term)),
         );
     }
     assert_eq!(
         entries,
-        [(2, 6, false, false), (4, 9, true, false), (6, 3, true, true)]
+        [(2, 6, false), (4, 9, false), (6, 3, true)]
     );
+}
+
+#[test]
+fn name_has_at_most_one_vote_and_one_seat() {
+    let named = |number: u8, name: u8| RaftId::first(raft_id(number).node.with_voter_index(name));
+    let rules = Rules { mode: crate::LockMode::Voters, ..rules(3) };
+    let (mut leader, out) = (Replica::new(rules, named(1, 0).node, true), &mut Vec::new());
+    assert!(leader.start_bootstrap());
+    let group = leader.next_group(1);
+    for voter in [named(2, 0), named(3, 1), named(4, 1)] {
+        leader.on_bootstrap_vote(group, voter, 0);
+    }
+    leader.create_group(NOW, 0, out).unwrap();
+    assert!(leader.seats().unwrap().iter().eq([named(1, 0), named(3, 1)]));
+    for _ in 0..3 {
+        let round = leader.heartbeat(out);
+        for peer in [named(3, 1), named(4, 1), named(5, 2)] {
+            leader.add_learner(peer, out);
+            let reply = Message::AppendReply { term: 1, index: 1, matched: true, round, pristine: false };
+            leader.on_reply(peer, &reply, out);
+        }
+    }
+    assert!(leader.can_take_seat(named(4, 1)) && !leader.fill_seat(named(4, 1)));
+    assert!(leader.fill_seat(named(5, 2)));
 }

@@ -3,8 +3,8 @@
 use super::{Ledger, Moment, RareEvent, ReplicaDiff, StoredEntry};
 use crate::checkers::consensus::view::{ReplicaSummary, View};
 use crate::checkers::ensure;
-use quorate_core::raft::{Command, Gate, Index, SeatChange, Term};
-use quorate_core::{Instant, RaftId};
+use quorate_core::raft::{Command, Index, SeatChange, Term};
+use quorate_core::{Instant, LockMode, MAX_CLUSTER_SIZE};
 
 impl Ledger {
     /// Records and checks the new entries of a log.
@@ -26,9 +26,6 @@ impl Ledger {
             } else {
                 RareEvent::Compacted
             });
-            if installed && view.decisions.gate == Gate::Closed {
-                self.record_closed(summary.raft_id, at);
-            }
         }
         if before.is_some_and(|before| before.last == summary.last) {
             return Ok(());
@@ -94,19 +91,10 @@ impl Ledger {
         if !stored.holders.contains(&summary.raft_id) {
             stored.holders.push(summary.raft_id);
         }
-        if entry.command == Command::Close {
-            self.record_closed(summary.raft_id, at);
-        }
         if is_new && summary.leads() && term == summary.term {
             self.check_appended(at, index, &entry.command, view, diff)?;
         }
         Ok(())
-    }
-
-    fn record_closed(&mut self, raft_id: RaftId, at: Moment) {
-        if let Some(info) = self.replicas.get_mut(&raft_id) {
-            info.closed_at = Some(at);
-        }
     }
 
     /// Checks that the leader may append this entry now.
@@ -132,11 +120,7 @@ impl Ledger {
                 }
                 self.check_seat_change(index, view)
             }
-            Command::Open => self.check_open(at, index, view, diff),
-            Command::Close => {
-                diff.rare_events.push(RareEvent::Closed);
-                Ok(())
-            }
+            Command::Open => self.check_open(at, view, diff),
             Command::Bootstrap(_) | Command::Noop | Command::Data(_) => Ok(()),
         }
     }
@@ -144,13 +128,14 @@ impl Ledger {
     fn check_seat_change(&self, index: Index, view: &View<'_>) -> Result<(), String> {
         let (summary, rules) = (&view.summary, &self.rules);
         let leader = summary.raft_id;
-        let filled = view.seats.len();
-        ensure((rules.quorum()..=rules.seats).contains(&filled), || {
-            format!(
-                "{leader} changes seats so that {filled} are filled: must be {} to {}",
-                rules.quorum(),
-                rules.seats
-            )
+        let (filled, allowed) = (view.seats.len(), rules.allowed_seats(MAX_CLUSTER_SIZE));
+        ensure(allowed.contains(&filled), || {
+            format!("{leader} changes seats so that {filled} are filled: must be {} to {}", allowed.start(), allowed.end())
+        })?;
+        let mut names: Vec<u8> = view.seats.iter().map(|seat| seat.node.voter_index()).collect();
+        names.sort_unstable();
+        ensure(rules.mode != LockMode::Voters || names.is_sorted_by(|a, b| a < b), || {
+            format!("{leader} gives two seats to the same name: {:?}", view.seats)
         })?;
         let is_seat = |&at: &Index| matches!(view.log.entry(at), Some(entry) if matches!(entry.command, Command::Seat(_)));
         let pending = (summary.commit + 1..index).find(is_seat);
@@ -173,45 +158,21 @@ impl Ledger {
     fn check_open(
         &self,
         at: Moment,
-        index: Index,
         view: &View<'_>,
         diff: &mut ReplicaDiff,
     ) -> Result<(), String> {
         let Some(info) = self.replicas.get(&view.summary.raft_id) else {
             return Ok(());
         };
-        let was_open = self.is_open_before(index, view);
-        let reopened = was_open.is_some();
-        let since = match (was_open, info.closed_at, info.last_leadership) {
-            (Some(false), Some(closed_at), Some((_, leadership))) if leadership.now > closed_at.now => {
-                leadership
-            }
-            (Some(false), Some(closed_at), _) => closed_at,
-            _ => info.joined,
-        };
-        let waited = at.local.saturating_since(since.local);
-        if waited >= self.rules.grace {
-            diff.rare_events.push(RareEvent::Opened {
-                skipped: false,
-                reopened,
-            });
-            diff.opened_since = Some(since.now);
+        // Other groups are kept apart by the witness, or not at all.
+        if !self.rules.is_fixed() {
             return Ok(());
         }
-        diff.rare_events.push(RareEvent::Opened {
-            skipped: true,
-            reopened,
-        });
-        diff.opened_since = Some(Instant::ZERO);
-        if self.rules.best_effort {
-            return Ok(());
-        }
-        let reason = if reopened {
-            Some("it was closed".to_owned())
-        } else {
-            self.grace_reason()
-        };
-        match reason {
+        let waited = at.local.saturating_since(info.joined.local);
+        let skipped = waited < self.rules.grace;
+        diff.rare_events.push(RareEvent::Opened { skipped });
+        diff.opened_since = Some(if skipped { Instant::ZERO } else { info.joined.now });
+        match self.grace_reason().filter(|_| skipped) {
             None => Ok(()),
             Some(reason) => Err(format!(
                 "{} opens the group {} after {:.3} s instead of {:.3} s, though {reason}",
@@ -223,30 +184,10 @@ impl Ledger {
         }
     }
 
-    /// Returns whether the entries before this one allow grants. `None` if none of them is an `Open` or a `Close`.
-    fn is_open_before(&self, index: Index, view: &View<'_>) -> Option<bool> {
-        let indexes = (view.summary.base.index + 1..index).rev();
-        let gates = indexes.filter_map(|at| match view.log.entry(at)?.command {
-            Command::Open => Some(true),
-            Command::Close => Some(false),
-            _ => None,
-        });
-        gates.chain(self.is_open_at_base(view)).next()
-    }
-
-    fn is_open_at_base(&self, view: &View<'_>) -> Option<bool> {
-        let at = (view.summary.base.index as usize).checked_sub(1)?;
-        let state = self.committed.get(at)?.state;
-        (state.gate != Gate::Initial).then_some(state.gate.is_open())
-    }
-
     /// Returns why the grace may not be skipped. `None` if it may.
     fn grace_reason(&self) -> Option<String> {
         let rules = &self.rules;
-        if rules.surge > 0 {
-            return Some("`surge` is not 0".to_owned());
-        }
-        if rules.observers {
+        if rules.mode == LockMode::Voters {
             return Some("observers may hold locks".to_owned());
         }
         let named = self.bootstrap.seats.len();

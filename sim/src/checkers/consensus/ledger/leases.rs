@@ -103,6 +103,7 @@ impl Ledger {
                 .is_none_or(|(_, holder)| holder.revoked && !at_once),
             Change::DropWaiter { owner, request } => table.waits_for(owner, request).is_none(),
             Change::DropOwner { node } => !table.contains_node(node),
+            Change::LiftTokens { floor } => table.last_token() >= floor,
             Change::HandedOver => table.is_handed_over(),
             Change::Grant { .. } | Change::ForgetOwner { .. } | Change::Record { .. } => true,
         };
@@ -121,7 +122,7 @@ impl Ledger {
         diff: &mut ReplicaDiff,
     ) -> Result<(), String> {
         let now = end.committed_at;
-        for effect in self.table.apply(change, open) {
+        for effect in self.table.apply(change) {
             self.queues.apply(change, &effect)?;
             if let Effect::Granted { key, .. }
             | Effect::Queued { key, .. }

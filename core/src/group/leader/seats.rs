@@ -1,0 +1,191 @@
+//! Which replicas a leader sends the log to, and which replicas get a seat.
+
+use super::{Leader, MAX_LEARNERS, Step};
+use crate::base::{Instant, RaftId};
+use crate::group::view::View;
+use crate::raft::{Leadership, Progress, Round};
+use alloc::collections::btree_map::Entry;
+use alloc::vec::Vec;
+
+/// Number of learners beyond `max_seats`, which can replace failed seats at once. Each costs as much as a seat.
+const SPARE_LEARNERS: usize = 2;
+
+impl Leader {
+    /// Updates the list of learners: voters without a group, and voters of this group without a seat.
+    pub(in crate::group) fn update_learners(&mut self, view: &View<'_>) -> Vec<Step> {
+        let mut steps = Vec::new();
+        // A replica that joins a group without a quorum cannot help to bootstrap the replacement of that group.
+        let is_recent = |confirmed| view.now - confirmed < view.config.tuning.election_timeout;
+        if !self.rounds.confirmed().is_some_and(is_recent) {
+            return steps;
+        }
+        let desired = self.desired_learners(view);
+        for (peer, _) in view.raft.leadership().into_iter().flat_map(Leadership::peers) {
+            if !view.is_seated(peer) && !desired.contains(&peer) {
+                self.learners.remove(&peer);
+                self.last_contact.remove(&peer);
+                steps.push(Step::RemoveLearner(peer));
+            }
+        }
+        for learner in desired {
+            if let Entry::Vacant(entry) = self.learners.entry(learner) {
+                entry.insert(view.now);
+                // A learner needs rounds to take a seat.
+                self.rounds.end_calm(view.now, view.config);
+            }
+            steps.push(Step::AddLearner(learner));
+        }
+        steps
+    }
+
+    fn desired_learners(&mut self, view: &View<'_>) -> Vec<RaftId> {
+        let mut desired: Vec<RaftId> = view
+            .connected_voters()
+            .filter(|voter| voter.log.is_none() || voter.group() == view.raft.group())
+            .filter(|voter| !voter.leaving && !view.is_seated(voter.raft_id))
+            .map(|voter| voter.raft_id)
+            .collect();
+        let mut limit = MAX_LEARNERS;
+        if !view.has_fixed_seats() {
+            let staying = view.seats().filter(|&seat| !is_leaving(view, seat)).count();
+            limit = usize::from(view.config.max_seats).saturating_sub(staying) + SPARE_LEARNERS;
+            self.lacks_learners = desired.len() < limit;
+            // Learners that answer keep their place, and silent learners make room for other voters.
+            desired.sort_by_key(|&voter| match self.learners.contains_key(&voter) {
+                true if self.is_responsive(view, voter) => 0,
+                false => 1,
+                true => 2,
+            });
+        }
+        desired.truncate(limit);
+        desired
+    }
+
+    /// Returns the next change of seats.
+    pub(in crate::group) fn update_seats(&mut self, view: &View<'_>) -> Option<Step> {
+        if view.has_fixed_seats() {
+            self.keep_seats_filled(view)
+        } else {
+            self.follow_replicas(view)
+        }
+    }
+
+    /// Fills an empty seat with a learner, or empties a seat. A seat is emptied only for a learner that can take it,
+    /// or as the permission for a voter to leave. In all other cases the group would lose a vote when a voter that
+    /// was only unreachable returns.
+    fn keep_seats_filled(&mut self, view: &View<'_>) -> Option<Step> {
+        self.notice_leaving_seats(view);
+        let has_empty_seat = view.seats().count() < view.raft.rules().seats();
+        self.awaits_seat_change = !self.leaving.is_empty() || (!self.learners.is_empty() && has_empty_seat);
+        // A learner can only replace the seat with its name, if the seats have names.
+        let namesake = |learner| view.raft.seat_with_name_of(learner);
+        let is_replaceable = |seat| seat != view.raft.id() && !self.answers(view, seat) && self.can_spare(view, seat, 0);
+        let learners = self.ready_learners(view);
+        let learner = learners.filter(|&(_, learner)| namesake(learner).is_none_or(is_replaceable)).min();
+        let replaced = match learner.map(|(_, learner)| (learner, namesake(learner))) {
+            Some((learner, None)) if has_empty_seat => return Some(Step::FillSeat(learner)),
+            Some((_, None)) => view
+                .seats()
+                .filter(|&seat| is_replaceable(seat))
+                .max_by_key(|&seat| (view.has_ended(seat), self.silence(view.now, seat), seat)),
+            Some((_, namesake)) => namesake,
+            None => None,
+        };
+        let mut leaving = self.leaving.iter().map(|(&seat, &round)| (seat, round));
+        let leaving = leaving.find(|&(seat, round)| view.is_seated(seat) && self.can_spare(view, seat, round));
+        replaced.or(leaving.map(|(seat, _)| seat)).map(Step::EmptySeat)
+    }
+
+    /// Moves towards the largest odd number of seats that is at most `max_seats`, and at most the number of replicas
+    /// that stay. An even number would survive no more failures than one seat less, and more seats could fail.
+    fn follow_replicas(&mut self, view: &View<'_>) -> Option<Step> {
+        let me = view.raft.id();
+        let count = |is_counted: &dyn Fn(RaftId) -> bool| view.seats().filter(|&seat| is_counted(seat)).count();
+        let is_useful = |seat| !is_leaving(view, seat) && self.answers(view, seat);
+        // A short silence lets a learner take the seat, but it does not make the group smaller.
+        let is_gone = |seat| {
+            seat != me && (view.has_ended(seat) || self.silence(view.now, seat) >= view.config.tuning.heartbeat_timeout)
+        };
+        let is_spare = |&learner: &RaftId| {
+            !view.is_seated(learner)
+                && self.is_responsive(view, learner)
+                && progress(view, learner).is_some_and(Progress::is_caught_up)
+        };
+        let staying = count(&|seat| !is_leaving(view, seat) && !is_gone(seat))
+            + self.learners.keys().filter(|learner| is_spare(learner)).count();
+        let target = largest_odd(staying.min(view.config.max_seats.into()));
+        // A leaving leader keeps its seat until its successor empties it.
+        let filled = view.seats().count() - usize::from(view.is_leaving);
+        let least_useful = view
+            .seats()
+            .filter(|&seat| seat != me && filled > target && self.can_spare(view, seat, 0))
+            .max_by_key(|&seat| (!self.answers(view, seat), is_leaving(view, seat), seat));
+        // With two seats, the group ends if the new seat never answers. So that learner must have answered just now.
+        let learner = self
+            .ready_learners(view)
+            .filter(|&(_, learner)| self.silence(view.now, learner) <= view.config.tuning.consensus_heartbeat)
+            .min();
+        let lacks_seats = count(&is_useful) < target;
+        let step = match (least_useful, learner) {
+            (Some(seat), _) if !is_useful(seat) => Some(Step::EmptySeat(seat)),
+            (_, Some((_, learner))) if lacks_seats => Some(Step::FillSeat(learner)),
+            // A useful seat goes only after all others, which may have to answer a round first.
+            (Some(seat), _) if count(&is_useful) == filled => Some(Step::EmptySeat(seat)),
+            _ => None,
+        };
+        self.awaits_seat_change = filled != target || (lacks_seats && !self.learners.is_empty());
+        step
+    }
+
+    /// Records the round in which the leader noticed that a seat leaves. The next round begins at once. It shows
+    /// whether a quorum answers without that seat.
+    fn notice_leaving_seats(&mut self, view: &View<'_>) {
+        for seat in view.seats() {
+            // A node that holds locks keeps its seat and its vote until all holders have stopped.
+            if view.announcement_of(seat.node).is_some_and(|last| last.leaving)
+                && view.locks.table().tokens_of(seat).is_empty()
+                && let Entry::Vacant(entry) = self.leaving.entry(seat)
+            {
+                entry.insert(view.raft.leadership().map_or(0, Leadership::round));
+                self.rounds.expedite(view.now);
+            }
+        }
+    }
+
+    /// Returns the learners that can take a seat, each after the time since which it is a learner.
+    fn ready_learners(&self, view: &View<'_>) -> impl Iterator<Item = (Instant, RaftId)> {
+        let learners = self.learners.iter().map(|(&learner, &since)| (since, learner));
+        learners.filter(|&(_, learner)| view.raft.can_take_seat(learner) && self.is_responsive(view, learner))
+    }
+
+    /// Returns whether a seat is the leader's own, or has replied recently and has not ended since.
+    fn answers(&self, view: &View<'_>, seat: RaftId) -> bool {
+        seat == view.raft.id() || (!view.has_ended(seat) && self.is_responsive(view, seat))
+    }
+
+    /// Returns whether a quorum of the seats without `seat` has answered a round after `round`, and still answers.
+    fn can_spare(&self, view: &View<'_>, seat: RaftId, round: Round) -> bool {
+        let answers = |other: RaftId| {
+            other == view.raft.id()
+                || (progress(view, other).map_or(0, Progress::round) > round && self.is_responsive(view, other))
+        };
+        let others = || view.seats().filter(|&other| other != seat);
+        others().filter(|&other| answers(other)).count() >= view.raft.rules().quorum(others().count())
+    }
+}
+
+fn progress<'a>(view: &View<'a>, peer: RaftId) -> Option<&'a Progress> {
+    view.raft.leadership()?.peer(peer)
+}
+
+fn is_leaving(view: &View<'_>, seat: RaftId) -> bool {
+    if seat == view.raft.id() {
+        return view.is_leaving;
+    }
+    view.peers.last_announcement(seat.node).is_some_and(|last| last.leaving)
+}
+
+/// Returns the largest odd number up to `limit`, or 0 if `limit` is 0.
+const fn largest_odd(limit: usize) -> usize {
+    if limit.is_multiple_of(2) { limit.saturating_sub(1) } else { limit }
+}

@@ -1,0 +1,124 @@
+use super::super::testing::Tested;
+use super::super::view::view;
+use super::*;
+use crate::event::WitnessAnswer;
+use alloc::string::ToString as _;
+use alloc::vec::Vec;
+
+/// A lone node with a `max_ttl` of 10 s, and its witness.
+struct Alone {
+    node: Tested,
+    record: Option<String>,
+    now: Instant,
+}
+
+impl Alone {
+    fn new() -> Self {
+        let config = Config::default().witness("test:").max_ttl(Duration::from_secs(10));
+        Self { node: Tested::with_config(1, config), record: None, now: Instant::ZERO }
+    }
+
+    /// Returns a node that has led for some seconds.
+    fn leading() -> Self {
+        let mut alone = Self::new();
+        alone.run(12_000, Self::answer);
+        assert!(alone.has_mandate());
+        alone
+    }
+
+    fn has_mandate(&self) -> bool {
+        self.node.state.locks.has_mandate(self.now)
+    }
+
+    fn answer(&mut self, call: WitnessCall) -> Option<WitnessAnswer> {
+        Some(match call {
+            WitnessCall::Read => WitnessAnswer::Read(self.record.clone()),
+            WitnessCall::Swap { old, .. } if old != self.record => WitnessAnswer::Swapped(false),
+            WitnessCall::Swap { new, .. } => {
+                self.record = Some(new);
+                WitnessAnswer::Swapped(true)
+            }
+        })
+    }
+
+    /// Runs for this many milliseconds, and returns the calls.
+    fn run(&mut self, millis: u64, answer: fn(&mut Self, WitnessCall) -> Option<WitnessAnswer>) -> Vec<WitnessCall> {
+        let mut calls = Vec::new();
+        for _ in 0..millis / 10 {
+            self.now += Duration::from_millis(10);
+            self.node.run_timers(self.now);
+            if let Some((id, call)) = self.node.state.poll_witness() {
+                calls.push(call.clone());
+                if let Some(answer) = answer(self, call) {
+                    self.node.at(self.now, |state, cx| state.handle_witness(cx, id, answer));
+                }
+            }
+        }
+        calls
+    }
+
+    fn failure(&self) -> Option<String> {
+        failure(view!(self.node.state, self.now, &self.node.config)).map(|problem| problem.to_string())
+    }
+}
+
+#[test]
+fn first_start_waits_once_and_leader_then_only_writes() {
+    let mut alone = Alone::new();
+    alone.run(10_100, Alone::answer);
+    assert!(!alone.has_mandate());
+    alone.run(100, Alone::answer);
+    assert!(alone.has_mandate());
+    let calls = alone.run(10_000, Alone::answer);
+    assert!(calls.len() == 10 && !calls.contains(&WitnessCall::Read), "{calls:?}");
+}
+
+#[test]
+fn silent_witness_is_reported_with_rest_of_mandate() {
+    let mut alone = Alone::leading();
+    alone.run(2000, |_, _| None);
+    let failure = alone.failure().unwrap();
+    assert!(failure.contains("no answer within 1000 ms") && failure.contains("lost in 7"), "{failure}");
+    alone.run(8000, |_, _| None);
+    assert!(alone.failure().unwrap().contains("no locks are granted"));
+    let group = alone.node.raft().group();
+    alone.run(2100, Alone::answer);
+    assert!(alone.has_mandate() && alone.failure().is_none() && alone.node.raft().group() == group);
+}
+
+#[test]
+fn refused_writes_stay_reported_while_reads_work() {
+    let mut alone = Alone::leading();
+    let read_only = |alone: &mut Alone, call| match call {
+        WitnessCall::Read => alone.answer(call),
+        WitnessCall::Swap { .. } => Some(WitnessAnswer::Failed("forbidden\nby a rule".into())),
+    };
+    alone.run(1000, read_only);
+    let mut calls = 0;
+    for _ in 0..500 {
+        calls += alone.run(10, read_only).len();
+        assert!(alone.failure().unwrap().contains("forbidden by a rule"));
+    }
+    assert!(calls < 20, "{calls}");
+}
+
+#[test]
+fn next_group_waits_for_max_ttl_when_record_is_deleted() {
+    let mut alone = Alone::leading();
+    let group = alone.node.raft().group();
+    alone.record = None;
+    alone.run(10_000, Alone::answer);
+    assert!(alone.failure().unwrap().contains("deleted"));
+    assert!(!alone.has_mandate() && alone.node.raft().group() == group);
+    alone.run(3000, Alone::answer);
+    assert!(alone.has_mandate() && alone.node.raft().group() != group);
+}
+
+#[test]
+fn last_leader_releases_record_before_it_leaves() {
+    let mut alone = Alone::leading();
+    alone.node.at(alone.now, |state, cx| state.leave(cx));
+    assert!(!alone.node.state.can_leave());
+    alone.run(50, Alone::answer);
+    assert!(alone.node.state.can_leave() && alone.record.unwrap().contains("hold_ms=0 "));
+}

@@ -1,0 +1,305 @@
+//! What a process knows about the witness: the last record, its open write, and its mandate.
+//!
+//! The record names the only group that may give leases, and a time `hold` within which they end. A leader gives no
+//! lease that outlasts its last write. Another group begins only when the record has not changed for `hold`.
+//! `docs/safety.md` has the rules and their proof.
+
+mod record;
+#[cfg(test)]
+mod tests;
+
+use super::lease::LockLimits;
+use super::tokens::{MAX_CLOCK_BASE, is_plausible_token};
+use crate::base::{Duration, GroupId, Instant, NodeId, WallTime};
+use crate::event::WitnessCall;
+use crate::raft::{Replica, Term, with_drift};
+use alloc::boxed::Box;
+use alloc::string::{String, ToString as _};
+
+pub use record::WitnessRecord;
+
+/// The reason for a write to the witness.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Purpose {
+    /// **SAFETY (empty witness)** Gives an empty witness a record of no group. The record may have been deleted while
+    /// leases run, so the first group waits for this record as for any other.
+    Fill,
+    /// Gives the leader a new mandate.
+    Renew,
+    /// Lets the next group begin at once, because no lease is left.
+    Release,
+    /// Names a new group, which this process creates when the write is confirmed.
+    TakeOver,
+}
+
+/// The parts of a write that come from outside the service.
+#[derive(Clone, Copy, Debug)]
+pub struct Signature<'a> {
+    /// A number that no other write has.
+    pub nonce: u128,
+    /// The wall clock. The tokens of a new group begin above it.
+    pub wall: WallTime,
+    /// The name of this node, for people.
+    pub name: &'a str,
+}
+
+/// The group and the term that a write names, and the last token or the token base of that group.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Claim {
+    pub(super) group: Option<GroupId>,
+    pub(super) term: Term,
+    pub(super) token: u64,
+}
+
+/// What a leader may promise at one instant.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Allowance {
+    /// The longest lease, in milliseconds.
+    millis: u32,
+    /// The highest token.
+    ceiling: u64,
+}
+
+impl Allowance {
+    pub(super) const UNLIMITED: Self = Self {
+        millis: u32::MAX,
+        ceiling: u64::MAX,
+    };
+
+    /// **SAFETY (ceiling)** Returns the longest lease, in milliseconds. `None` if the mandate has ended, or if the table
+    /// has a token above the ceiling.
+    pub(super) fn cap(self, last_token: u64) -> Option<u32> {
+        (self.millis > 0 && last_token <= self.ceiling).then_some(self.millis)
+    }
+}
+
+/// The content of the witness, as this process last saw it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+enum Content {
+    #[default]
+    Unknown,
+    Empty,
+    /// Text that is no valid record. It is never replaced, because a later version may have written it.
+    Invalid,
+    Record(Box<Seen>),
+}
+
+/// A record that the witness has stored.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Seen {
+    record: WitnessRecord,
+    /// The exact text, which a swap has to name. It can have more fields than `record`.
+    text: String,
+    /// When this process first learned of the record. The witness had stored it before.
+    arrived: Instant,
+}
+
+/// A write whose answer this process awaits.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct OpenWrite {
+    purpose: Purpose,
+    record: WitnessRecord,
+    /// The token of the [`Claim`].
+    token: u64,
+    /// When the mandate from this write would end.
+    until: Instant,
+}
+
+/// The right of a leader to give leases.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Mandate {
+    group: GroupId,
+    term: Term,
+    until: Instant,
+    ceiling: u64,
+}
+
+/// What a process knows about the witness. It is a plain value without timers, so the exhaustive search runs it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub struct WitnessState {
+    content: Content,
+    write: Option<Box<OpenWrite>>,
+    mandate: Option<Mandate>,
+    /// Number of takeovers that this process has sent. Each names a group with this number as its `attempt`.
+    attempts: u64,
+    /// The `attempt` of the last group that this process has created.
+    created: u64,
+}
+
+impl WitnessState {
+    /// Returns the last record that this process has read or written.
+    pub fn record(&self) -> Option<&WitnessRecord> {
+        self.seen().map(|seen| &seen.record)
+    }
+
+    /// Returns whether the last read found no record.
+    pub fn is_empty(&self) -> bool {
+        self.content == Content::Empty
+    }
+
+    /// Returns whether the last read found text that is no valid record.
+    pub fn is_invalid(&self) -> bool {
+        self.content == Content::Invalid
+    }
+
+    /// Returns the record of the open write.
+    pub fn open_write(&self) -> Option<&WitnessRecord> {
+        self.write.as_ref().map(|write| &write.record)
+    }
+
+    /// Returns whether the open write names a new group.
+    pub fn is_taking_over(&self) -> bool {
+        self.write.as_ref().is_some_and(|write| write.purpose == Purpose::TakeOver)
+    }
+
+    fn seen(&self) -> Option<&Seen> {
+        match &self.content {
+            Content::Record(seen) => Some(seen),
+            Content::Unknown | Content::Empty | Content::Invalid => None,
+        }
+    }
+
+    /// **SAFETY (mandate)** Returns what a replica may promise. A mandate holds only for the group and the term of its
+    /// record.
+    pub(super) fn allowance(&self, now: Instant, raft: &Replica) -> Allowance {
+        match &self.mandate {
+            Some(mandate) if Some(mandate.group) == raft.group() && mandate.term == raft.term() => Allowance {
+                millis: u32::try_from((mandate.until - now).as_millis()).unwrap_or(0),
+                ceiling: mandate.ceiling,
+            },
+            _ => Allowance::default(),
+        }
+    }
+
+    /// Stores the answer to a read. A read never gives a mandate. `floor` is the floor of this process.
+    pub(super) fn on_read(&mut self, now: Instant, text: Option<&str>, floor: u64) {
+        self.give_up_write();
+        let Some(text) = text else {
+            self.content = Content::Empty;
+            return;
+        };
+        if self.seen().is_some_and(|seen| seen.text == text) {
+            return;
+        }
+        self.content = match WitnessRecord::parse(text) {
+            Some(record) if is_plausible_token(record.ceiling, floor, MAX_CLOCK_BASE) => {
+                Content::Record(Box::new(Seen {
+                    record,
+                    text: text.into(),
+                    arrived: now,
+                }))
+            }
+            _ => Content::Invalid,
+        };
+    }
+
+    /// **SAFETY (takeover)** Returns when all leases under the record have ended: `hold` after the record has arrived,
+    /// on a clock that may be fast.
+    ///
+    /// A process that has lost the answer to its takeover need not wait again. Only this process could have created
+    /// the group in that record.
+    pub(super) fn takeover_at(&self, me: NodeId, limits: LockLimits) -> Option<Instant> {
+        let Seen { record, arrived, .. } = self.seen()?;
+        let is_unused = |group: GroupId| group.creator.node == me && group.attempt > self.created;
+        if record.hold.is_zero() || record.group.is_some_and(is_unused) {
+            return Some(*arrived);
+        }
+        Some(*arrived + with_drift(record.hold, limits.drift_permille))
+    }
+
+    pub(super) const fn next_attempt(&self) -> u64 {
+        self.attempts + 1
+    }
+
+    /// **SAFETY (hold)** Returns the `hold` of a record that is no release. It covers the leases of this writer, and
+    /// those under the old record, whose writer may have had a higher `max_ttl`.
+    fn next_hold(&self, now: Instant, limits: LockLimits) -> Duration {
+        let rest = self.seen().map_or(Duration::ZERO, |seen| {
+            let counted = u64::try_from((now - seen.arrived).as_millis()).unwrap_or(u64::MAX);
+            let passed = counted.saturating_mul(1000) / (1000 + u64::from(limits.drift_permille));
+            seen.record.hold.saturating_sub(Duration::from_millis(passed))
+        });
+        rest.max(Duration::from_millis(limits.max_ttl.into()))
+    }
+
+    /// **SAFETY (swap)** Begins a write that replaces exactly the content that this process has seen.
+    pub(super) fn begin_write(
+        &mut self,
+        now: Instant,
+        purpose: Purpose,
+        claim: Claim,
+        signature: Signature<'_>,
+        limits: LockLimits,
+    ) -> Option<WitnessCall> {
+        let (old, old_ceiling) = match &self.content {
+            Content::Record(seen) => (Some(seen.text.clone()), seen.record.ceiling),
+            Content::Empty => (None, 0),
+            Content::Unknown | Content::Invalid => return None,
+        };
+        let mut hold = self.next_hold(now, limits);
+        if purpose == Purpose::Release {
+            // SAFETY (release): the mandate ends before the release is sent.
+            self.mandate = None;
+            hold = Duration::ZERO;
+        }
+        self.attempts += u64::from(purpose == Purpose::TakeOver);
+        let record = WitnessRecord {
+            group: claim.group,
+            term: claim.term,
+            nonce: signature.nonce,
+            hold,
+            ceiling: old_ceiling.max(claim.token.saturating_add(limits.tokens_per_write)),
+            leader: WitnessRecord::printable(signature.name),
+        };
+        let new = record.to_string();
+        // SAFETY (mandate): the mandate counts from before the write is sent, on a clock that may be slow.
+        let length = u64::from(limits.max_ttl) * u64::from(1000 - limits.drift_permille);
+        self.write = Some(Box::new(OpenWrite {
+            purpose,
+            record,
+            token: claim.token,
+            until: now + Duration::from_micros(length),
+        }));
+        Some(WitnessCall::Swap { old, new })
+    }
+
+    pub(super) fn give_up_write(&mut self) {
+        self.write = None;
+    }
+
+    pub(super) fn end_mandate(&mut self) {
+        self.mandate = None;
+        self.write.take_if(|write| write.purpose == Purpose::Renew);
+    }
+
+    /// Handles the confirmation of the open write. Returns the group and its token base if the write is a takeover.
+    pub(super) fn confirm_write(&mut self, now: Instant) -> Option<(GroupId, u64)> {
+        let OpenWrite {
+            purpose,
+            record,
+            token,
+            until,
+        } = *self.write.take()?;
+        let group = record.group;
+        if let (Purpose::Renew | Purpose::TakeOver, Some(group)) = (purpose, group) {
+            self.mandate = Some(Mandate {
+                group,
+                term: record.term,
+                until,
+                ceiling: record.ceiling,
+            });
+        }
+        self.content = Content::Record(Box::new(Seen {
+            text: record.to_string(),
+            record,
+            arrived: now,
+        }));
+        (purpose == Purpose::TakeOver).then_some((group?, token))
+    }
+
+    /// Records that this process has created the group of its takeover.
+    pub(super) fn on_group_created(&mut self, group: GroupId) {
+        debug_assert!(self.created < group.attempt && group.attempt <= self.attempts);
+        self.created = group.attempt;
+    }
+}

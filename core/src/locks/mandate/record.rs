@@ -1,0 +1,125 @@
+//! The record of a witness, as one line of text (docs/wire.md).
+
+use crate::base::{Duration, GroupId, MAX_NAME, MAX_TTL, RaftId};
+use crate::raft::Term;
+use alloc::string::String;
+use core::fmt;
+
+/// The first word of a record. Later versions keep it, and only add fields at the end.
+const FORMAT: &str = "quorate/1";
+/// Maximum length of a record that is read, in bytes. A record of this version has less than 300.
+const MAX_LEN: usize = 4096;
+
+/// The record that a witness stores.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct WitnessRecord {
+    /// The only group that may give leases; `None` in the first record.
+    pub group: Option<GroupId>,
+    /// The term of the leader that wrote the record.
+    pub term: Term,
+    /// A random number, so that no record is written twice.
+    pub nonce: u128,
+    /// While this is the record, each lease ends at most this long after the record was stored. Whole milliseconds.
+    pub hold: Duration,
+    /// No token of the group, or of an earlier group, is higher.
+    pub ceiling: u64,
+    /// The name of the node that wrote the record, for people.
+    pub leader: String,
+}
+
+impl WitnessRecord {
+    /// Reads a record. Fields at the end that this version does not know are ignored. A `hold` above the limit of
+    /// `max_ttl`, 300 s, counts as that limit. Returns `None` if the text is not a record.
+    pub fn parse(text: &str) -> Option<Self> {
+        let mut words = text.split(' ');
+        if text.len() > MAX_LEN || words.next() != Some(FORMAT) {
+            return None;
+        }
+        let mut field = |name: &str| words.next()?.strip_prefix(name)?.strip_prefix('=');
+        Some(Self {
+            group: match field("group")? {
+                "none" => None,
+                group => Some(parse_group(group)?),
+            },
+            term: field("term")?.parse().ok()?,
+            nonce: u128::from_str_radix(field("write")?, 16).ok()?,
+            hold: Duration::from_millis(field("hold_ms")?.parse().ok()?).min(*MAX_TTL.end()),
+            ceiling: field("ceiling")?.parse().ok()?,
+            leader: Self::printable(field("leader")?),
+        })
+    }
+
+    /// Returns a name as one word of ASCII that is safe in a log.
+    pub(super) fn printable(name: &str) -> String {
+        let replace = |char: char| if char.is_ascii_graphic() { char } else { '_' };
+        name.chars().take(MAX_NAME).map(replace).collect()
+    }
+}
+
+fn parse_group(text: &str) -> Option<GroupId> {
+    let (creator, attempt) = text.split_once('/')?;
+    let (node, generation) = creator.split_once('.')?;
+    Some(GroupId {
+        creator: RaftId {
+            node: node.parse().ok()?,
+            generation: generation.parse().ok()?,
+        },
+        attempt: attempt.parse().ok()?,
+    })
+}
+
+impl fmt::Display for WitnessRecord {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.group {
+            Some(group) => write!(f, "{FORMAT} group={group}")?,
+            None => write!(f, "{FORMAT} group=none")?,
+        }
+        write!(
+            f,
+            " term={} write={:032x} hold_ms={} ceiling={} leader={}",
+            self.term,
+            self.nonce,
+            self.hold.as_millis(),
+            self.ceiling,
+            self.leader
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::format;
+    use alloc::string::ToString as _;
+
+    const TEXT: &str = "quorate/1 group=01010101010101010101010101010101.2/3 term=4 \
+        write=000000000000000000000000000000ff hold_ms=30000 ceiling=5000 leader=orders-0";
+
+    #[test]
+    fn record_round_trips_and_may_grow_at_its_end() {
+        let record = WitnessRecord::parse(TEXT).unwrap();
+        assert_eq!(record.to_string(), TEXT);
+        assert_eq!((record.term, record.nonce, record.ceiling), (4, 255, 5000));
+        assert_eq!(WitnessRecord::parse(&format!("{TEXT} later=1")), Some(record));
+    }
+
+    #[test]
+    fn text_is_refused_when_a_field_is_missing_or_malformed() {
+        let before_leader = TEXT.find("leader=").unwrap() + 6;
+        for cut in 0..=before_leader {
+            assert_eq!(WitnessRecord::parse(&TEXT[..cut]), None, "{cut}");
+        }
+        for (good, bad) in [("/1", "/2"), ("=4", "=-4"), ("ff", "fg"), (".2/", "./")] {
+            assert_eq!(WitnessRecord::parse(&TEXT.replacen(good, bad, 1)), None, "{bad}");
+        }
+        assert_eq!(WitnessRecord::parse(&format!("{TEXT}{}", " ".repeat(MAX_LEN))), None);
+    }
+
+    #[test]
+    fn absurd_hold_and_name_are_bounded() {
+        let text = TEXT.replace("30000", "99999999999").replace("orders-0", "a\nb\u{1b}");
+        let record = WitnessRecord::parse(&text).unwrap();
+        assert_eq!((record.hold, &*record.leader), (Duration::from_secs(300), "a_b_"));
+    }
+}

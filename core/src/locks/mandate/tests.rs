@@ -1,0 +1,198 @@
+//! The rules of the witness, for leaders of groups with one seat.
+
+use super::*;
+use crate::base::{Config, RaftId};
+use crate::locks::{Actions, Key, LockCall, LockReply, LockSpec, RequestNumber, SentAt, Service, Token};
+use crate::raft::Rules;
+use alloc::vec::Vec;
+
+const fn at(millis: u64) -> Instant {
+    Instant::from_millis(millis)
+}
+
+/// The wait for a record with a `hold` of 10 s, on a clock that may be 1 % fast.
+const WAIT: u64 = 10_101;
+
+/// A process and its view of the witness.
+struct Process {
+    service: Service,
+    writes: u128,
+}
+
+impl Process {
+    fn new(name: u8, max_ttl: u64) -> Self {
+        let config = Config::default().witness("test:").max_ttl(Duration::from_secs(max_ttl));
+        let raft = Replica::new(Rules::new(&config), NodeId::from_bytes([name; 16]), true);
+        Self {
+            service: Service::new(raft, LockLimits::new(&config), at(0), WallTime::default()),
+            writes: u128::from(name) << 64,
+        }
+    }
+
+    fn read(&mut self, millis: u64, witness: Option<&String>) -> bool {
+        self.service.on_witness_read(at(millis), witness.map(String::as_str), &mut Actions::default())
+    }
+
+    /// Sends a write. Returns the new record, if the rules allow the write.
+    fn send(&mut self, millis: u64, purpose: Purpose) -> Option<String> {
+        self.writes += 1;
+        let signature = Signature { nonce: self.writes, wall: WallTime::default(), name: "a" };
+        match self.service.begin_write(at(millis), purpose, signature)? {
+            WitnessCall::Swap { new, .. } => Some(new),
+            WitnessCall::Read => None,
+        }
+    }
+
+    fn confirm(&mut self, millis: u64) -> Vec<LockReply> {
+        let mut actions = Actions::default();
+        self.service.confirm_write(at(millis), &mut actions);
+        self.service.drive(at(millis), &mut actions, |raft, _| raft.open(at(millis)));
+        self.settle(millis, actions)
+    }
+
+    fn write(&mut self, millis: u64, purpose: Purpose) -> String {
+        let record = self.send(millis, purpose).unwrap();
+        self.confirm(millis);
+        record
+    }
+
+    fn settle(&mut self, millis: u64, mut actions: Actions) -> Vec<LockReply> {
+        self.service.drive(at(millis), &mut actions, Replica::heartbeat);
+        actions.replies.into_iter().map(|(_, reply)| reply).collect()
+    }
+
+    fn call(&mut self, millis: u64, call: &LockCall) -> Vec<LockReply> {
+        let (mut actions, group) = (Actions::default(), self.service.raft().group().unwrap());
+        let client = RaftId::first(NodeId::from_bytes([9; 16]));
+        self.service.handle_call(at(millis), group, client, call, &mut actions);
+        self.settle(millis, actions)
+    }
+
+    /// Requests a lock with a ttl of 60 s. Returns its token and lease, if it is granted.
+    fn lock(&mut self, millis: u64) -> Option<(Token, u32)> {
+        let spec = LockSpec {
+            key: Key::new("a").unwrap(),
+            units: 1,
+            capacity: 1,
+            priority: 0,
+            wait: false,
+            ttl: 60_000,
+            metadata: bytes::Bytes::new(),
+        };
+        let (request, sent_at) = (RequestNumber(1), SentAt::new(at(millis)));
+        match self.call(millis, &LockCall::Acquire { sent_at, request, lowest_open: request, spec })[..] {
+            [LockReply::Granted(grant)] => Some((grant.token, grant.lease)),
+            _ => None,
+        }
+    }
+}
+
+/// Returns a process with a `max_ttl` of 10 s that has taken over at [`WAIT`], and its record.
+fn leader() -> (Process, String) {
+    let mut leader = Process::new(1, 10);
+    leader.read(0, None);
+    leader.write(0, Purpose::Fill);
+    assert_eq!(leader.send(WAIT - 1, Purpose::TakeOver), None);
+    let record = leader.write(WAIT, Purpose::TakeOver);
+    (leader, record)
+}
+
+#[test]
+fn lease_ends_with_mandate_that_counts_from_sending() {
+    let (mut leader, _) = leader();
+    leader.send(20_000, Purpose::Renew).unwrap();
+    assert_eq!(leader.lock(21_000), None, "the first mandate has ended");
+    leader.confirm(24_000);
+    assert_eq!(leader.lock(25_000).map(|(_, lease)| lease), Some(4900));
+    assert_eq!(leader.service.table().locks().flat_map(|(_, lock)| lock.holders()).next().unwrap().1.ttl, 10_000);
+}
+
+#[test]
+fn renewal_waits_for_next_mandate() {
+    let (mut leader, _) = leader();
+    let (token, _) = leader.lock(19_000).unwrap();
+    let (sent_at, tokens) = (SentAt::new(at(21_000)), [token].into());
+    assert_eq!(leader.call(21_000, &LockCall::Renew { sent_at, tokens }), []);
+    leader.send(21_000, Purpose::Renew).unwrap();
+    let leases = [(token, 9800)].into();
+    assert_eq!(leader.confirm(21_100), [LockReply::Renewed { sent_at, leases }]);
+}
+
+#[test]
+fn write_gives_no_mandate_when_it_is_given_up_or_only_read() {
+    let (mut leader, _) = leader();
+    let record = leader.send(30_000, Purpose::Renew).unwrap();
+    leader.service.give_up_write();
+    leader.confirm(30_001);
+    leader.read(30_002, Some(&record));
+    assert!(!leader.service.has_mandate(at(30_002)) && leader.service.has_own_record());
+}
+
+#[test]
+fn takeover_is_repeated_at_once_when_its_answer_was_lost() {
+    let (_, record) = leader();
+    let (mut first, mut second) = (Process::new(2, 10), Process::new(3, 10));
+    first.read(0, Some(&record));
+    let lost = first.send(WAIT, Purpose::TakeOver).unwrap();
+    first.read(11_000, Some(&lost));
+    second.read(11_000, Some(&lost));
+    assert_eq!(second.service.takeover_at().map(|at| at > self::at(21_000)), Some(true));
+    let created = first.write(11_000, Purpose::TakeOver);
+    assert!(first.service.has_mandate(at(11_000)));
+    first.read(11_001, Some(&created));
+    assert_eq!(first.send(11_001, Purpose::TakeOver), None, "this group can have leases");
+}
+
+#[test]
+fn next_group_begins_above_ceiling_and_ends_the_old_group() {
+    let ((mut old, record), mut next) = (leader(), Process::new(2, 1));
+    next.read(0, Some(&record));
+    assert_eq!(next.send(WAIT - 1, Purpose::TakeOver), None, "the hold of the record counts");
+    let replaced = next.write(WAIT, Purpose::TakeOver);
+    assert!(next.lock(WAIT).unwrap().0.0 > WitnessRecord::parse(&record).unwrap().ceiling);
+    assert!(!next.read(WAIT, Some(&record)), "a stale read");
+    assert!(old.read(30_000, Some(&replaced)));
+    assert_eq!(old.send(30_000, Purpose::Renew), None);
+}
+
+#[test]
+fn hold_keeps_rest_of_longer_hold() {
+    let (mut leader, record) = leader();
+    leader.read(20_000, Some(&record.replace("hold_ms=10000", "hold_ms=60000")));
+    let hold = |record: String| WitnessRecord::parse(&record).unwrap().hold.as_millis();
+    assert_eq!(hold(leader.write(30_100, Purpose::Renew)), 50_000);
+    assert_eq!(hold(leader.write(90_000, Purpose::Renew)), 10_000);
+}
+
+#[test]
+fn release_needs_empty_table_and_ends_mandate_first() {
+    let (mut leader, _) = leader();
+    let (token, _) = leader.lock(11_000).unwrap();
+    assert_eq!(leader.send(11_000, Purpose::Release), None);
+    leader.call(11_000, &LockCall::Release { tokens: [token].into() });
+    let released = leader.send(11_000, Purpose::Release).unwrap();
+    assert!(!leader.service.has_mandate(at(11_000)));
+    leader.confirm(11_000);
+    assert!(!leader.service.has_mandate(at(11_000)));
+    let mut next = Process::new(2, 10);
+    next.read(5, Some(&released));
+    assert_eq!(next.service.takeover_at(), Some(at(5)));
+}
+
+#[test]
+fn leader_steps_down_when_record_has_later_term() {
+    let (mut leader, record) = leader();
+    leader.read(11_000, Some(&record.replace("term=1", "term=2")));
+    assert!(leader.service.raft().leadership().is_none());
+}
+
+#[test]
+fn invalid_record_is_never_replaced() {
+    let (_, record) = leader();
+    for text in ["something else".into(), record.replace("ceiling=", "ceiling=1800000000")] {
+        let mut process = Process::new(2, 10);
+        process.read(0, Some(&text));
+        assert!(process.service.witness().is_invalid(), "{text}");
+        assert_eq!([Purpose::Fill, Purpose::TakeOver].map(|purpose| process.send(1 << 30, purpose)), [None, None]);
+    }
+}

@@ -1,0 +1,131 @@
+//! The witness in the lock service: which writes a replica may send, and what their answers allow.
+
+use super::Service;
+use crate::base::{Duration, Instant, LockMode};
+use crate::event::WitnessCall;
+use crate::locks::mandate::{Allowance, Claim, Purpose, Signature, WitnessState};
+use crate::locks::{Actions, Leases};
+
+impl Service {
+    /// Returns what this process knows about the witness.
+    pub const fn witness(&self) -> &WitnessState {
+        &self.witness
+    }
+
+    pub(super) fn mandate(&self, now: Instant) -> Allowance {
+        match self.raft.rules().mode {
+            LockMode::Witness => self.witness.allowance(now, &self.raft),
+            _ => Allowance::UNLIMITED,
+        }
+    }
+
+    pub(super) fn cap(&self, now: Instant) -> Option<u32> {
+        self.mandate(now).cap(self.table.last_token())
+    }
+
+    /// Returns whether this replica may grant locks if it leads. Only a leader with a witness can lack a mandate.
+    pub fn has_mandate(&self, now: Instant) -> bool {
+        self.cap(now).is_some()
+    }
+
+    /// Returns the rest of the mandate, if this replica leads a group with a witness.
+    pub fn mandate_left(&self, now: Instant) -> Option<Duration> {
+        let needs_mandate = self.raft.rules().mode == LockMode::Witness && self.raft.leadership().is_some();
+        needs_mandate.then(|| Duration::from_millis(self.cap(now).unwrap_or(0).into()))
+    }
+
+    /// Handles the answer to a read. `now` must be read after the answer has arrived. Returns whether another group
+    /// has replaced the group of this replica, which the caller then abandons.
+    pub fn on_witness_read(&mut self, now: Instant, text: Option<&str>, actions: &mut Actions) -> bool {
+        self.witness.on_read(now, text, self.raft.floor());
+        let (Some(record), Some(ours)) = (self.witness.record(), self.raft.bootstrap()) else {
+            return false;
+        };
+        if record.group != Some(ours.group) {
+            // The ceiling of an earlier group is at most the token base of this group, so such a read is stale.
+            return record.group.is_some() && record.ceiling > ours.token_base;
+        }
+        if record.term > self.raft.term() && self.raft.leadership().is_some() {
+            self.drive(now, actions, |raft, _| raft.step_down());
+        }
+        false
+    }
+
+    /// **SAFETY (own record)** Returns whether this replica leads, and the record is of its group, and of its term or
+    /// an earlier term. A leader writes only over such a record.
+    pub fn has_own_record(&self) -> bool {
+        self.raft.leadership().is_some()
+            && self
+                .witness
+                .record()
+                .is_some_and(|record| record.group == self.raft.group() && record.term <= self.raft.term())
+    }
+
+    /// **SAFETY (release)** Returns whether all leases of the group have ended, as far as a leader that has written to
+    /// the witness can have given them: this leader has applied its whole log, and the table has no holder.
+    pub fn may_release_witness(&self) -> bool {
+        self.leases.is_some()
+            && self.raft.applied() == self.raft.last().index
+            && self.table.tokens().next().is_none()
+    }
+
+    /// Returns when this process may replace the record that it has read; `None` if it has no record to replace.
+    pub fn takeover_at(&self) -> Option<Instant> {
+        self.witness.takeover_at(self.raft.id().node, self.limits)
+    }
+
+    /// Begins a write, and gives up the previous one. `now` must be read before the call is sent. Returns `None` if
+    /// the rules forbid a write with this purpose now.
+    pub fn begin_write(&mut self, now: Instant, purpose: Purpose, signature: Signature<'_>) -> Option<WitnessCall> {
+        if self.raft.rules().mode != LockMode::Witness || !self.raft.is_eligible() {
+            return None;
+        }
+        let own = || Claim {
+            group: self.raft.group(),
+            term: self.raft.term(),
+            token: self.table.last_token(),
+        };
+        let claim = match purpose {
+            Purpose::Fill if self.witness.is_empty() => Claim {
+                group: None,
+                term: 0,
+                token: self.raft.floor(),
+            },
+            Purpose::Renew if self.has_own_record() => own(),
+            Purpose::Release if self.has_own_record() && self.may_release_witness() => own(),
+            Purpose::TakeOver if self.takeover_at().is_some_and(|at| at <= now) => Claim {
+                group: Some(self.raft.next_group(self.witness.next_attempt())),
+                term: 1,
+                // SAFETY (ceiling): the tokens of a new group begin above those that the old group could grant.
+                token: self.token_base(signature.wall, self.witness.record()?.ceiling).ok()?,
+            },
+            _ => return None,
+        };
+        self.witness.begin_write(now, purpose, claim, signature, self.limits)
+    }
+
+    /// Ignores the answer to the open write from now on. The write may still take effect.
+    pub fn give_up_write(&mut self) {
+        self.witness.give_up_write();
+    }
+
+    /// Ends the mandate, and gives up a write that would begin another one.
+    pub fn end_mandate(&mut self) {
+        self.witness.end_mandate();
+    }
+
+    /// Handles the confirmation of the open write. `now` must be read after it has arrived. If the write
+    /// [takes over](WitnessState::is_taking_over), the caller first abandons the present group.
+    pub fn confirm_write(&mut self, now: Instant, actions: &mut Actions) {
+        let had_mandate = self.has_mandate(now);
+        if let Some((group, token_base)) = self.witness.confirm_write(now)
+            && self.raft.create_alone(now, group, token_base, &mut actions.sends)
+        {
+            self.witness.on_group_created(group);
+        }
+        self.settle(now, actions);
+        if !had_mandate {
+            self.with_leases(now, actions, Leases::grant_all);
+        }
+    }
+}

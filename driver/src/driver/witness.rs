@@ -1,0 +1,49 @@
+//! The open call to the witness.
+
+use super::Node;
+use alloc::boxed::Box;
+use alloc::string::ToString as _;
+use core::pin::Pin;
+use core::task::{Context, Poll};
+use quorate_core::{Instant, WitnessAnswer, WitnessCall, WitnessCallId};
+use quorate_witness::{AnyWitness, Witness as _};
+
+type Answer = Pin<Box<dyn Future<Output = WitnessAnswer> + Send>>;
+
+/// Passes the calls of a node to its witness. The node gives up a call that takes too long.
+pub(super) struct WitnessCaller {
+    witness: AnyWitness,
+    open: Option<(WitnessCallId, Answer)>,
+}
+
+impl WitnessCaller {
+    pub(super) const fn new(witness: AnyWitness) -> Self {
+        Self { witness, open: None }
+    }
+
+    /// Begins the call that the node requests, and passes an answer to the node. Returns whether there was an answer.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>, now: impl Fn() -> Instant, node: &mut Node) -> bool {
+        if let Some((id, call)) = node.poll_witness() {
+            self.open = Some((id, Box::pin(answer(self.witness.clone(), call))));
+        }
+        let Some((id, future)) = &mut self.open else {
+            return false;
+        };
+        let Poll::Ready(answer) = future.as_mut().poll(cx) else {
+            return false;
+        };
+        // SAFETY (takeover): the wait for the leases of another group counts from this time. A time from before the
+        // poll could be earlier than the record, if the process was stopped in between.
+        node.handle_witness(now(), *id, answer);
+        self.open = None;
+        true
+    }
+}
+
+async fn answer(witness: AnyWitness, call: WitnessCall) -> WitnessAnswer {
+    let result = match call {
+        WitnessCall::Read => witness.read().await.map(WitnessAnswer::Read),
+        WitnessCall::Swap { old, new } => witness.swap(old.as_deref(), &new).await.map(WitnessAnswer::Swapped),
+    };
+    result.unwrap_or_else(|error| WitnessAnswer::Failed(error.to_string()))
+}

@@ -1,0 +1,153 @@
+//! Configs with a witness: one record, and groups that take over from each other.
+
+use super::ScriptStep::{Between, Campaign, Fill, Heartbeat, Learn, Lock, Settle, Write};
+use super::{Config, NO_STEPS, Wall};
+use quorate_core::LockMode;
+use quorate_core::locks::Purpose::{Renew, TakeOver};
+
+/// Common bounds: two hosts, and a `max_ttl` of two ticks. Host 0 has created a group.
+const WITNESS: Config = Config {
+    mode: LockMode::Witness,
+    seats: 0,
+    spares: 2,
+    ttl: 2,
+    script: &[Write(0, TakeOver)],
+    ..NO_STEPS
+};
+
+/// A group whose only seat is on host 0, with learners on hosts 1 and 2, and further steps.
+macro_rules! one_seat {
+    ($($then:expr),*) => {
+        &[Write(0, TakeOver), Learn(0, 1), Learn(0, 2), Settle, Heartbeat(0), Settle, $($then),*]
+    };
+}
+
+/// A group with three seats, whose leader has begun three rounds, and further steps.
+macro_rules! three_seats {
+    ($($then:expr),*) => {
+        one_seat![Fill(0, 1), Settle, Heartbeat(0), Settle, Fill(0, 2), Settle $(, $then)*]
+    };
+}
+
+pub(super) const ALL: &[Config] = &[
+    Config {
+        name: "witness-takeover",
+        about: "a group renews or releases the record, and a process with a lower max_ttl takes over",
+        short_ttl: &[1],
+        writes: 3,
+        stale_reads: true,
+        locks: 2,
+        releases: 1,
+        ticks: 3,
+        ..WITNESS
+    },
+    Config {
+        name: "witness-renewal",
+        about: "a lease is renewed while the mandate runs out, and another process takes over",
+        script: &[Write(0, TakeOver), Lock(1, 0), Settle],
+        writes: 2,
+        upkeep: true,
+        rounds: 3,
+        ticks: 3,
+        log: 4,
+        ..WITNESS
+    },
+    Config {
+        name: "witness-drift",
+        about: "the leader's clock is 50 % too slow, and the clock of the next leader is 50 % too fast",
+        ttl: 3,
+        drift: 500,
+        slow_leaders: &[0],
+        writes: 2,
+        locks: 2,
+        ticks: 4,
+        ..WITNESS
+    },
+    Config {
+        name: "witness-tokens",
+        about: "each write allows one token, and the wall clock stands still",
+        ttl: 1,
+        wall: Wall::Stopped,
+        writes: 3,
+        locks: 3,
+        releases: 2,
+        ticks: 1,
+        steps: 14,
+        ..WITNESS
+    },
+    Config {
+        name: "witness-deleted",
+        about: "the record is deleted, and another process takes over",
+        deletions: 1,
+        writes: 3,
+        locks: 2,
+        ticks: 3,
+        ..WITNESS
+    },
+    Config {
+        name: "witness-election",
+        about: "three seats: a lock is held, and a leader with a lower max_ttl is elected",
+        spares: 3,
+        short_ttl: &[1],
+        script: three_seats![Lock(0, 0), Between(0, 1)],
+        terms: 2,
+        candidates: &[1],
+        writes: 2,
+        writers: &[0, 1],
+        ticks: 1,
+        ..WITNESS
+    },
+    Config {
+        name: "witness-deposed",
+        about: "three seats: another leader has a mandate, the earlier leader does not know it, and is elected again",
+        spares: 3,
+        script: three_seats![Campaign(1), Between(1, 2), Write(1, Renew)],
+        terms: 3,
+        candidates: &[0],
+        writes: 1,
+        writers: &[0, 1],
+        locks: 1,
+        owners: &[0, 1],
+        steps: 18,
+        ..WITNESS
+    },
+    Config {
+        name: "witness-growth",
+        about: "the seats grow from 1 to 3, with an election",
+        spares: 3,
+        script: one_seat![],
+        changes: 2,
+        fills: Some(2),
+        terms: 2,
+        rounds: 3,
+        ..WITNESS
+    },
+    Config {
+        name: "witness-shrinking",
+        about: "the seats shrink from 3 to 1, with an election",
+        spares: 3,
+        script: three_seats![Heartbeat(0), Settle],
+        changes: 2,
+        fills: Some(0),
+        terms: 2,
+        rounds: 5,
+        candidates: &[1],
+        ..WITNESS
+    },
+    Config {
+        name: "witness-scaling",
+        about: "the seats go 1, 2, 3, 2, 1 while a lock is held, and a seat takes over with a second group",
+        spares: 3,
+        ttl: 1,
+        script: one_seat![Lock(0, 0), Settle],
+        changes: 4,
+        fills: Some(2),
+        rounds: 5,
+        writes: 1,
+        writers: &[2],
+        locks: 1,
+        owners: &[2],
+        ticks: 1,
+        ..WITNESS
+    },
+];

@@ -1,0 +1,53 @@
+//! The steps of a search that concern the witness.
+
+use super::super::process::Action;
+use super::{Space, State, Step};
+use quorate_core::LockMode;
+use quorate_core::locks::Purpose;
+
+impl Space {
+    /// Adds the steps of the witness, and the calls of each process to it.
+    pub(super) fn witness_steps(&mut self, state: &State, steps: &mut Vec<Step>) {
+        if self.config.mode != LockMode::Witness {
+            return;
+        }
+        let history = self.histories.get(state.history);
+        let (witness, counts) = (&history.witness, history.counts);
+        steps.extend(witness.landable().map(Step::Land));
+        if counts.deletions < self.config.deletions {
+            steps.push(Step::Delete);
+        }
+        let may_write = counts.writes - self.script_counts.writes < self.config.writes;
+        for host in (0..self.hosts()).filter(|host| self.config.writers.contains(host)) {
+            let process = self.processes.get(state.hosts[host].process);
+            if process.locks.witness().open_write().is_some() && witness.has_landed(process.id().node) {
+                steps.push(Step::Action(host, Action::Confirm));
+            }
+            for content in witness.readable() {
+                let content = self.contents.intern(content.clone());
+                steps.push(Step::Action(host, Action::ReadWitness(content)));
+            }
+            if may_write {
+                let purposes = [Purpose::Fill, Purpose::Renew, Purpose::Release, Purpose::TakeOver];
+                steps.extend(purposes.map(|purpose| self.write_step(state, host, purpose)));
+            }
+        }
+    }
+
+    pub(super) fn write_step(&self, state: &State, host: usize, purpose: Purpose) -> Step {
+        let (number, wall) = (self.histories.get(state.history).counts.writes, self.wall(state));
+        Step::Action(host, Action::Write { purpose, number, wall })
+    }
+
+    /// Returns the history after a write has landed, or after the record was deleted.
+    pub(super) fn change_witness(&mut self, history: u32, step: Step) -> u32 {
+        let mut history = self.histories.get(history).clone();
+        if let Step::Land(index) = step {
+            history.witness.land(history.now, index);
+        } else {
+            history.witness.store(history.now, None);
+            history.counts.deletions += 1;
+        }
+        self.histories.intern(history)
+    }
+}

@@ -1,0 +1,120 @@
+//! The witness in a search: its record, the writes that can still land, and the rules that the record must satisfy.
+
+use super::locks::millis;
+use super::process::{Process, Tick, group_name, name};
+use quorate_core::{NodeId, WitnessRecord};
+use std::rc::Rc;
+
+/// The content of the witness; `None` if it has no record.
+pub(super) type Content = Option<Rc<str>>;
+
+/// A record of no group that may be replaced at once.
+const RELEASED: &str = "quorate/1 group=none term=0 write=0 hold_ms=0 ceiling=0 leader=";
+
+/// A write that was sent and has not landed. It can land at any later time, also after its writer has crashed.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct Write {
+    /// `None` after the writer has sent another write, because it then ignores the answer.
+    writer: Option<NodeId>,
+    old: Content,
+    new: Rc<str>,
+}
+
+/// The true state of the witness.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct Witness {
+    content: Content,
+    /// The content before, if reads can be stale.
+    previous: Option<Content>,
+    stored_at: Tick,
+    in_flight: Vec<Write>,
+    /// The processes whose last write has landed, in order.
+    landed: Vec<NodeId>,
+}
+
+impl Witness {
+    pub(super) fn released(stale_reads: bool) -> Self {
+        let content: Content = Some(RELEASED.into());
+        Self {
+            previous: stale_reads.then(|| content.clone()),
+            content,
+            ..Self::default()
+        }
+    }
+
+    /// Returns all possible results of a read, the present content first.
+    pub(super) fn readable(&self) -> impl Iterator<Item = &Content> {
+        [&self.content].into_iter().chain(&self.previous)
+    }
+
+    /// Returns the numbers of the writes that can land now.
+    pub(super) fn landable(&self) -> impl Iterator<Item = usize> {
+        (0..self.in_flight.len()).filter(|&index| self.in_flight[index].old == self.content)
+    }
+
+    pub(super) fn has_landed(&self, writer: NodeId) -> bool {
+        self.landed.contains(&writer)
+    }
+
+    pub(super) fn describe_write(&self, index: usize) -> &str {
+        &self.in_flight[index].new
+    }
+
+    pub(super) fn send(&mut self, writer: NodeId, old: Option<&str>, new: &str) {
+        self.landed.retain(|&other| other != writer);
+        for write in &mut self.in_flight {
+            write.writer.take_if(|other| *other == writer);
+        }
+        self.in_flight.push(Write {
+            writer: Some(writer),
+            old: old.map(Rc::from),
+            new: new.into(),
+        });
+        self.drop_hopeless_writes();
+    }
+
+    pub(super) fn land(&mut self, now: Tick, index: usize) {
+        let write = self.in_flight.remove(index);
+        self.landed.extend(write.writer);
+        self.landed.sort_unstable();
+        self.store(now, Some(write.new));
+    }
+
+    /// Replaces the content. `None` deletes the record.
+    pub(super) fn store(&mut self, now: Tick, content: Content) {
+        let before = std::mem::replace(&mut self.content, content);
+        self.previous = self.previous.take().map(|_| before);
+        self.stored_at = now;
+        self.drop_hopeless_writes();
+    }
+
+    /// A record that was replaced never returns. Only the state without a record can.
+    fn drop_hopeless_writes(&mut self) {
+        let content = &self.content;
+        self.in_flight.retain(|write| write.old.is_none() || write.old == *content);
+    }
+
+    /// Checks Lemma 2 of docs/safety.md: each local lease is of the group in the record, and ends within its `hold`.
+    ///
+    /// # Errors
+    /// A description of the violated rule.
+    pub(super) fn check_leases(&self, process: &Process) -> Result<(), String> {
+        let (Some(lease), Some(text)) = (process.leases.first(), &self.content) else {
+            return Ok(());
+        };
+        let record = WitnessRecord::parse(text).ok_or_else(|| format!("the witness has no valid record: {text}"))?;
+        let hold = record.hold.as_millis().div_ceil(millis(1).into()) as Tick;
+        let is_other_group = record.group.is_some_and(|group| group != lease.group);
+        if is_other_group || lease.until > self.stored_at + hold {
+            return Err(format!(
+                "{} has a local lease of {} until tick {}, but the record of {} holds until tick {}",
+                name(process.id()),
+                group_name(lease.group),
+                lease.until,
+                record.group.map_or_else(|| "no group".to_owned(), group_name),
+                self.stored_at + hold
+            ));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,131 @@
+//! A witness in a file.
+
+use crate::{Error, Witness};
+use std::io::{self, Read as _, Write as _};
+use std::path::{Path, PathBuf};
+use std::{fs, thread};
+
+/// Maximum number of bytes that are read. A longer file is not a record.
+const MAX_LEN: u64 = 8192;
+
+type Job = Box<dyn FnOnce(&Path) + Send>;
+
+/// A witness in a file, for replicas on one machine and for tests. It needs no runtime, because a thread of its own
+/// does the work.
+///
+/// The directory has to exist, and its file system has to support `flock`. Two more files appear beside the record,
+/// with the endings `.lock` and `.new`. A process that is paused in the middle of a write keeps the lock, so the witness
+/// is away for all replicas until that process continues or ends.
+#[derive(Debug)]
+pub struct File {
+    jobs: async_channel::Sender<Job>,
+}
+
+impl File {
+    /// Creates the witness with its record at this path.
+    ///
+    /// # Errors
+    /// If the path is not absolute or names no file, or if the system refuses a thread.
+    pub fn new(path: impl Into<PathBuf>) -> Result<Self, Error> {
+        let path: PathBuf = path.into();
+        // Replicas with different working directories would use different files under one name.
+        if !path.is_absolute() || path.file_name().is_none() {
+            return Err(Error::new("the absolute path of a file, such as file:/run/orders/witness"));
+        }
+        let (jobs, queue) = async_channel::bounded::<Job>(1);
+        let work = move || {
+            while let Ok(job) = queue.recv_blocking() {
+                job(&path);
+            }
+        };
+        let spawned = thread::Builder::new().name("quorate-witness".into()).spawn(work);
+        spawned.map_err(|error| Error::new(format_args!("usable, but no thread can be started: {error}")))?;
+        Ok(Self { jobs })
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    ) -> Result<T, Error> {
+        let (sender, result) = async_channel::bounded(1);
+        let job = move |path: &Path| {
+            // The caller may have given up while an earlier call was blocked.
+            if !sender.is_closed() {
+                let described = |error| Error::new(format_args!("{}: {error}", path.display()));
+                let _ = sender.try_send(work(path).map_err(described));
+            }
+        };
+        let ended = || Error::new("the thread for the file has ended");
+        self.jobs.send(Box::new(job)).await.map_err(|_| ended())?;
+        result.recv().await.map_err(|_| ended())?
+    }
+}
+
+impl Witness for File {
+    async fn read(&self) -> Result<Option<String>, Error> {
+        self.run(read).await
+    }
+
+    async fn swap(&self, old: Option<&str>, new: &str) -> Result<bool, Error> {
+        let (old, new) = (old.map(str::to_owned), new.to_owned());
+        self.run(move |path| swap(path, old.as_deref(), &new)).await
+    }
+}
+
+fn read(path: &Path) -> io::Result<Option<String>> {
+    let mut bytes = Vec::new();
+    match fs::File::open(path) {
+        Ok(file) => file.take(MAX_LEN).read_to_end(&mut bytes)?,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let text = String::from_utf8_lossy(&bytes);
+    Ok(Some(text.strip_suffix('\n').unwrap_or(&text).to_owned()))
+}
+
+fn swap(path: &Path, old: Option<&str>, new: &str) -> io::Result<bool> {
+    let beside = |ending: &str| {
+        let mut name = path.as_os_str().to_owned();
+        name.push(ending);
+        PathBuf::from(name)
+    };
+    let lock = fs::File::options().create(true).append(true).read(true).open(beside(".lock"))?;
+    lock.lock()?;
+    if read(path)?.as_deref() != old {
+        return Ok(false);
+    }
+    // Readers take no lock, and a crash must not leave half a record. So the new file replaces the old one as a whole.
+    let mut file = fs::File::create(beside(".new"))?;
+    writeln!(file, "{new}")?;
+    file.sync_all()?;
+    fs::rename(beside(".new"), path)?;
+    if cfg!(unix) && let Some(directory) = path.parent() {
+        fs::File::open(directory)?.sync_all()?;
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_lite::future::block_on;
+
+    #[test]
+    fn file_passes_suite() {
+        let directory = std::env::temp_dir().join(format!("quorate-witness-{}", std::process::id()));
+        fs::create_dir_all(&directory).unwrap();
+        let path = directory.join("record");
+        let delete = async || fs::remove_file(&path).map_err(Error::new);
+        let result = block_on(crate::suite::run(|| File::new(&path), delete));
+        fs::remove_dir_all(&directory).unwrap();
+        assert_eq!(result, Ok(()));
+    }
+
+    #[test]
+    fn error_names_path_when_directory_is_missing() {
+        let file = File::new(std::env::temp_dir().join("quorate-missing/record")).unwrap();
+        let error = block_on(file.swap(None, "a")).unwrap_err().to_string();
+        assert!(error.contains("quorate-missing"), "{error}");
+        assert!(File::new("relative/record").is_err());
+    }
+}

@@ -1,0 +1,141 @@
+//! The tests that each witness has to pass. They work on any executor.
+//!
+//! ```no_run
+//! # use quorate_witness::{Error, File, suite};
+//! # async fn example() -> Result<(), Error> {
+//! let delete = async || std::fs::remove_file("/tmp/record").map_err(Error::new);
+//! suite::run(|| File::new("/tmp/record"), delete).await
+//! # }
+//! ```
+
+use crate::{Error, Witness};
+use futures_util::future::join_all;
+
+/// Number of clients that write at the same time.
+const CLIENTS: usize = 8;
+/// Number of races for an existing record after each deletion, and number of deletions.
+const RACES: usize = 5;
+
+/// Tests a witness that has no record and no other users: of many concurrent swaps exactly one succeeds, also after a
+/// deletion, and a swap with an outdated record never succeeds.
+///
+/// `connect` creates another client of the same record, as each replica would. `delete` removes the record, as an
+/// operator might. The test leaves no record. It cannot show that a confirmed write survives a crash of the witness.
+///
+/// # Errors
+/// The first rule that the witness breaks, or the first error of a call.
+///
+/// # Cancel safety
+/// If the future is dropped, a record may remain.
+pub async fn run<W: Witness>(
+    connect: impl Fn() -> Result<W, Error>,
+    delete: impl AsyncFn() -> Result<(), Error>,
+) -> Result<(), Error> {
+    let clients = (0..CLIENTS).map(|_| connect()).collect::<Result<Vec<W>, _>>()?;
+    ensure(clients[0].read().await?.is_none(), "the witness has a record before the test")?;
+    let mut deleted: Option<String> = None;
+    for life in 0..RACES {
+        let mut record = race(&clients, None, &format!("first-{life}")).await?;
+        refuse_all(&clients, None, "a swap from no record has replaced a record").await?;
+        if let Some(deleted) = &deleted {
+            refuse_all(&clients, Some(deleted), "a swap from a deleted record has replaced a later one").await?;
+        }
+        for round in 0..RACES {
+            let next = race(&clients, Some(&record), &format!("later-{life}-{round}")).await?;
+            refuse_all(&clients, Some(&record), "a swap from an outdated record has succeeded").await?;
+            record = next;
+        }
+        // A client that has not read the record can replace it too.
+        let last = format!("quorate/1 last={life} leader='\"\\%");
+        ensure(connect()?.swap(Some(&record), &last).await?, "a new client cannot replace the record")?;
+        for client in &clients {
+            client.read().await?;
+        }
+        delete().await?;
+        refuse_all(&clients, Some(&last), "a swap has brought a deleted record back").await?;
+        deleted = Some(last);
+    }
+    Ok(())
+}
+
+/// Lets all clients try to replace `old` at once. Returns the record of the only winner.
+async fn race<W: Witness>(clients: &[W], old: Option<&str>, name: &str) -> Result<String, Error> {
+    let records: Vec<String> = (0..clients.len()).map(|client| format!("quorate/1 {name} client={client}")).collect();
+    let swaps = clients.iter().zip(&records).map(|(client, new)| client.swap(old, new));
+    let mut winners = Vec::new();
+    for (record, result) in records.iter().zip(join_all(swaps).await) {
+        winners.extend(result?.then_some(record));
+    }
+    let [winner] = winners[..] else {
+        return Err(Error::new(format_args!("{} of {CLIENTS} concurrent swaps have succeeded", winners.len())));
+    };
+    // Reads may be stale, but a witness is of no use if they stay so.
+    for _ in 0..100 {
+        if clients[0].read().await?.as_ref() == Some(winner) {
+            return Ok(winner.clone());
+        }
+    }
+    Err(Error::new("100 reads have not returned the record of a successful swap"))
+}
+
+async fn refuse_all<W: Witness>(clients: &[W], old: Option<&str>, otherwise: &str) -> Result<(), Error> {
+    for client in clients {
+        ensure(!client.swap(old, "quorate/1 must-not-be-stored").await?, otherwise)?;
+    }
+    Ok(())
+}
+
+fn ensure(condition: bool, otherwise: &str) -> Result<(), Error> {
+    if condition { Ok(()) } else { Err(Error::new(otherwise)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_lite::future::{block_on, yield_now};
+    use std::sync::{Arc, Mutex};
+
+    #[derive(Clone, Copy, PartialEq)]
+    enum Flaw {
+        None,
+        NotAtomic,
+        RecreatesDeleted,
+    }
+
+    #[derive(Clone)]
+    struct Memory(Arc<Mutex<Option<String>>>, Flaw);
+
+    impl Witness for Memory {
+        async fn read(&self) -> Result<Option<String>, Error> {
+            Ok(self.0.lock().unwrap().clone())
+        }
+
+        async fn swap(&self, old: Option<&str>, new: &str) -> Result<bool, Error> {
+            let record = self.read().await?;
+            if self.1 == Flaw::NotAtomic {
+                yield_now().await;
+            }
+            let matches = record.as_deref() == old || (self.1 == Flaw::RecreatesDeleted && record.is_none());
+            if matches {
+                *self.0.lock().unwrap() = Some(new.to_owned());
+            }
+            Ok(matches)
+        }
+    }
+
+    #[test]
+    fn suite_finds_flaws() {
+        for (flaw, expected) in [
+            (Flaw::None, Ok(())),
+            (Flaw::NotAtomic, Err(Error::new("8 of 8 concurrent swaps have succeeded"))),
+            (Flaw::RecreatesDeleted, Err(Error::new("a swap has brought a deleted record back"))),
+        ] {
+            let memory = Memory(Arc::default(), flaw);
+            let delete = async || {
+                *memory.0.lock().unwrap() = None;
+                Ok(())
+            };
+            assert_eq!(block_on(run(|| Ok(memory.clone()), delete)), expected);
+        }
+    }
+}
