@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod tests;
 
-use crate::witness;
+use crate::twice;
 use std::env;
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -71,7 +71,7 @@ fn check_seeds<R: Outcome>(seeds: RangeInclusive<u64>, test: impl Fn(u64) -> R) 
             Ok(failure) => failure,
             Err(payload) => Some(crate::run::panic_message(&*payload)),
         };
-        let (failure, difference) = witness::run(seed, run);
+        let (failure, difference) = twice::run(seed, run);
         let failure = difference.map(|text| format!("determinism: {text}")).or(failure);
         if let Some(failure) = failure {
             panic!(

@@ -22,6 +22,7 @@ mod testing;
 mod timers;
 pub(crate) mod truth;
 mod usage;
+mod witness;
 
 pub use crate::coverage::Coverage;
 use crate::coverage::Tally;
@@ -49,6 +50,7 @@ pub fn all() -> Vec<Box<dyn Observer>> {
         Box::new(consensus.clone()),
         Box::new(runs::Runs::new(consensus.clone(), tally.clone())),
         Box::new(locks::Locks::new(truth.clone(), consensus.clone(), tally.clone())),
+        Box::new(witness::Witness::new(consensus.clone(), tally.clone())),
         Box::new(premises::Premises::new(consensus.clone())),
         Box::new(locks::Progress::new(truth.clone(), consensus, tally.clone())),
         Box::new(Coverage::new(tally)),

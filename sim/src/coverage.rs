@@ -144,8 +144,8 @@ situations! {
     Conflict "groups-in-conflict",
     AssumptionBroken "more-voters-alive-than-may-be",
     RefusedForVoters "bootstrap-refused-too-many-voters",
-    GroupClosed "group-closed",
-    GroupReopened "group-opened-again",
+    TakeoverRepeated "takeover-repeated-after-lost-answer",
+    RecordReleased "witness-released",
     AbandonedForConflict "group-abandoned-in-conflict",
 }
 

@@ -142,12 +142,29 @@ pub enum DnsFault {
     Wrong,
 }
 
+/// Failure of the witness, as some hosts experience it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WitnessFault {
+    /// Each call fails at once.
+    Error,
+    /// No call arrives, and no answer comes.
+    Silent,
+    /// Each call and each answer takes up to 2 s.
+    Slow,
+    /// Each read returns one of the last eight contents.
+    Stale,
+    /// Writes take effect, but their answers are lost.
+    LostAnswers,
+    /// Writes arrive up to 3 minutes late.
+    LateWrites,
+}
+
 /// Setting in which a [stranger](FaultKind::Stranger) differs from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Difference {
-    /// Another `cluster_size`.
+    /// Another `cluster_size`, or another setting for locks.
     ClusterSize,
-    /// A `max_ttl` of 61 s.
+    /// A `max_ttl` of 61 s. Without fixed voters that need not agree, so the stranger has a `cluster_size` instead.
     MaxTtl,
     /// Another `cluster_name`.
     Name,
@@ -345,11 +362,8 @@ pub enum FaultKind {
     },
     /// Each host in turn leaves and gets a new process, evenly over the duration of the fault.
     RollingUpdate,
-    /// Runs one more process on a new host. It leaves when the fault ends. Needs a `surge` of at least 1, or a
-    /// `cluster_size` of 0.
-    Surge,
-    /// Runs more members on new hosts. They leave when the fault ends. They are observers, or voters if `cluster_size`
-    /// is 0.
+    /// Runs more members on new hosts. They leave when the fault ends. They are observers if the number of voters is
+    /// fixed, and otherwise voters.
     Crowd {
         /// Number of members, 0 to 1,000.
         count: u16,
@@ -397,6 +411,21 @@ pub enum FaultKind {
         /// The failure.
         how: DnsFault,
     },
+    /// The witness fails for some hosts.
+    Witness {
+        /// The hosts.
+        hosts: HostSet,
+        /// The failure.
+        how: WitnessFault,
+    },
+    /// Deletes the record of the witness. The fault has no duration.
+    DeleteRecord,
+    /// Gives all processes that start from now on another `max_ttl`, as a rollout does. It has no effect if the number
+    /// of voters is fixed. The fault has no duration.
+    MaxTtl {
+        /// The new value, at most 5 min. A value below 1 s counts as 1 s.
+        to: Duration,
+    },
 }
 
 impl FaultKind {
@@ -426,7 +455,6 @@ impl FaultKind {
         "slow",
         "leave",
         "rolling-update",
-        "surge",
         "crowd",
         "stranger",
         "rotate",
@@ -436,6 +464,9 @@ impl FaultKind {
         "freeze",
         "wall",
         "dns",
+        "witness",
+        "delete-record",
+        "max-ttl",
     ];
 
     /// Returns the name of the kind.
@@ -465,7 +496,6 @@ impl FaultKind {
             Self::Slow { .. } => "slow",
             Self::Leave { .. } => "leave",
             Self::RollingUpdate => "rolling-update",
-            Self::Surge => "surge",
             Self::Crowd { .. } => "crowd",
             Self::Stranger { .. } => "stranger",
             Self::Rotate => "rotate",
@@ -475,6 +505,9 @@ impl FaultKind {
             Self::Freeze { .. } => "freeze",
             Self::Wall { .. } => "wall",
             Self::Dns { .. } => "dns",
+            Self::Witness { .. } => "witness",
+            Self::DeleteRecord => "delete-record",
+            Self::MaxTtl { .. } => "max-ttl",
         }
     }
 }
@@ -484,7 +517,7 @@ impl FaultKind {
 pub struct Fault {
     /// Start of the fault, counted from the start of the run.
     pub at: Duration,
-    /// Duration of the fault. It has no effect on [`FaultKind::Rebind`], [`FaultKind::Swap`] and [`FaultKind::Jump`].
+    /// Duration of the fault. It has no effect on kinds that happen at one instant, such as [`FaultKind::Rebind`].
     pub duration: Duration,
     /// The kind of the fault, with its parameters.
     pub kind: FaultKind,

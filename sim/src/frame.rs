@@ -32,7 +32,7 @@ impl FrameType {
         "lock-call", "lock-reply", "relay", "relayed",
         "acquire", "wait", "renew", "raise", "release", "cancel", "revoke", "list", "watch", "read-run", "record-run",
         "handed-over", "downgrade",
-        "granted", "queued", "denied", "unknown", "renewed", "not-held", "stop", "released", "cancelled", "revoked",
+        "granted", "queued", "denied", "unknown", "renewed", "raised", "not-held", "stop", "released", "cancelled", "revoked",
         "page", "watched", "elsewhere", "run-read", "recorded", "downgraded",
     ];
 
@@ -120,6 +120,7 @@ const fn name_of(message: &LockMessage) -> &'static str {
             LockReply::Denied { .. } => "denied",
             LockReply::Unknown { .. } => "unknown",
             LockReply::Renewed { .. } => "renewed",
+            LockReply::Raised { .. } => "raised",
             LockReply::NotHeld { .. } => "not-held",
             LockReply::Stop { .. } => "stop",
             LockReply::Released { .. } => "released",

@@ -3,7 +3,7 @@
 use crate::fault::FaultKind;
 use crate::world::{NodeIndex, World};
 use quorate_core::tap::Content;
-use quorate_core::{Config, Duration, Event, Instant, Message};
+use quorate_core::{Config, Duration, Event, Instant, Message, WitnessAnswer, WitnessCall};
 pub use quorate_driver::journal::Command;
 use std::net::SocketAddr;
 
@@ -120,6 +120,29 @@ pub enum SimEvent<'a> {
     },
     /// All faults have ended.
     Healed,
+    /// A process sent a call to the witness.
+    WitnessCalled {
+        /// The process.
+        node: NodeIndex,
+        /// The call.
+        call: &'a WitnessCall,
+    },
+    /// An answer of the witness reached a process, which may have given the call up.
+    WitnessAnswered {
+        /// The process.
+        node: NodeIndex,
+        /// The answer.
+        answer: &'a WitnessAnswer,
+    },
+    /// The witness stored a record.
+    RecordStored {
+        /// The process that had sent it.
+        node: NodeIndex,
+        /// The record.
+        record: &'a str,
+    },
+    /// The record of the witness was deleted.
+    RecordDeleted,
     /// A process sent a datagram, or the network or an attacker created one.
     Sent {
         /// The datagram.

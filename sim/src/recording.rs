@@ -410,8 +410,14 @@ impl Observer for Recording {
                 self.record_view(world, node);
                 self.record_table(world, node);
             }
-            // Timers fire often, and mostly without a visible effect.
-            SimEvent::Woke { .. } => {}
+            SimEvent::RecordStored { node, record } => {
+                self.record_event(Some(node), Class::Quorum, "witness", record.to_owned());
+            }
+            // Timers fire and nodes read the witness often, and mostly without a visible effect. A deletion is a fault.
+            SimEvent::Woke { .. }
+            | SimEvent::WitnessCalled { .. }
+            | SimEvent::WitnessAnswered { .. }
+            | SimEvent::RecordDeleted => {}
         }
         Ok(())
     }

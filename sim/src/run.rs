@@ -13,7 +13,7 @@ use crate::observe::{Observer, Violation};
 use crate::program::Env;
 use crate::schedule::{Schedule, Workload};
 use crate::sim::{Builder, Sim};
-use crate::witness;
+use crate::twice;
 use crate::workload::program::Program;
 use crate::workload::{MAX_USERS, TRIAL_SIZE, Users};
 use crate::world::{NodeIndex, Process, START};
@@ -161,7 +161,7 @@ where
         let build = |builder: Builder| builder.program(program).build_with(|_| Idle);
         drive(schedule, true, observers.take(), build, |_, _| {})
     };
-    let ((mut report, observers), difference) = witness::run(schedule.seed, run);
+    let ((mut report, observers), difference) = twice::run(schedule.seed, run);
     if let Some(message) = difference {
         let at = report.violation.map_or(report.simulated, |first| first.at);
         let source = "determinism";
@@ -180,7 +180,7 @@ fn observed<O: Observer>((report, observers): (Report, Vec<Box<dyn Observer>>)) 
 
 /// Builds a simulation with the built-in users.
 pub fn build_with_users(schedule: &Schedule, builder: Builder) -> Sim<Users> {
-    let (workload, until, max_ttl) = (schedule.workload, START + schedule.chaos, schedule.max_ttl);
+    let (workload, until) = (schedule.workload, START + schedule.chaos);
     let load = move |host: Host| {
         if host.0 < MAX_USERS {
             workload
@@ -188,7 +188,7 @@ pub fn build_with_users(schedule: &Schedule, builder: Builder) -> Sim<Users> {
             Workload::default()
         }
     };
-    builder.build_with(move |host| Users::new(load(host), until, max_ttl))
+    builder.build_with(move |host| Users::new(load(host), until))
 }
 
 fn drive<A: App>(

@@ -55,17 +55,17 @@ pub struct Schedule {
     pub hosts: usize,
     /// Number of observers among them, less than `hosts`. The last hosts are the observers.
     pub observers: usize,
-    /// `cluster_size` of all members, 0 to 15. With 0 there is no quorum. A size below the number of voters breaks the
-    /// assumption under which groups bootstrap.
+    /// The fixed number of voters, 0 to 15. With 0, the members have a witness or best-effort locks. A size below the
+    /// number of voters breaks the assumption under which groups bootstrap.
     pub cluster_size: u8,
-    /// `surge` of all members: number of voters above `cluster_size` that may be alive at once, 0 to N minus Q (the
-    /// seats minus the quorum).
-    pub surge: u8,
+    /// Whether the members have the setting `voters`, with `cluster_size` names. Observers then take locks too.
+    pub voters: bool,
+    /// Whether the members have a witness. It needs a `cluster_size` of 0. Together with `by_name`, each process starts
+    /// at a new address, as a pod does.
+    pub witness: bool,
     /// `max_ttl` of all members, 1 s to 5 min: the longest lease. A new group waits about as long before it grants
     /// locks.
     pub max_ttl: Duration,
-    /// Whether observers may take locks.
-    pub allow_observers: bool,
     /// Whether holders go on working after their node has crashed, until the end of their leases. All members have the
     /// setting `external_holders` then.
     pub external_holders: bool,
@@ -91,7 +91,7 @@ pub struct Schedule {
 }
 
 impl Default for Schedule {
-    /// Three hosts that find each other by a name, for one minute, without a quorum, load or faults. A schedule in text
+    /// Three hosts that find each other by a name, for one minute, with best-effort locks, without load or faults. A schedule in text
     /// form has these values for all settings that it leaves out.
     fn default() -> Self {
         Self {
@@ -99,9 +99,9 @@ impl Default for Schedule {
             hosts: 3,
             observers: 0,
             cluster_size: 0,
-            surge: 0,
+            voters: false,
+            witness: false,
             max_ttl: Duration::from_secs(30),
-            allow_observers: false,
             external_holders: false,
             fast: false,
             small: false,

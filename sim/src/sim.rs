@@ -10,9 +10,11 @@ mod stage;
 #[cfg(test)]
 mod tests;
 mod turns;
+mod witness;
 
 pub use builder::Builder;
 pub use programs::block_on;
+pub use witness::WITNESS;
 pub use stage::{Grant, SOON, Stage, StepResult, takeover_bound};
 
 use crate::app::{App, Recorder, Reports};
@@ -49,6 +51,7 @@ enum Purpose {
     Dns,
     Start,
     External,
+    Witness,
 }
 
 /// First stream of the processes. Each start on a host has two streams: one for the node and one for the application.
@@ -81,6 +84,8 @@ struct Slot<A> {
     unread: bool,
     /// Whether [`Sim::pause`] stopped the process. Faults pause it independently of this.
     paused_by_test: bool,
+    /// Its call to the witness, and the answer that it has not taken yet.
+    mailbox: witness::Mailbox,
     armed_at: Option<Instant>,
     wakes: u64,
 }
@@ -101,7 +106,10 @@ pub struct Sim<A: App = Recorder> {
     network: Network,
     arrivals: arrivals::Arrivals,
     dns: Dns,
+    witness: witness::Witness,
     crypto: Crypto,
+    /// Whether each process starts at a new address, and the name of the cluster has the addresses of all members.
+    has_pods: bool,
     slots: Vec<Slot<A>>,
     factory: Box<dyn FnMut(Host) -> A>,
     /// Returns the config with which a process starts on a host.

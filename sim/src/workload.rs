@@ -94,15 +94,15 @@ struct Attempt {
 }
 
 impl Users {
-    /// Creates the users of one member. They stop at `until` (true time), and request leases of up to `max_ttl`.
-    pub fn new(workload: Workload, until: Instant, max_ttl: Duration) -> Self {
+    /// Creates the users of one member. They stop at `until` (true time).
+    pub fn new(workload: Workload, until: Instant) -> Self {
         Self {
             workload,
             until,
             sent: 0,
             next_send: None,
             next_request: None,
-            locks: Locks::new(workload.locks, max_ttl),
+            locks: Locks::new(workload.locks),
             runs: Runs::new(),
             probe: Probe::default(),
             known: Known::default(),

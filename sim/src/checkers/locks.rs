@@ -29,8 +29,8 @@ pub(super) use progress::Progress;
 use queries::{Listing, Query, Subject};
 use quorate_core::locks::{Key, LockCall, LockMessage, Service, Token};
 use quorate_core::tap::Content;
-use quorate_core::{
-    Duration, Event, GroupId, Instant, LockEvent, LockId, LockRequest, LostReason, Node, RaftId, Role,
+use quorate_core::{LockMode, 
+    Duration, Event, GroupId, Instant, LockEvent, LockId, LockRequest, LostReason, RaftId, Role,
 };
 use resource::Resources;
 use std::collections::{BTreeMap, BTreeSet};
@@ -505,12 +505,7 @@ fn client_ttl(ttl: Duration, drift_permille: u16) -> Duration {
     Duration::from_nanos(ttl.as_millis() as u64 * 1000 * (1000 - u64::from(drift_permille)))
 }
 
-/// Returns whether a process is an observer that may not take locks. The cluster may have restarted with other
-/// settings since the request.
-fn is_barred(world: &World, process: &Process) -> bool {
-    let allowed = |node: &Node| node.replica().rules().allow_observers;
-    let forbids = |process: &Process| process.config.role == Role::Voter && !process.config.allow_observers;
-    process.config.role == Role::Observer
-        && !process.node().is_some_and(allowed)
-        && world.processes().any(|(_, other)| forbids(other))
+/// Returns whether a process is an observer that may not take locks.
+fn is_barred(process: &Process) -> bool {
+    process.config.role == Role::Observer && process.config.lock_mode() == LockMode::ClusterSize
 }

@@ -12,10 +12,10 @@ use super::{Interval, ago, describe, describe_id, ensure, slot};
 use crate::dns;
 use crate::fault::{DnsFault, FaultKind};
 use crate::observe::{Observer, SimEvent};
-use crate::world::{NodeIndex, World, home_of};
+use crate::world::{Process, NodeIndex, World, home_of};
 use evidence::{check_failure, check_goodbye, check_source};
 use leaving::Leaving;
-use quorate_core::{
+use quorate_core::{LockMode, 
     ClusterEvent, Config, Duration, Event, Instant, LeaveReason, LockEvent, Member, NodeId, Role,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -240,7 +240,7 @@ impl Membership {
             )
         })?;
         ensure(
-            may_meet(&truth, process.member, &process.config, peer.member, &peer.config),
+            may_meet(process, peer),
             || {
                 format!(
                     "{} lists {}, whose settings or keys differ",
@@ -542,7 +542,9 @@ impl Membership {
         let truth = self.truth.borrow();
         let own = truth.node(node);
         let present = own.voter_count + usize::from(own.voter);
-        ensure(before == (present >= core_node.quorum_size()), || {
+        // With a witness, the report is about the leader's mandate.
+        let counts_voters = !process.config.witness.is_set();
+        ensure(!counts_voters || before == (present >= core_node.quorum_size()), || {
             format!(
                 "{} lists {present} voters with itself and needs {}, but last reported has_quorum as {before}",
                 describe(world, node),
@@ -591,35 +593,18 @@ fn plausible(
 
 /// Returns whether the settings that must match are equal.
 fn same_settings(a: &Config, b: &Config) -> bool {
-    let settings = |config: &Config| {
-        (
-            config.cluster_size,
-            config.max_ttl.as_millis(),
-            config.drift_permille,
-            config.surge,
-            config.allow_observers,
-        )
-    };
-    settings(a) == settings(b)
+    let max_ttl = |config: &Config| (config.quorum_size() > 0).then(|| config.max_ttl.as_millis());
+    (a.lock_mode(), a.cluster_size, &a.voters, &a.witness, max_ttl(a))
+        == (b.lock_mode(), b.cluster_size, &b.voters, &b.witness, max_ttl(b))
 }
 
-/// Returns whether two processes should list each other.
-fn compatible(a: &Config, b: &Config) -> bool {
-    let observer = a.role == Role::Observer || b.role == Role::Observer;
-    a.cluster_name == b.cluster_name && (observer || same_settings(a, b))
+/// Returns whether two processes should list each other, if they have a common key.
+pub(super) fn compatible(a: &Config, b: &Config) -> bool {
+    let fits_anywhere = |config: &Config| config.role == Role::Observer && config.lock_mode() == LockMode::Off;
+    a.cluster_name == b.cluster_name && (fits_anywhere(a) || fits_anywhere(b) || same_settings(a, b))
 }
 
-/// Returns whether a process may list another one. Both must have the same cluster name and a common key. Their
-/// settings may differ only if there are observers, which adopt the settings of the first voter that they meet.
-fn may_meet(truth: &Truth, a_is_member: bool, a: &Config, b_is_member: bool, b: &Config) -> bool {
-    if a.cluster_name != b.cluster_name {
-        return false;
-    }
-    let same = same_settings(a, b);
-    // A stranger with the same name and settings has another key.
-    if same {
-        a_is_member == b_is_member
-    } else {
-        truth.observers
-    }
+/// Returns whether a process may list another one. A stranger with the same name and settings has another key.
+fn may_meet(a: &Process, b: &Process) -> bool {
+    compatible(&a.config, &b.config) && (a.member == b.member || !same_settings(&a.config, &b.config))
 }

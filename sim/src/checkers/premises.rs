@@ -9,7 +9,7 @@ mod leases;
 #[cfg(test)]
 mod tests;
 
-use super::{consensus, describe, ensure, slot};
+use super::{fixed_voters, consensus, describe, ensure, slot};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World};
 use leases::{Holder, Lessor};
@@ -74,7 +74,8 @@ struct Now<'a> {
 
 impl Now<'_> {
     fn quorum(&self) -> usize {
-        usize::from(self.config.cluster_size) / 2 + 1
+        let filled = self.replica.seats().map_or(0, |seats| seats.len());
+        filled.max(fixed_voters(self.config)) / 2 + 1
     }
 
     /// Returns the term that the replica leads.
@@ -256,8 +257,7 @@ impl History {
         let term = message.term().unwrap_or(0);
         let nothing = Received::default();
         let received = self.received.get(&(envelope.group, term)).unwrap_or(&nothing);
-        // Without a quorum, the replica may have moved to another group since it wrote the frame.
-        let has_bootstrap = replica.group() == Some(envelope.group) || now.config.cluster_size == 0;
+        let has_bootstrap = replica.group() == Some(envelope.group);
         let is_past = replica.group() != Some(envelope.group) || replica.term() > term;
         let require = |holds, rule| ensure(holds, || format!("sends {message:?} without a reason ({rule})"));
         match *message {
@@ -378,10 +378,10 @@ impl History {
                 format!("leads in term {term} with {count} votes (quorum)")
             });
         }
-        let (votes, needed) = (votes(0), now.quorum() + usize::from(now.config.surge));
+        let (votes, needed) = (votes(0), fixed_voters(now.config) / 2 + 1);
         ensure(votes.len() + 1 >= needed, || {
             format!(
-                "creates a group with {} votes instead of {needed} (surge)",
+                "creates a group with {} votes instead of {needed} (quorum)",
                 votes.len() + 1
             )
         })?;

@@ -5,7 +5,7 @@
 //! holder may be in a step of its work that it began earlier.
 //!
 //! Its exceptions are those of `docs/safety.md`: `revoke_unsafely`, a clock outside the bound on drift, too many
-//! voters, and best-effort locks.
+//! voters, a deleted record of a witness while `max_ttl` changes, and best-effort locks.
 
 #[cfg(test)]
 mod tests;
@@ -14,7 +14,7 @@ use super::clocks::Clocks;
 use super::{describe, ensure};
 use crate::observe::{Command, Observer, SimEvent};
 use crate::world::{NodeIndex, Process, World};
-use quorate_core::{Config, Duration, Event, Instant, LockEvent, LockId, LockKey, Role};
+use quorate_core::{Config, Duration, Event, Instant, LockEvent, LockId, LockKey, LockMode, Role};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A lease, as its holder knows it.
@@ -46,7 +46,11 @@ pub(super) struct Promises {
     clocks: Clocks,
     /// The longest `max_ttl` of all voters.
     max_ttl: Duration,
-    /// Whether locks are best effort, or too many voters were alive at some time.
+    /// Whether the voters have had different values of `max_ttl`.
+    has_max_ttl_changed: bool,
+    /// Whether the record of the witness has been deleted.
+    is_record_deleted: bool,
+    /// Whether locks are best effort, or an assumption of their setting was broken at some time.
     is_void: bool,
 }
 
@@ -61,6 +65,7 @@ impl Observer for Promises {
             SimEvent::Stopped { node } => self.on_stopped(world, node),
             SimEvent::FaultBegan { number, kind } => self.clocks.record_begin(world.now(), number, kind),
             SimEvent::FaultEnded { number } => self.clocks.record_end(world.now(), number),
+            SimEvent::RecordDeleted => self.is_record_deleted = true,
             SimEvent::Command { node, command } => self.on_command(world, node, command),
             SimEvent::Event {
                 node,
@@ -82,12 +87,17 @@ impl Promises {
             return;
         }
         self.clocks.set_bound(config.drift_permille);
+        self.has_max_ttl_changed |= !self.max_ttl.is_zero() && self.max_ttl != config.max_ttl;
         self.max_ttl = self.max_ttl.max(config.max_ttl);
-        let alive = world
+        let mut others = world
             .processes()
-            .filter(|(_, process)| process.ended.is_none() && is_voter(process));
-        // Without `cluster_size`, one voter is too many.
-        self.is_void |= alive.count() > usize::from(config.cluster_size + config.surge);
+            .filter(|&(index, process)| index != node && process.ended.is_none() && is_voter(process));
+        self.is_void |= match config.lock_mode() {
+            LockMode::Witness => false,
+            LockMode::Voters => others.any(|(_, other)| other.config.name == config.name),
+            // With best effort, one voter is too many.
+            _ => others.count() >= usize::from(config.cluster_size),
+        };
     }
 
     /// Ends the work of a process, unless other processes do that work.
@@ -198,12 +208,16 @@ impl Promises {
     fn is_binding(&self, world: &World, holder: (NodeIndex, LockId)) -> bool {
         let promise = &self.promises[&holder];
         // The lease counts from a call that is less than two leases old. Any voter may have measured it since then.
-        let since = promise.request.at.max(world.now() - 2 * self.max_ttl);
+        // The mandate of a witness can be older than the request.
+        let has_witness = world.process(holder.0).config.witness.is_set();
+        let first_call = if has_witness { Instant::ZERO } else { promise.request.at };
+        let since = first_call.max(world.now() - 2 * self.max_ttl);
         let has_right_clock = world
             .processes()
             .filter(|&(index, process)| index == holder.0 || is_voter(process))
             .all(|(_, process)| self.clocks.within_bound_since(process.host, since));
-        !self.is_void && has_right_clock && !self.revoked_unsafely.contains(&promise.token)
+        let is_hold_lost = self.is_record_deleted && self.has_max_ttl_changed;
+        !self.is_void && !is_hold_lost && has_right_clock && !self.revoked_unsafely.contains(&promise.token)
     }
 
     /// Checks the holders of a lock after a grant.

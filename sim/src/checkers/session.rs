@@ -178,9 +178,11 @@ impl Session {
         };
         // The sender may not know yet that this process has moved.
         let had_addr = || self.truth.borrow().owners(datagram.to).contains(&node);
+        // A replayed datagram of this process can make the sender challenge the address of another process.
+        let is_challenge = self.states.get(sender.0).is_some_and(|state| state.challenges.contains_key(&datagram.to));
         if let Some(intended) = datagram
             .recipient
-            .filter(|&intended| intended != node && !had_addr())
+            .filter(|&intended| intended != node && !is_challenge && !had_addr())
         {
             return Err(violation(format!(
                 "which {} sent to {}",
@@ -369,9 +371,5 @@ impl Session {
 /// Returns whether two processes have no key in common. A stranger differs from members in a setting or in its key.
 /// So it has another key if the settings are equal.
 fn have_different_keys(a: &Process, b: &Process) -> bool {
-    let settings = |process: &Process| {
-        let config = &process.config;
-        (config.cluster_name.clone(), config.cluster_size, config.max_ttl)
-    };
-    a.member != b.member && settings(a) == settings(b)
+    a.member != b.member && super::membership::compatible(&a.config, &b.config)
 }

@@ -150,7 +150,6 @@ pub(super) struct Truth {
     /// Sum of all forward jumps of clocks, and the highest rate of any clock in millionths of the correct one.
     jumped: Duration,
     fastest: u64,
-    pub(super) observers: bool,
 }
 
 impl Truth {
@@ -202,7 +201,6 @@ impl Truth {
         let process = world.process(index);
         let config = &process.config;
         self.last_disturbance = now;
-        self.observers |= config.role == Role::Observer;
         self.owners.entry(process.addr).or_default().push(index);
         self.nodes.push(Node {
             voter: config.role == Role::Voter,
@@ -239,7 +237,8 @@ impl Truth {
         let dropped =
             node.stats().dropped(DropReason::OutboxFull) + node.stats().dropped(DropReason::NoRoute);
         let replica = node.replica();
-        let refuses = replica.leadership().is_some() && (replica.is_full() || !replica.gate().is_open());
+        let has_mandate = node.locks().has_mandate(world.clock(world.process(index).host));
+        let refuses = replica.leadership().is_some() && (replica.is_full() || !replica.has_opened() || !has_mandate);
         if std::mem::replace(&mut own.dropped_frames, dropped) < dropped || refuses {
             own.overloaded_at = world.now();
         }

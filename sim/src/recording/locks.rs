@@ -97,7 +97,7 @@ impl Recording {
         // A group opens only when no lease of another group can still be valid.
         let is_released = |&(owner, token): &(GroupId, u64)| match owner == group {
             true => table.holder(Token(token)).is_none(),
-            false => decisions.gate.is_open(),
+            false => decisions.is_open,
         };
         let mut ended = Vec::new();
         self.open_periods.leader_leases.retain(|at, &mut number| {

@@ -2,16 +2,15 @@
 
 use super::{CHECK_INTERVAL, recovery_bound};
 use crate::app::App;
+use crate::checkers::fixed_voters;
 use crate::sim::Sim;
 use crate::world::{NodeIndex, Process, World};
 use quorate_core::raft::Index;
-use quorate_core::{Config, Duration, GroupId, NodeId, Role};
+use quorate_core::{Config, Duration, GroupId, LockMode, NodeId, Role};
+use std::collections::BTreeSet;
 
 /// Maximum number of bootstraps or elections that fail before one succeeds.
 const TRIALS: u32 = 8;
-
-/// Maximum number of voters in a group without `cluster_size`: the leader and its learners.
-const MAX_BEST_EFFORT: usize = 17;
 
 /// Returns the maximum time from the end of the last fault until there is an open group.
 ///
@@ -24,6 +23,7 @@ const MAX_BEST_EFFORT: usize = 17;
 /// - Up to eight bootstraps or elections fail because two candidates compete. Each takes up to twice the election
 ///   timeout for each candidate.
 /// - A bootstrap candidate waits for `bootstrap_delay` and `bootstrap_wait`, and a new group for its grace.
+///   With a witness, the same time passes before a takeover.
 /// - A node that is still leaving needs up to `max_ttl`, `leave_wait` and `leave_timeout`.
 pub fn group_bound(config: &Config) -> Duration {
     let grace = config.max_ttl + config.max_ttl * u32::from(config.drift_permille) / 1000;
@@ -76,16 +76,11 @@ fn voters(world: &World) -> Option<Vec<(NodeIndex, &Process)>> {
         .filter(|(_, process)| is_live(process))
         .collect();
     let config = &voters.first()?.1.config;
-    let seats = usize::from(config.cluster_size);
-    if seats == 0 {
-        // One voter is enough, and there is no maximum.
-        return Some(voters);
-    }
-    let (min, max) = (
-        seats / 2 + 1 + usize::from(config.surge),
-        seats + usize::from(config.surge),
-    );
-    (min..=max).contains(&voters.len()).then_some(voters)
+    // Without fixed seats, one voter is enough, and there is no maximum.
+    let seats = fixed_voters(config);
+    let names: BTreeSet<_> = voters.iter().map(|(_, process)| &process.config.name).collect();
+    let has_namesakes = config.lock_mode() == LockMode::Voters && names.len() < voters.len();
+    (seats == 0 || ((seats / 2 + 1..=seats).contains(&voters.len()) && !has_namesakes)).then_some(voters)
 }
 
 /// Returns the first requirement of a working group that is not met, if there must be a group.
@@ -99,13 +94,17 @@ pub(super) fn unmet_requirement<A: App>(sim: &Sim<A>) -> Option<String> {
         Err(message) => return Some(message),
     };
     let leader = voters.iter().find_map(|&(index, process)| {
-        let replica = process.node()?.replica();
-        replica.leadership().map(|_| (index, replica))
+        let service = process.node()?.locks();
+        service.raft().leadership().map(|_| (index, service))
     });
-    let Some((leader, replica)) = leader else {
+    let Some((leader, service)) = leader else {
         return Some(format!("the group {group} has no leader"));
     };
-    if !replica.gate().is_open() {
+    let (replica, config) = (service.raft(), &world.process(leader).config);
+    if !service.has_mandate(world.clock(world.process(leader).host)) {
+        return Some(format!("{leader} has no mandate"));
+    }
+    if !replica.has_opened() {
         return Some(format!("{leader} has not opened the group {group}"));
     }
     let seats = replica.seats()?;
@@ -113,14 +112,18 @@ pub(super) fn unmet_requirement<A: App>(sim: &Sim<A>) -> Option<String> {
         let node = process.node();
         node.is_some_and(|node| seats.contains(node.replica().id()))
     };
-    // The seat of a departed voter is kept for the next voter.
     let seated_count = voters.iter().filter(|(_, process)| seated(process)).count();
-    let has_free_seat = seated_count < usize::from(voters[0].1.config.cluster_size);
-    let unseated = voters
-        .iter()
-        .find(|(_, process)| has_free_seat && !seated(process));
-    unseated.map(|(index, _)| {
-        format!("{index} has no seat of the group {group}, and only {seated_count} live voters have one")
+    let is_complete = if replica.rules().has_fixed_seats() {
+        // The seat of a departed voter is kept for the next voter.
+        seated_count == voters.len()
+    } else {
+        let limit = voters.len().min(config.max_seats.into());
+        let largest_odd = limit - usize::from(limit.is_multiple_of(2));
+        seated_count == largest_odd && seats.len() == largest_odd
+    };
+    (!is_complete).then(|| {
+        let (filled, live) = (seats.len(), voters.len());
+        format!("the group {group} has {filled} seats, and {seated_count} of {live} live voters have one")
     })
 }
 
@@ -150,19 +153,14 @@ pub(super) fn current_group<A: App>(sim: &Sim<A>) -> Result<(NodeId, GroupId), S
     let Some(voters) = voters(sim.world()) else {
         return Err("there are too few or too many voters".to_owned());
     };
-    let best_effort = voters
-        .first()
-        .is_some_and(|(_, process)| process.config.cluster_size == 0);
-    // Further voters only use the locks of the group.
-    let mut outside = voters.len().saturating_sub(MAX_BEST_EFFORT) * usize::from(best_effort);
     let mut agreed = None;
     for (index, process) in voters {
         let Some(replica) = process.node().map(quorate_core::Node::replica) else {
             continue;
         };
         let Some(group) = replica.group() else {
-            if outside > 0 {
-                outside -= 1;
+            // Without fixed seats, further voters only use the locks of the group.
+            if !replica.rules().has_fixed_seats() {
                 continue;
             }
             return Err(format!("{index} belongs to no group"));
@@ -178,17 +176,14 @@ pub(super) fn current_group<A: App>(sim: &Sim<A>) -> Result<(NodeId, GroupId), S
             ));
         }
     }
-    agreed.ok_or_else(|| "there is no voter".to_owned())
+    agreed.ok_or_else(|| "no voter belongs to a group".to_owned())
 }
 
 /// Returns whether the group must grant a free lock to a process.
 pub(super) fn must_grant_to<A: App>(sim: &Sim<A>, index: NodeIndex) -> bool {
-    let world = sim.world();
-    let Some(voters) = voters(world) else {
-        return false;
-    };
-    let voter = world.process(index).config.role == Role::Voter;
-    (voter || voters[0].1.config.allow_observers) && unmet_requirement(sim).is_none()
+    let config = &sim.world().process(index).config;
+    let has_access = config.role == Role::Voter || config.lock_mode() != LockMode::ClusterSize;
+    has_access && voters(sim.world()).is_some() && unmet_requirement(sim).is_none()
 }
 
 /// Returns the commit index of the leader, 0 without one.

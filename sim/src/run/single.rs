@@ -6,14 +6,15 @@
 mod throughput;
 
 use super::{await_recovery, content, groups};
-use crate::fault::{FaultKind, Host, HostSet};
+use crate::checkers::fixed_voters;
+use crate::fault::{FaultKind, Host, HostSet, WitnessFault};
 use crate::frame::FrameType;
 use crate::random::Random;
 use crate::schedule::Schedule;
 use crate::sim::Sim;
 use crate::workload::Users;
 use crate::world::{NodeIndex, Process, host_of};
-use quorate_core::{Config, Duration, Role};
+use quorate_core::{Config, Duration, LockMode, Role};
 
 /// Maximum time without locks if the fault needs no timeout. It is shorter than every timeout of a node.
 const AT_ONCE: Duration = Duration::from_millis(50);
@@ -77,7 +78,7 @@ struct Cluster {
     config: Config,
     leader: NodeIndex,
     follower: NodeIndex,
-    /// The hosts of all voters.
+    /// The hosts of all seats.
     voters: Vec<Host>,
     /// Additional time in which a new process finds the others. If seeds have moved, the others have to find it.
     discovery: Duration,
@@ -96,7 +97,8 @@ pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule, number: u8) {
     };
     let config = &cluster.config;
     let case = match random.below(18) {
-        _ if config.cluster_size == 0 => Some(cluster.draw_succession(sim)),
+        0 | 6 if config.witness.is_set() => Some(cluster.draw_witness_case(sim, &mut random)),
+        _ if config.lock_mode() == LockMode::BestEffort => Some(cluster.planned_case(sim)),
         0 => {
             restart(sim, &cluster, &mut random);
             None
@@ -133,10 +135,10 @@ pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule, number: u8) {
 impl Cluster {
     fn find(sim: &Sim<Users>, schedule: &Schedule, random: &mut Random) -> Option<Self> {
         let leader = sim.world().find(groups::current_group(sim).ok()?.0)?;
-        let has_log = |&index: &NodeIndex| sim.node_of(index).replica().group().is_some();
-        let voters: Vec<_> = sim.apps().map(|(index, _)| index).filter(has_log).collect();
+        let is_seated = |&index: &NodeIndex| sim.node_of(index).replica().is_seated();
+        let voters: Vec<_> = sim.apps().map(|(index, _)| index).filter(is_seated).collect();
         let config = sim.config_of(leader).clone();
-        let is_complete = config.cluster_size == 0 || voters.len() == usize::from(config.cluster_size);
+        let is_complete = voters.len() >= fixed_voters(&config);
         if voters.len() < 3 || !is_complete || !sim.violations().is_empty() {
             return None;
         }
@@ -160,14 +162,26 @@ impl Cluster {
         })
     }
 
-    /// The leader of a group without a quorum leaves.
-    fn draw_succession(&self, sim: &Sim<Users>) -> Case {
+    /// The leader leaves.
+    fn planned_case(&self, sim: &Sim<Users>) -> Case {
         let host = sim.world().process(self.leader).host;
-        let case = Case::new(vec![FaultKind::Leave { host }], HostSet::of([host.0]));
         Case {
-            outage: 3 * self.config.tuning.election_timeout,
+            outage: 2 * AT_ONCE,
             each_term: Some(Duration::ZERO),
-            ..case
+            ..Case::new(vec![FaultKind::Leave { host }], HostSet::of([host.0]))
+        }
+    }
+
+    /// The witness is away for a follower, or for the leader, which then hands over before its mandate ends.
+    fn draw_witness_case(&self, sim: &Sim<Users>, random: &mut Random) -> Case {
+        let can_hand_over = self.config.max_ttl >= Duration::from_secs(10);
+        let victim = if can_hand_over && random.one_in(2) { self.leader } else { self.follower };
+        let hosts = HostSet::of([sim.world().process(victim).host.0]);
+        let how = WitnessFault::Error;
+        Case {
+            outage: 2 * AT_ONCE,
+            each_term: (victim == self.leader).then_some(Duration::ZERO),
+            ..Case::new(vec![FaultKind::Witness { hosts, how }], HostSet::NONE)
         }
     }
 
@@ -191,11 +205,7 @@ impl Cluster {
             to: ALL,
             frame: FrameType::of(name),
         };
-        let planned = Case {
-            outage: 2 * AT_ONCE,
-            each_term: Some(Duration::ZERO),
-            ..Case::new(vec![FaultKind::Leave { host: leader }], one)
-        };
+        let planned = self.planned_case(sim);
         let failure = random.choose(&failures(leader));
         // A leader that only receives nothing keeps its followers until it steps down.
         let is_deaf = matches!(failure, FaultKind::Clog { from: ALL, .. });
@@ -399,8 +409,8 @@ fn problem(
         true => case.victim_outage?,
         false => case.outage + elections,
     };
-    // An observer learns of a new leader from announcements. After a planned change it gets the first one.
-    if process.config.role == Role::Observer && case.each_term > Some(Duration::ZERO) {
+    // A node without a seat learns of a new leader from announcements. After a planned change it gets the first one.
+    if (process.config.role == Role::Observer || config.quorum_size() == 0) && case.each_term > Some(Duration::ZERO) {
         bound += config.tuning.heartbeat_interval;
     }
     let waited = probe
@@ -423,19 +433,18 @@ fn problem(
 fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Random) {
     let (config, tuning) = (&cluster.config, &cluster.config.tuning);
     let exception = sim.world().process(cluster.follower).host;
-    let needed = usize::from(config.cluster_size / 2 + 1 + config.surge);
+    let needed = config.quorum_size();
     let is_missing = cluster.voters.len() > needed && random.one_in(2);
-    let survives = !is_missing && config.surge == 0 && random.one_in(2);
+    let survives = !is_missing && random.one_in(2);
     let mut bound = cluster.discovery + tuning.bootstrap_delay + REPEATED;
-    // With a surge, a bootstrap needs more votes, so two candidates easily block each other.
-    if is_missing || survives || config.surge > 0 {
+    if is_missing || survives {
         bound += 4 * tuning.election_timeout + tuning.bootstrap_wait;
     }
     if survives {
         // The survivor first has to find that its leader is gone.
         bound += 2 * tuning.heartbeat_timeout;
     }
-    let waits = is_missing || config.surge > 0 || config.allow_observers || config.external_holders;
+    let waits = is_missing || config.lock_mode() == LockMode::Voters || config.external_holders;
     let grace = AT_ONCE
         + if waits {
             config.max_ttl * 102 / 100
@@ -460,7 +469,7 @@ fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Random) {
     sim.run_for(STEP);
     let serves = |sim: &Sim<Users>, is_open: bool| {
         let mut services = sim.apps().map(|(index, _)| sim.node_of(index).locks());
-        services.any(|service| service.leases().is_some() && service.raft().gate().is_open() >= is_open)
+        services.any(|service| service.leases().is_some() && service.raft().has_opened() >= is_open)
     };
     let restart = format!("a restart (one voter is missing: {is_missing}, one survives: {survives})");
     if !sim.run_until(bound, |sim| serves(sim, false)) {

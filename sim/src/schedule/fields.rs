@@ -1,7 +1,7 @@
 //! The fields of schedules and faults. Printing, parsing, validation and shrinking all use these descriptions.
 
 use super::{Crypto, MAX_CHAOS, Schedule, time};
-use crate::fault::{Corruption, Delay, Difference, DnsFault, FaultKind, Host, HostSet};
+use crate::fault::{Corruption, Delay, Difference, DnsFault, FaultKind, Host, HostSet, WitnessFault};
 use crate::frame::FrameType;
 use quorate_core::{Duration, parse_duration};
 use std::fmt;
@@ -91,6 +91,9 @@ macro_rules! choices {
 choices! {
     Crypto { Simulated = "simulated", Real = "real" }
     Corruption { Flip = "flip", Truncate = "truncate", Extend = "extend", Garbage = "garbage" }
+    WitnessFault {
+        Error = "error", Silent = "silent", Slow = "slow", Stale = "stale", LostAnswers = "lost-answers", LateWrites = "late-writes"
+    }
     DnsFault {
         Error = "error", Timeout = "timeout", Stale = "stale", Partial = "partial", Empty = "empty", Wrong = "wrong"
     }
@@ -281,9 +284,9 @@ impl Schedule {
         );
         let max = i64::from(quorate_core::MAX_CLUSTER_SIZE);
         visit("cluster_size", Field::Number(&mut self.cluster_size, 0..=max));
-        visit("surge", Field::Number(&mut self.surge, 0..=max / 2));
+        visit("voters", Field::Flag(&mut self.voters));
+        visit("witness", Field::Flag(&mut self.witness));
         visit("max_ttl", Field::Time(&mut self.max_ttl, MAX_TTL));
-        visit("allow_observers", Field::Flag(&mut self.allow_observers));
         visit("external_holders", Field::Flag(&mut self.external_holders));
         visit("fast", Field::Flag(&mut self.fast));
         visit("small", Field::Flag(&mut self.small));
@@ -392,7 +395,6 @@ impl FaultKind {
             },
             Self::Leave { host: HOST },
             Self::RollingUpdate,
-            Self::Surge,
             Self::Crowd { count: 0 },
             Self::Stranger {
                 differs: Difference::ClusterSize,
@@ -404,6 +406,9 @@ impl FaultKind {
             Self::Freeze { host: HOST },
             Self::Wall { host: HOST, by_ms: 0 },
             Self::Dns { how: DnsFault::Error },
+            Self::Witness { hosts: HostSet::ALL, how: WitnessFault::Error },
+            Self::DeleteRecord,
+            Self::MaxTtl { to: Duration::ZERO },
         ]
     }
 
@@ -534,11 +539,16 @@ impl FaultKind {
                 visit("by_ms", Field::Number(by_ms, -MAX_SHIFT_MS..=MAX_SHIFT_MS));
             }
             Self::Dns { how } => visit("how", Field::Choice(how)),
+            Self::Witness { hosts, how } => {
+                visit("hosts", Field::Hosts(hosts));
+                visit("how", Field::Choice(how));
+            }
+            Self::MaxTtl { to } => visit("to", Field::Time(to, MAX_TTL)),
             Self::OneWay { .. }
             | Self::Clog { .. }
             | Self::Ring
             | Self::RollingUpdate
-            | Self::Surge
+            | Self::DeleteRecord
             | Self::Rotate => {}
         }
     }

@@ -7,6 +7,7 @@
 mod aimed;
 mod combinations;
 mod draws;
+mod platform;
 #[cfg(test)]
 mod tests;
 
@@ -15,9 +16,6 @@ use crate::fault::{Fault, FaultKind, HostSet};
 use crate::random::Random;
 use quorate_core::{Duration, MAX_CLUSTER_SIZE};
 use std::ops::RangeInclusive;
-
-/// Maximum time that a process needs to leave.
-const LEAVE_TIME: Duration = Duration::from_secs(15);
 
 /// Number of single faults after the recovery.
 const SINGLE_FAULTS: u8 = 4;
@@ -90,20 +88,22 @@ impl Schedule {
     /// of them, and one in 16 has several times as many. One in 8 also has crashes of several hosts at the same time.
     ///
     /// All faults end no later than the chaos. Unless [`Draw::beyond`] is set, there are never more living voters than
-    /// seats, except during a [`FaultKind::Surge`].
+    /// fixed seats. Three runs in eight have a witness, and a platform that scales and replaces their members.
     pub fn draw(seed: u64, options: &Draw) -> Self {
         let high = (*options.hosts.end()).clamp(1, MAX_HOSTS);
         let low = (*options.hosts.start()).clamp(1, high);
         let hosts = Random::new(seed, "hosts", 0).between(low as u64, high as u64) as usize;
         let observers = draw_observers(seed, hosts);
+        let cluster_size = draw_cluster_size(seed, hosts - observers, options.beyond);
+        let witness = cluster_size == 0 && !Random::new(seed, "witness-setting", 0).one_in(4);
         let mut schedule = Self {
             seed,
             hosts,
             observers,
-            cluster_size: draw_cluster_size(seed, hosts - observers, options.beyond),
-            surge: 0,
+            cluster_size,
+            voters: cluster_size > 0 && Random::new(seed, "voters", 0).one_in(3),
+            witness,
             max_ttl: draw_max_ttl(seed, options.beyond),
-            allow_observers: Random::new(seed, "allow_observers", 0).one_in(2),
             external_holders: Random::new(seed, "external_holders", 0).one_in(3),
             fast: Random::new(seed, "fast", 0).one_in(2),
             small: Random::new(seed, "small", 0).one_in(4),
@@ -111,7 +111,7 @@ impl Schedule {
                 true => Crypto::Real,
                 false => Crypto::Simulated,
             },
-            by_name: !Random::new(seed, "by_name", 0).one_in(4),
+            by_name: witness || !Random::new(seed, "by_name", 0).one_in(4),
             program: Random::new(seed, "program", 0).one_in(6),
             single_faults: if options.kinds == Kinds::ALL {
                 SINGLE_FAULTS
@@ -122,7 +122,6 @@ impl Schedule {
             workload: draw_workload(seed, hosts),
             faults: Vec::new(),
         };
-        schedule.surge = draw_surge(seed, schedule.max_surge());
         schedule.faults = schedule.draw_faults(options);
         if let Some(permille) = options.loss {
             let (from, to) = (HostSet::ALL, HostSet::ALL);
@@ -163,6 +162,11 @@ impl Schedule {
                 if faults.iter().all(|other| !excludes(&fault, other)) {
                     faults.push(fault);
                 }
+            }
+        }
+        for step in platform::draw(self) {
+            if step.iter().all(|fault| faults.iter().all(|other| !excludes(fault, other))) {
+                faults.extend(step);
             }
         }
         // Rare faults that need the most room come first. The others are placed around them.
@@ -234,15 +238,15 @@ fn draw_observers(seed: u64, hosts: usize) -> usize {
     }
 }
 
-/// Draws as many seats as there are voters, or no quorum. With `beyond`, draws fewer seats than voters.
+/// Draws as many seats as there are voters, or in half of the runs no fixed number. With `beyond`, draws fewer seats than voters.
 fn draw_cluster_size(seed: u64, voters: usize, beyond: bool) -> u8 {
-    let has_quorum = !Random::new(seed, "cluster_size", 0).one_in(8);
+    let is_fixed = Random::new(seed, "cluster_size", 0).one_in(2);
     if beyond && voters > 1 {
         return Random::new(seed, "beyond", 0).between(1, voters as u64 - 1) as u8;
     }
     u8::try_from(voters)
         .ok()
-        .filter(|&size| has_quorum && size <= MAX_CLUSTER_SIZE)
+        .filter(|&size| is_fixed && size <= MAX_CLUSTER_SIZE)
         .unwrap_or(0)
 }
 
@@ -253,14 +257,6 @@ fn draw_max_ttl(seed: u64, beyond: bool) -> Duration {
     match random.one_in(if beyond { 3 } else { 12 }) {
         true => Duration::from_secs(30),
         false => random.scaled_millis(1_000, 10_000),
-    }
-}
-
-fn draw_surge(seed: u64, max: u8) -> u8 {
-    let mut random = Random::new(seed, "surge-setting", 0);
-    match random.one_in(2) {
-        true => random.between(max.min(1).into(), max.into()) as u8,
-        false => 0,
     }
 }
 
@@ -284,16 +280,7 @@ fn draw_workload(seed: u64, hosts: usize) -> Workload {
 
 /// Returns whether two faults cannot exist at the same time.
 fn excludes(a: &Fault, b: &Fault) -> bool {
-    let both = |kind| a.kind == kind && b.kind == kind;
-    // The process that leaves after a surge stays alive until another one can take its seat.
-    let after = if both(FaultKind::Surge) {
-        LEAVE_TIME
-    } else {
-        Duration::ZERO
-    };
-    a.at <= b.end() + after
-        && b.at <= a.end() + after
-        && (conflict(&a.kind, &b.kind) || conflict(&b.kind, &a.kind))
+    a.at <= b.end() && b.at <= a.end() && (conflict(&a.kind, &b.kind) || conflict(&b.kind, &a.kind))
 }
 
 fn conflict(a: &FaultKind, b: &FaultKind) -> bool {
@@ -306,9 +293,8 @@ fn conflict(a: &FaultKind, b: &FaultKind) -> bool {
         // Each step of a rotation must reach all members before the next step. So no member may be paused.
         (K::Rotate, K::Rotate | K::Pause { .. } | K::Freeze { .. }) => true,
         // A blackout sets the wall clocks of the processes that start after it.
-        (K::Blackout { .. }, K::Wall { .. } | K::Surge) => true,
-        // Only one additional process at a time.
-        (K::Surge, K::Surge) | (K::Crowd { .. }, K::Crowd { .. }) | (K::Dns { .. }, K::Dns { .. }) => true,
+        (K::Blackout { .. }, K::Wall { .. }) => true,
+        (K::Crowd { .. }, K::Crowd { .. }) | (K::Dns { .. }, K::Dns { .. }) => true,
         (K::Slow { host: a, .. }, K::Slow { host: b, .. })
         | (K::Unread { host: a }, K::Unread { host: b })
         | (K::Wall { host: a, .. }, K::Wall { host: b, .. })

@@ -160,7 +160,6 @@ impl Schedule {
         } else if usize::from(self.cluster_size) >= voters {
             // The number of seats without a voter stays the same.
             self.cluster_size -= 1;
-            self.surge = self.surge.min(self.max_surge());
         }
         self.hosts -= 1;
         let hosts = self.hosts;
@@ -218,9 +217,9 @@ const SIMPLER_SETTINGS: &[fn(&mut Schedule)] = &[
             run.cluster_size = run.cluster_size.saturating_add(observers);
         }
     },
-    |run| (run.cluster_size, run.surge) = (0, 0),
-    |run| run.surge = 0,
-    |run| run.allow_observers = false,
+    |run| run.cluster_size = 0,
+    |run| run.voters = false,
+    |run| run.witness = false,
     |run| run.external_holders = false,
     |run| run.max_ttl = Schedule::default().max_ttl,
     |run| run.small = false,

@@ -2,7 +2,7 @@
 
 use super::Schedule;
 use super::fields::Field;
-use crate::fault::{Fault, FaultKind, HostSet};
+use crate::fault::{Fault, HostSet};
 use quorate_core::Duration;
 use std::fmt;
 
@@ -73,10 +73,9 @@ impl Schedule {
             let (value, allowed) = (super::time::write(self.max_ttl), "at least 1s".to_owned());
             return Err(invalid("max_ttl", value, allowed));
         }
-        let max = self.max_surge();
-        if self.surge > max {
-            let allowed = format!("0 to {max}, the seats that a quorum can do without");
-            return Err(invalid("surge", self.surge.to_string(), allowed));
+        if self.witness && self.cluster_size > 0 {
+            let allowed = "0 with a witness".to_owned();
+            return Err(invalid("cluster_size", self.cluster_size.to_string(), allowed));
         }
         if self.faults.len() > MAX_FAULTS {
             let allowed = format!("at most {MAX_FAULTS}");
@@ -95,9 +94,8 @@ impl Schedule {
         Ok(())
     }
 
-    /// Removes the faults that [`Schedule::validate`] refuses. Use it after changes to a drawn schedule: a
-    /// [`FaultKind::Surge`] is refused if `surge` is now 0, and so are faults of removed hosts, and faults that end
-    /// after a shorter chaos. All other fields stay as they are, valid or not.
+    /// Removes the faults that [`Schedule::validate`] refuses. Use it after changes to a drawn schedule: faults
+    /// of removed hosts are refused, and so are faults that end after a shorter chaos. All other fields stay as they are, valid or not.
     ///
     /// ```
     /// use quorate_sim::{Draw, Duration, Schedule};
@@ -105,7 +103,7 @@ impl Schedule {
     /// for seed in 0..50 {
     ///     let schedule = Schedule {
     ///         cluster_size: 5,
-    ///         surge: 0,
+    ///         witness: false,
     ///         chaos: Duration::from_secs(30),
     ///         ..Schedule::draw(seed, &Draw { hosts: 3..=5, ..Draw::default() })
     ///     };
@@ -127,12 +125,6 @@ impl Schedule {
         if let Err(error) = self.validate() {
             panic!("the schedule is not valid: {error}");
         }
-    }
-
-    /// Returns the maximum `surge`: the number of seats minus the quorum.
-    pub(super) fn max_surge(&self) -> u8 {
-        let quorum = self.cluster_size / 2 + 1;
-        self.cluster_size.saturating_sub(quorum)
     }
 
     fn check(&self, fault: &Fault) -> Result<(), Invalid> {
@@ -161,10 +153,6 @@ impl Schedule {
                 report(name, field.to_string(), allowed);
             }
         });
-        if matches!(fault.kind, FaultKind::Surge) && self.cluster_size > 0 && self.surge == 0 {
-            let allowed = "at least 1 where a process more than there are seats runs".to_owned();
-            report("surge", self.surge.to_string(), allowed);
-        }
         if fault.at > self.chaos || fault.duration > self.chaos - fault.at {
             let end = super::time::write(fault.end());
             let allowed = format!(

@@ -1,6 +1,7 @@
 //! Sets up a simulation.
 
 use super::faults::Agenda;
+use super::witness::{WITNESS, Witness};
 use super::{Purpose, Sim, stream};
 use crate::app::{App, Recorder, Reports};
 use crate::dns::{CLUSTER, Dns};
@@ -170,14 +171,16 @@ impl Builder {
         for &fault in &schedule.faults {
             agenda.fault(fault);
         }
-        let crypto = schedule.crypto;
+        let (crypto, has_pods) = (schedule.crypto, schedule.witness && schedule.by_name);
         let template = move |host| adjust(host, member_config(&schedule, host));
         let mut sim = Sim {
             seed,
             world: World::new(),
             network,
             dns: Dns::new(stream(seed, Purpose::Dns as u64)),
+            witness: Witness::new(stream(seed, Purpose::Witness as u64)),
             crypto,
+            has_pods,
             slots: Vec::new(),
             factory: Box::new(app),
             template: Box::new(template),
@@ -213,16 +216,27 @@ impl Builder {
 fn member_config(schedule: &Schedule, host: Host) -> Config {
     // Names and metadata differ, so that a mix-up of members has a visible effect.
     let mut config = crate::config()
-        .cluster_size(schedule.cluster_size)
-        .name(format!("host {}", host.0))
+        .max_ttl(schedule.max_ttl)
+        .name(name(schedule, host.0))
         .metadata(vec![host.0 as u8; host.0 * 37 % 200]);
+    let (size, first_observer) = (usize::from(schedule.cluster_size), schedule.hosts.saturating_sub(schedule.observers));
+    if schedule.witness {
+        config = config.witness(WITNESS);
+    } else if schedule.voters && size > 0 {
+        config = config.voters((0..size).map(|host| name(schedule, host)));
+        if host.0 < first_observer {
+            // Surplus voters have the name of another voter.
+            config = config.name(name(schedule, host.0 % size));
+        }
+    } else {
+        config = config.cluster_size(schedule.cluster_size);
+    }
     if schedule.fast {
         config = config.local();
     }
     if schedule.small {
         // Names and metadata of maximum size test the small limits.
         config = with_small_limits(config)
-            .name(format!("host {:0>1$}", host.0, MAX_NAME - "host ".len()))
             .metadata(vec![host.0 as u8; MAX_METADATA]);
     }
     // A leader that is a quorum by itself could compact entries before the checkers have seen them.
@@ -236,17 +250,15 @@ fn member_config(schedule: &Schedule, host: Host) -> Config {
             config = config.seed(home_of(first).to_string());
         }
     }
-    let observers = schedule.hosts - schedule.observers.min(schedule.hosts);
-    if (observers..schedule.hosts).contains(&host.0) {
-        // An observer adopts the cluster's settings.
+    if (first_observer..schedule.hosts).contains(&host.0) {
         config = config.role(Role::Observer);
-    } else {
-        config = config
-            .surge(schedule.surge)
-            .max_ttl(schedule.max_ttl)
-            .allow_observers(schedule.allow_observers);
     }
     config.external_holders(schedule.external_holders)
+}
+
+fn name(schedule: &Schedule, host: usize) -> String {
+    let digits = if schedule.small { MAX_NAME - "host ".len() } else { 1 };
+    format!("host {host:0>digits$}")
 }
 
 /// Sets limits that a few messages or a few peers reach. The number of tombstones is not reduced: without its

@@ -1,13 +1,14 @@
 //! Faults: their start, their end, and their effects while they last.
 
 use super::Sim;
+use super::witness::InTransit;
 use crate::app::App;
-use crate::fault::{Difference, Fault, FaultKind, Host};
+use crate::fault::{Difference, Fault, FaultKind, Host, WitnessFault};
 use crate::observe::{Datagram, Provenance, SimEvent};
 use crate::program::Lookup;
 use crate::schedule::MAX_HOSTS;
 use crate::world::{NodeIndex, START};
-use quorate_core::{Config, Duration, Instant, Key, KeyRing, ResolveId, Role};
+use quorate_core::{Config, Duration, Instant, Key, KeyRing, ResolveId, Role, WitnessUrl};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -26,6 +27,7 @@ enum ScheduledAction {
     Resolved(NodeIndex, ResolveId, Vec<SocketAddr>),
     /// A name was resolved for a program.
     LookupDone(Lookup, Vec<SocketAddr>),
+    Witness(NodeIndex, InTransit),
 }
 
 /// A fault in progress.
@@ -50,7 +52,9 @@ pub(super) struct Agenda {
     fault_count: usize,
     /// Number of rotation steps so far, three for each key.
     rotation: u32,
-    rebinds: u8,
+    rebinds: u16,
+    /// The `max_ttl` of new processes, if a fault has changed it.
+    max_ttl: Option<Duration>,
 }
 
 impl Agenda {
@@ -78,6 +82,10 @@ impl Agenda {
 
     pub(super) fn lookup_done(&mut self, at: Instant, lookup: Lookup, addrs: Vec<SocketAddr>) {
         self.add(at, ScheduledAction::LookupDone(lookup, addrs));
+    }
+
+    pub(super) fn witness(&mut self, at: Instant, node: NodeIndex, arrival: InTransit) {
+        self.add(at, ScheduledAction::Witness(node, arrival));
     }
 
     fn take(&mut self) -> Option<ScheduledAction> {
@@ -121,9 +129,23 @@ impl<A: App> Sim<A> {
 
     /// Gives a process an address that no process has had.
     pub(super) fn assign_new_addr(&mut self, index: NodeIndex) {
-        self.agenda.rebinds = self.agenda.rebinds.wrapping_add(1);
-        let addr = SocketAddr::from(([10, 200, 0, self.agenda.rebinds], 6000));
+        let addr = self.unused_addr();
         self.rebind(index, addr);
+    }
+
+    pub(super) fn unused_addr(&mut self) -> SocketAddr {
+        self.agenda.rebinds = self.agenda.rebinds.wrapping_add(1);
+        let [high, low] = self.agenda.rebinds.to_be_bytes();
+        SocketAddr::from(([10, 200, high, low], 6000))
+    }
+
+    /// Returns how the witness fails for a process now.
+    pub(super) fn witness_fault(&self, index: NodeIndex) -> Option<WitnessFault> {
+        let host = self.world.process(index).host;
+        self.agenda.last(|kind| match *kind {
+            FaultKind::Witness { hosts, how } if hosts.contains(host) => Some(how),
+            _ => None,
+        })
     }
 
     /// Ends all faults, opens all cut links, and drops the faults that have not begun. Hosts get back the processes
@@ -134,10 +156,7 @@ impl<A: App> Sim<A> {
         self.network.restore_all();
         self.agenda.aimed.clear();
         self.agenda.actions.retain(|_, action| {
-            matches!(
-                action,
-                ScheduledAction::Start(_) | ScheduledAction::Resolved(..) | ScheduledAction::LookupDone(..)
-            )
+            !matches!(action, ScheduledAction::Begin(_) | ScheduledAction::End(_) | ScheduledAction::Step(..))
         });
         self.agenda.next = self.agenda.actions.keys().next().map(|&(at, _)| at);
         while let Some(number) = self.agenda.active.first().map(|active| active.number) {
@@ -169,6 +188,7 @@ impl<A: App> Sim<A> {
             Some(ScheduledAction::Step(number, step)) => self.take_step(number, step),
             Some(ScheduledAction::Resolved(node, id, addrs)) => self.resolved(node, id, &addrs),
             Some(ScheduledAction::LookupDone(lookup, addrs)) => lookup.complete(&addrs),
+            Some(ScheduledAction::Witness(node, arrival)) => self.on_witness_arrival(node, arrival),
             Some(ScheduledAction::Start(_)) | None => {}
         }
     }
@@ -231,15 +251,19 @@ impl<A: App> Sim<A> {
                 }
             }
             FaultKind::Leave { host } => self.leave_host(host),
-            FaultKind::Surge => {
-                let config = self.template_for(Host(self.world.hosts.len()));
-                self.start_extra(number, config, true);
+            FaultKind::DeleteRecord => self.delete_record(),
+            FaultKind::MaxTtl { to } => {
+                let max_ttl = to.max(Duration::from_secs(1));
+                self.agenda.max_ttl = Some(max_ttl);
+                for config in self.configs.iter_mut().filter(|config| config.quorum_size() == 0) {
+                    config.max_ttl = max_ttl;
+                }
             }
             FaultKind::Crowd { count } => {
                 for _ in 0..count {
                     let mut config = self.template_for(Host(self.world.hosts.len()));
-                    if config.cluster_size > 0 {
-                        config = config.role(Role::Observer).surge(0);
+                    if config.quorum_size() > 0 {
+                        config = config.role(Role::Observer);
                     }
                     self.start_extra(number, config, true);
                 }
@@ -350,7 +374,10 @@ impl<A: App> Sim<A> {
     }
 
     fn template_for(&self, host: Host) -> Config {
-        let config = (self.template)(host);
+        let mut config = (self.template)(host);
+        if let Some(max_ttl) = self.agenda.max_ttl.filter(|_| config.quorum_size() == 0) {
+            config.max_ttl = max_ttl;
+        }
         match self.agenda.rotation {
             0 => config,
             rotation => config.keys(key_ring(rotation)),
@@ -520,12 +547,15 @@ impl<A: App> Sim<A> {
 
 /// Changes one setting, so that it differs from the cluster's.
 fn with_difference(config: Config, differs: Difference) -> Config {
+    // Another cluster has another witness, and the simulation has only one.
+    let config = config.witness(WitnessUrl::default());
     match differs {
-        Difference::ClusterSize => {
-            let size = config.cluster_size;
-            config.cluster_size(if size == 15 { 14 } else { size + 1 })
+        Difference::MaxTtl if config.cluster_size > 0 => config.max_ttl(Duration::from_secs(61)),
+        // A stranger with the name of a voter would break the assumption of `voters`, so it gets another setting.
+        Difference::ClusterSize | Difference::MaxTtl => {
+            let size = if config.cluster_size == 15 { 14 } else { config.cluster_size + 1 };
+            config.voters(Vec::<String>::new()).cluster_size(size)
         }
-        Difference::MaxTtl => config.max_ttl(Duration::from_secs(61)),
         Difference::Name => config.cluster_name("another"),
         Difference::Key => config.key(Key::from_bytes([251; 32])),
         Difference::Insecure => config.insecure(),

@@ -1,5 +1,6 @@
 //! Starts, stops, pauses and moves processes.
 
+use super::witness::Mailbox;
 use super::{PROCESS_STREAMS, Sim, Slot, stream};
 use crate::app::{App, Cx};
 use crate::dns::CLUSTER;
@@ -23,6 +24,7 @@ pub(super) struct StartParams {
     pub(super) app_stream: u64,
     pub(super) local: Instant,
     pub(super) wall: WallTime,
+    pub(super) mailbox: Mailbox,
 }
 
 impl<A: App> Sim<A> {
@@ -126,6 +128,7 @@ impl<A: App> Sim<A> {
             app_stream: number + 1,
             local,
             wall,
+            mailbox: Mailbox::default(),
         }
     }
 
@@ -133,7 +136,7 @@ impl<A: App> Sim<A> {
     pub(super) fn add_process(&mut self, params: StartParams, member: bool, mut engine: Engine) -> NodeIndex {
         let host = params.host;
         let index = NodeIndex(self.world.processes.len());
-        let addr = home_of(host);
+        let addr = if self.has_pods { self.unused_addr() } else { home_of(host) };
         if let Some(other) = self.world.process_at(addr) {
             // Another process can still have this address after a swap. It returns to its own address, if that is free.
             let home = home_of(self.world.process(other).host);
@@ -144,6 +147,7 @@ impl<A: App> Sim<A> {
         }
         let mut public_config = params.config;
         public_config.security = Security::Unset;
+        public_config.role = engine.node_mut().config().role;
         let id = engine.node_mut().id();
         self.world.ids.insert(id, index);
         self.world.processes.push(Process {
@@ -171,6 +175,7 @@ impl<A: App> Sim<A> {
             reading: true,
             unread: false,
             paused_by_test: false,
+            mailbox: params.mailbox,
             armed_at: None,
             wakes: 0,
         });
@@ -187,10 +192,10 @@ impl<A: App> Sim<A> {
 
     /// Updates the cluster's name to the current addresses of all processes on its hosts.
     fn update_cluster_name(&mut self) {
-        let hosts = (0..self.network.members).map(Host);
-        let addrs: Vec<_> = hosts
-            .filter_map(|host| Some(self.addr(self.running(host)?)))
-            .collect();
+        let count = if self.has_pods { self.world.hosts.len() } else { self.network.members };
+        let running = (0..count).filter_map(|host| self.running(Host(host)));
+        let members = running.filter(|&index| self.world.process(index).member);
+        let addrs: Vec<_> = members.map(|index| self.addr(index)).collect();
         self.dns.set(CLUSTER, &addrs);
     }
 

@@ -11,7 +11,7 @@ use crate::program::{
 };
 use crate::run::panic_message;
 use crate::schedule::{Crypto, Schedule};
-use crate::witness;
+use crate::twice;
 use crate::world::{Engine, NodeIndex, home_of, host_of};
 use quorate_core::{ConfigError, Duration, Instant};
 use quorate_driver::journal::Keep;
@@ -124,6 +124,9 @@ impl<A: App> Sim<A> {
         let clock = self.world.program_clock(Some(host));
         let io = SimIo::new(clock.clone(), home_of(host), filter);
         let mut setup = Setup::new(params.config.clone(), params.seed);
+        if params.config.witness.is_set() {
+            setup = setup.witness(params.mailbox.clone());
+        }
         if self.crypto == Crypto::Simulated {
             setup = setup.simulated();
         }
@@ -170,7 +173,7 @@ impl<A: App> Sim<A> {
         if let Some(index) = turn.owner.filter(|_| turn.task == DRIVER) {
             self.run_driver(index);
             self.check_threads();
-            return witness::record_hash(self.world.elapsed(), self.trace.value());
+            return twice::record_hash(self.world.elapsed(), self.trace.value());
         }
         let tasks = match turn.owner {
             Some(index) => self.slots[index.0].tasks.as_mut(),
@@ -199,7 +202,7 @@ impl<A: App> Sim<A> {
             self.retire(index);
             self.rearm(index);
         }
-        witness::record_hash(self.world.elapsed(), self.trace.value());
+        twice::record_hash(self.world.elapsed(), self.trace.value());
     }
 
     fn add_tasks(&mut self, spawned: Vec<(Turn, Spawned)>) {
@@ -434,6 +437,7 @@ impl<A: App> Sim<A> {
             let step = driver.poll_step(&mut Context::from_waker(&waker));
             let opened = opened(driver.node().stats()) > before;
             self.report_step(index, opened);
+            self.collect_witness_call(index);
             match step {
                 None => {}
                 Some(Poll::Pending) => break,

@@ -266,7 +266,7 @@ impl<A: App> Stage<A> {
             self.node_of(node).locks().leases().is_some()
                 && self
                     .decisions(node)
-                    .is_ok_and(|decisions| decisions.gate.is_open())
+                    .is_ok_and(|decisions| decisions.is_open)
         };
         let leader = self.leaders().find(serves);
         leader.ok_or_else(|| "there is no leader".to_owned())
@@ -410,7 +410,7 @@ impl<A: App> Stage<A> {
         self.wait_until(description, Duration::from_secs(60), |stage| {
             let seated = |&node: &NodeIndex| {
                 let replica = stage.replica(node);
-                replica.is_seated() || replica.rules().is_best_effort()
+                replica.is_seated() || !replica.rules().has_fixed_seats()
             };
             let voters = stage.voters();
             voters.len() == stage.world().host_count()

@@ -209,7 +209,7 @@ impl<A: App> Sim<A> {
             return true;
         }
         let Some(path) = node.poll_transmit(local, buf) else {
-            return false;
+            return self.exchange_with_witness(index);
         };
         self.send(index, path.remote, buf, false);
         true

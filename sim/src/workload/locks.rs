@@ -98,10 +98,10 @@ pub(super) struct Locks {
 }
 
 impl Locks {
-    pub(super) fn new(per_minute: u32, max_ttl: Duration) -> Self {
+    pub(super) fn new(per_minute: u32) -> Self {
         Self {
             per_minute,
-            max_ttl: max_ttl.max(MIN_TTL),
+            max_ttl: MIN_TTL,
             random: Random::new(0, "locks", 0),
             next: None,
             open: BTreeMap::new(),
@@ -116,6 +116,7 @@ impl Locks {
 
     pub(super) fn start(&mut self, cx: &Cx<'_>) {
         self.random = super::random_of(cx, "locks");
+        self.max_ttl = cx.node().config().max_ttl;
         self.next = self.draw_next(cx.now());
     }
 

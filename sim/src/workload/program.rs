@@ -27,7 +27,6 @@ const WATCHED: &str = "lock 2";
 pub(crate) struct Program {
     /// End of the load, in true time.
     until: Instant,
-    max_ttl: Duration,
     /// Whether the documented assumptions hold, so that no two leases of an exclusive lock may overlap.
     is_exclusive: bool,
     /// The leases under which tasks work, by token.
@@ -50,16 +49,17 @@ impl Drop for Writer {
 
 impl Program {
     pub(crate) fn new(schedule: &Schedule) -> Rc<Self> {
-        let breaks_clock = |kind| match kind {
+        let changes_max_ttl = schedule.faults.iter().any(|fault| matches!(fault.kind, FaultKind::MaxTtl { .. }));
+        let breaks_assumption = |kind| match kind {
+            FaultKind::DeleteRecord => changes_max_ttl,
             FaultKind::Drift { ppm, .. } => ppm.abs() > 10_000,
             FaultKind::Jump { .. } | FaultKind::Freeze { .. } => true,
             _ => false,
         };
         Rc::new(Self {
             until: START + schedule.chaos,
-            max_ttl: schedule.max_ttl,
-            is_exclusive: schedule.hosts - schedule.observers <= usize::from(schedule.cluster_size)
-                && !schedule.faults.iter().any(|fault| breaks_clock(fault.kind)),
+            is_exclusive: (schedule.witness || schedule.hosts - schedule.observers <= usize::from(schedule.cluster_size))
+                && !schedule.faults.iter().any(|fault| breaks_assumption(fault.kind)),
             writers: RefCell::default(),
             stopped: RefCell::default(),
             may_check: Cell::new(false),
@@ -195,7 +195,7 @@ impl User {
 
     fn ttl(&mut self) -> Duration {
         self.random
-            .choose(&[Duration::from_secs(1), self.program.max_ttl])
+            .choose(&[Duration::from_secs(1), self.cluster.config().max_ttl])
     }
 
     /// Does one operation. Any error is a valid result during the chaos.

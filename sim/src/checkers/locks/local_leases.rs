@@ -136,11 +136,11 @@ impl<'a> Judge<'a> {
             })
         };
         process.is_live()
-            && !super::is_barred(world, process)
+            && !super::is_barred(process)
             && group.map_or_else(has_timely_news, |group| group == ledger.group)
             && is_fast(leader)
             && is_fast(node)
-            && seats.filter(is_present).count() >= replica.rules().quorum()
+            && seats.filter(is_present).count() >= replica.quorum()
     }
 
     pub(super) fn newest_term(&self, group: GroupId) -> Term {

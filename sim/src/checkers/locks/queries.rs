@@ -167,7 +167,7 @@ impl Locks {
         let is_correct = match error {
             LockError::Leaving => process.leaving.is_some(),
             LockError::Timeout => local >= query.deadline,
-            LockError::Observer => is_barred(world, process),
+            LockError::Observer => is_barred(process),
             LockError::UnknownId => {
                 let is_held = |lock| {
                     self.clients

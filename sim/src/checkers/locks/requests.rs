@@ -19,7 +19,7 @@ impl Locks {
         let id = match result {
             Ok(id) => id,
             Err(error) => {
-                let is_correct = error != LockError::Observer || is_barred(world, process);
+                let is_correct = error != LockError::Observer || is_barred(process);
                 return ensure(is_correct, || {
                     format!(
                         "{} may request {request:?}, but is refused: {error}",
@@ -107,7 +107,7 @@ impl Locks {
                     || self.reported_tokens.len() > 1_000
             }
             LockError::TooManyRequests => true,
-            LockError::Observer => is_barred(world, process),
+            LockError::Observer => is_barred(process),
             _ => false,
         };
         ensure(is_correct, || {

@@ -82,7 +82,7 @@ impl Locks {
             };
             let tuning = &process.config.tuning;
             let since = world.now() - 4 * tuning.election_timeout - 2 * tuning.heartbeat_timeout;
-            let is_isolated = process.config.cluster_size > 1
+            let is_isolated = process.config.quorum_size() > 1
                 && truth.undisturbed_since(index, since)
                 && world
                     .processes()
@@ -133,7 +133,8 @@ impl Locks {
             return Ok(());
         };
         let now = world.now();
-        let locks = service.table().locks().filter(|_| decisions.gate.is_open());
+        let may_grant = decisions.is_open && service.has_mandate(world.clock(world.process(leader).host));
+        let locks = service.table().locks().filter(|_| may_grant);
         let free = locks.filter_map(|(key, lock)| {
             let next = lock
                 .queue()
@@ -204,7 +205,7 @@ impl Locks {
             && !was_slow
             && elected.is_some_and(|elected| elected < since)
             && in_contact(&waiter)
-            && seats.filter(in_contact).count() >= replica.rules().quorum()
+            && seats.filter(in_contact).count() >= replica.quorum()
     }
 
     /// **Limits** The table of a leader stays near its limits.

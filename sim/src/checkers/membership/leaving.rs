@@ -1,7 +1,7 @@
 //! Rules for leaving: a process leaves only on request, after its goodbye, and in time.
 
 use super::super::truth::Truth;
-use super::super::{describe, ensure};
+use super::super::{describe, ensure, fixed_voters};
 use super::SLACK;
 use crate::world::{NodeIndex, World};
 use quorate_core::{Config, Duration, Instant, Role};
@@ -11,8 +11,6 @@ use quorate_core::{Config, Duration, Instant, Role};
 pub(super) struct Leaving {
     /// Start of the time that leaving may take, on the clock of the process. `None` until it is requested to leave.
     since: Option<Instant>,
-    /// Whether it led a group when it was requested to leave. Without a quorum, only a leader has to wait.
-    led: bool,
     /// Whether it was requested to leave and has received no input since.
     no_input: bool,
     /// Number of locks that it holds.
@@ -32,11 +30,7 @@ impl Leaving {
         if self.since.is_some() {
             return;
         }
-        let process = world.process(node);
-        let now = world.clock(process.host);
-        let leader = process.node().and_then(|node| node.status(now).consensus.leader);
-        self.led = leader == Some(process.id);
-        self.since = Some(now);
+        self.since = Some(world.clock(world.process(node).host));
     }
 
     /// Records a datagram or a timer.
@@ -68,11 +62,7 @@ impl Leaving {
 
     /// Returns the maximum time that leaving may take.
     fn max_duration(&self, config: &Config) -> Duration {
-        let is_needed = match config.cluster_size {
-            0 => self.led,
-            1 | 2 => false,
-            _ => config.role == Role::Voter,
-        };
+        let is_needed = config.role == Role::Voter && !matches!(fixed_voters(config), 1 | 2);
         if is_needed || self.may_have_runs {
             config.max_leave_duration()
         } else {

@@ -193,7 +193,6 @@ impl Membership {
         if calm < CONVERGED
             || truth.faults > 0
             || world.healed().is_none()
-            || truth.observers
             || !process.is_live()
             || !process.member
         {

@@ -20,7 +20,6 @@ const BOOTSTRAP_TIME: u64 = 4_000;
 
 /// Draws the combined faults of a run:
 ///
-/// - a surge from the start;
 /// - clocks with the maximum allowed drift, some fast and some slow, which is the critical case for leases;
 /// - the faults of [`draw_quorum_losses`] and [`draw_restarts`];
 /// - hosts that crash together and restart soon, sometimes during a bootstrap: one voter, a quorum, one fewer, or all.
@@ -28,13 +27,6 @@ const BOOTSTRAP_TIME: u64 = 4_000;
 pub(super) fn draw(run: &Schedule) -> Vec<Fault> {
     let mut random = Random::new(run.seed, "mood", 0);
     let mut faults: Vec<Fault> = Vec::new();
-    // There are more voters than seats before the first group exists.
-    let duration = Random::new(run.seed, "surge-from-the-start", 0).scaled_millis(3_000, 30_000);
-    if run.surge > 0 && Random::new(run.seed, "surge-from-the-start", 1).one_in(4) && duration <= run.chaos {
-        let at = Duration::ZERO;
-        let kind = FaultKind::Surge;
-        faults.push(Fault::new(at, duration, kind));
-    }
     let mut drift_random = Random::new(run.seed, "edges", 0);
     if drift_random.one_in(MAX_DRIFT_ONE_IN) {
         faults.extend((0..run.hosts).map(Host).map(|host| {
@@ -163,7 +155,7 @@ fn draw_quorum_losses(run: &Schedule) -> Vec<Fault> {
 /// the next group may open without a grace, so only such runs have them.
 fn draw_restarts(run: &Schedule) -> Vec<Fault> {
     let mut random = Random::new(run.seed, "restarts", 0);
-    let may_skip = run.cluster_size > 0 && run.surge == 0 && !run.allow_observers;
+    let may_skip = run.cluster_size > 0 && !run.voters;
     if !may_skip || !random.one_in(RESTARTS_ONE_IN) {
         return Vec::new();
     }

@@ -1,6 +1,6 @@
 //! Draws faults of each kind.
 
-use crate::fault::{Corruption, Delay, Difference, DnsFault, FaultKind, Host, HostSet};
+use crate::fault::{Corruption, Delay, Difference, DnsFault, FaultKind, Host, HostSet, WitnessFault};
 use crate::frame::FrameType;
 use crate::random::Random;
 use crate::schedule::Schedule;
@@ -52,7 +52,6 @@ pub(super) const PLANS: &[Plan] = &[
             _ => random.scaled_millis(60_000, 86_400_000),
         },
     }),
-    large("surge", 700, |_, _| FaultKind::Surge),
     // More members than exchange heartbeats with each other, and than one page of a member list has.
     large("crowd", 250, |random, _| FaultKind::Crowd {
         count: random.between(24, 36) as u16,
@@ -200,6 +199,15 @@ pub(super) const PLANS: &[Plan] = &[
     plan("dns", 800, |random, _| FaultKind::Dns {
         how: random.choose(DnsFault::ALL),
     }),
+    plan("witness", 8000, |random, run| FaultKind::Witness {
+        hosts: match random.one_in(2) {
+            true => HostSet::ALL,
+            false => HostSet::of([random.below(run.hosts as u64) as usize]),
+        },
+        how: random.choose(WitnessFault::ALL),
+    }),
+    large("delete-record", 300, |_, _| FaultKind::DeleteRecord),
+    large("max-ttl", 1000, |random, _| FaultKind::MaxTtl { to: random.scaled_millis(1_000, 10_000) }),
 ];
 
 impl Plan {
@@ -213,15 +221,13 @@ impl Plan {
             // Each host has at least two seconds to leave and to start again.
             FaultKind::RollingUpdate => random.scaled_millis(2_000, 8_000) * run.hosts as u32,
             FaultKind::Leave { .. } => duration.max(Duration::from_secs(1)),
-            FaultKind::Surge
-            | FaultKind::Crowd { .. }
+            FaultKind::Crowd { .. }
             | FaultKind::Stranger { .. }
             | FaultKind::Dns { .. } => duration.max(Duration::from_secs(3)),
             _ => duration.min(run.chaos),
         };
         let has_effect = match kind {
-            // Without `surge`, no additional voter is allowed.
-            FaultKind::Surge => run.cluster_size == 0 || run.surge > 0,
+            FaultKind::Witness { .. } | FaultKind::DeleteRecord | FaultKind::MaxTtl { .. } => run.witness,
             FaultKind::Rebind { host } => host.0 < run.hosts,
             // As with `rebind`, a process has to stay at the first seed address.
             FaultKind::Swap { host, with } => host != with && (run.by_name || (host.0 > 0 && with.0 > 0)),

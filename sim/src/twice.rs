@@ -12,13 +12,13 @@ const MAX_HASHES: usize = 1 << 20;
 
 thread_local! {
     /// Times and trace hashes of the run on this thread. `None` if it is not compared.
-    static WITNESS: RefCell<Option<Vec<(Duration, u64)>>> = const { RefCell::new(None) };
+    static HASHES: RefCell<Option<Vec<(Duration, u64)>>> = const { RefCell::new(None) };
 }
 
 /// Records the trace hash at this time, if the run is compared.
 pub(crate) fn record_hash(at: Duration, hash: u64) {
-    WITNESS.with_borrow_mut(|witness| {
-        let Some(hashes) = witness else { return };
+    HASHES.with_borrow_mut(|recorded| {
+        let Some(hashes) = recorded else { return };
         if let Some((last, newest)) = hashes.last_mut()
             && *last <= at
             && at < *last + MIN_INTERVAL
@@ -33,7 +33,7 @@ pub(crate) fn record_hash(at: Duration, hash: u64) {
 /// Calls `run`, and for one seed in sixteen calls it twice if it runs programs. Returns the first result, and a
 /// description of the difference if the two runs differ.
 pub(crate) fn run<T>(seed: u64, run: impl Fn() -> T) -> (T, Option<String>) {
-    let compared = WITNESS.with_borrow(Option::is_some);
+    let compared = HASHES.with_borrow(Option::is_some);
     if compared || !seed.is_multiple_of(RUN_TWICE_ONE_IN) {
         return (run(), None);
     }
@@ -51,13 +51,13 @@ fn record_run<T>(run: impl Fn() -> T) -> (T, Vec<(Duration, u64)>) {
     struct StopRecording;
     impl Drop for StopRecording {
         fn drop(&mut self) {
-            WITNESS.take();
+            HASHES.take();
         }
     }
-    WITNESS.set(Some(Vec::new()));
+    HASHES.set(Some(Vec::new()));
     let _stop = StopRecording;
     let result = run();
-    (result, WITNESS.take().unwrap_or_default())
+    (result, HASHES.take().unwrap_or_default())
 }
 
 fn describe_difference(first: &[(Duration, u64)], second: &[(Duration, u64)]) -> Option<String> {

@@ -1,0 +1,192 @@
+//! The rules of the witness (docs/safety.md), checked against the true history of calls and answers.
+
+#[cfg(test)]
+mod tests;
+
+use super::{consensus, describe, ensure};
+use crate::coverage::{Situation, Tally};
+use crate::observe::{Observer, SimEvent};
+use crate::world::{NodeIndex, World};
+use quorate_core::{Config, Duration, Event, GroupId, Instant, LockEvent, WitnessAnswer, WitnessCall, WitnessRecord};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A write that a process has sent.
+#[derive(Clone, Debug)]
+struct Write {
+    record: WitnessRecord,
+    /// When it was sent: in true time, and on the clock of its writer.
+    sent: Instant,
+    sent_local: Instant,
+}
+
+#[derive(Debug, Default)]
+struct Caller {
+    /// Its writes that have not landed, by their text.
+    sent: BTreeMap<String, Write>,
+    /// Its last write that has landed and can give a mandate.
+    landed: Option<Write>,
+    /// The first instant on its clock at which it can have known each recent record, by the number of the record.
+    known_since: BTreeMap<u128, Instant>,
+}
+
+/// Checks each write before it is sent, each mandate, and each lease.
+#[derive(Debug)]
+pub(super) struct Witness {
+    consensus: consensus::Shared,
+    tally: Tally,
+    callers: BTreeMap<NodeIndex, Caller>,
+    nonces: BTreeSet<u128>,
+    /// For each writer, when its last write that landed was sent, and the end of all leases under it in true time.
+    mandates: BTreeMap<NodeIndex, (Instant, Instant)>,
+}
+
+impl Observer for Witness {
+    fn name(&self) -> &'static str {
+        "witness"
+    }
+
+    fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String> {
+        let (node, result) = match *sim_event {
+            SimEvent::WitnessCalled { node, call: WitnessCall::Swap { old, new } } => {
+                (node, self.on_write(world, node, old.as_deref(), new))
+            }
+            SimEvent::WitnessAnswered { node, answer: WitnessAnswer::Read(Some(record)) } => {
+                (node, self.learn(world, node, record))
+            }
+            SimEvent::RecordStored { node, record } => (node, self.on_stored(world, node, record)),
+            SimEvent::Settled { node } if !self.callers.is_empty() => (node, self.check_mandate(world, node)),
+            SimEvent::Event {
+                node,
+                event: &Event::Lock(LockEvent::Granted { until, .. } | LockEvent::Renewed { until, .. }),
+            } if world.process(node).config.witness.is_set() => (node, self.check_lease(world, node, until)),
+            _ => return Ok(()),
+        };
+        result.map_err(|what| format!("{} {what}", describe(world, node)))
+    }
+}
+
+fn parse(text: &str) -> Result<WitnessRecord, String> {
+    WitnessRecord::parse(text).ok_or_else(|| format!("has the invalid record {text:?}"))
+}
+
+impl Witness {
+    pub(super) fn new(consensus: consensus::Shared, tally: Tally) -> Self {
+        Self {
+            consensus,
+            tally,
+            callers: BTreeMap::new(),
+            nonces: BTreeSet::new(),
+            mandates: BTreeMap::new(),
+        }
+    }
+
+    fn learn(&mut self, world: &World, node: NodeIndex, text: &str) -> Result<(), String> {
+        let local = world.clock(world.process(node).host);
+        let known_since = &mut self.callers.entry(node).or_default().known_since;
+        known_since.entry(parse(text)?.nonce).or_insert(local);
+        Ok(())
+    }
+
+    fn on_write(&mut self, world: &World, node: NodeIndex, old: Option<&str>, new: &str) -> Result<(), String> {
+        let (process, record) = (world.process(node), parse(new)?);
+        let (local, caller) = (world.clock(process.host), self.callers.entry(node).or_default());
+        ensure(self.nonces.insert(record.nonce), || format!("writes a record twice: {new}"))?;
+        let old = old.map(parse).transpose()?;
+        let age = match &old {
+            Some(old) => local - *caller.known_since.get(&old.nonce).ok_or("replaces a record that it has not read")?,
+            None => Duration::ZERO,
+        };
+        let exists = |group: GroupId| self.consensus.borrow().groups().contains_key(&group);
+        let is_unused = |group: GroupId| group.creator.node == process.id && !exists(group);
+        let old_is_unused = old.as_ref().and_then(|old| old.group).is_some_and(is_unused);
+        let takes_over = record.group.is_some_and(is_unused);
+        check_write(&process.config, old.as_ref(), age, &record, takes_over, old_is_unused)
+            .map_err(|what| format!("{what}: {new}"))?;
+        if takes_over && old_is_unused {
+            self.tally.count(Situation::TakeoverRepeated);
+        }
+        if record.hold.is_zero() {
+            self.tally.count(Situation::RecordReleased);
+            caller.landed = None;
+            let consensus = self.consensus.borrow();
+            let ledger = record.group.and_then(|group| consensus.groups().get(&group));
+            let is_newest = ledger.is_some_and(|ledger| ledger.newest_term() == record.term);
+            let has_holders = ledger.is_some_and(|ledger| ledger.table().tokens().next().is_some());
+            ensure(!(is_newest && has_holders), || "releases the record while locks are held".to_owned())?;
+        }
+        let write = Write { record, sent: world.now(), sent_local: local };
+        caller.sent.insert(new.to_owned(), write);
+        Ok(())
+    }
+
+    fn on_stored(&mut self, world: &World, node: NodeIndex, text: &str) -> Result<(), String> {
+        self.learn(world, node, text)?;
+        let caller = self.callers.entry(node).or_default();
+        let write = caller.sent.remove(text).filter(|write| write.record.group.is_some() && !write.record.hold.is_zero());
+        if let Some(write) = write {
+            self.mandates.insert(node, (write.sent, write.sent + world.process(node).config.max_ttl));
+            caller.landed = Some(write);
+        }
+        Ok(())
+    }
+
+    /// Checks that a mandate comes from a write of this group and term that has landed, and counts from its sending.
+    fn check_mandate(&self, world: &World, node: NodeIndex) -> Result<(), String> {
+        let process = world.process(node);
+        let (local, Some(locks)) = (world.clock(process.host), process.node().map(|node| node.locks())) else {
+            return Ok(());
+        };
+        let Some(left) = locks.mandate_left(local).filter(|left| !left.is_zero()) else {
+            return Ok(());
+        };
+        let (raft, config) = (locks.raft(), &process.config);
+        let write = self.callers.get(&node).and_then(|caller| caller.landed.as_ref());
+        let write = write.filter(|write| (write.record.group, write.record.term) == (raft.group(), raft.term()));
+        let write = write.ok_or("has a mandate without a write of its group and term")?;
+        let allowed = write.sent_local + config.max_ttl * u32::from(1000 - config.drift_permille) / 1000 - local;
+        ensure(left <= allowed, || format!("has a mandate for {left:?}, but its last write allows {allowed:?}"))?;
+        ensure(locks.table().last_token() <= write.record.ceiling, || {
+            format!("has a mandate, although its tokens are above the ceiling {}", write.record.ceiling)
+        })
+    }
+
+    /// Checks that a local lease ends within `max_ttl` after a write that has landed.
+    fn check_lease(&self, world: &World, node: NodeIndex, until: Instant) -> Result<(), String> {
+        let (process, consensus) = (world.process(node), self.consensus.borrow());
+        let is_exact = |node: NodeIndex, since| consensus.clocks().within_bound_since(world.process(node).host, since);
+        if !is_exact(node, process.started) || self.mandates.iter().any(|(&writer, &(sent, _))| !is_exact(writer, sent)) {
+            return Ok(());
+        }
+        let left = (until - world.clock(process.host)) * 1000 / (1000 + u32::from(process.config.drift_permille));
+        let end = self.mandates.values().map(|&(_, end)| end).max().unwrap_or(Instant::ZERO);
+        ensure(world.now() + left <= end, || {
+            format!("has a lease for {left:?}, but all mandates end within {:?}", end - world.now())
+        })
+    }
+}
+
+/// Checks a write that replaces a record which its writer has known for `age`. `old_is_unused` is whether the writer
+/// has named the group of that record, but never created it.
+fn check_write(
+    config: &Config,
+    old: Option<&WitnessRecord>,
+    age: Duration,
+    new: &WitnessRecord,
+    takes_over: bool,
+    old_is_unused: bool,
+) -> Result<(), &'static str> {
+    let rule = |holds: bool, otherwise| if holds { Ok(()) } else { Err(otherwise) };
+    let Some(old) = old else {
+        return rule(new.group.is_none() && new.hold >= config.max_ttl, "uses an empty witness without a wait");
+    };
+    let rest = old.hold.saturating_sub(age * 1000 / (1000 + u32::from(config.drift_permille)));
+    rule(new.ceiling >= old.ceiling, "lowers the ceiling")?;
+    if takes_over {
+        rule(rest.is_zero() || old_is_unused, "takes over before the hold has passed")?;
+        rule(new.ceiling > old.ceiling, "begins a group below the ceiling")?;
+    } else {
+        rule(new.group == old.group && new.term >= old.term, "writes over another group or a later term")?;
+    }
+    let is_release = new.hold.is_zero() && !takes_over;
+    rule(is_release || new.hold >= rest.max(config.max_ttl), "writes a hold that does not cover all leases")
+}

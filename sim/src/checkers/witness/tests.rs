@@ -1,0 +1,30 @@
+use super::*;
+
+fn record(group: u8, term: u8, hold_ms: u32, ceiling: u8) -> WitnessRecord {
+    let group = if group == 0 { "none".to_owned() } else { format!("{group:032x}.0/1") };
+    parse(&format!("quorate/1 group={group} term={term} write=1 hold_ms={hold_ms} ceiling={ceiling} leader=")).unwrap()
+}
+
+#[test]
+fn write_is_refused_when_it_breaks_a_rule() {
+    let config = Config::default().max_ttl(Duration::from_secs(2));
+    let old = record(1, 2, 10_000, 5);
+    for (age_ms, new, expected) in [
+        (1_010, record(1, 2, 9_000, 5), ""),
+        (1_010, record(1, 3, 0, 5), ""),
+        (10_100, record(2, 1, 2_000, 6), ""),
+        (1_010, record(1, 2, 8_999, 5), "does not cover"),
+        (20_000, record(1, 2, 1_999, 5), "does not cover"),
+        (1_010, record(1, 1, 9_000, 5), "later term"),
+        (1_010, record(1, 2, 9_000, 4), "lowers the ceiling"),
+        (10_099, record(2, 1, 2_000, 6), "before the hold"),
+        (10_100, record(2, 1, 2_000, 5), "below the ceiling"),
+    ] {
+        let takes_over = new.group != old.group;
+        let result = check_write(&config, Some(&old), Duration::from_millis(age_ms), &new, takes_over, false);
+        let error = result.err().unwrap_or_default();
+        assert!(error.contains(expected) && error.is_empty() == expected.is_empty(), "{new}: {error}");
+    }
+    let fills = |new| check_write(&config, None, Duration::ZERO, &new, false, false).is_ok();
+    assert!(fills(record(0, 0, 2_000, 1)) && !fills(record(0, 0, 0, 1)) && !fills(record(1, 1, 2_000, 1)));
+}

@@ -1,0 +1,219 @@
+//! The witness of a simulation: one record, and the calls that travel to it and back.
+
+use super::Sim;
+use crate::app::App;
+use crate::fault::WitnessFault;
+use crate::network::below;
+use crate::observe::SimEvent;
+use crate::world::NodeIndex;
+use quorate_core::{Duration, WitnessAnswer, WitnessCall, WitnessCallId};
+use quorate_driver::witness::Error;
+use rand_chacha::ChaCha8Rng;
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Poll, Waker};
+
+/// A value for the setting `witness`. A simulation has one witness, which all nodes with any such setting use.
+pub const WITNESS: &str = "sim:";
+/// Number of contents that a stale read chooses from.
+const STALE_CONTENTS: usize = 8;
+
+/// The record, and its earlier contents.
+#[derive(Debug)]
+pub(super) struct Witness {
+    /// The newest content first.
+    contents: VecDeque<Option<String>>,
+    rng: ChaCha8Rng,
+}
+
+impl Witness {
+    pub(super) fn new(rng: ChaCha8Rng) -> Self {
+        Self { contents: [None].into(), rng }
+    }
+
+    fn store(&mut self, content: Option<String>) {
+        self.contents.push_front(content);
+        self.contents.truncate(STALE_CONTENTS);
+    }
+
+    /// Draws the time that a call or an answer travels.
+    fn delay(&mut self, fault: Option<WitnessFault>) -> Duration {
+        let max = if fault == Some(WitnessFault::Slow) { 2_000_000 } else { 3_000 };
+        Duration::from_micros(500 + below(&mut self.rng, max))
+    }
+}
+
+/// Names a call for the process that made it: by the id of its node, or by the number in its [`Mailbox`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Caller {
+    Node(WitnessCallId),
+    Driver(u64),
+}
+
+/// A call on its way to the witness, or its answer on the way back.
+#[derive(Debug)]
+pub(super) enum InTransit {
+    Call(Caller, WitnessCall),
+    Answer(Caller, WitnessAnswer),
+}
+
+#[derive(Debug, Default)]
+struct Letters {
+    /// Number of calls of the driver so far.
+    count: u64,
+    call: Option<WitnessCall>,
+    answers: VecDeque<(Caller, WitnessAnswer)>,
+    waker: Option<Waker>,
+}
+
+/// The answers that wait for a process. For a process with a driver, it is also the driver's witness.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Mailbox(Arc<Mutex<Letters>>);
+
+impl Mailbox {
+    fn letters(&self) -> MutexGuard<'_, Letters> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn call(&self, call: WitnessCall) -> WitnessAnswer {
+        let caller = {
+            let mut letters = self.letters();
+            letters.count += 1;
+            letters.call = Some(call);
+            Caller::Driver(letters.count)
+        };
+        poll_fn(|cx| {
+            let mut letters = self.letters();
+            letters.waker = Some(cx.waker().clone());
+            let own = letters.answers.drain(..).find(|(of, _)| *of == caller);
+            own.map_or(Poll::Pending, |(_, answer)| Poll::Ready(answer))
+        })
+        .await
+    }
+}
+
+impl quorate_driver::witness::Witness for Mailbox {
+    async fn read(&self) -> Result<Option<String>, Error> {
+        match self.call(WitnessCall::Read).await {
+            WitnessAnswer::Read(record) => Ok(record),
+            answer => Err(Error::new(format_args!("{answer:?}"))),
+        }
+    }
+
+    async fn swap(&self, old: Option<&str>, new: &str) -> Result<bool, Error> {
+        let (old, new) = (old.map(str::to_owned), new.to_owned());
+        match self.call(WitnessCall::Swap { old, new }).await {
+            WitnessAnswer::Swapped(has_swapped) => Ok(has_swapped),
+            answer => Err(Error::new(format_args!("{answer:?}"))),
+        }
+    }
+}
+
+impl<A: App> Sim<A> {
+    /// Returns the record of the witness.
+    pub fn record(&self) -> Option<&str> {
+        self.witness.contents[0].as_deref()
+    }
+
+    pub(super) fn delete_record(&mut self) {
+        if self.record().is_some() {
+            self.witness.store(None);
+            self.notify(&SimEvent::RecordDeleted);
+        }
+    }
+
+    /// Passes an answer to a node without a driver, or sends its next call. Returns whether there was either.
+    pub(super) fn exchange_with_witness(&mut self, index: NodeIndex) -> bool {
+        let process = &mut self.world.processes[index.0];
+        if !process.config.witness.is_set() {
+            return false;
+        }
+        let local = self.world.hosts[process.host.0].clock.read(self.world.now);
+        let Some(node) = process.node_mut() else {
+            return false;
+        };
+        if let Some((id, call)) = node.poll_witness() {
+            self.send_to_witness(index, Caller::Node(id), call);
+            return true;
+        }
+        let answer = self.slots[index.0].mailbox.letters().answers.pop_front();
+        let Some((Caller::Node(id), answer)) = answer else {
+            return false;
+        };
+        node.handle_witness(local, id, answer);
+        true
+    }
+
+    /// Sends the call that the driver of a process has begun, if there is one.
+    pub(super) fn collect_witness_call(&mut self, index: NodeIndex) {
+        let mut letters = self.slots[index.0].mailbox.letters();
+        let (caller, call) = (Caller::Driver(letters.count), letters.call.take());
+        drop(letters);
+        if let Some(call) = call {
+            self.send_to_witness(index, caller, call);
+        }
+    }
+
+    fn send_to_witness(&mut self, node: NodeIndex, caller: Caller, call: WitnessCall) {
+        self.notify(&SimEvent::WitnessCalled { node, call: &call });
+        let fault = self.witness_fault(node);
+        let mut delay = self.witness.delay(fault);
+        let next = match fault {
+            Some(WitnessFault::Silent) => return,
+            Some(WitnessFault::Error) => InTransit::Answer(caller, WitnessAnswer::Failed("away".to_owned())),
+            Some(WitnessFault::LateWrites) if call != WitnessCall::Read => {
+                // Each order of magnitude is equally likely, from milliseconds to minutes.
+                let max = 180_000 >> below(&mut self.witness.rng, 12);
+                delay += Duration::from_millis(below(&mut self.witness.rng, max));
+                InTransit::Call(caller, call)
+            }
+            _ => InTransit::Call(caller, call),
+        };
+        self.agenda.witness(self.world.now + delay, node, next);
+    }
+
+    /// Handles a call that reaches the witness, or an answer that reaches its process.
+    pub(super) fn on_witness_arrival(&mut self, node: NodeIndex, arrival: InTransit) {
+        match arrival {
+            InTransit::Call(caller, call) => {
+                let fault = self.witness_fault(node);
+                let is_lost = fault == Some(WitnessFault::LostAnswers) && call != WitnessCall::Read;
+                let answer = self.execute(node, call, fault);
+                if !is_lost {
+                    let at = self.world.now + self.witness.delay(fault);
+                    self.agenda.witness(at, node, InTransit::Answer(caller, answer));
+                }
+            }
+            InTransit::Answer(caller, answer) if self.is_running(node) => {
+                self.notify(&SimEvent::WitnessAnswered { node, answer: &answer });
+                let mut letters = self.slots[node.0].mailbox.letters();
+                letters.answers.push_back((caller, answer));
+                let waker = letters.waker.take();
+                drop(letters);
+                match waker {
+                    Some(waker) => waker.wake(),
+                    None => self.flush(node),
+                }
+            }
+            InTransit::Answer(..) => {}
+        }
+    }
+
+    fn execute(&mut self, node: NodeIndex, call: WitnessCall, fault: Option<WitnessFault>) -> WitnessAnswer {
+        let Witness { contents, rng } = &mut self.witness;
+        match call {
+            WitnessCall::Read if fault == Some(WitnessFault::Stale) => {
+                WitnessAnswer::Read(contents[below(rng, contents.len() as u64) as usize].clone())
+            }
+            WitnessCall::Read => WitnessAnswer::Read(contents[0].clone()),
+            WitnessCall::Swap { old, .. } if old != contents[0] => WitnessAnswer::Swapped(false),
+            WitnessCall::Swap { new, .. } => {
+                self.trace.bytes(new.as_bytes());
+                self.witness.store(Some(new.clone()));
+                self.notify(&SimEvent::RecordStored { node, record: &new });
+                WitnessAnswer::Swapped(true)
+            }
+        }
+    }
+}
