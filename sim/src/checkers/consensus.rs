@@ -441,6 +441,13 @@ impl Consensus {
         })?;
         ledger.known_floor = floor;
         ledger.knows_ceiling = rules.mode == LockMode::Witness && !self.was_deleted;
+        if rules.mode == LockMode::Witness {
+            // The wait for a takeover relies on the clock of its author, and on the clocks of the leaders before it.
+            let members = || world.processes().map(|(_, process)| process).filter(|process| process.member);
+            let longest = members().map(|process| process.config.max_ttl).max().unwrap_or_default();
+            let since = world.now() - 2 * longest;
+            ledger.opened_in_time = members().all(|process| self.clocks.within_bound_since(process.host, since));
+        }
         if rules.is_fixed() && view.summary.raft_id.generation == 0 {
             let process = world.process(node);
             let uptime = world.clock(process.host).saturating_since(process.started_local);

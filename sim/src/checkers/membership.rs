@@ -450,7 +450,7 @@ impl Membership {
         })?;
         let config = &world.process(node).config;
         ensure(
-            config.role == Role::Observer || has_quorum == (present >= config.quorum_size()),
+            config.role == Role::Observer || config.witness.is_set() || has_quorum == (present >= config.quorum_size()),
             || {
                 format!(
                     "{} reports that has_quorum is {has_quorum} with {present} voters; it needs {}",
@@ -465,7 +465,7 @@ impl Membership {
     fn quorum_before(&self, world: &World, node: NodeIndex) -> bool {
         let config = &world.process(node).config;
         let state = self.states.get(node.0).and_then(|state| state.quorum);
-        state.unwrap_or_else(|| usize::from(config.role == Role::Voter) >= config.quorum_size())
+        state.unwrap_or_else(|| !config.witness.is_set() && usize::from(config.role == Role::Voter) >= config.quorum_size())
     }
 
     fn on_quarantined(&mut self, world: &World, node: NodeIndex, id: NodeId) -> Result<(), String> {

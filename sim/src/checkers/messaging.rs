@@ -333,7 +333,7 @@ impl Messaging {
         })?;
         let (held, targets) = match to {
             Target::Node(peer) => (false, vec![peer]),
-            Target::All if core_node.has_quorum() => {
+            Target::All if core_node.has_quorum() || core_node.quorum_size() == 0 => {
                 (false, core_node.members().map(|member| member.id).collect())
             }
             Target::All => (true, Vec::new()),

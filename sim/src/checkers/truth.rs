@@ -237,8 +237,8 @@ impl Truth {
         let dropped =
             node.stats().dropped(DropReason::OutboxFull) + node.stats().dropped(DropReason::NoRoute);
         let replica = node.replica();
-        let has_mandate = node.locks().has_mandate(world.clock(world.process(index).host));
-        let refuses = replica.leadership().is_some() && (replica.is_full() || !replica.has_opened() || !has_mandate);
+        let refuses = replica.leadership().is_some()
+            && (replica.is_full() || !replica.has_opened() || is_mandate_short(world, index, node));
         if std::mem::replace(&mut own.dropped_frames, dropped) < dropped || refuses {
             own.overloaded_at = world.now();
         }
@@ -566,4 +566,11 @@ impl Truth {
         let micros = u64::try_from(world.elapsed().as_micros()).unwrap_or(u64::MAX / 2);
         Duration::from_micros(micros.saturating_mul(rate) / 1_000_000).saturating_add(self.jumped)
     }
+}
+
+/// Returns whether a leader has missed writes to the witness, so that its renewals may not extend a lease.
+fn is_mandate_short(world: &World, index: NodeIndex, node: &quorate_core::Node) -> bool {
+    let process = world.process(index);
+    let left = node.locks().mandate_left(world.clock(process.host));
+    process.config.witness.is_set() && left.unwrap_or_default() < process.config.max_ttl * 4 / 5
 }

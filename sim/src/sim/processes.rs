@@ -136,7 +136,8 @@ impl<A: App> Sim<A> {
     pub(super) fn add_process(&mut self, params: StartParams, member: bool, mut engine: Engine) -> NodeIndex {
         let host = params.host;
         let index = NodeIndex(self.world.processes.len());
-        let addr = if self.has_pods { self.unused_addr() } else { home_of(host) };
+        let addr = home_of(host);
+        let addr = if self.has_pods { SocketAddr::new(self.unused_addr().ip(), addr.port()) } else { addr };
         if let Some(other) = self.world.process_at(addr) {
             // Another process can still have this address after a swap. It returns to its own address, if that is free.
             let home = home_of(self.world.process(other).host);

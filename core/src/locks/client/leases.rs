@@ -226,12 +226,12 @@ impl LocalLeases {
             return None;
         }
         self.change(token, |held| {
-            // While the mandate of the leader runs out, each renewal names almost the same end. That does not lower
-            // the risk.
-            if lease == held.ttl || until - held.until >= third(lease) / 2 {
-                held.risk_at = sent_at + 2 * third(lease);
-                held.at_risk = false;
-            }
+            // While the mandate of the leader runs out, each renewal names almost the same end, with an ever shorter
+            // lease. The warning then keeps its distance from the end.
+            let extension = until - held.until;
+            let is_full = lease == held.ttl || extension >= third(lease) / 2;
+            held.risk_at = if is_full { sent_at + 2 * third(lease) } else { held.risk_at + extension };
+            held.at_risk &= !is_full && held.risk_at <= now;
             held.until = until;
             LockEvent::Renewed { id: held.id, until }
         })

@@ -182,6 +182,8 @@ impl Progress {
         let (now, truth, consensus) = (world.now(), self.truth.borrow(), self.consensus.borrow());
         let judge = Judge::new(world, &consensus);
         let ledger = judge.current_group();
+        let running = world.processes().filter(|(_, process)| process.ended.is_none());
+        let min_max_ttl = running.map(|(_, process)| process.config.max_ttl).min().unwrap_or_default();
         for (&node, client) in &mut self.clients {
             let process = world.process(node);
             let Some(me) = process.node().map(|node| node.replica().id()) else {
@@ -220,7 +222,7 @@ impl Progress {
                 let Some(due) = operation.due.filter(|&due| due + AT_ONCE < local) else {
                     continue;
                 };
-                if ledger.is_some_and(|ledger| operation.is_slow(now, ledger, me)) {
+                if ledger.is_some_and(|ledger| operation.is_slow(now, ledger, me, min_max_ttl)) {
                     let is_served = judge.is_served(&truth, node, now - SILENCE.min(local - due) - RECOVERY);
                     ensure(!is_served, || {
                         fails(&format!("has waited for {:.3?} on a quiet network:", local - due))
@@ -252,7 +254,7 @@ impl Operation {
     }
 
     /// Returns whether an operation that is due waits only for the protocol, not for other users.
-    fn is_slow(&self, now: Instant, ledger: &Ledger, me: RaftId) -> bool {
+    fn is_slow(&self, now: Instant, ledger: &Ledger, me: RaftId, min_max_ttl: Duration) -> bool {
         match &self.kind {
             Kind::Read => false,
             Kind::Acquire { key } => {
@@ -262,6 +264,8 @@ impl Operation {
                     .is_some_and(|lock| lock.queue().any(|waiter| waiter.owner == me));
                 !is_queued && ledger.changed_at(key).is_none_or(|at| at + AT_ONCE < now)
             }
+            // A leader with a lower `max_ttl` answers renewals without extending the lease.
+            Kind::Hold { ttl, .. } => *ttl <= min_max_ttl,
             _ => true,
         }
     }
@@ -365,9 +369,11 @@ impl Client {
         let Some(owner) = process.node().map(|node| node.replica().id()) else {
             return;
         };
-        // A lease is renewed when two thirds of it remain.
-        let renewal =
-            |until: Instant, ttl: Duration| now + (until - now).saturating_sub(ttl * 65 / 100) + SECOND_CALL;
+        // A lease is renewed when two thirds of it remain. Without fixed seats, it can be shorter than its ttl.
+        let renewal = |until: Instant, ttl: Duration| {
+            let lease = if process.config.quorum_size() == 0 { ttl.min(until - now) } else { ttl };
+            now + (until - now).saturating_sub(lease * 65 / 100) + SECOND_CALL
+        };
         match *event {
             LockEvent::Granted {
                 id,

@@ -80,7 +80,8 @@ impl Ledger {
             command: entry.command.clone(),
             before,
             appended: at.now,
-            holders: Vec::new(),
+            // The leader may have abandoned the group in the step in which it appended and sent the entry.
+            holders: self.leaders.get(&term).copied().into_iter().collect(),
         });
         ensure(stored.command == entry.command && stored.before == before, || {
             format!(

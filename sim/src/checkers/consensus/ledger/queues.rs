@@ -5,7 +5,7 @@
 
 use crate::checkers::ensure;
 use quorate_core::RaftId;
-use quorate_core::locks::{Change, Effect, Key, RequestNumber, Table};
+use quorate_core::locks::{Change, Effect, Key, RequestNumber};
 use std::collections::BTreeMap;
 
 /// A request in the queue of a lock.
@@ -70,23 +70,6 @@ impl Queues {
                 Ok(())
             }
             _ => Ok(()),
-        }
-    }
-
-    /// Begins with the waiters of the previous group, in their order.
-    pub(super) fn inherit(&mut self, table: &Table) {
-        for (key, lock) in table.locks() {
-            let waiting: Vec<_> = lock
-                .queue()
-                .map(|waiter| Waiter {
-                    owner: waiter.owner,
-                    request: waiter.request,
-                    priority: waiter.spec.priority,
-                })
-                .collect();
-            if !waiting.is_empty() {
-                self.waiting.insert(key.clone(), waiting);
-            }
         }
     }
 
