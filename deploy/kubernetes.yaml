@@ -1,4 +1,4 @@
-# Three replicas of examples/web_service. First create the key that they share:
+# Replicas of examples/web_service, of which three vote about locks. First create the key that they share:
 #
 #     kubectl create secret generic web-service --from-literal=key="$(openssl rand -hex 32)"
 #     kubectl apply -f deploy/kubernetes.yaml
@@ -16,7 +16,7 @@ spec:
       port: 80
       targetPort: http
 ---
-# The name by which the replicas find each other. They are only ready after that.
+# The name by which the replicas find each other, also before they are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -31,7 +31,7 @@ spec:
       protocol: UDP
       port: 5000
 ---
-# Two of three replicas are a quorum.
+# Two of the three voters are a quorum.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -47,11 +47,13 @@ kind: StatefulSet
 metadata:
   name: web-service
 spec:
-  # Equals QUORATE_CLUSTER_SIZE. To change it, stop all replicas first.
+  # Scale it freely, but keep the pods in QUORATE_VOTERS: locks need two of the three.
   replicas: 3
   serviceName: web-service-nodes
-  # No replica of a new cluster is ready before a quorum of them runs.
+  # A new cluster grants no locks before a quorum of its voters runs.
   podManagementPolicy: Parallel
+  # Readiness does not depend on locks. In this time, a new voter joins the others before a rollout stops the next voter.
+  minReadySeconds: 10
   selector:
     matchLabels:
       app: web-service
@@ -85,8 +87,9 @@ spec:
               value: web-service-nodes:5000
             - name: QUORATE_KEY_FILE
               value: /run/secrets/quorate/key
-            - name: QUORATE_CLUSTER_SIZE
-              value: "3"
+            # Never delete one of these pods by force: two live processes with one name can grant a lock twice.
+            - name: QUORATE_VOTERS
+              value: web-service-0,web-service-1,web-service-2
             - name: QUORATE_NAME
               valueFrom:
                 fieldRef:

@@ -6,7 +6,7 @@
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let key = Key::parse(&std::fs::read_to_string("/etc/orders/key")?)?;
-//!     let config = Config::new("orders.svc.local:5000").key(key).cluster_size(3);
+//!     let config = Config::new("orders.svc.local:5000").key(key).voters(["orders-0", "orders-1", "orders-2"]);
 //!     let cluster = quorate::start(config).await?;
 //!
 //!     let guard = cluster.lock("jobs/nightly").acquire().await?;
@@ -18,8 +18,9 @@
 //! }
 //! ```
 //!
-//! All replicas run this program. They find each other by the DNS name `orders.svc.local`, and two of the three have
-//! to be present.
+//! All replicas run this program. They find each other by the DNS name `orders.svc.local`. Those with the three host
+//! names vote, and two of them have to be present. [`Config`] lists the other settings for locks, such as a witness for
+//! replicas without fixed names.
 //!
 //! # Where to look
 //!
@@ -66,4 +67,6 @@ mod documents {
     struct Operations;
     #[doc = include_str!("../docs/runtimes.md")]
     struct Runtimes;
+    #[doc = include_str!("../docs/scaling.md")]
+    struct Scaling;
 }

@@ -13,7 +13,7 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{Gid, Group};
 use quorate::{Cluster, Config, Key};
 use quorate_http::{Access, Api};
-use settings::{Settings, read_keys};
+use settings::{Settings, read_keys, why_no_locks};
 use socket2::{SockRef, TcpKeepalive};
 use std::future::IntoFuture as _;
 use std::net::SocketAddr;
@@ -37,7 +37,9 @@ const LAST_LINES: Duration = Duration::from_secs(1);
 )]
 pub(crate) struct Agent {
     /// Run alone on this machine, without any configuration. Its locks hold on this machine only.
-    #[arg(long, conflicts_with_all = ["config", "seed", "voter", "cluster_size", "bind", "key_file"])]
+    #[arg(long, conflicts_with_all = [
+        "config", "seed", "witness", "voters", "max_seats", "voter", "cluster_size", "bind", "key_file"
+    ])]
     dev: bool,
     #[command(flatten)]
     settings: Settings,
@@ -137,8 +139,8 @@ async fn serve(agent: &Agent) -> anyhow::Result<()> {
         None => None,
     };
     let (config, key_file) = agent.config(file.must_stay)?;
-    if config.role == quorate::Role::Observer {
-        note("quorate agent: joins as an observer: locks need --voter, or allow_observers on all members");
+    if let Some(reason) = why_no_locks(&config) {
+        note(format_args!("quorate agent: takes no locks: {reason}"));
     }
     let cluster = quorate::start(config).await?;
     file.must_stay = true;

@@ -31,7 +31,8 @@ pub(crate) enum Inspect {
     /// Check the cluster for a monitoring system: one line, and the exit code 0 (OK), 1 (warning), 2 (critical) or 3
     /// (unknown).
     Check(Client),
-    /// Look for the usual causes of problems: DNS, port, key, clock, network, quorum. Exits with 1 if something is wrong.
+    /// Look for the usual causes of problems: DNS, port, key, clock, network, witness, quorum. Exits with 1 if something
+    /// is wrong.
     Doctor(doctor::Doctor),
 }
 
@@ -83,8 +84,9 @@ async fn status(view: &View) -> anyhow::Result<()> {
     }
     row("cluster", node.cluster_name.to_string());
     row("members", members.len().to_string());
+    row("lock mode", status.health.lock_mode.to_string());
     row("voters", voters(&status));
-    // An observer belongs to no group.
+    // Only the nodes with a copy of the locks belong to a group.
     if node.consensus.group.is_some() {
         let leader = members.iter().find(|member| member.leader);
         let leader = leader.map_or("none is known".to_owned(), ToString::to_string);
@@ -102,9 +104,19 @@ async fn status(view: &View) -> anyhow::Result<()> {
 fn voters(status: &Status) -> String {
     let node = &status.status;
     match (node.voters_present, node.settings.cluster_size) {
-        (present, 0) => format!("{present}, and cluster_size is not set"),
+        (present, 0) => present.to_string(),
         (present, size) => format!("{present} of {size}, a quorum needs {}", node.quorum_size),
     }
+}
+
+/// Describes a cluster without warnings.
+fn summary(status: &Status) -> String {
+    let state = match status.health.may_lock {
+        true => "the cluster can grant locks",
+        false => "the settings of this agent allow no locks",
+    };
+    let mode = &status.health.lock_mode;
+    format!("{state}; lock mode: {mode}; voters: {}", voters(status))
 }
 
 async fn members(view: &View) -> anyhow::Result<()> {

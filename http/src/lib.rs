@@ -7,7 +7,7 @@
 //! ```no_run
 //! # async fn example(cluster: quorate_driver::Cluster) {
 //! let probes = quorate_http::health(&cluster);
-//! // To hold locks for clients, all voters need `Config::external_holders(true)`.
+//! // To hold locks for clients with `cluster_size`, all voters need `Config::external_holders(true)`.
 //! let api = quorate_http::api(&cluster, quorate_http::Access::unix_socket());
 //! // With axum: Router::new().fallback_service(api)
 //! # drop((probes, api));
@@ -48,6 +48,7 @@ use http_body_util::{BodyExt as _, Limited};
 use leases::{ClientClock, Leases};
 use percent_encoding::percent_decode_str;
 use problem::Problem;
+use quorate_driver::config::LockMode;
 use quorate_driver::{Cluster, Instant};
 use std::sync::Arc;
 use tower_service::Service;
@@ -62,14 +63,16 @@ pub fn health(cluster: &Cluster) -> Api {
 
 /// Returns a service with the whole interface.
 ///
-/// It holds locks only if the node has the setting `external_holders`, because its clients can outlive the node. All
-/// voters of the cluster need that setting. Without it, a request for a lock fails with the status 503.
+/// With `cluster_size`, it holds locks only if the node has the setting `external_holders`, because its clients can
+/// outlive the node. All voters of the cluster need that setting. Without it, a request for a lock fails with the
+/// status 503. The other settings for locks do not need `external_holders`.
 pub fn api(cluster: &Cluster, access: Access) -> Api {
+    let config = cluster.config();
     Api {
         cluster: cluster.clone(),
         access,
         warning: None,
-        may_hold_locks: cluster.config().external_holders,
+        may_hold_locks: config.external_holders || config.lock_mode() != LockMode::ClusterSize,
         leases: Arc::default(),
     }
 }

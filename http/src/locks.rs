@@ -63,7 +63,7 @@ pub(crate) async fn acquire(
     body: &[u8],
 ) -> Result<Response<Body>, Problem> {
     if !api.may_hold_locks {
-        let detail = "external_holders is off on this node; it must be on for all voters, because a client can outlive the node that holds its lock";
+        let detail = "external_holders is off on this node; with cluster_size it must be on for all voters, because a client can outlive the node that holds its lock";
         return Err(Problem::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "no-external-holders",

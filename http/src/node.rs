@@ -65,9 +65,9 @@ fn warnings(health: &Health, status: &Status) -> Vec<String> {
 }
 
 fn describe_problem(health: &Health) -> Option<String> {
-    let problem = health.problem?;
+    let problem = health.problem.as_ref()?;
     Some(match health.grace_left {
-        Some(left) if problem == ConsensusProblem::Grace => describe_grace(left),
+        Some(left) if *problem == ConsensusProblem::Grace => describe_grace(left),
         _ => problem.to_string(),
     })
 }

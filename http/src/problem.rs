@@ -96,7 +96,7 @@ impl Problem {
             LockError::NoQuorum { .. } | LockError::Timeout => (StatusCode::SERVICE_UNAVAILABLE, "no-quorum"),
             LockError::NotOpen => (StatusCode::SERVICE_UNAVAILABLE, "not-open"),
             LockError::Leaving => (StatusCode::SERVICE_UNAVAILABLE, "leaving"),
-            LockError::NoClusterSize => (StatusCode::SERVICE_UNAVAILABLE, "no-cluster-size"),
+            LockError::NotConfigured => (StatusCode::SERVICE_UNAVAILABLE, "not-configured"),
             LockError::Observer => (StatusCode::FORBIDDEN, "observer"),
             _ => (StatusCode::BAD_REQUEST, "bad-request"),
         };

@@ -3,14 +3,25 @@
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Empty};
-use quorate::{Cluster, Config, Key};
+use quorate::{Cluster, Config, Duration, Key};
 use quorate_http::{Access, Api, Body};
 use tower_service::Service as _;
 
 async fn start(cluster_size: u8) -> Cluster {
-    let config = Config::default().key(Key::generate().expect("random bytes"));
-    let config = config.bind("127.0.0.1:0").cluster_size(cluster_size).local();
+    start_with(Config::default().cluster_size(cluster_size)).await
+}
+
+async fn start_with(config: Config) -> Cluster {
+    let config = config.key(Key::generate().expect("random bytes"));
+    let config = config.bind("127.0.0.1:0").local();
     quorate::start(config).await.expect("a free port")
+}
+
+async fn post_lock(cluster: &Cluster) -> Response<Body> {
+    let mut api = quorate_http::api(cluster, Access::unix_socket());
+    let request = Request::post("/v1/locks/k").body(Empty::<Bytes>::new());
+    let answer = api.call(request.expect("a path")).await;
+    answer.expect("the service never fails")
 }
 
 async fn get(api: &mut Api, path: &str) -> Response<Body> {
@@ -66,12 +77,23 @@ async fn status_has_remedy_when_quorum_is_missing() {
 
 #[tokio::test]
 async fn lock_is_refused_when_node_has_no_external_holders() {
-    let cluster = start(1).await;
-    let mut api = quorate_http::api(&cluster, Access::unix_socket());
-    let request = Request::post("/v1/locks/k").body(Empty::<Bytes>::new());
-    let answer = api.call(request.expect("a path")).await;
-    let answer = answer.expect("the service never fails");
+    let answer = post_lock(&start(1).await).await;
     assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
     let problem = text(answer).await;
     assert!(problem.contains("urn:quorate:no-external-holders"), "{problem}");
+}
+
+#[tokio::test]
+async fn lock_needs_no_external_holders_when_voters_are_named() {
+    let config = Config::default().name("a").voters(["a"]);
+    let cluster = start_with(config.max_ttl(Duration::from_secs(1))).await;
+    assert_eq!(post_lock(&cluster).await.status(), StatusCode::OK);
+}
+
+#[tokio::test]
+async fn lock_is_refused_when_node_has_no_setting_for_locks() {
+    let answer = post_lock(&start_with(Config::default()).await).await;
+    assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
+    let problem = text(answer).await;
+    assert!(problem.contains("urn:quorate:not-configured"), "{problem}");
 }

@@ -1,6 +1,7 @@
-//! Locks without a `cluster_size`, on real sockets.
+//! Best-effort locks, on real sockets.
 
 use core::time::Duration;
+use quorate_driver::config::LockMode;
 use quorate_driver::{Cluster, Config};
 use quorate_tokio::start;
 
@@ -43,7 +44,7 @@ async fn another_node_takes_over_with_all_locks() {
         while !second
             .health()
             .await
-            .is_ok_and(|health| health.best_effort && health.can_lock())
+            .is_ok_and(|health| health.lock_mode == LockMode::BestEffort && health.can_lock())
         {
             pause().await;
         }

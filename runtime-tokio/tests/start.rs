@@ -2,7 +2,7 @@
 
 use core::task::{Context, Poll, Waker};
 use core::time::Duration;
-use quorate_driver::{Config, Role, StartError};
+use quorate_driver::{Config, StartError};
 use quorate_tokio::start;
 
 fn config() -> Config {
@@ -60,9 +60,9 @@ async fn error_names_address_when_port_is_taken() {
 
 #[tokio::test]
 async fn error_names_all_invalid_settings() {
-    let error = start(Config::default().bind("nowhere").role(Role::Observer).surge(1)).await;
+    let error = start(Config::default().bind("nowhere").max_seats(0)).await;
     let text = error.unwrap_err().to_string();
-    for field in ["security", "bind", "surge"] {
+    for field in ["security", "bind", "max_seats"] {
         assert!(text.contains(field), "{text}");
     }
 }

@@ -13,6 +13,7 @@ use crate::{
 use core::pin::pin;
 use core::sync::atomic::{AtomicUsize, Ordering};
 use core::time::Duration;
+use quorate::config::LockMode;
 use quorate::{AcquireError, Closed, Cluster, Config, LockBuilder, LockError, LockGuard, Role};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -413,18 +414,18 @@ pub async fn health_shows_whether_locks_are_available<R: Runtime>() {
     third.crash::<R>().await;
     shutdown::<R>(nodes).await;
 
-    // An observer that has not met a voter does not know yet whether it may take locks.
+    // An observer knows from its own settings that only voters take locks.
     let alone = crate::start::<R>(group_config().role(Role::Observer)).await;
     let seen = health(&alone).await;
-    assert!(seen.may_lock && !seen.can_lock(), "{seen:?}");
+    assert!(!seen.may_lock && !seen.can_lock(), "{seen:?}");
     finish::<R, _>("a shutdown", alone.shutdown()).await;
     assert_eq!(alone.health().await, Err(Closed));
 }
 
-/// Without a `cluster_size`, lock requests name the setting that is missing.
-pub async fn lock_error_names_missing_cluster_size<R: Runtime>() {
+/// Without a setting for locks, lock requests name the settings that would help.
+pub async fn lock_error_names_missing_setting<R: Runtime>() {
     let node = crate::start::<R>(local_config()).await;
-    assert_eq!(refused::<R>(node.lock("k")).await, LockError::NoClusterSize);
+    assert_eq!(refused::<R>(node.lock("k")).await, LockError::NotConfigured);
     shutdown::<R>(vec![node]).await;
 }
 
@@ -452,7 +453,7 @@ pub async fn best_effort_locks_survive_leader_change<R: Runtime>() {
     let find_leader = async {
         loop {
             let health = nodes[0].health().await.expect("the node runs");
-            assert!(health.best_effort, "{health:?}");
+            assert_eq!(health.lock_mode, LockMode::BestEffort);
             let leader = nodes.iter().position(|node| Some(node.id()) == health.leader);
             match leader.filter(|_| health.can_lock()) {
                 Some(leader) => return leader,

@@ -165,11 +165,10 @@ pub async fn broadcast_reaches_twenty_nodes<R: Runtime>() {
 pub async fn error_names_all_invalid_settings<R: Runtime>() {
     let invalid = Config::default()
         .bind("somewhere")
-        .role(Role::Observer)
-        .surge(1)
+        .max_seats(0)
         .max_message_size(0_usize);
     let text = R::start(invalid).await.expect_err("wrong").to_string();
-    for part in ["security", "bind", "somewhere", "surge", "max_message_size"] {
+    for part in ["security", "bind", "somewhere", "max_seats", "max_message_size"] {
         assert!(text.contains(part), "{part}: {text}");
     }
 }

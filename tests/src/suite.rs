@@ -67,7 +67,7 @@ pub fn scenarios<R: Runtime>() -> Vec<Scenario> {
             semaphores_and_readers_share_locks, released_lock_can_be_acquired_at_once,
             waiters_are_served_by_priority, invalid_requests_are_refused, requests_beyond_limits_are_refused,
             no_lock_is_granted_without_quorum, health_shows_whether_locks_are_available,
-            lock_error_names_missing_cluster_size, best_effort_locks_survive_leader_change }
+            lock_error_names_missing_setting, best_effort_locks_survive_leader_change }
         locks::cancel { cancelled_acquire_leaves_no_waiter, acquire_can_be_cancelled_at_any_poll,
             work_can_be_cancelled_at_any_poll, queries_can_be_cancelled_at_any_poll }
         locks::elections { all_nodes_see_elected_leader, candidate_leads_again_after_loss, candidates_lead_by_priority,
@@ -92,6 +92,8 @@ pub fn scenarios<R: Runtime>() -> Vec<Scenario> {
 /// Returns the scenarios that need an operating system.
 pub fn scenarios_os<R: Runtime>() -> Vec<Scenario> {
     list!(R:
+        os::replicas { staying_replica_keeps_lock_when_service_is_scaled, health_reports_witness_when_it_hangs,
+            replica_takes_locks_when_it_is_not_in_voters }
         os::children { resumed_process_reports_no_failure, killed_process_can_be_replaced, child }
         os::leaks { hundreds_of_clusters, requests_that_are_given_up, dead_seeds }
         os::sockets { node_reports_why_it_is_not_ready, nodes_join_over_ipv6,

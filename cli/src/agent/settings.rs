@@ -1,7 +1,8 @@
 //! The settings of a node, from flags, variables and a file.
 
-use anyhow::Context as _;
+use anyhow::{Context as _, anyhow};
 use clap::Args;
+use quorate::config::{LockMode, WitnessUrl};
 use quorate::status::Security;
 use quorate::{Config, KeyRing, Role};
 use serde::Deserialize as _;
@@ -18,39 +19,70 @@ pub(crate) struct Settings {
     /// Look for other members at this name or address. Can be repeated.
     #[arg(long, value_name = "HOST:PORT")]
     seed: Vec<String>,
-    /// Vote about locks. Without it, the agent is an observer.
-    #[arg(long)]
-    voter: bool,
-    /// Number of voters in the cluster.
+    /// Keep locks safe with this witness, for any number of agents: file:PATH. Put a URL with a password into
+    /// QUORATE_WITNESS or the file of --config, because other users can see flags.
+    // The variable is read with all others. If clap knew it, `--help` would print its value.
+    #[arg(long, value_name = "URL")]
+    witness: Option<WitnessUrl>,
+    /// Maximum number of agents that vote about locks with --witness, 1 to 13. Default: 5.
+    #[arg(long, value_name = "N")]
+    max_seats: Option<u8>,
+    /// Names of the agents that vote about locks, separated by commas. All other agents take locks too.
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    voters: Vec<String>,
+    /// Number of voters in the cluster. Only agents with --voter take locks then.
     #[arg(long, value_name = "N")]
     cluster_size: Option<u8>,
+    /// Be one of the voters of --cluster-size. Without it, the agent is an observer of such a cluster.
+    #[arg(long)]
+    voter: bool,
     /// UDP address, or port, of this node.
     #[arg(long, value_name = "ADDR")]
     bind: Option<String>,
     /// File with the keys of the cluster, as `quorate keygen` writes it. It is read again on SIGHUP.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// Name of this node for people.
+    /// Name of this node, for people and for --voters. Default: the host name.
     #[arg(long)]
     name: Option<String>,
+}
+
+/// The contents of the file of `--config`.
+#[derive(Debug, Default)]
+struct ConfigFile {
+    config: Config,
+    key_file: Option<PathBuf>,
+    has_role: bool,
 }
 
 impl Settings {
     /// Returns the settings, and the file that has the keys. Only the keys in `QUORATE_KEY_FILE` are read already.
     pub(crate) fn load(&self) -> anyhow::Result<(Config, Option<PathBuf>)> {
-        let (config, in_file) = match &self.config {
+        let file = match &self.config {
             Some(path) => read_file(path).with_context(|| format!("--config {}", path.display()))?,
-            None => (Config::default().role(Role::Observer), None),
+            None => ConfigFile::default(),
         };
-        let mut config = config.with_env()?;
+        let mut config = file.config.with_env()?;
         if !self.seed.is_empty() {
             config.seeds.clone_from(&self.seed);
         }
-        if self.voter {
-            config = config.role(Role::Voter);
+        if let Some(url) = &self.witness {
+            config.witness = url.clone();
+        }
+        if let Some(seats) = self.max_seats {
+            config = config.max_seats(seats);
+        }
+        if !self.voters.is_empty() {
+            config = config.voters(self.voters.iter().map(|name| name.trim()));
         }
         if let Some(size) = self.cluster_size {
             config = config.cluster_size(size);
+        }
+        let has_role = file.has_role || std::env::var_os("QUORATE_ROLE").is_some();
+        if self.voter {
+            config.role = Role::Voter;
+        } else if !has_role {
+            config.role = default_role(config.lock_mode());
         }
         if let Some(bind) = &self.bind {
             config = config.bind(bind);
@@ -60,9 +92,31 @@ impl Settings {
         }
         let in_variable = std::env::var_os("QUORATE_KEY_FILE").map(PathBuf::from);
         // A variable has chosen the security already, if it is set.
-        let in_file = in_file.filter(|_| matches!(config.security, Security::Unset));
+        let in_file = file
+            .key_file
+            .filter(|_| matches!(config.security, Security::Unset));
         let key_file = self.key_file.clone().or(in_variable).or(in_file);
         Ok((config, key_file))
+    }
+}
+
+/// Returns the role of an agent whose settings name no role.
+const fn default_role(mode: LockMode) -> Role {
+    match mode {
+        // A voter too many would break the promise of `cluster_size`. Without a setting, an observer fits any cluster.
+        LockMode::ClusterSize | LockMode::Off => Role::Observer,
+        _ => Role::Voter,
+    }
+}
+
+/// Returns why an agent with these settings can take no locks; `None` if it can take locks.
+pub(crate) fn why_no_locks(config: &Config) -> Option<&'static str> {
+    match (config.lock_mode(), config.role) {
+        (LockMode::Off, _) => Some("locks need --witness, --voters or --cluster-size"),
+        (LockMode::ClusterSize, Role::Observer) => {
+            Some("with --cluster-size, locks need --voter. With --witness or --voters, all agents take locks")
+        }
+        _ => None,
     }
 }
 
@@ -72,44 +126,120 @@ pub(crate) fn read_keys(path: &Path) -> anyhow::Result<KeyRing> {
     read().with_context(|| format!("the key file {}", path.display()))
 }
 
-fn read_file(path: &Path) -> anyhow::Result<(Config, Option<PathBuf>)> {
+fn read_file(path: &Path) -> anyhow::Result<ConfigFile> {
     let text = fs::read_to_string(path)?;
     parse(&text).map_err(|mut error| {
+        let start = error.span().map_or(0, |span| span.start);
+        // An error at the end of the text is shown in the last line.
+        let before = text.bytes().take(start.min(text.len().saturating_sub(1)));
+        let index = before.filter(|&byte| byte == b'\n').count();
+        if text.lines().nth(index).is_some_and(may_have_password) {
+            return anyhow!("line {}: {}", index + 1, error.message());
+        }
         // With the text, the error shows the wrong line.
         error.set_input(Some(&text));
         error.into()
     })
 }
 
-fn parse(text: &str) -> Result<(Config, Option<PathBuf>), toml::de::Error> {
+/// Returns whether a line may have the URL of a witness, also if the name of the setting is misspelled.
+fn may_have_password(line: &str) -> bool {
+    ["witness", "://", "password"]
+        .iter()
+        .any(|part| line.contains(part))
+}
+
+fn parse(text: &str) -> Result<ConfigFile, toml::de::Error> {
     let mut table = DeTable::parse(text)?;
     let key_file = table.get_mut().remove("key_file");
     let key_file = key_file.map(|value| PathBuf::deserialize(ValueDeserializer::from(value)));
     let has_role = table.get_ref().contains_key("role");
-    let mut config = Config::deserialize(Deserializer::from(table))?;
-    if !has_role {
-        config.role = Role::Observer;
-    }
-    Ok((config, key_file.transpose()?))
+    Ok(ConfigFile {
+        config: Config::deserialize(Deserializer::from(table))?,
+        key_file: key_file.transpose()?,
+        has_role,
+    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use clap::Parser;
+
+    #[derive(Debug, Parser)]
+    struct Flags {
+        #[command(flatten)]
+        settings: Settings,
+    }
+
+    fn load(flags: &str) -> Config {
+        let flags = Flags::parse_from(["agent"].into_iter().chain(flags.split_whitespace()));
+        assert!(!format!("{flags:?}").contains("secret"));
+        flags.settings.load().expect("valid").0
+    }
+
+    #[test]
+    fn flags_choose_lock_mode_and_role() {
+        for (flags, mode, role) in [
+            ("", LockMode::Off, Role::Observer),
+            ("--cluster-size 3", LockMode::ClusterSize, Role::Observer),
+            ("--cluster-size 3 --voter", LockMode::ClusterSize, Role::Voter),
+            ("--voters a,b", LockMode::Voters, Role::Voter),
+            (
+                "--witness postgres://me:secret@db/shop",
+                LockMode::Witness,
+                Role::Voter,
+            ),
+        ] {
+            let config = load(flags);
+            assert_eq!((config.lock_mode(), config.role), (mode, role), "{flags}");
+        }
+        assert_eq!(load("--voters a,b --voters c").voters, ["a", "b", "c"]);
+        assert_eq!(load("--max-seats 7").max_seats, 7);
+    }
+
+    #[test]
+    fn role_in_file_comes_before_default() {
+        let path = std::env::temp_dir().join(format!("quorate-role-{}.toml", std::process::id()));
+        for (text, role) in [
+            ("cluster_size = 3", Role::Observer),
+            ("cluster_size = 3\nrole = 'voter'", Role::Voter),
+            ("voters = ['a', 'b']", Role::Voter),
+            ("witness = 'file:/a'\nrole = 'observer'", Role::Observer),
+        ] {
+            fs::write(&path, text).expect("a file");
+            assert_eq!(load(&format!("--config {}", path.display())).role, role, "{text}");
+        }
+        fs::remove_file(path).expect("it exists");
+    }
+
+    #[test]
+    fn errors_hide_line_when_it_has_witness() {
+        let path = std::env::temp_dir().join(format!("quorate-hidden-{}.toml", std::process::id()));
+        for line in [
+            "witness = 'postgres://me:secret@db",
+            "witness = \"\"\"postgres://me:secret@db",
+            "witness = postgres://me:secret@db",
+            "witness = ['postgres://me:secret@db']",
+            "witnes = 'postgres://me:secret@db'",
+        ] {
+            fs::write(&path, format!("name = 'a'\n{line}\n")).expect("a file");
+            let error = format!("{:#}", read_file(&path).expect_err(line));
+            assert!(error.contains("line 2") && !error.contains("secret"), "{error}");
+        }
+        fs::remove_file(path).expect("it exists");
+    }
 
     #[test]
     fn file_has_settings_and_name_of_key_file() {
         let text = "seeds = ['a.example']\ncluster_size = 3\nmax_ttl = '15s'\nkey_file = '/run/key'";
-        let (config, key_file) = parse(text).expect("valid");
+        let ConfigFile { config, key_file, .. } = parse(text).expect("valid");
         assert_eq!(
             (config.seeds, config.cluster_size),
             (vec!["a.example".to_owned()], 3)
         );
         assert_eq!(config.max_ttl.as_secs(), 15);
         assert_eq!(key_file, Some("/run/key".into()));
-        assert_eq!(config.role, Role::Observer);
-        let (config, _) = parse("role = 'voter'").expect("valid");
-        assert_eq!(config.role, Role::Voter);
     }
 
     #[test]

@@ -39,6 +39,9 @@ pub(crate) struct Health {
     pub(crate) has_quorum: bool,
     pub(crate) problem: Option<Problem>,
     pub(crate) grace_left: Option<IgnoredAny>,
+    /// The setting for locks, such as `witness`.
+    pub(crate) lock_mode: Text,
+    pub(crate) may_lock: bool,
 }
 
 /// A problem of the group.
@@ -49,9 +52,24 @@ pub(crate) enum Problem {
     Grace,
     /// The group still grants locks.
     SurplusVoters(IgnoredAny),
+    WitnessFails {
+        /// A duration such as `15s`. Missing if the witness works for the leader.
+        locks_lost_in: Option<String>,
+    },
     /// A problem that does not end by itself.
     #[serde(untagged)]
     Lasting(IgnoredAny),
+}
+
+impl Problem {
+    /// Returns whether the group grants no locks while it has this problem.
+    pub(crate) fn blocks_locks(&self) -> bool {
+        match self {
+            Self::SurplusVoters(_) => false,
+            Self::WitnessFails { locks_lost_in } => locks_lost_in.as_deref() == Some("0s"),
+            Self::InProgress | Self::Grace | Self::Lasting(_) => true,
+        }
+    }
 }
 
 #[derive(Debug, Deserialize)]

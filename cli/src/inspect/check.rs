@@ -1,6 +1,6 @@
 //! `quorate check`: a plugin for monitoring systems (Nagios, Icinga, Checkmk).
 
-use super::voters;
+use super::summary;
 use crate::client::Client;
 use crate::client::answers::{Problem, Status};
 use anyhow::Context as _;
@@ -34,8 +34,11 @@ pub(super) async fn status(client: &Client) -> anyhow::Result<Status> {
 
 fn severity(status: &Status) -> (u8, &'static str) {
     match &status.health.problem {
+        // With a witness, a cluster has no quorum while it waits for earlier leases.
+        Some(Problem::Grace) if status.status.quorum_size == 0 => WARNING,
         _ if !status.health.has_quorum => CRITICAL,
         Some(Problem::Lasting(_)) => CRITICAL,
+        Some(problem @ Problem::WitnessFails { .. }) if problem.blocks_locks() => CRITICAL,
         None if status.warnings.is_empty() => OK,
         _ => WARNING,
     }
@@ -43,7 +46,7 @@ fn severity(status: &Status) -> (u8, &'static str) {
 
 fn describe(status: &Status) -> String {
     if status.warnings.is_empty() {
-        return format!("the cluster can grant locks; voters: {}", voters(status));
+        return summary(status);
     }
     let warnings: Vec<_> = status.warnings.iter().map(ToString::to_string).collect();
     warnings.join("; ")

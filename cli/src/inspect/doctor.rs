@@ -1,8 +1,8 @@
 //! `quorate doctor`: looks for the usual causes of a node or cluster that does not work.
 
 use super::table::Table;
-use super::{check, unix_ms, voters};
-use crate::agent::settings::{Settings, read_keys};
+use super::{check, summary, unix_ms};
+use crate::agent::settings::{Settings, read_keys, why_no_locks};
 use crate::client::Client;
 use crate::client::answers::Status;
 use clap::Args;
@@ -10,6 +10,7 @@ use quorate::config::Seed;
 use quorate::runtime::{MAX_DATAGRAM, Udp};
 use quorate::status::Security;
 use quorate::{Config, ConfigError, KeyRing};
+use quorate_witness::{AnyWitness, Witness as _};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::os::unix::fs::PermissionsExt as _;
@@ -20,6 +21,8 @@ use std::{env, fs};
 
 /// Maximum time to resolve a name.
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time to read the witness.
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Tokens of locks follow the wall clock, and run out in 2082. In milliseconds since 1970.
 const MAX_CLOCK: u64 = 3_534_451_200_000;
 
@@ -62,6 +65,8 @@ pub(super) async fn run(args: &Doctor) -> anyhow::Result<ExitCode> {
     match args.settings.load() {
         Ok((config, key_file)) => {
             examine_settings(&mut report, &config);
+            examine_lock_mode(&mut report, &config, agent.is_ok());
+            examine_witness(&mut report, &config).await;
             examine_keys(&mut report, &config, key_file.as_deref(), agent.as_ref().ok());
             examine_port(&mut report, &config, agent.as_ref().ok());
             for seed in &config.seeds {
@@ -72,13 +77,9 @@ pub(super) async fn run(args: &Doctor) -> anyhow::Result<ExitCode> {
     }
     examine_clock(&mut report);
     match &agent {
-        Ok(status) if status.warnings.is_empty() => {
-            report.good(
-                "cluster",
-                format!("it can grant locks; voters: {}", voters(status)),
-            );
-        }
+        Ok(status) if status.warnings.is_empty() => report.good("cluster", summary(status)),
         Ok(status) => {
+            report.add("-", "cluster", format!("lock mode: {}", status.health.lock_mode));
             for warning in &status.warnings {
                 report.wrong("cluster", warning.to_string());
             }
@@ -115,6 +116,40 @@ fn examine_settings(report: &mut Report, config: &Config) {
     match with_key.validate() {
         Ok(()) => report.good("settings", "all values are allowed"),
         Err(error) => add_faults(report, &error.into()),
+    }
+}
+
+fn examine_lock_mode(report: &mut Report, config: &Config, has_agent: bool) {
+    match why_no_locks(config) {
+        None => report.good("locks", format!("they use the setting {}", config.lock_mode())),
+        // The command may have been called without the settings of the agent, which reports its own lock mode.
+        Some(_) if has_agent => {}
+        Some(reason) => report.add("-", "locks", reason),
+    }
+}
+
+/// Reads the witness. It writes nothing, because only the nodes may write the record.
+async fn examine_witness(report: &mut Report, config: &Config) {
+    if config.witness.kind().is_none() {
+        // There is no witness, or the settings have reported it.
+        return;
+    }
+    let name = config.witness.name();
+    let witness = match AnyWitness::open(config.witness.expose(), &config.cluster_name) {
+        Ok(witness) => witness,
+        Err(allowed) => return report.wrong("witness", format!("{name}: --witness must be {allowed}")),
+    };
+    match tokio::time::timeout(WITNESS_TIMEOUT, witness.read()).await {
+        Ok(Ok(Some(_))) => report.good("witness", format!("{name} can be read")),
+        Ok(Ok(None)) => report.add("-", "witness", format!("{name} has no record yet")),
+        Ok(Err(error)) => report.wrong(
+            "witness",
+            format!("{name}: {error}. Repair it, or correct --witness"),
+        ),
+        Err(_) => report.wrong(
+            "witness",
+            format!("{name} has not answered within 5 s: repair it"),
+        ),
     }
 }
 

@@ -1,7 +1,7 @@
 //! What `quorate lock` prints while it waits.
 
 use crate::client::Client;
-use crate::client::answers::{LockInfo, Problem, Status, Text};
+use crate::client::answers::{LockInfo, Status, Text};
 use crate::output::note;
 use core::convert::Infallible;
 use core::future::pending;
@@ -35,9 +35,9 @@ pub(super) async fn report(client: &Client, path: &str, key: &str) -> Infallible
 
 /// Returns the warning about a problem that stops all locks.
 fn obstacle(status: &Status) -> Option<&Text> {
-    match status.health.problem {
-        None | Some(Problem::SurplusVoters(_)) => None,
-        Some(_) => status.warnings.first(),
+    match &status.health.problem {
+        Some(problem) if problem.blocks_locks() => status.warnings.first(),
+        _ => None,
     }
 }
 

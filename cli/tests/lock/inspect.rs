@@ -4,6 +4,7 @@ use crate::agent::{Agent, Folder, TIMEOUT, quorate, wait_until};
 use std::fs;
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::PermissionsExt as _;
+use std::path::PathBuf;
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
@@ -278,7 +279,7 @@ fn doctor_names_faults() {
         let (code, text) = doctor(&agent.socket, &["--bind", &addr, "--key-file", key]);
         code == Some(0)
             && text.contains(&format!("the agent uses UDP {addr}"))
-            && text.contains("it can grant locks")
+            && text.contains("the cluster can grant locks; lock mode: cluster_size")
     });
 
     let (code, text) = doctor(&agent.socket, &["--key-file", other.to_str().expect("UTF-8")]);
@@ -348,6 +349,130 @@ fn unknown_key_is_reported() {
     wait_until("the key is listed", || output(&agent, &["keys"]).contains(&line));
     let (code, text) = run(&mut ask(&agent, &["check"]));
     assert!(code == Some(1) && text.contains("uses the unknown key"), "{text}");
+}
+
+/// Returns the file with the key of all agents of a folder.
+fn key_file(folder: &Folder) -> PathBuf {
+    let path = folder.path("key");
+    if !path.exists() {
+        assert_eq!(run(quorate().args(["keygen", "-o"]).arg(&path)).0, Some(0));
+    }
+    path
+}
+
+/// Starts an agent with these flags and leases of at most 5 s.
+fn start_agent(folder: &Folder, name: &str, flags: &[&str]) -> Agent {
+    let mut command = quorate();
+    command.env("QUORATE_KEY_FILE", key_file(folder));
+    command.env("QUORATE_MAX_TTL", "5s");
+    let args = [&["--bind", "127.0.0.1:0", "--name", name], flags].concat();
+    Agent::start_with(command, folder.path(&format!("{name}.sock")), &args)
+}
+
+#[test]
+fn all_agents_take_locks_when_they_have_same_settings() {
+    for mode in ["voters", "witness"] {
+        let folder = Folder::new();
+        let setting = match mode {
+            "voters" => "--voters=a,b".to_owned(),
+            _ => format!("--witness=file:{}", folder.path("witness").display()),
+        };
+        let first = start_agent(&folder, "a", &[&setting]);
+        let seed = first.addr_after("node at ");
+        let others = ["b", "c"].map(|name| start_agent(&folder, name, &[&setting, "--seed", &seed]));
+        for agent in others.iter().chain([&first]) {
+            agent.wait_until_ready();
+            let (code, _) =
+                run(&mut agent.lock(&["--wait=60s", "--ttl=5s", "--kill-after=1s", "k", "--", "true"]));
+            assert_eq!(code, Some(0), "{mode}");
+            let status = output(agent, &["status"]);
+            assert!(status.contains(&format!("lock mode  {mode}\n")), "{status}");
+        }
+    }
+}
+
+#[test]
+fn commands_show_time_until_loss_when_witness_hangs() {
+    let folder = Folder::new();
+    let setting = format!("--witness=file:{}", folder.path("witness").display());
+    let agent = start_agent(&folder, "a", &[&setting]);
+    agent.wait_until_ready();
+    let is_ok = || run(&mut ask(&agent, &["check"])).0 == Some(0);
+    wait_until("the cluster grants locks", is_ok);
+
+    // Each write to the witness waits for this file lock.
+    let blocker = fs::File::open(folder.path("witness.lock")).expect("the agent has written");
+    blocker.lock().expect("a file lock");
+    wait_until("the log reports the failure", || {
+        agent.has_printed("all locks are lost in ")
+    });
+    let health = json(&output(&agent, &["status", "--json"]))["health"].clone();
+    assert_eq!(health["lock_mode"], "witness");
+    assert!(
+        health["problem"]["witness_fails"]["locks_lost_in"].is_string(),
+        "{health}"
+    );
+    assert!(output(&agent, &["status"]).contains("the witness fails"));
+    let (code, text) = run(&mut ask(&agent, &["doctor", "--bind", "127.0.0.1:0", &setting]));
+    assert_eq!(code, Some(1));
+    assert!(
+        text.contains("lock mode: witness") && text.contains("the witness fails"),
+        "{text}"
+    );
+    wait_until("the failure is critical", || {
+        run(&mut ask(&agent, &["check"])).0 == Some(2)
+    });
+
+    blocker.unlock().expect("it is locked");
+    wait_until("the cluster grants locks again", is_ok);
+}
+
+#[test]
+fn password_of_witness_is_never_printed() {
+    let folder = Folder::new();
+    for url in ["unknown://me:secret@db/shop", "host=db password=secret"] {
+        for args in [
+            &["agent"][..],
+            &["doctor"],
+            &["agent", "--help"],
+            &["agent", "--dev", "--witness", url],
+        ] {
+            let mut command = quorate();
+            command.args(args).env("QUORATE_WITNESS", url);
+            command.env("QUORATE_SOCKET", folder.path("agent.sock"));
+            command
+                .env("QUORATE_KEY_FILE", key_file(&folder))
+                .env("QUORATE_BIND", "127.0.0.1:0");
+            let Output { stdout, stderr, .. } = command.output().expect("it runs");
+            let text = String::from_utf8([stdout, stderr].concat()).expect("UTF-8");
+            assert!(
+                text.contains("witness") && !text.contains("secret"),
+                "{args:?}: {text}"
+            );
+        }
+    }
+}
+
+#[test]
+fn other_settings_are_reported_instead_of_silence() {
+    let folder = Folder::new();
+    let first = start_agent(&folder, "a", &["--voters=a,b,c"]);
+    let seed = first.addr_after("node at ");
+    let witness = format!("--witness=file:{}", folder.path("witness").display());
+    for (name, setting) in [("b", "--voters=a,b,d"), ("c", &witness)] {
+        let other = start_agent(&folder, name, &[setting, "--seed", &seed]);
+        other.addr_after("node at ");
+        let doctor = || run(&mut ask(&other, &["doctor", "--bind", "127.0.0.1:0"])).1;
+        wait_until("the difference is reported", || {
+            let text = doctor();
+            text.contains("has other settings") && text.contains("the setting ")
+        });
+        let text = doctor();
+        assert!(
+            !text.contains("firewall") && !other.has_printed("firewall"),
+            "{text}"
+        );
+    }
 }
 
 #[test]

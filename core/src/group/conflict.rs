@@ -28,10 +28,11 @@ pub(super) fn must_yield(view: &View<'_>, leader: Option<&Leader>, other: &Sight
     other.confirmed > detected && own.confirmed > detected && rank(view.mode(), &own) < rank(view.mode(), other)
 }
 
-/// Returns whether this message would make a replica without a group join a best-effort group that has to yield.
+/// Returns whether this message would make a replica without a group join a group that it would abandon at once: a
+/// best-effort group that has to yield, or a group that has lost the witness to another group.
 pub(super) fn is_outranked(view: &View<'_>, envelope: &Envelope) -> bool {
     let invites = matches!(envelope.message, Message::Append { .. } | Message::Snapshot { .. });
-    let is_free = view.mode() == LockMode::BestEffort && view.raft.group().is_none();
+    let is_free = !view.has_fixed_seats() && view.raft.group().is_none();
     let outranks = |highest: &Sighting| highest.group != envelope.group;
     is_free && invites && view.preferred(view.live_sightings()).is_some_and(outranks)
 }

@@ -122,7 +122,9 @@ impl Cluster {
     /// let health = cluster.health().await?;
     /// let status = if health.is_serving() { 200 } else { 503 };
     /// println!("{status}: led from {:?}, {} locks held", health.leader_addr, health.own_held);
-    /// if let Some(problem) = health.problem.filter(|_| !health.can_lock()) {
+    /// if !health.can_lock()
+    ///     && let Some(problem) = &health.problem
+    /// {
     ///     println!("no locks at present: {problem}");
     /// }
     /// # Ok(())

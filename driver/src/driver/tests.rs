@@ -178,6 +178,15 @@ fn pass(driver: &mut Driver<FakeIo>) -> (Poll<()>, usize) {
     (result, wakes.count())
 }
 
+/// Returns a node whose next timer is in the future. The start of a node makes further timers due at once.
+fn idle_node() -> (Cluster, Driver<FakeIo>, FakeIo) {
+    let (cluster, mut driver, io) = node();
+    let is_idle = (0..3).any(|_| pass(&mut driver) == (Poll::Pending, 0));
+    assert!(is_idle, "the driver would spin");
+    io.world().receive_calls = 0;
+    (cluster, driver, io)
+}
+
 #[test]
 fn flood_delays_neither_timers_nor_commands() {
     let io = FakeIo::default();
@@ -241,7 +250,7 @@ fn datagrams_are_handled_with_time_of_receipt() {
 
 #[test]
 fn driver_stops_when_socket_keeps_failing() {
-    let (cluster, mut driver, io) = node();
+    let (cluster, mut driver, io) = idle_node();
     io.world().receive_error = Some(io::ErrorKind::Other);
     assert!(pass(&mut driver).0.is_pending());
     let until = io.world().sleeping.expect("the driver sleeps");
@@ -425,7 +434,7 @@ fn only_slow_subscriber_loses_oldest_events() {
 
 #[test]
 fn driver_pauses_when_socket_brings_no_datagrams() {
-    let (cluster, mut driver, io) = node();
+    let (cluster, mut driver, io) = idle_node();
     io.world().spurious = true;
     let (result, wakes) = pass(&mut driver);
     assert!(result.is_pending());

@@ -11,7 +11,7 @@
 //! | `POST /orders/{id}` | processes an order, which only one replica does at a time |
 //! | `GET /events` | a stream of the events in the cluster |
 //! | `GET /live` | 200 while the node runs. Restart the process if it is not |
-//! | `GET /ready` | 200 if this replica can serve requests |
+//! | `GET /ready` | 200 if this replica can serve requests, also while there are no locks |
 //! | `GET /metrics` | counters for Prometheus |
 //!
 //! `HTTP_BIND` sets the address of the HTTP server, `[::]:8080` by default. All other settings are those of
@@ -139,9 +139,11 @@ async fn live(State(service): State<Service>) -> StatusCode {
     status(service.cluster.health().await.is_ok())
 }
 
+/// Readiness does not depend on locks. All replicas lose their locks together, so the whole service would be taken out,
+/// also for requests that need no lock.
 async fn ready(State(service): State<Service>) -> StatusCode {
     let health = service.cluster.health().await;
-    status(health.is_ok_and(|health| health.is_serving()))
+    status(health.is_ok_and(|health| !health.leaving))
 }
 
 /// Returns the counters of the node, in the text format of Prometheus.

@@ -74,7 +74,7 @@ fn stale_messages(replica: &Replica) -> Vec<Envelope> {
                 creator: me,
                 attempt: attempt - 1,
             },
-            RaftId::first(super::process::node(99)),
+            RaftId::first(super::process::node(99, 0)),
         );
         return vec![Envelope {
             group,

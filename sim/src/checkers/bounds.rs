@@ -174,6 +174,8 @@ impl Bounds {
                 (payload, if all { members as u64 } else { 1 })
             }
             Command::Reply { payload, .. } => (payload, 1),
+            // A call, its reply, and an entry or a round are as much work as a small message to two members.
+            Command::Lock { .. } | Command::ListLocks { .. } => (&Default::default(), 2),
             _ => return,
         };
         slot(&mut self.loads, node.0).chunks += targets * (2 + payload.len() as u64 / 1_000);

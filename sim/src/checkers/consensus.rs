@@ -352,8 +352,10 @@ impl Consensus {
             let is_same = process.node().is_some_and(|node| node.replica().id() == owner);
             is_same && process.leaving.is_none()
         })?;
-        let in_contact = self.truth.borrow().in_contact_since(world, leader, waiter, since);
-        (in_contact && leads && !self.broken).then_some(waiter)
+        let truth = self.truth.borrow();
+        // A leader without a mandate is not announced, so its waiters may not find it.
+        let was_announced = self.mode != LockMode::Witness || truth.node(leader).overloaded_at < since;
+        (truth.in_contact_since(world, leader, waiter, since) && was_announced && leads && !self.broken).then_some(waiter)
     }
 
     /// Handles the effects of a changed replica outside of its group.

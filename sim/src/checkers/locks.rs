@@ -13,7 +13,7 @@ mod progress;
 mod queries;
 mod requests;
 mod resource;
-mod succession;
+mod merges;
 #[cfg(test)]
 mod tests;
 mod waits;
@@ -86,7 +86,7 @@ pub(super) struct Locks {
     /// For each free lock: the waiter that must get it next, and since when.
     next_waiters: BTreeMap<(GroupId, Key), (RaftId, u64, Instant)>,
     /// Without a quorum: locks whose holders still have to learn that their leader does not know them.
-    unknown: succession::Unknown,
+    unknown: merges::Unknown,
     /// Time of the last lock request or lock event.
     last_activity: Instant,
     check_interval: Interval,
@@ -150,7 +150,7 @@ impl Locks {
             resources: Resources::new(),
             checked_tokens: BTreeMap::new(),
             next_waiters: BTreeMap::new(),
-            unknown: succession::Unknown::new(),
+            unknown: merges::Unknown::new(),
             last_activity: Instant::ZERO,
             check_interval: Interval::new(Duration::from_millis(500)),
         }

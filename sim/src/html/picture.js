@@ -11,9 +11,9 @@ const LOST_AT = 0.38;
 /** Where on an arrow its label may be. */
 const LABEL_AT = [0.3, 0.7, 0.5, 0.2, 0.8];
 const FAMILIES = {
-  host: ["rebind", "swap", "crash", "blackout", "pause", "slow", "leave", "rolling-update", "surge", "stranger", "rotate", "unread", "kill", "rolling", "hasty"],
+  host: ["rebind", "swap", "crash", "blackout", "pause", "slow", "leave", "rolling-update", "max-ttl", "stranger", "rotate", "unread", "kill", "rolling", "hasty"],
   clock: ["drift", "jump", "freeze", "wall"],
-  names: ["dns", "dns-silent", "dns-error", "dns-empty", "dns-stale"],
+  names: ["dns", "dns-silent", "dns-error", "dns-empty", "dns-stale", "witness", "delete-record"],
 };
 const familyOf = (name) => Object.keys(FAMILIES).find((family) => FAMILIES[family].includes(name)) ?? "network";
 

@@ -6,7 +6,7 @@ use crate::checkers::fixed_voters;
 use crate::sim::Sim;
 use crate::world::{NodeIndex, Process, World};
 use quorate_core::raft::Index;
-use quorate_core::{Config, Duration, GroupId, LockMode, NodeId, Role};
+use quorate_core::{Config, ConsensusProblem, Duration, GroupId, LockMode, NodeId, Role};
 use std::collections::BTreeSet;
 
 /// Maximum number of bootstraps or elections that fail before one succeeds.
@@ -104,6 +104,11 @@ pub(super) fn unmet_requirement<A: App>(sim: &Sim<A>) -> Option<String> {
     if !service.has_mandate(world.clock(world.process(leader).host)) {
         return Some(format!("{leader} has no mandate"));
     }
+    // A node that does not need the witness notices its recovery only after a while.
+    let mut nodes = world.processes().filter(|(_, process)| process.is_live() && process.config.witness.is_set());
+    if let Some((index, _)) = nodes.find(|(_, process)| reports_witness(world, process)) {
+        return Some(format!("{index} reports that the witness fails"));
+    }
     if !replica.has_opened() {
         return Some(format!("{leader} has not opened the group {group}"));
     }
@@ -125,6 +130,11 @@ pub(super) fn unmet_requirement<A: App>(sim: &Sim<A>) -> Option<String> {
         let (filled, live) = (seats.len(), voters.len());
         format!("the group {group} has {filled} seats, and {seated_count} of {live} live voters have one")
     })
+}
+
+fn reports_witness(world: &World, process: &Process) -> bool {
+    let problem = process.node().and_then(|node| node.status(world.clock(process.host)).consensus.problem);
+    matches!(problem, Some(ConsensusProblem::WitnessFails { .. }))
 }
 
 /// Returns an error if two groups have leaders. This can happen for a while if there were too many voters, but then one

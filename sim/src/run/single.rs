@@ -435,7 +435,9 @@ fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Random) {
     let exception = sim.world().process(cluster.follower).host;
     let needed = config.quorum_size();
     let is_missing = cluster.voters.len() > needed && random.one_in(2);
-    let survives = !is_missing && random.one_in(2);
+    // A survivor that still has a stranger of the chaos in quarantine takes no part in a bootstrap.
+    let status = sim.node_of(cluster.follower).status(sim.world().clock(exception));
+    let survives = !is_missing && status.quarantined.is_empty() && random.one_in(2);
     let mut bound = cluster.discovery + tuning.bootstrap_delay + REPEATED;
     if is_missing || survives {
         bound += 4 * tuning.election_timeout + tuning.bootstrap_wait;

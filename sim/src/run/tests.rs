@@ -39,13 +39,13 @@ fn cluster_recovers_from_many_kinds_of_faults() {
     let faults = vec![
         fault(5, 10, FaultKind::Split { left }),
         fault(20, 5, FaultKind::Crash { host: Host(2) }),
-        fault(30, 20, FaultKind::Surge),
+        fault(30, 20, FaultKind::Crowd { count: 1 }),
         fault(31, 3, FaultKind::Freeze { host: Host(0) }),
         fault(40, 8, FaultKind::Pause { host: Host(1) }),
         fault(58, 2, FaultKind::Leave { host: Host(3) }),
     ];
     let schedule = Schedule {
-        surge: 1,
+        voters: true,
         ..busy(2, faults)
     };
     let report = run(&schedule, true);
@@ -54,7 +54,7 @@ fn cluster_recovers_from_many_kinds_of_faults() {
     assert!(report.recovered_after > Some(Duration::ZERO));
 }
 
-/// Without `cluster_size`, only 17 voters belong to the group. The calm phase requests a lock at each one.
+/// Without fixed seats, only a few voters belong to the group. The calm phase requests a lock at each one.
 #[test]
 fn voters_outside_of_full_group_are_granted_locks() {
     let schedule = Schedule {
@@ -119,31 +119,35 @@ fn panic_of<T>(act: impl FnOnce() -> T) -> String {
 
 #[test]
 fn invalid_schedules_are_refused_by_all_functions() {
-    let surge = || busy(1, vec![fault(5, 10, FaultKind::Surge)]);
+    let ring = || busy(1, vec![fault(5, 10, FaultKind::Ring)]);
     let wrong = [
-        (surge(), "fault 0: surge is 0"),
         (
             Schedule {
                 hosts: 0,
                 faults: Vec::new(),
-                ..surge()
+                ..ring()
             },
             "hosts is 0: must be 1 to 64",
         ),
-        (Schedule { hosts: 65, ..surge() }, "hosts is 65"),
+        (Schedule { hosts: 65, ..ring() }, "hosts is 65"),
         (
             Schedule {
                 cluster_size: 16,
-                ..surge()
+                ..ring()
             },
             "cluster_size is 16: must be 0 to 15",
         ),
-        (Schedule { surge: 3, ..surge() }, "surge is 3: must be 0 to 2"),
         (
             Schedule {
-                surge: 1,
+                witness: true,
+                ..ring()
+            },
+            "cluster_size is 5: must be 0 with a witness",
+        ),
+        (
+            Schedule {
                 chaos: secs(10),
-                ..surge()
+                ..ring()
             },
             "fault 0: the end is 15s",
         ),

@@ -45,6 +45,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "total-restart",
     "split-brain-attempt",
     "scaling",
+    "witness-in-all-its-moods",
     "stranger-of-each-kind",
     "rotation-under-loss",
     "crash-everyone-in-turn",

@@ -548,7 +548,10 @@ impl<A: App> Sim<A> {
 /// Changes one setting, so that it differs from the cluster's.
 fn with_difference(config: Config, differs: Difference) -> Config {
     // Another cluster has another witness, and the simulation has only one.
-    let config = config.witness(WitnessUrl::default());
+    let config = match config.witness.is_set() {
+        true => config.witness(WitnessUrl::default()).cluster_size(15),
+        false => config,
+    };
     match differs {
         Difference::MaxTtl if config.cluster_size > 0 => config.max_ttl(Duration::from_secs(61)),
         // A stranger with the name of a voter would break the assumption of `voters`, so it gets another setting.

@@ -312,13 +312,13 @@ fn blackout_ends_all_processes_and_resets_wall_clocks() {
 }
 
 #[test]
-fn member_count_is_unchanged_after_update_or_surge() {
+fn member_count_is_unchanged_after_update_or_crowd() {
     let mut sim = run_fault(FaultKind::RollingUpdate, secs(40));
     sim.run_for(secs(1));
     assert_eq!(sim.node_count(), 8);
     expect_recovery(&mut sim);
     let mut sim = converged_cluster();
-    sim.inject(FaultKind::Surge, secs(10));
+    sim.inject(FaultKind::Crowd { count: 1 }, secs(10));
     sim.run_for(secs(9));
     assert_eq!(sim.apps().count(), 5);
     expect_recovery(&mut sim);

@@ -2,7 +2,7 @@
 //!
 //! Cold starts, total restarts and rolling updates are tested with their trials, in `lab/src/command/liveness`.
 
-use crate::{ms, secs};
+use crate::{ms, named, secs};
 use quorate_core::{
     AbandonReason, BootstrapRefusal, ConsensusProblem, ConsensusStatus, GroupId, LeaderLostReason, LockError,
     LockRequest,
@@ -40,11 +40,7 @@ fn is_open(stage: &Stage) -> bool {
 }
 
 fn are_open(stage: &Stage, voters: &[NodeIndex]) -> bool {
-    let open = |&node: &NodeIndex| {
-        stage
-            .decisions(node)
-            .is_ok_and(|decisions| decisions.gate.is_open())
-    };
+    let open = |&node: &NodeIndex| stage.decisions(node).is_ok_and(|decisions| decisions.is_open);
     stage.leader_of(voters).is_some() && voters.iter().all(open)
 }
 
@@ -471,21 +467,6 @@ fn voters_do_not_wait_when_all_leave() {
 }
 
 #[test]
-fn surge_needs_extra_vote_and_grace() {
-    let mut cluster = start(2, 2, voter(3).surge(1));
-    cluster.run_for(secs(40));
-    for node in cluster.voters() {
-        let needs = ConsensusProblem::TooFewVoters { ready: 2, needed: 3 };
-        assert_eq!(status(&cluster, node).problem, Some(needs));
-    }
-    cluster.join(voter(3).surge(1));
-    assert!(cluster.run_until(secs(5), has_leader));
-    cluster.run_for(secs(25));
-    assert!(!is_open(&cluster));
-    assert!(cluster.run_until(secs(10), is_open));
-}
-
-#[test]
 fn too_many_voters_bootstrap_no_group() {
     let mut cluster = start(2, 4, voter(3));
     cluster.run_for(secs(30));
@@ -529,11 +510,14 @@ fn voter_with_other_settings_prevents_bootstrap() {
 }
 
 #[test]
-fn observers_take_locks_only_when_allowed() {
+fn observers_take_locks_with_voters_but_not_with_cluster_size() {
     for allowed in [false, true] {
-        let voter = voter(3).allow_observers(allowed);
-        let mut cluster = start(4, 3, voter.clone());
-        let observer = cluster.join(voter.role(Role::Observer));
+        let replica = |number| if allowed { named(number) } else { voter(3) };
+        let mut cluster = Stage::new(4);
+        for number in 0..3 {
+            cluster.join(replica(number));
+        }
+        let observer = cluster.join(replica(3).role(Role::Observer));
         assert!(cluster.run_until(secs(10), has_leader));
         cluster.run_for(secs(5));
         assert_eq!(
@@ -604,8 +588,6 @@ fn two_groups_become_one_when_they_meet() {
             cluster.run_until(secs(60), has_leader),
             "seed {seed}: one group yields"
         );
-        let merged_at = cluster.now();
-        assert!(!is_open(&cluster), "seed {seed}: nothing is granted at first");
         let reasons = |node: NodeIndex| {
             let events = cluster.events(node).iter();
             let mut reasons = events.filter_map(|(_, event)| match event {
@@ -625,11 +607,7 @@ fn two_groups_become_one_when_they_meet() {
             .filter(|&&it| it == (Some(AbandonReason::Superseded), None))
             .count();
         assert!(conflict >= 2 && conflict + alone == 3, "seed {seed}: {yielded:?}");
-        assert!(cluster.run_until(secs(60), is_open), "seed {seed}");
-        assert!(
-            cluster.now().saturating_since(merged_at) > GRACE - secs(5),
-            "seed {seed}"
-        );
+        assert!(cluster.run_until(secs(1), is_open), "seed {seed}");
         let group = Some(current_group(&cluster));
         let survivor = if group == ours.0 { ours } else { theirs };
         assert_eq!(group, survivor.0);

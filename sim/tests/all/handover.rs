@@ -1,5 +1,6 @@
 //! Locks pass to the next waiter when their holder has to stop.
 
+use crate::named;
 use futures_lite::future::zip;
 use quorate_sim::quorate::{Lease, LockGuard, LostReason, WithLockError};
 use quorate_sim::{
@@ -15,15 +16,15 @@ const STEP: Duration = Duration::from_millis(500);
 
 /// Starts three voters, and returns the leader first.
 async fn start_three(env: &Env) -> Vec<Cluster> {
-    start_three_with(env, || config().cluster_size(3)).await
+    start_three_with(env, |_| config().cluster_size(3)).await
 }
 
-async fn start_three_with(env: &Env, base: impl Fn() -> Config) -> Vec<Cluster> {
-    let first = env.start(base()).await.unwrap();
+async fn start_three_with(env: &Env, base: impl Fn(usize) -> Config) -> Vec<Cluster> {
+    let first = env.start(base(0)).await.unwrap();
     let seed = first.local_addr().to_string();
     let mut nodes = vec![first];
-    for _ in 1..3 {
-        nodes.push(env.start(base().seed(&seed)).await.unwrap());
+    for number in 1..3 {
+        nodes.push(env.start(base(number).seed(&seed)).await.unwrap());
     }
     for node in &nodes {
         node.ready().await.unwrap();
@@ -138,12 +139,12 @@ fn next_holder_follows_late_when_successor_lacks_entries() {
 fn lost_release(seed: u64) -> Duration {
     block_on(seed, async {
         let env = Env::current();
-        let nodes = start_three_with(&env, || config().cluster_size(3).allow_observers(true)).await;
+        let nodes = start_three_with(&env, named).await;
         let leader = nodes[0].local_addr();
         let cut = Arc::new(AtomicBool::new(false));
         let is_cut = Arc::clone(&cut);
         let filter = Filter::new(move |to, _| to != leader || !is_cut.load(Relaxed));
-        let observer = || config().role(Role::Observer).seed(leader.to_string());
+        let observer = || named(3).role(Role::Observer).seed(leader.to_string());
         let leaver = env.start_filtered(observer(), filter).await.unwrap();
         leaver.ready().await.unwrap();
         let guard = leaver.lock("k").acquire().await.unwrap();
@@ -179,10 +180,10 @@ fn observer_leaves_when_its_long_lease_ends() {
     let long = Duration::from_secs(100);
     block_on(0, async {
         let env = Env::current();
-        let voter = || config().cluster_size(3).allow_observers(true).max_ttl(long);
-        let nodes = start_three_with(&env, voter).await;
+        let replica = |number| named(number).max_ttl(long);
+        let nodes = start_three_with(&env, replica).await;
         let seed = nodes[0].local_addr().to_string();
-        let observer = env.start(config().role(Role::Observer).seed(seed)).await.unwrap();
+        let observer = env.start(replica(3).role(Role::Observer).seed(seed)).await.unwrap();
         observer.ready().await.unwrap();
         let guard = observer.lock("k").ttl(long).acquire().await.unwrap();
         let finish = async {

@@ -1,6 +1,7 @@
 //! Locks from the view of users, on clusters of simulated hosts.
 
-use quorate_core::{Config, LockError, LockEvent, LockFilter, LockRequest, LostReason, Role};
+use crate::named;
+use quorate_core::{Config, LockError, LockEvent, LockRequest, Role};
 use quorate_sim::{App, Cx, Duration, Event, Instant, NodeIndex, Schedule, Sim, Stage, config};
 
 /// Releases its lock a millisecond after the grant.
@@ -78,7 +79,7 @@ fn cluster_with_elections(max_ttl: Duration, observers: usize, election_timeout:
     let schedule = Schedule {
         cluster_size: 3,
         observers,
-        allow_observers: true,
+        voters: true,
         max_ttl,
         ..Schedule::calm(7, 3 + observers)
     };
@@ -139,8 +140,7 @@ fn client_reaches_leader_through_other_members() {
 /// keeps a lock from the next waiter while it receives nothing.
 fn learner_hold_time(bug: Option<&'static str>) -> Option<Duration> {
     let schedule = Schedule {
-        cluster_size: 3,
-        surge: 1,
+        witness: true,
         max_ttl: Duration::from_secs(30),
         ..Schedule::calm(1, 4)
     };
@@ -572,27 +572,26 @@ fn request_cancelled_without_leader_frees_lock_afterwards() {
     expect_free_after_outage(&mut sim, leader);
 }
 
-/// An observer requests two locks before there is any voter. Its own config does not allow the first lease, and the
-/// config of the cluster allows neither of them.
+/// An observer requests two locks before there is any voter.
 #[test]
 fn early_observer_gets_locks_when_voters_start() {
     let mut sim = Stage::new(3);
-    let seeds = |config: Config| {
+    let max_ttl = Duration::from_secs(5);
+    let replica = |number| {
         let seeds = (1..=4).map(|host| format!("10.0.0.{host}:5000"));
-        seeds.fold(config, |config, addr| config.seed(addr))
+        seeds.fold(named(number).max_ttl(max_ttl), Config::seed)
     };
-    let observer = sim.start(seeds(config()).role(Role::Observer));
+    let observer = sim.start(replica(3).role(Role::Observer));
     let wait = Duration::from_secs(200);
-    let long = LockRequest::new("long").ttl(Duration::from_secs(60)).wait(wait);
+    let long = LockRequest::new("long").ttl(max_ttl).wait(wait);
     let long = sim.with(observer, |cx| cx.lock(long)).unwrap();
     let shortened = sim.with(observer, |cx| cx.lock(LockRequest::new("default").wait(wait)));
     sim.run_for(Duration::from_secs(5));
-    let voter = config().cluster_size(3).allow_observers(true);
-    for _ in 0..3 {
-        sim.start(seeds(voter.clone()).max_ttl(Duration::from_secs(5)));
+    for number in 0..3 {
+        sim.start(replica(number));
     }
     sim.run_for(Duration::from_secs(20));
-    let granted: Vec<_> = sim
+    let mut granted: Vec<_> = sim
         .lock_events(observer)
         .iter()
         .filter_map(|(_, event)| match *event {
@@ -600,76 +599,8 @@ fn early_observer_gets_locks_when_voters_start() {
             _ => None,
         })
         .collect();
+    granted.sort_unstable();
     assert_eq!(granted, [long, shortened.unwrap()]);
-    assert_eq!(sim.violations(), []);
-}
-
-#[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
-fn checkers_detect_observer_that_uses_own_settings() {
-    let _planted = crate::mutant::plant(Some("early-observer-refused"));
-    let mut sim = Sim::builder().seed(3).collect_violations().build();
-    let observer = sim.start(config().role(Role::Observer));
-    let refused = sim.with(observer, |cx| cx.lock(LockRequest::new("k")));
-    assert_eq!(refused, Err(LockError::Observer));
-    assert!(!sim.violations().is_empty());
-}
-
-/// All voters restart with `allow_observers` off. The request of a waiting observer fails. An observer with a watch is
-/// notified of a change, and its next query is refused.
-#[test]
-fn observer_is_notified_when_locks_are_forbidden() {
-    let mut sim = Stage::new(3);
-    let voter = |allowed| {
-        let seeds = (1..=3).map(|host| format!("10.0.0.{host}:5000"));
-        let config = config().cluster_size(3).max_ttl(Duration::from_secs(2));
-        seeds.fold(config.allow_observers(allowed), |config, addr| config.seed(addr))
-    };
-    let voters: Vec<NodeIndex> = (0..3).map(|_| sim.start(voter(true))).collect();
-    let observer = sim.start(voter(true).role(Role::Observer));
-    sim.run_for(Duration::from_secs(15));
-    let lock = |key: &str| LockRequest::new(key).ttl(Duration::from_secs(2));
-    sim.with(voters[0], |cx| cx.lock(lock("taken"))).unwrap();
-    sim.run_for(Duration::from_secs(1));
-    let held = sim.with(observer, |cx| cx.lock(lock("held"))).unwrap();
-    let waiting = lock("taken").wait(Duration::from_secs(999));
-    let waiting = sim.with(observer, |cx| cx.lock(waiting)).unwrap();
-    let watch = sim.with(observer, |cx| {
-        cx.node_mut(|node, now| node.watch_lock(now, "taken"))
-    });
-    sim.run_for(Duration::from_secs(1));
-    for &node in &voters {
-        sim.crash(node);
-    }
-    sim.run_for(Duration::from_secs(5));
-    let stopped = sim.now();
-    for &node in &voters {
-        let addr = sim.addr(node);
-        sim.start_at(addr, voter(false));
-    }
-    sim.run_for(Duration::from_secs(60));
-    let ends: Vec<_> = sim
-        .lock_events(observer)
-        .iter()
-        .filter_map(|(_, event)| match *event {
-            LockEvent::Lost { id, reason, .. } => Some((id, Err(reason))),
-            LockEvent::Failed { id, error } => Some((id, Ok(error))),
-            _ => None,
-        })
-        .collect();
-    assert_eq!(
-        ends,
-        [
-            (held, Err(LostReason::Expired)),
-            (waiting, Ok(LockError::Observer))
-        ]
-    );
-    let is_change = |(at, event): &(Instant, LockEvent)| {
-        *at > stopped && matches!(event, LockEvent::Changed { id } if Ok(*id) == watch)
-    };
-    assert!(sim.lock_events(observer).iter().any(is_change));
-    let listing = sim.with(observer, |cx| cx.list_locks(LockFilter::new(), None));
-    assert_eq!(listing, Err(LockError::Observer));
     assert_eq!(sim.violations(), []);
 }
 
@@ -680,8 +611,7 @@ fn unseated_holder_keeps_lock_without_link_to_leader() {
     let mut tried = 0;
     for (seed, cut) in [(1, 0), (1, 1), (2, 0), (2, 1)] {
         let schedule = Schedule {
-            cluster_size: 3,
-            surge: 1,
+            witness: true,
             max_ttl: Duration::from_secs(10),
             ..Schedule::calm(seed, 4)
         };
@@ -716,10 +646,10 @@ fn unseated_holder_keeps_lock_without_link_to_leader() {
     assert!(tried > 0);
 }
 
-/// Without a quorum, a leader abandons its group for a younger one. Only a new node has seen that group, and it no
+/// A best-effort leader hears of an older group, and keeps its own group. Only a new node has seen that group, and it no
 /// longer exists.
 #[test]
-fn follower_takes_over_when_leader_abandons_group() {
+fn leader_keeps_group_when_older_group_has_ended() {
     let mut sim = Stage::new(5);
     let creator = sim.start(config());
     sim.run_for(Duration::from_secs(5));
@@ -730,8 +660,8 @@ fn follower_takes_over_when_leader_abandons_group() {
     sim.run_for(Duration::from_secs(5));
     let newcomer = sim.start(config().seed(&addrs[0]).seed(&addrs[1]));
     let group = |sim: &Stage, node| sim.replica(node).group();
-    let (young, old) = (group(&sim, creator), group(&sim, leader));
-    assert!(young.is_some() && old.is_some() && young != old && group(&sim, follower) == old);
+    let (old, young) = (group(&sim, creator), group(&sim, leader));
+    assert!(young.is_some() && old.is_some() && young != old && group(&sim, follower) == young);
     sim.cut(newcomer, leader);
     sim.cut(newcomer, follower);
     let has_sighting = sim.run_until(Duration::from_secs(5), |sim| {
@@ -745,8 +675,8 @@ fn follower_takes_over_when_leader_abandons_group() {
     sim.crash(creator);
     sim.heal();
     sim.cut(newcomer, follower);
-    let is_abandoned = sim.run_until(Duration::from_secs(3), |sim| group(sim, leader).is_none());
-    assert!(is_abandoned && group(&sim, follower) == old);
+    let is_abandoned = sim.run_until(Duration::from_secs(3), |sim| group(sim, leader) != young);
+    assert!(!is_abandoned && group(&sim, follower) == young);
     sim.run_for(Duration::from_secs(15));
     for node in [leader, follower, newcomer] {
         let request = LockRequest::new("a").wait(Duration::from_secs(60));

@@ -20,12 +20,21 @@ mod restarts;
 mod scale;
 mod stories;
 mod traffic;
+mod witness;
 
 // Some ignored tests plant deliberate bugs.
 #[path = "../../src/mutant.rs"]
 mod mutant;
 
-use quorate_sim::Duration;
+use quorate_sim::{Config, Duration, config};
+
+/// The names that the simulator gives to its first three hosts.
+const VOTERS: [&str; 3] = ["host 0", "host 1", "host 2"];
+
+/// Returns the config of a replica in a cluster with [`VOTERS`]. Replicas from number 3 on do not vote.
+fn named(number: usize) -> Config {
+    config().voters(VOTERS).name(format!("host {number}"))
+}
 
 const fn ms(millis: u64) -> Duration {
     Duration::from_millis(millis)

@@ -1,6 +1,6 @@
 //! Planned runs of a job, while hosts crash and are cut off.
 
-use crate::secs;
+use crate::{VOTERS, secs};
 use quorate_sim::quorate::{AcquireError, Config, LockError, OnceError, Role};
 use quorate_sim::{Cluster, Duration, Env, FaultKind, Host, HostSet, NodeIndex, Sim};
 use std::cell::{Cell, RefCell};
@@ -150,8 +150,8 @@ impl Hosts {
     /// Three voters, and an observer on host 3.
     fn with_observer() -> Self {
         Self::start(4, |host, config| match host {
-            Host(3) => config.role(Role::Observer),
-            _ => config.cluster_size(3).allow_observers(true),
+            Host(3) => config.voters(VOTERS).role(Role::Observer),
+            _ => config.voters(VOTERS),
         })
     }
 
@@ -259,8 +259,8 @@ fn only_runs_wait_when_a_member_has_not_handed_over() {
 #[test]
 fn runs_go_on_when_a_member_reaches_no_voter() {
     let mut hosts = Hosts::start(5, |host, config| match host {
-        Host(3 | 4) => config.role(Role::Observer),
-        _ => config.cluster_size(3).allow_observers(true),
+        Host(3 | 4) => config.voters(VOTERS).role(Role::Observer),
+        _ => config.voters(VOTERS),
     });
     let (left, over) = (HostSet::of([4]), Host(3));
     hosts.sim.inject(FaultKind::Bridge { left, over }, secs(100));

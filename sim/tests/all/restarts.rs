@@ -114,7 +114,7 @@ fn next_holder_waits_after_restart_of_all_only_when_holders_are_external() {
 #[test]
 fn each_node_knows_time_until_locks_when_group_waits() {
     let mut sim = cluster(1, |host, config| match host {
-        Host(3) => config.role(Role::Observer),
+        Host(3) => config.cluster_size(3).role(Role::Observer),
         _ => config.cluster_size(3).external_holders(true),
     });
     for _ in 0..4 {
@@ -218,7 +218,7 @@ fn surplus_voters_are_reported_when_they_stay_for_a_minute() {
         for cluster in clusters.borrow().clone() {
             let (health, stats) =
                 sim.block_on(async { (cluster.health().await.unwrap(), cluster.stats().await.unwrap()) });
-            assert_eq!((health.problem, stats.surplus_voters), (problem, count));
+            assert_eq!((&health.problem, stats.surplus_voters), (&problem, count));
             assert!(
                 health.is_serving() && health.can_lock() && stats.can_decide == 1,
                 "{health:?}"

@@ -1,6 +1,6 @@
 //! Idle clusters are quiet, and large clusters work although each node talks only to its neighbours.
 
-use crate::secs;
+use crate::{named, secs};
 use quorate_core::{LockRequest, Role};
 use quorate_sim::{Duration, Link, NodeIndex, Stage, config};
 
@@ -36,12 +36,13 @@ fn idle_leader_stays_under_loss() {
 
 /// Starts three voters, and returns the observers once the sessions of their start have expired.
 fn with_observers(count: usize) -> (Stage, Vec<NodeIndex>) {
-    let voter = config().cluster_size(3).allow_observers(true);
-    let (mut sim, voters) = Stage::with_members(1, 3, voter);
-    let observer = config()
-        .role(Role::Observer)
-        .seed(sim.addr(voters[0]).to_string());
-    let observers = (0..count).map(|_| sim.start(observer.clone())).collect();
+    let mut sim = Stage::new(1);
+    for number in 0..3 {
+        sim.join(named(number));
+    }
+    assert!(sim.run_until(secs(5), Stage::is_whole));
+    let observers = (3..3 + count).map(|number| sim.join(named(number).role(Role::Observer)));
+    let observers = observers.collect();
     sim.run_for(secs(200));
     assert!(sim.is_whole());
     (sim, observers)

@@ -1,10 +1,10 @@
 //! Stories about locks in a cluster of three, whose steps depend on what happens. Each checks its results and how long
 //! they take.
 
+mod best_effort;
 mod bugs;
 mod contention;
 mod faults;
-mod succession;
 mod table;
 
 use crate::secs;
@@ -18,7 +18,7 @@ type Steps = fn(&mut Stage) -> StepResult;
 const NODES: usize = 3;
 /// `cluster_size` with a quorum.
 const QUORUM: u8 = NODES as u8;
-/// `cluster_size` without a quorum.
+/// `cluster_size` for best-effort locks.
 const BEST_EFFORT: u8 = 0;
 
 /// Runs a story without the checkers, and then with them. The checkers must not change the run.
@@ -36,6 +36,8 @@ fn run_once(cluster_size: u8, checkers: bool, steps: Steps) -> u64 {
     let builder = Sim::builder().schedule(schedule).checkers(checkers);
     let mut cluster = Stage::build(builder, |_| Contender::default());
     cluster.settle().unwrap();
+    let are_seated = |cluster: &Stage| cluster.voters().iter().all(|&node| cluster.replica(node).is_seated());
+    cluster.wait_until("all voters have a seat", secs(5), are_seated).unwrap();
     steps(&mut cluster).unwrap();
     cluster.heal();
     cluster.run_for(secs(60));

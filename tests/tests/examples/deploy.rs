@@ -53,10 +53,8 @@ fn kubernetes() -> Deployment {
     let port = service["ports"][0]["port"].as_integer().unwrap();
     assert_eq!(env["QUORATE_SEEDS"], format!("{nodes}:{port}"));
     assert_eq!(env["QUORATE_BIND"], format!("[::]:{port}"));
-    assert_eq!(
-        set["replicas"].as_integer().unwrap().to_string(),
-        env["QUORATE_CLUSTER_SIZE"]
-    );
+    let pods: Vec<_> = (0..set["replicas"].as_integer().unwrap()).map(name).collect();
+    assert_eq!(env["QUORATE_VOTERS"], pods.join(","));
     assert_eq!(set["podManagementPolicy"].as_str(), Some("Parallel"));
 
     Deployment {
@@ -68,6 +66,11 @@ fn kubernetes() -> Deployment {
         // Kubernetes sends it unless the image names another one.
         stop: Signal::TERM,
     }
+}
+
+/// Returns the name of a pod of the StatefulSet.
+fn name(index: i64) -> String {
+    format!("web-service-{index}")
 }
 
 fn text(value: &Yaml<'_>) -> String {
@@ -104,11 +107,15 @@ struct Replica {
 }
 
 impl Replica {
-    /// Starts a replica. Only its addresses and the directory of its key differ from the deployment.
-    fn start(deployment: &Deployment, secrets: &Path, seed: Option<&str>) -> Self {
+    /// Starts a replica. Only its addresses, `max_ttl` and the directory of its key differ from the deployment.
+    fn start(deployment: &Deployment, index: i64, secrets: &Path, seed: Option<&str>) -> Self {
         let program = Path::new(&deployment.command).file_name().unwrap();
         let mut command = Command::new(PROGRAMS.join(program));
         command.envs(&deployment.env);
+        assert!(deployment.env.contains_key("QUORATE_NAME"));
+        command.env("QUORATE_NAME", name(index));
+        // A new cluster waits this long before it grants locks.
+        command.env("QUORATE_MAX_TTL", "10s");
         let key = &deployment.env["QUORATE_KEY_FILE"];
         let key = key
             .strip_prefix(&deployment.secrets)
@@ -184,8 +191,10 @@ fn until_ok(http: &str, request: &str) -> String {
 /// Starts three replicas, and stops one while it has an open request and an open stream.
 fn start_and_stop(deployment: &Deployment) {
     let secrets = Secrets::new();
-    let mut first = Replica::start(deployment, &secrets.0, None);
-    let others = [0, 1].map(|_| Replica::start(deployment, &secrets.0, Some(&first.node)));
+    let mut first = Replica::start(deployment, 0, &secrets.0, None);
+    // One of three replicas has no quorum, but it is ready.
+    until_ok(&first.http, &format!("GET {}", deployment.ready));
+    let others = [1, 2].map(|index| Replica::start(deployment, index, &secrets.0, Some(&first.node)));
     for replica in others.iter().chain([&first]) {
         until_ok(&replica.http, &format!("GET {}", deployment.live));
         until_ok(&replica.http, &format!("GET {}", deployment.ready));

@@ -23,7 +23,12 @@ struct TestNode {
 
 impl TestNode {
     fn new() -> Self {
-        let mut node = Self::member_of(1);
+        Self::alone(Self::config(1))
+    }
+
+    /// Creates the only member of a cluster, and waits until it grants locks.
+    fn alone(config: Config) -> Self {
+        let mut node = Self::start(config);
         let cluster = node.cluster.clone();
         node.run(cluster.ready()).unwrap();
         // Waits until the group grants locks.
@@ -34,8 +39,15 @@ impl TestNode {
 
     /// Creates one member of a cluster of this size. The other members never start, so its lock queries get no answer.
     fn member_of(cluster_size: u8) -> Self {
+        Self::start(Self::config(cluster_size))
+    }
+
+    fn config(cluster_size: u8) -> Config {
+        Config::default().insecure().local().cluster_size(cluster_size)
+    }
+
+    fn start(config: Config) -> Self {
         let io = FakeIo::default();
-        let config = Config::default().insecure().local().cluster_size(cluster_size);
         let (cluster, driver) = Driver::new(Setup::new(config, [7; 32]), io.clone()).unwrap();
         let driver = Some(driver);
         Self { cluster, driver, io }

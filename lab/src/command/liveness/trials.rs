@@ -80,11 +80,8 @@ fn lease(ttl: Duration) -> Duration {
     ttl + ttl * u32::from(config().drift_permille) / 1_000
 }
 
-fn voter(size: usize, surge: usize) -> Config {
-    config()
-        .cluster_size(size as u8)
-        .surge(surge as u8)
-        .seed("cluster.sim")
+fn voter(size: usize) -> Config {
+    config().cluster_size(size as u8).seed("cluster.sim")
 }
 
 /// Returns the builder of a run. Tests use the checkers. The command does not, because it runs many more seeds.

@@ -57,7 +57,7 @@ fn replica_change_is_reported_when_state_goes_back() {
     for (corrupt, expected) in cases {
         let mut after = summary();
         corrupt(&mut after);
-        match check_raft_id(&summary(), &after, false) {
+        match check_raft_id(&summary(), &after) {
             Err(error) => assert!(!expected.is_empty() && error.contains(expected), "{error}"),
             // A new replica may change everything else.
             Ok(()) => assert_eq!(expected, ""),
@@ -65,12 +65,12 @@ fn replica_change_is_reported_when_state_goes_back() {
     }
     let mut older = summary();
     older.raft_id.generation = 2;
-    let error = check_raft_id(&older, &summary(), false).unwrap_err();
+    let error = check_raft_id(&older, &summary()).unwrap_err();
     assert!(error.contains("continues as"), "{error}");
     // A different vote in a later term is correct.
     let mut later = summary();
     (later.term, later.vote) = (4, Some(raft_id(3)));
-    assert_eq!(check_raft_id(&summary(), &later, false), Ok(()));
+    assert_eq!(check_raft_id(&summary(), &later), Ok(()));
 }
 
 #[test]
@@ -173,7 +173,7 @@ impl TestCluster {
             sim.node_of(node)
                 .replica()
                 .decisions()
-                .is_some_and(|decisions| decisions.gate.is_open())
+                .is_some_and(|decisions| decisions.is_open)
         };
         assert!([A, B, C].into_iter().all(open));
         Self(sim)
@@ -200,14 +200,14 @@ impl TestCluster {
 }
 
 #[test]
-fn abandoned_group_is_reported_when_other_is_open() {
+fn conflict_is_reported_when_no_other_group_exists() {
     let cluster = TestCluster::new();
     let group = cluster.group();
     let reason = AbandonReason::Conflict;
     cluster.expect_event_violation(
         B,
         Event::Cluster(ClusterEvent::GroupAbandoned { group, reason }),
-        "no conflicting group was closed",
+        "has met no group with a higher rank",
     );
     let cluster = TestCluster::new();
     let conflict = Event::Cluster(ClusterEvent::ConflictDetected {

@@ -63,7 +63,9 @@ impl Membership {
             return Ok(());
         }
         let missing = world.processes().find(|&(subject, peer)| {
+            // A fault can remove a member again before the process is ready.
             subject != index
+                && !own.members.contains_key(&subject)
                 && peer.is_live()
                 && peer.member
                 && compatible(&process.config, &peer.config)

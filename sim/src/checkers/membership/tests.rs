@@ -153,8 +153,14 @@ fn member_list_is_reported_when_events_differ() {
 
 /// Returns two members that list each other. The checkers have seen only that both started, and that A added B.
 fn pair() -> (Sim, CheckerSet) {
+    pair_with(0)
+}
+
+/// As [`pair`]. With a `cluster_size` of 2, neither member waits for a replacement when it leaves.
+fn pair_with(cluster_size: u8) -> (Sim, CheckerSet) {
     let started = |seed| {
-        let mut sim = Sim::builder().seed(seed).hosts(2).checkers(false).build();
+        let builder = Sim::builder().seed(seed).hosts(2).checkers(false);
+        let mut sim = builder.config(move |_, config| config.cluster_size(cluster_size)).build();
         sim.run_for(secs(5));
         sim
     };
@@ -266,7 +272,7 @@ fn event_about_own_state_is_reported_when_wrong() {
         "never existed",
     );
     let reasons = vec![QuarantineReason::Setting {
-        name: "surge",
+        name: "cluster_size",
         ours: 0,
         theirs: 1,
     }];
@@ -383,7 +389,7 @@ fn members_are_reported_when_kept_after_isolation() {
 
 #[test]
 fn leaving_is_reported_when_too_slow() {
-    let (mut sim, mut checkers) = pair();
+    let (mut sim, mut checkers) = pair_with(2);
     let command = &Command::Leave;
     checkers.observe(&sim, &SimEvent::Command { node: A, command });
     let late = Duration::ZERO;
@@ -479,7 +485,7 @@ fn wrong_details_are_reported_at_end() {
 
 #[test]
 fn leaving_is_reported_when_acknowledgements_are_ignored() {
-    let (mut sim, mut checkers) = pair();
+    let (mut sim, mut checkers) = pair_with(2);
     let leaving = sim
         .node_of(B)
         .member(sim.id(A))

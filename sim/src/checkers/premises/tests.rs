@@ -134,7 +134,7 @@ fn step_is_reported_when_the_message_for_it_has_not_arrived() {
     expect_rule("(fresh voters)", |content| {
         without(content, |message| *message == Message::BootstrapRequest)
     });
-    expect_rule("(surge)", |content| {
+    expect_rule("creates a group with 1 votes", |content| {
         without(content, |message| {
             matches!(message, Message::BootstrapVote { .. })
         })

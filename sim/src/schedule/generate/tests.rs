@@ -26,7 +26,7 @@ fn same_seed_draws_same_schedule() {
 #[test]
 fn every_kind_has_one_plan() {
     let mut names: Vec<_> = draws::PLANS.iter().map(|plan| plan.name).collect();
-    let run = drawn_schedules().find(|run| run.surge > 0).unwrap();
+    let run = drawn_schedules().find(|run| run.witness).unwrap();
     for plan in draws::PLANS {
         let drawn = (0..100).find_map(|number| plan.draw(&mut Random::new(1, "test", number), &run));
         assert_eq!(drawn.unwrap().1.name(), plan.name);
@@ -148,8 +148,9 @@ fn single_allowed_kind_occurs_often() {
             ..Draw::default()
         };
         let (mut runs_with_fault, mut faults) = (0, 0);
-        for seed in 0..40 {
-            let schedule = Schedule::draw(seed, &options);
+        let needs_witness = matches!(*name, "witness" | "delete-record" | "max-ttl");
+        let schedules = (0..).map(|seed| Schedule::draw(seed, &options));
+        for schedule in schedules.filter(|run| run.witness || !needs_witness).take(40) {
             assert!(schedule.faults.iter().all(|fault| fault.kind.name() == *name));
             runs_with_fault += usize::from(!schedule.faults.is_empty());
             faults += schedule.faults.len();
@@ -178,7 +179,7 @@ fn number_of_faults_follows_its_distribution() {
     let at = |permille: usize| counts[permille * counts.len() / 1000];
     let percentiles = [at(0), at(50), at(100), at(500), at(900), at(940), at(999)];
     println!("faults in a run, 0 5 10 50 90 94 99.9 %: {percentiles:?}");
-    assert!(at(50) <= 16 && at(100) >= 10 && (25..=40).contains(&at(500)) && at(900) <= 65 && at(970) >= 80);
+    assert!(at(50) <= 20 && at(100) >= 14 && (32..=47).contains(&at(500)) && at(900) <= 75 && at(970) >= 90);
     assert!(at(999) <= 600);
 }
 
@@ -199,8 +200,9 @@ fn every_kind_occurs_in_some_runs_only() {
     println!("{runs:?}");
     for name in FaultKind::NAMES {
         let share = share(runs.get(name).copied().unwrap_or(0));
-        // Several combinations add crashes.
-        let most = if *name == "crash" { 0.62 } else { 0.53 };
+        // Several combinations add crashes, and the platform adds the other three kinds.
+        let is_added = matches!(*name, "crash" | "leave" | "split" | "crowd");
+        let most = if is_added { 0.63 } else { 0.53 };
         assert!((0.05..most).contains(&share), "{name} in {share} of the runs");
     }
 }
@@ -212,9 +214,10 @@ fn cluster_settings_have_expected_shares() {
     let is_near = |share: f64, expected: f64| (share - expected).abs() < 0.04;
     assert!(is_near(count(|run| run.crypto == Crypto::Real), 1.0 / 16.0));
     assert!(is_near(count(|run| run.fast), 0.5));
-    assert!(is_near(count(|run| run.by_name), 0.75));
+    assert!(is_near(count(|run| run.by_name), 0.375 + 0.625 * 0.75));
     assert!(is_near(count(|run| run.observers > 0), 0.25));
-    assert!(is_near(count(|run| run.cluster_size == 0), 0.125));
+    assert!(is_near(count(|run| run.cluster_size == 0), 0.5));
+    assert!(is_near(count(|run| run.witness), 0.375));
     assert!(is_near(
         count(|run| run.workload == Workload::default()),
         1.0 / 16.0
@@ -228,20 +231,13 @@ fn cluster_settings_have_expected_shares() {
     }
 }
 
-/// The assumption under which groups bootstrap: there are never more living voters than seats, except for one during a
-/// surge.
+/// The assumption under which groups bootstrap: there are never more living voters than seats.
 #[test]
 fn voters_never_exceed_seats() {
     for schedule in drawn_schedules() {
         let voters = schedule.hosts - schedule.observers;
         assert!(voters >= 1);
         assert!(schedule.cluster_size == 0 || usize::from(schedule.cluster_size) == voters);
-        let surges: Vec<_> = faults_of(&schedule, "surge").collect();
-        assert!(surges.is_empty() || schedule.cluster_size == 0 || schedule.surge > 0);
-        // The process that leaves after a surge has departed before the next one.
-        let is_apart = |pair: &[&Fault]| pair[0].end() + LEAVE_TIME < pair[1].at;
-        assert!(surges.windows(2).all(is_apart));
-        assert!(schedule.surge <= schedule.max_surge());
     }
 }
 
@@ -276,8 +272,7 @@ fn group_settings_have_expected_shares() {
         count(|run| run.max_ttl == Duration::from_secs(30)),
     );
     assert!((0.85..0.97).contains(&short) && (short + long - 1.0).abs() < 1e-9);
-    assert!((0.4..0.6).contains(&count(|run| run.surge > 0)));
-    assert!((0.4..0.6).contains(&count(|run| run.allow_observers)));
+    assert!((0.28..0.39).contains(&count(|run| run.voters)));
     assert!((0.9..0.97).contains(&count(|run| run.workload.locks > 0)));
     // At least a quorum of hosts crash within half a second.
     let together = |run: &Schedule| {

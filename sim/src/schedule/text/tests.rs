@@ -27,16 +27,14 @@ impl Arbitrary for AnySchedule {
         schedule.observers = usize::arbitrary(g) % hosts;
         for _ in 0..g.size() % 20 {
             let mut kind = *g.choose(&FaultKind::blanks()).unwrap();
-            if kind == FaultKind::Surge {
-                schedule.cluster_size = schedule.cluster_size.max(3);
-                schedule.surge = schedule.surge.max(1);
-            }
             kind.each_field(&mut |_, field| fill(g, field, hosts));
             let at = time(g, chaos);
             let duration = time(g, chaos - at);
             schedule.faults.push(Fault::new(at, duration, kind));
         }
-        schedule.surge = schedule.surge.min(schedule.max_surge());
+        if schedule.witness {
+            schedule.cluster_size = 0;
+        }
         schedule.max_ttl = schedule.max_ttl.max(Duration::from_secs(1));
         Self(schedule)
     }
@@ -133,7 +131,7 @@ fn schedule_is_parsed_from_text() {
     let schedule = parse(text).unwrap();
     assert_eq!(
         schedule.to_string(),
-        "seed 0x2a\nhosts 3\nobservers 0\ncluster_size 0\nsurge 0\nmax_ttl 30s\nallow_observers false\nexternal_holders false\n\
+        "seed 0x2a\nhosts 3\nobservers 0\ncluster_size 0\nvoters false\nwitness false\nmax_ttl 30s\nexternal_holders false\n\
          fast false\nsmall false\ncrypto real\nby_name true\nprogram false\nsingle_faults 0\nchaos 120s\n\
          messages 60\nrequests 0\nlocks 0\nmax_size 0\n\
          1.5s +3s loss from=* to=0,1 permille=300\n\
@@ -198,7 +196,7 @@ fn error_has_position_and_allowed_values() {
         (
             "host 3",
             "line 1, column 1: 'host' is neither a time, where a fault begins, nor a setting: must be one of seed, \
-             hosts, observers, cluster_size, surge, max_ttl, allow_observers, external_holders, fast, small, crypto, by_name, program, single_faults, chaos, messages, requests, locks, max_size",
+             hosts, observers, cluster_size, voters, witness, max_ttl, external_holders, fast, small, crypto, by_name, program, single_faults, chaos, messages, requests, locks, max_size",
         ),
         (
             "1 crash host=0",
@@ -274,12 +272,8 @@ fn error_has_position_and_allowed_values() {
             "line 1, column 1: the end is 61s: must be no later than the end of chaos, 60s",
         ),
         (
-            "cluster_size 2\n1s surge",
-            "line 2, column 1: surge is 0: must be at least 1 where a process more than there are seats runs",
-        ),
-        (
-            "cluster_size 4\nsurge 2",
-            "line 2, column 1: surge is 2: must be 0 to 1, the seats that a quorum can do without",
+            "witness true\ncluster_size 4",
+            "line 2, column 1: cluster_size is 4: must be 0 with a witness",
         ),
         (
             "max_ttl 999ms",

@@ -1,6 +1,6 @@
 //! The stories detect deliberate bugs.
 
-use super::{BEST_EFFORT, QUORUM, contention, faults, run_once, succession, table};
+use super::{QUORUM, contention, faults, run_once, table};
 use crate::mutant::plant;
 use crate::secs;
 use std::panic::{UnwindSafe, catch_unwind};
@@ -116,34 +116,6 @@ fn stories_detect_bugs_without_checkers() {
             "woken-but-not-granted",
             table::listing_has_locks_that_match_its_filter,
         ),
-        (
-            "succession-forgets-table",
-            succession::locks_and_queues_stay_when_leader_crashes,
-        ),
-        (
-            "succession-forgets-table",
-            succession::locks_stay_when_leader_leaves,
-        ),
-        (
-            "older-group-stays",
-            succession::paused_leader_keeps_lock_when_another_takes_over,
-        ),
-        (
-            "missing-lock-not-reported",
-            succession::holder_loses_lock_when_next_leader_lacks_grant,
-        ),
-        (
-            "older-group-stays",
-            succession::one_holder_remains_when_partition_heals,
-        ),
-        (
-            "missing-lock-not-reported",
-            succession::one_holder_remains_when_partition_heals,
-        ),
-        (
-            "older-group-stays",
-            succession::late_member_loses_only_its_own_lock,
-        ),
     ];
     for &(bug, test) in cases {
         let message = failure(bug, test);
@@ -165,18 +137,4 @@ fn short_contention_detects_bug() {
     };
     test();
     failure("woken-but-not-granted", test);
-}
-
-/// The checkers know which locks a new group must take over from the earlier group.
-#[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
-fn checkers_detect_locks_forgotten_by_succession() {
-    for steps in [succession::leader_dies, succession::leader_leaves] {
-        let message = failure("succession-forgets-table", || run_once(BEST_EFFORT, true, steps));
-        assert!(
-            message.starts_with(&format!("{VIOLATION}consensus"))
-                && message.contains("without a lock that its creator knew"),
-            "{message}"
-        );
-    }
 }

@@ -361,7 +361,7 @@ fn lock_info_shows_units_and_waiters() {
 
 #[test]
 fn candidate_campaigns_again_after_temporary_refusal() {
-    let mut node = TestNode::new();
+    let mut node = TestNode::alone(TestNode::config(1).max_waiters(100));
     let cluster = node.cluster.clone();
     let guard = node.acquire("boss");
     let mut waiters: Vec<_> = (0..100)

@@ -3,7 +3,7 @@
 
 use super::{Client, FOREVER, Outcome, Trial, builder, lease, recovery_bound, start_voters, voter};
 use quorate_core::{ConsensusProblem, GroupId, LockRequest};
-use quorate_sim::{Duration, FaultKind, Host, Instant, Link, NodeIndex, config};
+use quorate_sim::{Config, WITNESS, Duration, FaultKind, Host, Instant, Link, NodeIndex, config};
 
 type Stage = quorate_sim::Stage<Client>;
 
@@ -120,11 +120,12 @@ pub(super) fn rows() -> Vec<Trial> {
         );
     }
     for n in [3, 5] {
-        for surge in [0, 1] {
+        for surge in [false, true] {
             for slow in [false, true] {
                 let pace = if slow { "slow" } else { "quick" };
+                let order = if surge { "with a witness and a surge" } else { "in place" };
                 row(
-                    format!("rolling update of {n}, surge {surge}, {pace}"),
+                    format!("rolling update of {n} {order}, {pace}"),
                     update_step_bound() * n as u32,
                     Box::new(move |seed| rolling_update(seed, n, surge, slow)),
                 );
@@ -134,11 +135,15 @@ pub(super) fn rows() -> Vec<Trial> {
     rows
 }
 
-fn start(seed: u64, size: usize, surge: usize) -> Stage {
+fn start(seed: u64, size: usize) -> Stage {
+    start_with(seed, size, voter(size))
+}
+
+fn start_with(seed: u64, size: usize, settings: Config) -> Stage {
     let app = Client {
         releases_at_once: true,
     };
-    start_voters(builder(seed), size, voter(size, surge), app)
+    start_voters(builder(seed), size, settings, app)
 }
 
 /// Runs until an open group, whose leader all running voters know, has granted a lock. Returns the time from `since` to
@@ -156,7 +161,7 @@ fn time_to_recovery(
             leader.is_some_and(|leader| {
                 stage
                     .decisions(leader)
-                    .is_ok_and(|decisions| decisions.gate.is_open())
+                    .is_ok_and(|decisions| decisions.is_open)
             })
         })?;
         let requester = stage.voters()[0];
@@ -204,7 +209,7 @@ fn settle(stage: &mut Stage) -> Result<(GroupId, u64), String> {
 
 /// Measures from the first start until a group grants a lock.
 fn cold_start(seed: u64, size: usize, missing: usize, loss: u16) -> Result<Outcome, String> {
-    let mut stage = start(seed, size, 0);
+    let mut stage = start(seed, size);
     stage.set_link(Link::default().loss(loss));
     for host in 0..missing {
         let host = Host((seed as usize + host) % size);
@@ -225,7 +230,7 @@ enum Victims {
 
 /// Measures from the moment at which some voters are killed. `restarted` of them restart, each after a random time.
 fn kill(seed: u64, size: usize, victims: Victims, restarted: usize) -> Result<Outcome, String> {
-    let mut stage = start(seed, size, 0);
+    let mut stage = start(seed, size);
     let (group, highest) = settle(&mut stage)?;
     let killed = match victims {
         Victims::Leader => vec![stage.leader()?],
@@ -301,7 +306,7 @@ fn candidate_killed(seed: u64, size: usize, step: Step) -> Result<Outcome, Strin
 
 /// Fails if the candidate could not be killed at `step`.
 fn try_candidate(seed: u64, size: usize, step: Step) -> Result<Outcome, String> {
-    let mut stage = start(seed, size, 0);
+    let mut stage = start(seed, size);
     let quorum = size / 2 + 1;
     if matches!(step, Step::HasVotes | Step::Grace) {
         // With all votes, the candidate would create the group at once. With all seats filled, there would be no
@@ -321,7 +326,7 @@ fn try_candidate(seed: u64, size: usize, step: Step) -> Result<Outcome, String> 
     };
     if let Step::Committed = step {
         let leader = await_commit(&mut stage)?;
-        if leader != candidate || stage.decisions(leader)?.gate.is_open() {
+        if leader != candidate || stage.decisions(leader)?.is_open {
             return Err("another voter leads, or the group is open".into());
         }
     }
@@ -379,7 +384,7 @@ fn await_bootstrap(stage: &mut Stage, size: usize, cut_off: usize) -> Result<Nod
 /// Measures from the end of ten minutes in which no voter reached another.
 fn isolation(seed: u64, size: usize) -> Result<Outcome, String> {
     const CUT: Duration = Duration::from_secs(600);
-    let mut stage = start(seed, size, 0);
+    let mut stage = start(seed, size);
     let (group, highest) = settle(&mut stage)?;
     stage.isolate_all();
     stage.run_for(CUT);
@@ -389,7 +394,7 @@ fn isolation(seed: u64, size: usize) -> Result<Outcome, String> {
     };
     let is_isolated = |node| {
         let status = stage.node_of(node).status(stage.now()).consensus;
-        status.group_lost && status.problem == Some(no_quorum)
+        status.group_lost && status.problem.as_ref() == Some(&no_quorum)
     };
     if stage.leaders().next().is_some() || !stage.voters().into_iter().all(is_isolated) {
         return Err("a voter does not report its isolation".into());
@@ -404,8 +409,9 @@ fn isolation(seed: u64, size: usize) -> Result<Outcome, String> {
 }
 
 /// Measures from the start of a rolling update until the group grants a lock to one of the new processes.
-fn rolling_update(seed: u64, size: usize, surge: usize, slow: bool) -> Result<Outcome, String> {
-    let mut stage = start(seed, size, surge);
+fn rolling_update(seed: u64, size: usize, surge: bool, slow: bool) -> Result<Outcome, String> {
+    let settings = if surge { voter(0).witness(WITNESS) } else { voter(size) };
+    let mut stage = start_with(seed, size, settings.clone());
     let (group, highest) = settle(&mut stage)?;
     let begin = stage.now();
     // Slow rolling updates wait until each new voter is settled.
@@ -419,8 +425,7 @@ fn rolling_update(seed: u64, size: usize, surge: usize, slow: bool) -> Result<Ou
     let mut free_addr = None;
     for node in stage.voters() {
         let addr = stage.addr(node);
-        let settings = voter(size, surge);
-        if surge > 0 {
+        if surge {
             let new = match free_addr {
                 Some(addr) => stage.start_at(addr, settings.clone()),
                 None => stage.start(settings.clone()),
@@ -432,8 +437,8 @@ fn rolling_update(seed: u64, size: usize, surge: usize, slow: bool) -> Result<Ou
             !stage.is_running(node)
         })?;
         free_addr = Some(addr);
-        if surge == 0 {
-            let new = stage.start_at(addr, settings);
+        if !surge {
+            let new = stage.start_at(addr, settings.clone());
             await_settled(&mut stage, new);
         }
     }
@@ -493,7 +498,7 @@ mod tests {
     #[test]
     fn rolling_updates_keep_group() {
         for size in [3, 5] {
-            for (surge, slow) in [(0, false), (0, true), (1, false), (1, true)] {
+            for (surge, slow) in [(false, false), (false, true), (true, false), (true, true)] {
                 assert_recovers(1, secs(20) * size as u32, |seed| {
                     rolling_update(seed, size, surge, slow)
                 });

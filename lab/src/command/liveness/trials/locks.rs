@@ -88,7 +88,7 @@ fn start(seed: u64, cluster_size: usize) -> Stage {
     start_voters(
         builder(seed),
         SIZE,
-        voter(cluster_size, 0).max_waiters(WAITERS),
+        voter(cluster_size).max_waiters(WAITERS),
         app,
     )
 }

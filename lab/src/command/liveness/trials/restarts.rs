@@ -84,7 +84,7 @@ pub(super) fn rows() -> Vec<Trial> {
 /// Runs a trial on a settled cluster. The result is wrong if the group changed.
 fn outcome(seed: u64, size: usize, bound: Duration, run: Run) -> Result<Outcome, String> {
     // Without checkers, so that tests show that the trial itself detects deliberate bugs.
-    let mut stage = start_voters(builder(seed).checkers(false), size, voter(size, 0), User);
+    let mut stage = start_voters(builder(seed).checkers(false), size, voter(size), User);
     stage.run_for(Duration::from_secs(5));
     let moment = stage.random_time(Duration::from_secs(1));
     stage.run_for(moment);
@@ -129,7 +129,7 @@ fn longest_gap(stage: &mut Stage, since: Instant) -> Duration {
 fn replace(stage: &mut Stage, node: NodeIndex) -> Result<(), String> {
     stage.wait_until("it has ended", WAIT_BOUND, |stage| !stage.is_running(node))?;
     let (addr, size) = (stage.addr(node), stage.world().process(node).config.cluster_size);
-    stage.start_at(addr, voter(size.into(), 0));
+    stage.start_at(addr, voter(size.into()));
     Ok(())
 }
 

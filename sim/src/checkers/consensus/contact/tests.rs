@@ -4,13 +4,10 @@
 use super::*;
 use crate::checkers::consensus::Shared;
 use crate::checkers::testing::{A, B, C, cluster, expect_error, secs};
-use crate::observe::{Observer, SimEvent};
-use crate::run::run_observed;
 use crate::schedule::Schedule;
 use crate::sim::Sim;
-use quorate_core::GroupId;
+use crate::world::Process;
 use quorate_core::raft::Position;
-use std::collections::BTreeMap;
 
 /// Runs an open group of three with and without the bug. Expects a violation that contains `expected` only with it.
 #[track_caller]
@@ -86,23 +83,6 @@ fn candidate_is_reported_when_it_had_no_prevotes() {
     };
     let expected = "but at most 0 other seats accepted its pre-vote";
     expect_violation_only_with("removed-node-raises-terms", cut_off, expected);
-}
-
-#[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
-fn departed_leader_is_reported_when_no_voter_takes_over() {
-    for planted in [None, Some("departed-leader-awaited")] {
-        let _planted = crate::mutant::plant(planted);
-        let schedule = Schedule::calm(7, 3);
-        let mut sim = Sim::builder().schedule(schedule).collect_violations().build();
-        sim.run_for(secs(10));
-        let [leader, ..] = leader_first(&sim);
-        sim.with(leader, |cx| cx.leave());
-        sim.run_for(secs(10));
-        let violation = sim.violations().first().map(|violation| &violation.message);
-        let is_reported = violation.is_some_and(|message| message.contains("still follows"));
-        assert_eq!(is_reported, planted.is_some(), "{violation:?}");
-    }
 }
 
 #[test]
@@ -183,51 +163,9 @@ locks 267
 
 #[test]
 #[ignore = "takes long: .ci/run runs it"]
-fn replica_may_answer_and_join_another_group_without_quorum() {
-    // About one seed in fifteen shows it. The search begins with one that did.
-    let seed_found = (21..221).find(|&seed| {
+fn best_effort_groups_break_no_rule_under_heavy_loss() {
+    for seed in 21..41 {
         let schedule: Schedule = LOSSY.parse().expect("the schedule is valid");
-        let schedule = Schedule { seed, ..schedule };
-        let (report, changes) = run_observed(&schedule, true, GroupChanges::default());
-        assert_eq!(report.violation, None);
-        changes.after_reply
-    });
-    assert!(
-        seed_found.is_some(),
-        "the situation no longer occurs: find another schedule"
-    );
-}
-
-/// Detects an answer that the rule for rounds would report: the leader has it from a replica that has confirmed no
-/// entry, and that replica now belongs to another group.
-#[derive(Default)]
-struct GroupChanges {
-    groups: BTreeMap<RaftId, Option<GroupId>>,
-    after_reply: bool,
-}
-
-impl Observer for GroupChanges {
-    fn name(&self) -> &'static str {
-        "went"
-    }
-
-    fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String> {
-        let settled = match *sim_event {
-            SimEvent::Settled { node } => world.process(node).node(),
-            _ => None,
-        };
-        let Some(replica) = settled.map(Node::replica) else {
-            return Ok(());
-        };
-        self.groups.insert(replica.id(), replica.group());
-        let peers = replica.leadership().into_iter().flat_map(Leadership::peers);
-        let mut answered = peers.filter(|(_, progress)| progress.matched() == 0 && progress.round() > 0);
-        let changes = answered.any(|(raft_id, _)| {
-            self.groups
-                .get(&raft_id)
-                .is_some_and(|&group| group != replica.group())
-        });
-        self.after_reply |= changes;
-        Ok(())
+        assert_eq!(crate::run(&Schedule { seed, ..schedule }, true).violation, None);
     }
 }

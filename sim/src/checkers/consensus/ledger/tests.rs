@@ -12,11 +12,15 @@ pub(in crate::checkers::consensus) fn raft_id(number: u8) -> RaftId {
 }
 
 pub(in crate::checkers::consensus) const RULES: Rules = Rules {
-    best_effort: false,
+    mode: LockMode::ClusterSize,
     seats: 3,
-    surge: 0,
-    observers: false,
     grace: Duration::from_secs(10),
+};
+
+const WITNESS_RULES: Rules = Rules {
+    mode: LockMode::Witness,
+    seats: 0,
+    ..RULES
 };
 
 /// The state of a replica.
@@ -69,7 +73,7 @@ impl FakeReplica {
             decisions: Decisions {
                 bootstrap: bootstrap.clone(),
                 seats: bootstrap.seats.clone(),
-                gate: Gate::Initial,
+                is_open: false,
             },
             table: Table::new(token_base),
             entries: Vec::new(),
@@ -112,12 +116,10 @@ impl FakeReplica {
         for at in self.summary.commit + 1..=index {
             let decisions = &mut self.decisions;
             match self.entries[at as usize - 1].command {
-                Command::Open => decisions.gate = Gate::Open,
-                Command::Close => decisions.gate = Gate::Closed,
+                Command::Open => decisions.is_open = true,
                 Command::Seat(change) => decisions.seats.apply(change),
                 Command::Data(ref data) => {
-                    self.table
-                        .apply(&Change::from_entry(data).unwrap(), decisions.gate.is_open());
+                    self.table.apply(&Change::from_entry(data).unwrap());
                 }
                 _ => {}
             }
@@ -221,7 +223,7 @@ fn bootstrapped_group(rules: Rules) -> (TestLedger, [FakeReplica; 3]) {
     (test, [a, b, c])
 }
 
-/// Returns an entry that grants a lock if the group is open.
+/// Returns an entry that grants a lock.
 pub(in crate::checkers) fn acquire(owner: RaftId) -> Command {
     let spec = LockSpec {
         key: LockKey::new("a").unwrap(),
@@ -248,11 +250,7 @@ fn correct_group_is_accepted() {
     a.append(Command::Open);
     a.append(acquire(raft_id(3)));
     let diff = test.check(&a).unwrap();
-    let skipped = RareEvent::Opened {
-        skipped: true,
-        reopened: false,
-    };
-    assert_eq!(diff.rare_events, [skipped]);
+    assert_eq!(diff.rare_events, [RareEvent::Opened { skipped: true }]);
     let mut b = a.follower(2);
     test.check(&b).unwrap();
     a.commit(3);
@@ -404,12 +402,15 @@ fn commit_is_reported_when_quorum_is_missing() {
     test.check_all(&[&a, &a.follower(4)]);
     a.commit(2);
     test.expect_violation(&a, "is committed by 1 seats: a quorum is 2");
-    // With a surge, the commit of `Bootstrap` needs one more replica.
-    let mut a = FakeReplica::creator(1, &[1, 2, 3], 100);
-    let mut test = TestLedger::new(&a, Rules { surge: 1, ..RULES }, at(1));
-    test.check_all(&[&a, &a.follower(2)]);
+    // Without fixed seats, the quorum is a majority of the filled seats.
+    let mut a = FakeReplica::creator(1, &[1], 100);
+    let mut test = TestLedger::new(&a, WITNESS_RULES, at(1));
     a.commit(1);
-    test.expect_violation(&a, "by 2 of the replicas that it names: must be 3");
+    test.check(&a).unwrap();
+    a.append(Command::Seat(SeatChange::Fill(raft_id(2))));
+    test.check(&a).unwrap();
+    a.commit(2);
+    test.expect_violation(&a, "is committed by 1 seats: a quorum is 2");
 }
 
 #[test]
@@ -452,9 +453,8 @@ fn commit_is_reported_when_another_entry_was_committed() {
 #[test]
 fn state_is_reported_when_log_implies_another() {
     type Corrupt = fn(&mut Decisions, &mut Table);
-    let corruptions: [Corrupt; 4] = [
-        |decisions, _| decisions.gate = Gate::Closed,
-        |decisions, _| decisions.gate = Gate::Initial,
+    let corruptions: [Corrupt; 3] = [
+        |decisions, _| decisions.is_open = false,
         |_, table| *table = Table::new(100),
         |decisions, _| decisions.seats = Seats::default(),
     ];
@@ -500,28 +500,19 @@ fn seat_change_is_reported_when_previous_is_pending() {
 #[test]
 fn open_is_reported_when_grace_may_not_be_skipped() {
     // The grace may not be skipped, but it has passed.
-    let surge = Rules { surge: 1, ..RULES };
-    let (mut test, [mut a, ..]) = bootstrapped_group(surge);
+    let voters = Rules {
+        mode: LockMode::Voters,
+        ..RULES
+    };
+    let (mut test, [mut a, ..]) = bootstrapped_group(voters);
     test.now = at(11);
     a.append(Command::Open);
     let diff = test.check(&a).unwrap();
     assert_eq!(diff.opened_since, Some(at(1)));
-    let cases = [
-        (surge, "`surge` is not 0"),
-        (
-            Rules {
-                observers: true,
-                ..RULES
-            },
-            "observers may hold locks",
-        ),
-    ];
-    for (rules, expected) in cases {
-        let (mut test, [mut a, ..]) = bootstrapped_group(rules);
-        test.now = at(10);
-        a.append(Command::Open);
-        test.expect_violation(&a, expected);
-    }
+    let (mut test, [mut a, ..]) = bootstrapped_group(voters);
+    test.now = at(10);
+    a.append(Command::Open);
+    test.expect_violation(&a, "observers may hold locks");
     // `Bootstrap` names two of three seats. Then: two of three replicas have stored it. Then: one had requested a
     // token before.
     let mut a = FakeReplica::creator(1, &[1, 2], 100);
@@ -544,36 +535,6 @@ fn open_is_reported_when_grace_may_not_be_skipped() {
 }
 
 #[test]
-fn closed_group_waits_again_under_each_leader() {
-    let closed = || {
-        let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
-        a.append(Command::Open);
-        test.now = at(20);
-        a.append(Command::Close);
-        let (b, c) = (a.follower(2), a.follower(3));
-        test.check_all(&[&a, &b, &c]);
-        (test, [a, b, c])
-    };
-    let (mut test, [mut a, ..]) = closed();
-    test.now = at(29);
-    a.append(Command::Open);
-    test.expect_violation(&a, "though it was closed");
-    let (mut test, [mut a, ..]) = closed();
-    test.now = at(30);
-    a.append(Command::Open);
-    test.check(&a).unwrap();
-    let (mut test, [_, mut b, mut c]) = closed();
-    test.now = at(25);
-    c.vote_for(2, 2);
-    test.check(&c).unwrap();
-    b.become_leader(2);
-    test.check(&b).unwrap();
-    test.now = at(31);
-    b.append(Command::Open);
-    test.expect_violation(&b, "after 6.000 s instead of 10.000 s");
-}
-
-#[test]
 fn seats_are_reported_when_they_do_not_follow_from_log() {
     let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
     a.append(Command::Seat(SeatChange::Empty(raft_id(3))));
@@ -585,9 +546,8 @@ fn seats_are_reported_when_they_do_not_follow_from_log() {
 
 #[test]
 fn open_group_does_not_yield_to_one_that_never_opened() {
-    let group = |created: u64, commands: &[Command]| {
+    let group = |commands: &[Command]| {
         let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
-        test.now = at(created);
         for command in commands {
             a.append(command.clone());
         }
@@ -596,10 +556,21 @@ fn open_group_does_not_yield_to_one_that_never_opened() {
         test.check(&a).unwrap();
         test.ledger
     };
-    let ours = group(20, &[Command::Open]);
-    assert!(!ours.may_yield_to(&group(60, &[Command::Close])));
-    // The other group may not have known yet that this one was open, or was open itself.
-    assert!(ours.may_yield_to(&group(30, &[Command::Close])));
-    assert!(ours.may_yield_to(&group(60, &[Command::Open, Command::Close])));
-    assert!(group(20, &[Command::Noop]).may_yield_to(&group(60, &[Command::Close])));
+    let ours = group(&[Command::Open, acquire(raft_id(1))]);
+    assert!(!ours.may_yield_to(&group(&[Command::Noop])));
+    assert!(ours.may_yield_to(&group(&[Command::Open])));
+    // The other group may not have known yet that this one was open.
+    assert!(group(&[Command::Open]).may_yield_to(&group(&[Command::Noop])));
+    assert!(group(&[Command::Noop]).may_yield_to(&group(&[Command::Noop])));
+}
+
+#[test]
+fn best_effort_group_yields_only_to_older_group() {
+    let rules = Rules {
+        mode: LockMode::BestEffort,
+        ..WITNESS_RULES
+    };
+    let group = |token_base| TestLedger::new(&FakeReplica::creator(1, &[1], token_base), rules, at(1)).ledger;
+    assert!(group(200).may_yield_to(&group(100)));
+    assert!(!group(100).may_yield_to(&group(200)));
 }

@@ -53,8 +53,7 @@ impl BootstrapTest {
             floor: base(floor_offset),
             ..leader.summary
         };
-        self.checker
-            .create(self.sim.world(), A, &before, &leader.view(), None)
+        self.checker.create(self.sim.world(), A, &before, &leader.view())
     }
 
     fn seats(&self) -> Seats {

@@ -1,4 +1,4 @@
-//! Without a quorum: rules for local leases when another group takes over.
+//! Best effort: rules for local leases when their holder follows the leader of another group.
 
 use super::{Locks, serving};
 use crate::checkers::truth::Truth;
@@ -98,45 +98,4 @@ fn are_connected(truth: &Truth, a: NodeIndex, b: NodeIndex, since: Instant) -> b
             || paths
                 .into_iter()
                 .all(|(from, to)| truth.path(from, to).lost_until < since))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::schedule::Schedule;
-    use crate::sim::Sim;
-    use quorate_core::LockRequest;
-
-    /// Crashes a leader whose successor has not received its last grant. Returns the first violation.
-    fn first_violation() -> Option<String> {
-        let builder = Sim::builder().schedule(Schedule::calm(0, 3)).collect_violations();
-        let mut sim = builder.build();
-        sim.run_for(Duration::from_secs(20));
-        let nodes: Vec<_> = sim.apps().map(|(index, _)| index).collect();
-        let (leaders, mut others): (Vec<_>, Vec<_>) = nodes
-            .into_iter()
-            .partition(|&node| sim.node_of(node).replica().leadership().is_some());
-        others.sort_by_key(|&node| sim.id(node));
-        sim.cut_one_way(leaders[0], others[0]);
-        let request = LockRequest::new("k").ttl(Duration::from_secs(30));
-        sim.with(others[1], |cx| cx.lock(request)).unwrap();
-        sim.run_for(Duration::from_millis(20));
-        sim.crash(leaders[0]);
-        sim.heal();
-        sim.run_for(Duration::from_secs(25));
-        let first = sim.violations().first()?;
-        Some(format!("{}: {}", first.source, first.message))
-    }
-
-    #[test]
-    #[ignore = "needs deliberate bugs: lab/README.md"]
-    fn holder_is_informed_when_new_leader_lacks_grant() {
-        assert_eq!(first_violation(), None);
-        let _planted = crate::mutant::plant(Some("missing-lock-not-reported"));
-        let result = first_violation().unwrap();
-        assert!(
-            result.starts_with("locks: ") && result.contains("receives no loss"),
-            "{result}"
-        );
-    }
 }

@@ -1,4 +1,4 @@
-//! Locks without `cluster_size`: another member takes over from the leader, or two groups meet.
+//! Best-effort locks: another member takes over from the leader, or two groups meet.
 
 use super::contention::contend;
 use super::{BEST_EFFORT, NODES, Stage, run};
@@ -17,11 +17,13 @@ fn request() -> LockRequest {
     LockRequest::new(KEY).wait(secs(120))
 }
 
-/// Returns when and why a lock was lost.
+/// Returns when and why the holder of a lock first learned that the lock ends.
 fn lost(cluster: &Stage, grant: Grant) -> Option<(Instant, LostReason)> {
     let mut events = cluster.lock_events(grant.node).iter();
     events.find_map(|&(at, ref event)| match *event {
-        LockEvent::Lost { id, reason, .. } if id == grant.id => Some((at, reason)),
+        LockEvent::Stop { id, reason, .. } | LockEvent::Lost { id, reason, .. } if id == grant.id => {
+            Some((at, reason))
+        }
         _ => None,
     })
 }
@@ -39,7 +41,7 @@ fn await_new_leader(cluster: &mut Stage, before: NodeIndex, within: Duration) ->
 
 #[track_caller]
 fn assert_held(cluster: &Stage, grants: &[Grant]) {
-    let lost_grant = grants.iter().find(|&&grant| !cluster.is_held(grant));
+    let lost_grant = grants.iter().find(|&&grant| !cluster.is_held(grant) || lost(cluster, grant).is_some());
     assert!(lost_grant.is_none(), "{lost_grant:?} is lost");
 }
 
@@ -74,11 +76,11 @@ fn simultaneous_requests_are_granted_in_turn() {
 /// The leader crashes while it holds a lock and other members hold locks and wait. Another leader takes over. Holders
 /// keep their locks, queues keep their order, and the lock of the crashed leader is free when its lease expires.
 #[test]
-pub(super) fn locks_and_queues_stay_when_leader_crashes() {
+fn locks_and_queues_stay_when_leader_crashes() {
     run(BEST_EFFORT, leader_dies);
 }
 
-pub(super) fn leader_dies(cluster: &mut Stage) -> StepResult {
+fn leader_dies(cluster: &mut Stage) -> StepResult {
     let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
     let ttl = secs(15);
     let own = cluster.acquire(leader, request().ttl(ttl))?;
@@ -89,12 +91,9 @@ pub(super) fn leader_dies(cluster: &mut Stage) -> StepResult {
     cluster.run_for(secs(7));
     let (crashed_at, counter) = (cluster.now(), cluster.counter()?);
     cluster.kill(leader, secs(600));
-    let bound = takeover_bound(cluster.config());
+    let bound = cluster.election_bound();
     await_new_leader(cluster, leader, bound)?;
-    assert!(
-        cluster.counter()? > counter,
-        "new tokens are not higher than earlier ones"
-    );
+    assert!(cluster.counter()? >= counter, "the token counter has fallen");
     // The new leader gives every lease its full length from the time at which it takes over.
     let free_at = crashed_at + bound + cluster.lease(ttl) + RETRY_BOUND;
     let first = cluster.await_grant(b, next, free_at.saturating_since(cluster.now()))?;
@@ -120,11 +119,11 @@ pub(super) fn leader_dies(cluster: &mut Stage) -> StepResult {
 /// The leader leaves the cluster, and then the next leader does. Another leader takes over at once. The waiter gets the
 /// departed leader's lock within a second, and no other lock is lost.
 #[test]
-pub(super) fn locks_stay_when_leader_leaves() {
+fn locks_stay_when_leader_leaves() {
     run(BEST_EFFORT, leader_leaves);
 }
 
-pub(super) fn leader_leaves(cluster: &mut Stage) -> StepResult {
+fn leader_leaves(cluster: &mut Stage) -> StepResult {
     for _ in 0..NODES - 1 {
         let leader = cluster.leader()?;
         let mut others = cluster.voters();
@@ -156,19 +155,25 @@ pub(super) fn leader_leaves(cluster: &mut Stage) -> StepResult {
 }
 
 /// The leader leaves the cluster, and the next leader leaves as soon as it leads. The last member takes over. It keeps
-/// its lock, and the next waiter gets it only after that.
+/// its lock.
 #[test]
 fn last_member_keeps_lock_when_two_leaders_leave() {
     run(BEST_EFFORT, |cluster| {
-        let (first, [second, last]) = (cluster.leader()?, followers_by_id(cluster)?);
-        let kept = cluster.acquire(last, request())?;
-        for (leader, next) in [(first, second), (second, last)] {
-            let host = cluster.host(leader);
-            cluster.inject(FaultKind::Leave { host }, secs(600));
-            cluster.wait_until("the next member leads", secs(1), |cluster| {
-                cluster.leaders().any(|node| node == next)
-            })?;
-        }
+        let (first, [a, b]) = (cluster.leader()?, cluster.followers()?);
+        let of_a = cluster.acquire(a, LockRequest::units(KEY, 1, 2))?;
+        let of_b = cluster.acquire(b, LockRequest::units(KEY, 1, 2))?;
+        let host = cluster.host(first);
+        cluster.inject(FaultKind::Leave { host }, secs(600));
+        let second = cluster.await_value("the next member leads", secs(1), |cluster| {
+            cluster.leaders().find(|&node| node != first)
+        })?;
+        let (own, kept) = if second == a { (of_a, of_b) } else { (of_b, of_a) };
+        cluster.release(second, own.id)?;
+        let host = cluster.host(second);
+        cluster.inject(FaultKind::Leave { host }, secs(600));
+        cluster.wait_until("the last member leads", secs(1), |cluster| {
+            cluster.leaders().any(|node| node == kept.node)
+        })?;
         cluster.run_for(secs(5));
         assert_held(cluster, &[kept]);
         assert!(
@@ -179,72 +184,59 @@ fn last_member_keeps_lock_when_two_leaders_leave() {
     });
 }
 
-/// Returns the followers. The first takes over when the leader goes.
-fn followers_by_id(cluster: &Stage) -> StepResult<[NodeIndex; 2]> {
-    let mut followers = cluster.followers()?;
-    followers.sort_by_key(|&node| cluster.id(node));
-    Ok(followers)
-}
-
-/// The last grant did not reach the next leader. The holder loses the lock as soon as it contacts the new leader, long
-/// before its lease expires, and another member gets the lock.
+/// The last grant has reached only one follower when the leader crashes. That follower leads next, and the holder keeps
+/// the lock.
 #[test]
-pub(super) fn holder_loses_lock_when_next_leader_lacks_grant() {
+fn holder_keeps_lock_when_one_follower_lacks_grant() {
     run(BEST_EFFORT, |cluster| {
-        let (leader, [successor, other]) = (cluster.leader()?, followers_by_id(cluster)?);
-        let kept = cluster.acquire(other, LockRequest::new("kept"))?;
+        let (leader, [behind, holder]) = (cluster.leader()?, cluster.followers()?);
         cluster.run_for(secs(1));
-        cluster.cut_one_way(leader, successor);
-        let granted = cluster.acquire(other, request().ttl(secs(30)))?;
+        cluster.cut_one_way(leader, behind);
+        let granted = cluster.acquire(holder, request().ttl(secs(30)))?;
         cluster.kill(leader, secs(600));
-        cluster.heal();
-        let bound = takeover_bound(cluster.config());
+        let bound = cluster.election_bound();
         let next = await_new_leader(cluster, leader, bound)?;
-        assert!(next == successor, "{next} takes over in place of {successor}");
-        cluster.wait_until("the holder loses the lock", ANNOUNCE_BOUND, |cluster| {
-            lost(cluster, granted).is_some()
-        })?;
-        let reason = lost(cluster, granted).map(|(_, reason)| reason);
-        assert!(
-            reason == Some(LostReason::Conflict),
-            "the holder lost the lock with {reason:?}"
-        );
-        let second_grant = cluster.acquire(successor, request())?;
-        assert!(
-            second_grant.token > granted.token,
-            "{second_grant:?} has a lower token than {granted:?}"
-        );
-        assert_held(cluster, &[kept]);
-        cluster.release(successor, second_grant.id)?;
-        cluster.release(other, kept.id)?;
+        assert!(next == holder, "{next} leads without the last grant");
+        let waiter = cluster.request_lock(behind, request())?;
+        cluster.run_for(secs(40));
+        assert_held(cluster, &[granted]);
+        cluster.release(holder, granted.id)?;
+        cluster.await_grant(behind, waiter, SOON)?;
+        cluster.release(behind, waiter)?;
         check_service(cluster)
     });
 }
 
-/// The leader is cut off, both sides grant the same lock, and the partition heals. The side with the new leader stays.
-/// The other holder loses the lock with a conflict, waits in the new queue, and gets the lock in turn.
+/// The leader is cut off and creates a new group. Both groups grant the same lock, and the partition heals. The older
+/// group stays. The other holder loses the lock with a conflict, waits in the queue, and gets a higher token in turn.
 #[test]
-pub(super) fn one_holder_remains_when_partition_heals() {
+fn one_holder_remains_when_partition_heals() {
     run(BEST_EFFORT, |cluster| {
         let (old, [a, b]) = (cluster.leader()?, cluster.followers()?);
         let own = cluster.acquire(old, LockRequest::new("its own").ttl(secs(30)))?;
         let kept = cluster.acquire(b, LockRequest::new("kept"))?;
         cluster.run_for(secs(5));
+        let older = cluster.replica(old).group();
         cluster.partition(&[old], &[a, b]);
         let bound = takeover_bound(cluster.config());
         cluster.wait_until("the other side has a leader", bound, |cluster| {
             cluster.leaders().any(|node| [a, b].contains(&node))
         })?;
+        cluster.wait_until("the cut-off member leads a new group", bound, |cluster| {
+            cluster.leaders().any(|node| node == old) && cluster.replica(old).group() != older
+        })?;
         cluster.run_for(ANNOUNCE_BOUND);
+        assert!(lost(cluster, own).is_some(), "a lock has outlived the change of its holder's group");
         let before = cluster.now();
         let ours = cluster.acquire(old, request().ttl(secs(30)))?;
         let theirs = cluster.acquire(a, request().ttl(secs(30)))?;
         let queued = cluster.request_lock(old, request())?;
         cluster.run_for(secs(1));
-        assert_held(cluster, &[own, kept, ours, theirs]);
+        assert_held(cluster, &[kept, ours, theirs]);
         cluster.heal();
         let merge_bound = cluster.config().tuning.heal_interval * 2 + ANNOUNCE_BOUND;
         await_new_leader(cluster, old, merge_bound)?;
+        assert!(cluster.replica(old).group() == older, "the younger group stays");
         cluster.wait_until("the other holder loses the lock", ANNOUNCE_BOUND, |cluster| {
             lost(cluster, ours).is_some()
         })?;
@@ -253,6 +245,7 @@ pub(super) fn one_holder_remains_when_partition_heals() {
             loss.is_some_and(|(at, reason)| at > before && reason == LostReason::Conflict),
             "the holder lost the lock with {loss:?}"
         );
+        cluster.release(old, ours.id)?;
         cluster.run_for(secs(10));
         assert_held(cluster, &[kept, theirs]);
         assert!(
@@ -274,7 +267,7 @@ pub(super) fn one_holder_remains_when_partition_heals() {
 /// The leader holds a lock and is paused until another leader has taken over. It keeps its lock, although it no longer
 /// leads.
 #[test]
-pub(super) fn paused_leader_keeps_lock_when_another_takes_over() {
+fn paused_leader_keeps_lock_when_another_takes_over() {
     run(BEST_EFFORT, |cluster| {
         let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
         let own = cluster.acquire(leader, request().ttl(secs(30)))?;
@@ -302,7 +295,7 @@ pub(super) fn paused_leader_keeps_lock_when_another_takes_over() {
 /// A new member reaches no other member at first, creates its own group, and gets a lock. When it joins the others,
 /// only its own lock is lost, and later tokens are higher than its token.
 #[test]
-pub(super) fn late_member_loses_only_its_own_lock() {
+fn late_member_loses_only_its_own_lock() {
     run(BEST_EFFORT, |cluster| {
         let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
         let held = cluster.acquire(a, request())?;
