@@ -227,7 +227,8 @@ impl Participant {
         }
         let mut own = None;
         for id in to {
-            let own = own.get_or_insert_with(|| self.announcer.announcement(view!(self, cx), self.phase.leader()));
+            let own =
+                own.get_or_insert_with(|| self.announcer.announcement(view!(self, cx), self.phase.leader()));
             self.peers.announce_to(cx, id, own);
         }
     }
@@ -360,7 +361,8 @@ impl Participant {
                 self.monitor.record_quorum(began);
             }
             // A change of the seats or of the leader should not wait for the next heartbeat.
-            self.wake_now |= leader.awaits_seat_change() || self.leaving.is_some() || self.witness.is_failing();
+            self.wake_now |=
+                leader.awaits_seat_change() || self.leaving.is_some() || self.witness.is_failing();
         }
     }
 
@@ -432,12 +434,19 @@ impl Participant {
             view.raft.opens_at()
         };
         // These instants stay after they have passed, if something else prevents a new group.
-        let replace_at = [self.monitor.replace_at(), self.locks.takeover_at().filter(|_| !view.is_served())];
+        let replace_at = [
+            self.monitor.replace_at(),
+            self.locks.takeover_at().filter(|_| !view.is_served()),
+        ];
         let deadlines = [
             phase,
             opens_at.map(|at| at.max(now)),
             self.monitor.poll_timeout(),
-            replace_at.into_iter().flatten().filter(|&at| at > self.handled_at).min(),
+            replace_at
+                .into_iter()
+                .flatten()
+                .filter(|&at| at > self.handled_at)
+                .min(),
             self.witness.poll_timeout(view, self.is_closing()),
             self.client.poll_timeout(),
             self.leases_timeout(),

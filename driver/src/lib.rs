@@ -78,8 +78,8 @@ pub use testing::Filter;
 /// The parts of a [`Config`], their limits and their errors.
 pub mod config {
     pub use quorate_core::{
-        ConfigFault, DEFAULT_PORT, KeyError, KeyId, KeyText, LockMode, MAX_CLUSTER_SIZE, MAX_METADATA, MAX_NAME,
-        ParseDurationError, Seed, SeedError, Tuning, WitnessUrl, parse_duration,
+        ConfigFault, DEFAULT_PORT, KeyError, KeyId, KeyText, LockMode, MAX_CLUSTER_SIZE, MAX_METADATA,
+        MAX_NAME, ParseDurationError, Seed, SeedError, Tuning, WitnessUrl, parse_duration,
     };
 }
 

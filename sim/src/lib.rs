@@ -54,7 +54,7 @@ mod world;
 pub use app::{App, Cx, Idle, Recorder};
 pub use check::{Outcome, check};
 pub use coverage::only_beyond;
-pub use fault::{WitnessFault, Corruption, Delay, Difference, DnsFault, Fault, FaultKind, Host, HostSet};
+pub use fault::{Corruption, Delay, Difference, DnsFault, Fault, FaultKind, Host, HostSet, WitnessFault};
 pub use frame::FrameType;
 pub use network::{Captured, Link};
 pub use observe::{Command, Datagram, Fate, Observer, Provenance, SimEvent, Violation};
@@ -75,7 +75,7 @@ pub use schedule::{
     Crypto, Draw, Invalid, Kinds, MAX_CHAOS, MAX_FAULTS, MAX_HOSTS, ParseError, Schedule, Shrunk, Workload,
     scenario, shrink,
 };
-pub use sim::{WITNESS, Builder, Sim, block_on};
+pub use sim::{Builder, Sim, WITNESS, block_on};
 /// Shared by the tests and the trials of `quorate-sim liveness`.
 #[doc(hidden)]
 pub use sim::{Grant, SOON, Stage, StepResult, takeover_bound};

@@ -14,8 +14,8 @@ mod witness;
 
 pub use builder::Builder;
 pub use programs::block_on;
-pub use witness::WITNESS;
 pub use stage::{Grant, SOON, Stage, StepResult, takeover_bound};
+pub use witness::WITNESS;
 
 use crate::app::{App, Recorder, Reports};
 use crate::dns::Dns;

@@ -30,7 +30,9 @@ impl File {
         let path: PathBuf = path.into();
         // Replicas with different working directories would use different files under one name.
         if !path.is_absolute() || path.file_name().is_none() {
-            return Err(Error::new("the absolute path of a file, such as file:/run/orders/witness"));
+            return Err(Error::new(
+                "the absolute path of a file, such as file:/run/orders/witness",
+            ));
         }
         let (jobs, queue) = async_channel::bounded::<Job>(1);
         let work = move || {
@@ -89,7 +91,11 @@ fn swap(path: &Path, old: Option<&str>, new: &str) -> io::Result<bool> {
         name.push(ending);
         PathBuf::from(name)
     };
-    let lock = fs::File::options().create(true).append(true).read(true).open(beside(".lock"))?;
+    let lock = fs::File::options()
+        .create(true)
+        .append(true)
+        .read(true)
+        .open(beside(".lock"))?;
     lock.lock()?;
     if read(path)?.as_deref() != old {
         return Ok(false);
@@ -99,7 +105,9 @@ fn swap(path: &Path, old: Option<&str>, new: &str) -> io::Result<bool> {
     writeln!(file, "{new}")?;
     file.sync_all()?;
     fs::rename(beside(".new"), path)?;
-    if cfg!(unix) && let Some(directory) = path.parent() {
+    if cfg!(unix)
+        && let Some(directory) = path.parent()
+    {
         fs::File::open(directory)?.sync_all()?;
     }
     Ok(true)

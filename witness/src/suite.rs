@@ -32,22 +32,38 @@ pub async fn run<W: Witness>(
     delete: impl AsyncFn() -> Result<(), Error>,
 ) -> Result<(), Error> {
     let clients = (0..CLIENTS).map(|_| connect()).collect::<Result<Vec<W>, _>>()?;
-    ensure(clients[0].read().await?.is_none(), "the witness has a record before the test")?;
+    ensure(
+        clients[0].read().await?.is_none(),
+        "the witness has a record before the test",
+    )?;
     let mut deleted: Option<String> = None;
     for life in 0..RACES {
         let mut record = race(&clients, None, &format!("first-{life}")).await?;
         refuse_all(&clients, None, "a swap from no record has replaced a record").await?;
         if let Some(deleted) = &deleted {
-            refuse_all(&clients, Some(deleted), "a swap from a deleted record has replaced a later one").await?;
+            refuse_all(
+                &clients,
+                Some(deleted),
+                "a swap from a deleted record has replaced a later one",
+            )
+            .await?;
         }
         for round in 0..RACES {
             let next = race(&clients, Some(&record), &format!("later-{life}-{round}")).await?;
-            refuse_all(&clients, Some(&record), "a swap from an outdated record has succeeded").await?;
+            refuse_all(
+                &clients,
+                Some(&record),
+                "a swap from an outdated record has succeeded",
+            )
+            .await?;
             record = next;
         }
         // A client that has not read the record can replace it too.
         let last = format!("quorate/1 last={life} leader='\"\\%");
-        ensure(connect()?.swap(Some(&record), &last).await?, "a new client cannot replace the record")?;
+        ensure(
+            connect()?.swap(Some(&record), &last).await?,
+            "a new client cannot replace the record",
+        )?;
         for client in &clients {
             client.read().await?;
         }
@@ -60,14 +76,22 @@ pub async fn run<W: Witness>(
 
 /// Lets all clients try to replace `old` at once. Returns the record of the only winner.
 async fn race<W: Witness>(clients: &[W], old: Option<&str>, name: &str) -> Result<String, Error> {
-    let records: Vec<String> = (0..clients.len()).map(|client| format!("quorate/1 {name} client={client}")).collect();
-    let swaps = clients.iter().zip(&records).map(|(client, new)| client.swap(old, new));
+    let records: Vec<String> = (0..clients.len())
+        .map(|client| format!("quorate/1 {name} client={client}"))
+        .collect();
+    let swaps = clients
+        .iter()
+        .zip(&records)
+        .map(|(client, new)| client.swap(old, new));
     let mut winners = Vec::new();
     for (record, result) in records.iter().zip(join_all(swaps).await) {
         winners.extend(result?.then_some(record));
     }
     let [winner] = winners[..] else {
-        return Err(Error::new(format_args!("{} of {CLIENTS} concurrent swaps have succeeded", winners.len())));
+        return Err(Error::new(format_args!(
+            "{} of {CLIENTS} concurrent swaps have succeeded",
+            winners.len()
+        )));
     };
     // Reads may be stale, but a witness is of no use if they stay so.
     for _ in 0..100 {
@@ -75,18 +99,27 @@ async fn race<W: Witness>(clients: &[W], old: Option<&str>, name: &str) -> Resul
             return Ok(winner.clone());
         }
     }
-    Err(Error::new("100 reads have not returned the record of a successful swap"))
+    Err(Error::new(
+        "100 reads have not returned the record of a successful swap",
+    ))
 }
 
 async fn refuse_all<W: Witness>(clients: &[W], old: Option<&str>, otherwise: &str) -> Result<(), Error> {
     for client in clients {
-        ensure(!client.swap(old, "quorate/1 must-not-be-stored").await?, otherwise)?;
+        ensure(
+            !client.swap(old, "quorate/1 must-not-be-stored").await?,
+            otherwise,
+        )?;
     }
     Ok(())
 }
 
 fn ensure(condition: bool, otherwise: &str) -> Result<(), Error> {
-    if condition { Ok(()) } else { Err(Error::new(otherwise)) }
+    if condition {
+        Ok(())
+    } else {
+        Err(Error::new(otherwise))
+    }
 }
 
 #[cfg(test)]
@@ -127,8 +160,14 @@ mod tests {
     fn suite_finds_flaws() {
         for (flaw, expected) in [
             (Flaw::None, Ok(())),
-            (Flaw::NotAtomic, Err(Error::new("8 of 8 concurrent swaps have succeeded"))),
-            (Flaw::RecreatesDeleted, Err(Error::new("a swap has brought a deleted record back"))),
+            (
+                Flaw::NotAtomic,
+                Err(Error::new("8 of 8 concurrent swaps have succeeded")),
+            ),
+            (
+                Flaw::RecreatesDeleted,
+                Err(Error::new("a swap has brought a deleted record back")),
+            ),
         ] {
             let memory = Memory(Arc::default(), flaw);
             let delete = async || {

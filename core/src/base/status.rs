@@ -506,7 +506,10 @@ fn effect_on_locks(lost_in: Option<Duration>) -> String {
     match lost_in {
         None => "locks work, but this node could not take over as the leader".into(),
         Some(Duration::ZERO) => "no locks are granted until it works again".into(),
-        Some(left) => alloc::format!("all locks are lost in {} ms unless it works again", left.as_millis()),
+        Some(left) => alloc::format!(
+            "all locks are lost in {} ms unless it works again",
+            left.as_millis()
+        ),
     }
 }
 
@@ -516,7 +519,9 @@ fn effect_on_locks(lost_in: Option<Duration>) -> String {
 #[non_exhaustive]
 pub enum BootstrapRefusal {
     /// More voters are alive than `cluster_size` or `voters` allows, so two groups could be created side by side.
-    #[error("{seen} voters are alive, and cluster_size or their names in voters allow {allowed}: stop the surplus ones")]
+    #[error(
+        "{seen} voters are alive, and cluster_size or their names in voters allow {allowed}: stop the surplus ones"
+    )]
     TooManyVoters {
         /// Number of live voters, this node included.
         seen: usize,

@@ -72,7 +72,12 @@ impl Announcer {
 
     /// Returns the recipients of the announcement that is due. News goes to voters and observers. A routine
     /// announcement goes only to the voters that take part in consensus and have had no heartbeat.
-    pub(super) fn next_recipients(&mut self, cx: &mut Context<'_>, view: &View<'_>, leader: Option<&Leader>) -> Vec<NodeId> {
+    pub(super) fn next_recipients(
+        &mut self,
+        cx: &mut Context<'_>,
+        view: &View<'_>,
+        leader: Option<&Leader>,
+    ) -> Vec<NodeId> {
         let (peers, interval) = (view.peers, view.config.tuning.heartbeat_interval);
         self.announce_at = view.now + interval;
         let mut to = Vec::new();
@@ -94,7 +99,11 @@ impl Announcer {
         }
         if leader.is_some_and(Leader::lacks_learners) && view.bound_of_first_voters().is_some() {
             // The first voters may all be leaving. Later voters announce themselves only to a leader that asks.
-            let unknown = peers.voters().iter().copied().filter(|&id| view.announcement_of(id).is_none());
+            let unknown = peers
+                .voters()
+                .iter()
+                .copied()
+                .filter(|&id| view.announcement_of(id).is_none());
             for id in self.recipients(view, unknown) {
                 cx.send(id, kind::KEEPALIVE, |_| {});
                 to.push(id);
@@ -118,7 +127,10 @@ impl Announcer {
         let own = leader.and_then(|leader| leader.sighting(view));
         let sighting = own.or_else(|| self.sighting_to_pass_on(view));
         let (fresh, lost) = (bootstrap::is_fresh(view), lost::is_lost(view));
-        debug_assert!(!(fresh && lost), "a group is lost only if its nodes have to abandon it first");
+        debug_assert!(
+            !(fresh && lost),
+            "a group is lost only if its nodes have to abandon it first"
+        );
         Announcement {
             raft_id: view.raft.id(),
             wall: view.locks.wall(view.now),
@@ -126,7 +138,11 @@ impl Announcer {
             lost,
             leaving: view.is_leaving,
             reaches_witness: view.witness.has_just_read(view.now),
-            floor: if view.mode() == LockMode::BestEffort { view.raft.floor() } else { 0 },
+            floor: if view.mode() == LockMode::BestEffort {
+                view.raft.floor()
+            } else {
+                0
+            },
             log: AnnouncedLog::of(view.raft),
             sighting: sighting.map(|sighting| (sighting, view.now - sighting.confirmed)),
         }

@@ -65,7 +65,15 @@ impl Announcement {
     pub(super) fn read(node: NodeId, body: &[u8]) -> Option<Self> {
         let reader = &mut Reader::new(body);
         let (generation, micros) = <(u32, u64)>::read(reader)?;
-        let [fresh, lost, leaving, has_log, has_sighting, reaches_witness, has_floor] = known_flags(reader.u8()?);
+        let [
+            fresh,
+            lost,
+            leaving,
+            has_log,
+            has_sighting,
+            reaches_witness,
+            has_floor,
+        ] = known_flags(reader.u8()?);
         Some(Self {
             raft_id: RaftId { node, generation },
             wall: WallTime::from_unix_micros(micros),
@@ -86,7 +94,15 @@ impl Announcement {
     pub(super) fn put(&self, buf: &mut Vec<u8>) {
         (self.raft_id.generation, self.wall.as_unix_micros()).put(buf);
         let (has_log, has_sighting) = (self.log.is_some(), self.sighting.is_some());
-        let flags = [self.fresh, self.lost, self.leaving, has_log, has_sighting, self.reaches_witness, self.floor > 0];
+        let flags = [
+            self.fresh,
+            self.lost,
+            self.leaving,
+            has_log,
+            has_sighting,
+            self.reaches_witness,
+            self.floor > 0,
+        ];
         put_flags(flags, buf);
         if let Some(log) = &self.log {
             log.put(buf);
@@ -94,7 +110,14 @@ impl Announcement {
         if let Some((sighting, age)) = self.sighting {
             let millis = |duration: Duration| u32::try_from(duration.as_millis()).unwrap_or(u32::MAX);
             (sighting.group, sighting.leader, millis(age), sighting.token_base).put(buf);
-            put_flags([sighting.is_open, sighting.mandate_left.is_some(), sighting.awaits_runs], buf);
+            put_flags(
+                [
+                    sighting.is_open,
+                    sighting.mandate_left.is_some(),
+                    sighting.awaits_runs,
+                ],
+                buf,
+            );
             if !sighting.is_open {
                 millis(sighting.opens_after).put(buf);
             }
@@ -120,7 +143,11 @@ fn read_sighting(reader: &mut Reader<'_>) -> Option<(Sighting, Duration)> {
         is_open,
         opens_after: duration(if is_open { 0 } else { reader.u32()? }),
         awaits_runs,
-        mandate_left: if witness_fails { Some(duration(reader.u32()?)) } else { None },
+        mandate_left: if witness_fails {
+            Some(duration(reader.u32()?))
+        } else {
+            None
+        },
     };
     Some((sighting, duration(age)))
 }

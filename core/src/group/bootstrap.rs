@@ -20,7 +20,11 @@ pub(super) fn is_fresh(view: &View<'_>) -> bool {
 
 /// Returns whether this node is a voter that stays, has tried all seeds, and has heard of no leader.
 pub(super) fn needs_group(view: &View<'_>) -> bool {
-    view.raft.is_eligible() && !view.is_leaving && view.cluster.ready && !view.is_served() && !view.has_sighting()
+    view.raft.is_eligible()
+        && !view.is_leaving
+        && view.cluster.ready
+        && !view.is_served()
+        && !view.has_sighting()
 }
 
 /// Returns the reason why no group may be bootstrapped, if there is one.

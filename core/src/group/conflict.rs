@@ -19,19 +19,29 @@ pub(super) fn rank(mode: LockMode, group: &Sighting) -> (bool, u64, GroupId) {
 }
 
 /// Returns whether this node has to abandon its group for another group, which it first `detected` at that instant.
-pub(super) fn must_yield(view: &View<'_>, leader: Option<&Leader>, other: &Sighting, detected: Instant) -> bool {
+pub(super) fn must_yield(
+    view: &View<'_>,
+    leader: Option<&Leader>,
+    other: &Sighting,
+    detected: Instant,
+) -> bool {
     let own = leader.and_then(|leader| leader.sighting(view));
     let Some(own) = own.or_else(|| view.sightings.get(view.raft.group()?).copied()) else {
         return false;
     };
     // There is a conflict only if both groups have confirmed a quorum since the detection.
-    other.confirmed > detected && own.confirmed > detected && rank(view.mode(), &own) < rank(view.mode(), other)
+    other.confirmed > detected
+        && own.confirmed > detected
+        && rank(view.mode(), &own) < rank(view.mode(), other)
 }
 
 /// Returns whether this message would make a replica without a group join a group that it would abandon at once: a
 /// best-effort group that has to yield, or a group that has lost the witness to another group.
 pub(super) fn is_outranked(view: &View<'_>, envelope: &Envelope) -> bool {
-    let invites = matches!(envelope.message, Message::Append { .. } | Message::Snapshot { .. });
+    let invites = matches!(
+        envelope.message,
+        Message::Append { .. } | Message::Snapshot { .. }
+    );
     let is_free = !view.has_fixed_seats() && view.raft.group().is_none();
     let outranks = |highest: &Sighting| highest.group != envelope.group;
     is_free && invites && view.preferred(view.live_sightings()).is_some_and(outranks)
@@ -47,7 +57,12 @@ mod tests {
     #[test]
     fn older_group_stays_only_in_best_effort_cluster() {
         let at = |secs: u64| Instant::from_millis(secs * 1000);
-        for (cluster_size, other_is_older, stays) in [(1, true, true), (1, false, false), (0, true, false), (0, false, true)] {
+        for (cluster_size, other_is_older, stays) in [
+            (1, true, true),
+            (1, false, false),
+            (0, true, false),
+            (0, false, true),
+        ] {
             let mut leader = Tested::leader(cluster_size);
             let ours = leader.raft().bootstrap().unwrap().clone();
             let other = Sighting {
@@ -56,10 +71,20 @@ mod tests {
             };
             for now in [at(11), at(12)] {
                 let sighting = Some((other, Duration::ZERO));
-                leader.hear(now, Announcement { sighting, ..announcement(2) });
+                leader.hear(
+                    now,
+                    Announcement {
+                        sighting,
+                        ..announcement(2)
+                    },
+                );
                 leader.run_timers(now);
             }
-            assert_eq!(leader.raft().group() == Some(ours.group), stays, "{cluster_size} {other_is_older}");
+            assert_eq!(
+                leader.raft().group() == Some(ours.group),
+                stays,
+                "{cluster_size} {other_is_older}"
+            );
         }
     }
 }

@@ -170,7 +170,11 @@ impl Participant {
         }
     }
 
-    fn change_seat(&mut self, cx: &mut Context<'_>, change: impl FnOnce(&mut Replica, &mut Vec<Envelope>) -> bool) {
+    fn change_seat(
+        &mut self,
+        cx: &mut Context<'_>,
+        change: impl FnOnce(&mut Replica, &mut Vec<Envelope>) -> bool,
+    ) {
         // The next change has to wait until the new seats have answered a round.
         if self.drive(cx, change) {
             self.expedite_round(cx);
@@ -199,7 +203,10 @@ impl Participant {
         let view = view!(self, cx);
         // A group without a quorum is not in conflict: `abandon_if_lost` handles it. With a witness, the sighting of
         // another group is only late.
-        let (Some(ours), false) = (view.raft.group(), view.is_leaderless() || view.mode() == LockMode::Witness) else {
+        let (Some(ours), false) = (
+            view.raft.group(),
+            view.is_leaderless() || view.mode() == LockMode::Witness,
+        ) else {
             return;
         };
         let others: Vec<Sighting> = view.other_groups().copied().collect();
@@ -217,7 +224,8 @@ impl Participant {
         if view.mode() != LockMode::BestEffort {
             return;
         }
-        let is_lowest = bootstrap::is_fresh(view) && bootstrap::fresh_peers(view).all(|peer| view.raft.id() < peer);
+        let is_lowest =
+            bootstrap::is_fresh(view) && bootstrap::fresh_peers(view).all(|peer| view.raft.id() < peer);
         // The wait lets nodes that start together, or that have lost their leader together, find each other.
         let wait = cx.config.tuning.election_timeout;
         if !self.monitor.record_replaceable(cx.now, wait, is_lowest) {
@@ -331,7 +339,9 @@ impl Participant {
             leader.prune(leadership);
         }
         self.peers.expire(cx.now, cx.config);
-        let to = self.announcer.next_recipients(cx, view!(self, cx), self.phase.leader());
+        let to = self
+            .announcer
+            .next_recipients(cx, view!(self, cx), self.phase.leader());
         self.announce_to(cx, to);
     }
 }

@@ -108,7 +108,10 @@ impl Leader {
         let (confirmed, decisions) = (self.rounds.confirmed()?, view.raft.decisions()?);
         let has_committed = view.raft.leadership()?.term_start() <= view.raft.commit();
         let is_recent = view.now - confirmed < max_age(view.config);
-        let mandate_left = view.locks.mandate_left(view.now).filter(|_| view.witness.is_failing());
+        let mandate_left = view
+            .locks
+            .mandate_left(view.now)
+            .filter(|_| view.witness.is_failing());
         (has_committed && is_recent && view.locks.has_mandate(view.now)).then_some(Sighting {
             group: decisions.bootstrap.group,
             leader: view.raft.id(),

@@ -53,9 +53,7 @@ pub(super) fn is_plausible_message(view: &View<'_>, envelope: &Envelope) -> bool
             may_lead(raft, envelope, term, known.term) && last.term <= term && near
         }
         Message::BootstrapVote { floor } => is_plausible_token(raft, floor, MAX_CLOCK_BASE),
-        ref message => message
-            .term()
-            .is_none_or(|term| is_in_reach(term, known.term)),
+        ref message => message.term().is_none_or(|term| is_in_reach(term, known.term)),
     }
 }
 

@@ -57,7 +57,10 @@ pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &
 }
 
 /// Returns the failure of the witness, unless locks have another problem and the failure does not block them.
-fn most_urgent(failure: Option<ConsensusProblem>, other: Option<ConsensusProblem>) -> Option<ConsensusProblem> {
+fn most_urgent(
+    failure: Option<ConsensusProblem>,
+    other: Option<ConsensusProblem>,
+) -> Option<ConsensusProblem> {
     match failure {
         Some(failure) if other.is_none() || failure.blocks_locks() => Some(failure),
         _ => other,
@@ -101,8 +104,14 @@ fn problem(view: &View<'_>, reports: &Reports) -> Option<ConsensusProblem> {
     }
     if !view.has_fixed_seats() && !view.is_served() {
         let refusal = reports.refusal().or_else(|| bootstrap::refusal(view));
-        let grace = || grace_left(view).filter(|left| !left.is_zero()).map(|_| ConsensusProblem::Grace);
-        let problem = refusal.map(ConsensusProblem::Refused).or_else(|| witness::unreachable_leader(view));
+        let grace = || {
+            grace_left(view)
+                .filter(|left| !left.is_zero())
+                .map(|_| ConsensusProblem::Grace)
+        };
+        let problem = refusal
+            .map(ConsensusProblem::Refused)
+            .or_else(|| witness::unreachable_leader(view));
         return problem.or_else(grace).or(Some(ConsensusProblem::InProgress));
     }
     if raft.group().is_none() {

@@ -104,7 +104,12 @@ pub(super) struct Tested {
 impl Tested {
     /// Creates a voter of a cluster with this size, or of a best-effort cluster if the size is 0.
     pub(super) fn new(name: u8, cluster_size: u8) -> Self {
-        Self::with_config(name, Config::default().cluster_size(cluster_size).best_effort_locks(true))
+        Self::with_config(
+            name,
+            Config::default()
+                .cluster_size(cluster_size)
+                .best_effort_locks(true),
+        )
     }
 
     pub(super) fn with_config(name: u8, config: Config) -> Self {

@@ -119,7 +119,11 @@ impl WitnessCalls {
             Some(_) if view.locks.witness().is_empty() => (now, Step::Write(Purpose::Fill)),
             Some(_) if view.locks.has_own_record() => {
                 let has_mandate = view.locks.has_mandate(now);
-                let at = if has_mandate { self.written_at + interval } else { now };
+                let at = if has_mandate {
+                    self.written_at + interval
+                } else {
+                    now
+                };
                 (at, Step::Write(Purpose::Renew))
             }
             Some(known_at) if watches => {
@@ -156,7 +160,8 @@ impl WitnessCalls {
             self.changed_at = Some(now);
         }
         self.known_at = Some(now);
-        self.failure.take_if(|failure| !(failure.is_of_write && will_write));
+        self.failure
+            .take_if(|failure| !(failure.is_of_write && will_write));
         if !will_write {
             self.misses = 0;
         }
@@ -176,7 +181,8 @@ impl WitnessCalls {
         self.misses = self.misses.saturating_add(1);
         self.known_at = None;
         let is_lasting = self.misses >= MAX_MISSES;
-        let refused = is_lasting.then_some("each write finds another record: reads are stale, or another program writes");
+        let refused = is_lasting
+            .then_some("each write finds another record: reads are stale, or another program writes");
         let was_of_write = self.failure.as_ref().is_some_and(|failure| failure.is_of_write);
         let replace = |char: char| if char.is_control() { ' ' } else { char };
         self.failure = error.or(refused).map(|error| Failure {
@@ -210,7 +216,8 @@ fn leader_mandate_left(view: &View<'_>) -> Option<Duration> {
 
 /// Returns whether a leader has nothing left to release.
 pub(super) fn is_released(view: &View<'_>) -> bool {
-    let is_held = view.locks.has_own_record() && view.locks.witness().record().is_some_and(|it| !it.hold.is_zero());
+    let is_held =
+        view.locks.has_own_record() && view.locks.witness().record().is_some_and(|it| !it.hold.is_zero());
     view.mode() != LockMode::Witness || (view.witness.known_at.is_some() && !is_held)
 }
 

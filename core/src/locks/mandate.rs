@@ -149,7 +149,9 @@ impl WitnessState {
 
     /// Returns whether the open write names a new group.
     pub fn is_taking_over(&self) -> bool {
-        self.write.as_ref().is_some_and(|write| write.purpose == Purpose::TakeOver)
+        self.write
+            .as_ref()
+            .is_some_and(|write| write.purpose == Purpose::TakeOver)
     }
 
     fn seen(&self) -> Option<&Seen> {
@@ -163,10 +165,12 @@ impl WitnessState {
     /// record.
     pub(super) fn allowance(&self, now: Instant, raft: &Replica) -> Allowance {
         match &self.mandate {
-            Some(mandate) if Some(mandate.group) == raft.group() && mandate.term == raft.term() => Allowance {
-                millis: u32::try_from((mandate.until - now).as_millis()).unwrap_or(0),
-                ceiling: mandate.ceiling,
-            },
+            Some(mandate) if Some(mandate.group) == raft.group() && mandate.term == raft.term() => {
+                Allowance {
+                    millis: u32::try_from((mandate.until - now).as_millis()).unwrap_or(0),
+                    ceiling: mandate.ceiling,
+                }
+            }
             _ => Allowance::default(),
         }
     }

@@ -168,7 +168,9 @@ pub enum LockError {
     #[error("this node has no lock with this id")]
     UnknownId,
     /// This node is an observer, and with `cluster_size` only voters take locks.
-    #[error("this node is an observer, and with cluster_size only voters take locks: use voters or a witness")]
+    #[error(
+        "this node is an observer, and with cluster_size only voters take locks: use voters or a witness"
+    )]
     Observer,
 }
 

@@ -374,7 +374,10 @@ fn grace_begins_when_group_exists() {
     use crate::locks::{LockEvent, LockRequest};
 
     let max_ttl = Duration::from_secs(2);
-    let alone = config().cluster_size(1_u8).external_holders(true).max_ttl(max_ttl);
+    let alone = config()
+        .cluster_size(1_u8)
+        .external_holders(true)
+        .max_ttl(max_ttl);
     let mut node = node(alone, 1);
     let mut read = at(0);
     while node.stats().groups_bootstrapped == 0 {

@@ -155,9 +155,7 @@ impl Replica {
         self.adopt_term(&envelope.message);
         match &envelope.message {
             Message::PreVote { term, last } => self.on_pre_vote(from, *term, *last, hints, out),
-            Message::PreVoteReply { term, granted } => {
-                self.on_pre_vote_reply(from, *term, *granted, out)
-            }
+            Message::PreVoteReply { term, granted } => self.on_pre_vote_reply(from, *term, *granted, out),
             Message::RequestVote { term, last } => self.on_request_vote(from, *term, *last, out),
             Message::Vote { term, granted } => self.on_vote(from, *term, *granted, out),
             Message::Append { .. } => self.on_append(from, &envelope.message, out),
@@ -513,7 +511,8 @@ impl GroupState {
     }
 
     fn recompute_open(&mut self) {
-        let mut unapplied = (self.applied + 1..=self.log.last().index).filter_map(|index| self.log.get(index));
+        let mut unapplied =
+            (self.applied + 1..=self.log.last().index).filter_map(|index| self.log.get(index));
         self.is_open = self.decisions.is_open || unapplied.any(|entry| entry.command == Command::Open);
     }
 }

@@ -65,7 +65,8 @@ impl Profile {
             reasons.push(QuarantineReason::Version { ours, theirs });
         }
         // An observer without a setting for locks neither votes nor holds a lease, so it fits into any cluster.
-        let fits_anywhere = |info: &NodeInfo| info.role == Role::Observer && info.settings.locks == LockMode::Off;
+        let fits_anywhere =
+            |info: &NodeInfo| info.role == Role::Observer && info.settings.locks == LockMode::Off;
         if !fits_anywhere(&self.info) && !fits_anywhere(peer) {
             reasons.extend(differences(&self.info.settings, &peer.settings));
         }
@@ -114,12 +115,18 @@ mod tests {
         let [old, new, other] = ["me:old@db", "me:new@db", "me:old@other"]
             .map(|place| Config::default().witness(alloc::format!("postgres://{place}/shop")));
         assert!(reasons(&old, &new).is_empty());
-        assert_eq!(reasons(&old, &other), ["the setting witness has another value there"]);
+        assert_eq!(
+            reasons(&old, &other),
+            ["the setting witness has another value there"]
+        );
     }
 
     #[test]
     fn observer_fits_any_cluster_only_without_setting_for_locks() {
-        let (voter, observer) = (Config::default().witness("file:/a"), Config::default().role(Role::Observer));
+        let (voter, observer) = (
+            Config::default().witness("file:/a"),
+            Config::default().role(Role::Observer),
+        );
         assert!(reasons(&voter, &observer).is_empty() && reasons(&observer, &voter).is_empty());
         assert_eq!(
             reasons(&voter, &observer.cluster_size(3)),

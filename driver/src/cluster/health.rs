@@ -96,7 +96,11 @@ pub(crate) fn obstacle_of(status: &Status) -> Option<ConsensusProblem> {
         answering: status.voters_present,
         needed: status.quorum_size,
     };
-    let problem = status.consensus.problem.clone().filter(ConsensusProblem::blocks_locks);
+    let problem = status
+        .consensus
+        .problem
+        .clone()
+        .filter(ConsensusProblem::blocks_locks);
     problem.or((status.voters_present < status.quorum_size).then_some(too_few))
 }
 

@@ -65,12 +65,18 @@ impl Setup {
 
     /// Returns the witness that was set, or else opens the witness of the settings.
     pub(super) fn take_witness(&mut self) -> Result<Option<AnyWitness>, ConfigError> {
-        let Config { witness: url, cluster_name, .. } = &self.config;
+        let Config {
+            witness: url,
+            cluster_name,
+            ..
+        } = &self.config;
         if self.witness.is_some() || url.kind().is_none() {
             return Ok(self.witness.take());
         }
         let opened = AnyWitness::open(url.expose(), cluster_name);
-        opened.map(Some).map_err(|error| ConfigError::one("witness", url, error))
+        opened
+            .map(Some)
+            .map_err(|error| ConfigError::one("witness", url, error))
     }
 
     /// Replaces encryption by a checksum, as [`Node::simulated`](quorate_core::Node::simulated) does. Exists

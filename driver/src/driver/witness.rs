@@ -43,7 +43,10 @@ impl WitnessCaller {
 async fn answer(witness: AnyWitness, call: WitnessCall) -> WitnessAnswer {
     let result = match call {
         WitnessCall::Read => witness.read().await.map(WitnessAnswer::Read),
-        WitnessCall::Swap { old, new } => witness.swap(old.as_deref(), &new).await.map(WitnessAnswer::Swapped),
+        WitnessCall::Swap { old, new } => witness
+            .swap(old.as_deref(), &new)
+            .await
+            .map(WitnessAnswer::Swapped),
     };
     result.unwrap_or_else(|error| WitnessAnswer::Failed(error.to_string()))
 }

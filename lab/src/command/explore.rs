@@ -102,22 +102,6 @@ fn select_configs(name: &str) -> anyhow::Result<Vec<Config>> {
                     names.join(" ")
                 )
             })?;
-            // TEMP-BEGIN
-            let mut config = config.clone();
-            for kv in std::env::var("OV").unwrap_or_default().split_whitespace() {
-                let (k, v) = kv.split_once('=').unwrap();
-                let n: u8 = v.parse().unwrap_or(0);
-                let l: &'static [usize] = Vec::leak(v.chars().filter_map(|c| c.to_digit(10).map(|d| d as usize)).collect());
-                match k {
-                    "steps" => config.steps = n.into(), "ticks" => config.ticks = n, "writes" => config.writes = n, "locks" => config.locks = n,
-                    "releases" => config.releases = n, "rounds" => config.rounds = n.into(), "terms" => config.terms = n.into(), "log" => config.log = n.into(),
-                    "stale" => config.stale_reads = n > 0, "ttl" => config.ttl = n, "changes" => config.changes = n, "spares" => config.spares = n,
-                    "owners" => config.owners = l, "writers" => config.writers = l, "candidates" => config.candidates = l, "short" => config.short_ttl = l,
-                    "limit" => config.limit = n as usize * 100_000,
-                    _ => panic!(),
-                }
-            }
-            // TEMP-END
             Ok(vec![config.clone()])
         }
     }

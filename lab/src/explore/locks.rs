@@ -111,7 +111,8 @@ impl Process {
         self.client
             .abandon_group(clock, LostReason::Abandoned, &mut actions);
         self.handle_events(&actions.events);
-        self.locks.drive(self.leader_clock(now), out, |raft, _| raft.abandon());
+        self.locks
+            .drive(self.leader_clock(now), out, |raft, _| raft.abandon());
     }
 
     /// Clears `lock` when it has ended.

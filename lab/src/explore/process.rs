@@ -3,7 +3,9 @@
 use super::config::Config;
 use super::locks::{LockAction, granted};
 use super::state::rules;
-use quorate_core::locks::{Actions, Change, Client, LockId, LockMessage, LockReply, Purpose, Service, Signature};
+use quorate_core::locks::{
+    Actions, Change, Client, LockId, LockMessage, LockReply, Purpose, Service, Signature,
+};
 use quorate_core::raft::{Command, Entry, Envelope, Hints, Message, RaftRole, Replica, Term};
 use quorate_core::{GroupId, Instant, NodeId, RaftId, WallTime, WitnessCall};
 
@@ -205,7 +207,10 @@ impl Process {
                 self.route(now, envelope.clone(), &mut actions, &mut effects)
             }
             (Action::CreateGroup(micros), _) => {
-                effects.created = self.locks.create_group(clock, wall_time(micros), &mut actions).is_ok();
+                effects.created = self
+                    .locks
+                    .create_group(clock, wall_time(micros), &mut actions)
+                    .is_ok();
             }
             (Action::Abandon, _) => self.abandon_group(now, &mut actions),
             (Action::ReadWitness(_), &Target::Content(text)) => {
@@ -213,8 +218,19 @@ impl Process {
                     self.abandon_group(now, &mut actions);
                 }
             }
-            (Action::Write { purpose, number, wall }, _) => {
-                let signature = Signature { nonce: u128::from(number) + 1, wall: wall_time(wall), name: "" };
+            (
+                Action::Write {
+                    purpose,
+                    number,
+                    wall,
+                },
+                _,
+            ) => {
+                let signature = Signature {
+                    nonce: u128::from(number) + 1,
+                    wall: wall_time(wall),
+                    name: "",
+                };
                 effects.write = self.locks.begin_write(clock, purpose, signature);
             }
             (Action::Confirm, _) => {

@@ -8,11 +8,11 @@ use super::config::{Config, Wall};
 use super::history::{History, StepCounts, check_pair};
 use super::locks::{LockAction, millis};
 use super::pool::{Memo, Pool};
-use super::process::{Action, Effects, Frame, Process, Target, Tick};
+use super::process::{Action, Effects, Frame, Process, Target, Tick, number_of};
 use super::witness::{Content, Witness};
 use quorate_core::locks::LockLimits;
 use quorate_core::raft::{Message, Rules};
-use quorate_core::{Duration, LockMode, RaftId};
+use quorate_core::{Duration, GroupId, LockMode, RaftId};
 
 /// Maximum number of hosts in a config.
 pub(super) const HOSTS: usize = 5;
@@ -103,7 +103,11 @@ pub(super) struct Space {
 
 /// Returns the settings of the processes on a host.
 pub(super) fn rules(config: &Config, host: usize) -> (Rules, LockLimits) {
-    let max_ttl = millis(if config.short_ttl.contains(&host) { 1 } else { config.ttl });
+    let max_ttl = millis(if config.short_ttl.contains(&host) {
+        1
+    } else {
+        config.ttl
+    });
     let rules = Rules {
         cluster_size: config.seats,
         mode: config.mode,
@@ -207,7 +211,10 @@ impl Space {
         let may_crash = counts.crashes - script_counts.crashes < self.config.crashes;
         let may_abandon = counts.abandons - script_counts.abandons < self.config.abandons;
         let may_change = counts.changes - script_counts.changes < self.config.changes;
-        let is_growing = self.config.fills.map(|fills| counts.changes - script_counts.changes < fills);
+        let is_growing = self
+            .config
+            .fills
+            .map(|fills| counts.changes - script_counts.changes < fills);
         let may_lock = counts.locks - script_counts.locks < self.config.locks;
         let may_release = counts.releases - script_counts.releases < self.config.releases;
         let may_copy = counts.copies - script_counts.copies < self.config.copies;
@@ -247,7 +254,10 @@ impl Space {
                     }
                 }
             }
-            if let Some(leadership) = replica.leadership() {
+            // In searches about the number of seats, a second group only grants locks.
+            let is_first = |group: GroupId| number_of(group.creator.node) == 0;
+            let is_active = is_growing.is_none() || replica.group().is_some_and(is_first);
+            if let Some(leadership) = replica.leadership().filter(|_| is_active) {
                 if leadership.round() < rounds {
                     push(Action::Heartbeat);
                 }
@@ -257,7 +267,7 @@ impl Space {
                 }
             }
             let leads = process.leads();
-            if leads && may_change {
+            if leads && is_active && may_change {
                 let seats: Vec<RaftId> = replica
                     .seats()
                     .into_iter()
@@ -296,7 +306,9 @@ impl Space {
                         .filter(may_fill)
                         .map(|raft_id| Step::Action(host, Action::Fill(self.raft_ids.intern(raft_id)))),
                 );
-                let others = seats.into_iter().filter(|&raft_id| raft_id != own_id && is_growing != Some(true));
+                let others = seats
+                    .into_iter()
+                    .filter(|&raft_id| raft_id != own_id && is_growing != Some(true));
                 steps.extend(
                     others.map(|raft_id| Step::Action(host, Action::Empty(self.raft_ids.intern(raft_id)))),
                 );
@@ -375,7 +387,7 @@ impl Space {
                 history.started += 1;
                 history.counts.crashes += 1;
                 if self.config.same_identity {
-                    number = super::process::number_of(self.process(state, host).id().node);
+                    number = number_of(self.process(state, host).id().node);
                 } else {
                     next.hosts[host].inbox = self.lists.intern(Vec::new());
                 }

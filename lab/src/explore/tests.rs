@@ -17,7 +17,12 @@ fn small_systems_are_exhausted() {
         terms: 1,
         ..config("bootstrap")
     };
-    for config in [quiet, config("five"), config("witness-drift"), config("locks-drift")] {
+    for config in [
+        quiet,
+        config("five"),
+        config("witness-drift"),
+        config("locks-drift"),
+    ] {
         let report = search(&config);
         assert_eq!(report.violation, None, "{}: {:#?}", config.name, report.trace);
         assert!(

@@ -91,7 +91,8 @@ impl Witness {
     /// A record that was replaced never returns. Only the state without a record can.
     fn drop_hopeless_writes(&mut self) {
         let content = &self.content;
-        self.in_flight.retain(|write| write.old.is_none() || write.old == *content);
+        self.in_flight
+            .retain(|write| write.old.is_none() || write.old == *content);
     }
 
     /// Checks Lemma 2 of docs/safety.md: each local lease is of the group in the record, and ends within its `hold`.
@@ -102,7 +103,8 @@ impl Witness {
         let (Some(lease), Some(text)) = (process.leases.first(), &self.content) else {
             return Ok(());
         };
-        let record = WitnessRecord::parse(text).ok_or_else(|| format!("the witness has no valid record: {text}"))?;
+        let record =
+            WitnessRecord::parse(text).ok_or_else(|| format!("the witness has no valid record: {text}"))?;
         let hold = record.hold.as_millis().div_ceil(millis(1).into()) as Tick;
         let is_other_group = record.group.is_some_and(|group| group != lease.group);
         if is_other_group || lease.until > self.stored_at + hold {

@@ -24,7 +24,8 @@ use ledger::{Ledger, Moment, RareEvent, ReplicaDiff, Rules};
 use quorate_core::locks::Service;
 use quorate_core::raft::{Position, Replica, Term};
 use quorate_core::{
-    AbandonReason, BootstrapRefusal, ClusterEvent, Config, Event, GroupId, Instant, LockMode, NodeId, RaftId, Role,
+    AbandonReason, BootstrapRefusal, ClusterEvent, Config, Event, GroupId, Instant, LockMode, NodeId, RaftId,
+    Role,
 };
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -141,7 +142,10 @@ impl Consensus {
                 Ok(())
             }
             SimEvent::RecordDeleted => {
-                let mut members = world.processes().map(|(_, process)| process).filter(|process| process.member);
+                let mut members = world
+                    .processes()
+                    .map(|(_, process)| process)
+                    .filter(|process| process.member);
                 let first = members.next().map(|process| process.config.max_ttl);
                 self.broken |= members.any(|process| Some(process.config.max_ttl) != first);
                 self.was_deleted = true;
@@ -177,11 +181,15 @@ impl Consensus {
         if world.process(node).member {
             self.mode = config.lock_mode();
             // The first record after a deletion has to cover the leases from before.
-            let is_longer = |(_, other): (NodeIndex, &Process)| other.member && other.config.max_ttl > config.max_ttl;
+            let is_longer =
+                |(_, other): (NodeIndex, &Process)| other.member && other.config.max_ttl > config.max_ttl;
             self.broken |= self.was_deleted && world.processes().any(is_longer);
         }
         let votes = |process: &Process| process.member && process.config.role == Role::Voter;
-        let alive = world.processes().map(|(_, process)| process).filter(|process| process.ended.is_none() && votes(process));
+        let alive = world
+            .processes()
+            .map(|(_, process)| process)
+            .filter(|process| process.ended.is_none() && votes(process));
         let is_surplus = match self.mode {
             LockMode::ClusterSize => alive.count() > fixed_voters(config),
             LockMode::Voters => alive.filter(|process| process.config.name == config.name).count() > 1,
@@ -355,7 +363,8 @@ impl Consensus {
         let truth = self.truth.borrow();
         // A leader without a mandate is not announced, so its waiters may not find it.
         let was_announced = self.mode != LockMode::Witness || truth.node(leader).overloaded_at < since;
-        (truth.in_contact_since(world, leader, waiter, since) && was_announced && leads && !self.broken).then_some(waiter)
+        (truth.in_contact_since(world, leader, waiter, since) && was_announced && leads && !self.broken)
+            .then_some(waiter)
     }
 
     /// Handles the effects of a changed replica outside of its group.
@@ -445,10 +454,19 @@ impl Consensus {
         ledger.knows_ceiling = rules.mode == LockMode::Witness && !self.was_deleted;
         if rules.mode == LockMode::Witness {
             // The wait for a takeover relies on the clock of its author, and on the clocks of the leaders before it.
-            let members = || world.processes().map(|(_, process)| process).filter(|process| process.member);
-            let longest = members().map(|process| process.config.max_ttl).max().unwrap_or_default();
+            let members = || {
+                world
+                    .processes()
+                    .map(|(_, process)| process)
+                    .filter(|process| process.member)
+            };
+            let longest = members()
+                .map(|process| process.config.max_ttl)
+                .max()
+                .unwrap_or_default();
             let since = world.now() - 2 * longest;
-            ledger.opened_in_time = members().all(|process| self.clocks.within_bound_since(process.host, since));
+            ledger.opened_in_time =
+                members().all(|process| self.clocks.within_bound_since(process.host, since));
         }
         if rules.is_fixed() && view.summary.raft_id.generation == 0 {
             let process = world.process(node);
@@ -458,8 +476,9 @@ impl Consensus {
         if !rules.is_fixed() && !self.groups.is_empty() {
             self.tally.count(Situation::GroupTakenOver);
         }
-        self.broken |=
-            rules.mode == LockMode::BestEffort && between::created_by_member(world, view.group) && !self.groups.is_empty();
+        self.broken |= rules.mode == LockMode::BestEffort
+            && between::created_by_member(world, view.group)
+            && !self.groups.is_empty();
         self.tally.count(Situation::GroupBootstrapped);
         if ledger.bootstrap.seats.len() < rules.seats {
             self.tally.count(Situation::BootstrappedWithEmptySeats);
@@ -503,7 +522,8 @@ impl Consensus {
             };
             let alive = world.process(other).ended.is_none();
             // A floor that it learned from the new group, or from another one since then, does not count.
-            let is_unchanged = rules.is_fixed() && alive && summary.raft_id == seat && summary.group.is_none();
+            let is_unchanged =
+                rules.is_fixed() && alive && summary.raft_id == seat && summary.group.is_none();
             let other_floor = if is_unchanged { summary.floor } else { 0 };
             ledger.known_floor = ledger.known_floor.max(other_floor);
             ensure(view.bootstrap.token_base >= other_floor, || {
@@ -634,7 +654,10 @@ impl Consensus {
             .as_ref()
             .map_or(&[][..], |observed| &observed.conflicting_groups);
         let mut others = conflicting.iter().filter_map(|other| self.groups.get(other));
-        let yields = self.groups.get(&group).is_none_or(|ours| others.any(|other| ours.may_yield_to(other)));
+        let yields = self
+            .groups
+            .get(&group)
+            .is_none_or(|ours| others.any(|other| ours.may_yield_to(other)));
         ensure(yields, || {
             format!(
                 "{} abandons the group {group} because of a conflict, but has met no group with a higher rank",

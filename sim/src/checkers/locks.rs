@@ -9,11 +9,11 @@
 
 mod grants;
 mod local_leases;
+mod merges;
 mod progress;
 mod queries;
 mod requests;
 mod resource;
-mod merges;
 #[cfg(test)]
 mod tests;
 mod waits;
@@ -29,8 +29,8 @@ pub(super) use progress::Progress;
 use queries::{Listing, Query, Subject};
 use quorate_core::locks::{Key, LockCall, LockMessage, Service, Token};
 use quorate_core::tap::Content;
-use quorate_core::{LockMode, 
-    Duration, Event, GroupId, Instant, LockEvent, LockId, LockRequest, LostReason, RaftId, Role,
+use quorate_core::{
+    Duration, Event, GroupId, Instant, LockEvent, LockId, LockMode, LockRequest, LostReason, RaftId, Role,
 };
 use resource::Resources;
 use std::collections::{BTreeMap, BTreeSet};

@@ -12,11 +12,11 @@ use super::{Interval, ago, describe, describe_id, ensure, slot};
 use crate::dns;
 use crate::fault::{DnsFault, FaultKind};
 use crate::observe::{Observer, SimEvent};
-use crate::world::{Process, NodeIndex, World, home_of};
+use crate::world::{NodeIndex, Process, World, home_of};
 use evidence::{check_failure, check_goodbye, check_source};
 use leaving::Leaving;
-use quorate_core::{LockMode, 
-    ClusterEvent, Config, Duration, Event, Instant, LeaveReason, LockEvent, Member, NodeId, Role,
+use quorate_core::{
+    ClusterEvent, Config, Duration, Event, Instant, LeaveReason, LockEvent, LockMode, Member, NodeId, Role,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -239,16 +239,13 @@ impl Membership {
                 describe(world, subject)
             )
         })?;
-        ensure(
-            may_meet(process, peer),
-            || {
-                format!(
-                    "{} lists {}, whose settings or keys differ",
-                    describe(world, node),
-                    describe(world, subject)
-                )
-            },
-        )?;
+        ensure(may_meet(process, peer), || {
+            format!(
+                "{} lists {}, whose settings or keys differ",
+                describe(world, node),
+                describe(world, subject)
+            )
+        })?;
         let previous = truth.member_entry(node, subject).copied();
         ensure(!previous.is_some_and(|previous| previous.present), || {
             format!(
@@ -450,7 +447,9 @@ impl Membership {
         })?;
         let config = &world.process(node).config;
         ensure(
-            config.role == Role::Observer || config.witness.is_set() || has_quorum == (present >= config.quorum_size()),
+            config.role == Role::Observer
+                || config.witness.is_set()
+                || has_quorum == (present >= config.quorum_size()),
             || {
                 format!(
                     "{} reports that has_quorum is {has_quorum} with {present} voters; it needs {}",
@@ -465,7 +464,9 @@ impl Membership {
     fn quorum_before(&self, world: &World, node: NodeIndex) -> bool {
         let config = &world.process(node).config;
         let state = self.states.get(node.0).and_then(|state| state.quorum);
-        state.unwrap_or_else(|| !config.witness.is_set() && usize::from(config.role == Role::Voter) >= config.quorum_size())
+        state.unwrap_or_else(|| {
+            !config.witness.is_set() && usize::from(config.role == Role::Voter) >= config.quorum_size()
+        })
     }
 
     fn on_quarantined(&mut self, world: &World, node: NodeIndex, id: NodeId) -> Result<(), String> {
@@ -544,13 +545,16 @@ impl Membership {
         let present = own.voter_count + usize::from(own.voter);
         // With a witness, the report is about the leader's mandate.
         let counts_voters = !process.config.witness.is_set();
-        ensure(!counts_voters || before == (present >= core_node.quorum_size()), || {
-            format!(
-                "{} lists {present} voters with itself and needs {}, but last reported has_quorum as {before}",
-                describe(world, node),
-                core_node.quorum_size()
-            )
-        })
+        ensure(
+            !counts_voters || before == (present >= core_node.quorum_size()),
+            || {
+                format!(
+                    "{} lists {present} voters with itself and needs {}, but last reported has_quorum as {before}",
+                    describe(world, node),
+                    core_node.quorum_size()
+                )
+            },
+        )
     }
 }
 
@@ -600,7 +604,8 @@ fn same_settings(a: &Config, b: &Config) -> bool {
 
 /// Returns whether two processes should list each other, if they have a common key.
 pub(super) fn compatible(a: &Config, b: &Config) -> bool {
-    let fits_anywhere = |config: &Config| config.role == Role::Observer && config.lock_mode() == LockMode::Off;
+    let fits_anywhere =
+        |config: &Config| config.role == Role::Observer && config.lock_mode() == LockMode::Off;
     a.cluster_name == b.cluster_name && (fits_anywhere(a) || fits_anywhere(b) || same_settings(a, b))
 }
 

@@ -9,7 +9,7 @@ mod leases;
 #[cfg(test)]
 mod tests;
 
-use super::{fixed_voters, consensus, describe, ensure, slot};
+use super::{consensus, describe, ensure, fixed_voters, slot};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World};
 use leases::{Holder, Lessor};

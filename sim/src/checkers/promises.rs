@@ -210,7 +210,11 @@ impl Promises {
         // The lease counts from a call that is less than two leases old. Any voter may have measured it since then.
         // The mandate of a witness can be older than the request.
         let has_witness = world.process(holder.0).config.witness.is_set();
-        let first_call = if has_witness { Instant::ZERO } else { promise.request.at };
+        let first_call = if has_witness {
+            Instant::ZERO
+        } else {
+            promise.request.at
+        };
         let since = first_call.max(world.now() - 2 * self.max_ttl);
         let has_right_clock = world
             .processes()

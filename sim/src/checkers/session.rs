@@ -179,7 +179,10 @@ impl Session {
         // The sender may not know yet that this process has moved.
         let had_addr = || self.truth.borrow().owners(datagram.to).contains(&node);
         // A replayed datagram of this process can make the sender challenge the address of another process.
-        let is_challenge = self.states.get(sender.0).is_some_and(|state| state.challenges.contains_key(&datagram.to));
+        let is_challenge = self
+            .states
+            .get(sender.0)
+            .is_some_and(|state| state.challenges.contains_key(&datagram.to));
         if let Some(intended) = datagram
             .recipient
             .filter(|&intended| intended != node && !is_challenge && !had_addr())

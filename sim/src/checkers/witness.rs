@@ -7,7 +7,9 @@ use super::{consensus, describe, ensure};
 use crate::coverage::{Situation, Tally};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World};
-use quorate_core::{Config, Duration, Event, GroupId, Instant, LockEvent, WitnessAnswer, WitnessCall, WitnessRecord};
+use quorate_core::{
+    Config, Duration, Event, GroupId, Instant, LockEvent, WitnessAnswer, WitnessCall, WitnessRecord,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A write that a process has sent.
@@ -47,12 +49,14 @@ impl Observer for Witness {
 
     fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String> {
         let (node, result) = match *sim_event {
-            SimEvent::WitnessCalled { node, call: WitnessCall::Swap { old, new } } => {
-                (node, self.on_write(world, node, old.as_deref(), new))
-            }
-            SimEvent::WitnessAnswered { node, answer: WitnessAnswer::Read(Some(record)) } => {
-                (node, self.learn(world, node, record))
-            }
+            SimEvent::WitnessCalled {
+                node,
+                call: WitnessCall::Swap { old, new },
+            } => (node, self.on_write(world, node, old.as_deref(), new)),
+            SimEvent::WitnessAnswered {
+                node,
+                answer: WitnessAnswer::Read(Some(record)),
+            } => (node, self.learn(world, node, record)),
             SimEvent::RecordStored { node, record } => (node, self.on_stored(world, node, record)),
             SimEvent::Settled { node } if !self.callers.is_empty() => (node, self.check_mandate(world, node)),
             SimEvent::Event {
@@ -87,21 +91,42 @@ impl Witness {
         Ok(())
     }
 
-    fn on_write(&mut self, world: &World, node: NodeIndex, old: Option<&str>, new: &str) -> Result<(), String> {
+    fn on_write(
+        &mut self,
+        world: &World,
+        node: NodeIndex,
+        old: Option<&str>,
+        new: &str,
+    ) -> Result<(), String> {
         let (process, record) = (world.process(node), parse(new)?);
         let (local, caller) = (world.clock(process.host), self.callers.entry(node).or_default());
-        ensure(self.nonces.insert(record.nonce), || format!("writes a record twice: {new}"))?;
+        ensure(self.nonces.insert(record.nonce), || {
+            format!("writes a record twice: {new}")
+        })?;
         let old = old.map(parse).transpose()?;
         let age = match &old {
-            Some(old) => local - *caller.known_since.get(&old.nonce).ok_or("replaces a record that it has not read")?,
+            Some(old) => {
+                local
+                    - *caller
+                        .known_since
+                        .get(&old.nonce)
+                        .ok_or("replaces a record that it has not read")?
+            }
             None => Duration::ZERO,
         };
         let exists = |group: GroupId| self.consensus.borrow().groups().contains_key(&group);
         let is_unused = |group: GroupId| group.creator.node == process.id && !exists(group);
         let old_is_unused = old.as_ref().and_then(|old| old.group).is_some_and(is_unused);
         let takes_over = record.group.is_some_and(is_unused);
-        check_write(&process.config, old.as_ref(), age, &record, takes_over, old_is_unused)
-            .map_err(|what| format!("{what}: {new}"))?;
+        check_write(
+            &process.config,
+            old.as_ref(),
+            age,
+            &record,
+            takes_over,
+            old_is_unused,
+        )
+        .map_err(|what| format!("{what}: {new}"))?;
         if takes_over && old_is_unused {
             self.tally.count(Situation::TakeoverRepeated);
         }
@@ -112,9 +137,15 @@ impl Witness {
             let ledger = record.group.and_then(|group| consensus.groups().get(&group));
             let is_newest = ledger.is_some_and(|ledger| ledger.newest_term() == record.term);
             let has_holders = ledger.is_some_and(|ledger| ledger.table().tokens().next().is_some());
-            ensure(!(is_newest && has_holders), || "releases the record while locks are held".to_owned())?;
+            ensure(!(is_newest && has_holders), || {
+                "releases the record while locks are held".to_owned()
+            })?;
         }
-        let write = Write { record, sent: world.now(), sent_local: local };
+        let write = Write {
+            record,
+            sent: world.now(),
+            sent_local: local,
+        };
         caller.sent.insert(new.to_owned(), write);
         Ok(())
     }
@@ -122,9 +153,15 @@ impl Witness {
     fn on_stored(&mut self, world: &World, node: NodeIndex, text: &str) -> Result<(), String> {
         self.learn(world, node, text)?;
         let caller = self.callers.entry(node).or_default();
-        let write = caller.sent.remove(text).filter(|write| write.record.group.is_some() && !write.record.hold.is_zero());
+        let write = caller
+            .sent
+            .remove(text)
+            .filter(|write| write.record.group.is_some() && !write.record.hold.is_zero());
         if let Some(write) = write {
-            self.mandates.insert(node, (write.sent, write.sent + world.process(node).config.max_ttl));
+            self.mandates.insert(
+                node,
+                (write.sent, write.sent + world.process(node).config.max_ttl),
+            );
             caller.landed = Some(write);
         }
         Ok(())
@@ -133,7 +170,8 @@ impl Witness {
     /// Checks that a mandate comes from a write of this group and term that has landed, and counts from its sending.
     fn check_mandate(&self, world: &World, node: NodeIndex) -> Result<(), String> {
         let process = world.process(node);
-        let (local, Some(locks)) = (world.clock(process.host), process.node().map(|node| node.locks())) else {
+        let (local, Some(locks)) = (world.clock(process.host), process.node().map(|node| node.locks()))
+        else {
             return Ok(());
         };
         let Some(left) = locks.mandate_left(local).filter(|left| !left.is_zero()) else {
@@ -141,26 +179,51 @@ impl Witness {
         };
         let (raft, config) = (locks.raft(), &process.config);
         let write = self.callers.get(&node).and_then(|caller| caller.landed.as_ref());
-        let write = write.filter(|write| (write.record.group, write.record.term) == (raft.group(), raft.term()));
+        let write =
+            write.filter(|write| (write.record.group, write.record.term) == (raft.group(), raft.term()));
         let write = write.ok_or("has a mandate without a write of its group and term")?;
-        let allowed = write.sent_local + config.max_ttl * u32::from(1000 - config.drift_permille) / 1000 - local;
-        ensure(left <= allowed, || format!("has a mandate for {left:?}, but its last write allows {allowed:?}"))?;
+        let allowed =
+            write.sent_local + config.max_ttl * u32::from(1000 - config.drift_permille) / 1000 - local;
+        ensure(left <= allowed, || {
+            format!("has a mandate for {left:?}, but its last write allows {allowed:?}")
+        })?;
         ensure(locks.table().last_token() <= write.record.ceiling, || {
-            format!("has a mandate, although its tokens are above the ceiling {}", write.record.ceiling)
+            format!(
+                "has a mandate, although its tokens are above the ceiling {}",
+                write.record.ceiling
+            )
         })
     }
 
     /// Checks that a local lease ends within `max_ttl` after a write that has landed.
     fn check_lease(&self, world: &World, node: NodeIndex, until: Instant) -> Result<(), String> {
         let (process, consensus) = (world.process(node), self.consensus.borrow());
-        let is_exact = |node: NodeIndex, since| consensus.clocks().within_bound_since(world.process(node).host, since);
-        if !is_exact(node, process.started) || self.mandates.iter().any(|(&writer, &(sent, _))| !is_exact(writer, sent)) {
+        let is_exact = |node: NodeIndex, since| {
+            consensus
+                .clocks()
+                .within_bound_since(world.process(node).host, since)
+        };
+        if !is_exact(node, process.started)
+            || self
+                .mandates
+                .iter()
+                .any(|(&writer, &(sent, _))| !is_exact(writer, sent))
+        {
             return Ok(());
         }
-        let left = (until - world.clock(process.host)) * 1000 / (1000 + u32::from(process.config.drift_permille));
-        let end = self.mandates.values().map(|&(_, end)| end).max().unwrap_or(Instant::ZERO);
+        let left =
+            (until - world.clock(process.host)) * 1000 / (1000 + u32::from(process.config.drift_permille));
+        let end = self
+            .mandates
+            .values()
+            .map(|&(_, end)| end)
+            .max()
+            .unwrap_or(Instant::ZERO);
         ensure(world.now() + left <= end, || {
-            format!("has a lease for {left:?}, but all mandates end within {:?}", end - world.now())
+            format!(
+                "has a lease for {left:?}, but all mandates end within {:?}",
+                end - world.now()
+            )
         })
     }
 }
@@ -177,16 +240,30 @@ fn check_write(
 ) -> Result<(), &'static str> {
     let rule = |holds: bool, otherwise| if holds { Ok(()) } else { Err(otherwise) };
     let Some(old) = old else {
-        return rule(new.group.is_none() && new.hold >= config.max_ttl, "uses an empty witness without a wait");
+        return rule(
+            new.group.is_none() && new.hold >= config.max_ttl,
+            "uses an empty witness without a wait",
+        );
     };
-    let rest = old.hold.saturating_sub(age * 1000 / (1000 + u32::from(config.drift_permille)));
+    let rest = old
+        .hold
+        .saturating_sub(age * 1000 / (1000 + u32::from(config.drift_permille)));
     rule(new.ceiling >= old.ceiling, "lowers the ceiling")?;
     if takes_over {
-        rule(rest.is_zero() || old_is_unused, "takes over before the hold has passed")?;
+        rule(
+            rest.is_zero() || old_is_unused,
+            "takes over before the hold has passed",
+        )?;
         rule(new.ceiling > old.ceiling, "begins a group below the ceiling")?;
     } else {
-        rule(new.group == old.group && new.term >= old.term, "writes over another group or a later term")?;
+        rule(
+            new.group == old.group && new.term >= old.term,
+            "writes over another group or a later term",
+        )?;
     }
     let is_release = new.hold.is_zero() && !takes_over;
-    rule(is_release || new.hold >= rest.max(config.max_ttl), "writes a hold that does not cover all leases")
+    rule(
+        is_release || new.hold >= rest.max(config.max_ttl),
+        "writes a hold that does not cover all leases",
+    )
 }

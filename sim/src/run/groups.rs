@@ -105,7 +105,9 @@ pub(super) fn unmet_requirement<A: App>(sim: &Sim<A>) -> Option<String> {
         return Some(format!("{leader} has no mandate"));
     }
     // A node that does not need the witness notices its recovery only after a while.
-    let mut nodes = world.processes().filter(|(_, process)| process.is_live() && process.config.witness.is_set());
+    let mut nodes = world
+        .processes()
+        .filter(|(_, process)| process.is_live() && process.config.witness.is_set());
     if let Some((index, _)) = nodes.find(|(_, process)| reports_witness(world, process)) {
         return Some(format!("{index} reports that the witness fails"));
     }
@@ -133,7 +135,9 @@ pub(super) fn unmet_requirement<A: App>(sim: &Sim<A>) -> Option<String> {
 }
 
 fn reports_witness(world: &World, process: &Process) -> bool {
-    let problem = process.node().and_then(|node| node.status(world.clock(process.host)).consensus.problem);
+    let problem = process
+        .node()
+        .and_then(|node| node.status(world.clock(process.host)).consensus.problem);
     matches!(problem, Some(ConsensusProblem::WitnessFails { .. }))
 }
 

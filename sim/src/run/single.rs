@@ -175,7 +175,11 @@ impl Cluster {
     /// The witness is away for a follower, or for the leader, which then hands over before its mandate ends.
     fn draw_witness_case(&self, sim: &Sim<Users>, random: &mut Random) -> Case {
         let can_hand_over = self.config.max_ttl >= Duration::from_secs(10);
-        let victim = if can_hand_over && random.one_in(2) { self.leader } else { self.follower };
+        let victim = if can_hand_over && random.one_in(2) {
+            self.leader
+        } else {
+            self.follower
+        };
         let hosts = HostSet::of([sim.world().process(victim).host.0]);
         let how = WitnessFault::Error;
         Case {
@@ -410,7 +414,9 @@ fn problem(
         false => case.outage + elections,
     };
     // A node without a seat learns of a new leader from announcements. After a planned change it gets the first one.
-    if (process.config.role == Role::Observer || config.quorum_size() == 0) && case.each_term > Some(Duration::ZERO) {
+    if (process.config.role == Role::Observer || config.quorum_size() == 0)
+        && case.each_term > Some(Duration::ZERO)
+    {
         bound += config.tuning.heartbeat_interval;
     }
     let waited = probe

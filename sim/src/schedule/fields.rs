@@ -406,7 +406,10 @@ impl FaultKind {
             Self::Freeze { host: HOST },
             Self::Wall { host: HOST, by_ms: 0 },
             Self::Dns { how: DnsFault::Error },
-            Self::Witness { hosts: HostSet::ALL, how: WitnessFault::Error },
+            Self::Witness {
+                hosts: HostSet::ALL,
+                how: WitnessFault::Error,
+            },
             Self::DeleteRecord,
             Self::MaxTtl { to: Duration::ZERO },
         ]

@@ -165,7 +165,10 @@ impl Schedule {
             }
         }
         for step in platform::draw(self) {
-            if step.iter().all(|fault| faults.iter().all(|other| !excludes(fault, other))) {
+            if step
+                .iter()
+                .all(|fault| faults.iter().all(|other| !excludes(fault, other)))
+            {
                 faults.extend(step);
             }
         }

@@ -219,7 +219,10 @@ fn member_config(schedule: &Schedule, host: Host) -> Config {
         .max_ttl(schedule.max_ttl)
         .name(name(schedule, host.0))
         .metadata(vec![host.0 as u8; host.0 * 37 % 200]);
-    let (size, first_observer) = (usize::from(schedule.cluster_size), schedule.hosts.saturating_sub(schedule.observers));
+    let (size, first_observer) = (
+        usize::from(schedule.cluster_size),
+        schedule.hosts.saturating_sub(schedule.observers),
+    );
     if schedule.witness {
         config = config.witness(WITNESS);
     } else if schedule.voters && size > 0 {
@@ -236,8 +239,7 @@ fn member_config(schedule: &Schedule, host: Host) -> Config {
     }
     if schedule.small {
         // Names and metadata of maximum size test the small limits.
-        config = with_small_limits(config)
-            .metadata(vec![host.0 as u8; MAX_METADATA]);
+        config = with_small_limits(config).metadata(vec![host.0 as u8; MAX_METADATA]);
     }
     // A leader that is a quorum by itself could compact entries before the checkers have seen them.
     if schedule.small && schedule.cluster_size > 1 {
@@ -257,7 +259,11 @@ fn member_config(schedule: &Schedule, host: Host) -> Config {
 }
 
 fn name(schedule: &Schedule, host: usize) -> String {
-    let digits = if schedule.small { MAX_NAME - "host ".len() } else { 1 };
+    let digits = if schedule.small {
+        MAX_NAME - "host ".len()
+    } else {
+        1
+    };
     format!("host {host:0>digits$}")
 }
 

@@ -156,7 +156,10 @@ impl<A: App> Sim<A> {
         self.network.restore_all();
         self.agenda.aimed.clear();
         self.agenda.actions.retain(|_, action| {
-            !matches!(action, ScheduledAction::Begin(_) | ScheduledAction::End(_) | ScheduledAction::Step(..))
+            !matches!(
+                action,
+                ScheduledAction::Begin(_) | ScheduledAction::End(_) | ScheduledAction::Step(..)
+            )
         });
         self.agenda.next = self.agenda.actions.keys().next().map(|&(at, _)| at);
         while let Some(number) = self.agenda.active.first().map(|active| active.number) {
@@ -556,7 +559,11 @@ fn with_difference(config: Config, differs: Difference) -> Config {
         Difference::MaxTtl if config.cluster_size > 0 => config.max_ttl(Duration::from_secs(61)),
         // A stranger with the name of a voter would break the assumption of `voters`, so it gets another setting.
         Difference::ClusterSize | Difference::MaxTtl => {
-            let size = if config.cluster_size == 15 { 14 } else { config.cluster_size + 1 };
+            let size = if config.cluster_size == 15 {
+                14
+            } else {
+                config.cluster_size + 1
+            };
             config.voters(Vec::<String>::new()).cluster_size(size)
         }
         Difference::Name => config.cluster_name("another"),

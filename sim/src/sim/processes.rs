@@ -137,7 +137,11 @@ impl<A: App> Sim<A> {
         let host = params.host;
         let index = NodeIndex(self.world.processes.len());
         let addr = home_of(host);
-        let addr = if self.has_pods { SocketAddr::new(self.unused_addr().ip(), addr.port()) } else { addr };
+        let addr = if self.has_pods {
+            SocketAddr::new(self.unused_addr().ip(), addr.port())
+        } else {
+            addr
+        };
         if let Some(other) = self.world.process_at(addr) {
             // Another process can still have this address after a swap. It returns to its own address, if that is free.
             let home = home_of(self.world.process(other).host);
@@ -193,7 +197,11 @@ impl<A: App> Sim<A> {
 
     /// Updates the cluster's name to the current addresses of all processes on its hosts.
     fn update_cluster_name(&mut self) {
-        let count = if self.has_pods { self.world.hosts.len() } else { self.network.members };
+        let count = if self.has_pods {
+            self.world.hosts.len()
+        } else {
+            self.network.members
+        };
         let running = (0..count).filter_map(|host| self.running(Host(host)));
         let members = running.filter(|&index| self.world.process(index).member);
         let addrs: Vec<_> = members.map(|index| self.addr(index)).collect();

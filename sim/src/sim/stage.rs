@@ -264,9 +264,7 @@ impl<A: App> Stage<A> {
     pub fn leader(&self) -> StepResult<NodeIndex> {
         let serves = |&node: &NodeIndex| {
             self.node_of(node).locks().leases().is_some()
-                && self
-                    .decisions(node)
-                    .is_ok_and(|decisions| decisions.is_open)
+                && self.decisions(node).is_ok_and(|decisions| decisions.is_open)
         };
         let leader = self.leaders().find(serves);
         leader.ok_or_else(|| "there is no leader".to_owned())

@@ -29,7 +29,10 @@ pub(super) struct Witness {
 
 impl Witness {
     pub(super) fn new(rng: ChaCha8Rng) -> Self {
-        Self { contents: [None].into(), rng }
+        Self {
+            contents: [None].into(),
+            rng,
+        }
     }
 
     fn store(&mut self, content: Option<String>) {
@@ -39,7 +42,11 @@ impl Witness {
 
     /// Draws the time that a call or an answer travels.
     fn delay(&mut self, fault: Option<WitnessFault>) -> Duration {
-        let max = if fault == Some(WitnessFault::Slow) { 2_000_000 } else { 3_000 };
+        let max = if fault == Some(WitnessFault::Slow) {
+            2_000_000
+        } else {
+            3_000
+        };
         Duration::from_micros(500 + below(&mut self.rng, max))
     }
 }
@@ -186,7 +193,10 @@ impl<A: App> Sim<A> {
                 }
             }
             InTransit::Answer(caller, answer) if self.is_running(node) => {
-                self.notify(&SimEvent::WitnessAnswered { node, answer: &answer });
+                self.notify(&SimEvent::WitnessAnswered {
+                    node,
+                    answer: &answer,
+                });
                 let mut letters = self.slots[node.0].mailbox.letters();
                 letters.answers.push_back((caller, answer));
                 let waker = letters.waker.take();

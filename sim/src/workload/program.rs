@@ -49,7 +49,10 @@ impl Drop for Writer {
 
 impl Program {
     pub(crate) fn new(schedule: &Schedule) -> Rc<Self> {
-        let changes_max_ttl = schedule.faults.iter().any(|fault| matches!(fault.kind, FaultKind::MaxTtl { .. }));
+        let changes_max_ttl = schedule
+            .faults
+            .iter()
+            .any(|fault| matches!(fault.kind, FaultKind::MaxTtl { .. }));
         let breaks_assumption = |kind| match kind {
             FaultKind::DeleteRecord => changes_max_ttl,
             FaultKind::Drift { ppm, .. } => ppm.abs() > 10_000,
@@ -58,7 +61,8 @@ impl Program {
         };
         Rc::new(Self {
             until: START + schedule.chaos,
-            is_exclusive: (schedule.witness || schedule.hosts - schedule.observers <= usize::from(schedule.cluster_size))
+            is_exclusive: (schedule.witness
+                || schedule.hosts - schedule.observers <= usize::from(schedule.cluster_size))
                 && !schedule.faults.iter().any(|fault| breaks_assumption(fault.kind)),
             writers: RefCell::default(),
             stopped: RefCell::default(),

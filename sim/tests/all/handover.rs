@@ -183,7 +183,10 @@ fn observer_leaves_when_its_long_lease_ends() {
         let replica = |number| named(number).max_ttl(long);
         let nodes = start_three_with(&env, replica).await;
         let seed = nodes[0].local_addr().to_string();
-        let observer = env.start(replica(3).role(Role::Observer).seed(seed)).await.unwrap();
+        let observer = env
+            .start(replica(3).role(Role::Observer).seed(seed))
+            .await
+            .unwrap();
         observer.ready().await.unwrap();
         let guard = observer.lock("k").ttl(long).acquire().await.unwrap();
         let finish = async {

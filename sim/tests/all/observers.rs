@@ -11,7 +11,9 @@ fn observer_lease_follows_limit_of_leader() {
     // The observer's own `max_ttl` counts only for its requests.
     let observer = sim.join(config().witness(WITNESS).role(Role::Observer).max_ttl(secs(60)));
     sim.run_for(secs(8));
-    let grant = sim.acquire(observer, LockRequest::new("a").ttl(secs(60))).unwrap();
+    let grant = sim
+        .acquire(observer, LockRequest::new("a").ttl(secs(60)))
+        .unwrap();
     for _ in 0..30 {
         assert!(sim.is_held(grant) && sim.lease_end(grant) < sim.now() + secs(2));
         sim.run_for(secs(1));

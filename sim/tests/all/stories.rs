@@ -36,8 +36,15 @@ fn run_once(cluster_size: u8, checkers: bool, steps: Steps) -> u64 {
     let builder = Sim::builder().schedule(schedule).checkers(checkers);
     let mut cluster = Stage::build(builder, |_| Contender::default());
     cluster.settle().unwrap();
-    let are_seated = |cluster: &Stage| cluster.voters().iter().all(|&node| cluster.replica(node).is_seated());
-    cluster.wait_until("all voters have a seat", secs(5), are_seated).unwrap();
+    let are_seated = |cluster: &Stage| {
+        cluster
+            .voters()
+            .iter()
+            .all(|&node| cluster.replica(node).is_seated())
+    };
+    cluster
+        .wait_until("all voters have a seat", secs(5), are_seated)
+        .unwrap();
     steps(&mut cluster).unwrap();
     cluster.heal();
     cluster.run_for(secs(60));

@@ -4,8 +4,8 @@
 use crate::{ms, named, secs};
 use quorate_core::{BootstrapRefusal, ConsensusProblem, LockError, LockEvent, LockRequest, LostReason};
 use quorate_sim::{
-    Cluster, ClusterEvent, Config, Duration, Env, Event, FaultKind, Grant, HostSet, NodeIndex, Sim, Stage, WITNESS,
-    WitnessFault, config,
+    Cluster, ClusterEvent, Config, Duration, Env, Event, FaultKind, Grant, HostSet, NodeIndex, Sim, Stage,
+    WITNESS, WitnessFault, config,
 };
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -96,7 +96,10 @@ fn first_start_waits_for_max_ttl() {
             let nodes = sim.join_all(count, replica());
             let first = time_until_locks(&mut sim, &nodes[..1]);
             let all = first + time_until_locks(&mut sim, &nodes);
-            assert!(first >= MAX_TTL && all <= TAKEOVER_BOUND, "seed {seed}, {count}: {first:?} {all:?}");
+            assert!(
+                first >= MAX_TTL && all <= TAKEOVER_BOUND,
+                "seed {seed}, {count}: {first:?} {all:?}"
+            );
         }
     }
 }
@@ -110,7 +113,10 @@ fn eight_replicas_get_locks_at_once_after_clean_stop() {
             let before = hold(&mut sim, old[count - 1]);
             sim.release(before.node, before.id).unwrap();
             leave(&mut sim, &old);
-            assert!(sim.run_until(secs(5), |sim| sim.apps().count() == 0), "seed {seed}, {count}");
+            assert!(
+                sim.run_until(secs(5), |sim| sim.apps().count() == 0),
+                "seed {seed}, {count}"
+            );
             let nodes = sim.join_all(8, replica());
             let waited = time_until_locks(&mut sim, &nodes);
             assert!(waited <= RECOVERY_BOUND, "seed {seed}, {count}: {waited:?}");
@@ -141,9 +147,15 @@ fn staying_replica_keeps_lock_when_service_is_scaled() {
 
             sim.join_all(2, replica());
             let pauses = [up, down, longest_pause(&mut sim, stays)];
-            assert!(pauses.iter().all(|&pause| pause < PAUSE_BOUND), "seed {seed}, {position}: {pauses:?}");
+            assert!(
+                pauses.iter().all(|&pause| pause < PAUSE_BOUND),
+                "seed {seed}, {position}: {pauses:?}"
+            );
             sim.run_for(MAX_TTL);
-            assert!(sim.is_held(kept) && seats(&sim).len() == 3, "seed {seed}, {position}");
+            assert!(
+                sim.is_held(kept) && seats(&sim).len() == 3,
+                "seed {seed}, {position}"
+            );
         }
     }
 }
@@ -154,7 +166,11 @@ fn staying_replicas_keep_locks_when_rollout_changes_max_ttl() {
     for seed in SEEDS {
         for max_ttl in [secs(5), secs(60)] {
             let mut sim = start(seed, 3);
-            let old: Vec<_> = sim.voters().into_iter().map(|node| hold(&mut sim, node)).collect();
+            let old: Vec<_> = sim
+                .voters()
+                .into_iter()
+                .map(|node| hold(&mut sim, node))
+                .collect();
             let mut kept = Vec::new();
             for grant in old {
                 let new = sim.join(replica().max_ttl(max_ttl));
@@ -167,7 +183,10 @@ fn staying_replicas_keep_locks_when_rollout_changes_max_ttl() {
                 assert!(!sim.is_running(grant.node), "seed {seed}, {max_ttl:?}");
             }
             sim.run_for(secs(60));
-            assert!(kept.iter().all(|&grant| sim.is_held(grant)), "seed {seed}, {max_ttl:?}");
+            assert!(
+                kept.iter().all(|&grant| sim.is_held(grant)),
+                "seed {seed}, {max_ttl:?}"
+            );
         }
     }
 }
@@ -204,7 +223,10 @@ fn last_replica_takes_over_when_two_of_three_crash() {
             nodes.iter().for_each(|&node| sim.crash(node));
             let after = hold(&mut sim, survivor);
             let waited = after.at - crashed_at;
-            assert!(after.at > lease_end && waited <= TAKEOVER_BOUND, "seed {seed}: {waited:?}");
+            assert!(
+                after.at > lease_end && waited <= TAKEOVER_BOUND,
+                "seed {seed}: {waited:?}"
+            );
             assert!(after.token > before.token);
         }
     }
@@ -219,8 +241,15 @@ fn lock_has_one_holder_when_eight_replicas_split_in_halves() {
         let (left, right) = nodes.split_at(4);
         sim.partition(left, right);
         let request = LockRequest::new("the lock").wait(secs(300));
-        let ids: Vec<_> = nodes.iter().map(|&node| (node, sim.request_lock(node, request.clone()).unwrap())).collect();
-        let grants = |sim: &Stage| ids.iter().filter_map(|&(node, id)| sim.grant(node, id)).collect::<Vec<_>>();
+        let ids: Vec<_> = nodes
+            .iter()
+            .map(|&node| (node, sim.request_lock(node, request.clone()).unwrap()))
+            .collect();
+        let grants = |sim: &Stage| {
+            ids.iter()
+                .filter_map(|&(node, id)| sim.grant(node, id))
+                .collect::<Vec<_>>()
+        };
         sim.run_for(MAX_TTL * 3);
         let [grant] = grants(&sim)[..] else {
             panic!("seed {seed}: {:?}", grants(&sim));
@@ -249,7 +278,10 @@ fn no_lock_is_lost_when_witness_is_away_for_20_seconds() {
             let Some(ConsensusProblem::WitnessFails { locks_lost_in, .. }) = health.problem else {
                 panic!("{env}, second {second}: {health:?}");
             };
-            assert!(locks_lost_in.is_some_and(|left| expected.contains(&left)), "{health:?}");
+            assert!(
+                locks_lost_in.is_some_and(|left| expected.contains(&left)),
+                "{health:?}"
+            );
             assert!(health.can_lock(), "{health:?}");
         }
         assert_eq!(env.timeout(secs(40), guard.lost()).await, None);
@@ -293,7 +325,10 @@ fn locks_are_lost_and_return_when_witness_is_away_for_a_minute() {
                 let problem = problem(&sim, node);
                 let is_reported = matches!(
                     problem,
-                    Some(ConsensusProblem::WitnessFails { locks_lost_in: Some(Duration::ZERO), .. })
+                    Some(ConsensusProblem::WitnessFails {
+                        locks_lost_in: Some(Duration::ZERO),
+                        ..
+                    })
                 );
                 assert!(is_reported, "seed {seed}, {how:?}: {problem:?}");
             }
@@ -303,7 +338,10 @@ fn locks_are_lost_and_return_when_witness_is_away_for_a_minute() {
             let after = hold(&mut sim, nodes[0]);
             assert!(grants.iter().all(|grant| grant.token < after.token));
             sim.run_for(secs(10));
-            assert!(nodes.iter().all(|&node| problem(&sim, node).is_none()), "seed {seed}, {how:?}");
+            assert!(
+                nodes.iter().all(|&node| problem(&sim, node).is_none()),
+                "seed {seed}, {how:?}"
+            );
         }
     }
 }
@@ -314,7 +352,10 @@ fn replicas_take_locks_when_they_are_not_among_voters() {
         let mut sim = Stage::new(seed);
         let nodes: Vec<_> = (0..8).map(|number| sim.join(named(number))).collect();
         let waited = time_until_locks(&mut sim, &nodes);
-        assert!((MAX_TTL..TAKEOVER_BOUND).contains(&waited), "seed {seed}: {waited:?}");
+        assert!(
+            (MAX_TTL..TAKEOVER_BOUND).contains(&waited),
+            "seed {seed}: {waited:?}"
+        );
         assert!(nodes[3..].iter().all(|&node| sim.replica(node).group().is_none()));
         let kept = hold(&mut sim, nodes[7]);
         let leader = sim.leader().unwrap();
@@ -374,7 +415,10 @@ fn nodes_elect_no_leader_without_setting_for_locks() {
 #[ignore = "takes long: .ci/run runs it"]
 fn once_and_election_work_with_300_replicas() {
     const REPLICAS: usize = 300;
-    let mut sim = Sim::builder().seed(1).config(|_, config| config.witness(WITNESS)).build();
+    let mut sim = Sim::builder()
+        .seed(1)
+        .config(|_, config| config.witness(WITNESS))
+        .build();
     let (runs, tokens) = (Rc::new(Cell::new(0)), Rc::new(RefCell::new(Vec::new())));
     let has_leader = Rc::new(Cell::new(false));
     for _ in 0..REPLICAS {

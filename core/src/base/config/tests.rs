@@ -254,10 +254,22 @@ fn lock_settings_out_of_range_are_rejected() {
 #[test]
 fn settings_for_locks_are_refused_when_they_contradict_each_other() {
     for (config, text) in [
-        (valid().voters(["a"]).cluster_size(1), "cluster_size = 1: must be 0 if witness or voters is set"),
-        (valid().voters(["a"]).witness("file:/a"), "voters = [\"a\"]: must be empty if witness is set"),
-        (valid().voters(["a", "b", "a"]), "voters = \"a\": must be different names of 1 to 64 bytes"),
-        (valid().witness("host=db password=secret"), "witness = \"(hidden)\": must be a URL"),
+        (
+            valid().voters(["a"]).cluster_size(1),
+            "cluster_size = 1: must be 0 if witness or voters is set",
+        ),
+        (
+            valid().voters(["a"]).witness("file:/a"),
+            "voters = [\"a\"]: must be empty if witness is set",
+        ),
+        (
+            valid().voters(["a", "b", "a"]),
+            "voters = \"a\": must be different names of 1 to 64 bytes",
+        ),
+        (
+            valid().witness("host=db password=secret"),
+            "witness = \"(hidden)\": must be a URL",
+        ),
     ] {
         let error = config.validate().unwrap_err().to_string();
         assert!(error.contains(text), "{error}");

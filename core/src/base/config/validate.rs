@@ -168,11 +168,19 @@ impl Config {
 
     fn check_voters(&self, faults: &mut Faults) {
         if self.voters.len() > MAX_CLUSTER_SIZE.into() {
-            faults.add("voters", self.voters.len(), format!("at most {MAX_CLUSTER_SIZE} names"));
+            faults.add(
+                "voters",
+                self.voters.len(),
+                format!("at most {MAX_CLUSTER_SIZE} names"),
+            );
         }
         for (index, name) in self.voters.iter().enumerate() {
             if !(1..=MAX_NAME).contains(&name.len()) || self.voters[..index].contains(name) {
-                faults.add("voters", name, format!("different names of 1 to {MAX_NAME} bytes"));
+                faults.add(
+                    "voters",
+                    name,
+                    format!("different names of 1 to {MAX_NAME} bytes"),
+                );
             }
         }
     }

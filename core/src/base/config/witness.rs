@@ -32,7 +32,10 @@ impl WitnessUrl {
     /// Returns the part before the first colon; `None` if that part is not the scheme of a URL.
     pub fn kind(&self) -> Option<&str> {
         let (kind, _) = self.0.split_once(':')?;
-        let is_scheme = !kind.is_empty() && kind.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'+');
+        let is_scheme = !kind.is_empty()
+            && kind
+                .bytes()
+                .all(|byte| byte.is_ascii_alphanumeric() || byte == b'+');
         is_scheme.then_some(kind)
     }
 
@@ -90,14 +93,20 @@ mod tests {
             ("kubernetes:shop/orders", "kubernetes:shop/orders"),
             ("file:///run/orders", "file:///run/orders"),
             ("postgres://me:secret@db:5432/shop", "postgres://db:5432/shop"),
-            ("postgres://me:s@c/ret@db/shop?sslmode=require", "postgres://db/shop"),
+            (
+                "postgres://me:s@c/ret@db/shop?sslmode=require",
+                "postgres://db/shop",
+            ),
             ("postgres://db/shop?password=secret", "postgres://db/shop"),
             ("postgres://db/shop?password=s@ecret", "postgres://"),
             ("postgres://me:sec?ret@db/shop", "postgres://"),
             ("host=db password=sec:ret", "(hidden)"),
         ] {
             let url = WitnessUrl::from(url);
-            assert_eq!((url.name().as_str(), format!("{url:?}")), (name, format!("{name:?}")));
+            assert_eq!(
+                (url.name().as_str(), format!("{url:?}")),
+                (name, format!("{name:?}"))
+            );
         }
     }
 }

@@ -79,9 +79,12 @@ impl Leader {
         self.awaits_seat_change = !self.leaving.is_empty() || (!self.learners.is_empty() && has_empty_seat);
         // A learner can only replace the seat with its name, if the seats have names.
         let namesake = |learner| view.raft.seat_with_name_of(learner);
-        let is_replaceable = |seat| seat != view.raft.id() && !self.answers(view, seat) && self.can_spare(view, seat, 0);
+        let is_replaceable =
+            |seat| seat != view.raft.id() && !self.answers(view, seat) && self.can_spare(view, seat, 0);
         let learners = self.ready_learners(view);
-        let learner = learners.filter(|&(_, learner)| namesake(learner).is_none_or(is_replaceable)).min();
+        let learner = learners
+            .filter(|&(_, learner)| namesake(learner).is_none_or(is_replaceable))
+            .min();
         let replaced = match learner.map(|(_, learner)| (learner, namesake(learner))) {
             Some((learner, None)) if has_empty_seat => return Some(Step::FillSeat(learner)),
             Some((_, None)) => view
@@ -92,7 +95,8 @@ impl Leader {
             None => None,
         };
         let mut leaving = self.leaving.iter().map(|(&seat, &round)| (seat, round));
-        let leaving = leaving.find(|&(seat, round)| view.is_seated(seat) && self.can_spare(view, seat, round));
+        let leaving =
+            leaving.find(|&(seat, round)| view.is_seated(seat) && self.can_spare(view, seat, round));
         replaced.or(leaving.map(|(seat, _)| seat)).map(Step::EmptySeat)
     }
 
@@ -100,11 +104,14 @@ impl Leader {
     /// that stay. An even number would survive no more failures than one seat less, and more seats could fail.
     fn follow_replicas(&mut self, view: &View<'_>) -> Option<Step> {
         let me = view.raft.id();
-        let count = |is_counted: &dyn Fn(RaftId) -> bool| view.seats().filter(|&seat| is_counted(seat)).count();
+        let count =
+            |is_counted: &dyn Fn(RaftId) -> bool| view.seats().filter(|&seat| is_counted(seat)).count();
         let is_useful = |seat| !is_leaving(view, seat) && self.answers(view, seat);
         // A short silence lets a learner take the seat, but it does not make the group smaller.
         let is_gone = |seat| {
-            seat != me && (view.has_ended(seat) || self.silence(view.now, seat) >= view.config.tuning.heartbeat_timeout)
+            seat != me
+                && (view.has_ended(seat)
+                    || self.silence(view.now, seat) >= view.config.tuning.heartbeat_timeout)
         };
         let is_spare = |&learner: &RaftId| {
             !view.is_seated(learner)
@@ -167,7 +174,8 @@ impl Leader {
     fn can_spare(&self, view: &View<'_>, seat: RaftId, round: Round) -> bool {
         let answers = |other: RaftId| {
             other == view.raft.id()
-                || (progress(view, other).map_or(0, Progress::round) > round && self.is_responsive(view, other))
+                || (progress(view, other).map_or(0, Progress::round) > round
+                    && self.is_responsive(view, other))
         };
         let others = || view.seats().filter(|&other| other != seat);
         others().filter(|&other| answers(other)).count() >= view.raft.rules().quorum(others().count())
@@ -182,10 +190,16 @@ fn is_leaving(view: &View<'_>, seat: RaftId) -> bool {
     if seat == view.raft.id() {
         return view.is_leaving;
     }
-    view.peers.last_announcement(seat.node).is_some_and(|last| last.leaving)
+    view.peers
+        .last_announcement(seat.node)
+        .is_some_and(|last| last.leaving)
 }
 
 /// Returns the largest odd number up to `limit`, or 0 if `limit` is 0.
 const fn largest_odd(limit: usize) -> usize {
-    if limit.is_multiple_of(2) { limit.saturating_sub(1) } else { limit }
+    if limit.is_multiple_of(2) {
+        limit.saturating_sub(1)
+    } else {
+        limit
+    }
 }

@@ -152,7 +152,13 @@ fn announced_floor_lifts_best_effort_tokens_unless_it_is_absurd() {
     let high = MAX_CLOCK_BASE;
     for (cluster_size, floor, is_lifted) in [(0, high, true), (0, u64::MAX, false), (1, high, false)] {
         let mut leader = Tested::leader(cluster_size);
-        leader.hear(NOW, Announcement { floor, ..announcement(2) });
+        leader.hear(
+            NOW,
+            Announcement {
+                floor,
+                ..announcement(2)
+            },
+        );
         leader.run_timers(NOW + Duration::from_secs(1));
         assert_eq!(leader.state.locks.table().last_token() >= high, is_lifted);
     }

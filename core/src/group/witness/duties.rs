@@ -21,15 +21,24 @@ impl Participant {
         }
         let limit = timeout(cx.config);
         if let Some(open) = self.witness.open.take_if(|open| open.sent_at + limit <= cx.now) {
-            self.on_witness_miss(cx, open, Some(&format!("no answer within {} ms", limit.as_millis())));
+            self.on_witness_miss(
+                cx,
+                open,
+                Some(&format!("no answer within {} ms", limit.as_millis())),
+            );
         }
         if self.is_closing() {
             // Without a mandate the leader grants and renews nothing, so the table becomes empty.
             self.locks.end_mandate();
         }
         let view = view!(self, cx);
-        let may_take_over = bootstrap::is_fresh(view) && view.locks.takeover_at().is_some_and(|at| at <= cx.now);
-        let wait = if self.cluster.is_cut_off { CUT_OFF_WAIT } else { Duration::ZERO };
+        let may_take_over =
+            bootstrap::is_fresh(view) && view.locks.takeover_at().is_some_and(|at| at <= cx.now);
+        let wait = if self.cluster.is_cut_off {
+            CUT_OFF_WAIT
+        } else {
+            Duration::ZERO
+        };
         self.monitor.record_replaceable(cx.now, wait, may_take_over);
         if self.witness.open.is_none()
             && let Some((at, step)) = self.witness.plan(view!(self, cx), self.is_closing())
@@ -55,9 +64,18 @@ impl Participant {
             cx.stats.witness_writes += 1;
             return self.witness.begin(cx.now, step, call);
         }
-        debug_assert_eq!(purpose, Purpose::TakeOver, "only the token base can forbid a planned write");
+        debug_assert_eq!(
+            purpose,
+            Purpose::TakeOver,
+            "only the token base can forbid a planned write"
+        );
         self.reports.report_exhausted_tokens(cx);
-        self.witness.on_miss(cx.now, cx.config, step, Some("the tokens of a new group would be too high"));
+        self.witness.on_miss(
+            cx.now,
+            cx.config,
+            step,
+            Some("the tokens of a new group would be too high"),
+        );
     }
 
     /// Transfers the leadership to a seat that reaches the witness, if this leader does not.
@@ -69,7 +87,10 @@ impl Participant {
             return;
         }
         let mut successors = leaving::successors(view, leader);
-        successors.retain(|seat| view.announcement_of(seat.node).is_some_and(|last| last.reaches_witness));
+        successors.retain(|seat| {
+            view.announcement_of(seat.node)
+                .is_some_and(|last| last.reaches_witness)
+        });
         self.drive(cx, |raft, out| raft.transfer(&successors, out));
     }
 

@@ -14,8 +14,14 @@ struct Alone {
 
 impl Alone {
     fn new() -> Self {
-        let config = Config::default().witness("test:").max_ttl(Duration::from_secs(10));
-        Self { node: Tested::with_config(1, config), record: None, now: Instant::ZERO }
+        let config = Config::default()
+            .witness("test:")
+            .max_ttl(Duration::from_secs(10));
+        Self {
+            node: Tested::with_config(1, config),
+            record: None,
+            now: Instant::ZERO,
+        }
     }
 
     /// Returns a node that has led for some seconds.
@@ -42,7 +48,11 @@ impl Alone {
     }
 
     /// Runs for this many milliseconds, and returns the calls.
-    fn run(&mut self, millis: u64, answer: fn(&mut Self, WitnessCall) -> Option<WitnessAnswer>) -> Vec<WitnessCall> {
+    fn run(
+        &mut self,
+        millis: u64,
+        answer: fn(&mut Self, WitnessCall) -> Option<WitnessAnswer>,
+    ) -> Vec<WitnessCall> {
         let mut calls = Vec::new();
         for _ in 0..millis / 10 {
             self.now += Duration::from_millis(10);
@@ -50,7 +60,8 @@ impl Alone {
             if let Some((id, call)) = self.node.state.poll_witness() {
                 calls.push(call.clone());
                 if let Some(answer) = answer(self, call) {
-                    self.node.at(self.now, |state, cx| state.handle_witness(cx, id, answer));
+                    self.node
+                        .at(self.now, |state, cx| state.handle_witness(cx, id, answer));
                 }
             }
         }
@@ -70,7 +81,10 @@ fn first_start_waits_once_and_leader_then_only_writes() {
     alone.run(100, Alone::answer);
     assert!(alone.has_mandate());
     let calls = alone.run(10_000, Alone::answer);
-    assert!(calls.len() == 10 && !calls.contains(&WitnessCall::Read), "{calls:?}");
+    assert!(
+        calls.len() == 10 && !calls.contains(&WitnessCall::Read),
+        "{calls:?}"
+    );
 }
 
 #[test]
@@ -78,7 +92,10 @@ fn silent_witness_is_reported_with_rest_of_mandate() {
     let mut alone = Alone::leading();
     alone.run(2000, |_, _| None);
     let failure = alone.failure().unwrap();
-    assert!(failure.contains("no answer within 1000 ms") && failure.contains("lost in 7"), "{failure}");
+    assert!(
+        failure.contains("no answer within 1000 ms") && failure.contains("lost in 7"),
+        "{failure}"
+    );
     alone.run(8000, |_, _| None);
     assert!(alone.failure().unwrap().contains("no locks are granted"));
     let group = alone.node.raft().group();

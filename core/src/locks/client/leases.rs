@@ -230,7 +230,11 @@ impl LocalLeases {
             // lease. The warning then keeps its distance from the end.
             let extension = until - held.until;
             let is_full = lease == held.ttl || extension >= third(lease) / 2;
-            held.risk_at = if is_full { sent_at + 2 * third(lease) } else { held.risk_at + extension };
+            held.risk_at = if is_full {
+                sent_at + 2 * third(lease)
+            } else {
+                held.risk_at + extension
+            };
             held.at_risk &= !is_full && held.risk_at <= now;
             held.until = until;
             LockEvent::Renewed { id: held.id, until }

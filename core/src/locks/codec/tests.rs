@@ -547,11 +547,7 @@ struct RandomChanges(Vec<Change>);
 impl Arbitrary for RandomChanges {
     fn arbitrary(g: &mut Gen) -> Self {
         let count = usize::arbitrary(g) % 40;
-        Self(
-            (0..count)
-                .map(|_| change(g))
-                .collect(),
-        )
+        Self((0..count).map(|_| change(g)).collect())
     }
 
     fn shrink(&self) -> alloc::boxed::Box<dyn Iterator<Item = Self>> {

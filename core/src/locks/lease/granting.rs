@@ -56,7 +56,11 @@ impl Leases {
     /// **SAFETY (queue grants)** A grant counts from the last message of the waiter that this leader received in its
     /// term before it appended the grant. A waiter without such a message is not granted.
     pub(super) fn grant_next(&mut self, cx: &LeaseContext<'_>, key: &Key, actions: &mut Actions) {
-        let Some(lock) = cx.table.lock(key).filter(|lock| cx.cap.is_some() && lock.waiting() > 0) else {
+        let Some(lock) = cx
+            .table
+            .lock(key)
+            .filter(|lock| cx.cap.is_some() && lock.waiting() > 0)
+        else {
             return;
         };
         let ended_units = self.ended_units.get(key).copied().unwrap_or_default();

@@ -425,8 +425,14 @@ fn longer_ttl_is_promised_when_committed() {
     leader.commit(1500);
     leader.call(2000, 1, &raise(SentAt(2000)));
     leader.round();
-    let raised = LockReply::Raised { token: Token(101), ttl: 20_000 };
-    assert_eq!(leader.replies(), [(raft_id(1), raised), (raft_id(1), renewed(101, 2000, 20_000))]);
+    let raised = LockReply::Raised {
+        token: Token(101),
+        ttl: 20_000,
+    };
+    assert_eq!(
+        leader.replies(),
+        [(raft_id(1), raised), (raft_id(1), renewed(101, 2000, 20_000))]
+    );
     assert_eq!(leader.deadline(101), Some(22_200));
 }
 

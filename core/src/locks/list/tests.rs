@@ -137,10 +137,9 @@ fn pages_contain_each_row_once_despite_changes() {
         }
         // Between two pages, a new lock appears and the first listed process leaves.
         acquire(&mut table, 100, round, &format!("a-{round}"), 0, &[]);
-        table.apply(
-            &Change::DropOwner {
-                node: raft_id(seen[0]).node,
-            });
+        table.apply(&Change::DropOwner {
+            node: raft_id(seen[0]).node,
+        });
     }
     seen.sort_unstable();
     assert_eq!(seen, (0..60).collect::<Vec<_>>());

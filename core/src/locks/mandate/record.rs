@@ -113,12 +113,17 @@ mod tests {
         for (good, bad) in [("/1", "/2"), ("=4", "=-4"), ("ff", "fg"), (".2/", "./")] {
             assert_eq!(WitnessRecord::parse(&TEXT.replacen(good, bad, 1)), None, "{bad}");
         }
-        assert_eq!(WitnessRecord::parse(&format!("{TEXT}{}", " ".repeat(MAX_LEN))), None);
+        assert_eq!(
+            WitnessRecord::parse(&format!("{TEXT}{}", " ".repeat(MAX_LEN))),
+            None
+        );
     }
 
     #[test]
     fn absurd_hold_and_name_are_bounded() {
-        let text = TEXT.replace("30000", "99999999999").replace("orders-0", "a\nb\u{1b}");
+        let text = TEXT
+            .replace("30000", "99999999999")
+            .replace("orders-0", "a\nb\u{1b}");
         let record = WitnessRecord::parse(&text).unwrap();
         assert_eq!((record.hold, &*record.leader), (Duration::from_secs(300), "a_b_"));
     }

@@ -21,7 +21,9 @@ struct Process {
 
 impl Process {
     fn new(name: u8, max_ttl: u64) -> Self {
-        let config = Config::default().witness("test:").max_ttl(Duration::from_secs(max_ttl));
+        let config = Config::default()
+            .witness("test:")
+            .max_ttl(Duration::from_secs(max_ttl));
         let raft = Replica::new(Rules::new(&config), NodeId::from_bytes([name; 16]), true);
         Self {
             service: Service::new(raft, LockLimits::new(&config), at(0), WallTime::default()),
@@ -30,13 +32,18 @@ impl Process {
     }
 
     fn read(&mut self, millis: u64, witness: Option<&String>) -> bool {
-        self.service.on_witness_read(at(millis), witness.map(String::as_str), &mut Actions::default())
+        self.service
+            .on_witness_read(at(millis), witness.map(String::as_str), &mut Actions::default())
     }
 
     /// Sends a write. Returns the new record, if the rules allow the write.
     fn send(&mut self, millis: u64, purpose: Purpose) -> Option<String> {
         self.writes += 1;
-        let signature = Signature { nonce: self.writes, wall: WallTime::default(), name: "a" };
+        let signature = Signature {
+            nonce: self.writes,
+            wall: WallTime::default(),
+            name: "a",
+        };
         match self.service.begin_write(at(millis), purpose, signature)? {
             WitnessCall::Swap { new, .. } => Some(new),
             WitnessCall::Read => None,
@@ -46,7 +53,8 @@ impl Process {
     fn confirm(&mut self, millis: u64) -> Vec<LockReply> {
         let mut actions = Actions::default();
         self.service.confirm_write(at(millis), &mut actions);
-        self.service.drive(at(millis), &mut actions, |raft, _| raft.open(at(millis)));
+        self.service
+            .drive(at(millis), &mut actions, |raft, _| raft.open(at(millis)));
         self.settle(millis, actions)
     }
 
@@ -64,7 +72,8 @@ impl Process {
     fn call(&mut self, millis: u64, call: &LockCall) -> Vec<LockReply> {
         let (mut actions, group) = (Actions::default(), self.service.raft().group().unwrap());
         let client = RaftId::first(NodeId::from_bytes([9; 16]));
-        self.service.handle_call(at(millis), group, client, call, &mut actions);
+        self.service
+            .handle_call(at(millis), group, client, call, &mut actions);
         self.settle(millis, actions)
     }
 
@@ -80,7 +89,16 @@ impl Process {
             metadata: bytes::Bytes::new(),
         };
         let (request, sent_at) = (RequestNumber(1), SentAt::new(at(millis)));
-        match self.call(millis, &LockCall::Acquire { sent_at, request, lowest_open: request, spec })[..] {
+        match self.call(
+            millis,
+            &LockCall::Acquire {
+                sent_at,
+                request,
+                lowest_open: request,
+                spec,
+            },
+        )[..]
+        {
             [LockReply::Granted(grant)] => Some((grant.token, grant.lease)),
             _ => None,
         }
@@ -104,7 +122,18 @@ fn lease_ends_with_mandate_that_counts_from_sending() {
     assert_eq!(leader.lock(21_000), None, "the first mandate has ended");
     leader.confirm(24_000);
     assert_eq!(leader.lock(25_000).map(|(_, lease)| lease), Some(4900));
-    assert_eq!(leader.service.table().locks().flat_map(|(_, lock)| lock.holders()).next().unwrap().1.ttl, 10_000);
+    assert_eq!(
+        leader
+            .service
+            .table()
+            .locks()
+            .flat_map(|(_, lock)| lock.holders())
+            .next()
+            .unwrap()
+            .1
+            .ttl,
+        10_000
+    );
 }
 
 #[test]
@@ -136,18 +165,29 @@ fn takeover_is_repeated_at_once_when_its_answer_was_lost() {
     let lost = first.send(WAIT, Purpose::TakeOver).unwrap();
     first.read(11_000, Some(&lost));
     second.read(11_000, Some(&lost));
-    assert_eq!(second.service.takeover_at().map(|at| at > self::at(21_000)), Some(true));
+    assert_eq!(
+        second.service.takeover_at().map(|at| at > self::at(21_000)),
+        Some(true)
+    );
     let created = first.write(11_000, Purpose::TakeOver);
     assert!(first.service.has_mandate(at(11_000)));
     first.read(11_001, Some(&created));
-    assert_eq!(first.send(11_001, Purpose::TakeOver), None, "this group can have leases");
+    assert_eq!(
+        first.send(11_001, Purpose::TakeOver),
+        None,
+        "this group can have leases"
+    );
 }
 
 #[test]
 fn next_group_begins_above_ceiling_and_ends_the_old_group() {
     let ((mut old, record), mut next) = (leader(), Process::new(2, 1));
     next.read(0, Some(&record));
-    assert_eq!(next.send(WAIT - 1, Purpose::TakeOver), None, "the hold of the record counts");
+    assert_eq!(
+        next.send(WAIT - 1, Purpose::TakeOver),
+        None,
+        "the hold of the record counts"
+    );
     let replaced = next.write(WAIT, Purpose::TakeOver);
     assert!(next.lock(WAIT).unwrap().0.0 > WitnessRecord::parse(&record).unwrap().ceiling);
     assert!(!next.read(WAIT, Some(&record)), "a stale read");
@@ -169,7 +209,12 @@ fn release_needs_empty_table_and_ends_mandate_first() {
     let (mut leader, _) = leader();
     let (token, _) = leader.lock(11_000).unwrap();
     assert_eq!(leader.send(11_000, Purpose::Release), None);
-    leader.call(11_000, &LockCall::Release { tokens: [token].into() });
+    leader.call(
+        11_000,
+        &LockCall::Release {
+            tokens: [token].into(),
+        },
+    );
     let released = leader.send(11_000, Purpose::Release).unwrap();
     assert!(!leader.service.has_mandate(at(11_000)));
     leader.confirm(11_000);
@@ -189,10 +234,16 @@ fn leader_steps_down_when_record_has_later_term() {
 #[test]
 fn invalid_record_is_never_replaced() {
     let (_, record) = leader();
-    for text in ["something else".into(), record.replace("ceiling=", "ceiling=1800000000")] {
+    for text in [
+        "something else".into(),
+        record.replace("ceiling=", "ceiling=1800000000"),
+    ] {
         let mut process = Process::new(2, 10);
         process.read(0, Some(&text));
         assert!(process.service.witness().is_invalid(), "{text}");
-        assert_eq!([Purpose::Fill, Purpose::TakeOver].map(|purpose| process.send(1 << 30, purpose)), [None, None]);
+        assert_eq!(
+            [Purpose::Fill, Purpose::TakeOver].map(|purpose| process.send(1 << 30, purpose)),
+            [None, None]
+        );
     }
 }

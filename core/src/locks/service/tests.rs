@@ -131,7 +131,10 @@ fn acquire_is_denied_during_grace() {
     used.record_call();
     bootstrap(&mut used, 0).unwrap();
     let (request, reason) = (RequestNumber(1), Denial::NotOpen);
-    assert_eq!(call(&mut used, NOW, &acquire(1, "a")), [LockReply::Denied { request, reason }]);
+    assert_eq!(
+        call(&mut used, NOW, &acquire(1, "a")),
+        [LockReply::Denied { request, reason }]
+    );
 }
 
 #[test]

@@ -76,7 +76,12 @@ impl Service {
 
     /// Begins a write, and gives up the previous one. `now` must be read before the call is sent. Returns `None` if
     /// the rules forbid a write with this purpose now.
-    pub fn begin_write(&mut self, now: Instant, purpose: Purpose, signature: Signature<'_>) -> Option<WitnessCall> {
+    pub fn begin_write(
+        &mut self,
+        now: Instant,
+        purpose: Purpose,
+        signature: Signature<'_>,
+    ) -> Option<WitnessCall> {
         if self.raft.rules().mode != LockMode::Witness || !self.raft.is_eligible() {
             return None;
         }
@@ -97,11 +102,14 @@ impl Service {
                 group: Some(self.raft.next_group(self.witness.next_attempt())),
                 term: 1,
                 // SAFETY (ceiling): the tokens of a new group begin above those that the old group could grant.
-                token: self.token_base(signature.wall, self.witness.record()?.ceiling).ok()?,
+                token: self
+                    .token_base(signature.wall, self.witness.record()?.ceiling)
+                    .ok()?,
             },
             _ => return None,
         };
-        self.witness.begin_write(now, purpose, claim, signature, self.limits)
+        self.witness
+            .begin_write(now, purpose, claim, signature, self.limits)
     }
 
     /// Ignores the answer to the open write from now on. The write may still take effect.

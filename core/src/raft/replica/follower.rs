@@ -14,12 +14,7 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 
 impl Replica {
-    pub(super) fn on_append(
-        &mut self,
-        from: RaftId,
-        message: &Message,
-        out: &mut Vec<Envelope>,
-    ) {
+    pub(super) fn on_append(&mut self, from: RaftId, message: &Message, out: &mut Vec<Envelope>) {
         let Message::Append {
             term,
             prev,
@@ -354,13 +349,7 @@ impl Replica {
         self.send(from, message, out);
     }
 
-    pub(super) fn on_vote(
-        &mut self,
-        from: RaftId,
-        term: Term,
-        granted: bool,
-        out: &mut Vec<Envelope>,
-    ) {
+    pub(super) fn on_vote(&mut self, from: RaftId, term: Term, granted: bool, out: &mut Vec<Envelope>) {
         let Some(state) = &mut self.state else { return };
         if let RaftRole::Candidate { granted: voters } = &mut state.role
             && granted

@@ -467,7 +467,10 @@ impl Replica {
     /// again later.
     pub fn fill_seat(&mut self, raft_id: RaftId) -> bool {
         let full = self.seats().is_none_or(|seats| seats.len() >= self.rules.seats());
-        !full && self.seat_with_name_of(raft_id).is_none() && self.can_take_seat(raft_id) && self.change_seat(SeatChange::Fill(raft_id))
+        !full
+            && self.seat_with_name_of(raft_id).is_none()
+            && self.can_take_seat(raft_id)
+            && self.change_seat(SeatChange::Fill(raft_id))
     }
 
     /// Returns the seat that has the same name in the setting `voters` as this replica.

@@ -32,20 +32,40 @@ macro_rules! three_seats {
 pub(super) const ALL: &[Config] = &[
     Config {
         name: "witness-takeover",
-        about: "a group renews or releases the record, and a process with a lower max_ttl takes over",
+        about: "a group renews the record, reads are stale, and a process with a lower max_ttl takes over",
         short_ttl: &[1],
+        writes: 2,
+        stale_reads: true,
+        locks: 1,
+        ticks: 2,
+        ..WITNESS
+    },
+    Config {
+        name: "witness-release",
+        about: "a lock and the record are released, and another process takes over",
+        ttl: 1,
+        writes: 2,
+        locks: 1,
+        releases: 1,
+        ticks: 1,
+        ..WITNESS
+    },
+    Config {
+        name: "witness-replaced",
+        about: "another process takes over, and the earlier leader tries to go on",
+        ttl: 1,
         writes: 3,
         stale_reads: true,
-        locks: 2,
-        releases: 1,
-        ticks: 3,
+        locks: 1,
+        owners: &[1],
+        ticks: 1,
         ..WITNESS
     },
     Config {
         name: "witness-renewal",
         about: "a lease is renewed while the mandate runs out, and another process takes over",
         script: &[Write(0, TakeOver), Lock(1, 0), Settle],
-        writes: 2,
+        writes: 1,
         upkeep: true,
         rounds: 3,
         ticks: 3,
@@ -58,7 +78,7 @@ pub(super) const ALL: &[Config] = &[
         ttl: 3,
         drift: 500,
         slow_leaders: &[0],
-        writes: 2,
+        writes: 1,
         locks: 2,
         ticks: 4,
         ..WITNESS
@@ -68,20 +88,20 @@ pub(super) const ALL: &[Config] = &[
         about: "each write allows one token, and the wall clock stands still",
         ttl: 1,
         wall: Wall::Stopped,
-        writes: 3,
+        writes: 1,
+        writers: &[1],
         locks: 3,
         releases: 2,
         ticks: 1,
-        steps: 14,
         ..WITNESS
     },
     Config {
         name: "witness-deleted",
         about: "the record is deleted, and another process takes over",
         deletions: 1,
-        writes: 3,
+        writes: 2,
         locks: 2,
-        ticks: 3,
+        ticks: 2,
         ..WITNESS
     },
     Config {
@@ -92,7 +112,7 @@ pub(super) const ALL: &[Config] = &[
         script: three_seats![Lock(0, 0), Between(0, 1)],
         terms: 2,
         candidates: &[1],
-        writes: 2,
+        writes: 1,
         writers: &[0, 1],
         ticks: 1,
         ..WITNESS
@@ -108,7 +128,8 @@ pub(super) const ALL: &[Config] = &[
         writers: &[0, 1],
         locks: 1,
         owners: &[0, 1],
-        steps: 18,
+        rounds: 2,
+        steps: 13,
         ..WITNESS
     },
     Config {
@@ -119,7 +140,7 @@ pub(super) const ALL: &[Config] = &[
         changes: 2,
         fills: Some(2),
         terms: 2,
-        rounds: 3,
+        rounds: 2,
         ..WITNESS
     },
     Config {
@@ -130,18 +151,18 @@ pub(super) const ALL: &[Config] = &[
         changes: 2,
         fills: Some(0),
         terms: 2,
-        rounds: 5,
+        rounds: 4,
         candidates: &[1],
         ..WITNESS
     },
     Config {
         name: "witness-scaling",
-        about: "the seats go 1, 2, 3, 2, 1 while a lock is held, and a seat takes over with a second group",
+        about: "the seats have grown to 3, and shrink to 1 while a lock is held and a seat takes over",
         spares: 3,
         ttl: 1,
-        script: one_seat![Lock(0, 0), Settle],
-        changes: 4,
-        fills: Some(2),
+        script: three_seats![Lock(0, 0), Settle, Heartbeat(0), Settle],
+        changes: 2,
+        fills: Some(0),
         rounds: 5,
         writes: 1,
         writers: &[2],

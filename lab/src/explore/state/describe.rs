@@ -56,7 +56,10 @@ impl Space {
                         }
                     }
                     Action::ReadWitness(content) => {
-                        format!("reads the witness: {}", self.contents.get(content).as_deref().unwrap_or("no record"))
+                        format!(
+                            "reads the witness: {}",
+                            self.contents.get(content).as_deref().unwrap_or("no record")
+                        )
                     }
                     Action::Write { purpose, .. } => format!("sends a write to the witness: {purpose:?}"),
                     Action::Confirm => "receives the confirmation of its write".to_owned(),

@@ -42,7 +42,9 @@ impl Space {
         match script_step {
             ScriptStep::StartBootstrap(host) => Step::Action(host, Action::StartBootstrap),
             ScriptStep::CreateGroup(host) => Step::Action(host, Action::CreateGroup(self.wall(state))),
-            ScriptStep::Settle | ScriptStep::Between(..) | ScriptStep::Write(..) => unreachable!("not a single step"),
+            ScriptStep::Settle | ScriptStep::Between(..) | ScriptStep::Write(..) => {
+                unreachable!("not a single step")
+            }
             ScriptStep::Heartbeat(host) => Step::Action(host, Action::Heartbeat),
             ScriptStep::Open(host) => Step::Action(host, Action::Open),
             ScriptStep::Crash(host) => Step::Crash(host),
@@ -73,13 +75,34 @@ impl Space {
     }
 
     /// Lets a process read the record and send a write, which lands and is confirmed.
-    fn write(&mut self, state: &mut State, host: usize, purpose: Purpose, trace: &mut Vec<String>) -> Result<(), String> {
-        let present = self.histories.get(state.history).witness.readable().next().cloned().flatten();
+    fn write(
+        &mut self,
+        state: &mut State,
+        host: usize,
+        purpose: Purpose,
+        trace: &mut Vec<String>,
+    ) -> Result<(), String> {
+        let present = self
+            .histories
+            .get(state.history)
+            .witness
+            .readable()
+            .next()
+            .cloned()
+            .flatten();
         let read = Action::ReadWitness(self.contents.intern(present));
         self.take_step(state, Step::Action(host, read), trace)?;
-        for step in [self.write_step(state, host, purpose), Step::Land(0), Step::Action(host, Action::Confirm)] {
+        for step in [
+            self.write_step(state, host, purpose),
+            Step::Land(0),
+            Step::Action(host, Action::Confirm),
+        ] {
             let has_changed = self.take_step(state, step, trace)?;
-            assert!(has_changed, "the script of {} stops at: {trace:#?}", self.config.name);
+            assert!(
+                has_changed,
+                "the script of {} stops at: {trace:#?}",
+                self.config.name
+            );
         }
         Ok(())
     }

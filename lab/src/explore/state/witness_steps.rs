@@ -36,7 +36,14 @@ impl Space {
 
     pub(super) fn write_step(&self, state: &State, host: usize, purpose: Purpose) -> Step {
         let (number, wall) = (self.histories.get(state.history).counts.writes, self.wall(state));
-        Step::Action(host, Action::Write { purpose, number, wall })
+        Step::Action(
+            host,
+            Action::Write {
+                purpose,
+                number,
+                wall,
+            },
+        )
     }
 
     /// Returns the history after a write has landed, or after the record was deleted.

@@ -6,8 +6,8 @@ mod tests;
 
 use super::ObservedReplica;
 use super::view::{ReplicaRole, ReplicaSummary};
-use crate::checkers::{ensure, fixed_voters};
 use crate::checkers::truth::Truth;
+use crate::checkers::{ensure, fixed_voters};
 use crate::world::{NodeIndex, World};
 use quorate_core::raft::{Leadership, Progress, Seats};
 use quorate_core::{Config, Duration, Instant, Node, RaftId, Role};
@@ -131,7 +131,10 @@ fn follows_leader_since(
             && (observed.summary.group, observed.summary.term) == (replica.group(), replica.term())
     });
     let sends = leading.seats().is_some_and(|seats| seats.contains(seat));
-    leads && sends && (leader == index || truth.connected_since(world, leader, index, since))
+    // The removal of a key silences a leader without any disturbance of the path.
+    let is_heard =
+        truth.path(leader, index).opened_at + contact_timeout(&world.process(index).config) > world.now();
+    leads && sends && (leader == index || (is_heard && truth.connected_since(world, leader, index, since)))
 }
 
 /// Checks that a replica begins an election in a new term only if a quorum can have granted its pre-vote (section
@@ -263,4 +266,3 @@ pub(super) fn check_vote(
         )
     })
 }
-

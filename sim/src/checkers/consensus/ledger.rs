@@ -180,7 +180,11 @@ impl Ledger {
         })?;
         let (count, allowed) = (bootstrap.seats.len(), rules.allowed_seats(1));
         ensure(allowed.contains(&count), || {
-            format!("the group {group} is created with {count} seats: must be {} to {}", allowed.start(), allowed.end())
+            format!(
+                "the group {group} is created with {count} seats: must be {} to {}",
+                allowed.start(),
+                allowed.end()
+            )
         })?;
         ensure(bootstrap.seats.contains(group.creator), || {
             format!("the creator of the group {group} has no seat in it")
@@ -310,7 +314,10 @@ impl Ledger {
         }
         diff.rare_events.push(RareEvent::Elected);
         let voted = |&seat: &RaftId| self.votes.get(&(term, seat)) == Some(&raft_id);
-        let (votes, quorum) = (view.seats.iter().filter(voted).count(), self.rules.quorum(view.seats));
+        let (votes, quorum) = (
+            view.seats.iter().filter(voted).count(),
+            self.rules.quorum(view.seats),
+        );
         ensure(votes >= quorum, || {
             format!("{raft_id} leads in term {term} by the votes of {votes} seats: a quorum is {quorum}")
         })?;
@@ -401,7 +408,10 @@ impl Ledger {
         };
         let mut seats = view.seats.clone();
         let (mut seated, mut quorum) = count(&seats);
-        for entry in (index + 1..=view.summary.last.index).rev().filter_map(|later| view.log.entry(later)) {
+        for entry in (index + 1..=view.summary.last.index)
+            .rev()
+            .filter_map(|later| view.log.entry(later))
+        {
             if let (true, Command::Seat(change)) = (seated < quorum, &entry.command) {
                 seats.apply(match *change {
                     SeatChange::Fill(raft_id) => SeatChange::Empty(raft_id),
@@ -478,7 +488,11 @@ impl Ledger {
                 )
             });
         };
-        let State { is_open, counter, seats } = committed.state;
+        let State {
+            is_open,
+            counter,
+            seats,
+        } = committed.state;
         let is_same = (decisions.is_open, view.table.last_token()) == (is_open, counter)
             && decisions.seats == self.seats[seats];
         ensure(is_same, || {

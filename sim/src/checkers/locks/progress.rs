@@ -183,7 +183,10 @@ impl Progress {
         let judge = Judge::new(world, &consensus);
         let ledger = judge.current_group();
         let running = world.processes().filter(|(_, process)| process.ended.is_none());
-        let min_max_ttl = running.map(|(_, process)| process.config.max_ttl).min().unwrap_or_default();
+        let min_max_ttl = running
+            .map(|(_, process)| process.config.max_ttl)
+            .min()
+            .unwrap_or_default();
         for (&node, client) in &mut self.clients {
             let process = world.process(node);
             let Some(me) = process.node().map(|node| node.replica().id()) else {
@@ -371,7 +374,11 @@ impl Client {
         };
         // A lease is renewed when two thirds of it remain. Without fixed seats, it can be shorter than its ttl.
         let renewal = |until: Instant, ttl: Duration| {
-            let lease = if process.config.quorum_size() == 0 { ttl.min(until - now) } else { ttl };
+            let lease = if process.config.quorum_size() == 0 {
+                ttl.min(until - now)
+            } else {
+                ttl
+            };
             now + (until - now).saturating_sub(lease * 65 / 100) + SECOND_CALL
         };
         match *event {

@@ -4,7 +4,7 @@ use super::super::truth::Truth;
 use super::super::{describe, ensure, fixed_voters};
 use super::SLACK;
 use crate::world::{NodeIndex, World};
-use quorate_core::{Config, Duration, Instant, Role};
+use quorate_core::{Config, Duration, Instant, LockMode, Role};
 
 /// The facts about a process that decide how long it may take to leave.
 #[derive(Debug, Default)]
@@ -62,7 +62,9 @@ impl Leaving {
 
     /// Returns the maximum time that leaving may take.
     fn max_duration(&self, config: &Config) -> Duration {
-        let is_needed = config.role == Role::Voter && !matches!(fixed_voters(config), 1 | 2);
+        let is_needed = config.role == Role::Voter
+            && config.lock_mode() != LockMode::Off
+            && !matches!(fixed_voters(config), 1 | 2);
         if is_needed || self.may_have_runs {
             config.max_leave_duration()
         } else {

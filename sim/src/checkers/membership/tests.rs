@@ -160,7 +160,9 @@ fn pair() -> (Sim, CheckerSet) {
 fn pair_with(cluster_size: u8) -> (Sim, CheckerSet) {
     let started = |seed| {
         let builder = Sim::builder().seed(seed).hosts(2).checkers(false);
-        let mut sim = builder.config(move |_, config| config.cluster_size(cluster_size)).build();
+        let mut sim = builder
+            .config(move |_, config| config.cluster_size(cluster_size))
+            .build();
         sim.run_for(secs(5));
         sim
     };

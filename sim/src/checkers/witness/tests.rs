@@ -1,8 +1,15 @@
 use super::*;
 
 fn record(group: u8, term: u8, hold_ms: u32, ceiling: u8) -> WitnessRecord {
-    let group = if group == 0 { "none".to_owned() } else { format!("{group:032x}.0/1") };
-    parse(&format!("quorate/1 group={group} term={term} write=1 hold_ms={hold_ms} ceiling={ceiling} leader=")).unwrap()
+    let group = if group == 0 {
+        "none".to_owned()
+    } else {
+        format!("{group:032x}.0/1")
+    };
+    parse(&format!(
+        "quorate/1 group={group} term={term} write=1 hold_ms={hold_ms} ceiling={ceiling} leader="
+    ))
+    .unwrap()
 }
 
 #[test]
@@ -21,9 +28,19 @@ fn write_is_refused_when_it_breaks_a_rule() {
         (10_100, record(2, 1, 2_000, 5), "below the ceiling"),
     ] {
         let takes_over = new.group != old.group;
-        let result = check_write(&config, Some(&old), Duration::from_millis(age_ms), &new, takes_over, false);
+        let result = check_write(
+            &config,
+            Some(&old),
+            Duration::from_millis(age_ms),
+            &new,
+            takes_over,
+            false,
+        );
         let error = result.err().unwrap_or_default();
-        assert!(error.contains(expected) && error.is_empty() == expected.is_empty(), "{new}: {error}");
+        assert!(
+            error.contains(expected) && error.is_empty() == expected.is_empty(),
+            "{new}: {error}"
+        );
     }
     let fills = |new| check_write(&config, None, Duration::ZERO, &new, false, false).is_ok();
     assert!(fills(record(0, 0, 2_000, 1)) && !fills(record(0, 0, 0, 1)) && !fills(record(1, 1, 2_000, 1)));

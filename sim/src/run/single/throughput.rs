@@ -129,7 +129,10 @@ pub(super) fn count_work(sim: &mut Sim<Users>, cluster: &Cluster) {
     }
     let tuning = &cluster.config.tuning;
     let has_log = |&(index, _): &(_, _)| sim.node_of(index).replica().group().is_some();
-    let (members, followers) = (sim.apps().count() as u64, sim.apps().filter(has_log).count() as u64 - 1);
+    let (members, followers) = (
+        sim.apps().count() as u64,
+        sim.apps().filter(has_log).count() as u64 - 1,
+    );
     let times =
         |interval: Duration| (Duration::from_secs(SECONDS.into()).as_nanos() / interval.as_nanos()) as u64;
     let work = |sim: &Sim<Users>| {

@@ -207,7 +207,9 @@ pub(super) const PLANS: &[Plan] = &[
         how: random.choose(WitnessFault::ALL),
     }),
     large("delete-record", 300, |_, _| FaultKind::DeleteRecord),
-    large("max-ttl", 1000, |random, _| FaultKind::MaxTtl { to: random.scaled_millis(1_000, 10_000) }),
+    large("max-ttl", 1000, |random, _| FaultKind::MaxTtl {
+        to: random.scaled_millis(1_000, 10_000),
+    }),
 ];
 
 impl Plan {
@@ -221,9 +223,9 @@ impl Plan {
             // Each host has at least two seconds to leave and to start again.
             FaultKind::RollingUpdate => random.scaled_millis(2_000, 8_000) * run.hosts as u32,
             FaultKind::Leave { .. } => duration.max(Duration::from_secs(1)),
-            FaultKind::Crowd { .. }
-            | FaultKind::Stranger { .. }
-            | FaultKind::Dns { .. } => duration.max(Duration::from_secs(3)),
+            FaultKind::Crowd { .. } | FaultKind::Stranger { .. } | FaultKind::Dns { .. } => {
+                duration.max(Duration::from_secs(3))
+            }
             _ => duration.min(run.chaos),
         };
         let has_effect = match kind {

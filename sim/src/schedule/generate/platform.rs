@@ -17,7 +17,8 @@ pub(super) fn draw(schedule: &Schedule) -> Vec<Vec<Fault>> {
         return Vec::new();
     }
     let count = schedule.chaos.as_secs().div_ceil(INTERVAL.as_secs()).min(1000);
-    let actions = (0..count).map(|number| action(&mut Random::new(schedule.seed, "platform", number), schedule));
+    let actions =
+        (0..count).map(|number| action(&mut Random::new(schedule.seed, "platform", number), schedule));
     let ends_in_time = |faults: &Vec<Fault>| faults.iter().all(|fault| fault.end() <= schedule.chaos);
     actions.filter(ends_in_time).collect()
 }
@@ -27,7 +28,9 @@ fn action(random: &mut Random, schedule: &Schedule) -> Vec<Fault> {
     let at = random.millis(0, schedule.chaos.as_millis() as u64);
     let length = random.scaled_millis(2_000, 30_000);
     let crowd = |length, count: usize| Fault::new(at, length, FaultKind::Crowd { count: count as u16 });
-    let leave = |at, length, from| (from..hosts).map(move |host| Fault::new(at, length, FaultKind::Leave { host: Host(host) }));
+    let leave = |at, length, from| {
+        (from..hosts).map(move |host| Fault::new(at, length, FaultKind::Leave { host: Host(host) }))
+    };
     match random.below(4) {
         // Scales down, also to zero.
         0 => leave(at, length, random.below(hosts as u64) as usize).collect(),
@@ -41,7 +44,11 @@ fn action(random: &mut Random, schedule: &Schedule) -> Vec<Fault> {
         // Rolls out with a surge of 25 % or 100 %. The surplus may go on for 30 s, as pods that terminate slowly do.
         2 => {
             let to = random.scaled_millis(1_000, 10_000);
-            let lingers = if random.one_in(4) { Duration::from_secs(30) } else { Duration::ZERO };
+            let lingers = if random.one_in(4) {
+                Duration::from_secs(30)
+            } else {
+                Duration::ZERO
+            };
             let mut faults = vec![Fault::new(at, Duration::ZERO, FaultKind::MaxTtl { to })];
             if random.one_in(2) {
                 faults.push(crowd(length + lingers, hosts.div_ceil(4)));
@@ -56,7 +63,10 @@ fn action(random: &mut Random, schedule: &Schedule) -> Vec<Fault> {
         _ => {
             let count = random.between(1, hosts as u64) as usize;
             let left = HostSet::of(0..count);
-            vec![Fault::new(at, length, FaultKind::Split { left }), crowd(length, count)]
+            vec![
+                Fault::new(at, length, FaultKind::Split { left }),
+                crowd(length, count),
+            ]
         }
     }
 }

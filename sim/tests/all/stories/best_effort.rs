@@ -41,7 +41,9 @@ fn await_new_leader(cluster: &mut Stage, before: NodeIndex, within: Duration) ->
 
 #[track_caller]
 fn assert_held(cluster: &Stage, grants: &[Grant]) {
-    let lost_grant = grants.iter().find(|&&grant| !cluster.is_held(grant) || lost(cluster, grant).is_some());
+    let lost_grant = grants
+        .iter()
+        .find(|&&grant| !cluster.is_held(grant) || lost(cluster, grant).is_some());
     assert!(lost_grant.is_none(), "{lost_grant:?} is lost");
 }
 
@@ -226,7 +228,10 @@ fn one_holder_remains_when_partition_heals() {
             cluster.leaders().any(|node| node == old) && cluster.replica(old).group() != older
         })?;
         cluster.run_for(ANNOUNCE_BOUND);
-        assert!(lost(cluster, own).is_some(), "a lock has outlived the change of its holder's group");
+        assert!(
+            lost(cluster, own).is_some(),
+            "a lock has outlived the change of its holder's group"
+        );
         let before = cluster.now();
         let ours = cluster.acquire(old, request().ttl(secs(30)))?;
         let theirs = cluster.acquire(a, request().ttl(secs(30)))?;

@@ -3,7 +3,10 @@
 use super::*;
 
 fn next_group() -> GroupId {
-    GroupId { attempt: 9, ..group() }
+    GroupId {
+        attempt: 9,
+        ..group()
+    }
 }
 
 fn is_renewal(calls: &[LockCall]) -> bool {
@@ -32,7 +35,11 @@ fn lock_is_at_risk_once_while_mandate_runs_out() {
         warnings.extend(actions.events.iter().any(is_warning).then_some(millis));
         if is_renewal(&actions.calls) {
             renewals += 1;
-            handle_reply(&mut client, millis, &renewed(millis, (mandate_end - millis) as u32));
+            handle_reply(
+                &mut client,
+                millis,
+                &renewed(millis, (mandate_end - millis) as u32),
+            );
         }
     }
     assert!(matches!(warnings[..], [9000..=9200]), "{warnings:?}");
@@ -43,10 +50,15 @@ fn lock_is_at_risk_once_while_mandate_runs_out() {
 fn raise_ends_when_it_is_committed_although_leases_stay_short() {
     let (mut client, id) = holder();
     client.set_ttl(at(100), id, 30_000).unwrap();
-    let (token, is_raise) = (Token(101), |calls: &[LockCall]| matches!(calls, [LockCall::Raise { .. }]));
+    let (token, is_raise) = (Token(101), |calls: &[LockCall]| {
+        matches!(calls, [LockCall::Raise { .. }])
+    });
     assert!(is_raise(&timeout(&mut client, 100).calls));
     handle_reply(&mut client, 101, &LockReply::Raised { token, ttl: 20_000 });
-    assert!(is_raise(&timeout(&mut client, 180).calls), "that reply is for an earlier raise");
+    assert!(
+        is_raise(&timeout(&mut client, 180).calls),
+        "that reply is for an earlier raise"
+    );
     handle_reply(&mut client, 181, &LockReply::Raised { token, ttl: 30_000 });
     handle_reply(&mut client, 181, &renewed(180, 12_000));
     assert_eq!(timeout(&mut client, 4000).calls, []);
@@ -78,5 +90,8 @@ fn grant_of_earlier_group_is_ignored() {
         lease: 10_000,
     });
     assert_eq!(handle_reply(&mut client, 10, &grant), []);
-    assert!(matches!(timeout(&mut client, 10).calls[..], [LockCall::Acquire { .. }]));
+    assert!(matches!(
+        timeout(&mut client, 10).calls[..],
+        [LockCall::Acquire { .. }]
+    ));
 }

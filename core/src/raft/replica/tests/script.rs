@@ -248,7 +248,11 @@ fn state(replica: &Counter) -> Vec<(&'static str, String)> {
         Some(RaftRole::Leader(_)) => "leads".into(),
     };
     let log = replica.log();
-    let gate = if replica.has_opened() { "open" } else { "never opened" };
+    let gate = if replica.has_opened() {
+        "open"
+    } else {
+        "never opened"
+    };
     Vec::from([
         ("replica", raft_id(replica.id())),
         (

@@ -429,22 +429,18 @@ fn committed_entries_name_gate_and_own_term() {
     leader.heartbeat(out);
     let mut entries = Vec::new();
     while let Some(entry) = leader.poll_committed() {
-        entries.extend(
-            entry
-                .data
-                .map(|data| (entry.index, data.len(), entry.own_term)),
-        );
+        entries.extend(entry.data.map(|data| (entry.index, data.len(), entry.own_term)));
     }
-    assert_eq!(
-        entries,
-        [(2, 6, false), (4, 9, false), (6, 3, true)]
-    );
+    assert_eq!(entries, [(2, 6, false), (4, 9, false), (6, 3, true)]);
 }
 
 #[test]
 fn name_has_at_most_one_vote_and_one_seat() {
     let named = |number: u8, name: u8| RaftId::first(raft_id(number).node.with_voter_index(name));
-    let rules = Rules { mode: crate::LockMode::Voters, ..rules(3) };
+    let rules = Rules {
+        mode: crate::LockMode::Voters,
+        ..rules(3)
+    };
     let (mut leader, out) = (Replica::new(rules, named(1, 0).node, true), &mut Vec::new());
     assert!(leader.start_bootstrap());
     let group = leader.next_group(1);
@@ -457,7 +453,13 @@ fn name_has_at_most_one_vote_and_one_seat() {
         let round = leader.heartbeat(out);
         for peer in [named(3, 1), named(4, 1), named(5, 2)] {
             leader.add_learner(peer, out);
-            let reply = Message::AppendReply { term: 1, index: 1, matched: true, round, pristine: false };
+            let reply = Message::AppendReply {
+                term: 1,
+                index: 1,
+                matched: true,
+                round,
+                pristine: false,
+            };
             leader.on_reply(peer, &reply, out);
         }
     }

@@ -3,7 +3,7 @@
 
 use super::{Client, FOREVER, Outcome, Trial, builder, lease, recovery_bound, start_voters, voter};
 use quorate_core::{ConsensusProblem, GroupId, LockRequest};
-use quorate_sim::{Config, WITNESS, Duration, FaultKind, Host, Instant, Link, NodeIndex, config};
+use quorate_sim::{Config, Duration, FaultKind, Host, Instant, Link, NodeIndex, WITNESS, config};
 
 type Stage = quorate_sim::Stage<Client>;
 
@@ -123,7 +123,11 @@ pub(super) fn rows() -> Vec<Trial> {
         for surge in [false, true] {
             for slow in [false, true] {
                 let pace = if slow { "slow" } else { "quick" };
-                let order = if surge { "with a witness and a surge" } else { "in place" };
+                let order = if surge {
+                    "with a witness and a surge"
+                } else {
+                    "in place"
+                };
                 row(
                     format!("rolling update of {n} {order}, {pace}"),
                     update_step_bound() * n as u32,
@@ -158,11 +162,7 @@ fn time_to_recovery(
         let left = end.saturating_since(stage.now());
         stage.wait_until("an open group has a leader", left, |stage| {
             let leader = stage.leader_of(&stage.voters());
-            leader.is_some_and(|leader| {
-                stage
-                    .decisions(leader)
-                    .is_ok_and(|decisions| decisions.is_open)
-            })
+            leader.is_some_and(|leader| stage.decisions(leader).is_ok_and(|decisions| decisions.is_open))
         })?;
         let requester = stage.voters()[0];
         // A new key each time, so that no earlier lock delays the grant.
@@ -410,7 +410,11 @@ fn isolation(seed: u64, size: usize) -> Result<Outcome, String> {
 
 /// Measures from the start of a rolling update until the group grants a lock to one of the new processes.
 fn rolling_update(seed: u64, size: usize, surge: bool, slow: bool) -> Result<Outcome, String> {
-    let settings = if surge { voter(0).witness(WITNESS) } else { voter(size) };
+    let settings = if surge {
+        voter(0).witness(WITNESS)
+    } else {
+        voter(size)
+    };
     let mut stage = start_with(seed, size, settings.clone());
     let (group, highest) = settle(&mut stage)?;
     let begin = stage.now();

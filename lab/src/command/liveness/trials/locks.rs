@@ -85,12 +85,7 @@ fn start(seed: u64, cluster_size: usize) -> Stage {
     let app = Client {
         releases_at_once: false,
     };
-    start_voters(
-        builder(seed),
-        SIZE,
-        voter(cluster_size).max_waiters(WAITERS),
-        app,
-    )
+    start_voters(builder(seed), SIZE, voter(cluster_size).max_waiters(WAITERS), app)
 }
 
 /// Starts three voters and waits for an open group. Returns at a random moment between two heartbeats.

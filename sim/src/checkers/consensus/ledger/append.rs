@@ -131,13 +131,18 @@ impl Ledger {
         let leader = summary.raft_id;
         let (filled, allowed) = (view.seats.len(), rules.allowed_seats(MAX_CLUSTER_SIZE));
         ensure(allowed.contains(&filled), || {
-            format!("{leader} changes seats so that {filled} are filled: must be {} to {}", allowed.start(), allowed.end())
+            format!(
+                "{leader} changes seats so that {filled} are filled: must be {} to {}",
+                allowed.start(),
+                allowed.end()
+            )
         })?;
         let mut names: Vec<u8> = view.seats.iter().map(|seat| seat.node.voter_index()).collect();
         names.sort_unstable();
-        ensure(rules.mode != LockMode::Voters || names.is_sorted_by(|a, b| a < b), || {
-            format!("{leader} gives two seats to the same name: {:?}", view.seats)
-        })?;
+        ensure(
+            rules.mode != LockMode::Voters || names.is_sorted_by(|a, b| a < b),
+            || format!("{leader} gives two seats to the same name: {:?}", view.seats),
+        )?;
         let is_seat = |&at: &Index| matches!(view.log.entry(at), Some(entry) if matches!(entry.command, Command::Seat(_)));
         let pending = (summary.commit + 1..index).find(is_seat);
         ensure(pending.is_none(), || {
@@ -156,12 +161,7 @@ impl Ledger {
     }
 
     /// Checks that a group opens only when all locks of other groups have ended, or if no live process can hold one.
-    fn check_open(
-        &self,
-        at: Moment,
-        view: &View<'_>,
-        diff: &mut ReplicaDiff,
-    ) -> Result<(), String> {
+    fn check_open(&self, at: Moment, view: &View<'_>, diff: &mut ReplicaDiff) -> Result<(), String> {
         let Some(info) = self.replicas.get(&view.summary.raft_id) else {
             return Ok(());
         };
