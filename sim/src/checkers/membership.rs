@@ -597,7 +597,7 @@ fn plausible(
 
 /// Returns whether the settings that must match are equal.
 fn same_settings(a: &Config, b: &Config) -> bool {
-    let max_ttl = |config: &Config| (config.quorum_size() > 0).then(|| config.max_ttl.as_millis());
+    let max_ttl = |config: &Config| (config.quorum_size() > 0).then_some(config.max_ttl.as_millis());
     (a.lock_mode(), a.cluster_size, &a.voters, &a.witness, max_ttl(a))
         == (b.lock_mode(), b.cluster_size, &b.voters, &b.witness, max_ttl(b))
 }
