@@ -377,7 +377,7 @@ const CONSENSUS: &[Config] = &[
         rounds: 3,
         log: 3,
         candidates: &[1],
-        steps: 12,
+        steps: 10,
         ..NO_STEPS
     },
     Config {
