@@ -39,6 +39,8 @@
 //! - `tokio` (default): [`start`], which runs a node on tokio.
 //! - `smol`: the module `smol` with its own `start`. It works inside any executor, also under async-std.
 //! - `ring` (default): encrypts with ring, which needs a C compiler. Without it, a slower implementation in Rust is used.
+//! - `kubernetes`, `postgres`: these [witnesses](config::WitnessUrl), on tokio. With `kubernetes`, the application also
+//!   chooses a version feature of `k8s-openapi`.
 //! - `serde`: [`Config`] can be deserialized; [`Status`](status::Status), [`Stats`](status::Stats), [`Health`],
 //!   [`Member`] and [`ClusterEvent`] can be serialized. Ids, tokens and durations are text.
 //! - `testing`: a filter for outgoing datagrams, to test an application under packet loss.

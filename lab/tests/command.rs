@@ -337,7 +337,10 @@ fn explore_reports_documented_fields() {
     assert_eq!(clean["exhausted"], true);
     assert!(clean["violation"].is_null() && clean["break"].is_null());
 
-    expect_error("explore --config no-such", "expected ci, large, locks, or one of");
+    expect_error(
+        "explore --config no-such",
+        "expected ci, large, locks, witness, or one of",
+    );
     expect_error("explore --break no-such", "there is no deliberate bug");
 }
 

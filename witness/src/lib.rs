@@ -9,16 +9,28 @@
 //!
 //! | URL | feature | needs |
 //! |---|---|---|
+//! | `kubernetes:NAME`, `kubernetes:NAMESPACE/NAME` | `kubernetes` | tokio, and the rights for this Lease |
+//! | `postgres://USER:PASSWORD@HOST/DATABASE` | `postgres` | tokio. The row is that of `cluster_name` |
 //! | `file:PATH` | `file` | a local directory that all replicas share |
 #![forbid(unsafe_code)]
 
+#[cfg(any(feature = "kubernetes", feature = "postgres"))]
+mod clients;
 #[cfg(feature = "file")]
 mod file;
+#[cfg(feature = "kubernetes")]
+mod kubernetes;
+#[cfg(feature = "postgres")]
+mod postgres;
 #[cfg(feature = "suite")]
 pub mod suite;
 
 #[cfg(feature = "file")]
 pub use file::File;
+#[cfg(feature = "kubernetes")]
+pub use kubernetes::Kubernetes;
+#[cfg(feature = "postgres")]
+pub use postgres::Postgres;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -89,12 +101,19 @@ impl AnyWitness {
     ///
     /// # Errors
     /// What the URL has to be, as a phrase that follows "must be". It does not repeat the URL.
+    #[cfg_attr(not(feature = "postgres"), expect(unused_variables))]
     pub fn open(url: &str, cluster_name: &str) -> Result<Self, Error> {
-        let _ = cluster_name;
         match url.split_once(':') {
             #[cfg(feature = "file")]
             Some(("file", path)) => File::new(path.strip_prefix("//").unwrap_or(path)).map(Self::new),
-            _ => Err(Error::new("a URL that begins with file:")),
+            #[cfg(feature = "kubernetes")]
+            Some(("kubernetes", lease)) => Kubernetes::new(lease).map(Self::new),
+            #[cfg(feature = "postgres")]
+            Some(("postgres" | "postgresql", _)) => Postgres::new(url, cluster_name).map(Self::new),
+            _ => Err(Error::new(
+                "a URL that begins with file:, or with kubernetes: or postgres: if the program was built with the \
+                 feature of that name",
+            )),
         }
     }
 }

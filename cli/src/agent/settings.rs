@@ -19,8 +19,9 @@ pub(crate) struct Settings {
     /// Look for other members at this name or address. Can be repeated.
     #[arg(long, value_name = "HOST:PORT")]
     seed: Vec<String>,
-    /// Keep locks safe with this witness, for any number of agents: file:PATH. Put a URL with a password into
-    /// QUORATE_WITNESS or the file of --config, because other users can see flags.
+    /// Keep locks safe with this witness, for any number of agents: kubernetes:NAME, postgres://HOST/DATABASE or
+    /// file:PATH. Put a URL with a password into QUORATE_WITNESS or the file of --config, because other users can
+    /// see flags.
     // The variable is read with all others. If clap knew it, `--help` would print its value.
     #[arg(long, value_name = "URL")]
     witness: Option<WitnessUrl>,

@@ -11,9 +11,10 @@ const LOST_AT = 0.38;
 /** Where on an arrow its label may be. */
 const LABEL_AT = [0.3, 0.7, 0.5, 0.2, 0.8];
 const FAMILIES = {
-  host: ["rebind", "swap", "crash", "blackout", "pause", "slow", "leave", "rolling-update", "max-ttl", "stranger", "rotate", "unread", "kill", "rolling", "hasty"],
+  host: ["rebind", "swap", "crash", "blackout", "pause", "slow", "leave", "rolling-update", "max-ttl", "stranger", "rotate", "unread", "kill", "rolling", "hasty",
+    "grow", "zero", "surge", "kill-most"],
   clock: ["drift", "jump", "freeze", "wall"],
-  names: ["dns", "dns-silent", "dns-error", "dns-empty", "dns-stale", "witness", "delete-record"],
+  names: ["dns", "dns-silent", "dns-error", "dns-empty", "dns-stale", "witness", "delete-record", "witness-crash", "witness-cut"],
 };
 const familyOf = (name) => Object.keys(FAMILIES).find((family) => FAMILIES[family].includes(name)) ?? "network";
 

@@ -57,7 +57,7 @@ text! {
     u16, "a whole number up to 65535", |text| text.parse().ok();
     u32, "a whole number up to 4294967295", |text| text.parse().ok();
     usize, "a whole number", |text| text.parse().ok();
-    WitnessUrl, "a URL such as file:/path", |text| Some(text.into());
+    WitnessUrl, "a URL such as kubernetes:orders", |text| Some(text.into());
     Role, "voter or observer", role;
     Duration, "a duration such as 500ms, 15s, 2m or 1h", duration;
     Option<Duration>, "none, or a duration such as 500ms, 15s, 2m or 1h", |text| optional(text, duration);

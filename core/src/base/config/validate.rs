@@ -145,7 +145,7 @@ impl Config {
         faults.range("cluster_size", self.cluster_size, 0, MAX_CLUSTER_SIZE);
         self.check_voters(faults);
         if self.witness.is_set() && self.witness.kind().is_none() {
-            let allowed = "a URL such as file:/path";
+            let allowed = "a URL such as kubernetes:orders, postgres://host/database or file:/path";
             faults.add("witness", &self.witness, allowed);
         }
         if self.witness.is_set() && !self.voters.is_empty() {

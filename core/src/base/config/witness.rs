@@ -7,8 +7,14 @@ use zeroize::Zeroizing;
 
 /// Where the witness of a cluster is. It may contain a password, which `Debug` and `Display` leave out.
 ///
-/// The runtimes open `file:PATH`, a file for replicas on one machine. The core accepts any `KIND:PLACE`, because it
-/// only compares the [`name`](Self::name) with that of other nodes.
+/// | form | witness |
+/// |---|---|
+/// | `kubernetes:NAME`, `kubernetes:NAMESPACE/NAME` | a Lease, by default in the namespace of the pod |
+/// | `postgres://USER:PASSWORD@HOST/DATABASE` | the row of `cluster_name` in the table `quorate_witness` |
+/// | `file:PATH` | a file, for replicas on one machine |
+///
+/// The first two need tokio, and the feature of their name. The core accepts any `KIND:PLACE`, because it only compares
+/// the [`name`](Self::name) with that of other nodes.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct WitnessUrl(Zeroizing<String>);
 

@@ -10,6 +10,7 @@ mod history;
 mod hosts;
 mod network;
 mod page;
+mod postgres;
 mod replica;
 mod sandbox;
 mod summary;
@@ -51,6 +52,10 @@ struct Args {
     /// Only these kinds of faults, separated by commas.
     #[arg(long, value_name = "KINDS", value_delimiter = ',', default_values_t = faults::Kind::value_variants().to_vec(), hide_default_value = true)]
     faults: Vec<faults::Kind>,
+    /// Use a witness in Postgres instead of `cluster_size`, and scale the service. The folder has `initdb` and
+    /// `postgres`. This program and the command need the feature `postgres`.
+    #[arg(long, value_name = "FOLDER")]
+    postgres: Option<PathBuf>,
     /// Print the summary as one line of JSON.
     #[arg(long)]
     json: bool,
@@ -155,7 +160,10 @@ fn inject_faults(args: &Args, hosts: &mut Hosts<'_>, history: &History) -> anyho
         None => true,
         Some(extra) => args.ignore_loss && extra < PATIENCE && !check::has_overlap(&history.run()),
     };
-    for mut fault in faults::draw(args.seed, &args.faults) {
+    let mut kinds = args.faults.clone();
+    kinds.retain(|kind| args.postgres.is_some() || !kind.needs_witness());
+    anyhow::ensure!(!kinds.is_empty(), "these --faults need --postgres");
+    for mut fault in faults::draw(args.seed, &kinds) {
         if !is_due() || sandbox::is_interrupted() || hosts.has_failed()? {
             break;
         }

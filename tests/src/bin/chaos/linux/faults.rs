@@ -11,6 +11,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 const LOSS_PERCENT: u8 = 10;
+const MAX_REPLICAS: usize = 50;
 
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
 pub(super) enum Kind {
@@ -28,6 +29,13 @@ pub(super) enum Kind {
     DnsError,
     DnsEmpty,
     DnsStale,
+    WitnessCrash,
+    WitnessCut,
+    Grow,
+    Zero,
+    Surge,
+    Replace,
+    KillMost,
 }
 
 impl fmt::Display for Kind {
@@ -69,8 +77,9 @@ pub(super) fn draw(seed: u64, kinds: &[Kind]) -> impl Iterator<Item = Fault> {
         rng.shuffle(&mut order);
         let length_ms = match kind {
             Kind::Kill => 100..5_000,
-            Kind::Pause => 1_000..15_000,
-            Kind::Loss => 5_000..10_000,
+            Kind::Pause | Kind::WitnessCrash | Kind::WitnessCut => 1_000..15_000,
+            Kind::Loss | Kind::Grow => 5_000..10_000,
+            Kind::Replace => 10_000..30_000,
             Kind::DnsSilent | Kind::DnsError | Kind::DnsEmpty | Kind::DnsStale => 3_000..6_000,
             _ => 2_000..10_000,
         };
@@ -89,15 +98,24 @@ pub(super) fn describe(kind: &str, hosts: &[usize]) -> String {
     match hosts {
         [host] => format!("{kind} host {host}"),
         [first, second] => format!("{kind} hosts {first} and {second}"),
+        [first, second, third] => format!("{kind} hosts {first}, {second} and {third}"),
         _ => format!("{kind} all hosts"),
     }
 }
 
 impl Kind {
+    pub(super) const fn needs_witness(self) -> bool {
+        use Kind::{Grow, KillMost, Replace, Surge, WitnessCrash, WitnessCut, Zero};
+        matches!(
+            self,
+            WitnessCrash | WitnessCut | Grow | Zero | Surge | Replace | KillMost
+        )
+    }
+
     /// Returns the links that this fault cuts if it hits these hosts.
     fn cuts(self, hit: &[usize]) -> Vec<Link> {
         let is_cut = |(from, to): &Link| match self {
-            Self::Isolate | Self::Split => hit.contains(from) != hit.contains(to),
+            Self::Isolate | Self::Split | Self::Replace => hit.contains(from) != hit.contains(to),
             Self::Deaf => hit.contains(to),
             Self::Mute => hit.contains(from),
             Self::OneLink => hit == [*to, *from],
@@ -119,6 +137,8 @@ impl Fault {
         self.order.sort_by_key(|&host| Some(host) != target);
         let hit = match self.kind {
             Kind::Loss | Kind::Rolling | Kind::Hasty => &self.order[..],
+            Kind::WitnessCrash | Kind::Grow | Kind::Zero | Kind::Surge => &self.order[..],
+            Kind::Replace | Kind::KillMost => &self.order[..3],
             Kind::Split | Kind::OneLink => &self.order[..2],
             _ => &self.order[..1],
         };
@@ -131,10 +151,11 @@ impl Fault {
             cuts: cuts.clone(),
         });
         match self.kind {
-            Kind::Kill => {
-                hosts.kill(hit[0])?;
+            Kind::Kill | Kind::KillMost => {
+                hit.iter().try_for_each(|&host| hosts.kill(host))?;
                 sleep(self.length);
-                hosts.start(hit[0], self.new_address)?;
+                hit.iter()
+                    .try_for_each(|&host| hosts.start(host, self.new_address))?;
             }
             Kind::Pause => hosts.pause(hit[0], self.length)?,
             Kind::Isolate | Kind::Split | Kind::Deaf | Kind::Mute | Kind::OneLink => self.filter(&cuts, 0)?,
@@ -152,10 +173,45 @@ impl Fault {
             Kind::DnsError => self.break_dns(Mode::Error, hosts)?,
             Kind::DnsEmpty => self.break_dns(Mode::Fixed(Vec::new()), hosts)?,
             Kind::DnsStale => self.break_dns(Mode::Fixed(hosts.dns.addresses()), hosts)?,
+            Kind::WitnessCrash => hosts.crash_witness(self.length)?,
+            Kind::WitnessCut => {
+                network::cut_witness(hit)?;
+                sleep(self.length);
+                network::cut_witness(&[])?;
+            }
+            Kind::Grow => {
+                hosts.start_extras(hit, MAX_REPLICAS - HOSTS)?;
+                sleep(self.length);
+                self.scale_down(hosts, &hit[..HOSTS - 1])?;
+            }
+            Kind::Zero => self.scale_down(hosts, hit)?,
+            Kind::Surge => {
+                hosts.change_max_ttl();
+                let (old, last) = hit.split_at(HOSTS - 1);
+                // A host gets a new address, so its further agents have to stop before it restarts.
+                hosts.start_extras(last, HOSTS)?;
+                sleep(self.length);
+                hosts.stop(old.iter().copied())?;
+                old.iter().try_for_each(|&host| hosts.start(host, true))?;
+                self.scale_down(hosts, last)?;
+            }
+            Kind::Replace => {
+                network::filter(&cuts, 0)?;
+                hosts.start_extras(&self.order[hit.len()..], hit.len())?;
+                self.filter(&cuts, 0)?;
+                hosts.stop_with_extras(&[])?;
+            }
         }
         history.push(Event::Healed);
         sleep(self.calm);
         Ok(())
+    }
+
+    /// Stops all further agents and these hosts at once. Later the hosts start again, at new addresses.
+    fn scale_down(&self, hosts: &mut Hosts<'_>, stopped: &[usize]) -> anyhow::Result<()> {
+        hosts.stop_with_extras(stopped)?;
+        sleep(self.calm);
+        stopped.iter().try_for_each(|&host| hosts.start(host, true))
     }
 
     fn filter(&self, cuts: &[Link], loss_percent: u8) -> anyhow::Result<()> {

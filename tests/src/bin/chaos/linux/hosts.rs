@@ -3,6 +3,7 @@
 use super::agent::Agent;
 use super::dns::{self, Dns};
 use super::history::{Event, History, Step, View};
+use super::postgres::{self, Postgres};
 use super::workload::{LONG_KEY, Workload};
 use super::{Args, HOSTS, PATIENCE, network, note, sandbox, spawn, write};
 use anyhow::Context as _;
@@ -37,6 +38,11 @@ struct Process {
 
 pub(super) struct Hosts<'a> {
     pub(super) dns: Dns,
+    postgres: Option<Postgres>,
+    /// The `max_ttl` of new processes, in seconds. With the default, a lost group would outlast several faults.
+    max_ttl: u64,
+    /// Further agents without clients, which share the addresses of the hosts. They can vote and lead.
+    extras: Vec<(usize, Child)>,
     args: &'a Args,
     history: History,
     logs: Vec<File>,
@@ -57,8 +63,12 @@ impl<'a> Hosts<'a> {
             let path = log_path(args, host);
             File::create(&path).with_context(|| format!("cannot write {}", path.display()))
         };
+        let create_postgres = |programs| Postgres::create(programs, &args.output.join("postgres.log"));
         Ok(Self {
             dns: Dns::start()?,
+            postgres: args.postgres.as_deref().map(create_postgres).transpose()?,
+            max_ttl: 10,
+            extras: Vec::new(),
             args,
             history,
             logs: (0..HOSTS).map(log).collect::<Result<_, _>>()?,
@@ -131,18 +141,70 @@ impl<'a> Hosts<'a> {
     fn command(&self, host: usize, ip: Ipv4Addr) -> anyhow::Result<Command> {
         let mut command = network::on_host(host);
         sandbox::remove_variables(&mut command, "QUORATE_");
+        match self.postgres {
+            Some(_) => command.env("QUORATE_WITNESS", postgres::url()),
+            None => command.env("QUORATE_CLUSTER_SIZE", HOSTS.to_string()),
+        };
         command
             .env("QUORATE_NAME", format!("host-{host}"))
             .env("QUORATE_BIND", format!("{ip}:{}", network::PORT))
             .env("QUORATE_SEEDS", format!("{}:{}", dns::NAME, network::PORT))
-            .env("QUORATE_CLUSTER_SIZE", HOSTS.to_string())
             .env("QUORATE_KEY_FILE", KEY_FILE)
-            // With the defaults, a lost group or a wrong answer would outlast several faults.
-            .env("QUORATE_MAX_TTL", "10s")
+            .env("QUORATE_MAX_TTL", format!("{}s", self.max_ttl))
+            // With the default, a wrong answer would outlast several faults.
             .env("QUORATE_REFRESH_INTERVAL", "2s")
             .stdin(Stdio::null())
             .stderr(self.logs[host].try_clone()?);
         Ok(command)
+    }
+
+    /// Starts further agents on these hosts in turn.
+    pub(super) fn start_extras(&mut self, hosts: &[usize], count: usize) -> anyhow::Result<()> {
+        for &host in hosts.iter().cycle().take(count) {
+            let (ip, number) = (self.addresses[&host], self.extras.len());
+            let mut command = self.command(host, ip)?;
+            command
+                .env("QUORATE_NAME", format!("extra-{number}"))
+                .env("QUORATE_BIND", format!("{ip}:0"))
+                .args([AGENT, "agent", "--socket", &format!("/run/extra-{number}.sock")]);
+            self.extras.push((host, command.stdout(Stdio::null()).spawn()?));
+        }
+        Ok(())
+    }
+
+    /// Asks all further agents and these hosts to leave at the same time, and waits for their ends.
+    pub(super) fn stop_with_extras(&mut self, hosts: &[usize]) -> anyhow::Result<()> {
+        for (_, extra) in &self.extras {
+            kill_process(Pid::from_child(extra), Signal::TERM)?;
+        }
+        self.stop(hosts.iter().copied())?;
+        let end = Instant::now() + PATIENCE;
+        for (host, mut extra) in std::mem::take(&mut self.extras) {
+            while extra.try_wait()?.is_none() && Instant::now() < end {
+                thread::sleep(POLL);
+            }
+            extra.kill()?;
+            let status = extra.wait()?;
+            if !status.success() && status.signal() != Some(Signal::TERM.as_raw()) {
+                self.fail(
+                    host,
+                    &format!("had a further agent that did not stop well ({status})"),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives new processes another `max_ttl`.
+    pub(super) const fn change_max_ttl(&mut self) {
+        self.max_ttl = if self.max_ttl == 10 { 15 } else { 10 };
+    }
+
+    pub(super) fn crash_witness(&mut self, length: Duration) -> anyhow::Result<()> {
+        let postgres = self.postgres.as_mut().context("there is no witness")?;
+        postgres.crash()?;
+        thread::sleep(length);
+        postgres.start()
     }
 
     pub(super) fn pause(&self, host: usize, length: Duration) -> anyhow::Result<()> {

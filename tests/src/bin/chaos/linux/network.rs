@@ -1,7 +1,7 @@
 //! The network. Host N is a namespace with the subnet 10.77.N.0/24. The sandbox is the router between them.
 
-use super::HOSTS;
 use super::sandbox::{execute, tool};
+use super::{HOSTS, postgres};
 use anyhow::Context as _;
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -66,6 +66,20 @@ pub(super) fn filter(cuts: &[Link], loss_percent: u8) -> anyhow::Result<()> {
     }
     if loss_percent > 0 {
         rules += &format!("add rule ip chaos faults numgen random mod 100 < {loss_percent} drop\n");
+    }
+    execute(tool("nft").arg(rules))
+}
+
+/// Replaces the hosts whose packets do not reach the witness.
+pub(super) fn cut_witness(hosts: &[usize]) -> anyhow::Result<()> {
+    let mut rules = "add chain ip chaos witness { type filter hook input priority 0; }
+        flush chain ip chaos witness\n"
+        .to_owned();
+    for host in hosts {
+        rules += &format!(
+            "add rule ip chaos witness iifname to{host} tcp dport {} drop\n",
+            postgres::PORT
+        );
     }
     execute(tool("nft").arg(rules))
 }

@@ -145,10 +145,10 @@ impl fmt::Display for Summary {
             "locks: {requests} requests, {failed} failed, {library} grants by the library, {agent} by agents, {lost} lost"
         )?;
         writeln!(f, "database: {writes} writes, {fenced} refused for their token\n")?;
-        writeln!(f, "                  longest without a grant")?;
-        writeln!(f, "fault      count    all locks    one lock")?;
+        writeln!(f, "                     longest without a grant")?;
+        writeln!(f, "fault         count    all locks    one lock")?;
         let mut row = |kind: &str, count: usize, Gaps { all_locks, one_lock }: &Gaps| {
-            writeln!(f, "{kind:10} {count:5} {all_locks:9} ms {one_lock:8} ms")
+            writeln!(f, "{kind:13} {count:5} {all_locks:9} ms {one_lock:8} ms")
         };
         for (kind, faults) in &self.faults {
             row(kind, faults.count, &faults.longest_without_grant_ms)?;

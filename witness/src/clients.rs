@@ -1,0 +1,30 @@
+//! What the witnesses with a network client have in common.
+
+use crate::Error;
+
+/// Returns an error that says what the URL of a witness must be, if the caller does not run on tokio.
+pub(crate) fn require_tokio() -> Result<(), Error> {
+    let runtime = tokio::runtime::Handle::try_current();
+    runtime
+        .map(drop)
+        .map_err(|_| Error::new("a URL that begins with file:, because the others need tokio"))
+}
+
+/// Runs a function on a thread that may block.
+pub(crate) async fn blocking<T: Send + 'static>(
+    function: impl FnOnce() -> Result<T, Error> + Send + 'static,
+) -> Result<T, Error> {
+    tokio::task::spawn_blocking(function).await.map_err(Error::new)?
+}
+
+/// Returns the text of an error and of its causes. The outermost text alone is often as vague as "db error".
+pub(crate) fn with_causes(error: &dyn std::error::Error) -> Error {
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |cause| cause.source()) {
+        let cause = cause.to_string();
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    Error::new(text)
+}
