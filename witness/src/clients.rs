@@ -1,4 +1,4 @@
-//! What the witnesses with a network client have in common.
+//! Shared parts of the witnesses with a network client.
 
 use crate::Error;
 

@@ -100,7 +100,7 @@ impl AnyWitness {
     /// the record if the URL does not. Nothing is read or connected before the first call.
     ///
     /// # Errors
-    /// What the URL has to be, as a phrase that follows "must be". It does not repeat the URL.
+    /// The URL is not valid. The text follows the words "must be", and does not repeat the URL.
     #[cfg_attr(not(feature = "postgres"), expect(unused_variables))]
     pub fn open(url: &str, cluster_name: &str) -> Result<Self, Error> {
         match url.split_once(':') {

@@ -426,7 +426,7 @@ pub struct LockCounts {
     pub own_unanswered: usize,
 }
 
-/// A problem of the group. [`blocks_locks`](Self::blocks_locks) tells whether the group still grants locks.
+/// A problem of the group. [`blocks_locks`](Self::blocks_locks) returns whether the group still grants locks.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
@@ -463,7 +463,7 @@ pub enum ConsensusProblem {
     /// The witness does not answer, refuses a call, or has a record that is of no use.
     #[error("the witness fails ({error}): {}", effect_on_locks(*.locks_lost_in))]
     WitnessFails {
-        /// What has failed.
+        /// The error of the witness.
         error: String,
         /// Time until all locks are lost, unless the leader writes to the witness before. Zero if no locks are granted
         /// now. `None` if the leader has no problem with the witness.

@@ -1,4 +1,4 @@
-//! What a process knows about the witness: the last record, its open write, and its mandate.
+//! The state of the witness in one process: the last record, its open write, and its mandate.
 //!
 //! The record names the only group that may give leases, and a time `hold` within which they end. A leader gives no
 //! lease that outlasts its last write. Another group begins only when the record has not changed for `hold`.
@@ -51,7 +51,7 @@ pub(super) struct Claim {
     pub(super) token: u64,
 }
 
-/// What a leader may promise at one instant.
+/// The limits of the promises of a leader at one instant.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Allowance {
     /// The longest lease, in milliseconds.
@@ -114,7 +114,7 @@ struct Mandate {
     ceiling: u64,
 }
 
-/// What a process knows about the witness. It is a plain value without timers, so the exhaustive search runs it.
+/// The state of the witness in one process. It is a plain value without timers, so the exhaustive search runs it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct WitnessState {
     content: Content,

@@ -1,4 +1,4 @@
-//! The witness in the lock service: which writes a replica may send, and what their answers allow.
+//! The witness in the lock service: the writes that a replica may send, and the effects of their answers.
 
 use super::Service;
 use crate::base::{Duration, Instant, LockMode};

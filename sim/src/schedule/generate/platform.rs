@@ -1,4 +1,4 @@
-//! What a platform does to the replicas of a service without a fixed number of voters: it scales them, rolls out new
+//! The actions of a platform on a service without a fixed number of voters. It scales the replicas, rolls out new
 //! ones, and replaces those that it cannot reach. Each action is a set of ordinary faults.
 
 use crate::fault::{Fault, FaultKind, Host, HostSet};
