@@ -50,9 +50,30 @@ pub(super) fn is_outranked(view: &View<'_>, envelope: &Envelope) -> bool {
 #[cfg(test)]
 mod tests {
     use super::super::announcement::Announcement;
-    use super::super::testing::{Tested, announcement, group_of, sighting};
+    use super::super::testing::{NOW, Tested, announcement, append, group_of, sighting};
+    use super::super::view::view;
     use super::*;
-    use crate::base::Duration;
+    use crate::base::{Config, Duration};
+
+    /// A leader without a mandate still invites learners. They would join and abandon its group in an endless loop.
+    #[test]
+    fn only_group_with_mandate_is_joined() {
+        for (with_mandate, is_refused) in [(1, false), (3, true)] {
+            let mut node = Tested::with_config(2, Config::default().witness("test:record"));
+            let sighting = Some((sighting(group_of(with_mandate), 1), Duration::ZERO));
+            node.hear(
+                NOW,
+                Announcement {
+                    sighting,
+                    ..announcement(with_mandate)
+                },
+            );
+            assert_eq!(
+                is_outranked(view!(node.state, NOW, &node.config), &append(1)),
+                is_refused
+            );
+        }
+    }
 
     #[test]
     fn older_group_stays_only_in_best_effort_cluster() {

@@ -1,7 +1,7 @@
 use super::super::Participant;
 use super::super::locks::leader_for_calls;
 use super::super::sightings::max_age;
-use super::super::testing::{NOW, Tested, node};
+use super::super::testing::{self, NOW, Tested, node};
 use super::super::view::view;
 use super::*;
 use crate::base::Duration;
@@ -54,6 +54,27 @@ fn learner_stops_calling_when_leader_is_silent() {
     learner.at(NOW, Participant::handle_changes);
     let has_leader = |now| leader_for_calls(view!(learner.state, now, &learner.config)).is_some();
     assert!(has_leader(NOW) && !has_leader(NOW + 2 * max_age(&learner.config)));
+}
+
+/// The replica will abandon its group, and would then lose a lock of the other group.
+#[test]
+fn replica_without_leader_calls_no_other_group() {
+    let mut former = Tested::leader(1);
+    former
+        .state
+        .locks
+        .drive(NOW, &mut Actions::default(), |raft, _| raft.step_down());
+    let sighting = Some((testing::sighting(testing::group_of(2), 1), Duration::ZERO));
+    former.hear(
+        NOW,
+        Announcement {
+            sighting,
+            ..testing::announcement(2)
+        },
+    );
+    let view = view!(former.state, NOW, &former.config);
+    assert!(view.raft.group().is_some() && view.other_groups().next().is_some());
+    assert_eq!(leader_for_calls(view), None);
 }
 
 /// Each announcement arrives just before the recipient sends its own announcement, so the age hardly grows.

@@ -188,6 +188,7 @@ impl Acquires {
     /// Sends a request again under the number after `last`, because its old number can no longer be granted.
     pub(super) fn renumber(&mut self, now: Instant, request: RequestNumber, last: &mut RequestNumber) {
         if let Some(old) = self.open.remove(&request) {
+            // A request that has just had another new number waits, so that refusals cannot make the client spin.
             let is_repeated = old.id != request.id() && now - old.numbered_at < 2 * RENUMBER_AFTER;
             let acquire = Acquire {
                 numbered_at: now,
