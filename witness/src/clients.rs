@@ -10,13 +10,6 @@ pub(crate) fn require_tokio() -> Result<(), Error> {
         .map_err(|_| Error::new("a URL that begins with file:, because the others need tokio"))
 }
 
-/// Runs a function on a thread that may block.
-pub(crate) async fn blocking<T: Send + 'static>(
-    function: impl FnOnce() -> Result<T, Error> + Send + 'static,
-) -> Result<T, Error> {
-    tokio::task::spawn_blocking(function).await.map_err(Error::new)?
-}
-
 /// Returns the text of an error and of its causes. The outermost text alone is often as vague as "db error".
 pub(crate) fn with_causes(error: &dyn std::error::Error) -> Error {
     let mut text = error.to_string();

@@ -1,16 +1,20 @@
 //! A witness in a Kubernetes Lease.
 
-use crate::clients::{blocking, require_tokio, with_causes};
+use crate::clients::{require_tokio, with_causes};
 use crate::{Error, Witness};
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::{Api, PostParams};
 use kube::{Client, Config, ResourceExt as _};
 use std::fmt;
 use tokio::runtime::Handle;
-use tokio::sync::OnceCell;
+use tokio::sync::{Mutex, OnceCell};
+use tokio::task::{JoinHandle, spawn_blocking};
 
 /// The annotation of the Lease that has the record.
 const ANNOTATION: &str = "quorate/record";
+
+/// The task that creates the client.
+type Connecting = JoinHandle<Result<Api<Lease>, Error>>;
 
 /// A witness in a Kubernetes Lease. `kubectl get lease` shows the name of the leader. It needs tokio.
 ///
@@ -20,6 +24,7 @@ pub struct Kubernetes {
     namespace: Option<String>,
     name: String,
     api: OnceCell<Api<Lease>>,
+    connecting: Mutex<Option<Connecting>>,
 }
 
 impl Kubernetes {
@@ -42,12 +47,23 @@ impl Kubernetes {
             namespace: namespace.map(str::to_owned),
             name: name.to_owned(),
             api: OnceCell::new(),
+            connecting: Mutex::new(None),
         })
     }
 
+    /// # Cancel safety
+    /// The next call awaits the same task, because a program for the credentials can take longer than one call may.
     async fn api(&self) -> Result<&Api<Lease>, Error> {
         let namespace = self.namespace.clone();
-        self.api.get_or_try_init(|| blocking(|| connect(namespace))).await
+        let create = || async {
+            let mut connecting = self.connecting.lock().await;
+            let result = connecting
+                .get_or_insert_with(|| spawn_blocking(|| connect(namespace)))
+                .await;
+            *connecting = None;
+            result.map_err(Error::new)?
+        };
+        self.api.get_or_try_init(create).await
     }
 
     async fn get(&self) -> Result<Option<Lease>, Error> {

@@ -1,6 +1,6 @@
 //! A witness in a row of a Postgres table.
 
-use crate::clients::{blocking, require_tokio, with_causes};
+use crate::clients::{require_tokio, with_causes};
 use crate::{Error, Witness};
 use percent_encoding::percent_decode_str;
 use rustls::pki_types::CertificateDer;
@@ -10,7 +10,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, OnceCell};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, spawn_blocking};
 use tokio::time::{Instant, timeout};
 use tokio_postgres::error::SqlState;
 use tokio_postgres::types::{ToSql, Type};
@@ -84,7 +84,8 @@ impl Postgres {
 
     async fn connect(&self) -> Result<Connection, Error> {
         let path = self.root_certificates.clone();
-        let tls = self.tls.get_or_try_init(|| blocking(|| load_tls(path))).await?;
+        let load = || async { spawn_blocking(|| load_tls(path)).await.map_err(Error::new)? };
+        let tls = self.tls.get_or_try_init(load).await?;
         let connected = self.config.connect(tls.clone()).await;
         let (client, connection) = connected.map_err(|error| with_causes(&error))?;
         Ok(Connection {

@@ -69,6 +69,7 @@ pub(super) struct WitnessCalls {
     /// End of the pause after a call without success.
     paused_until: Instant,
     failure: Option<Failure>,
+    has_last_read_failed: bool,
 }
 
 impl WitnessCalls {
@@ -86,6 +87,12 @@ impl WitnessCalls {
 
     pub(super) const fn is_failing(&self) -> bool {
         self.failure.is_some()
+    }
+
+    /// Returns whether this node has not reached the witness for several calls. Failed writes alone do not count: a
+    /// witness that is read-only or full refuses the writes of all nodes.
+    fn is_unreachable(&self) -> bool {
+        self.has_last_read_failed && self.misses >= MAX_MISSES
     }
 
     /// Returns whether this node could write to the witness if it led, as far as it can tell.
@@ -160,6 +167,7 @@ impl WitnessCalls {
             self.changed_at = Some(now);
         }
         self.known_at = Some(now);
+        self.has_last_read_failed = false;
         self.failure
             .take_if(|failure| !(failure.is_of_write && will_write));
         if !will_write {
@@ -180,6 +188,7 @@ impl WitnessCalls {
         self.paused_until = now + pause.min(READ_INTERVAL).min(write_interval(config));
         self.misses = self.misses.saturating_add(1);
         self.known_at = None;
+        self.has_last_read_failed |= step == Step::Read;
         let is_lasting = self.misses >= MAX_MISSES;
         let refused = is_lasting
             .then_some("each write finds another record: reads are stale, or another program writes");

@@ -290,7 +290,12 @@ fn no_lock_is_lost_when_witness_is_away_for_20_seconds() {
         let _ = cluster.closed().await;
     }
     for seed in SEEDS {
-        for how in [WitnessFault::Error, WitnessFault::Silent] {
+        // With lost answers, all nodes can still read, but a successor could not write either.
+        for how in [
+            WitnessFault::Error,
+            WitnessFault::Silent,
+            WitnessFault::LostAnswers,
+        ] {
             let builder = Sim::builder().seed(seed);
             let mut sim = builder.config(|_, config| config.witness(WITNESS)).build();
             for _ in 0..3 {

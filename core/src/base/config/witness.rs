@@ -54,7 +54,15 @@ impl WitnessUrl {
             None => rest,
         };
         let place = place.split(['?', ' ']).next().unwrap_or_default();
-        format!("{kind}:{slashes}{place}")
+        // In a mistyped URL, a password can look like a part of the path, or like a port.
+        let hosts = place.split('/').next().filter(|_| !slashes.is_empty());
+        let has_wrong_port = |host: &str| {
+            let port = host.rsplit(']').next().and_then(|rest| rest.split_once(':'));
+            port.is_some_and(|(_, port)| port.parse::<u16>().is_err())
+        };
+        let is_suspect =
+            place.contains("password=") || hosts.is_some_and(|hosts| hosts.split(',').any(has_wrong_port));
+        format!("{kind}:{slashes}{}", if is_suspect { "" } else { place })
     }
 }
 
@@ -99,6 +107,10 @@ mod tests {
             ),
             ("postgres://db/shop?password=secret", "postgres://db/shop"),
             ("postgres://db/shop?password=s@ecret", "postgres://"),
+            ("postgres://db/shop&password=secret", "postgres://"),
+            ("postgres://me:secret%40db/shop", "postgres://"),
+            ("postgres:password=secret host=db", "postgres:"),
+            ("postgres://[::1]:5432,db/shop", "postgres://[::1]:5432,db/shop"),
             ("postgres://me:sec?ret@db/shop", "postgres://"),
             ("host=db password=sec:ret", "(hidden)"),
         ] {

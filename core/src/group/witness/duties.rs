@@ -1,6 +1,6 @@
 //! The steps of a participant with a witness: it sends the calls that are due, and handles their answers.
 
-use super::{MAX_MISSES, OpenCall, Step, timeout};
+use super::{OpenCall, Step, timeout};
 use crate::base::{Duration, LockMode};
 use crate::event::{AbandonReason, WitnessAnswer, WitnessCall, WitnessCallId};
 use crate::group::view::view;
@@ -78,12 +78,13 @@ impl Participant {
         );
     }
 
-    /// Transfers the leadership to a seat that reaches the witness, if this leader does not.
+    /// Transfers the leadership to a seat that reaches the witness, if this leader does not. The mandate is lost with
+    /// it, so all leases end early unless the successor can write.
     fn hand_over_if_witness_fails(&mut self, cx: &mut Context<'_>) {
         let (view, Some(leader)) = (view!(self, cx), self.phase.leader()) else {
             return;
         };
-        if !self.witness.is_failing() || self.witness.misses < MAX_MISSES {
+        if !self.witness.is_unreachable() {
             return;
         }
         let mut successors = leaving::successors(view, leader);
