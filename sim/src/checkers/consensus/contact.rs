@@ -132,8 +132,8 @@ fn follows_leader_since(
     });
     let sends = leading.seats().is_some_and(|seats| seats.contains(seat));
     // The removal of a key silences a leader without any disturbance of the path.
-    let is_heard =
-        truth.path(leader, index).opened_at + contact_timeout(&world.process(index).config) > world.now();
+    let is_heard = truth.path(leader, index).opened_at + world.process(index).config.tuning.election_timeout
+        > world.now();
     leads && sends && (leader == index || (is_heard && truth.connected_since(world, leader, index, since)))
 }
 
