@@ -44,7 +44,9 @@ pub(super) fn is_outranked(view: &View<'_>, envelope: &Envelope) -> bool {
     );
     let is_free = !view.has_fixed_seats() && view.raft.group().is_none();
     let outranks = |highest: &Sighting| highest.group != envelope.group;
-    is_free && invites && view.preferred(view.live_sightings()).is_some_and(outranks)
+    // A takeover names this replica as the creator of its group, so the replica has to stay unused.
+    let is_taking_over = view.locks.witness().is_taking_over();
+    is_free && invites && (is_taking_over || view.preferred(view.live_sightings()).is_some_and(outranks))
 }
 
 #[cfg(test)]

@@ -45,6 +45,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "total-restart",
     "split-brain-attempt",
     "scaling",
+    "takeover-while-invited",
     "witness-in-all-its-moods",
     "stranger-of-each-kind",
     "rotation-under-loss",
