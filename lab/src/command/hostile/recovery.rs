@@ -3,8 +3,8 @@
 use crate::forged::{ForgedFrame, ReceivedFrame, forge, is_forged, record_frames, recorded_frames};
 use quorate_core::{Config, Duration, Event, LockEvent, LockId, LockRequest, NodeId};
 use quorate_sim::{
-    FaultKind, Host, NodeIndex, Observer, Schedule, Sim, SimEvent, Users, Violation, World, await_recovery,
-    build_with_users, check_operations,
+    Command, FaultKind, Host, NodeIndex, Observer, Schedule, Sim, SimEvent, Users, Violation, World,
+    await_recovery, build_with_users, check_operations,
 };
 
 /// The lock that each process requests and never releases.
@@ -136,7 +136,8 @@ fn restart(sim: &mut Sim<Users>, faults: &[FaultKind]) -> Duration {
 struct Damage {
     /// Whether only one process can hold the lock. Without a quorum, several can.
     exclusive: bool,
-    holders: Vec<(NodeIndex, LockId)>,
+    /// Each with its token.
+    holders: Vec<(NodeIndex, LockId, u64)>,
     /// The current second, and the number of datagrams that arrived in it.
     arrived: (u64, u64),
 }
@@ -160,22 +161,32 @@ impl Observer for Damage {
                     return Err("members reply to each other endlessly".to_owned());
                 }
             }
+            // The users also call `revoke_unsafely` for locks that they have listed. It does not wait for the holder.
+            SimEvent::Command {
+                command: &Command::RevokeLock {
+                    token, at_once: true, ..
+                },
+                ..
+            } => self.holders.retain(|&(.., held)| held != token),
             SimEvent::Event {
                 node,
                 event: Event::Lock(event),
             } => match *event {
-                LockEvent::Granted { id, ref key, .. } if **key == *HELD_LOCK => {
+                LockEvent::Granted {
+                    id, ref key, token, ..
+                } if **key == *HELD_LOCK => {
                     self.holders
-                        .retain(|&(holder, _)| world.process(holder).ended.is_none());
-                    self.holders.push((node, id));
-                    if let &[(first, _), (second, _), ..] = &self.holders[..]
+                        .retain(|&(holder, ..)| world.process(holder).ended.is_none());
+                    self.holders.push((node, id, token));
+                    if let &[(first, ..), (second, ..), ..] = &self.holders[..]
                         && self.exclusive
                     {
                         return Err(format!("{first} and {second} hold the same lock"));
                     }
                 }
                 LockEvent::Lost { id, .. } | LockEvent::Released { id } => {
-                    self.holders.retain(|&lock| lock != (node, id));
+                    self.holders
+                        .retain(|&(holder, lock, _)| (holder, lock) != (node, id));
                 }
                 _ => {}
             },
