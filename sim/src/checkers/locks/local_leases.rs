@@ -33,7 +33,7 @@ pub(super) struct LocalLease {
     pub(super) until: Instant,
     /// Expiry that a lower TTL has set. All events that were queued at that time report this expiry.
     pub(super) capped_until: Option<Instant>,
-    /// Whether the holder was told to stop.
+    /// Whether the holder has received `Stop`.
     pub(super) must_stop: bool,
     /// Whether the application still lets the node renew the lease.
     pub(super) is_renewed: bool,
@@ -342,7 +342,7 @@ impl<'a> Judge<'a> {
         })
     }
 
-    /// **Abandon** When a process continues as another replica, all holders of the earlier replica were told to stop.
+    /// **Abandon** When a process continues as another replica, all holders of the earlier replica have to stop.
     pub(super) fn check_raft_id<'b>(
         &self,
         node: NodeIndex,

@@ -73,7 +73,7 @@ impl Locks {
         })
     }
 
-    /// A voter that has heard nobody for long reports that it has no quorum.
+    /// A voter that has received no datagram for long reports that it has no quorum.
     pub(super) fn check_isolated(&self, world: &World) -> Result<(), String> {
         let truth = self.truth.borrow();
         for (index, process) in world.processes().filter(|(_, process)| process.is_live()) {
