@@ -120,10 +120,13 @@ pub(crate) struct Locks {
     /// Run all nodes in this process, each in its own thread. Skips the cases that need processes.
     #[arg(long)]
     pub(crate) in_process: bool,
+    /// Measure the rates of nodes that have this witness instead of a fixed size, such as `file:/tmp/record`.
+    #[arg(long, value_name = "URL")]
+    pub(crate) witness: Option<String>,
     /// Compare with these systems, separated by commas. Starts their installed servers, and prints Markdown.
     #[cfg(unix)]
     #[arg(long, value_enum, value_name = "SYSTEMS", value_delimiter = ',')]
-    #[arg(conflicts_with_all = ["runtime", "in_process"])]
+    #[arg(conflicts_with_all = ["runtime", "in_process", "witness"])]
     pub(crate) against: Vec<crate::against::Product>,
     /// Run only this case. Repeat the option for several cases. Default: all.
     #[arg(long = "case", value_enum, value_name = "CASE")]

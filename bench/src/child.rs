@@ -7,6 +7,7 @@ use crate::worker;
 use anyhow::{Context as _, bail};
 use core::net::SocketAddr;
 use core::time::Duration;
+use quorate::Config;
 use std::io::{BufRead, BufReader, Write};
 use std::process::{self, Command, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
@@ -237,6 +238,7 @@ pub(crate) struct Peers {
     pub(crate) peers: Vec<Peer>,
     key: Vec<u8>,
     cluster_size: u8,
+    witness: Option<String>,
     settings: ProcessSettings,
     /// Number of processes started so far, for unique names.
     spawned: usize,
@@ -245,6 +247,16 @@ pub(crate) struct Peers {
 impl Peers {
     /// Starts `count` nodes, and waits until they all list each other.
     pub(crate) fn start(count: u8, cluster_size: u8, settings: ProcessSettings) -> anyhow::Result<Self> {
+        Self::start_with_witness(count, cluster_size, None, settings)
+    }
+
+    /// Starts nodes that have this witness, if there is one, instead of a fixed size.
+    pub(crate) fn start_with_witness(
+        count: u8,
+        cluster_size: u8,
+        witness: Option<String>,
+        settings: ProcessSettings,
+    ) -> anyhow::Result<Self> {
         let mut key = vec![0; 32];
         getrandom::fill(&mut key)
             .map_err(|error| anyhow::anyhow!("no randomness from the system: {error}"))?;
@@ -252,6 +264,7 @@ impl Peers {
             peers: Vec::new(),
             key,
             cluster_size,
+            witness,
             settings,
             spawned: 0,
         };
@@ -284,6 +297,7 @@ impl Peers {
                 .collect(),
             observer: self.peers.len() >= self.cluster_size.into(),
             cluster_size: self.cluster_size,
+            witness: self.witness.clone(),
         }
     }
 
@@ -331,7 +345,7 @@ impl Peers {
     /// Waits until exactly these nodes have the seats of a group that grants locks, and agree on its leader.
     /// Returns the index of the leader.
     pub(crate) fn await_group(&mut self) -> anyhow::Result<usize> {
-        let deadline = Instant::now() + ORDER_TIMEOUT;
+        let deadline = Instant::now() + Config::default().max_ttl + ORDER_TIMEOUT;
         loop {
             let views = self.views()?;
             if let Some(leader) = self.agreed_leader(&views) {

@@ -19,6 +19,8 @@ pub(crate) enum Order {
         bind: Option<SocketAddr>,
         seeds: Vec<SocketAddr>,
         cluster_size: u8,
+        /// The URL of a witness, which replaces `cluster_size`.
+        witness: Option<String>,
         observer: bool,
     },
     /// Wait until the node lists this number of other members. Answered by `Done`.

@@ -93,14 +93,18 @@ impl Worker {
                 bind,
                 seeds,
                 cluster_size,
+                witness,
                 observer,
             } => {
                 let mut config = Config::default()
                     .bind(bind.map_or("127.0.0.1:0".into(), |addr| addr.to_string()))
                     .cluster_name("quorate-bench")
-                    .cluster_size(cluster_size)
                     .role(if observer { Role::Observer } else { Role::Voter })
                     .key(Key::from_slice(&key)?);
+                config = match witness {
+                    Some(url) => config.witness(url),
+                    None => config.cluster_size(cluster_size),
+                };
                 config.seeds = seeds.iter().map(ToString::to_string).collect();
                 let cluster = self.runtime.start(config, &self.loss).await?;
                 drop(

@@ -38,13 +38,15 @@ const NOT_FOUND: u8 = 127;
 const ANSWER: Duration = Duration::from_secs(15);
 /// Maximum time for the answer to a release, which needs no quorum.
 const RELEASE: Duration = Duration::from_secs(5);
+/// Number of leases in a row that are too short for the command, after which the command is not started.
+const MAX_SHORT_LEASES: u32 = 5;
 
 #[derive(Debug, Args)]
 #[command(
     after_help = "Exits with the code of the command (128 + n if signal n has ended it), or with:
   1    another holder kept the lock
   64   wrong arguments
-  69   no agent, or no quorum
+  69   no agent, no quorum, or leases that are too short
   75   the lock was lost
   126  the command cannot be executed
   127  the command was not found"
@@ -171,6 +173,29 @@ impl Lock {
     }
 }
 
+/// Waits for a lease that leaves enough time to stop the command. The first lease after a wait is short, and with a
+/// witness no lease is longer than the `max_ttl` of the leader.
+async fn await_long_lease(lease: &mut Lease, lines: &mut Lines) -> anyhow::Result<()> {
+    let mut short_leases = 0;
+    loop {
+        let (left, needed) = lease.left_and_needed(now_ms());
+        if left >= needed {
+            return Ok(());
+        }
+        short_leases += 1;
+        ensure!(
+            short_leases < MAX_SHORT_LEASES,
+            "the cluster gives leases of only {left} ms, and the command needs {needed} ms: lower --kill-after, or raise max_ttl on all replicas"
+        );
+        let line: Line = lines.next().await?.context("the agent has ended")?;
+        ensure!(
+            line.deadline_ms.is_some() && line.event != "stop",
+            "the lock was lost before the command has started"
+        );
+        lease.update(&line);
+    }
+}
+
 async fn hold(args: &Lock) -> anyhow::Result<End> {
     let client = &args.client;
     let stream = client.connect()?;
@@ -192,22 +217,17 @@ async fn hold(args: &Lock) -> anyhow::Result<End> {
         note(format_args!("quorate: {warning}"));
     }
     let mut lease = Lease::new(&granted, args);
-    // The first lease after a wait can be too short to stop the command in time.
-    while lease.must_stop(now_ms()) {
-        let line: Line = lines.next().await?.context("the agent has ended")?;
-        ensure!(
-            line.deadline_ms.is_some() && line.event != "stop",
-            "the lock was lost before the command has started"
-        );
-        lease.update(&line);
+    let lease_path = format!("/v1/leases/{}", granted.token);
+    let release = || tokio::time::timeout(RELEASE, client.send(Method::DELETE, &lease_path, Bytes::new()));
+    if let Err(error) = await_long_lease(&mut lease, &mut lines).await {
+        let _ = release().await;
+        return Err(error);
     }
     let supervisor = Supervisor::start(args, client.clone(), lease, lines, connection)?;
     let end = supervisor.run().await?;
 
     // No process of the command is left. If the agent has ended, the lock is free when its lease ends.
-    let lease_path = format!("/v1/leases/{}", granted.token);
-    let release = client.send(Method::DELETE, &lease_path, Bytes::new());
-    let lost = match tokio::time::timeout(RELEASE, release).await {
+    let lost = match release().await {
         Ok(Ok(_)) => false,
         Ok(Err(error)) if error.downcast_ref::<Problem>().map(Problem::kind) == Some("lost") => true,
         // The agent does not answer, or has forgotten the lease.

@@ -85,6 +85,7 @@ pub mod config {
 
 /// For a witness in another system than those that [`WitnessUrl`](config::WitnessUrl) can name.
 pub mod witness {
+    pub use quorate_core::WitnessRecord;
     pub use quorate_witness::{Error, Witness};
 }
 

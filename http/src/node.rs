@@ -36,13 +36,19 @@ pub(crate) async fn ready(cluster: &Cluster) -> Result<Response<Body>, Problem> 
 }
 
 /// Returns a sentence for each thing that needs the attention of an operator, the most important first.
-fn warnings(health: &Health, status: &Status) -> Vec<String> {
+fn warnings(cluster: &Cluster, health: &Health, status: &Status) -> Vec<String> {
     let mut warnings = match health.is_serving() {
         true => Vec::from_iter(describe_problem(health)),
         false => vec![why_not_serving(health)],
     };
     let (present, size) = (status.voters_present, status.settings.cluster_size);
-    if health.has_quorum && present < usize::from(size) {
+    let absent = absent_voters(cluster);
+    if !absent.is_empty() {
+        warnings.push(format!(
+            "no member has these names of `voters`: {}. Start these replicas, or correct their `name`",
+            absent.join(", ")
+        ));
+    } else if health.has_quorum && present < usize::from(size) {
         warnings.push(format!(
             "{present} of {size} voters are members: start the others"
         ));
@@ -62,6 +68,18 @@ fn warnings(health: &Health, status: &Status) -> Vec<String> {
     let unknown_keys = unknown_keys.map(|&(addr, key)| ClusterEvent::UnknownKey { addr, key });
     warnings.extend(excluded.chain(unknown_keys).map(|event| event.to_string()));
     warnings
+}
+
+/// Returns the names in `voters` that neither this node nor a member has.
+fn absent_voters(cluster: &Cluster) -> Vec<&str> {
+    let (config, members) = (cluster.config(), cluster.members());
+    let is_present = |name: &str| config.name == name || members.iter().any(|member| member.name == name);
+    config
+        .voters
+        .iter()
+        .map(String::as_str)
+        .filter(|name| !is_present(name))
+        .collect()
 }
 
 fn describe_problem(health: &Health) -> Option<String> {
@@ -99,7 +117,7 @@ pub(crate) async fn status(cluster: &Cluster) -> Result<Response<Body>, Problem>
     }
     let (health, status) = (cluster.health().await?, cluster.status().await?);
     let answer = Answer {
-        warnings: warnings(&health, &status),
+        warnings: warnings(cluster, &health, &status),
         local_addr: cluster.local_addr(),
         health,
         status,

@@ -78,7 +78,12 @@ fn read(path: &Path) -> io::Result<Option<String>> {
     let mut bytes = Vec::new();
     match fs::File::open(path) {
         Ok(file) => file.take(MAX_LEN).read_to_end(&mut bytes)?,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            return match path.parent().is_some_and(Path::is_dir) {
+                true => Ok(None),
+                false => Err(io::Error::other("its directory does not exist")),
+            };
+        }
         Err(error) => return Err(error),
     };
     let text = String::from_utf8_lossy(&bytes);
@@ -132,8 +137,12 @@ mod tests {
     #[test]
     fn error_names_path_when_directory_is_missing() {
         let file = File::new(std::env::temp_dir().join("quorate-missing/record")).unwrap();
-        let error = block_on(file.swap(None, "a")).unwrap_err().to_string();
-        assert!(error.contains("quorate-missing"), "{error}");
+        for error in [
+            block_on(file.read()).unwrap_err(),
+            block_on(file.swap(None, "a")).unwrap_err(),
+        ] {
+            assert!(error.to_string().contains("quorate-missing"), "{error}");
+        }
         assert!(File::new("relative/record").is_err());
     }
 }

@@ -87,7 +87,7 @@ pub(super) fn run(args: &Locks, reporter: &mut Reporter<'_>) -> anyhow::Result<(
         return Ok(());
     }
     let mut baseline = Baseline::start(settings(args))?;
-    let mut peers = Peers::start(args.nodes, args.nodes, settings(args))?;
+    let mut peers = Peers::start_with_witness(args.nodes, args.nodes, args.witness.clone(), settings(args))?;
     for (case, spec) in cases {
         reporter.progress(case.name());
         let rate = measure(args, &mut peers, &mut baseline, spec).with_context(|| case.name())?;

@@ -9,6 +9,7 @@ use clap::Args;
 use quorate::config::Seed;
 use quorate::runtime::{MAX_DATAGRAM, Udp};
 use quorate::status::Security;
+use quorate::witness::WitnessRecord;
 use quorate::{Config, ConfigError, KeyRing};
 use quorate_witness::{AnyWitness, Witness as _};
 use std::io::{self, ErrorKind};
@@ -140,6 +141,12 @@ async fn examine_witness(report: &mut Report, config: &Config) {
         Err(allowed) => return report.wrong("witness", format!("{name}: --witness must be {allowed}")),
     };
     match tokio::time::timeout(WITNESS_TIMEOUT, witness.read()).await {
+        Ok(Ok(Some(record))) if WitnessRecord::parse(&record).is_none() => report.wrong(
+            "witness",
+            format!(
+                "{name} has an invalid record: delete it, unless a later version of quorate has written it"
+            ),
+        ),
         Ok(Ok(Some(_))) => report.good("witness", format!("{name} can be read")),
         Ok(Ok(None)) => report.add("-", "witness", format!("{name} has no record yet")),
         Ok(Err(error)) => report.wrong(
@@ -222,15 +229,15 @@ fn examine_port(report: &mut Report, config: &Config, agent: Option<&Status>) {
         Err(error) if error.kind() != ErrorKind::AddrInUse => {
             report.wrong("port", format!("UDP {addr}: {error}. Choose another --bind"));
         }
-        Err(_) if agent.is_some_and(|agent| agent.local_addr.port() == addr.port()) => {
-            report.good("port", format!("the agent uses UDP {addr}"));
-        }
-        Err(_) => report.wrong(
-            "port",
-            format!(
-                "another process uses UDP {addr}: `ss -ulpn` names it. Stop it, or choose another --bind"
+        Err(_) => match agent.filter(|agent| agent.local_addr.port() == addr.port()) {
+            Some(agent) => report.good("port", format!("the agent uses UDP {}", agent.local_addr)),
+            None => report.wrong(
+                "port",
+                format!(
+                    "another process uses UDP {addr}: `ss -ulpn` names it. Stop it, or choose another --bind"
+                ),
             ),
-        ),
+        },
     }
 }
 

@@ -75,6 +75,15 @@ impl Lease {
         }
     }
 
+    /// Returns the time that is left of the lease, and the minimum for the start of a command, in milliseconds. The
+    /// next renewal comes after a third of the lease, and the command must not have to stop before it.
+    pub(super) fn left_and_needed(&self, now_ms: u64) -> (u64, u64) {
+        let needed = self
+            .notice_ms
+            .map_or(0, |notice| (notice + self.margin_ms) * 3 / 2);
+        (self.deadline_ms.saturating_sub(now_ms), needed)
+    }
+
     /// Returns whether the command has to be stopped now.
     pub(super) fn must_stop(&self, now_ms: u64) -> bool {
         self.notice_ms.is_some() && (self.stop.is_some() || self.stop_at() <= now_ms)

@@ -10,3 +10,4 @@ mod inspect;
 mod load;
 mod loss;
 mod restart;
+mod scaling;

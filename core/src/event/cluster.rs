@@ -316,7 +316,7 @@ impl LeaveReason {
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
 pub enum LeaderLostReason {
-    /// The leader has left the cluster, or is leaving it.
+    /// The leader has left the cluster, or has handed over because it leaves or cannot reach the witness.
     Left,
     /// The leader sent nothing for one to two `election_timeout`s.
     Silent,
@@ -331,7 +331,7 @@ pub enum LeaderLostReason {
 impl fmt::Display for LeaderLostReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Left => "the leader is leaving or has left the cluster",
+            Self::Left => "the leader has handed over, or has left the cluster",
             Self::Silent => "the leader stopped answering",
             Self::NoQuorum => "this node was the leader, and too few voters answered it",
             Self::Election => "another voter has begun an election",

@@ -113,7 +113,7 @@ fn leader_lost_reason(view: &View<'_>, before: &ReplicaState) -> LeaderLostReaso
         view.monitor.has_departed(leader.node) || announcement.is_some_and(|last| last.leaving)
     };
     let is_new_term = before.term != view.raft.term();
-    // A follower campaigns without a pre-vote only if its leader leaves and hands over to it.
+    // A follower campaigns without a pre-vote only if its leader hands over to it.
     let hands_over = is_new_term && view.raft.vote() == Some(view.raft.id());
     let leaves = before.leader.is_some_and(is_leaving) || (before.leads && view.is_leaving);
     if before.group != view.raft.group() {

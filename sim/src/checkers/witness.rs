@@ -27,6 +27,8 @@ struct Caller {
     sent: BTreeMap<String, Write>,
     /// Its last write that has landed and can give a mandate.
     landed: Option<Write>,
+    /// The release that it has sent during the present input.
+    release: Option<WitnessRecord>,
     /// The first instant on its clock at which it can have known each recent record, by the number of the record.
     known_since: BTreeMap<u128, Instant>,
 }
@@ -58,7 +60,11 @@ impl Observer for Witness {
                 answer: WitnessAnswer::Read(Some(record)),
             } => (node, self.learn(world, node, record)),
             SimEvent::RecordStored { node, record } => (node, self.on_stored(world, node, record)),
-            SimEvent::Settled { node } if !self.callers.is_empty() => (node, self.check_mandate(world, node)),
+            SimEvent::Settled { node } if !self.callers.is_empty() => (
+                node,
+                self.check_release(node)
+                    .and_then(|()| self.check_mandate(world, node)),
+            ),
             SimEvent::Event {
                 node,
                 event: &Event::Lock(LockEvent::Granted { until, .. } | LockEvent::Renewed { until, .. }),
@@ -133,13 +139,7 @@ impl Witness {
         if record.hold.is_zero() {
             self.tally.count(Situation::RecordReleased);
             caller.landed = None;
-            let consensus = self.consensus.borrow();
-            let ledger = record.group.and_then(|group| consensus.groups().get(&group));
-            let is_newest = ledger.is_some_and(|ledger| ledger.newest_term() == record.term);
-            let has_holders = ledger.is_some_and(|ledger| ledger.table().tokens().next().is_some());
-            ensure(!(is_newest && has_holders), || {
-                "releases the record while locks are held".to_owned()
-            })?;
+            caller.release = Some(record.clone());
         }
         let write = Write {
             record,
@@ -148,6 +148,24 @@ impl Witness {
         };
         caller.sent.insert(new.to_owned(), write);
         Ok(())
+    }
+
+    /// Checks a release after the input that sent it, because the same input can commit the end of the last hold.
+    fn check_release(&mut self, node: NodeIndex) -> Result<(), String> {
+        let Some(record) = self
+            .callers
+            .get_mut(&node)
+            .and_then(|caller| caller.release.take())
+        else {
+            return Ok(());
+        };
+        let consensus = self.consensus.borrow();
+        let ledger = record.group.and_then(|group| consensus.groups().get(&group));
+        let is_newest = ledger.is_some_and(|ledger| ledger.newest_term() == record.term);
+        let has_holders = ledger.is_some_and(|ledger| ledger.table().tokens().next().is_some());
+        ensure(!(is_newest && has_holders), || {
+            "releases the record while locks are held".to_owned()
+        })
     }
 
     fn on_stored(&mut self, world: &World, node: NodeIndex, text: &str) -> Result<(), String> {

@@ -14,6 +14,9 @@ use quorate_core::{Config, Duration, Instant, Node, RaftId, Role};
 
 /// Tolerance for delays on a host without a fault.
 const SLACK: Duration = Duration::from_millis(500);
+/// Maximum time from a failed call to the witness until the election that its leader requests. The network can hold
+/// the request back.
+const HANDOVER: Duration = Duration::from_secs(20);
 
 /// Returns the time without answers from a quorum after which no replica may lead or begin an election.
 fn contact_timeout(config: &Config) -> Duration {
@@ -152,9 +155,12 @@ pub(super) fn check_candidate(
     let has_begun = matches!(summary.role, ReplicaRole::Candidate) && summary.term > before.term;
     let since = world.now() - contact_timeout(&world.process(node).config);
     let may_be_transfer = seats.iter().any(|seat| {
-        let process = world.find(seat.node).map(|other| world.process(other));
-        let witness_fails = |node: &Node| node.stats().witness_failures > 0;
-        process.is_some_and(|process| process.leaving.is_some() || process.node().is_some_and(witness_fails))
+        world.find(seat.node).is_some_and(|other| {
+            let failed_at = observed
+                .get(other.0)
+                .and_then(|it| it.as_ref()?.witness_failed_at);
+            world.process(other).leaving.is_some() || failed_at.is_some_and(|at| world.now() < at + HANDOVER)
+        })
     });
     if !has_begun
         || may_be_transfer

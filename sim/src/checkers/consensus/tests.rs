@@ -1,5 +1,6 @@
 mod creation;
 
+use super::ledger::Rules;
 use super::ledger::tests::{FakeReplica, RULES, TestLedger, acquire, raft_id};
 use super::*;
 use crate::checkers::testing::{A, B, C, cluster, secs};
