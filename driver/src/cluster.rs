@@ -9,6 +9,7 @@ mod shared;
 mod slot;
 #[cfg(test)]
 mod tests;
+mod work;
 
 use crate::error::{Closed, DriverError, ReadyError, SendError};
 use crate::payload::IntoPayload;
@@ -22,7 +23,7 @@ pub use events::Events;
 pub use health::Health;
 pub use locks::{
     Election, Leader, Leaders, Leadership, Lease, LeaseState, LockBuilder, LockGuard, LockInfo, LockPages,
-    LockWatch, due,
+    LockWatch,
 };
 pub use messages::{Incoming, Messages};
 use quorate_core::{Config, Duration, Instant, KeyRing, Member, NodeId, Security, Stats, Status, Target};
@@ -187,6 +188,11 @@ impl Cluster {
         self.call(Command::Stats).await
     }
 
+    /// Waits for this time on the clock of the node.
+    async fn sleep(&self, time: Duration) -> Result<(), Closed> {
+        self.call(|slot| Command::Sleep(time, slot)).await
+    }
+
     async fn call<T>(&self, command: impl FnOnce(Writer<T>) -> Command) -> Result<T, Closed> {
         let mut call = Call::begin(&self.handle, Wake::End, command).await?;
         call.next().await.unwrap_or(Err(Closed))
@@ -255,15 +261,14 @@ impl Cluster {
         self.handle.shared.wait(|view| view.stopped.clone()).await
     }
 
-    /// Waits until the node begins to leave, after [`Cluster::shutdown`] or a failure. Servers use this to end streams
+    /// Waits until the node begins to leave: after [`Cluster::shutdown`], [`Cluster::shutdown_within`] or a failure.
+    /// Servers use this to end streams
     /// that would otherwise delay the end of the process.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
     pub async fn leaving(&self) {
-        let shared = &self.handle.shared;
-        let check = |view: &View| (shared.leave_requested() || view.stopped.is_some()).then_some(());
-        shared.wait(check).await;
+        self.handle.shared.leaving().await;
     }
 
     // Subscriptions.
@@ -546,7 +551,7 @@ impl Cluster {
     /// dropped. If a guard is never dropped, this call waits until its lease ends, which takes at most its `ttl`.
     ///
     /// The work of [`run`](crate::LockBuilder::run) and [`with_lock`](Cluster::with_lock) is dropped before its next
-    /// step, even if the work itself waits for this call.
+    /// step, even if the work itself waits for this call. [`Cluster::shutdown_within`] lets the work finish.
     ///
     /// # Other calls
     /// Pending calls end at once. A call for one member, or one that still waits for a quorum, returns [`Closed`]. A
@@ -563,7 +568,47 @@ impl Cluster {
     /// The wait for a replacement takes at most `leave_wait`. The wait for acknowledgements takes at most
     /// `leave_timeout` plus 1 s.
     pub async fn shutdown(&self) {
-        self.handle.shared.leave();
+        self.shutdown_within(Duration::ZERO).await;
+    }
+
+    /// Lets running work finish for at most `limit`, and then leaves the cluster as [`Cluster::shutdown`] does.
+    ///
+    /// *Work* is what runs under [`run`](crate::LockBuilder::run), [`once`](Cluster::once),
+    /// [`lead`](crate::Election::lead), shards and schedules. It learns of the shutdown from
+    /// [`Lease::finish_requested`]. Until the node leaves, leases are renewed, and messages, requests and
+    /// [`acquire`](crate::LockBuilder::acquire) work as before. The node does not wait for a guard that belongs to no work.
+    ///
+    /// No new work begins: these calls return [`Closed`], also if they already wait for their lock. Running work may
+    /// still call `run` and `once` in its own task.
+    ///
+    /// If there are several calls, the earliest limit counts. So `shutdown` ends the wait at once.
+    ///
+    /// # Cancel safety
+    /// Once the future was polled, the node leaves even if the future is dropped.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn next_batch() {}
+    /// # async fn flush() {}
+    /// # async fn sigterm() {}
+    /// let work = cluster.with_lock("import", |lease| async move {
+    ///     while !lease.should_finish() {
+    ///         next_batch().await;
+    ///     }
+    ///     flush().await;
+    /// });
+    /// let stop = async {
+    ///     sigterm().await;
+    ///     cluster.shutdown_within(std::time::Duration::from_secs(20)).await;
+    /// };
+    /// futures_lite::future::zip(work, stop).await.0?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn shutdown_within(&self, limit: Duration) {
+        self.handle.shared.leave_by(self.now() + limit);
         // Only `closed` reports why the driver stopped.
         let _ = self.closed().await;
     }

@@ -158,6 +158,7 @@ impl<I: Io> Driver<I> {
         };
         let updater = ViewUpdater::new(&view, now);
         let shared = Arc::new(Shared::new(view, copy.tuning.window_bytes, io.clock()));
+        shared.set_wall(now, wall);
         let (sender, commands) = async_channel::bounded(COMMAND_QUEUE);
         let handle = Handle::new(Arc::clone(&shared), sender);
         log::started(node.id(), io.local_addr(), &copy);
@@ -377,7 +378,11 @@ impl<I: Io> Driver<I> {
                     slot.finish(Some(result));
                 }
             }
-            Command::Status(slot) => slot.finish(Some(self.node.status(now))),
+            Command::Status(slot) => {
+                let mut status = self.node.status(now);
+                status.leaving |= self.shared.works.is_finishing();
+                slot.finish(Some(status));
+            }
             Command::Stats(slot) => slot.finish(Some(self.stats(now))),
             Command::Refresh => self.node.refresh(now),
             Command::SetKeys(keys, slot) => {
@@ -448,6 +453,7 @@ impl<I: Io> Driver<I> {
         let wall = self.io.wall();
         let now = self.io.now();
         self.node.set_wall(now, wall);
+        self.shared.set_wall(now, wall);
         if let Some(due) = self.node.poll_timeout()
             && due <= now
             && (self.drained || now.saturating_since(due) > MAX_TIMER_DELAY)
@@ -589,7 +595,7 @@ impl<I: Io> Driver<I> {
             self.locks.poll_timeout(),
             self.sleepers.iter().map(|&(until, _)| until).min(),
             self.retry_receive_at,
-            self.leave_deadline,
+            self.leave_deadline.or_else(|| self.shared.works.leave_at()),
         ];
         self.expected = deadlines.into_iter().flatten().min();
         if let Some(until) = self.expected

@@ -57,13 +57,14 @@ mod log;
 mod os;
 mod payload;
 pub mod runtime;
+mod tasks;
 #[cfg(feature = "testing")]
 mod testing;
 
 pub use bytes::Bytes;
 pub use cluster::{
     Cluster, Election, Events, Health, Incoming, Leader, Leadership, Lease, LeaseState, LockBuilder,
-    LockGuard, Messages, due,
+    LockGuard, Messages,
 };
 pub use error::{
     AcquireError, Closed, NotHeld, OnceError, ReadyError, ReplyError, SendError, StartError, WithLockError,

@@ -10,6 +10,7 @@ mod watch;
 
 use super::shared::{Command, Handle};
 use super::slot::Wake;
+use super::work::Work;
 use super::{Call, Cluster};
 use crate::driver::LockCommand;
 use crate::error::{AcquireError, Closed, NotHeld, WithLockError};
@@ -22,7 +23,6 @@ pub use elect::{Election, Leader, Leaders, Leadership};
 pub use guard::LockGuard;
 pub use lease::{Lease, LeaseState};
 pub use list::{LockInfo, LockPages};
-pub use once::due;
 use quorate_core::{Duration, LockError, LockRequest, LostReason};
 pub use watch::LockWatch;
 
@@ -268,8 +268,8 @@ impl LockBuilder {
 
     /// Waits for the lock, runs `work` while it holds the lock, and releases it.
     ///
-    /// The work is dropped if the lock is revoked, the node is shut down, or the lease is about to end without a
-    /// renewal. After a pause of the process, this is checked before the next step of the work. The lock is released
+    /// The work is dropped if the lock is revoked, the node [leaves](Cluster::shutdown_within), or the lease is about to
+    /// end without a renewal. After a pause of the process, this is checked before the next step of the work. The lock is released
     /// only after the work has ended, was dropped or has panicked.
     ///
     /// A future can only be dropped between two steps. Work that blocks its thread can continue after the lease has
@@ -305,7 +305,10 @@ impl LockBuilder {
     /// # }
     /// ```
     pub async fn run<F: Future>(self, work: impl FnOnce(Lease) -> F) -> Result<F::Output, WithLockError> {
-        let guard = self.acquire().await?;
+        let shared = Arc::clone(&self.handle.shared);
+        let begun = Work::begin_or_continue(&shared, self.acquire()).await;
+        let (_work, guard) = begun.map_err(AcquireError::from)?;
+        let guard = guard?;
         let output = {
             let work = pin!(work(guard.lease()));
             guard.run(work).await

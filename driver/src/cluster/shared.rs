@@ -3,6 +3,7 @@
 use super::events::Subscriber;
 use super::messages::Inbox;
 use super::slot::{OpKey, Reader, Writer, lock};
+use super::work::Works;
 use crate::driver::LockCommand;
 use crate::error::{Closed, DriverError};
 use crate::io::SteadyClock;
@@ -11,12 +12,12 @@ use alloc::sync::{Arc, Weak};
 use alloc::vec::Vec;
 use bytes::Bytes;
 use core::mem;
-use core::sync::atomic::{AtomicBool, Ordering};
+use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use core::task::Waker;
 use event_listener::Event;
 use quorate_core::{
     DeliveryError, Duration, Instant, KeyRing, Member, NodeId, NotReady, ReplyRefusal, ReplyTo, SendRefusal,
-    Stats, Status, Target,
+    Stats, Status, Target, WallTime,
 };
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 
@@ -68,16 +69,20 @@ pub(crate) struct View {
 pub(crate) struct Shared {
     pub(crate) doorbell: Doorbell,
     pub(crate) inbox: Inbox,
+    pub(crate) works: Works,
     view: RwLock<View>,
     /// Notified after each change of the view.
     changed: Event,
+    /// Notified when a shutdown begins, and when the driver stops.
+    began_leaving: Event,
     /// Notified when a list or revocation ends, because the node then accepts another one.
     pub(crate) query_ended: Event,
     /// Whether the members were read since they were last copied from the node.
     view_read: AtomicBool,
-    leave: AtomicBool,
     /// The driver's clock.
     clock: Arc<dyn SteadyClock>,
+    /// The wall clock minus the driver's clock at the last pass, in microseconds. The arithmetic wraps.
+    wall_offset: AtomicU64,
     /// Operations of dropped futures and guards, which the driver has to cancel. Each began as a command, so the
     /// limits for commands also bound this list.
     abandoned: Mutex<Vec<OpKey>>,
@@ -91,12 +96,14 @@ impl Shared {
         Self {
             doorbell: Doorbell::default(),
             inbox: Inbox::new(max_inbox_bytes),
+            works: Works::default(),
             view: RwLock::new(view),
             changed: Event::new(),
+            began_leaving: Event::new(),
             query_ended: Event::new(),
             view_read: AtomicBool::new(false),
-            leave: AtomicBool::new(false),
             clock,
+            wall_offset: AtomicU64::new(0),
             abandoned: Mutex::default(),
             dropped_requests: Mutex::default(),
             subscribers: Mutex::default(),
@@ -146,13 +153,27 @@ impl Shared {
 
     /// Requests that the node leaves the cluster and the driver stops.
     pub(crate) fn leave(&self) {
-        self.leave.store(true, Ordering::Release);
-        self.changed.notify(usize::MAX);
+        self.leave_by(Instant::ZERO);
+    }
+
+    /// Requests that the node leaves when its work has finished, and at the latest at this instant.
+    pub(crate) fn leave_by(&self, limit: Instant) {
+        self.works.finish_by(limit);
+        self.began_leaving.notify(usize::MAX);
         self.doorbell.ring();
     }
 
+    /// Waits until a shutdown has begun, or the driver has stopped. Cancel safe.
+    pub(crate) async fn leaving(&self) {
+        let listener = self.began_leaving.listen();
+        if !self.works.is_finishing() {
+            listener.await;
+        }
+    }
+
+    /// Returns whether the node has to leave now.
     pub(crate) fn leave_requested(&self) -> bool {
-        self.leave.load(Ordering::Acquire)
+        self.works.leave_at().is_some_and(|at| at <= self.now())
     }
 
     pub(crate) fn abandon<T>(&self, reader: &mut Reader<T>) {
@@ -169,6 +190,16 @@ impl Shared {
 
     pub(crate) fn now(&self) -> Instant {
         self.clock.now()
+    }
+
+    pub(crate) fn set_wall(&self, now: Instant, wall: WallTime) {
+        let offset = wall.as_unix_micros().wrapping_sub(now.as_nanos() / 1000);
+        self.wall_offset.store(offset, Ordering::Relaxed);
+    }
+
+    pub(crate) fn wall(&self) -> WallTime {
+        let offset = self.wall_offset.load(Ordering::Relaxed);
+        WallTime::from_unix_micros(offset.wrapping_add(self.now().as_nanos() / 1000))
     }
 
     pub(crate) fn take_abandoned(&self) -> Vec<OpKey> {
@@ -214,6 +245,7 @@ impl Shared {
             view.stopped.get_or_insert(result);
             view.has_quorum = false;
         });
+        self.leave_by(Instant::ZERO);
         self.query_ended.notify(usize::MAX);
         self.inbox.close();
         self.for_subscribers(Subscriber::close);

@@ -2,7 +2,7 @@
 
 use super::{Lease, LockBuilder, LockGuard, LockWatch};
 use crate::cluster::Cluster;
-use crate::cluster::shared::Command;
+use crate::cluster::work::Work;
 use crate::error::{AcquireError, NotHeld, WithLockError};
 use alloc::borrow::ToOwned;
 use alloc::string::String;
@@ -109,17 +109,18 @@ impl Election {
     /// Dropping the future drops the work, then ends the leadership.
     pub async fn lead<F: Future>(self, mut work: impl FnMut(Lease) -> F) -> Result<F::Output, AcquireError> {
         loop {
-            match self.clone().campaign().await {
-                Ok(leadership) => {
+            match Work::begin(&self.cluster.handle.shared, self.clone().campaign()).await? {
+                (_work, Ok(leadership)) => {
                     let work = pin!(work(leadership.lease()));
                     // Without an output the leadership is lost. If this node is leaving, the next campaign fails.
                     if let Some(output) = leadership.run(work).await {
                         return Ok(output);
                     }
                 }
-                Err(error) => {
+                (work, Err(error)) => {
+                    drop(work);
                     let after = error.retry_after().ok_or(error)?;
-                    self.cluster.call(|slot| Command::Sleep(after, slot)).await?;
+                    self.cluster.sleep(after).await?;
                 }
             }
         }

@@ -2,7 +2,9 @@
 
 use crate::cluster::shared::Shared;
 use crate::cluster::slot::{OpKey, lock};
+use crate::cluster::work::Work;
 use crate::error::NotHeld;
+use crate::tasks::unless;
 use alloc::sync::Arc;
 use core::fmt;
 use core::future::poll_fn;
@@ -58,6 +60,8 @@ struct State {
     /// Whether the node no longer keeps the lock for this lease.
     free: bool,
     at_risk: bool,
+    /// Whether the work should finish for a reason that concerns only this lock.
+    should_finish: bool,
     renewals_stopped: bool,
     ttl: Duration,
 }
@@ -216,6 +220,22 @@ impl Lease {
         .await
     }
 
+    /// Returns whether work under this lock should finish: the node [shuts down](crate::Cluster::shutdown_within), the
+    /// shard of the lock moves to another replica, or the lock is no longer held.
+    pub fn should_finish(&self) -> bool {
+        let is_requested = lock(&self.0.state).should_finish;
+        is_requested || self.0.shared.works.is_finishing() || !self.is_held()
+    }
+
+    /// Waits until [`should_finish`](Lease::should_finish) is true.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future has no effect.
+    pub async fn finish_requested(&self) {
+        let requested = self.wait(|lease| lease.should_finish().then_some(()));
+        unless(self.0.shared.leaving(), requested).await;
+    }
+
     /// Returns the state of the lease.
     pub fn state(&self) -> LeaseState {
         // If the lease has ended, this check makes the end permanent.
@@ -243,7 +263,7 @@ impl Lease {
     }
 
     /// Runs `work` until shortly before the end of the lease. Returns `None` if the work was not finished by then.
-    pub(super) async fn run<F: Future>(&self, mut work: Pin<&mut F>) -> Option<F::Output> {
+    pub(crate) async fn run<F: Future>(&self, mut work: Pin<&mut F>) -> Option<F::Output> {
         let mut listener: Option<EventListener> = None;
         poll_fn(|cx| {
             loop {
@@ -254,7 +274,7 @@ impl Lease {
                     return Poll::Ready(None);
                 }
                 if Pin::new(changed).poll(cx).is_pending() {
-                    return Poll::Ready(Some(ready!(work.as_mut().poll(cx))));
+                    return Poll::Ready(Some(ready!(Work::step(|| work.as_mut().poll(cx)))));
                 }
                 listener = None;
             }

@@ -2,33 +2,12 @@
 
 use super::{Lease, LockGuard};
 use crate::cluster::Cluster;
-use crate::cluster::shared::Command;
+use crate::cluster::work::Work;
 use crate::error::{AcquireError, NotHeld, OnceError};
 use alloc::string::String;
 use core::pin::pin;
 use quorate_core::{Duration, LockError, LostReason, RunState, WallTime};
 use std::time::SystemTime;
-
-/// Returns the latest multiple of `period` since 1970-01-01 UTC, for [`Cluster::once`]. Replicas whose clocks agree get
-/// the same time. With a period of one day, that is the last midnight in UTC.
-///
-/// A period of zero returns the present time.
-///
-/// ```
-/// # use quorate_driver as quorate;
-/// use std::time::{Duration, SystemTime};
-///
-/// let hour = Duration::from_secs(3600);
-/// let due = quorate::due(hour);
-/// assert!(due.elapsed()? < hour);
-/// assert_eq!(due.duration_since(SystemTime::UNIX_EPOCH)?.as_secs() % 3600, 0);
-/// # Ok::<(), std::time::SystemTimeError>(())
-/// ```
-pub fn due(period: Duration) -> SystemTime {
-    let now = SystemTime::now();
-    let since = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    now - since_last(since, period)
-}
 
 /// Returns the time since the last multiple of `period`.
 fn since_last(since_epoch: Duration, period: Duration) -> Duration {
@@ -49,8 +28,24 @@ fn system_time(time: WallTime) -> Option<SystemTime> {
 }
 
 impl Cluster {
+    /// Returns the wall clock of this node. Unlike [`SystemTime::now`], it is the simulated clock in the simulator. It
+    /// follows a jump of the system's clock when the node runs next, usually within a second.
+    pub fn system_time(&self) -> SystemTime {
+        system_time(self.handle.shared.wall()).unwrap_or(SystemTime::UNIX_EPOCH)
+    }
+
+    /// Returns the latest multiple of `period` since 1970-01-01 UTC, for [`Cluster::once`]. Replicas whose clocks agree
+    /// get the same time. With a period of one day, that is the last midnight in UTC.
+    ///
+    /// A period of zero returns the present time.
+    pub fn due(&self, period: Duration) -> SystemTime {
+        let now = self.system_time();
+        let since = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        now - since_last(since, period)
+    }
+
     /// Does one run of a planned job, unless another replica has done it. All replicas call this, with the same `key`
-    /// and the same `due`: the time for which the run is planned, for example from [`due`].
+    /// and the same `due`: the time for which the run is planned, for example from [`Cluster::due`].
     ///
     /// The call waits for the lock `key`. Then it returns `None` if a run for `due` or a later time has finished,
     /// however long ago. Otherwise it does `work` under the lock, as [`Cluster::with_lock`] does, and the cluster
@@ -92,11 +87,10 @@ impl Cluster {
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # use quorate_driver as quorate;
     /// # async fn report(token: u64) -> std::io::Result<u32> { Ok(0) }
     /// use std::time::Duration;
     ///
-    /// let midnight = quorate::due(Duration::from_secs(24 * 3600));
+    /// let midnight = cluster.due(Duration::from_secs(24 * 3600));
     /// let rows = cluster
     ///     .once("jobs/nightly", midnight, |lease| async move { report(lease.token()).await })
     ///     .await?;
@@ -138,7 +132,9 @@ impl Cluster {
         F: Future<Output = Result<T, E>>,
     {
         let due = wall_time(due);
-        let (guard, state) = self.lock_job(key.into()).await?;
+        let begun = Work::begin_or_continue(&self.handle.shared, self.lock_job(key.into())).await;
+        let (_work, locked) = begun.map_err(AcquireError::from)?;
+        let (guard, state) = locked?;
         match state.check(due, max_delay) {
             Ok(()) => {}
             Err(LockError::RunFinished) => return Ok(None),
@@ -199,7 +195,7 @@ impl Cluster {
             };
             drop(guard);
             let after = error.retry_after().ok_or(error)?;
-            self.call(|slot| Command::Sleep(after, slot)).await?;
+            self.sleep(after).await?;
         }
     }
 }
