@@ -30,7 +30,9 @@
 //! | run a nightly job on one of the replicas | [`Cluster::once`] |
 //! | let one replica at a time do something | [`Cluster::lock`], and the [guide to locks](guide::locks) |
 //! | have one leader with a public address | [`Cluster::elect`] |
-//! | send messages and requests to other replicas | [`Cluster::send_to`], [`Cluster::request`], [`Cluster::messages`] |
+//! | divide tenants or partitions among the replicas | [`Cluster::shards`] |
+//! | send messages and requests to other replicas | [`Topic`], or [`Cluster::send_to`] and [`Cluster::messages`] |
+//! | let work finish when the process stops | [`Cluster::shutdown_within`] |
 //! | see the members and the problems of the cluster | [`Cluster::events`], [`Cluster::health`] |
 //! | run nodes on another runtime | the module `smol`, and [`runtime`] |
 //!
@@ -41,7 +43,7 @@
 //! - `ring` (default): encrypts with ring, which needs a C compiler. Without it, a slower implementation in Rust is used.
 //! - `kubernetes`, `postgres`: these [witnesses](config::WitnessUrl), on tokio. With `kubernetes`, the application also
 //!   chooses a version feature of `k8s-openapi`.
-//! - `serde`: [`Config`] can be deserialized; [`Status`](status::Status), [`Stats`](status::Stats), [`Health`],
+//! - `serde`: `Cluster::topic` sends serde types. [`Config`] can be deserialized; [`Status`](status::Status), [`Stats`](status::Stats), [`Health`],
 //!   [`Member`] and [`ClusterEvent`] can be serialized. Ids, tokens and durations are text.
 //! - `testing`: a filter for outgoing datagrams, to test an application under packet loss.
 #![forbid(unsafe_code)]
@@ -71,4 +73,7 @@ mod documents {
     struct Runtimes;
     #[doc = include_str!("../docs/scaling.md")]
     struct Scaling;
+    #[cfg(feature = "serde")]
+    #[doc = include_str!("../docs/services.md")]
+    struct Services;
 }

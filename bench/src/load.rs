@@ -5,7 +5,7 @@ use crate::protocol::{Broadcasts, Load, Slice};
 use crate::runtime::Runtime;
 use core::sync::atomic::{AtomicU64, Ordering};
 use core::time::Duration;
-use quorate::{Bytes, Cluster, NodeId, SendError};
+use quorate::{Bytes, Cluster, NodeId, SendError, Topic, TopicError};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -118,11 +118,20 @@ pub(crate) async fn requests(
     cluster: &Cluster,
     to: NodeId,
     load: Load,
+    topic: Option<Topic<Bytes, Bytes>>,
 ) -> anyhow::Result<Slice> {
     let window = Window::start(load.millis);
     let payload = Bytes::from(vec![0x5a; load.size]);
     let tasks: Vec<_> = (0..load.in_flight)
-        .map(|_| runtime.spawn(request_loop(cluster.clone(), to, payload.clone(), window)))
+        .map(|_| {
+            runtime.spawn(request_loop(
+                cluster.clone(),
+                topic.clone(),
+                to,
+                payload.clone(),
+                window,
+            ))
+        })
         .collect();
     let mut total = Tally::new(window);
     for task in tasks {
@@ -131,16 +140,29 @@ pub(crate) async fn requests(
     total.slice()
 }
 
-async fn request_loop(cluster: Cluster, to: NodeId, payload: Bytes, window: Window) -> Tally {
+async fn request_loop(
+    cluster: Cluster,
+    topic: Option<Topic<Bytes, Bytes>>,
+    to: NodeId,
+    payload: Bytes,
+    window: Window,
+) -> Tally {
     let mut tally = Tally::new(window);
     let mut began = Instant::now();
     while !tally.is_complete(began) {
-        match cluster.request(to, payload.clone(), REQUEST_TIMEOUT).await {
+        let reply = match &topic {
+            Some(topic) => topic.request(to, &payload).await,
+            None => (cluster.request(to, payload.clone(), REQUEST_TIMEOUT).await).map_err(TopicError::Send),
+        };
+        match reply {
             Ok(_) => tally.record(began, Instant::now()),
             Err(error) => {
                 tally.errors += 1;
                 // These errors are returned at once. Further attempts would be a busy loop.
-                if matches!(error, SendError::Closed(_) | SendError::Refused(_)) {
+                if matches!(
+                    error,
+                    TopicError::Send(SendError::Closed(_) | SendError::Refused(_))
+                ) {
                     break;
                 }
             }

@@ -102,7 +102,7 @@ fn requests(args: &Messages, peers: &mut Peers, reporter: &mut Reporter<'_>) -> 
 }
 
 /// Measures a case. Each slice has the baseline and the requests. A case with loss also has requests
-/// without loss in between.
+/// without loss in between, and the other cases have requests through a topic.
 fn request(
     args: &Messages,
     peers: &mut Peers,
@@ -119,6 +119,11 @@ fn request(
         to: peers.peers[1].id.clone(),
         load,
     };
+    let through_topic = Order::TopicRequest {
+        to: peers.peers[1].id.clone(),
+        load,
+    };
+    let mut topic_ratios = Vec::new();
     let (mut baselines, mut loss_free, mut slices) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..SLICES {
         baselines.push(baseline.measure(load, slice_timeout(args))?);
@@ -126,19 +131,26 @@ fn request(
             loss_free.push(peers.peers[0].child.slice(&order, slice_timeout(args))?);
             set_loss(peers, spec.loss_permille)?;
         }
-        slices.push(peers.peers[0].child.slice(&order, slice_timeout(args))?);
+        let plain = peers.peers[0].child.slice(&order, slice_timeout(args))?;
+        slices.push(plain);
         if spec.loss_permille > 0 {
             set_loss(peers, 0)?;
+        } else {
+            let topic = peers.peers[0].child.slice(&through_topic, slice_timeout(args))?;
+            topic_ratios.push(topic.per_second / plain.per_second);
         }
     }
     let percent = f64::from(spec.loss_permille) / 10.0;
-    Request::new(
+    let request = Request::new(
         (spec.size, spec.in_flight, percent),
         &slices,
         &baselines,
         &loss_free,
-    )
-    .context("nothing was measured")
+    );
+    Ok(Request {
+        topic_ratio: crate::spread::Spread::of(topic_ratios, 2).map(|ratio| ratio.median),
+        ..request.context("nothing was measured")?
+    })
 }
 
 /// Sets the packet loss of all nodes.

@@ -29,6 +29,8 @@ pub(crate) enum Order {
     Loss { permille: u32 },
     /// Send requests to a member. Answered by `Slice`.
     Request { to: String, load: Load },
+    /// Send requests to a member through a topic. Answered by `Slice`.
+    TopicRequest { to: String, load: Load },
     /// Send messages to all members. Answered by `Broadcasts`.
     Broadcast {
         size: usize,

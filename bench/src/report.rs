@@ -55,6 +55,9 @@ pub(crate) struct Request {
     /// `per_second / loss_free_per_second`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) of_loss_free: Option<f64>,
+    /// Rate of the same requests through a topic, divided by `per_second`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) topic_ratio: Option<f64>,
 }
 
 impl Request {
@@ -95,6 +98,7 @@ impl Request {
             rate_ratio: round(baseline_rate.median / rate.median, 2),
             loss_free_per_second: loss_free,
             of_loss_free: loss_free.map(|free| round(rate.median / free, 2)),
+            topic_ratio: None,
         })
     }
 }
@@ -334,6 +338,7 @@ impl Family {
                 "times baseline",
                 "baseline rate / rate",
                 "of loss-free",
+                "topic rate / rate",
             ],
             Self::Broadcast => &[
                 "broadcast",
@@ -388,6 +393,7 @@ impl Family {
                 r.ratio.to_string(),
                 r.rate_ratio.to_string(),
                 or_dash(r.of_loss_free),
+                or_dash(r.topic_ratio),
             ],
             (Self::Broadcast, Case::Broadcast(b)) => vec![
                 format!("{} B", b.size),

@@ -13,6 +13,9 @@ use quorate::{Cluster, Config, Key, LockGuard, Role};
 use std::io;
 use std::sync::Arc;
 
+/// The topic whose handler replies with its request.
+const ECHO: &str = "echo";
+
 /// Runs the process until its parent closes its standard input.
 pub(crate) fn run(args: &args::Worker) -> anyhow::Result<()> {
     die_with_parent()?;
@@ -111,6 +114,8 @@ impl Worker {
                     self.runtime
                         .spawn(answer(cluster.clone(), Arc::clone(&self.messages))),
                 );
+                let echo = cluster.byte_topic(ECHO).serve(|bytes, _| async { Ok(bytes) });
+                drop(self.runtime.spawn(echo));
                 let (id, addr) = (cluster.id().to_string(), cluster.local_addr());
                 self.cluster = Some(cluster);
                 Report::Started { id, addr }
@@ -134,7 +139,12 @@ impl Worker {
             }
             Order::Request { to, load } => {
                 let to = parse_id(&to)?;
-                Report::Slice(load::requests(self.runtime, self.cluster()?, to, load).await?)
+                Report::Slice(load::requests(self.runtime, self.cluster()?, to, load, None).await?)
+            }
+            Order::TopicRequest { to, load } => {
+                let (to, cluster) = (parse_id(&to)?, self.cluster()?);
+                let topic = Some(cluster.byte_topic(ECHO));
+                Report::Slice(load::requests(self.runtime, cluster, to, load, topic).await?)
             }
             Order::Broadcast { size, paced, millis } => Report::Broadcasts(
                 load::broadcasts(self.runtime, self.cluster()?, size, paced, millis).await?,

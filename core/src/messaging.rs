@@ -44,6 +44,16 @@ use outgoing::NoRoom;
 use receiver::Receiver;
 use sender::Sender;
 
+/// The messages that the application takes now.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Wanted<'a> {
+    All,
+    /// Only requests whose payload begins with these bytes.
+    Requests {
+        prefix: &'a [u8],
+    },
+}
+
 /// Length of the receive window in fragments. It holds the default of `window_bytes`.
 const RECEIVE_WINDOW: usize = 1024;
 /// Time after which a peer without a session is dialled again, if there is still something to send to it.
@@ -524,16 +534,25 @@ impl Messaging {
     }
 
     /// Returns the next message for the application. The peers take turns.
-    pub(crate) fn poll_message(&mut self, now: Instant, stats: &mut Stats) -> Option<Message> {
-        if let Some(message) = self.leftovers.pop() {
+    pub(crate) fn poll_message(
+        &mut self,
+        now: Instant,
+        wanted: Wanted<'_>,
+        stats: &mut Stats,
+    ) -> Option<Message> {
+        if matches!(wanted, Wanted::All)
+            && let Some(message) = self.leftovers.pop()
+        {
             return Some(message);
         }
-        while let Some(id) = self.lists.inbox.pop_front() {
+        // A peer whose next message is not wanted is listed again.
+        for _ in 0..self.lists.inbox.len() {
+            let id = self.lists.inbox.pop_front()?;
             let Some(peer) = self.peers.get_mut(&id) else {
                 continue;
             };
             peer.has_messages = false;
-            let message = peer.receiver.poll(now, &self.limits, stats);
+            let message = peer.receiver.poll(now, &self.limits, wanted, stats);
             peer.update_lists(id, &mut self.lists);
             if message.is_some() {
                 return message;

@@ -5,12 +5,16 @@ mod events;
 mod health;
 mod locks;
 mod messages;
+mod roles;
+mod shards;
 mod shared;
 mod slot;
 #[cfg(test)]
 mod tests;
+mod topics;
 mod work;
 
+use crate::envelope;
 use crate::error::{Closed, DriverError, ReadyError, SendError};
 use crate::payload::IntoPayload;
 use alloc::sync::Arc;
@@ -19,6 +23,8 @@ pub use answers::{Answer, Answers, Delivery};
 use bytes::Bytes;
 use core::future::poll_fn;
 use core::net::SocketAddr;
+use core::pin::pin;
+use core::task::Poll;
 pub use events::Events;
 pub use health::Health;
 pub use locks::{
@@ -27,13 +33,15 @@ pub use locks::{
 };
 pub use messages::{Incoming, Messages};
 use quorate_core::{Config, Duration, Instant, KeyRing, Member, NodeId, Security, Stats, Status, Target};
+pub use shards::Shards;
 use slot::{Reader, Wake, Writer, slot};
+pub use topics::{Caller, HandlerError, Topic, TopicAnswer};
 
 pub(crate) use health::obstacle_of;
 pub(crate) use locks::Hold;
-pub(crate) use messages::InboxMessage;
+pub(crate) use messages::{InboxMessage, ReplyPath};
 pub(crate) use shared::{COMMAND_QUEUE, Command, Handle, Outcome, Shared, View};
-pub(crate) use slot::{OpKey, Writer as SlotWriter};
+pub(crate) use slot::{OpKey, Writer as SlotWriter, lock};
 
 /// A handle to a node of a cluster.
 ///
@@ -41,7 +49,7 @@ pub(crate) use slot::{OpKey, Writer as SlotWriter};
 ///
 /// The node runs until [`Cluster::shutdown`] is called, or until its last handle is dropped. These types are handles
 /// too: [`Events`], [`Messages`], [`Incoming`], [`Answers`], [`LockBuilder`], [`LockGuard`], [`LockWatch`],
-/// [`LockPages`], [`Election`], [`Leadership`] and [`Leaders`].
+/// [`LockPages`], [`Election`], [`Leadership`], [`Leaders`], [`Topic`] and [`Shards`].
 ///
 /// Call `shutdown` at the end of a program. If the last handle is only dropped, the runtime may stop before the node
 /// has sent its leave message. The other members then treat the node as failed.
@@ -193,6 +201,16 @@ impl Cluster {
         self.call(|slot| Command::Sleep(time, slot)).await
     }
 
+    /// Returns the output of `future`, or `None` after this time. A future that is ready at once needs no timer.
+    async fn within<T>(&self, time: Duration, future: impl Future<Output = T>) -> Option<T> {
+        let (mut future, mut timer) = (pin!(future), pin!(self.sleep(time)));
+        poll_fn(|cx| match future.as_mut().poll(cx) {
+            Poll::Ready(output) => Poll::Ready(Some(output)),
+            Poll::Pending => timer.as_mut().poll(cx).map(|_| None),
+        })
+        .await
+    }
+
     async fn call<T>(&self, command: impl FnOnce(Writer<T>) -> Command) -> Result<T, Closed> {
         let mut call = Call::begin(&self.handle, Wake::End, command).await?;
         call.next().await.unwrap_or(Err(Closed))
@@ -280,7 +298,7 @@ impl Cluster {
     }
 
     /// Returns a reader of the messages and requests that other members send to this node. All readers of a node
-    /// share one queue: each message goes to one of them.
+    /// share one queue: each message goes to one of them. For several kinds of messages, use [topics](Topic).
     pub fn messages(&self) -> Messages {
         Messages::new(Arc::clone(&self.handle))
     }
@@ -328,7 +346,7 @@ impl Cluster {
         Ok(deliveries)
     }
 
-    /// Sends a message to one member and waits until it is in the queue of that node. Does not wait for a quorum.
+    /// Sends a message to one member, or to this node itself, and waits until it is in the queue of that node. Does not wait for a quorum.
     ///
     /// # Errors
     /// - [`SendError::Refused`] if the member is unknown, the message is too large, or too many messages already
@@ -344,12 +362,8 @@ impl Cluster {
     pub async fn send_to(&self, id: NodeId, payload: impl IntoPayload) -> Result<(), SendError> {
         let payload = payload.into_payload();
         let command = |slot| Command::Send(Target::Node(id), payload, Some(slot));
-        let mut call = Call::begin(&self.handle, Wake::End, command).await?;
-        match call.next().await {
-            Some(Ok(Outcome::Target(_, result))) => Ok(result.map(drop)?),
-            Some(Ok(Outcome::Refused(error))) => Err(error.into()),
-            Some(Err(Closed)) | None => Err(SendError::Closed(Closed)),
-        }
+        let call = Call::begin(&self.handle, Wake::End, command).await?;
+        call.result().await.map(drop)
     }
 
     /// Sends a message to one member without waiting for the outcome. This is the cheapest way to send.
@@ -392,8 +406,8 @@ impl Cluster {
             .await
     }
 
-    /// Sends a request to one member and returns its reply. Does not wait for a quorum. The member processes the
-    /// request at most once.
+    /// Sends a request to one member, or to this node itself, and returns its reply. Does not wait for a quorum. The
+    /// member processes the request at most once.
     ///
     /// # Errors
     /// - [`SendError::Refused`] if the member is unknown, the request is too large, or too many messages already
@@ -425,14 +439,24 @@ impl Cluster {
         payload: impl IntoPayload,
         timeout: Duration,
     ) -> Result<Bytes, SendError> {
-        let payload = payload.into_payload();
-        let command = |slot| Command::Request(Target::Node(id), payload, timeout, slot);
-        let mut call = Call::begin(&self.handle, Wake::End, command).await?;
-        match call.next().await {
-            Some(Ok(Outcome::Target(_, result))) => Ok(result?),
-            Some(Ok(Outcome::Refused(error))) => Err(error.into()),
-            Some(Err(Closed)) | None => Err(SendError::Closed(Closed)),
-        }
+        let payload = envelope::escape(payload.into_payload());
+        let call = self
+            .begin_request(Target::Node(id), payload, timeout, Wake::End)
+            .await?;
+        call.result().await
+    }
+
+    async fn begin_request(
+        &self,
+        to: Target,
+        payload: Bytes,
+        timeout: Duration,
+        wake: Wake,
+    ) -> Result<Call<Outcome>, Closed> {
+        Call::begin(&self.handle, wake, |slot| {
+            Command::Request(to, payload, timeout, slot)
+        })
+        .await
     }
 
     /// Sends a request to every other member. Returns one [`Answer`] per member, in the order of arrival.
@@ -460,15 +484,11 @@ impl Cluster {
         payload: impl IntoPayload,
         timeout: Duration,
     ) -> Result<Vec<Answer>, SendError> {
-        let payload = payload.into_payload();
-        let command = |slot| Command::Request(Target::All, payload, timeout, slot);
-        let call = Call::begin(&self.handle, Wake::End, command).await?;
-        let mut answers = Answers::new(call);
-        let mut out = Vec::new();
-        while let Some(answer) = answers.next().await {
-            out.push(answer?);
-        }
-        Ok(out)
+        let payload = envelope::escape(payload.into_payload());
+        let call = self
+            .begin_request(Target::All, payload, timeout, Wake::End)
+            .await?;
+        Answers::new(call).all().await
     }
 
     /// Sends a request to every other member, like [`Cluster::request_all`], and returns a stream that yields each
@@ -502,9 +522,10 @@ impl Cluster {
         payload: impl IntoPayload,
         timeout: Duration,
     ) -> Result<Answers, Closed> {
-        let payload = payload.into_payload();
-        let command = |slot| Command::Request(Target::All, payload, timeout, slot);
-        let call = Call::begin(&self.handle, Wake::Each, command).await?;
+        let payload = envelope::escape(payload.into_payload());
+        let call = self
+            .begin_request(Target::All, payload, timeout, Wake::Each)
+            .await?;
         Ok(Answers::new(call))
     }
 
@@ -637,6 +658,17 @@ impl<T> Call<T> {
 
     async fn next(&mut self) -> Option<Result<T, Closed>> {
         poll_fn(|cx| self.reader.poll_next(cx)).await
+    }
+}
+
+impl Call<Outcome> {
+    /// Waits for the outcome of a message or request that has one recipient.
+    async fn result(mut self) -> Result<Bytes, SendError> {
+        match self.next().await {
+            Some(Ok(Outcome::Target(_, result))) => Ok(result?),
+            Some(Ok(Outcome::Refused(error))) => Err(error.into()),
+            Some(Err(Closed)) | None => Err(SendError::Closed(Closed)),
+        }
     }
 }
 

@@ -1,6 +1,8 @@
 //! The task that drives a node.
 
 mod locks;
+mod loopback;
+mod messages;
 mod metrics;
 mod problem;
 mod resolver;
@@ -12,9 +14,7 @@ mod tests;
 mod view;
 mod witness;
 
-use crate::cluster::{
-    COMMAND_QUEUE, Cluster, Command, Handle, InboxMessage, OpKey, Outcome, Shared, SlotWriter, View,
-};
+use crate::cluster::{COMMAND_QUEUE, Cluster, Command, Handle, OpKey, Outcome, Shared, SlotWriter, View};
 use crate::error::DriverError;
 use crate::io::{Io, SendBatch};
 use crate::log;
@@ -27,8 +27,9 @@ use core::future::poll_fn;
 use core::task::{Context, Poll};
 pub(crate) use locks::LockCommand;
 use locks::Locks;
+use loopback::Loopback;
 use problem::ProblemLog;
-use quorate_core::{ConfigError, DeliveryError, Duration, Event, Instant, MAX_DATAGRAM, NodeId};
+use quorate_core::{ConfigError, Duration, Event, Instant, MAX_DATAGRAM, NodeId};
 use resolver::Resolver;
 pub use setup::Setup;
 use view::ViewUpdater;
@@ -122,6 +123,9 @@ pub struct Driver<I: Io> {
     stop_guard: StopGuard,
     /// Slots for the outcomes of messages and requests in progress.
     ops: BTreeMap<OpKey, SlotWriter<Outcome>>,
+    loopback: Loopback,
+    /// Number of messages to this node itself that were refused.
+    own_messages_refused: u64,
     locks: Locks,
     /// Calls that wait for an instant.
     sleepers: Vec<(Instant, SlotWriter<()>)>,
@@ -171,6 +175,8 @@ impl<I: Io> Driver<I> {
                 result: None,
             },
             ops: BTreeMap::new(),
+            loopback: Loopback::new(node.id(), node.config()),
+            own_messages_refused: 0,
             locks: Locks::new(node.id(), Arc::clone(&shared)),
             sleepers: Vec::new(),
             node,
@@ -351,29 +357,12 @@ impl<I: Io> Driver<I> {
 
     fn handle_command(&mut self, now: Instant, command: Command) {
         match command {
-            Command::Send(to, payload, None) => {
-                // The caller does not wait for the outcome.
-                let _ = self.node.send(now, to, payload, None);
-            }
-            Command::Send(to, payload, Some(slot)) => {
-                if !slot.is_abandoned() {
-                    let result = self.node.send(now, to, payload, None);
-                    self.start_operation(result.map(OpKey::Send), slot);
-                }
-            }
+            Command::Send(to, payload, slot) => self.send_message(now, to, payload, slot),
             Command::Request(to, payload, timeout, slot) => {
-                if !slot.is_abandoned() {
-                    let result = self.node.request(now, to, payload, Some(now + timeout));
-                    self.start_operation(result.map(OpKey::Request), slot);
-                }
+                self.send_request(now, to, payload, now + timeout, slot)
             }
-            Command::Reply(to, payload, slot) => {
-                let result = self.node.reply(now, to, payload);
-                if result.is_err() {
-                    // If the reply is refused, for example because it is too large, the request would stay open
-                    // without a reply.
-                    self.node.ignore(now, to);
-                }
+            Command::Reply(path, payload, slot) => {
+                let result = self.close_request(now, path, Some(payload));
                 if let Some(slot) = slot {
                     slot.finish(Some(result));
                 }
@@ -394,25 +383,11 @@ impl<I: Io> Driver<I> {
         }
     }
 
-    fn start_operation(
-        &mut self,
-        result: Result<OpKey, quorate_core::SendRefusal>,
-        slot: SlotWriter<Outcome>,
-    ) {
-        match result {
-            Ok(key) if slot.set_operation(key) => {
-                let previous = self.ops.insert(key, slot);
-                debug_assert!(previous.is_none(), "the node has used an id twice");
-            }
-            Ok(key) => self.cancel(key),
-            Err(error) => slot.finish(Some(Outcome::Refused(error))),
-        }
-    }
-
     fn cancel(&mut self, key: OpKey) {
         match key {
             OpKey::Send(id) => self.node.cancel_send(id),
             OpKey::Request(id) => self.node.cancel_request(id),
+            OpKey::Own(number) => self.loopback.cancel(number),
             OpKey::Lock(id) => self.locks.cancel(&mut self.node, self.io.now(), id),
             OpKey::Renewals(id) => {
                 // If the lock is lost already, there is nothing to stop.
@@ -423,23 +398,23 @@ impl<I: Io> Driver<I> {
 
     fn cancel_abandoned(&mut self) {
         for key in self.shared.take_abandoned() {
-            if matches!(key, OpKey::Lock(_) | OpKey::Renewals(_)) || self.ops.remove(&key).is_some() {
+            if !matches!(key, OpKey::Send(_) | OpKey::Request(_)) || self.ops.remove(&key).is_some() {
                 self.cancel(key);
             }
         }
-        let dropped = self.shared.take_dropped_requests();
-        if !dropped.is_empty() {
-            let now = self.io.now();
-            for to in dropped {
-                self.node.ignore(now, to);
-            }
+        for (path, reply) in self.shared.take_closed_requests() {
+            // If the reply is refused, the caller gets `ReplyLost` or no longer waits.
+            let _ = self.close_request(self.io.now(), path, reply);
         }
     }
 
     fn start_leaving(&mut self) {
         if self.leave_deadline.is_none() && self.shared.leave_requested() {
             let now = self.io.now();
+            // Work and handlers that have just ended have released locks and given replies.
+            self.cancel_abandoned();
             self.node.leave(now);
+            self.loopback.close();
             // The node first waits until its locks are released or their leases end.
             let max_ttl = self.node.config().max_ttl;
             self.leave_deadline = Some(now + max_ttl + self.node.config().max_leave_duration() + LEAVE_GRACE);
@@ -461,6 +436,7 @@ impl<I: Io> Driver<I> {
             self.node.handle_timeout(now);
         }
         self.locks.handle_timeout(now);
+        self.loopback.handle_timeout(now);
         self.sleepers.retain(|(until, slot)| {
             let is_due = *until <= now;
             if is_due {
@@ -495,46 +471,6 @@ impl<I: Io> Driver<I> {
                 event => debug_assert!(false, "the driver does not know {event:?}"),
             }
         }
-    }
-
-    fn outcome(&mut self, key: OpKey, to: Option<NodeId>, result: Result<Bytes, DeliveryError>) {
-        if let Some(slot) = self.ops.get(&key) {
-            slot.push(Outcome::Target(to, result));
-            if to.is_none() {
-                // Without recipients there is nothing to wait for.
-                self.finish(key);
-            }
-        }
-    }
-
-    fn finish(&mut self, key: OpKey) {
-        if let Some(slot) = self.ops.remove(&key) {
-            slot.finish(None);
-        }
-    }
-
-    /// Delivers received messages while their queue has room. Returns whether there may be more.
-    fn deliver_messages(&mut self) -> bool {
-        #[cfg(feature = "simulation")]
-        if self.unread {
-            return false;
-        }
-        for _ in 0..RECEIVE_BOUND {
-            if !self.shared.inbox.has_room() {
-                return false;
-            }
-            let now = self.io.now();
-            let Some(message) = self.node.poll_message(now) else {
-                return false;
-            };
-            self.shared.inbox.push(InboxMessage {
-                from: message.from,
-                payload: message.payload,
-                reply_to: message.reply_to,
-                remaining: message.deadline.map(|deadline| deadline.saturating_since(now)),
-            });
-        }
-        true
     }
 
     /// Sends a limited number of batches. Returns whether there may be more to send.
@@ -593,6 +529,7 @@ impl<I: Io> Driver<I> {
             self.node.poll_timeout(),
             self.resolver.poll_timeout(),
             self.locks.poll_timeout(),
+            self.loopback.poll_timeout(),
             self.sleepers.iter().map(|&(until, _)| until).min(),
             self.retry_receive_at,
             self.leave_deadline.or_else(|| self.shared.works.leave_at()),

@@ -3,6 +3,7 @@
 //! Each message is complete: it contains the text of the error that caused it. So `source` returns no error whose text
 //! would appear twice in a log.
 
+use alloc::string::String;
 use alloc::sync::Arc;
 use core::net::SocketAddr;
 use quorate_core::{
@@ -94,6 +95,99 @@ pub enum ReplyError {
     /// The node is leaving or has left.
     #[error(transparent)]
     Closed(#[from] Closed),
+}
+
+/// A call of a [`Topic`](crate::Topic) has failed. Texts from another node have at most 1,024 bytes.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum TopicError {
+    /// The name of the topic is empty or too long.
+    #[error("the name of the topic has {len} bytes; allowed: 1 to 255")]
+    Name {
+        /// Length of the name in bytes.
+        len: usize,
+    },
+    /// Another call of [`serve`](crate::Topic::serve) serves this topic on this node.
+    #[error("this node already serves the topic")]
+    AlreadyServed,
+    /// The message was not delivered, or no answer arrived.
+    #[error(transparent)]
+    Send(#[from] SendError),
+    /// The receiver does not serve the topic.
+    #[error("the receiver does not serve the topic")]
+    NotServed,
+    /// The queue of the topic is full at the receiver.
+    #[error("the receiver's queue for the topic is full")]
+    QueueFull,
+    /// The election had no leader, or the shard had no owner, until the timeout.
+    #[error("no replica holds the election or shard")]
+    NoHolder,
+    /// The leader of the election, or the owner of the shard, could not be looked up.
+    #[error("the receiver is not known: {0}")]
+    Lookup(LockError),
+    /// The shard does not exist, or the replicas use another number of shards.
+    #[error(transparent)]
+    Shard(ShardError),
+    /// The sender cannot write the request, or the receiver cannot read it.
+    #[error("the request cannot be written or read: {0}")]
+    BadRequest(String),
+    /// The handler returned an error with this text.
+    #[error("the handler has failed: {0}")]
+    Failed(String),
+    /// The handler panicked with this message.
+    #[error("the handler has panicked: {0}")]
+    Panicked(String),
+    /// The handler was dropped before its end, together with the future of [`serve`](crate::Topic::serve).
+    #[error("the handler was dropped before it had replied")]
+    Dropped,
+    /// The handler has finished, but its reply cannot be written or read, or is too large.
+    #[error("the reply cannot be written or read: {0}")]
+    BadReply(String),
+}
+
+impl TopicError {
+    /// Returns whether a handler may have begun to work on the request. If not, the request can safely be sent again.
+    pub const fn may_have_run(&self) -> bool {
+        match self {
+            Self::Send(SendError::Refused(_)) => false,
+            Self::Send(SendError::Undelivered(error)) => !matches!(
+                error,
+                DeliveryError::QueueFull | DeliveryError::TooLarge | DeliveryError::NoQuorum
+            ),
+            Self::Send(_) | Self::Failed(_) | Self::Panicked(_) | Self::Dropped | Self::BadReply(_) => true,
+            _ => false,
+        }
+    }
+}
+
+/// A call of [`Shards`](crate::Shards) has failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum ShardError {
+    /// The number of shards is out of range.
+    #[error("the number of shards is {0}; allowed: 1 to 10000")]
+    Count(usize),
+    /// The shard is not below the number of shards.
+    #[error("there is no shard {shard}; allowed: below {count}")]
+    NoSuchShard {
+        /// The requested shard.
+        shard: usize,
+        /// The number of shards.
+        count: usize,
+    },
+    /// The replicas that began earlier use this name with another number of shards.
+    #[error(
+        "this replica has {own} shards, but earlier replicas have {others}: use their number, or stop them first"
+    )]
+    OtherCount {
+        /// The number of shards of this replica.
+        own: usize,
+        /// The number of shards of the earlier replicas. 0 if the lock `NAME/replicas` is used for something else.
+        others: usize,
+    },
+    /// A call for a lock was refused. For example, the node has no setting for locks, or the name is too long.
+    #[error(transparent)]
+    Lock(#[from] LockError),
 }
 
 /// A lock was not acquired, and the request does not wait for it any longer.
@@ -225,6 +319,15 @@ impl From<LockError> for AcquireError {
         match error {
             LockError::Leaving => Self::Closed(Closed),
             error => Self::Refused(error),
+        }
+    }
+}
+
+impl From<AcquireError> for LockError {
+    fn from(error: AcquireError) -> Self {
+        match error {
+            AcquireError::Refused(error) => error,
+            AcquireError::Closed(Closed) => Self::Leaving,
         }
     }
 }

@@ -231,11 +231,21 @@ impl Node {
     }
 
     pub fn poll_message(&mut self, now: Instant) -> Option<Message> {
-        let message = self.node.poll_message(now)?;
+        self.node
+            .poll_message(now)
+            .inspect(|message| self.record_message(message))
+    }
+
+    pub fn poll_request(&mut self, now: Instant, prefix: &[u8]) -> Option<Message> {
+        self.node
+            .poll_request(now, prefix)
+            .inspect(|message| self.record_message(message))
+    }
+
+    fn record_message(&mut self, message: &Message) {
         if self.keep == Keep::All {
             self.entries.push(Entry::Message(message.clone()));
         }
-        Some(message)
     }
 
     pub fn send(

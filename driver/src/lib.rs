@@ -13,6 +13,7 @@
 //! |---|---|---|
 //! | commands to the driver | 256 | the calling future waits; [`Incoming::reply_now`] fails |
 //! | received messages | 256, and `window_bytes` in bytes (or one message) | they wait in the node; senders must wait |
+//! | messages of one served topic | 1,024, and eight times `window_bytes` | senders get an error |
 //! | events of one subscriber | 1,024 | the oldest are lost, and counted in [`ClusterEvent::Lagged`] |
 //! | answers of one [`Answers`](messages::Answers) stream | one for each recipient | never |
 //! | cancelled operations and released locks | number of operations started | never |
@@ -33,7 +34,7 @@
 //!
 //! - `os`: code that the runtimes on an operating system share. Off by default, because a simulator does not need it.
 //! - `ring`: encryption with ring, which is several times faster than the portable implementation.
-//! - `serde`: `Config` can be deserialized; `Status`, `Health`, `Stats`, `Member` and `ClusterEvent` serialized.
+//! - `serde`: topics for serde types; `Config` can be deserialized; `Status`, `Health`, `Stats`, `Member` and `ClusterEvent` serialized.
 //! - `testing`: a filter for outgoing datagrams, to test an application under packet loss.
 //! - `simulation`: for simulators only. It replaces encryption by a checksum, and runs the driver step by step.
 #![forbid(unsafe_code)]
@@ -48,6 +49,7 @@ extern crate alloc;
 
 mod cluster;
 mod driver;
+mod envelope;
 mod error;
 mod io;
 #[cfg(feature = "simulation")]
@@ -63,11 +65,12 @@ mod testing;
 
 pub use bytes::Bytes;
 pub use cluster::{
-    Cluster, Election, Events, Health, Incoming, Leader, Leadership, Lease, LeaseState, LockBuilder,
-    LockGuard, Messages,
+    Caller, Cluster, Election, Events, Health, Incoming, Leader, Leadership, Lease, LeaseState, LockBuilder,
+    LockGuard, Messages, Shards, Topic,
 };
 pub use error::{
-    AcquireError, Closed, NotHeld, OnceError, ReadyError, ReplyError, SendError, StartError, WithLockError,
+    AcquireError, Closed, NotHeld, OnceError, ReadyError, ReplyError, SendError, ShardError, StartError,
+    TopicError, WithLockError,
 };
 pub use quorate_core::{
     ClusterEvent, Config, ConfigError, Duration, Instant, Key, KeyRing, LockError, LostReason, Member,
@@ -98,7 +101,7 @@ pub mod locks {
 
 /// Payloads, and the outcomes of messages and requests.
 pub mod messages {
-    pub use crate::cluster::{Answer, Answers, Delivery};
+    pub use crate::cluster::{Answer, Answers, Delivery, HandlerError, TopicAnswer};
     pub use crate::payload::IntoPayload;
     pub use quorate_core::{DeliveryError, ReplyRefusal, SendRefusal};
 }

@@ -4,7 +4,8 @@
 //! `warn` is for events that an operator should act on.
 
 use crate::cluster::Lease;
-use crate::error::DriverError;
+use crate::error::{DriverError, TopicError};
+use alloc::string::String;
 use core::net::SocketAddr;
 use quorate_core::{
     AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockError, LostReason,
@@ -33,6 +34,12 @@ pub(crate) fn stopped(node: NodeId, result: &Result<(), DriverError>) {
         Ok(()) => info!(target: CLUSTER, %node, "this node has stopped"),
         Err(error) => warn!(target: CLUSTER, %node, %error, "this node has stopped without a shutdown"),
     }
+}
+
+/// Logs the failure of a message whose sender does not wait for the handler.
+pub(crate) fn message_failed(topic: &[u8], from: NodeId, error: &TopicError) {
+    let topic = String::from_utf8_lossy(topic);
+    warn!(target: MESSAGES, topic = &*topic, %from, %error, "a message of a topic was not handled");
 }
 
 /// Logs an event of the cluster. Events of locks have functions of their own, with more fields.

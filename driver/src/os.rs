@@ -28,7 +28,11 @@ use zeroize::Zeroizing;
 /// Invalid settings, an address that cannot be bound, or a failure of the system's random number generator.
 pub fn prepare(mut config: Config) -> Result<(crate::runtime::Setup, Udp), StartError> {
     if config.name.is_empty() {
-        config.name = gethostname::gethostname().to_string_lossy().into_owned();
+        #[cfg(unix)]
+        let name = rustix::system::uname().nodename().to_owned();
+        #[cfg(not(unix))]
+        let name = gethostname::gethostname();
+        config.name = name.to_string_lossy().into_owned();
         while config.name.len() > MAX_NAME {
             config.name.pop();
         }

@@ -19,6 +19,7 @@ mod simulated;
 mod suite;
 #[cfg(test)]
 mod tests;
+pub mod topics;
 
 use core::cell::Cell;
 use core::future::poll_fn;
@@ -31,7 +32,7 @@ pub use runtime::{AsyncStd, Runtime, Smol, Tokio};
 #[cfg(feature = "simulated")]
 pub use simulated::Simulated;
 use std::sync::Arc;
-pub use suite::{Scenario, run, scenarios, scenarios_os};
+pub use suite::{Scenario, run, scenarios, scenarios_os, scenarios_timed};
 
 /// Time limit for steps that normally take a moment.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
@@ -115,6 +116,15 @@ pub async fn within<R: Runtime, T>(limit: Duration, future: impl Future<Output =
         Poll::Pending => timer.as_mut().poll(cx).map(|()| None),
     })
     .await
+}
+
+/// Runs a future as a task of its own, until the returned value is dropped.
+pub fn spawn_until_dropped<R: Runtime>(future: impl Future + Send + 'static) -> async_channel::Sender<()> {
+    let (sender, dropped) = async_channel::bounded(1);
+    R::spawn(smol::future::or(async move { _ = dropped.recv().await }, async {
+        _ = future.await
+    }));
+    sender
 }
 
 /// Polls a future once.

@@ -5,6 +5,7 @@ pub mod elections;
 pub mod guards;
 pub mod once;
 pub mod queries;
+pub mod shards;
 
 use crate::{
     FaultyNode, POLL_INTERVAL, Runtime, TIMEOUT, cluster, config, finish, local_config, poll_once, shutdown,

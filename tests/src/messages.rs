@@ -102,11 +102,8 @@ pub async fn too_large_message_is_refused<R: Runtime>() {
         }))
     );
     assert!(nodes[0].send_to(nodes[1].id(), vec![0; 1000]).await.is_ok());
-    let to_self = nodes[0].send_to(nodes[0].id(), "to myself").await;
-    assert_eq!(
-        to_self,
-        Err(SendError::Refused(SendRefusal::UnknownPeer(nodes[0].id())))
-    );
+    let to_self = nodes[0].send_to(nodes[0].id(), vec![0; 1001]).await;
+    assert_eq!(to_self, sent);
     shutdown::<R>(nodes).await;
 }
 

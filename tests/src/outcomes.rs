@@ -206,10 +206,11 @@ pub async fn undeliverable_messages_are_refused<R: Runtime>() {
     assert_eq!(large, Err(SendError::Undelivered(DeliveryError::TooLarge)));
     let large = finish::<R, _>("an outcome", node.request(to, vec![0; 1001], TIMEOUT)).await;
     assert_eq!(large, Err(SendError::Undelivered(DeliveryError::TooLarge)));
-    let to_self = finish::<R, _>("an outcome", node.request(node.id(), "myself", TIMEOUT)).await;
+    let stranger = quorate::NodeId::from_bytes([1; 16]);
+    let unknown = finish::<R, _>("an outcome", node.request(stranger, "who?", TIMEOUT)).await;
     assert_eq!(
-        to_self,
-        Err(SendError::Refused(SendRefusal::UnknownPeer(node.id())))
+        unknown,
+        Err(SendError::Refused(SendRefusal::UnknownPeer(stranger)))
     );
 
     // The receiver reads no messages. First its queues fill up, then those of this node.

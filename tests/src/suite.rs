@@ -1,6 +1,6 @@
 //! The list of all scenarios, and the function that runs them as tests.
 
-use crate::{Runtime, SCENARIO, locks, membership, messages, os, outcomes, pending, security};
+use crate::{Runtime, SCENARIO, locks, membership, messages, os, outcomes, pending, security, topics};
 use libtest_mimic::{Arguments, Trial};
 use std::process::ExitCode;
 
@@ -71,7 +71,10 @@ pub fn scenarios<R: Runtime>() -> Vec<Scenario> {
         locks::cancel { cancelled_acquire_leaves_no_waiter, acquire_can_be_cancelled_at_any_poll,
             work_can_be_cancelled_at_any_poll, queries_can_be_cancelled_at_any_poll }
         locks::elections { all_nodes_see_elected_leader, candidate_leads_again_after_loss, candidates_lead_by_priority,
-            disconnected_leader_stops_before_next_election }
+            disconnected_leader_stops_before_next_election, requests_reach_leader_when_it_changes }
+        locks::shards { shards_are_balanced_when_replicas_join_and_leave, shards_move_when_replica_is_cut_off,
+            shard_finishes_before_it_moves, one_replica_runs_more_shards_than_it_may_request,
+            shards_report_wrong_numbers }
         locks::once { each_planned_run_is_done_once }
         locks::queries { all_nodes_list_and_revoke_locks, long_list_has_several_pages,
             filters_return_matching_rows, watch_reports_each_change, status_counts_locks_and_requests }
@@ -85,8 +88,16 @@ pub fn scenarios<R: Runtime>() -> Vec<Scenario> {
             slow_reader_delays_only_its_senders }
         outcomes { broadcasts_fail_without_quorum, readers_share_casts_in_order, invalid_replies_are_refused,
             answers_arrive_one_by_one, undeliverable_messages_are_refused }
+        topics { topics_keep_their_messages_apart, request_fails_with_reason_when_handler_does_not_reply,
+            sender_gets_error_when_queue_of_topic_is_full, unread_messages_hold_up_only_their_sender,
+            request_is_read_when_fields_are_added, node_addresses_itself }
         pending { shutdown_ends_pending_calls }
     )
+}
+
+/// Returns the scenarios that measure time, and so need a simulated clock.
+pub fn scenarios_timed<R: Runtime>() -> Vec<Scenario> {
+    list!(R: locks::shards { shards_pause_briefly_when_replicas_are_replaced })
 }
 
 /// Returns the scenarios that need an operating system.

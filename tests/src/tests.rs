@@ -24,6 +24,7 @@ fn suite_contains_every_scenario() {
     sources(&root, &mut found);
     let mut listed: Vec<_> = crate::scenarios::<crate::Smol>();
     listed.extend(crate::scenarios_os::<crate::Smol>());
+    listed.extend(crate::scenarios_timed::<crate::Smol>());
     let mut listed: Vec<_> = listed.iter().map(|scenario| scenario.name).collect();
     found.sort();
     listed.sort_unstable();

@@ -8,6 +8,7 @@
 
 mod acknowledging;
 
+use super::Wanted;
 use super::frame::{Begin, Fragment, Head, LaneId, Open, Ranges, ReplyStatus, Skip};
 use super::numbers::{Epoch, Generation, Sequence};
 #[cfg(feature = "simulation")]
@@ -492,8 +493,14 @@ impl Receiver {
     }
 
     /// Returns the next message for the application. Skips requests that are already closed.
-    pub(super) fn poll(&mut self, now: Instant, limits: &Limits, stats: &mut Stats) -> Option<Message> {
-        let message = self.pop(now, stats);
+    pub(super) fn poll(
+        &mut self,
+        now: Instant,
+        limits: &Limits,
+        wanted: Wanted<'_>,
+        stats: &mut Stats,
+    ) -> Option<Message> {
+        let message = self.pop(now, wanted, stats);
         let drained = self.drain_ordered(limits, stats);
         let half_empty =
             self.queue.len() <= limits.queue_messages / 2 && self.queue_bytes <= limits.window_bytes / 2;
@@ -503,8 +510,14 @@ impl Receiver {
         message
     }
 
-    fn pop(&mut self, now: Instant, stats: &mut Stats) -> Option<Message> {
-        while let Some(Queued { payload, request }) = self.queue.pop_front() {
+    fn pop(&mut self, now: Instant, wanted: Wanted<'_>, stats: &mut Stats) -> Option<Message> {
+        while let Some(next) = self.queue.front() {
+            if let Wanted::Requests { prefix } = wanted
+                && !(next.request.is_some() && next.payload.starts_with(prefix))
+            {
+                return None;
+            }
+            let Queued { payload, request } = self.queue.pop_front()?;
             self.queue_bytes -= payload.len();
             let Some((epoch, sequence)) = request else {
                 return Some(self.message(payload, None, None));

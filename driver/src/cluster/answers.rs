@@ -2,6 +2,7 @@
 
 use super::{Call, Outcome};
 use crate::error::SendError;
+use alloc::vec::Vec;
 use bytes::Bytes;
 use core::future::poll_fn;
 use core::pin::Pin;
@@ -53,6 +54,14 @@ impl Answers {
     /// Cancel safe: dropping the future loses no answer.
     pub async fn next(&mut self) -> Option<Result<Answer, SendError>> {
         poll_fn(|cx| self.poll(cx)).await
+    }
+
+    pub(super) async fn all(mut self) -> Result<Vec<Answer>, SendError> {
+        let mut answers = Vec::new();
+        while let Some(answer) = self.next().await {
+            answers.push(answer?);
+        }
+        Ok(answers)
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Answer, SendError>>> {

@@ -129,6 +129,19 @@ impl Cluster {
         self.lock(key).run(work).await
     }
 
+    /// Repeats a request for a lock until it succeeds, or fails with an error that another attempt cannot correct.
+    pub(super) async fn retry<T, F>(&self, request: impl Fn() -> F) -> Result<T, AcquireError>
+    where
+        F: Future<Output = Result<T, AcquireError>>,
+    {
+        loop {
+            match request().await {
+                Ok(acquired) => return Ok(acquired),
+                Err(error) => self.sleep(error.retry_after().ok_or(error)?).await?,
+            }
+        }
+    }
+
     fn builder(&self, request: LockRequest) -> LockBuilder {
         LockBuilder {
             handle: Arc::clone(&self.handle),

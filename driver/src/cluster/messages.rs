@@ -18,12 +18,20 @@ use quorate_core::{Duration, NodeId, ReplyTo};
 /// per sender.
 const INBOX: usize = 256;
 
+/// The way back to the caller of a request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum ReplyPath {
+    Peer(ReplyTo),
+    /// The number of a request of this node to itself.
+    Own(u64),
+}
+
 /// A received message in the queue. It contains no handle, because an unread queue would then keep the node running.
 #[derive(Debug)]
 pub(crate) struct InboxMessage {
     pub(crate) from: NodeId,
     pub(crate) payload: Bytes,
-    pub(crate) reply_to: Option<ReplyTo>,
+    pub(crate) reply_to: Option<ReplyPath>,
     pub(crate) remaining: Option<Duration>,
 }
 
@@ -91,7 +99,7 @@ impl Inbox {
     }
 }
 
-/// A stream of the messages and requests that other members sent to this node.
+/// A stream of the messages and requests that were sent to this node, except those of topics.
 ///
 /// All `Messages` of a node share one queue, and each message goes to one of them. Messages of one sender keep their
 /// order. The stream ends when the node has left the cluster. It is a [handle](crate::Cluster) that keeps the node
@@ -99,7 +107,7 @@ impl Inbox {
 ///
 /// # Limits
 /// Up to 256 unread messages wait here, and up to `message_queue_size` per sender in the node. After that, the sender
-/// has to wait. Other senders are not affected.
+/// has to wait, and **so do its messages for [topics](crate::Topic)**. Other senders are not affected.
 #[derive(Debug)]
 pub struct Messages {
     receiver: Pin<Box<async_channel::Receiver<InboxMessage>>>,
@@ -160,7 +168,7 @@ impl Stream for Messages {
     }
 }
 
-/// A message or request from another member. It is a [handle](crate::Cluster) that keeps the node running.
+/// A message or request from another member, or from this node itself. It is a [handle](crate::Cluster) that keeps the node running.
 ///
 /// Reply to each request or drop it. If a request is dropped, its caller gets no reply and waits until its timeout.
 ///
@@ -186,7 +194,7 @@ pub struct Incoming {
 /// A request without a reply. It is separate from [`Incoming`], so that fields can be moved out of `Incoming`.
 #[derive(Debug)]
 struct OpenRequest {
-    to: ReplyTo,
+    to: ReplyPath,
     /// Whether the driver has received the reply.
     replied: bool,
     handle: Arc<Handle>,
@@ -195,7 +203,7 @@ struct OpenRequest {
 impl Drop for OpenRequest {
     fn drop(&mut self) {
         if !self.replied {
-            self.handle.shared.drop_request(self.to);
+            self.handle.shared.close_request(self.to, None);
         }
     }
 }

@@ -1,8 +1,10 @@
 //! State that the driver shares with all handles, and the commands that handles send to it.
 
 use super::events::Subscriber;
-use super::messages::Inbox;
+use super::messages::{Inbox, ReplyPath};
+use super::roles::Roles;
 use super::slot::{OpKey, Reader, Writer, lock};
+use super::topics::Queues;
 use super::work::Works;
 use crate::driver::LockCommand;
 use crate::error::{Closed, DriverError};
@@ -16,8 +18,8 @@ use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use core::task::Waker;
 use event_listener::Event;
 use quorate_core::{
-    DeliveryError, Duration, Instant, KeyRing, Member, NodeId, NotReady, ReplyRefusal, ReplyTo, SendRefusal,
-    Stats, Status, Target, WallTime,
+    DeliveryError, Duration, Instant, KeyRing, Member, NodeId, NotReady, ReplyRefusal, SendRefusal, Stats,
+    Status, Target, WallTime,
 };
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 
@@ -40,7 +42,7 @@ pub(crate) enum Command {
     /// Without a writer, the outcome is ignored.
     Send(Target, Bytes, Option<Writer<Outcome>>),
     Request(Target, Bytes, Duration, Writer<Outcome>),
-    Reply(ReplyTo, Bytes, Option<Writer<Result<(), ReplyRefusal>>>),
+    Reply(ReplyPath, Bytes, Option<Writer<Result<(), ReplyRefusal>>>),
     Status(Writer<Status>),
     Stats(Writer<Stats>),
     Refresh,
@@ -69,6 +71,8 @@ pub(crate) struct View {
 pub(crate) struct Shared {
     pub(crate) doorbell: Doorbell,
     pub(crate) inbox: Inbox,
+    pub(crate) topics: Queues,
+    pub(crate) roles: Roles,
     pub(crate) works: Works,
     view: RwLock<View>,
     /// Notified after each change of the view.
@@ -86,8 +90,9 @@ pub(crate) struct Shared {
     /// Operations of dropped futures and guards, which the driver has to cancel. Each began as a command, so the
     /// limits for commands also bound this list.
     abandoned: Mutex<Vec<OpKey>>,
-    /// Requests that were dropped without a reply. The node limits its open requests, which also bounds this list.
-    dropped_requests: Mutex<Vec<ReplyTo>>,
+    /// Requests that the application has answered or dropped. The node limits its open requests, which also bounds this
+    /// list.
+    closed_requests: Mutex<Vec<(ReplyPath, Option<Bytes>)>>,
     subscribers: Mutex<Vec<Weak<Subscriber>>>,
 }
 
@@ -96,6 +101,8 @@ impl Shared {
         Self {
             doorbell: Doorbell::default(),
             inbox: Inbox::new(max_inbox_bytes),
+            topics: Queues::default(),
+            roles: Roles::default(),
             works: Works::default(),
             view: RwLock::new(view),
             changed: Event::new(),
@@ -105,7 +112,7 @@ impl Shared {
             clock,
             wall_offset: AtomicU64::new(0),
             abandoned: Mutex::default(),
-            dropped_requests: Mutex::default(),
+            closed_requests: Mutex::default(),
             subscribers: Mutex::default(),
         }
     }
@@ -206,15 +213,14 @@ impl Shared {
         mem::take(&mut *lock(&self.abandoned))
     }
 
-    pub(crate) fn drop_request(&self, to: ReplyTo) {
-        let mut dropped_requests = lock(&self.dropped_requests);
-        dropped_requests.push(to);
-        drop(dropped_requests);
+    /// Ends a request, with or without a reply. It needs no room in a bounded queue and no runtime.
+    pub(crate) fn close_request(&self, path: ReplyPath, reply: Option<Bytes>) {
+        lock(&self.closed_requests).push((path, reply));
         self.doorbell.ring();
     }
 
-    pub(crate) fn take_dropped_requests(&self) -> Vec<ReplyTo> {
-        mem::take(&mut *lock(&self.dropped_requests))
+    pub(crate) fn take_closed_requests(&self) -> Vec<(ReplyPath, Option<Bytes>)> {
+        mem::take(&mut *lock(&self.closed_requests))
     }
 
     pub(crate) fn subscribe(&self, subscriber: &Arc<Subscriber>) {

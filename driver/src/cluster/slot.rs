@@ -18,6 +18,8 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(crate) enum OpKey {
     Send(SendId),
     Request(RequestId),
+    /// A request of the node to itself.
+    Own(u64),
     Lock(LockId),
     /// Only the renewals of a held lock.
     Renewals(LockId),

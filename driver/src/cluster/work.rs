@@ -55,12 +55,17 @@ impl Work {
         prepare: impl Future<Output = T>,
     ) -> Result<(Self, T), Closed> {
         let prepared = unless(shared.leaving(), prepare).await.ok_or(Closed)?;
+        Ok((Self::begin_now(shared)?, prepared))
+    }
+
+    /// Counts new work. Fails if a shutdown has begun.
+    pub(crate) fn begin_now(shared: &Arc<Shared>) -> Result<Self, Closed> {
         let mut state = lock(&shared.works.0);
         if state.finish_by.is_some() {
             return Err(Closed);
         }
         state.running += 1;
-        Ok((Self(Arc::clone(shared)), prepared))
+        Ok(Self(Arc::clone(shared)))
     }
 
     /// Works like [`Work::begin`], unless the caller is running work itself. Such a call is a part of that work, and

@@ -156,3 +156,35 @@ pub async fn disconnected_leader_stops_before_next_election<R: Runtime>() {
     drop(leaders);
     shutdown::<R>(nodes).await;
 }
+
+/// Each node sends requests to the leader while the leadership moves twice. Each request runs once, under a valid lease.
+pub async fn requests_reach_leader_when_it_changes<R: Runtime>() {
+    let nodes = group::<R>().await;
+    let topic = |i: usize| nodes[i].topic::<u32, u64>("token");
+    let elections = [0, 1, 2].map(|i| nodes[i].elect("boss").ttl(LONG));
+    let nobody = topic(0).timeout(Duration::from_millis(100));
+    let error = elections[0].request(&nobody, &0).await.expect_err("no leader");
+    assert!(!error.may_have_run(), "{error}");
+
+    let (sender, handled) = async_channel::unbounded();
+    let _serving = [0, 1, 2].map(|i| {
+        let sender = sender.clone();
+        crate::spawn_until_dropped::<R>(topic(i).serve(move |n, caller| {
+            sender.try_send(n).expect("open");
+            async move { Ok(caller.lease.ok_or("no lease")?.check()?) }
+        }))
+    });
+    for (n, leader) in (0..).zip(&elections) {
+        for (i, election) in elections.iter().enumerate() {
+            // The request begins while the last leader has stepped down, and its successor is not elected.
+            let campaign = async {
+                R::sleep(Duration::from_millis(20)).await;
+                leader.clone().campaign().await.expect("elected")
+            };
+            let (token, leadership) = zip(election.request(&topic(i), &n), campaign).await;
+            assert_eq!(token, Ok(leadership.token()));
+            assert_eq!((handled.try_recv(), handled.len()), (Ok(n), 0));
+        }
+    }
+    shutdown::<R>(nodes).await;
+}

@@ -1,17 +1,20 @@
 //! Elections: an election is a lock whose holder is the leader and publishes a value.
 
 use super::{Lease, LockBuilder, LockGuard, LockWatch};
-use crate::cluster::Cluster;
+use crate::cluster::roles::Role;
 use crate::cluster::work::Work;
-use crate::error::{AcquireError, NotHeld, WithLockError};
+use crate::cluster::{Cluster, Topic, lock};
+use crate::error::{AcquireError, NotHeld, TopicError, WithLockError};
 use alloc::borrow::ToOwned;
 use alloc::string::String;
+use alloc::sync::Arc;
 use core::future::poll_fn;
 use core::ops::Deref;
 use core::pin::{Pin, pin};
 use core::task::{Context, Poll, ready};
 use futures_core::Stream;
 use quorate_core::{Duration, LockError, LockRow, NodeId};
+use std::sync::Mutex;
 
 /// Name of the leader's value in the metadata of the lock.
 const VALUE: &str = "value";
@@ -33,6 +36,7 @@ impl Cluster {
             cluster: self.clone(),
             lock: self.lock(key),
             value: String::new(),
+            last_leader: Arc::default(),
         }
     }
 }
@@ -45,6 +49,8 @@ pub struct Election {
     cluster: Cluster,
     lock: LockBuilder,
     value: String,
+    /// The node to which the next request is sent first.
+    last_leader: Arc<Mutex<Option<NodeId>>>,
 }
 
 impl Election {
@@ -80,9 +86,12 @@ impl Election {
     /// # Limits
     /// There is no time limit.
     pub async fn campaign(self) -> Result<Leadership, AcquireError> {
-        let Self { lock, value, .. } = self;
+        let Self {
+            cluster, lock, value, ..
+        } = self;
         let guard = lock.metadata(VALUE, value.clone()).acquire().await?;
-        Ok(Leadership { guard, value })
+        let _role = Role::new(&cluster.handle.shared, guard.lease());
+        Ok(Leadership { _role, guard, value })
     }
 
     /// Campaigns, and runs `work` while this process is the leader. It works like [`LockBuilder::run`].
@@ -93,7 +102,14 @@ impl Election {
     /// # Cancel safety
     /// Dropping the future drops the work, then ends the leadership.
     pub async fn run<F: Future>(self, work: impl FnOnce(Lease) -> F) -> Result<F::Output, WithLockError> {
-        let Self { lock, value, .. } = self;
+        let Self {
+            cluster, lock, value, ..
+        } = self;
+        let mut _role = None;
+        let work = |lease: Lease| {
+            _role = Some(Role::new(&cluster.handle.shared, lease.clone()));
+            work(lease)
+        };
         lock.metadata(VALUE, value).run(work).await
     }
 
@@ -109,20 +125,66 @@ impl Election {
     /// Dropping the future drops the work, then ends the leadership.
     pub async fn lead<F: Future>(self, mut work: impl FnMut(Lease) -> F) -> Result<F::Output, AcquireError> {
         loop {
-            match Work::begin(&self.cluster.handle.shared, self.clone().campaign()).await? {
-                (_work, Ok(leadership)) => {
-                    let work = pin!(work(leadership.lease()));
-                    // Without an output the leadership is lost. If this node is leaving, the next campaign fails.
-                    if let Some(output) = leadership.run(work).await {
-                        return Ok(output);
-                    }
-                }
-                (work, Err(error)) => {
-                    drop(work);
-                    let after = error.retry_after().ok_or(error)?;
-                    self.cluster.sleep(after).await?;
-                }
+            let campaign = self.cluster.retry(|| self.clone().campaign());
+            let (_work, leadership) = Work::begin(&self.cluster.handle.shared, campaign).await?;
+            let leadership = leadership?;
+            let work = pin!(work(leadership.lease()));
+            // Without an output the leadership is lost. If this node is leaving, the next campaign fails.
+            if let Some(output) = leadership.run(work).await {
+                return Ok(output);
             }
+        }
+    }
+
+    /// Sends a request to the leader, which may be this node, and returns the reply of its handler for `topic`.
+    ///
+    /// Only a node that leads at that moment calls its handler, with its lease in [`Caller::lease`](crate::Caller::lease).
+    /// While there is no leader, or the leader does not serve the topic yet, the request is repeated until the
+    /// [timeout](Topic::timeout) of the topic. It is never repeated after it may have run.
+    ///
+    /// The election and its clones remember the leader, so only their first request needs a round trip more.
+    ///
+    /// # Errors
+    /// Those of [`Topic::request`], [`TopicError::NoHolder`] and [`TopicError::Lookup`].
+    ///
+    /// # Cancel safety
+    /// The same as for [`Topic::request`].
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # fn spawn(_: impl Future + Send + 'static) {}
+    /// let (election, echo) = (cluster.elect("quota"), cluster.byte_topic("echo"));
+    /// let served = echo.clone();
+    /// spawn(election.clone().lead(move |_| served.serve(|bytes, _| async { Ok(bytes) })));
+    ///
+    /// assert_eq!(election.request(&echo, &"hello".into()).await?, "hello");
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn request<'a, Q, R>(
+        &'a self,
+        topic: &'a Topic<Q, R>,
+        request: &Q,
+    ) -> impl Future<Output = Result<R, TopicError>> + use<'a, Q, R> {
+        let payload = topic.encode(true, &self.lock.request.key, request);
+        let find = move |has_failed: bool| async move {
+            let known = *lock(&self.last_leader);
+            if known.is_some() && !has_failed {
+                return Ok(known);
+            }
+            let leader = self.leader().await.map_err(TopicError::Lookup)?;
+            let node = leader.map(|leader| leader.node);
+            *lock(&self.last_leader) = node;
+            Ok(node)
+        };
+        async move {
+            let result = topic.request_holder(payload?, find).await;
+            if matches!(result, Err(TopicError::Send(_))) {
+                *lock(&self.last_leader) = None;
+            }
+            result
         }
     }
 
@@ -158,6 +220,7 @@ impl Election {
 #[derive(Debug)]
 #[must_use = "a leadership ends as soon as it is dropped"]
 pub struct Leadership {
+    _role: Role,
     guard: LockGuard,
     value: String,
 }

@@ -326,6 +326,12 @@ impl Lease {
         }
     }
 
+    /// Makes [`Lease::should_finish`] true.
+    pub(crate) fn request_finish(&self) {
+        lock(&self.0.state).should_finish = true;
+        self.wake();
+    }
+
     /// Ends the local lease. Returns whether the node still keeps the lock for it.
     fn release_locally(&self) -> bool {
         let state = lock(&self.0.state);

@@ -1,0 +1,361 @@
+//! Shards: a fixed number of pieces of work that the replicas divide among themselves.
+//!
+//! Each replica that takes part holds the read lock `NAME/replicas` and watches it. From its holders, all nodes compute
+//! the same plan. The plan only decides who requests the lock `NAME/SHARD`. That lock decides who works, so a node with
+//! an outdated plan does no harm.
+
+mod plan;
+
+use super::roles::Role;
+use super::work::Work;
+use super::{Cluster, Lease, LockBuilder, LockInfo, LockWatch, Topic, lock};
+use crate::error::{AcquireError, ShardError, TopicError};
+use crate::tasks::{Tasks, Turns, unless};
+use alloc::format;
+use alloc::string::{String, ToString as _};
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use core::future::poll_fn;
+use core::pin::pin;
+use core::task::Poll;
+use event_listener::Event;
+use quorate_core::{Duration, LockError, LockRow, NodeId};
+use std::sync::Mutex;
+
+/// Maximum number of shards: half of the default `max_locks`.
+const MAX_COUNT: usize = 10_000;
+/// Maximum number of open requests for the locks of shards: half of the limit of a node.
+const MAX_REQUESTS: usize = 512;
+/// Pause before the work of a shard that has returned begins again.
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
+/// Name of the number of shards in the metadata of the lock `NAME/replicas`.
+const COUNT: &str = "shards";
+
+impl Cluster {
+    /// Prepares `count` shards, from 1 to 10,000, with the numbers 0 to `count - 1`. They use the locks `NAME/0`,
+    /// `NAME/1` and so on, and `NAME/replicas`.
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn next_batch(tenant: usize, token: u64) {}
+    /// let work = |tenant, lease: quorate_driver::Lease| async move {
+    ///     while !lease.should_finish() {
+    ///         next_batch(tenant, lease.token()).await;
+    ///     }
+    /// };
+    /// cluster.shards("tenants", 16).run(work).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn shards(&self, name: impl Into<String>, count: usize) -> Shards {
+        Shards {
+            cluster: self.clone(),
+            name: name.into(),
+            count,
+            ttl: None,
+            finish_within: Duration::ZERO,
+            directory: Arc::new(Directory {
+                turns: Turns::new(1),
+                known: Mutex::default(),
+            }),
+        }
+    }
+}
+
+/// A fixed number of pieces of work that the replicas divide among themselves. It can be cloned, and is a
+/// [handle](crate::Cluster) that keeps the node running.
+///
+/// Each shard runs on at most one replica at a time, under a lock. The replicas' numbers of shards differ by at most
+/// one. When a replica joins or leaves, its share of the shards moves, and on average at most as many others.
+#[derive(Clone, Debug)]
+#[must_use = "this node runs no shard until `run` is awaited"]
+pub struct Shards {
+    cluster: Cluster,
+    name: String,
+    count: usize,
+    ttl: Option<Duration>,
+    finish_within: Duration,
+    directory: Arc<Directory>,
+}
+
+/// The plan that [`Shards::owner`] reads.
+#[derive(Debug)]
+struct Directory {
+    /// Lets one caller query the replicas while the other callers wait for the result.
+    turns: Turns,
+    known: Mutex<Known>,
+}
+
+#[derive(Debug, Default)]
+struct Known {
+    watch: Option<LockWatch>,
+    /// `None` if the replicas may have changed since the last query.
+    owners: Option<Vec<NodeId>>,
+}
+
+impl Shards {
+    /// Sets the length of the leases, as [`LockBuilder::ttl`] does. If a replica dies, its shards pause this long.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = Some(ttl);
+        self
+    }
+
+    /// Sets how long the work of a shard may continue when the shard moves to another replica. The work learns of the
+    /// move from [`Lease::should_finish`]. By default, the work is dropped at once.
+    ///
+    /// When this node stops, the limit of [`Cluster::shutdown_within`] applies instead.
+    pub fn finish_within(mut self, limit: Duration) -> Self {
+        self.finish_within = limit;
+        self
+    }
+
+    /// Takes part in the division of the shards, and calls `work` for each shard that this replica gets. Returns `Ok`
+    /// when the node shuts down and all work has ended.
+    ///
+    /// The work of a shard runs as in [`LockBuilder::run`]: it is dropped if the lock is lost, and the next replica
+    /// begins only after it has ended or was dropped. If it returns although the shard stays here, it begins again after
+    /// 1 s, with a new token. All work runs in the task of this future. A task that the work spawns is not stopped, so
+    /// that task has to check the lease.
+    ///
+    /// # Errors
+    /// - [`ShardError::Count`] if the number of shards is out of range.
+    /// - [`ShardError::OtherCount`] if earlier replicas use another number of shards. To change the number, stop all of
+    ///   them first.
+    /// - [`ShardError::Lock`] with an error that another attempt cannot correct, such as an invalid ttl.
+    ///
+    /// # Panics
+    /// If `work` panics. The other replicas then take all shards of this replica.
+    ///
+    /// # Cancel safety
+    /// Dropping the future drops the work of all shards, and then passes them to the other replicas.
+    pub async fn run<F: Future<Output = ()>>(
+        self,
+        work: impl Fn(usize, Lease) -> F,
+    ) -> Result<(), ShardError> {
+        self.check(0)?;
+        let (assigned, requests) = (Assigned::default(), Turns::new(MAX_REQUESTS));
+        let mut shards = Tasks::new();
+        for shard in 0..self.count {
+            // The first step of a shard only waits for the plan, or ends because the node shuts down.
+            let _ = shards.start(self.run_shard(shard, &assigned, &requests, &work));
+        }
+        let mut running = pin!(poll_fn(|cx| {
+            let mut result = Ok(());
+            shards.poll(cx, |ended| result = result.and(ended));
+            match result.is_err() || shards.len() == 0 {
+                true => Poll::Ready(result.map_err(|error| LockError::from(error).into())),
+                false => Poll::Pending,
+            }
+        }));
+        // At a shutdown, the other replicas request the shards while the work finishes here.
+        let mut taking_part = pin!(unless(self.cluster.leaving(), self.take_part(&assigned)));
+        let ended = poll_fn(|cx| match taking_part.as_mut().poll(cx) {
+            Poll::Ready(Some(Err(ShardError::Lock(LockError::Leaving)) | Ok(())) | None) => Poll::Ready(None),
+            Poll::Ready(result) => Poll::Ready(result),
+            Poll::Pending => running.as_mut().poll(cx).map(Some),
+        });
+        match ended.await {
+            Some(result) => result,
+            None => running.await,
+        }
+    }
+
+    /// Holds the lock of the replicas, and keeps `assigned` up to date. Returns `Ok` if the node leaves.
+    async fn take_part(&self, assigned: &Assigned) -> Result<(), ShardError> {
+        let (cluster, key) = (&self.cluster, self.replicas_key());
+        let request = self
+            .with_ttl(cluster.read(&key))
+            .metadata(COUNT, self.count.to_string());
+        loop {
+            let guard = cluster
+                .retry(|| request.clone().acquire())
+                .await
+                .map_err(LockError::from)?;
+            let following = async {
+                let mut watch = cluster.watch(&key).await?;
+                while let Some(replicas) = watch.next().await {
+                    let owners = self.plan(&replicas)?;
+                    assigned.set(owners.iter().map(|&owner| owner == cluster.id()).collect());
+                }
+                Ok(())
+            };
+            match unless(guard.lost(), following).await {
+                Some(result) => return result,
+                None => assigned.set(Vec::new()),
+            }
+        }
+    }
+
+    /// Runs a shard whenever it is assigned to this replica. Returns `Ok` when the node shuts down.
+    async fn run_shard<F: Future<Output = ()>>(
+        &self,
+        shard: usize,
+        assigned: &Assigned,
+        requests: &Turns,
+        work: &impl Fn(usize, Lease) -> F,
+    ) -> Result<(), AcquireError> {
+        let (cluster, shared) = (&self.cluster, &self.cluster.handle.shared);
+        let mut pause = Duration::ZERO;
+        loop {
+            let acquire = async {
+                if !pause.is_zero() {
+                    unless(assigned.wait(shard, false), cluster.sleep(pause)).await;
+                }
+                assigned.wait(shard, true).await;
+                let request = || self.with_ttl(cluster.lock(self.key(shard))).acquire();
+                unless(assigned.wait(shard, false), requests.run(cluster.retry(request))).await
+            };
+            let (_work, guard) = match Work::begin(shared, acquire).await {
+                Err(_) | Ok((_, Some(Err(AcquireError::Closed(_))))) => return Ok(()),
+                Ok((work, Some(guard))) => (work, guard?),
+                Ok((_, None)) => continue,
+            };
+            let _role = Role::new(shared, guard.lease());
+            let moved = async {
+                assigned.wait(shard, false).await;
+                guard.request_finish();
+                if !self.finish_within.is_zero() {
+                    let _ = cluster.sleep(self.finish_within).await;
+                }
+            };
+            let ended = unless(moved, guard.run(pin!(work(shard, guard.lease())))).await;
+            let has_returned_early = ended.flatten().is_some() && !guard.should_finish();
+            pause = if has_returned_early {
+                RESTART_PAUSE
+            } else {
+                Duration::ZERO
+            };
+        }
+    }
+
+    /// Returns the replica to which a shard is assigned, or `None` if no replica takes part. This node does not have to
+    /// take part itself.
+    ///
+    /// While a shard moves, the result can be a replica that does not run it yet or any more. [`Shards::request`] handles
+    /// that.
+    ///
+    /// This value and its clones keep one watch for all shards. So only the first call, and the first call after a replica
+    /// has joined or left, send a query. Without a quorum, the result can be outdated.
+    ///
+    /// # Errors
+    /// [`ShardError::NoSuchShard`], [`ShardError::Count`], [`ShardError::OtherCount`], and [`ShardError::Lock`] with the
+    /// errors of [`Cluster::lock_info`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future has no effect.
+    pub async fn owner(&self, shard: usize) -> Result<Option<NodeId>, ShardError> {
+        self.check(shard)?;
+        let known = &self.directory.known;
+        let look_up = async {
+            let has_watch = {
+                let mut known = lock(known);
+                while known.watch.as_mut().is_some_and(LockWatch::take_change) {
+                    known.owners = None;
+                }
+                if let Some(owners) = &known.owners {
+                    return Ok(owners.get(shard).copied());
+                }
+                known.watch.is_some()
+            };
+            if !has_watch {
+                let watch = self.cluster.watch(&self.replicas_key()).await?;
+                lock(known).watch = Some(watch);
+            }
+            let owners = self.plan(&self.cluster.lock_info(&self.replicas_key()).await?)?;
+            Ok(lock(known).owners.insert(owners).get(shard).copied())
+        };
+        self.directory.turns.run(look_up).await
+    }
+
+    /// Sends a request to the replica that runs a shard, which may be this node, and returns the reply of its handler for
+    /// `topic`. It follows a shard that moves, as [`Election::request`](crate::Election::request) follows the leader.
+    ///
+    /// # Errors
+    /// Those of [`Election::request`](crate::Election::request), and [`TopicError::Shard`].
+    ///
+    /// # Cancel safety
+    /// The same as for [`Topic::request`].
+    pub fn request<'a, Q, R>(
+        &'a self,
+        shard: usize,
+        topic: &'a Topic<Q, R>,
+        request: &Q,
+    ) -> impl Future<Output = Result<R, TopicError>> + use<'a, Q, R> {
+        let payload = topic.encode(true, &self.key(shard), request);
+        let find = move |_| async move {
+            self.owner(shard).await.map_err(|error| match error {
+                ShardError::Lock(error) => TopicError::Lookup(error),
+                error => TopicError::Shard(error),
+            })
+        };
+        async move { topic.request_holder(payload?, find).await }
+    }
+
+    fn check(&self, shard: usize) -> Result<(), ShardError> {
+        match self.count {
+            count if !(1..=MAX_COUNT).contains(&count) => Err(ShardError::Count(count)),
+            count if shard >= count => Err(ShardError::NoSuchShard { shard, count }),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns the owner of each shard. The replica that has taken part for the longest time decides their number.
+    fn plan(&self, replicas: &LockInfo) -> Result<Vec<NodeId>, ShardError> {
+        let count_of = |row: &LockRow| {
+            let count = row.metadata().find(|&(name, _)| name == COUNT);
+            count.and_then(|(_, count)| count.parse().ok()).unwrap_or(0)
+        };
+        let own = self.count;
+        if let Some(others) = replicas
+            .holders
+            .first()
+            .map(count_of)
+            .filter(|&others| others != own)
+        {
+            return Err(ShardError::OtherCount { own, others });
+        }
+        let agreeing = replicas.holders.iter().filter(|row| count_of(row) == own);
+        Ok(plan::plan(own, agreeing.map(|row| row.owner.node)))
+    }
+
+    fn key(&self, shard: usize) -> String {
+        format!("{}/{shard}", self.name)
+    }
+
+    fn replicas_key(&self) -> String {
+        format!("{}/replicas", self.name)
+    }
+
+    fn with_ttl(&self, request: LockBuilder) -> LockBuilder {
+        match self.ttl {
+            Some(ttl) => request.ttl(ttl),
+            None => request,
+        }
+    }
+}
+
+/// The shards that the plan gives to this replica.
+#[derive(Default)]
+struct Assigned {
+    /// Indexed by shard. Empty while this replica has no plan.
+    shards: Mutex<Vec<bool>>,
+    changed: Event,
+}
+
+impl Assigned {
+    fn set(&self, shards: Vec<bool>) {
+        *lock(&self.shards) = shards;
+        self.changed.notify(usize::MAX);
+    }
+
+    /// Waits until the shard is assigned to this replica, or with `false` until it is not.
+    async fn wait(&self, shard: usize, is_assigned: bool) {
+        loop {
+            let listener = self.changed.listen();
+            if lock(&self.shards).get(shard).copied().unwrap_or(false) == is_assigned {
+                return;
+            }
+            listener.await;
+        }
+    }
+}

@@ -1,0 +1,200 @@
+//! Runs the handlers of a topic.
+
+use super::queues::{Queued, Reader};
+use super::{Format, Topic};
+use crate::cluster::shared::Shared;
+use crate::cluster::work::Work;
+use crate::cluster::{Lease, ReplyPath};
+use crate::envelope::encode_reply;
+use crate::error::TopicError;
+use crate::log;
+use crate::tasks::{Tasks, unless};
+use alloc::boxed::Box;
+use alloc::format;
+use alloc::string::{String, ToString as _};
+use alloc::sync::Arc;
+use bytes::Bytes;
+use core::future::poll_fn;
+use core::panic::AssertUnwindSafe;
+use core::pin::pin;
+use core::task::{Context, Poll, ready};
+use quorate_core::NodeId;
+
+/// The error of a handler. `?` converts any error into it, and `.into()` a text. The caller gets its text.
+pub type HandlerError = Box<dyn core::error::Error + Send + Sync>;
+
+/// What a handler knows about the origin of its message.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Caller {
+    /// The sender, which can be this node.
+    pub from: NodeId,
+    /// The lease of this node, if the request is addressed to the [leader of an election](crate::Election::request) or
+    /// to the [owner of a shard](crate::Shards::request). The lock was held when the handler was called. The handler
+    /// continues if the lock is lost, so use the token for its writes.
+    pub lease: Option<Lease>,
+}
+
+impl<Q, R> Topic<Q, R> {
+    /// Calls `handler` for each message and request of this topic, until the node has left or the future is dropped.
+    ///
+    /// The topic is served from this call on, even before the future is polled. Handlers begin in the order of arrival.
+    /// They run concurrently in the task of this future, so they must not block. If a handler returns an error or
+    /// panics, only its request fails. A request whose caller's time has passed is not handled.
+    ///
+    /// [`Cluster::shutdown_within`](crate::Cluster::shutdown_within) waits for the handlers that had begun before it.
+    ///
+    /// # Errors
+    /// [`TopicError::AlreadyServed`] or [`TopicError::Name`], at once.
+    ///
+    /// # Cancel safety
+    /// Dropping the future drops the running handlers, whose callers get [`TopicError::Dropped`]. The callers of
+    /// waiting requests get [`TopicError::NotServed`], and waiting messages are logged.
+    ///
+    /// # Limits
+    /// Up to 1,024 messages wait for a handler, with eight times `window_bytes` (8 MiB) in total. Further senders get
+    /// [`TopicError::QueueFull`].
+    pub fn serve<H, F>(
+        &self,
+        mut handler: H,
+    ) -> impl Future<Output = Result<(), TopicError>> + use<H, F, Q, R>
+    where
+        H: FnMut(Q, Caller) -> F,
+        F: Future<Output = Result<R, HandlerError>>,
+    {
+        let max_bytes = self.cluster.config().tuning.window_bytes * 8;
+        let open = || Reader::open(&self.cluster.handle.shared, &self.name, max_bytes);
+        let reader = self.check_name().and_then(|()| open());
+        let topic = self.clone();
+        async move {
+            let reader = reader?;
+            let mut handlers = Tasks::new();
+            let serving = poll_fn(|cx| {
+                handlers.poll(cx, drop);
+                // The limit lets other tasks run during a flood of messages.
+                for _ in 0..super::CONCURRENCY {
+                    if handlers.len() >= topic.concurrency {
+                        return Poll::<()>::Pending;
+                    }
+                    let message = ready!(reader.poll_next(cx));
+                    if let Some(handling) = topic.begin(message, &mut handler) {
+                        let _ = handlers.start(handling);
+                    }
+                }
+                cx.waker().wake_by_ref();
+                Poll::Pending
+            });
+            unless(topic.cluster.closed(), serving).await;
+            Ok(())
+        }
+    }
+
+    /// Calls the handler for a message. Returns the future that awaits the handler and replies, or `None` if the message
+    /// is already answered.
+    fn begin<H, F>(
+        &self,
+        message: Queued,
+        handler: &mut H,
+    ) -> Option<impl Future<Output = ()> + use<H, F, Q, R>>
+    where
+        H: FnMut(Q, Caller) -> F,
+        F: Future<Output = Result<R, HandlerError>>,
+    {
+        let shared = &self.cluster.handle.shared;
+        let Queued {
+            from,
+            envelope,
+            request,
+        } = message;
+        if let Some((path, deadline)) = request
+            && deadline <= shared.now()
+        {
+            shared.close_request(path, None);
+            return None;
+        }
+        let responder = Responder {
+            shared: Arc::clone(shared),
+            topic: envelope.topic,
+            from,
+            path: request.map(|(path, _)| path),
+            result: Err(TopicError::Dropped),
+            _work: Work::begin_now(shared).ok(),
+        };
+        let call = || {
+            let lease = match &*envelope.holder_of {
+                [] => None,
+                key => Some(shared.roles.held(key).ok_or(TopicError::NoHolder)?),
+            };
+            let value = (self.requests.read)(envelope.value).map_err(TopicError::BadRequest)?;
+            Ok(handler(value, Caller { from, lease }))
+        };
+        let future = match catch_panic(call).flatten() {
+            Ok(future) => future,
+            Err(error) => {
+                responder.finish(Err(error));
+                return None;
+            }
+        };
+        let (format, max_size) = (self.replies, self.cluster.config().max_message_size);
+        Some(async move {
+            let mut work = pin!(async {
+                let reply = future
+                    .await
+                    .map_err(|error| TopicError::Failed(error.to_string()))?;
+                write_reply(format, max_size, &reply)
+            });
+            let step = |cx: &mut Context<'_>| {
+                catch_panic(|| work.as_mut().poll(cx)).unwrap_or_else(|panic| Poll::Ready(Err(panic)))
+            };
+            responder.finish(poll_fn(step).await);
+        })
+    }
+}
+
+fn write_reply<R>(format: Format<R>, max_size: usize, reply: &R) -> Result<Bytes, TopicError> {
+    let bytes = (format.write)(reply).map_err(TopicError::BadReply)?;
+    // The status needs one byte.
+    match bytes.len() + 1 {
+        size if size <= max_size => Ok(bytes),
+        size => Err(TopicError::BadReply(format!(
+            "it has {size} bytes; the limit is max_message_size = {max_size}"
+        ))),
+    }
+}
+
+fn catch_panic<T>(call: impl FnOnce() -> T) -> Result<T, TopicError> {
+    std::panic::catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+        TopicError::Panicked(text.unwrap_or("no message").into())
+    })
+}
+
+/// Reports the result of a handler when it is dropped, so that each request gets an answer.
+struct Responder {
+    shared: Arc<Shared>,
+    topic: Bytes,
+    from: NodeId,
+    /// `None` if the sender does not wait for the result.
+    path: Option<ReplyPath>,
+    result: Result<Bytes, TopicError>,
+    _work: Option<Work>,
+}
+
+impl Responder {
+    fn finish(mut self, result: Result<Bytes, TopicError>) {
+        self.result = result;
+    }
+}
+
+impl Drop for Responder {
+    fn drop(&mut self) {
+        match (self.path, &self.result) {
+            (Some(path), result) => self
+                .shared
+                .close_request(path, Some(encode_reply(result.as_deref()))),
+            (None, Err(error)) => log::message_failed(&self.topic, self.from, error),
+            (None, Ok(_)) => {}
+        }
+    }
+}

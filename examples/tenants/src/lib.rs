@@ -1,0 +1,81 @@
+//! A service that divides 16 tenants among its replicas, runs two planned jobs, and sends two kinds of requests.
+
+use quorate::messages::{HandlerError, TopicAnswer};
+use quorate::{Cluster, Lease, TopicError};
+use std::time::{Duration, SystemTime};
+use tokio::time::sleep;
+
+pub const TENANTS: usize = 16;
+/// The tenants of a replica that dies pause this long.
+const TTL: Duration = Duration::from_secs(5);
+
+/// What the service has done.
+#[derive(Debug)]
+pub enum Event {
+    Work { tenant: usize, token: u64 },
+    Job { name: &'static str, due: SystemTime },
+    Quota(Result<u32, TopicError>),
+    Names(Result<Vec<TopicAnswer<String>>, TopicError>),
+}
+
+/// Runs one replica until `stop` ends and its work has finished.
+pub async fn run<R>(cluster: Cluster, stop: impl Future, report: R) -> Result<(), HandlerError>
+where
+    R: Fn(Event) + Clone + Send + Sync + 'static,
+{
+    let (election, quota) = (
+        cluster.elect("quota").ttl(TTL),
+        cluster.topic::<u32, u32>("quota"),
+    );
+    tokio::spawn(quota.serve(|wanted, _| async move { Ok(wanted.min(10)) }));
+    tokio::spawn(
+        election
+            .clone()
+            .lead(|lease| async move { lease.finish_requested().await }),
+    );
+
+    let (names, name) = (
+        cluster.topic::<(), String>("names"),
+        cluster.config().name.clone(),
+    );
+    tokio::spawn(names.serve(move |(), _| std::future::ready(Ok(name.clone()))));
+
+    let answered = report.clone();
+    tokio::spawn(async move {
+        loop {
+            sleep(Duration::from_secs(1)).await;
+            answered(Event::Quota(election.request(&quota, &25).await));
+            answered(Event::Names(names.request_all(&()).await));
+        }
+    });
+
+    let report = &report;
+    let job = async |name, seconds| {
+        let work = |due, _| async move {
+            report(Event::Job { name, due });
+            Ok::<_, HandlerError>(())
+        };
+        Ok(cluster
+            .every(name, Duration::from_secs(seconds))
+            .run(work)
+            .await?)
+    };
+    let tenants = async {
+        let shards = cluster.shards("tenants", TENANTS).ttl(TTL).finish_within(TTL);
+        Ok(shards.run(|tenant, lease| work(tenant, lease, report)).await?)
+    };
+    let shutdown = async {
+        stop.await;
+        cluster.shutdown_within(Duration::from_secs(10)).await;
+        Ok(())
+    };
+    tokio::try_join!(tenants, job("minute", 60), job("week", 7 * 86_400), shutdown).map(drop)
+}
+
+async fn work(tenant: usize, lease: Lease, report: impl Fn(Event)) {
+    while !lease.should_finish() {
+        let token = lease.token();
+        report(Event::Work { tenant, token });
+        sleep(Duration::from_millis(20)).await;
+    }
+}

@@ -1,0 +1,224 @@
+//! Shards that the replicas divide among themselves.
+
+use super::{LONG, SHORT, group, group_with_faulty_node};
+use crate::{Runtime, TIMEOUT, finish, shutdown, spawn_until_dropped, wait_until, wait_until_async};
+use core::future::pending;
+use core::time::Duration;
+use quorate::{Cluster, Config, Instant, Lease, NodeId, ShardError, TopicError};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard};
+
+/// Records where the shards run.
+#[derive(Clone, Default)]
+struct Board(Arc<Mutex<Record>>);
+
+#[derive(Default)]
+struct Record {
+    running: BTreeMap<usize, NodeId>,
+    /// The token and the end of the last work of each shard.
+    last: BTreeMap<usize, (u64, Instant)>,
+    starts: usize,
+    overlaps: usize,
+    longest_pause: Duration,
+}
+
+/// The work of a shard, which ends when it is dropped.
+struct Running(Board, usize, u64, fn() -> Instant);
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        let mut record = self.0.record();
+        record.running.remove(&self.1);
+        record.last.insert(self.1, (self.2, self.3()));
+    }
+}
+
+impl Board {
+    fn record(&self) -> MutexGuard<'_, Record> {
+        self.0.lock().expect("no panic")
+    }
+
+    fn begin<R: Runtime>(&self, node: NodeId, shard: usize, lease: &Lease) -> Running {
+        let mut record = self.record();
+        let (token, ended) = record.last.get(&shard).copied().unwrap_or((0, R::now()));
+        let overlaps = record.running.insert(shard, node).is_some() || lease.token() <= token;
+        record.overlaps += usize::from(overlaps);
+        record.starts += 1;
+        record.longest_pause = record.longest_pause.max(R::now() - ended);
+        Running(self.clone(), shard, lease.token(), R::now)
+    }
+
+    /// Lets a node take part until the result is dropped. Its work never returns.
+    fn join<R: Runtime>(&self, node: &Cluster, count: usize, ttl: Duration) -> async_channel::Sender<()> {
+        let (board, id) = (self.clone(), node.id());
+        spawn_until_dropped::<R>(node.shards("s", count).ttl(ttl).run(move |shard, lease| {
+            let running = board.begin::<R>(id, shard, &lease);
+            async move {
+                let _running = running;
+                pending().await
+            }
+        }))
+    }
+
+    /// Waits until all shards run on these nodes, evenly divided. Returns the number of starts since the last call.
+    async fn settle<R: Runtime>(&self, nodes: &[Cluster], count: usize) -> usize {
+        let shards = nodes[0].shards("s", count);
+        wait_until_async::<R>("the shards are divided", async || {
+            let running = self.record().running.clone();
+            let load = |node: &Cluster| running.values().filter(|&&id| id == node.id()).count();
+            let loads = nodes.iter().map(load);
+            let is_even = loads
+                .clone()
+                .all(|load| (count / nodes.len()..=count.div_ceil(nodes.len())).contains(&load));
+            let mut is_settled = is_even && loads.sum::<usize>() == count;
+            for (shard, node) in running {
+                is_settled = is_settled && shards.owner(shard).await == Ok(Some(node));
+            }
+            is_settled
+        })
+        .await;
+        assert_eq!(self.record().overlaps, 0);
+        core::mem::take(&mut self.record().starts)
+    }
+}
+
+/// Only nodes that call `run` get shards. Any node finds their owners, and reaches them with requests.
+pub async fn shards_are_balanced_when_replicas_join_and_leave<R: Runtime>() {
+    let (nodes, board) = (group::<R>().await, Board::default());
+    let (shards, topic) = (nodes[2].shards("s", 16), nodes[2].topic::<(), String>("key"));
+    assert_eq!(shards.owner(0).await, Ok(None));
+    let serve = |node: &Cluster| {
+        let key =
+            |(), caller: quorate::Caller| async { Ok(caller.lease.ok_or("no lease")?.key().to_owned()) };
+        spawn_until_dropped::<R>(node.topic("key").serve(key))
+    };
+    let _serving: Vec<_> = nodes.iter().map(serve).collect();
+    let request_each = async || {
+        for shard in 0..16 {
+            assert_eq!(shards.request(shard, &topic, &()).await, Ok(format!("s/{shard}")));
+        }
+    };
+    let mut replicas = Vec::new();
+    for joined in 1..=3 {
+        replicas.push(board.join::<R>(&nodes[joined - 1], 16, LONG));
+        request_each().await;
+        let starts = board.settle::<R>(&nodes[..joined], 16).await;
+        assert!(joined == 3 || starts == 16 / joined, "{starts}");
+    }
+    replicas.remove(0);
+    request_each().await;
+    board.settle::<R>(&nodes[1..], 16).await;
+    finish::<R, _>("a shutdown", nodes[1].shutdown()).await;
+    board.settle::<R>(&nodes[2..], 16).await;
+    shutdown::<R>(nodes).await;
+}
+
+/// The work on a replica that is cut off ends before the other replicas begin.
+pub async fn shards_move_when_replica_is_cut_off<R: Runtime>() {
+    let ((nodes, third), board) = (group_with_faulty_node::<R>().await, Board::default());
+    let _replicas: Vec<_> = nodes.iter().map(|node| board.join::<R>(node, 7, SHORT)).collect();
+    board.settle::<R>(&nodes, 7).await;
+    third.cut_off();
+    board.settle::<R>(&nodes[..2], 7).await;
+    third.crash::<R>().await;
+    shutdown::<R>(nodes).await;
+}
+
+/// Work learns that its shard moves or its node stops, and keeps its lock until it has finished.
+pub async fn shard_finishes_before_it_moves<R: Runtime>() {
+    let (nodes, board) = (group::<R>().await, Board::default());
+    let (sender, finished) = async_channel::unbounded();
+    let (id, first_board, last) = (nodes[0].id(), board.clone(), sender.clone());
+    let shards = nodes[0].shards("s", 4).ttl(LONG).finish_within(TIMEOUT);
+    let run = shards.run(move |shard, lease| {
+        let (running, sender) = (first_board.begin::<R>(id, shard, &lease), sender.clone());
+        async move {
+            lease.finish_requested().await;
+            R::sleep(Duration::from_millis(200)).await;
+            sender.try_send(lease.is_held()).expect("open");
+            drop(running);
+        }
+    });
+    R::spawn(async move { _ = last.try_send(run.await.is_ok()) });
+    board.settle::<R>(&nodes[..1], 4).await;
+    let _second = board.join::<R>(&nodes[1], 4, LONG);
+    board.settle::<R>(&nodes[..2], 4).await;
+    assert_eq!(finished.len(), 2);
+    finish::<R, _>("a shutdown", nodes[0].shutdown_within(10 * TIMEOUT)).await;
+    board.settle::<R>(&nodes[1..2], 4).await;
+    wait_until::<R>("four shards and `run` have ended", || finished.len() == 5).await;
+    assert!((0..5).all(|_| finished.try_recv() == Ok(true)));
+    shutdown::<R>(nodes).await;
+}
+
+/// A node may have 1,024 open requests.
+pub async fn one_replica_runs_more_shards_than_it_may_request<R: Runtime>() {
+    let (nodes, board) = (group::<R>().await, Board::default());
+    let _replica = board.join::<R>(&nodes[0], 1500, LONG);
+    assert_eq!(board.settle::<R>(&nodes[..1], 1500).await, 1500);
+    assert_eq!(
+        nodes[0]
+            .stats()
+            .await
+            .expect("the node runs")
+            .lock_requests_failed,
+        0
+    );
+    shutdown::<R>(nodes).await;
+}
+
+/// Numbers out of range, and a number that differs from that of the earlier replicas, are errors.
+pub async fn shards_report_wrong_numbers<R: Runtime>() {
+    let (nodes, board) = (group::<R>().await, Board::default());
+    let _replica = board.join::<R>(&nodes[0], 4, LONG);
+    board.settle::<R>(&nodes[..1], 4).await;
+    let other = ShardError::OtherCount { own: 5, others: 4 };
+    for (count, error) in [
+        (0, ShardError::Count(0)),
+        (10_001, ShardError::Count(10_001)),
+        (5, other),
+    ] {
+        let shards = nodes[1].shards("s", count);
+        assert_eq!(shards.owner(0).await, Err(error));
+        assert_eq!(
+            finish::<R, _>("an error", shards.run(|_, _| pending())).await,
+            Err(error)
+        );
+    }
+    let beyond = nodes[1]
+        .shards("s", 4)
+        .request(4, &nodes[1].topic::<(), ()>("t"), &())
+        .await;
+    assert_eq!(
+        beyond,
+        Err(TopicError::Shard(ShardError::NoSuchShard { shard: 4, count: 4 }))
+    );
+    assert_eq!(board.settle::<R>(&nodes[..1], 4).await, 0);
+    shutdown::<R>(nodes).await;
+}
+
+/// Ten replicas with 1,000 shards are replaced one by one. This measures time, so it is only for the simulator.
+pub async fn shards_pause_briefly_when_replicas_are_replaced<R: Runtime>() {
+    let config = || -> Config { crate::config().best_effort_locks(true) };
+    let (mut nodes, board) = (crate::cluster::<R>(10, config).await, Board::default());
+    let ttl = config().max_ttl;
+    super::wait_for_locks::<R>(&nodes).await;
+    let mut replicas: Vec<_> = nodes
+        .iter()
+        .map(|node| board.join::<R>(node, 1000, ttl))
+        .collect();
+    board.settle::<R>(&nodes, 1000).await;
+    board.record().longest_pause = Duration::ZERO;
+    for _ in 0..10 {
+        let node = crate::start::<R>(config().seed(nodes[9].local_addr().to_string())).await;
+        replicas.push(board.join::<R>(&node, 1000, ttl));
+        nodes.push(node);
+        let starts = board.settle::<R>(&nodes, 1000).await;
+        nodes.remove(0).shutdown().await;
+        let starts = starts.max(board.settle::<R>(&nodes, 1000).await);
+        assert!(starts < 150, "{starts}");
+    }
+    let pause = board.record().longest_pause;
+    assert!(pause < Duration::from_millis(100), "{pause:?}");
+    shutdown::<R>(nodes).await;
+}

@@ -1,0 +1,223 @@
+//! Topics, and messages of a node to itself.
+
+use crate::{Runtime, TIMEOUT, cluster, config, finish, local_config, shutdown, spawn_until_dropped, within};
+use core::future::pending;
+use core::time::Duration;
+use quorate::messages::{DeliveryError, HandlerError};
+use quorate::{Bytes, Closed, SendError, TopicError};
+use serde::{Deserialize, Serialize};
+use smol::future::zip;
+
+/// Two modules and a reader of plain messages each get their own messages, in order, from all nodes.
+pub async fn topics_keep_their_messages_apart<R: Runtime>() {
+    let nodes = cluster::<R>(3, local_config).await;
+    let (sender, seen) = async_channel::unbounded();
+    let mut tasks = Vec::new();
+    for node in &nodes[..2] {
+        let (id, sender) = (node.id(), sender.clone());
+        let double = node.topic::<u32, u32>("double");
+        tasks.push(spawn_until_dropped::<R>(
+            double.serve(|n, _| async move { Ok(2 * n) }),
+        ));
+        let notes = node.topic::<u32, ()>("notes").serve(move |n, caller| {
+            sender.try_send((id, caller.from, n)).expect("open");
+            async { Ok(()) }
+        });
+        tasks.push(spawn_until_dropped::<R>(notes));
+    }
+    let (node, id) = (&nodes[0], nodes[0].id());
+    let (double, notes) = (node.topic::<u32, u32>("double"), node.topic::<u32, ()>("notes"));
+    for to in [id, nodes[1].id()] {
+        for n in 0..20 {
+            assert_eq!(notes.send(to, &n).await, Ok(()));
+            assert_eq!(double.request(to, &n).await, Ok(2 * n));
+        }
+        for n in 0..20 {
+            assert_eq!(finish::<R, _>("a note", seen.recv()).await, Ok((to, id, n)));
+        }
+    }
+    let answers = double.request_all(&4).await.expect("sent");
+    let deliveries = notes.broadcast(&4).await.expect("sent");
+    assert_eq!((answers.len(), deliveries.len()), (3, 3));
+    for (answer, delivery) in answers.into_iter().zip(deliveries) {
+        let serves = |id| {
+            if id == nodes[2].id() {
+                Err(TopicError::NotServed)
+            } else {
+                Ok(())
+            }
+        };
+        assert_eq!(answer.result, serves(answer.from).map(|()| 8));
+        assert_eq!(delivery.result, serves(delivery.from));
+    }
+    // A plain request is not taken for a topic, whatever its bytes are.
+    let disguised = b"\xffqt\x01\x01\x06double\x004";
+    let mut messages = nodes[1].messages();
+    let echo = async {
+        let request = messages.next().await.expect("open");
+        let payload = request.payload.clone();
+        request.reply(payload).await.expect("accepted");
+    };
+    let asked = zip(node.request(nodes[1].id(), disguised, TIMEOUT), echo);
+    assert_eq!(
+        finish::<R, _>("an echo", asked).await.0,
+        Ok(Bytes::from_static(disguised))
+    );
+    shutdown::<R>(nodes).await;
+}
+
+/// Each failure reaches the caller before the timeout, and the topic still works afterwards.
+pub async fn request_fails_with_reason_when_handler_does_not_reply<R: Runtime>() {
+    let nodes = cluster::<R>(2, || local_config().max_message_size(1000_usize)).await;
+    let to = nodes[1].id();
+    for node in &nodes {
+        let (begin, begun) = async_channel::bounded(1);
+        let served = nodes[1].topic::<String, String>("t").concurrency(1);
+        let serving = spawn_until_dropped::<R>(served.serve(move |text, _| {
+            let begin = begin.clone();
+            async move {
+                match &*text {
+                    "fail" => Err(HandlerError::from("no disk")),
+                    // This function does not print the panic.
+                    "panic" => std::panic::resume_unwind(Box::new("a bug")),
+                    "large" => Ok("x".repeat(1000)),
+                    "hang" => zip(begin.send(()), pending()).await.1,
+                    _ => Ok(text),
+                }
+            }
+        }));
+        assert_eq!(
+            served.serve(|_, _| pending()).await,
+            Err(TopicError::AlreadyServed)
+        );
+        let topic = node.topic::<String, String>("t").timeout(10 * TIMEOUT);
+        let ask = async |text: &str| finish::<R, _>(text, topic.request(to, &text.into())).await;
+        assert_eq!(ask("fail").await, Err(TopicError::Failed("no disk".into())));
+        assert_eq!(ask("panic").await, Err(TopicError::Panicked("a bug".into())));
+        assert!(matches!(ask("large").await, Err(TopicError::BadReply(text)) if text.contains("1000")));
+        let unreadable = node
+            .topic::<u32, String>("t")
+            .request(to, &1)
+            .await
+            .expect_err("a number");
+        assert!(matches!(unreadable, TopicError::BadRequest(_)) && !unreadable.may_have_run());
+        let unreadable = node
+            .topic::<String, u32>("t")
+            .request(to, &"a".into())
+            .await
+            .expect_err("a text");
+        assert!(matches!(unreadable, TopicError::BadReply(_)) && unreadable.may_have_run());
+        assert_eq!(ask("fine").await, Ok("fine".into()));
+
+        let end = async {
+            begun.recv().await.expect("the handler has begun");
+            let (waiting, ()) = zip(ask("waits"), async {
+                // This message follows the waiting request into the queue.
+                topic.send(to, &"last".into()).await.expect("queued");
+                drop(serving);
+            })
+            .await;
+            waiting
+        };
+        assert_eq!(
+            zip(ask("hang"), end).await,
+            (Err(TopicError::Dropped), Err(TopicError::NotServed))
+        );
+    }
+    let nameless = nodes[0].byte_topic("").send(to, &Bytes::new()).await;
+    assert_eq!(nameless, Err(TopicError::Name { len: 0 }));
+    shutdown::<R>(nodes).await;
+}
+
+/// A topic whose handler hangs refuses further messages, and does not hold up another topic.
+pub async fn sender_gets_error_when_queue_of_topic_is_full<R: Runtime>() {
+    let nodes = cluster::<R>(2, local_config).await;
+    let (to, empty) = (nodes[1].id(), Bytes::new());
+    let unpolled = nodes[1].byte_topic("stuck").serve(|_, _| pending());
+    let _serving =
+        spawn_until_dropped::<R>(nodes[1].byte_topic("echo").serve(|bytes, _| async { Ok(bytes) }));
+    let stuck = nodes[0].byte_topic("stuck");
+    for _ in 0..1024 {
+        assert_eq!(stuck.send(to, &empty).await, Ok(()));
+    }
+    assert_eq!(stuck.send(to, &empty).await, Err(TopicError::QueueFull));
+    assert_eq!(nodes[0].byte_topic("echo").request(to, &empty).await, Ok(empty));
+    drop(unpolled);
+    shutdown::<R>(nodes).await;
+}
+
+/// Plain messages that the receiver does not read delay the topics of their sender, and of no other node.
+pub async fn unread_messages_hold_up_only_their_sender<R: Runtime>() {
+    let nodes = cluster::<R>(3, local_config).await;
+    let (to, empty) = (nodes[0].id(), Bytes::new());
+    let _serving =
+        spawn_until_dropped::<R>(nodes[0].byte_topic("echo").serve(|bytes, _| async { Ok(bytes) }));
+    // The queue of `messages` has room for 256 of them.
+    for _ in 0..300 {
+        nodes[1].send_to(to, "unread").await.expect("queued");
+    }
+    for node in [&nodes[0], &nodes[2]] {
+        assert_eq!(
+            node.byte_topic("echo").request(to, &empty).await,
+            Ok(Bytes::new())
+        );
+    }
+    let topic = nodes[1].byte_topic("echo");
+    let mut held_up = Box::pin(topic.request(to, &empty));
+    assert_eq!(
+        within::<R, _>(Duration::from_millis(300), &mut held_up).await,
+        None
+    );
+    let mut messages = nodes[0].messages();
+    for _ in 0..300 {
+        finish::<R, _>("a message", messages.next()).await.expect("open");
+    }
+    assert_eq!(held_up.await, Ok(empty));
+    shutdown::<R>(nodes).await;
+}
+
+/// Two versions of a service understand each other during a rolling update.
+pub async fn request_is_read_when_fields_are_added<R: Runtime>() {
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct Old {
+        amount: u64,
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    struct New {
+        note: Option<String>,
+        amount: u64,
+    }
+    let nodes = cluster::<R>(2, local_config).await;
+    let _serving = spawn_until_dropped::<R>(nodes[1].topic("t").serve(|old: Old, _| async { Ok(old) }));
+    let (note, amount) = (Some("new".into()), u64::MAX);
+    let reply = nodes[0]
+        .topic("t")
+        .request(nodes[1].id(), &New { note, amount })
+        .await;
+    assert_eq!(reply, Ok(New { note: None, amount }));
+    shutdown::<R>(nodes).await;
+}
+
+/// Plain messages and requests to the own node keep their order, time out, and end when the node leaves.
+pub async fn node_addresses_itself<R: Runtime>() {
+    let node = crate::start::<R>(config()).await;
+    let (id, mut messages) = (node.id(), node.messages());
+    node.cast(id, "first").await.expect("the node runs");
+    assert_eq!(node.send_to(id, "second").await, Ok(()));
+    let read = async {
+        for expected in ["first", "second", "third"] {
+            let message = messages.next().await.expect("open");
+            assert_eq!((message.from, &*message.payload), (id, expected.as_bytes()));
+            assert_eq!(message.reply("reply").await.is_ok(), expected == "third");
+        }
+    };
+    let (reply, ()) = finish::<R, _>("a reply", zip(node.request(id, "third", TIMEOUT), read)).await;
+    assert_eq!(reply, Ok("reply".into()));
+    let late = finish::<R, _>("a timeout", node.request(id, "late", Duration::from_millis(50))).await;
+    assert_eq!(late, Err(SendError::Undelivered(DeliveryError::Timeout)));
+    let open = zip(node.request(id, "open", 10 * TIMEOUT), node.shutdown());
+    assert_eq!(
+        finish::<R, _>("the end", open).await.0,
+        Err(SendError::Closed(Closed))
+    );
+}
