@@ -32,12 +32,15 @@ pub use crate::recording::Observation;
 const VIEWER: &str = include_str!("html/viewer.html");
 const STYLE: &str = include_str!("html/viewer.css");
 /// The parts of one JavaScript module.
-const SCRIPT: [&str; 6] = [
+const SCRIPT: [&str; 9] = [
     include_str!("html/model.js"),
+    include_str!("html/labels.js"),
+    include_str!("html/faults.js"),
     include_str!("html/lanes.js"),
     include_str!("html/locks.js"),
     include_str!("html/picture.js"),
     include_str!("html/panel.js"),
+    include_str!("html/header.js"),
     include_str!("html/viewer.js"),
 ];
 
@@ -52,7 +55,7 @@ pub struct About<'a> {
     pub trace_hash: u64,
     /// The schedule as text, to be displayed and copied. Empty if there is none.
     pub schedule: &'a str,
-    /// The violations of the run.
+    /// The violations of the run. They are the verdict at the top of the page.
     pub violations: &'a [Violation],
 }
 
@@ -151,13 +154,16 @@ fn data(recording: &Recording, about: &About<'_>) -> Value {
                 *event.detail
             ])
         });
+    // A program can fail later than the last event that was recorded.
+    let violation_times = about.violations.iter().map(|violation| violation.at);
+    let end = violation_times.fold(recording.end, Duration::max);
     json!({
         "title": about.title,
         "seed": format!("{:#x}", about.seed),
         "traceHash": format!("{:016x}", about.trace_hash),
         "real": recording.is_real,
         "schedule": about.schedule,
-        "end": time(recording.end),
+        "end": time(end),
         "hosts": recording.hosts,
         "outcomes": FlightOutcome::NAMES,
         "classes": Class::NAMES,

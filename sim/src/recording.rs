@@ -411,7 +411,12 @@ impl Observer for Recording {
                 self.record_table(world, node);
             }
             SimEvent::RecordStored { node, record } => {
-                self.record_event(Some(node), Class::Quorum, "witness", record.to_owned());
+                self.record_event(
+                    Some(node),
+                    Class::Outcome,
+                    "writes to the witness",
+                    record.to_owned(),
+                );
             }
             // Timers fire and nodes read the witness often, and mostly without a visible effect. A deletion is a fault.
             SimEvent::Woke { .. }

@@ -1,10 +1,19 @@
-// Lanes: the processes of each host, how right their views are, and what they said and were told.
+// Lanes: the processes of each host, the correctness of their views, and their events.
 
 /** What is most worth a sign, where there is room for one only. */
-const CLASS_RANK = ["quorum", "left", "trouble", "process", "joined", "fault", "failure", "message", "outcome"];
+const CLASS_RANK = ["process", "trouble", "quorum", "left", "joined", "fault", "failure", "message", "outcome"];
 const classRank = run.classes.map((name) => CLASS_RANK.indexOf(name));
-/** From this rank on there may be so many that only a single event gets a label. */
+/** From this rank on, events are routine. They get labels only where a lane has few events in sight. */
 const COMMON = CLASS_RANK.indexOf("failure");
+/** A start is routine too, because the line of the process shows it. */
+const rankOf = (event) => (["started", "ready"].includes(event.label) ? COMMON : classRank[event.cls]);
+/** A lane has few events if it has this many pixels for each. */
+const PIXELS_PER_EVENT = 30;
+/** A lane does not repeat a label within this distance, in pixels. */
+const REPEAT_DISTANCE = 240;
+/** Distance of the lowest row of labels from the line of a process, in pixels. The bands of locks are in between. */
+const LABELS_ABOVE = 24;
+const LABEL_ROW = 14;
 const HATCH = 5;
 
 /** Draws the sign of a class of events at a place. */
@@ -78,8 +87,8 @@ function drawLocks(ctx, lane, place, at, colours) {
     if (b < a) continue;
     const width = Math.max(1, b - a);
     ctx.fillStyle = lock.isLocal ? colours.held : colours.leased;
-    if (lock.isLocal) ctx.fillRect(a, y - 21, width, 10);
-    else ctx.fillRect(a, y - 10, width, 3);
+    if (lock.isLocal) ctx.fillRect(a, y - 16, width, 6);
+    else ctx.fillRect(a, y - 9, width, 2);
   }
 }
 
@@ -102,7 +111,7 @@ function drawPause(ctx, a, b, y, colours) {
   ctx.restore();
 }
 
-function drawEnds(ctx, process, from, to, { y, left, right }, colours) {
+function drawEnds(ctx, process, from, to, { y, left, right, labels }, colours) {
   if (from >= left && from <= right) {
     ctx.fillStyle = colours.process;
     ctx.fillRect(from - 1, y - 8, 3, 16);
@@ -115,14 +124,8 @@ function drawEnds(ctx, process, from, to, { y, left, right }, colours) {
     else { ctx.moveTo(to, y - 8); ctx.lineTo(to, y + 8); }
     ctx.stroke();
   }
-  const room = Math.min(to, right) - Math.max(from, left);
-  ctx.font = "600 11px system-ui, sans-serif";
-  const name = process.member ? process.label : `${process.label} (stranger)`;
-  if (room > ctx.measureText(name).width + 8) {
-    ctx.fillStyle = colours.text;
-    ctx.textBaseline = "top";
-    ctx.fillText(name, Math.max(from, left) + 4, y + 16);
-  }
+  const names = process.member ? [process.label] : [`${process.label} (stranger)`, process.label];
+  labels.add(names, Math.max(from, left), y + 21, { colour: colours.text, font: FONTS.bold, until: to + 4 });
 }
 
 /** Puts events that are less than a sign apart together; returns the groups of a lane. */
@@ -134,7 +137,7 @@ function groupSigns(list, at, left, right) {
     const last = groups[groups.length - 1];
     if (last && x - last.x < 9) {
       last.all.push(entry);
-      if (classRank[entry.cls] < classRank[last.best.cls]) last.best = entry;
+      if (rankOf(entry) < rankOf(last.best)) last.best = entry;
     } else groups.push({ x, best: entry, all: [entry] });
   }
   return groups;
@@ -145,7 +148,7 @@ function drawSigns(ctx, list, place, at, colours, selected) {
   const groups = groupSigns(list, at, place.left, place.right);
   for (const group of groups) {
     group.y = place.y;
-    const r = classRank[group.best.cls] >= COMMON ? 3.2 : 5;
+    const r = rankOf(group.best) >= COMMON ? 3.2 : 5;
     if (group.all.includes(selected)) {
       ctx.fillStyle = colours.chosen;
       ctx.strokeStyle = colours.accent;
@@ -163,33 +166,25 @@ function drawSigns(ctx, list, place, at, colours, selected) {
 
 /** Labels are above the line in rows; the most important ones choose first. */
 function drawLabels(ctx, groups, place, colours, selected) {
-  const rows = Array.from({ length: Math.max(1, Math.floor((place.above - 12) / 13)) }, () => []);
-  ctx.font = "11px system-ui, sans-serif";
-  ctx.textBaseline = "bottom";
-  ctx.lineWidth = 1;
-  const rank = (group) => (group.all.includes(selected) ? -1 : classRank[group.best.cls]);
+  const rows = Math.max(1, Math.floor((place.above - LABELS_ABOVE + LABEL_ROW / 2) / LABEL_ROW));
+  const count = groups.reduce((sum, group) => sum + group.all.length, 0);
+  const isCrowded = count * PIXELS_PER_EVENT > place.right - place.left;
+  const rank = (group) => (group.all.includes(selected) ? -1 : rankOf(group.best));
+  const written = [];
   for (const group of [...groups].sort((a, b) => rank(a) - rank(b) || a.x - b.x)) {
+    if (isCrowded && rank(group) >= COMMON) break;
     const best = group.all.includes(selected) ? selected : group.best;
-    if (rank(group) >= COMMON && group.all.length > 2) continue;
-    const text = best.label;
-    const width = ctx.measureText(text).width;
-    const a = Math.max(place.left + 2, Math.min(group.x - 4, place.right - width - 2));
-    const row = rows.findIndex((taken) => taken.every(([from, to]) => a > to + 6 || a + width < from - 6));
-    if (row < 0) continue;
-    rows[row].push([a, a + width]);
-    const y = place.y - 10 - row * 13;
-    ctx.strokeStyle = colours[run.classes[best.cls]];
-    ctx.globalAlpha = 0.4;
-    ctx.beginPath();
-    ctx.moveTo(group.x, place.y - 4);
-    ctx.lineTo(group.x, y);
-    ctx.stroke();
-    ctx.globalAlpha = 0.82;
-    ctx.fillStyle = colours.back;
-    ctx.fillRect(a - 2, y - 12, width + 4, 12);
-    ctx.globalAlpha = 1;
-    ctx.fillStyle = colours[run.classes[best.cls]];
-    ctx.fillText(text, a, y);
+    if (isCrowded && written.some(({ text, x }) => text === best.label && Math.abs(x - group.x) < REPEAT_DISTANCE)) continue;
+    const colour = colours[run.classes[best.cls]];
+    const style = { colour, back: colours.back, slides: true, gap: isCrowded ? 24 : 6 };
+    let label = null;
+    for (let row = 0; row < rows && !label; row++) {
+      label = place.labels.add([best.label], group.x - 3, place.y - LABELS_ABOVE - row * LABEL_ROW, style);
+    }
+    if (!label) continue;
+    written.push(label);
+    ctx.fillStyle = colour;
+    ctx.fillRect(group.x - 0.5, label.y, 1, place.y - label.y);
   }
 }
 
@@ -206,6 +201,8 @@ function drawDensity(ctx, list, lanes, at, { left, right, height }, colours) {
     bucket.by[flight.outcome]++;
     most = Math.max(most, ++bucket.total);
   }
+  // The bars are pale, because they are the background of the locks and the labels.
+  ctx.globalAlpha = 0.3;
   for (const { lane, x, total, by } of buckets.values()) {
     // The square root shows single datagrams beside hundreds.
     const tall = Math.sqrt(total / most) * height;
@@ -218,5 +215,5 @@ function drawDensity(ctx, list, lanes, at, { left, right, height }, colours) {
       y -= part;
     });
   }
-  return most;
+  ctx.globalAlpha = 1;
 }

@@ -1,8 +1,9 @@
 // A lane for each lock: its holders, its waiters, and the times without a grant.
 
-const LOCK_LANE = 52;
-/** Maximum number of lanes. The filter finds the other locks. */
-const MAX_LOCK_LANES = 8;
+const LOCK_LANE = 50;
+/** Numbers of lanes in the first view, and after a click on the button. The filter finds the other locks. */
+const FEW_LOCK_LANES = 5;
+const MAX_LOCK_LANES = 100;
 const hostColour = (host) => `hsl(${(205 + host * 137.5) % 360} 62% 68%)`;
 
 /** Gives holds that overlap a row each. */
@@ -41,26 +42,48 @@ function queueOf(key, holds, requests) {
   return { queue, stalls };
 }
 
-/** All locks, the busiest first. */
+/** Puts one space around each word, so that a search in the result finds only whole words. */
+const asWords = (text) => ` ${text} `.replace(/[\s"'`,.:;()]+/g, " ");
+
+/** All locks. Those that a violation names come first, and then those that were held or awaited longest. */
 const lockLanes = [...groupBy([...locks.filter((lock) => lock.isLocal), ...waits], (period) => period.key)]
-  .sort((a, b) => b[1].length - a[1].length)
   .map(([key, periods]) => {
     const [holds, requests] = ["hold", "wait"].map((type) => periods.filter((period) => period.type === type));
     stackHolds(holds);
     const { queue, stalls } = queueOf(key, holds, requests);
     const most = queue.reduce((most, step) => Math.max(most, step.waiters), 1);
     const longest = stalls.reduce((longest, stall) => Math.max(longest, stall.end - stall.at), 0);
-    return { key, holds, queue, stalls, most, longest };
-  });
+    const busyTime = [...holds, ...stalls].reduce((sum, period) => sum + period.end - period.at, 0);
+    const isNamed = violations.some(({ what }) => asWords(what).includes(asWords(key)));
+    const firstUse = periods.reduce((first, period) => Math.min(first, period.at), run.end);
+    return { key, holds, queue, stalls, most, longest, busyTime, isNamed, firstUse };
+  })
+  .sort((a, b) => b.isNamed - a.isNamed || b.busyTime - a.busyTime);
 
-/** Returns the lanes whose key contains one of the words, or else the busiest. */
-function chooseLockLanes(words) {
-  const named = lockLanes.filter(({ key }) => words.some((word) => key.toLowerCase().includes(word)));
-  return (named.length > 0 ? named : lockLanes).slice(0, MAX_LOCK_LANES).sort((a, b) => a.key.localeCompare(b.key));
+/** Returns up to `count` lanes. If some keys contain all of the words, or else one of them, only these are chosen. */
+function chooseLockLanes(words, count) {
+  const matching = (test) => lockLanes.filter(({ key }) => words[test]((word) => key.toLowerCase().includes(word)));
+  const lanes = [matching("every"), matching("some")].find((found) => found.length > 0) ?? lockLanes;
+  return lanes.slice(0, count).sort((a, b) => b.isNamed - a.isNamed || a.key.localeCompare(b.key, "en", { numeric: true }));
+}
+
+/** Writes the key of a lane, which is shortened in the middle if necessary, and its numbers. */
+function labelLockLane(lane, { y, left, right, labels }, colours) {
+  const keys = [lane.key, ...[24, 12, 6].map((kept) => `${lane.key.slice(0, kept)}…${lane.key.slice(-kept)}`)];
+  const { back } = colours;
+  const key = labels.add(keys, left + 2, y + 8, { colour: colours.text, back, font: FONTS.bold, until: (left + 2 * right) / 3 });
+  if (!key) return;
+  // The lane of a lock that is used only at the end looks empty.
+  const since = lane.firstUse > run.end * 0.95 ? ` since ${timeText(lane.firstUse, 1e8)}` : "";
+  const grants = counted(lane.holds.length, "grant") + since;
+  const stall = lane.longest > 0 ? [`${grants}, longest wait without a holder ${spanText(lane.longest)}`] : [];
+  labels.add([...stall, grants], key.x + key.width + 4, y + 8, { colour: colours.dim, back, font: FONTS.small });
 }
 
 /** Draws the lane of a lock below `y`. Adds its rectangles to `boxes`, for the pointer. */
-function drawLockLane(ctx, lane, { y, left, right }, at, colours, boxes) {
+function drawLockLane(ctx, lane, place, at, colours, boxes) {
+  const { y, left, right, labels } = place;
+  labelLockLane(lane, place, colours);
   const box = (entry, top, height, colour, minWidth) => {
     const [a, b] = [Math.max(left, at(entry.at)), Math.min(right, at(entry.end))];
     if (b < a) return null;
@@ -72,17 +95,13 @@ function drawLockLane(ctx, lane, { y, left, right }, at, colours, boxes) {
   /** Writes the first text that fits. */
   const label = (drawn, colour, texts) => {
     if (!drawn || drawn.height < 9 || drawn.b - drawn.a < 14) return;
-    ctx.fillStyle = colour;
-    const text = texts().find((text) => ctx.measureText(text).width + 4 <= drawn.b - drawn.a);
-    ctx.fillText(text ?? "", drawn.a + 2, drawn.top + drawn.height / 2 + 0.5);
+    labels.add(texts(), drawn.a, drawn.top + drawn.height / 2, { colour, font: FONTS.small, until: drawn.b });
   };
-  ctx.font = "10px system-ui, sans-serif";
-  ctx.textBaseline = "middle";
   ctx.fillStyle = colours.line;
   ctx.fillRect(left, y, right - left, 1);
   for (const step of lane.queue) {
-    const drawn = box(step, y + 39, (11 * step.waiters) / lane.most, colours["view-alone"], 0);
-    label(drawn && { ...drawn, height: 11 }, colours.text, () => [`${step.waiters} waiting`, `${step.waiters}`]);
+    const drawn = box(step, y + 39, (10 * step.waiters) / lane.most, colours["view-alone"], 0);
+    label(drawn && { ...drawn, height: 11 }, colours.text, () => [`${step.waiters} waiting`]);
   }
   for (const stall of lane.stalls) {
     const length = stall.end - stall.at;
@@ -105,7 +124,4 @@ function drawLockLane(ctx, lane, { y, left, right }, at, colours, boxes) {
     ctx.globalAlpha = 1;
     label(drawn, "#11151b", () => [`${hold.who} #${hold.token}`, `${hold.who} …${hold.token.slice(-4)}`, hold.who]);
   }
-  ctx.fillStyle = colours.dim;
-  const facts = `${lane.holds.length} grants, longest wait without a holder ${spanText(lane.longest)}`;
-  ctx.fillText(`${lane.key}: ${facts}`, left + 4, y + 9);
 }

@@ -18,6 +18,7 @@ for (const [node, from, to] of run.pauses) {
 const lockPeriod = (type, at, end, node, key) => ({
   type, at, key,
   end: end === NONE ? run.end : end,
+  open: end === NONE,
   lane: processes.get(node)?.host ?? OUTSIDE,
   who: processes.get(node)?.label ?? "?",
 });
@@ -31,8 +32,10 @@ const locks = run.locks.map(([at, end, node, isLocal, key, token]) => ({
   text: `${key} #${token}`,
 }));
 const waits = run.waits.map((wait) => lockPeriod("wait", ...wait));
+/** Returns whether a fault, a hold or a wait lasts at a time. An open period includes the end of the run. */
+const covers = (period, t) => period.at <= t && (t < period.end || period.open);
 /** Returns the processes that wait for a lock at a time, in the order of their requests. */
-const waitersAt = (key, t) => waits.filter((w) => w.key === key && w.at <= t && t < w.end).map((w) => w.who).join(", ");
+const waitersAt = (key, t) => waits.filter((w) => w.key === key && covers(w, t)).map((w) => w.who).join(", ");
 const labelOf = (node) => processes.get(node)?.label ?? "?";
 const endOf = (process) => (process.ended === NONE ? run.end : process.ended);
 const isThere = (process, t) => process.started <= t && (process.ended === NONE || t < process.ended);
@@ -44,7 +47,8 @@ const faults = run.faults.map(([from, to, text, hosts], number) => ({
   end: to === NONE ? run.end : to,
   open: to === NONE,
   name: text.split(" ")[0],
-  text,
+  // As in a schedule, a missing `from` or `to` means all hosts.
+  text: text.replace(/ (from|to)=\*/g, ""),
   hosts: new Set(hosts),
 }));
 
@@ -68,7 +72,10 @@ const events = run.events.map(([at, node, cls, label, detail]) => ({
   detail,
 }));
 
-const violations = run.violations.map(([at, by, what]) => ({ type: "violation", at, end: at, by, what }));
+/** Adds the labels of the timeline to a checker's text, which numbers the processes: "process 7 (2b)". */
+const withLabels = (text) =>
+  text.replace(/\bprocess (\d+)(?= on host)/g, (words, node) => (processes.has(+node) ? `${words} (${labelOf(+node)})` : words));
+const violations = run.violations.map(([at, by, what]) => ({ type: "violation", at, end: at, by, what: withLabels(what) }));
 
 const usesOutside = flights.some((f) => f.from === OUTSIDE || f.to === OUTSIDE);
 const laneCount = run.hosts + (usesOutside ? 1 : 0);
@@ -117,7 +124,7 @@ const VIEW_TEXTS = {
 function judge(process, other, what, t) {
   if (other === process) return "self";
   const there = isThere(other, t) && other.member && process.member;
-  // Whoever is saying goodbye may be listed, and need not be.
+  // A process that is leaving may be listed, and need not be.
   const stays = other.leaving === NONE || t < other.leaving;
   if (what === 0) return there && stays ? "misses" : "absent";
   if (!there) return "ghost";
@@ -166,6 +173,8 @@ function timeText(t, step = 1_000_000) {
   const digits = Math.min(9, Math.max(0, Math.ceil(9 - Math.log10(Math.max(1, step)) - 1e-9)));
   return `${(t / 1e9).toFixed(digits)} s`;
 }
+
+const counted = (count, noun, plural = `${noun}s`) => `${count} ${count === 1 ? noun : plural}`;
 
 function spanText(ns) {
   if (ns < 1e6) return `${+(ns / 1e3).toFixed(1)} µs`;

@@ -11,26 +11,11 @@ function make(tag, className = "", text = "", ...children) {
   return element;
 }
 
-const MAX_VERDICTS = 3;
-
-function showHeader() {
-  document.title = run.title || "A run of quorate";
-  $("title").textContent = document.title;
-  const fact = (name, value) => make("span", "", `${name} `, make("b", "", String(value)));
-  $("facts").append(
-    fact("seed", run.seed), run.real ? fact("hosts", "real") : fact("trace hash", run.traceHash), fact("lasted", timeText(run.end)),
-    fact("processes", run.processes.length), fact("datagrams", flights.length), fact("events", events.length),
-  );
-  for (const violation of violations.slice(0, MAX_VERDICTS)) {
-    $("verdict").append(make("p", "", `Violation at ${timeText(violation.at)}, found by ${violation.by}: ${violation.what}`));
-  }
-  const more = violations.length - MAX_VERDICTS;
-  if (more > 0) $("verdict").append(make("p", "", `And ${more} more. V goes to the next violation.`));
+/** Fills the parts outside of the header that never change. */
+function showFixedParts() {
   const out = Object.entries(run.leftOut).filter(([, count]) => count > 0)
     .map(([what, count]) => (what === "datagrams" ? `${count} datagrams far from faults and violations (shaded)` : `the first ${count} ${what}`));
-  if (lockLanes.length > MAX_LOCK_LANES) out.push(`the lanes of ${lockLanes.length - MAX_LOCK_LANES} locks (type a key into the filter)`);
-  if (out.length > 0) $("verdict").append(make("p", "left-out", `Left out for want of room: ${out.join(", ")}.`));
-  $("jump").hidden = violations.length === 0;
+  if (out.length > 0) $("left-out").textContent = `Not recorded: ${out.join(", ")}.`;
   $("schedule").textContent = run.schedule;
   $("source").hidden = run.schedule === "";
   $("lane").append(new Option("all hosts", NONE));
@@ -137,12 +122,12 @@ function showViews(t) {
     tr.firstChild.title = process.name ? `${process.name}, ${process.id}` : process.id;
   }
   const had = (isLocal) => {
-    const there = locks.filter((lock) => lock.isLocal === isLocal && lock.at <= t && t < lock.end);
+    const there = locks.filter((lock) => lock.isLocal === isLocal && covers(lock, t));
     return there.length ? there.map((lock) => `${lock.text} (${lock.who})`).join("; ") : "none";
   };
   const held = run.locks.length ? [`Locks held: ${had(true)}`] : [];
   if (run.locks.length && !run.real) held.push(`Locks as leaders see them: ${had(false)}`);
-  const going = faults.filter((fault) => fault.at <= t && (t < fault.end || fault.open)).map((fault) => fault.text);
+  const going = faults.filter((fault) => covers(fault, t)).map((fault) => fault.text);
   const key = "● lists  ◐ suspects  ○ misses  ✝ lists a dead one";
   $("views").replaceChildren(table, make("p", "", wide ? "" : key), ...held.map((text) => make("p", "", text)), make("p", "", going.length ? `Faults: ${going.join("; ")}` : "No fault."));
 }

@@ -1,6 +1,6 @@
-// The timeline: where everything is, the arrows, the faults, and what is under the pointer.
+// The timeline: its layout, the arrows, the marks, and the entry under the pointer.
 
-const GUTTER = 74;
+const GUTTER = 64;
 const AXIS = 24;
 /** More arrows than these in sight are shown as bars, apart from the uncommon ones if those are few. */
 const MAX_ARROWS = 1_200;
@@ -10,46 +10,31 @@ const MAX_LABELLED = 60;
 const LOST_AT = 0.38;
 /** Where on an arrow its label may be. */
 const LABEL_AT = [0.3, 0.7, 0.5, 0.2, 0.8];
-const FAMILIES = {
-  host: ["rebind", "swap", "crash", "blackout", "pause", "slow", "leave", "rolling-update", "max-ttl", "stranger", "rotate", "unread", "kill", "rolling", "hasty",
-    "grow", "zero", "surge", "kill-most"],
-  clock: ["drift", "jump", "freeze", "wall"],
-  names: ["dns", "dns-silent", "dns-error", "dns-empty", "dns-stale", "witness", "delete-record", "witness-crash", "witness-cut"],
-};
-const familyOf = (name) => Object.keys(FAMILIES).find((family) => FAMILIES[family].includes(name)) ?? "network";
-
-/** Packs faults into rows so that none overlap; the same at every zoom. */
-const faultRows = (() => {
-  const rows = [];
-  for (const fault of faults) {
-    let row = rows.findIndex((end) => end <= fault.at);
-    if (row < 0) row = rows.push(0) - 1;
-    rows[row] = Math.max(fault.end, fault.at + (run.end * 3) / 100);
-    fault.row = row;
-  }
-  return rows.length;
-})();
+/** Pixels of a host's lane below its line, for the band of its view and the label of its process. */
+const BELOW_LINE = 29;
+const [MIN_LANE, MAX_LANE] = [62, 130];
 
 class Picture {
   constructor(canvas) {
     this.canvas = canvas;
     this.ctx = canvas.getContext("2d");
-    this.hits = { arrows: [], groups: [], bands: [], boxes: [] };
+    this.hits = { arrows: [], groups: [], boxes: [] };
     this.lockLanes = [];
   }
 
   /** Works out where everything goes in `width` by at least `height` pixels. */
   lay(width, height) {
-    const rowHeight = faultRows === 0 ? 0 : Math.max(7, Math.min(18, 150 / faultRows));
-    const locksTop = AXIS + faultRows * rowHeight + (faultRows ? 6 : 0);
+    if (width !== this.width) this.faultRows = layFaults(new Labels(this.ctx, GUTTER, width));
+    const locksTop = AXIS + this.faultRows.length * FAULT_ROW + (faults.length > 0 ? 4 : 0);
     const top = locksTop + this.lockLanes.length * LOCK_LANE;
-    const laneHeight = Math.max(58, Math.min(190, (height - top - 8) / Math.max(1, laneCount)));
+    const laneHeight = Math.max(MIN_LANE, Math.min(MAX_LANE, (height - top - 8) / Math.max(1, laneCount)));
     this.width = width;
     this.height = Math.max(height, top + laneHeight * laneCount + 8);
-    Object.assign(this, { rowHeight, locksTop, top, laneHeight });
+    Object.assign(this, { locksTop, top, laneHeight });
     this.left = GUTTER;
     this.right = width;
-    this.lanes = Array.from({ length: laneCount }, (_, lane) => top + laneHeight * (lane + 0.62));
+    this.above = Math.min(laneHeight - BELOW_LINE, laneHeight * 0.62);
+    this.lanes = Array.from({ length: laneCount }, (_, lane) => top + laneHeight * lane + this.above);
     const scale = devicePixelRatio || 1;
     const [w, h] = [Math.round(width * scale), Math.round(this.height * scale)];
     if (this.canvas.width !== w || this.canvas.height !== h) {
@@ -68,38 +53,44 @@ class Picture {
     const { ctx } = this;
     const scale = (this.right - this.left) / (state.to - state.from);
     const at = (t) => this.left + (t - state.from) * scale;
-    this.hits = { arrows: [], groups: [], bands: [], boxes: [] };
+    this.hits = { arrows: [], groups: [], boxes: [] };
+    this.labels = new Labels(ctx, this.left, this.right);
     ctx.fillStyle = colours.back;
     ctx.fillRect(0, 0, this.width, this.height);
     ctx.save();
     ctx.beginPath();
     ctx.rect(this.left, 0, this.right - this.left, this.height);
     ctx.clip();
+    this.labelViolations(at, colours);
     this.drawOutside(at, colours);
     this.drawAxis(state, at, colours);
     this.drawFaults(state, at, colours);
     this.lockLanes.forEach((lane, row) => {
-      const place = { y: this.locksTop + row * LOCK_LANE, left: this.left, right: this.right };
-      drawLockLane(ctx, lane, place, at, colours, this.hits.boxes);
+      drawLockLane(ctx, lane, this.placeAt(this.locksTop + row * LOCK_LANE), at, colours, this.hits.boxes);
     });
-    this.drawArrows(state, at, colours);
+    const arrowsInSight = this.drawArrows(state, at, colours);
     const lists = this.lanes.map(() => []);
     for (const entry of state.shown) {
       if (entry.type === "event" && entry.lane !== NONE && lists[entry.lane]) lists[entry.lane].push(entry);
     }
     this.lanes.forEach((y, lane) => {
-      const place = { y, left: this.left, right: this.right, above: this.laneHeight * 0.62 };
+      const place = this.placeAt(y);
       drawLocks(ctx, lane, place, at, colours);
       drawLives(ctx, lane, place, at, colours);
-    });
-    this.lanes.forEach((y, lane) => {
-      const place = { y, left: this.left, right: this.right, above: this.laneHeight * 0.62 };
       this.hits.groups.push(...drawSigns(ctx, lists[lane], place, at, colours, state.selected));
     });
-    if (this.hits.arrows.length <= MAX_LABELLED) this.labelArrows(this.hits.arrows, colours);
+    if (arrowsInSight <= MAX_LABELLED) this.labelArrows(this.hits.arrows, colours);
+    this.labelGaps(at, colours);
     this.drawMarks(state, at, colours);
+    this.labels.paint();
     ctx.restore();
     this.drawGutter(state, colours);
+  }
+
+  /** Returns what is needed to draw a row or a lane at the height `y`. */
+  placeAt(y) {
+    const { left, right, above, labels } = this;
+    return { y, left, right, above, labels };
   }
 
   /** Shades the times outside of the run, and those whose datagrams were left out. */
@@ -108,25 +99,34 @@ class Picture {
     ctx.fillStyle = colours.sheet;
     if (at(0) > this.left) ctx.fillRect(this.left, AXIS, at(0) - this.left, this.height);
     if (at(run.end) < this.right) ctx.fillRect(at(run.end), AXIS, this.right - at(run.end), this.height);
-    ctx.font = "11px system-ui, sans-serif";
-    ctx.textBaseline = "top";
     for (const [from, to] of run.gaps) {
       const [a, b] = [Math.max(this.left, at(from)), Math.min(this.right, at(to))];
-      if (b <= a) continue;
-      ctx.fillStyle = colours.sheet;
-      ctx.fillRect(a, this.top, b - a, this.height);
-      ctx.fillStyle = colours.dim;
-      if (b - a > 120) ctx.fillText("datagrams left out", a + 6, this.top + 2);
+      if (a < b) ctx.fillRect(a, this.top, b - a, this.height);
+    }
+  }
+
+  labelGaps(at, colours) {
+    for (const [from, to] of run.gaps) {
+      const style = { colour: colours.dim, until: at(to), gap: 6 };
+      this.labels.add(["datagrams left out"], Math.max(this.left, at(from)) + 4, this.top + 9, style);
+    }
+  }
+
+  /** Names violations on the axis. Their texts are in the header. */
+  labelViolations(at, colours) {
+    for (const violation of violations) {
+      const x = at(violation.at);
+      if (x < this.left || x > this.right) continue;
+      const style = { colour: colours.back, back: colours.bad, font: FONTS.large, slides: true, until: Math.max(x, this.left + 90) };
+      this.labels.add(["✖ violation"], x, AXIS / 2 + 3, style);
     }
   }
 
   drawAxis(state, at, colours) {
     const { ctx } = this;
-    const wish = ((state.to - state.from) * 110) / (this.right - this.left);
+    const wish = ((state.to - state.from) * 70) / (this.right - this.left);
     const power = 10 ** Math.floor(Math.log10(wish));
     const step = Math.max(1, [1, 2, 5, 10].map((n) => n * power).find((n) => n >= wish));
-    ctx.font = "11px system-ui, sans-serif";
-    ctx.textBaseline = "middle";
     ctx.lineWidth = 1;
     for (let t = Math.ceil(state.from / step) * step; t <= state.to; t += step) {
       const x = Math.round(at(t)) + 0.5;
@@ -135,8 +135,7 @@ class Picture {
       ctx.moveTo(x, AXIS - 5);
       ctx.lineTo(x, this.height);
       ctx.stroke();
-      ctx.fillStyle = colours.dim;
-      ctx.fillText(timeText(t, step), x + 4, AXIS / 2);
+      this.labels.add([timeText(t, step)], x + 1, AXIS / 2 + 3, { colour: colours.dim, gap: 4 });
     }
     ctx.strokeStyle = colours.line;
     ctx.strokeRect(this.left - 1, AXIS - 0.5, this.right, 0);
@@ -145,37 +144,20 @@ class Picture {
 
   drawFaults(state, at, colours) {
     const { ctx } = this;
-    ctx.font = "11px system-ui, sans-serif";
-    ctx.textBaseline = "middle";
+    const isChosen = (fault) => state.selected === fault || state.hovered === fault;
+    this.faultRows.forEach((bars, row) => {
+      drawFaultRow(ctx, bars, this.placeAt(AXIS + 3 + row * FAULT_ROW), at, colours, this.hits.boxes, isChosen);
+    });
     for (const fault of faults) {
-      const [from, to] = [at(fault.at), Math.max(at(fault.end), at(fault.at) + 3)];
-      if (to < this.left || from > this.right) continue;
-      const colour = colours[familyOf(fault.name)];
-      const [a, b] = [Math.max(this.left, from), Math.min(this.right, to)];
-      const y = AXIS + 3 + fault.row * this.rowHeight;
-      const chosen = state.selected === fault || state.hovered === fault;
-      ctx.fillStyle = ctx.strokeStyle = colour;
       // A fault of few hosts is tinted where it works; one of all would only make everything grey.
-      if (chosen || fault.hosts.size < run.hosts) {
-        ctx.globalAlpha = chosen ? 0.2 : 0.07;
-        for (const lane of fault.hosts) ctx.fillRect(a, this.top + lane * this.laneHeight, b - a, this.laneHeight);
-      }
-      ctx.globalAlpha = chosen ? 0.5 : 0.22;
-      ctx.fillRect(a, y, b - a, this.rowHeight - 2);
-      ctx.globalAlpha = 1;
-      ctx.lineWidth = chosen ? 2 : 1;
-      ctx.strokeRect(from + 0.5, y + 0.5, to - from - 1, this.rowHeight - 3);
-      this.hits.bands.push({ a, b, y, fault });
-      if (this.rowHeight >= 12 && b - a > 14) {
-        ctx.save();
-        ctx.beginPath();
-        ctx.rect(a, y, b - a - 3, this.rowHeight);
-        ctx.clip();
-        ctx.fillStyle = colours.text;
-        ctx.fillText(fault.text, a + 4, y + this.rowHeight / 2 - 0.5);
-        ctx.restore();
-      }
+      if (!isChosen(fault) && fault.hosts.size >= run.hosts) continue;
+      const [a, b] = [Math.max(this.left, at(fault.at)), Math.min(this.right, Math.max(at(fault.end), at(fault.at) + 2))];
+      if (b <= a) continue;
+      ctx.fillStyle = colours[familyOf(fault.name)];
+      ctx.globalAlpha = isChosen(fault) ? 0.2 : 0.06;
+      for (const lane of fault.hosts) ctx.fillRect(a, this.top + lane * this.laneHeight, b - a, this.laneHeight);
     }
+    ctx.globalAlpha = 1;
   }
 
   /** Returns the line of an arrow: to its end, or a part of the way for one that never arrives. */
@@ -183,13 +165,14 @@ class Picture {
     const [x1, y1, y3] = [at(flight.at), this.lanes[flight.from], this.lanes[flight.to]];
     const outcome = run.outcomes[flight.outcome];
     if (flight.end !== NONE) {
-      // What comes back to its own lane would have no length.
+      // An arrow to its own lane would have no length.
       return { flight, x1, y1, x2: at(flight.end), y2: y3 === y1 ? y1 - 16 : y3, ends: outcome === "undelivered" ? "cross" : "head" };
     }
     if (outcome === "under way") return { flight, x1, y1, x2: at(Math.max(run.end, flight.at)), y2: y1 + (y3 - y1) * 0.8, ends: "none" };
     return { flight, x1, y1, x2: at(flight.at + usualTravel * LOST_AT), y2: y1 === y3 ? y1 - 12 : y1 + (y3 - y1) * LOST_AT, ends: "cross" };
   }
 
+  /** Returns the number of datagrams in sight. */
   drawArrows(state, at, colours) {
     const { ctx } = this;
     const inSight = state.shown.filter(
@@ -204,7 +187,7 @@ class Picture {
     }
     const lines = list.map((flight) => this.lineOf(flight, at));
     this.hits.arrows = lines;
-    const clear = lines.length < 250;
+    const clear = inSight.length < 250;
     ctx.globalAlpha = clear ? 0.95 : 0.45;
     ctx.lineWidth = clear ? 1.5 : 1;
     const byOutcome = groupBy(lines, (l) => l.flight.outcome);
@@ -221,6 +204,7 @@ class Picture {
       ctx.lineWidth = 4;
       this.strokeArrows([this.lineOf(selected, at)], colours.accent, false);
     }
+    return inSight.length;
   }
 
   strokeArrows(lines, colour, dashed) {
@@ -255,26 +239,13 @@ class Picture {
   }
 
   labelArrows(lines, colours) {
-    const { ctx } = this;
-    ctx.font = "11px system-ui, sans-serif";
-    ctx.textBaseline = "middle";
-    const taken = [];
+    const isBetweenLanes = (y) => y > this.top + 6 && this.lanes.every((lane) => y < lane - LABELS_ABOVE || y > lane + 20);
     for (const { flight, x1, y1, x2, y2 } of lines) {
-      const text = flightText(flight);
-      const width = ctx.measureText(text).width;
-      const free = ([x, y]) =>
-        this.lanes.every((lane) => y < lane - 12 || y > lane + 21) &&
-        taken.every((box) => Math.abs(box.y - y) >= 13 || x > box.x + box.width + 4 || box.x > x + width + 4);
-      const place = LABEL_AT.map((share) => [x1 + (x2 - x1) * share + 5, y1 + (y2 - y1) * share]).find(free);
-      if (!place) continue;
-      const [x, y] = place;
-      taken.push({ x, y, width });
-      ctx.globalAlpha = 0.85;
-      ctx.fillStyle = colours.back;
-      ctx.fillRect(x - 2, y - 7, width + 4, 14);
-      ctx.globalAlpha = 1;
-      ctx.fillStyle = colours[run.outcomes[flight.outcome]];
-      ctx.fillText(text, x, y);
+      const style = { colour: colours[run.outcomes[flight.outcome]], back: colours.back, gap: 4 };
+      for (const share of LABEL_AT) {
+        const [x, y] = [x1 + (x2 - x1) * share + 3, y1 + (y2 - y1) * share];
+        if (isBetweenLanes(y) && this.labels.add([flightText(flight)], x, y, style)) break;
+      }
     }
   }
 
@@ -291,24 +262,7 @@ class Picture {
       ctx.stroke();
       ctx.setLineDash([]);
     };
-    for (const violation of violations) {
-      bar(violation.at, colours.bad, 3, []);
-      const text = `✖ ${violation.by}: ${violation.what}`;
-      ctx.font = "600 12px system-ui, sans-serif";
-      const width = Math.min(460, ctx.measureText(text).width + 12);
-      const x = Math.max(this.left, Math.min(at(violation.at), this.right - width));
-      if (at(violation.at) < this.left || at(violation.at) > this.right) continue;
-      ctx.fillStyle = colours.bad;
-      ctx.fillRect(x, this.top + 2, width, 20);
-      ctx.fillStyle = colours.back;
-      ctx.textBaseline = "middle";
-      ctx.save();
-      ctx.beginPath();
-      ctx.rect(x, this.top, width - 6, 24);
-      ctx.clip();
-      ctx.fillText(text, x + 6, this.top + 12);
-      ctx.restore();
-    }
+    for (const violation of violations) bar(violation.at, colours.bad, 3, []);
     bar(state.cursor, colours.accent, 1.5, [4, 3]);
     ctx.fillStyle = colours.accent;
     ctx.beginPath();
@@ -322,35 +276,28 @@ class Picture {
     const { ctx } = this;
     ctx.fillStyle = colours.back;
     ctx.fillRect(0, 0, this.left - 1, this.height);
-    ctx.textBaseline = "middle";
-    ctx.fillStyle = colours.dim;
-    ctx.font = "11px system-ui, sans-serif";
-    ctx.fillText("true time", 10, AXIS / 2);
-    if (faults.length > 0) ctx.fillText("faults", 10, AXIS + 10);
+    const labels = new Labels(ctx, 0, this.left);
+    const heading = { colour: colours.text, font: FONTS.large };
+    labels.add(["true time"], 4, AXIS / 2 + 3, { colour: colours.dim });
+    if (faults.length > 0) labels.add(["faults"], 4, AXIS + 10, heading);
+    if (this.lockLanes.length > 0) labels.add(["locks"], 4, this.locksTop + 9, heading);
     this.lanes.forEach((y, lane) => {
-      ctx.font = "600 13px system-ui, sans-serif";
-      ctx.fillStyle = state.lane === NONE || state.lane === lane ? colours.text : colours.dim;
-      ctx.fillText(laneName(lane), 10, y);
+      const colour = state.lane === NONE || state.lane === lane ? colours.text : colours.dim;
+      labels.add([laneName(lane), `${lane}`], 4, y, { ...heading, colour });
       ctx.fillStyle = hostColour(lane);
-      if (lane !== OUTSIDE && lockLanes.length > 0) ctx.fillRect(10, y + 10, 44, 6);
+      if (lane !== OUTSIDE && lockLanes.length > 0) ctx.fillRect(6, y + 10, 44, 6);
     });
-    ctx.fillStyle = colours.text;
-    this.lockLanes.forEach(({ key }, row) => {
-      const name = key.length > 8 ? `…${key.slice(-7)}` : key;
-      ctx.fillText(name, 10, this.locksTop + (row + 0.5) * LOCK_LANE, GUTTER - 14);
-    });
+    labels.paint();
     ctx.strokeStyle = colours.line;
     ctx.lineWidth = 1;
     ctx.strokeRect(this.left - 0.5, 0, 0, this.height);
   }
 
-  /** Returns what is at a place: an event before a fault before a lock before an arrow. */
+  /** Returns what is at a place: an event before a fault or a lock before an arrow. */
   find(x, y) {
     if (x < this.left) return null;
     const sign = this.hits.groups.find((group) => Math.abs(group.x - x) < 8 && Math.abs(group.y - y) < 10);
     if (sign) return sign.best;
-    const band = this.hits.bands.find((hit) => x >= hit.a && x <= hit.b && y >= hit.y && y < hit.y + this.rowHeight);
-    if (band) return band.fault;
     const box = this.hits.boxes.findLast((hit) => x >= hit.a - 1 && x <= hit.b + 1 && y >= hit.top && y <= hit.top + hit.height);
     if (box) return box.entry;
     let [best, nearest] = [null, 6];

@@ -172,6 +172,24 @@ fn page_has_lock_bands_with_tokens() {
 }
 
 #[test]
+fn run_ends_at_violation_when_last_event_is_earlier() {
+    let (_, violations) = recorded_run();
+    let about = About {
+        violations: &violations,
+        ..About::default()
+    };
+    let data = data(&Recording::new(0), &about);
+    assert_eq!(data["end"], time(violations[0].at));
+}
+
+#[test]
+fn labels_are_written_by_one_part_of_script() {
+    // Text that is written past `Labels` could cover other labels.
+    let writers = SCRIPT.iter().filter(|part| part.contains("fillText("));
+    assert_eq!(Vec::from_iter(writers), [&include_str!("labels.js")]);
+}
+
+#[test]
 fn empty_recording_gives_page() {
     let page = page(&Recording::new(0), &About::default());
     assert!(data_of(&page).contains("\"flights\":[]"));

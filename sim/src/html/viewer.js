@@ -1,15 +1,17 @@
-// What is seen and chosen, and how people change it.
+// The visible times and the chosen entry, and the controls that change them.
 
 const HIDDEN = { outcomes: new Set(), kinds: new Set(), classes: new Set() };
 const SHORTEST = 2_000;
+const firstFaultWithProcess = faults.find((fault) => run.processes.some((process) => isThere(process, fault.at)));
 const state = {
   from: 0,
   to: run.end,
-  cursor: violations[0]?.at ?? faults[0]?.at ?? run.end / 2,
+  cursor: violations[0]?.at ?? firstFaultWithProcess?.at ?? run.end / 2,
   selected: violations[0] ?? null,
   hovered: null,
   lane: NONE,
   search: "",
+  lockLaneLimit: FEW_LOCK_LANES,
   shown: entries,
 };
 
@@ -35,7 +37,10 @@ function filter() {
     return words.every((word) => haystack(entry).includes(word));
   };
   state.shown = entries.filter(passes);
-  picture.lockLanes = chooseLockLanes(words);
+  picture.lockLanes = chooseLockLanes(words, state.lockLaneLimit);
+  $("locks").hidden = lockLanes.length <= FEW_LOCK_LANES;
+  $("locks").textContent = `${picture.lockLanes.length} of ${lockLanes.length} locks`;
+  $("locks").setAttribute("aria-expanded", String(state.lockLaneLimit > FEW_LOCK_LANES));
   $("count").textContent = `${state.shown.length} of ${entries.length} shown`;
   showLegend(colours, HIDDEN, filter);
   show();
@@ -91,7 +96,7 @@ function drawOverview() {
   }
   for (const fault of faults) {
     ctx.fillStyle = colours[familyOf(fault.name)];
-    ctx.fillRect(at(fault.at), 1 + (fault.row % 4) * 2.5, Math.max(2, at(fault.end) - at(fault.at)), 2);
+    ctx.fillRect(at(fault.at), 1 + (fault.number % 4) * 2.5, Math.max(2, at(fault.end) - at(fault.at)), 2);
   }
   ctx.fillStyle = colours.bad;
   for (const violation of violations) ctx.fillRect(at(violation.at) - 1.5, 0, 3, height);
@@ -104,10 +109,9 @@ function drawOverview() {
   ctx.lineWidth = 2;
   ctx.strokeRect(a + 1, 1, Math.max(2, b - a - 2), height - 2);
   ctx.fillRect(at(state.cursor) - 0.5, 0, 1, height);
-  ctx.fillStyle = colours.dim;
-  ctx.font = "11px system-ui, sans-serif";
-  ctx.textBaseline = "middle";
-  ctx.fillText("whole run", 10, height / 2);
+  const labels = new Labels(ctx, 0, GUTTER);
+  labels.add(["whole run", "run"], 4, height / 2, { colour: colours.dim });
+  labels.paint();
 }
 
 /** Changes what is in sight; a little may be seen beyond both ends. */
@@ -184,11 +188,16 @@ function stepFault(direction) {
   show();
 }
 
+/** Zooms to a fault, or to the second before a violation, and chooses it. */
+function goTo(entry) {
+  const margin = Math.max(1e9, (entry.end - entry.at) / 2);
+  if (entry.type === "violation") look(entry.at - 1e9, entry.at + 0.5e9);
+  else look(Math.max(0, entry.at - margin), Math.min(run.end * 1.02, entry.end + margin));
+  choose(entry);
+}
+
 function jumpToViolation() {
-  if (violations.length === 0) return;
-  const next = violations[(violations.indexOf(state.selected) + 1) % violations.length];
-  look(next.at - 1e9, next.at + 0.5e9);
-  choose(next);
+  if (violations.length > 0) goTo(violations[(violations.indexOf(state.selected) + 1) % violations.length]);
 }
 
 const ACTIONS = {
@@ -205,6 +214,10 @@ const ACTIONS = {
   left: () => pan(-0.25),
   right: () => pan(0.25),
   violation: jumpToViolation,
+  locks: () => {
+    state.lockLaneLimit = state.lockLaneLimit === FEW_LOCK_LANES ? MAX_LOCK_LANES : FEW_LOCK_LANES;
+    filter();
+  },
   search: () => $("search").focus(),
   help: () => $("help").showModal(),
   clear: () => {
@@ -333,7 +346,8 @@ function listenToOverview(canvas) {
 }
 
 readColours();
-showHeader();
+showHeader(goTo);
+showFixedParts();
 listen();
 filter();
 ACTIONS.whole();

@@ -353,3 +353,31 @@ fn texts_are_short_and_name_processes() {
     assert_eq!(text::label(Host(3), 25), "3z");
     assert_eq!(text::label(Host(3), 26), "3.27");
 }
+
+#[test]
+fn label_says_what_happened_when_event_is_rare() {
+    use quorate_core::{ClusterEvent, LockKey, LostReason};
+    let describe = |event| text::event(&Event::Cluster(event), |_| unreachable!("no process is named"));
+    let lost = ClusterEvent::LockLost {
+        key: LockKey::new("report").unwrap(),
+        token: 7,
+        reason: LostReason::Expired,
+    };
+    assert_eq!(describe(lost).1, "loses report");
+    assert_eq!(describe(ClusterEvent::Lagged(3)).1, "lagged");
+    let (_, label, detail) = describe(ClusterEvent::WitnessRecovered);
+    assert_eq!(label, "witness recovered");
+    assert_eq!(detail, "the witness works again");
+}
+
+#[test]
+fn change_of_watched_lock_is_not_trouble() {
+    use quorate_core::{LockEvent, LockRequest};
+    let mut sim = three_members(100);
+    let id = sim
+        .with(NodeIndex(0), |cx| cx.lock(LockRequest::new("report")))
+        .unwrap();
+    let changed = Event::Lock(LockEvent::Changed { id });
+    let (class, label, _) = text::event(&changed, |_| unreachable!("no process is named"));
+    assert_eq!((class, label.as_str()), (Class::Outcome, "watched lock changed"));
+}

@@ -9,6 +9,7 @@ use quorate_core::{
     ClusterEvent, Config, Event, LeaveReason, LockError, LockEvent, LockId, LockRequest, Member, MemberState,
     Message, NodeId, Role, Target,
 };
+use std::fmt::Debug;
 
 /// Maximum length of a text in bytes. Longer texts are cut.
 const MAX_TEXT: usize = 400;
@@ -103,7 +104,7 @@ pub(super) fn event(event: &Event, name: impl Fn(NodeId) -> String) -> (Class, S
         Event::SendFinished(id) => (Class::Outcome, "send finished".into(), format!("{id:?}")),
         Event::RequestDone(id) => (Class::Outcome, "request done".into(), format!("{id:?}")),
         Event::Lock(event) => lock_event(event),
-        other => (Class::Trouble, "event".into(), format!("{other:?}")),
+        other => (Class::Outcome, variant_name(other), format!("{other:?}")),
     }
 }
 
@@ -178,8 +179,25 @@ fn cluster_event(event: &ClusterEvent, name: impl Fn(NodeId) -> String) -> (Clas
         ClusterEvent::BootstrapRefused { reason } => {
             (Class::Trouble, "bootstrap refused".into(), format!("{reason:?}"))
         }
-        other => (Class::Trouble, "event".into(), format!("{other:?}")),
+        ClusterEvent::LockAtRisk { key, .. } => (Class::Trouble, format!("{key} at risk"), event.to_string()),
+        ClusterEvent::LockLost { key, .. } => (Class::Trouble, format!("loses {key}"), event.to_string()),
+        other => (Class::Trouble, variant_name(other), other.to_string()),
     }
+}
+
+/// Returns the name of an enum's variant as words: `WitnessFailed` gives "witness failed".
+fn variant_name(value: &impl Debug) -> String {
+    let mut words = String::new();
+    for letter in format!("{value:?}")
+        .chars()
+        .take_while(char::is_ascii_alphanumeric)
+    {
+        if letter.is_ascii_uppercase() && !words.is_empty() {
+            words.push(' ');
+        }
+        words.push(letter.to_ascii_lowercase());
+    }
+    words
 }
 
 /// Returns the label and the details of a message that an application has taken.
@@ -363,6 +381,7 @@ fn lock_event(event: &LockEvent) -> (Class, String, String) {
             };
             (Class::Outcome, text.into(), format!("{id:?}"))
         }
-        other => (Class::Trouble, "lock".into(), format!("{other:?}")),
+        LockEvent::Changed { id } => (Class::Outcome, "watched lock changed".into(), format!("{id:?}")),
+        other => (Class::Outcome, variant_name(other), format!("{other:?}")),
     }
 }
