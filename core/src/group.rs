@@ -286,7 +286,12 @@ impl Participant {
     fn on_sighting(&mut self, cx: &Context<'_>, sighting: Sighting, age: Duration) {
         let ours = self.locks.raft().group();
         let before = self.sightings.get(sighting.group).map(|known| known.leader);
-        self.sightings.learn(cx.now, cx.config, sighting, age);
+        let is_leaving = |leader: RaftId| {
+            self.peers
+                .last_announcement(leader.node)
+                .is_some_and(|last| last.leaving)
+        };
+        self.sightings.learn(cx.now, cx.config, sighting, age, is_leaving);
         let Some(newest) = self.sightings.get(sighting.group) else {
             return;
         };

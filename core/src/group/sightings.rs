@@ -5,6 +5,9 @@ use alloc::collections::BTreeMap;
 
 /// Maximum number of groups with a recorded sighting. A healthy cluster has one group.
 const MAX_SIGHTINGS: usize = 8;
+/// A sighting of a leader that leaves counts as older by this time. A handover can take less time than the error of an
+/// age, which is rounded and lacks the time in transit. The successor would then seem to be the earlier leader.
+const HANDOVER_MARGIN: Duration = Duration::from_millis(10);
 
 /// A leader, and when it last had a quorum. With a witness, only a leader with a mandate is sighted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +40,14 @@ pub(super) struct Sightings(BTreeMap<GroupId, Sighting>);
 impl Sightings {
     /// Records a sighting of this age, unless a newer sighting is known. The age keeps growing on this node's clock,
     /// so a sighting never becomes newer when it is passed on.
-    pub(super) fn learn(&mut self, now: Instant, config: &Config, mut sighting: Sighting, age: Duration) {
+    pub(super) fn learn(
+        &mut self,
+        now: Instant,
+        config: &Config,
+        mut sighting: Sighting,
+        age: Duration,
+        is_leaving: impl Fn(RaftId) -> bool,
+    ) {
         // The sender rounds the age down.
         let age = age + Duration::from_millis(1);
         if age >= max_age(config) || now.as_nanos() < age.as_nanos() as u64 {
@@ -45,8 +55,9 @@ impl Sightings {
         }
         sighting.confirmed = now - age;
         let has_room = self.0.len() < MAX_SIGHTINGS;
+        let counts_from = |it: &Sighting| it.confirmed + HANDOVER_MARGIN * u32::from(!is_leaving(it.leader));
         match self.0.get_mut(&sighting.group) {
-            Some(known) if sighting.confirmed > known.confirmed => *known = sighting,
+            Some(known) if counts_from(&sighting) > counts_from(known) => *known = sighting,
             // A leader can begin to wait between two quorum rounds.
             Some(known) => known.awaits_runs |= sighting.awaits_runs,
             None if has_room => {
@@ -80,21 +91,38 @@ impl Sightings {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{group_of, sighting};
+    use super::super::testing::{group_of, replica, sighting};
     use super::*;
+
+    #[test]
+    fn successor_counts_when_it_seems_slightly_older_than_leaving_leader() {
+        let (config, mut sightings) = (Config::default(), Sightings::default());
+        let old = sighting(group_of(1), 0);
+        let new = Sighting {
+            leader: replica(2),
+            ..old
+        };
+        for (heard, age_ms, expected) in [(old, 0, old), (new, 50, old), (new, 1, new), (old, 0, new)] {
+            let age = Duration::from_millis(age_ms);
+            sightings.learn(Instant::from_millis(10_000), &config, heard, age, |it| {
+                it == old.leader
+            });
+            assert_eq!(sightings.get(old.group).unwrap().leader, expected.leader);
+        }
+    }
 
     #[test]
     fn newest_sighting_counts_until_it_expires() {
         let (config, mut sightings) = (Config::default(), Sightings::default());
         let (at, ms) = (Instant::from_millis, Duration::from_millis);
         let sighting = sighting(group_of(1), 0);
-        sightings.learn(at(10_000), &config, sighting, ms(500));
-        sightings.learn(at(10_100), &config, sighting, ms(900));
+        sightings.learn(at(10_000), &config, sighting, ms(500), |_| false);
+        sightings.learn(at(10_100), &config, sighting, ms(900), |_| false);
         assert_eq!(sightings.get(sighting.group).unwrap().confirmed, at(9_499));
         let until = at(9_499) + max_age(&config);
         assert_eq!(sightings.live(until - ms(1), &config).count(), 1);
         assert_eq!(sightings.live(until, &config).count(), 0);
-        sightings.learn(at(20_000), &config, sighting, max_age(&config));
+        sightings.learn(at(20_000), &config, sighting, max_age(&config), |_| false);
         sightings.expire(at(20_000), &config);
         assert!(sightings.0.is_empty());
     }
