@@ -12,12 +12,12 @@ mod wait;
 use crate::client::{self, Client, Lines, Problem};
 use crate::output::note;
 use anyhow::{Context as _, ensure};
-use bytes::Bytes;
 use clap::Args;
 use command::End;
 use hyper::Method;
 use lease::{Lease, Line, now_ms};
-use serde::Serialize;
+use quorate::ReleaseError;
+use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::ffi::OsString;
 use std::io::ErrorKind;
@@ -36,8 +36,8 @@ const NOT_FOUND: u8 = 127;
 
 /// Maximum time for an answer of the agent, besides the time in the queue. It may have to wait for a quorum.
 const ANSWER: Duration = Duration::from_secs(15);
-/// Maximum time for the answer to a release, which needs no quorum.
-const RELEASE: Duration = Duration::from_secs(5);
+/// Maximum time for the answer to a release. Without a quorum, the agent answers after its `message_timeout` (5 s).
+const RELEASE: Duration = Duration::from_secs(7);
 /// Number of leases in a row that are too short for the command, after which the command is not started.
 const MAX_SHORT_LEASES: u32 = 5;
 
@@ -196,6 +196,12 @@ async fn await_long_lease(lease: &mut Lease, lines: &mut Lines) -> anyhow::Resul
     }
 }
 
+/// The answer of the agent to a release.
+#[derive(Deserialize)]
+struct Released {
+    confirmed: bool,
+}
+
 async fn hold(args: &Lock) -> anyhow::Result<End> {
     let client = &args.client;
     let stream = client.connect()?;
@@ -218,7 +224,7 @@ async fn hold(args: &Lock) -> anyhow::Result<End> {
     }
     let mut lease = Lease::new(&granted, args);
     let lease_path = format!("/v1/leases/{}", granted.token);
-    let release = || tokio::time::timeout(RELEASE, client.send(Method::DELETE, &lease_path, Bytes::new()));
+    let release = || tokio::time::timeout(RELEASE, client.read(Method::DELETE, &lease_path));
     if let Err(error) = await_long_lease(&mut lease, &mut lines).await {
         let _ = release().await;
         return Err(error);
@@ -228,7 +234,12 @@ async fn hold(args: &Lock) -> anyhow::Result<End> {
 
     // No process of the command is left. If the agent has ended, the lock is free when its lease ends.
     let lost = match release().await {
-        Ok(Ok(_)) => false,
+        Ok(Ok(answer)) => {
+            if let Ok(Released { confirmed: false }) = client::parse(&answer) {
+                note(format_args!("quorate: {}", ReleaseError::Unconfirmed));
+            }
+            false
+        }
         Ok(Err(error)) if error.downcast_ref::<Problem>().map(Problem::kind) == Some("lost") => true,
         // The agent does not answer, or has forgotten the lease.
         _ => end.late,

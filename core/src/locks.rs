@@ -7,6 +7,7 @@
 //! for clocks that drift. So the client always stops using a lock before the leader grants it again (Gray and
 //! Cheriton, "Leases", 1989). `docs/safety.md` has the proof.
 
+mod ages;
 mod call;
 mod change;
 mod client;

@@ -22,8 +22,8 @@ use core::net::SocketAddr;
 pub use events::Events;
 pub use health::Health;
 pub use locks::{
-    Election, Leader, Leaders, Leadership, Lease, LeaseState, LockBuilder, LockGuard, LockInfo, LockPages,
-    LockWatch,
+    Election, Leader, Leaders, Leadership, Lease, LeaseState, LockAllBuilder, LockBuilder, LockGuard,
+    LockInfo, LockPages, LockWatch,
 };
 pub use messages::{Incoming, Messages};
 use quorate_core::{Config, Duration, Instant, KeyRing, Member, NodeId, Security, Stats, Status, Target};

@@ -119,6 +119,20 @@ pub enum NotHeld {
     Lost(LostReason),
 }
 
+/// A lock was lost before its release, or the release was not confirmed. In both cases the lock is no longer held.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ReleaseError {
+    /// The lock was lost before the release. Another holder may have had it at the same time.
+    #[error("the lock was lost: {0}")]
+    Lost(LostReason),
+    /// The lock was held until the release, so the work under it is valid. But the group has not confirmed the release,
+    /// mostly for lack of a quorum. The node retransmits the release as long as the node and the group exist.
+    #[error(
+        "the cluster has not confirmed the release: the lock stays taken until its lease ends, unless the release still arrives"
+    )]
+    Unconfirmed,
+}
+
 /// Work under a lock was not done, or not completed in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WithLockError {

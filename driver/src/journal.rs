@@ -51,7 +51,8 @@ pub enum Command {
         /// The result of the call.
         result: Result<LockId, LockError>,
     },
-    /// See [`Node::unlock`](quorate_core::Node::unlock).
+    /// See [`Node::unlock`](quorate_core::Node::unlock) and
+    /// [`Node::unlock_and_confirm`](quorate_core::Node::unlock_and_confirm).
     Unlock {
         /// The lock or the lock request.
         id: LockId,
@@ -301,6 +302,12 @@ impl Node {
 
     pub fn unlock(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
         let result = self.node.unlock(now, id);
+        self.record_command(Command::Unlock { id, result });
+        result
+    }
+
+    pub fn unlock_and_confirm(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
+        let result = self.node.unlock_and_confirm(now, id);
         self.record_command(Command::Unlock { id, result });
         result
     }

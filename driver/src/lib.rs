@@ -67,7 +67,8 @@ pub use cluster::{
     LockGuard, Messages,
 };
 pub use error::{
-    AcquireError, Closed, NotHeld, OnceError, ReadyError, ReplyError, SendError, StartError, WithLockError,
+    AcquireError, Closed, NotHeld, OnceError, ReadyError, ReleaseError, ReplyError, SendError, StartError,
+    WithLockError,
 };
 pub use quorate_core::{
     ClusterEvent, Config, ConfigError, Duration, Instant, Key, KeyRing, LockError, LostReason, Member,
@@ -90,9 +91,9 @@ pub mod witness {
     pub use quorate_witness::{Error, Witness};
 }
 
-/// Lists and watches of locks.
+/// Lists and watches of locks, and requests for several locks.
 pub mod locks {
-    pub use crate::cluster::{Leaders, LockInfo, LockPages, LockWatch};
+    pub use crate::cluster::{Leaders, LockAllBuilder, LockInfo, LockPages, LockWatch};
     pub use quorate_core::{LockCursor, LockFilter, LockKey, LockPage, LockRow, WallTime};
 }
 

@@ -6,7 +6,7 @@ use crate::problem::Problem;
 use bytes::Bytes;
 use futures_lite::{Stream, StreamExt as _, stream};
 use http::{Response, StatusCode};
-use quorate_driver::{Instant, Lease, LeaseState, LockGuard, LostReason, NotHeld};
+use quorate_driver::{Instant, Lease, LeaseState, LockGuard, LostReason, NotHeld, ReleaseError};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -71,23 +71,30 @@ impl Leases {
         Ok(body::json(StatusCode::OK, "application/json", &line))
     }
 
-    /// Releases a lock. An error means that another holder may have had it already.
+    /// Releases a lock, and waits for the confirmation. An error means that another holder may have had it already.
     pub(crate) async fn release(&self, token: u64) -> Result<Response<Body>, Problem> {
         let guard = self.guards().remove(&token).ok_or_else(|| unknown(token))?;
-        match guard.release().await {
-            Ok(()) => Ok(body::json(
-                StatusCode::OK,
-                "application/json",
-                &Released { released: true },
-            )),
-            Err(error) => Err(Problem::new(StatusCode::GONE, "lost", error.to_string())),
-        }
+        let confirmed = match guard.release().await {
+            Ok(()) => true,
+            // The client's work is valid, so this is not an error.
+            Err(ReleaseError::Unconfirmed) => false,
+            Err(error @ ReleaseError::Lost(_)) => {
+                return Err(Problem::new(StatusCode::GONE, "lost", error.to_string()));
+            }
+        };
+        let released = Released {
+            released: true,
+            confirmed,
+        };
+        Ok(body::json(StatusCode::OK, "application/json", &released))
     }
 }
 
 #[derive(Serialize)]
 struct Released {
     released: bool,
+    /// Whether the group has confirmed the release. Otherwise the lock may stay taken until its lease ends.
+    confirmed: bool,
 }
 
 fn unknown(token: u64) -> Problem {

@@ -1,10 +1,12 @@
 //! Locks in a group of three nodes.
 
+pub mod all;
 pub mod cancel;
 pub mod elections;
 pub mod guards;
 pub mod once;
 pub mod queries;
+pub mod releases;
 
 use crate::{
     FaultyNode, POLL_INTERVAL, Runtime, TIMEOUT, cluster, config, finish, local_config, poll_once, shutdown,
@@ -215,8 +217,6 @@ pub async fn released_lock_can_be_acquired_at_once<R: Runtime>() {
         drop(guard);
         let next = finish::<R, _>("an answer", node.try_lock("k")).await;
         next.expect("free").release().await.expect("held");
-        // Requests of other nodes may arrive before this release.
-        wait_for_counts::<R>(node, "k", (0, 0)).await;
     }
     shutdown::<R>(nodes).await;
 }

@@ -72,6 +72,10 @@ pub fn scenarios<R: Runtime>() -> Vec<Scenario> {
             work_can_be_cancelled_at_any_poll, queries_can_be_cancelled_at_any_poll }
         locks::elections { all_nodes_see_elected_leader, candidate_leads_again_after_loss, candidates_lead_by_priority,
             disconnected_leader_stops_before_next_election }
+        locks::releases { try_lock_succeeds_on_any_node_when_release_has_returned,
+            release_is_unconfirmed_and_work_is_finished_when_quorum_is_lost, ages_continue_when_leader_leaves }
+        locks::all { lock_all_has_no_deadlock_when_orders_differ, lock_all_holds_no_lock_when_it_fails,
+            lock_all_begins_again_when_lock_is_lost_during_wait }
         locks::once { each_planned_run_is_done_once }
         locks::queries { all_nodes_list_and_revoke_locks, long_list_has_several_pages,
             filters_return_matching_rows, watch_reports_each_change, status_counts_locks_and_requests }

@@ -96,7 +96,11 @@ impl Lock {
     /// Releases the lock. Fails if it was not held.
     async fn release(&mut self) -> anyhow::Result<()> {
         match self {
-            Self::Quorate(_, guard) => Ok(guard.take().context("the lock was not held")?.release().await?),
+            Self::Quorate(_, guard) => {
+                // Dropping the guard releases the lock, and does not wait for the confirmation.
+                guard.take().context("the lock was not held")?.check()?;
+                Ok(())
+            }
             Self::Etcd(lock) => lock.release().await,
             Self::Redis(lock) => lock.release().await,
             Self::Zookeeper(lock) => lock.release().await,

@@ -82,7 +82,9 @@ async fn pair_loop(runtime: Runtime, lock: LockBuilder, window: Window) -> (Tall
 
 async fn pair(lock: &LockBuilder) -> anyhow::Result<()> {
     let guard = lock.clone().acquire().await?;
-    Ok(guard.release().await?)
+    // The guard is dropped, because a pair does not include the wait for the confirmation of the release.
+    guard.check()?;
+    Ok(())
 }
 
 /// Acquires locks with up to 64 concurrent requests, and returns all guards.

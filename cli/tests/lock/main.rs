@@ -9,5 +9,6 @@ mod handover;
 mod inspect;
 mod load;
 mod loss;
+mod release;
 mod restart;
 mod scaling;

@@ -194,20 +194,26 @@ class Lock:
             raise LostError(f"{self.key!r} is no longer held: {reason}", "lost")
         return left_ms / 1000
 
-    def release(self) -> None:
-        """Releases the lock. Later calls do nothing.
+    def release(self) -> bool:
+        """Releases the lock, and returns whether the cluster has confirmed the release. Later calls return `False`.
+
+        After `True`, any process can take the lock. Without a quorum, the result is `False` after about 5 seconds: the
+        work under the lock is valid, but the lock may stay taken until its lease ends.
 
         Raises `LostError` if another holder may have had the lock already.
         """
         if os.getpid() != self._process or not self._is_released.acquire(blocking=False):
-            return
+            return False
+        is_in_time = _now_ms() < self._deadline_ms
         try:
-            self._request("DELETE", _ANSWER_TIME)
+            return bool(self._request("DELETE", _ANSWER_TIME).get("confirmed"))
         except LostError:
             raise
-        except Error:
-            # The agent has ended, and the lock is free when its lease ends.
-            self.check()
+        except Error as error:
+            # The agent may have ended, or may still wait for a quorum. That does not matter if the work ended in time.
+            if not (is_in_time and isinstance(error, UnavailableError)):
+                self.check()
+            return False
         finally:
             self._end = "it was released"
             with suppress(OSError):

@@ -150,6 +150,14 @@ class ClientTest(unittest.TestCase):
         self.assertRaisesRegex(LostError, "not renewed", lock.check)
         self.assertRaises(LostError, lock.release)
 
+    def test_release_is_unconfirmed_when_agent_ends_after_work(self) -> None:
+        agent = self.start("ended", "--dev")
+        lock = quorate_client.lock("k", ttl=30, agent=Agent(agent.socket))
+        agent.process.terminate()
+        wait_for_loss(lock)
+        agent.kill()
+        self.assertIs(lock.release(), False)
+
     def test_revoked_lock_is_lost_and_can_be_released(self) -> None:
         for agent in Agent(), self.tcp:
             with self.subTest(agent=agent), quorate_client.lock("revoked", ttl=30, agent=agent) as lock:
@@ -176,7 +184,7 @@ class ClientTest(unittest.TestCase):
 
     def test_second_release_does_nothing(self) -> None:
         with quorate_client.lock("released") as lock:
-            lock.release()
+            self.assertIs(lock.release(), True)
             self.assertRaisesRegex(LostError, "released", lock.check)
             with quorate_client.lock("released", wait=0):
                 lock.release()

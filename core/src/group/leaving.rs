@@ -98,9 +98,9 @@ impl Leaving {
         // Until then a leader stays in office: it grants the released locks to the next waiters faster than a
         // successor could.
         let holds = client.is_holder();
-        // The records of planned runs would end with this process.
-        let has_records = client.has_pending_runs() && view.is_served();
-        let leads = !holds && !has_records && view.raft.leadership().is_some();
+        // The records of planned runs would end with this process, and an awaited release would stay unconfirmed.
+        let awaits_commit = (client.has_pending_runs() || client.awaits_confirmation()) && view.is_served();
+        let leads = !holds && !awaits_commit && view.raft.leadership().is_some();
         let successors = leader.map_or_else(Vec::new, |leader| successors(view, leader));
         self.hands_over = leads && can_replace_seats(view) && !successors.is_empty();
         let needs_successor = leads && !view.has_fixed_seats();
@@ -111,7 +111,7 @@ impl Leaving {
         let is_needed = if self.closes {
             view.seats().count() > 1 || !witness::is_released(view)
         } else {
-            self.hands_over || needs_successor || has_records || is_seat_needed(view)
+            self.hands_over || needs_successor || awaits_commit || is_seat_needed(view)
         };
         if is_needed && view.now < deadline {
             self.stage = Stage::Needed { deadline };

@@ -263,8 +263,16 @@ impl Participant {
 
     /// Emits lock events and counts them.
     fn emit(&mut self, cx: &mut Context<'_>, events: Vec<LockEvent>) {
-        // A leaving node may have waited only for the end of this lease.
-        let is_end = |event: &LockEvent| matches!(event, LockEvent::Lost { .. } | LockEvent::Released { .. });
+        // A leaving node may have waited only for the end of this lease, or for the result of its release.
+        let is_end = |event: &LockEvent| {
+            matches!(
+                event,
+                LockEvent::Lost { .. }
+                    | LockEvent::Released { .. }
+                    | LockEvent::ReleaseConfirmed { .. }
+                    | LockEvent::ReleaseUnconfirmed { .. }
+            )
+        };
         self.wake_now |= self.leaving.is_some() && events.iter().any(is_end);
         for event in events {
             let count = match event {

@@ -85,6 +85,7 @@ impl Client {
     pub fn handle_timeout(&mut self, now: Instant, out: &mut Actions) {
         self.expire_leases(now, out);
         self.acquires.expire(now, &self.link, out);
+        self.releases.expire(now, out);
         self.leases.send_due(now, out);
         // Releases go first, because the next request may be for the same lock.
         if self.link.leader().is_some() {
@@ -129,7 +130,7 @@ impl Client {
     pub fn abandon_group(&mut self, now: Instant, reason: LostReason, out: &mut Actions) {
         self.expire_leases(now, out);
         self.leases.abandon(None, reason, out);
-        self.releases.abandon();
+        self.releases.abandon(out);
         self.acquires.abandon(now, &mut self.last_number);
     }
 
@@ -167,6 +168,11 @@ impl Client {
     /// Returns whether this process has records that the group has not committed.
     pub(crate) fn has_pending_runs(&self) -> bool {
         self.records.has_pending()
+    }
+
+    /// Returns whether the application waits for the confirmation of a release.
+    pub(crate) fn awaits_confirmation(&self) -> bool {
+        self.releases.is_any_awaited()
     }
 
     /// Returns the maximum length of a lease, in milliseconds.

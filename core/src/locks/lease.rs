@@ -10,6 +10,7 @@ mod tests;
 mod watches;
 
 use super::Actions;
+use super::ages::Ages;
 use super::call::{Grant, LockReply, LockSpec};
 use super::change::Change;
 use super::key::Key;
@@ -22,7 +23,6 @@ use crate::raft::Round;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use core::hash::{Hash, Hasher};
 use watches::Watches;
 
 /// Limits of leases and of the lock table.
@@ -111,6 +111,7 @@ pub(crate) struct LeaseContext<'a> {
     pub(crate) now: Instant,
     pub(crate) limits: LockLimits,
     pub(crate) table: &'a Table,
+    pub(crate) ages: &'a Ages,
     /// **SAFETY (cap)** The longest lease that a reply may name now, in milliseconds. `None` without a mandate: the
     /// leader then grants and renews nothing, and answers no query.
     pub(crate) cap: Option<u32>,
@@ -129,23 +130,6 @@ struct Receipt {
     received_at: Instant,
 }
 
-/// When this leader learned of a holder or waiter. Only lists contain it, and no decision depends on it. So states that
-/// differ only in it are equal.
-#[derive(Clone, Copy, Debug)]
-struct KnownSince(Instant);
-
-impl PartialEq for KnownSince {
-    fn eq(&self, _: &Self) -> bool {
-        true
-    }
-}
-
-impl Eq for KnownSince {}
-
-impl Hash for KnownSince {
-    fn hash<H: Hasher>(&self, _: &mut H) {}
-}
-
 /// State of a waiter at this leader.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Waiting {
@@ -157,7 +141,6 @@ struct Waiting {
     granting: Option<Receipt>,
     /// Whether the end of the request is appended.
     ending: bool,
-    since: KnownSince,
 }
 
 /// Reply that waits for a quorum round.
@@ -187,6 +170,8 @@ enum Query {
     },
     /// Result of a revocation.
     Revoke { request: RequestNumber, token: Token },
+    /// Release of tokens above the last token in this leader's table.
+    Release { tokens: Vec<Token> },
 }
 
 /// A reply and its recipient.
@@ -207,7 +192,7 @@ pub(super) struct LogState {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Leases {
     /// Latest end of each lease at its holder, by token.
-    deadlines: BTreeMap<Token, (Instant, KnownSince)>,
+    deadlines: BTreeMap<Token, Instant>,
     due: BTreeSet<(Instant, Token)>,
     /// **SAFETY (ended)** Tokens whose end is appended, with their units. Their leases are never renewed again,
     /// although they are still in the table.
@@ -236,7 +221,7 @@ impl Leases {
         let mut leases = Self::default();
         for token in cx.table.tokens() {
             if let Some(holder) = cx.holder(token) {
-                leases.extend(cx.now, token, cx.limits.deadline(cx.now, holder.ttl));
+                leases.extend(token, cx.limits.deadline(cx.now, holder.ttl));
                 if holder.revoked {
                     leases.revoked.insert(token, cx.now);
                 }
@@ -250,36 +235,26 @@ impl Leases {
 
     /// Returns the latest end of a lease at its holder, on the leader's clock.
     pub fn deadline(&self, token: Token) -> Option<Instant> {
-        self.deadlines.get(&token).map(|&(until, _)| until)
-    }
-
-    /// Returns since when this leader knows that a request waits or holds its lock.
-    fn since(&self, table: &Table, owner: RaftId, request: RequestNumber) -> Option<Instant> {
-        if let Some(waiting) = self.waiting.get(&(owner, request)) {
-            return Some(waiting.since.0);
-        }
-        let (_, since) = self.deadlines.get(&table.granted(owner, request)?)?;
-        Some(since.0)
+        self.deadlines.get(&token).copied()
     }
 
     /// **SAFETY (never earlier)** Moves a deadline, but never to an earlier instant.
-    fn extend(&mut self, now: Instant, token: Token, until: Instant) {
-        let (before, since) = self.deadlines.get(&token).copied().unzip();
+    fn extend(&mut self, token: Token, until: Instant) {
+        let before = self.deadline(token);
         if before.is_some_and(|before| before >= until) {
             return;
         }
         if let Some(before) = before {
             self.due.remove(&(before, token));
         }
-        let since = since.unwrap_or(KnownSince(now));
-        self.deadlines.insert(token, (until, since));
+        self.deadlines.insert(token, until);
         self.due.insert((until, token));
         debug_assert!(self.due.len() <= self.deadlines.len(), "a lease is due once");
     }
 
     /// Drops the state of a token that is free. Returns whether this leader had appended its end.
     fn remove_token(&mut self, key: &Key, token: Token) -> bool {
-        if let Some((until, _)) = self.deadlines.remove(&token) {
+        if let Some(until) = self.deadlines.remove(&token) {
             self.due.remove(&(until, token));
         }
         self.revoked.remove(&token);
@@ -328,7 +303,6 @@ impl Leases {
             until,
             granting: None,
             ending: false,
-            since: KnownSince(cx.now),
         });
         if receipt.is_some() {
             self.waiters_due.remove(&(waiting.until, (owner, request)));
@@ -394,7 +368,7 @@ impl Leases {
                 after,
             } => {
                 let deadline = |token| self.deadline(token);
-                let since = |owner, request| self.since(cx.table, owner, request);
+                let since = |owner, request| cx.ages.since(cx.table, owner, request);
                 let page = page(cx.table, &filter, after.as_ref(), at, deadline, since);
                 actions.replies.push((to, LockReply::Page { request, page }));
             }
@@ -402,6 +376,12 @@ impl Leases {
                 let revoked = cx.holder(token).is_some_and(|holder| holder.revoked);
                 let held = revoked || cx.table.was_revoked(token);
                 actions.replies.push((to, LockReply::Revoked { request, held }));
+            }
+            Query::Release { mut tokens } => {
+                tokens.retain(|&token| cx.holder(token).is_none_or(|holder| holder.owner != to));
+                if !tokens.is_empty() {
+                    actions.replies.push((to, LockReply::Released { tokens }));
+                }
             }
         }
     }

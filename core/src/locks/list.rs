@@ -140,8 +140,8 @@ pub struct LockRow {
     pub ttl_ms: u32,
     /// Maximum remaining time of the current lease, in milliseconds; `None` for a waiter.
     pub left_ms: Option<u32>,
-    /// How long the lock has been held, or the request has waited, in milliseconds. The actual time can be longer: a
-    /// new leader counts from its election.
+    /// How long the lock has been held, or the request has waited, in milliseconds. The age continues after a change of
+    /// leader. It is too low if the new leader has joined the group, or was cut off, after this time began.
     pub age_ms: u32,
     /// Whether the lock is revoked and its holder has not stopped yet.
     pub revoked: bool,

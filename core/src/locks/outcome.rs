@@ -307,8 +307,22 @@ pub enum LockEvent {
         /// Reason.
         reason: LostReason,
     },
-    /// The lock was released.
+    /// The lock was released at this node. The group may not know it yet.
     Released {
+        /// Id of the lock.
+        id: LockId,
+    },
+    /// Result of [`Node::unlock_and_confirm`](crate::Node::unlock_and_confirm): the group has committed the end of the
+    /// lock.
+    ReleaseConfirmed {
+        /// Id of the lock.
+        id: LockId,
+        /// Token of the lock.
+        token: u64,
+    },
+    /// Result of [`Node::unlock_and_confirm`](crate::Node::unlock_and_confirm): the group has not answered in time, or
+    /// has ended. The lock may stay taken until its lease ends.
+    ReleaseUnconfirmed {
         /// Id of the lock.
         id: LockId,
     },

@@ -5,6 +5,7 @@ mod runs;
 mod tests;
 mod witness;
 
+use super::ages::Ages;
 use super::call::{LockCall, LockReply};
 use super::change::Change;
 use super::lease::{LeaseContext, Leases, LockLimits, LogState};
@@ -28,6 +29,7 @@ pub struct Service {
     /// The group that `table` belongs to.
     group: Option<GroupId>,
     table: Table,
+    ages: Ages,
     /// **SAFETY (own term)** The leases and their term. They exist only while this replica leads and has applied an
     /// entry of its own term. No call is answered without them.
     leases: Option<(Term, Box<Leases>)>,
@@ -44,6 +46,7 @@ impl Service {
             limits,
             group: None,
             table: Table::default(),
+            ages: Ages::default(),
             leases: None,
             witness: WitnessState::default(),
             clock: (now, wall),
@@ -104,6 +107,7 @@ impl Service {
                 return false;
             };
             self.group = Some(bootstrap.group);
+            self.ages.restore(now, &table);
             self.table = table;
             true
         };
@@ -239,6 +243,7 @@ impl Service {
     fn settle(&mut self, now: Instant, actions: &mut Actions) {
         if self.group != self.raft.group() {
             self.table = Table::new(self.raft.bootstrap().map_or(0, |bootstrap| bootstrap.token_base));
+            self.ages = Ages::default();
             self.group = self.raft.group();
             self.leases = None;
         }
@@ -264,12 +269,16 @@ impl Service {
             // `is_readable` keeps unknown changes out of the log.
             let change = entry.data.and_then(Change::from_entry);
             let effects = change.map_or_else(Vec::new, |change| self.table.apply(&change));
+            for effect in &effects {
+                self.ages.record(now, effect);
+            }
             // SAFETY (own term): a leader replies only for entries that it appended itself in the current term.
             if entry.own_term {
                 let cx = LeaseContext {
                     now,
                     limits,
                     table: &self.table,
+                    ages: &self.ages,
                     cap: mandate.cap(self.table.last_token()),
                 };
                 let (_, leases) = self
@@ -296,6 +305,7 @@ impl Service {
             now,
             limits: self.limits,
             table: &self.table,
+            ages: &self.ages,
             cap: self.cap(now),
         };
         if let Some((_, leases)) = &mut self.leases {

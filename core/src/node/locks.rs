@@ -44,6 +44,21 @@ impl Node {
         self.with_client(now, |client, actions| client.release(now, id, actions))
     }
 
+    /// Releases a lock as [`unlock`](Self::unlock) does, and reports when the group has committed the release.
+    ///
+    /// After the event of `unlock`, [`LockEvent::ReleaseConfirmed`] follows. [`LockEvent::ReleaseUnconfirmed`] follows
+    /// instead if there is no answer within `message_timeout`, or if the group has ended. A leaving node waits for the
+    /// confirmation while the group has a leader, but at most for `leave_wait`. No event follows after it has left.
+    ///
+    /// # Errors
+    /// [`LockError::UnknownId`] if this node does not hold the lock. No event follows.
+    pub fn unlock_and_confirm(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
+        let deadline = now + self.config.message_timeout;
+        self.with_client(now, |client, actions| {
+            client.release_and_confirm(now, id, deadline, actions)
+        })
+    }
+
     /// Reads what the cluster knows about the planned job whose exclusive lock this node holds.
     ///
     /// A planned run has four steps: [`lock`](Self::lock), this call, the work if

@@ -1,5 +1,6 @@
 //! Lock requests of applications.
 
+mod all;
 mod elect;
 mod guard;
 mod lease;
@@ -13,8 +14,9 @@ use super::slot::Wake;
 use super::work::Work;
 use super::{Call, Cluster};
 use crate::driver::LockCommand;
-use crate::error::{AcquireError, Closed, NotHeld, WithLockError};
+use crate::error::{AcquireError, Closed, ReleaseError, WithLockError};
 use crate::log;
+pub use all::LockAllBuilder;
 use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -23,7 +25,7 @@ pub use elect::{Election, Leader, Leaders, Leadership};
 pub use guard::LockGuard;
 pub use lease::{Lease, LeaseState};
 pub use list::{LockInfo, LockPages};
-use quorate_core::{Duration, LockError, LockRequest, LostReason};
+use quorate_core::{Duration, LockError, LockRequest};
 pub use watch::LockWatch;
 
 pub(crate) use lease::Hold;
@@ -40,6 +42,7 @@ pub(crate) use lease::Hold;
 /// | to hold | use |
 /// |---|---|
 /// | a lock alone | [`Cluster::lock`] |
+/// | several locks, without a deadlock | [`Cluster::lock_all`] |
 /// | a lock with other readers | [`Cluster::read`] |
 /// | some units of a limited number | [`Cluster::semaphore`] |
 /// | a lock for one run of a planned job | [`Cluster::once`] |
@@ -272,6 +275,9 @@ impl LockBuilder {
     /// end without a renewal. After a pause of the process, this is checked before the next step of the work. The lock is released
     /// only after the work has ended, was dropped or has panicked.
     ///
+    /// When the work has finished, the call waits for the confirmation of the release, as [`LockGuard::release`] does.
+    /// It returns the output of the work even if the release is not confirmed.
+    ///
     /// A future can only be dropped between two steps. Work that blocks its thread can continue after the lease has
     /// ended, so its writes still need the token.
     ///
@@ -280,7 +286,7 @@ impl LockBuilder {
     /// - [`WithLockError::Lost`] if the lock was lost before the work was finished.
     ///
     /// # Cancel safety
-    /// Dropping the future drops the work, then releases the lock.
+    /// Dropping the future drops the work, then releases the lock. If the work has finished, its output is dropped.
     ///
     /// # Limits
     /// The wait for the lock is limited only by [`LockBuilder::wait`]. Without a renewal, the work is dropped a tenth
@@ -313,15 +319,13 @@ impl LockBuilder {
             let work = pin!(work(guard.lease()));
             guard.run(work).await
         };
-        let stopped = guard.check();
-        match (output, guard.release().await) {
-            (Some(output), Ok(())) => Ok(output),
-            (_, Err(NotHeld::Lost(reason))) => Err(WithLockError::Lost(reason)),
-            // The work was stopped before the lease ended.
-            _ => Err(WithLockError::Lost(match stopped {
-                Err(NotHeld::Lost(reason)) => reason,
-                _ => LostReason::Expired,
-            })),
+        let Some(output) = output else {
+            // The guard is dropped without a wait, because the caller has to learn of the loss at once.
+            return Err(WithLockError::Lost(guard.stop_reason()));
+        };
+        match guard.release().await {
+            Ok(()) | Err(ReleaseError::Unconfirmed) => Ok(output),
+            Err(ReleaseError::Lost(reason)) => Err(WithLockError::Lost(reason)),
         }
     }
 }

@@ -15,6 +15,8 @@ use tracing::Span;
 #[derive(Debug)]
 pub(crate) enum LockCommand {
     Acquire(LockRequest, Span, SlotWriter<Result<Hold, LockError>>),
+    /// Releases a lock. The answer is whether the group has confirmed the release.
+    Release(Hold, SlotWriter<bool>),
     ReadRun(LockId, SlotWriter<Result<RunState, LockError>>),
     /// Records a run and releases its lock. The answer is whether the run was recorded before the lease ended.
     FinishRun(Hold, FinishedRun, SlotWriter<bool>),
@@ -64,6 +66,8 @@ pub(super) struct Locks {
     shared: Arc<Shared>,
     /// Operations that the node runs for handles. The node's own limits bound their number.
     entries: BTreeMap<LockId, Entry>,
+    /// Callers that wait for the confirmation of a release, each for at most `message_timeout`.
+    releases: BTreeMap<LockId, SlotWriter<bool>>,
     /// When to wake the tasks that work under each lock.
     alarms: BTreeSet<(Instant, LockId)>,
     waits: Histogram,
@@ -76,6 +80,7 @@ impl Locks {
             node_id,
             shared,
             entries: BTreeMap::new(),
+            releases: BTreeMap::new(),
             alarms: BTreeSet::new(),
             waits: Histogram::default(),
             holds: Histogram::default(),
@@ -91,6 +96,7 @@ impl Locks {
     pub(super) fn handle_command(&mut self, node: &mut Node, now: Instant, command: LockCommand) {
         match command {
             LockCommand::Acquire(request, span, slot) => self.acquire(node, now, request, span, slot),
+            LockCommand::Release(hold, slot) => self.release(node, now, &hold, slot),
             LockCommand::ReadRun(id, slot) => {
                 self.query(node, now, slot, Entry::ReadRun, |node| node.read_run(now, id))
             }
@@ -135,6 +141,29 @@ impl Locks {
         }
     }
 
+    fn release(&mut self, node: &mut Node, now: Instant, hold: &Hold, slot: SlotWriter<bool>) {
+        let id = self.end_hold(now, hold);
+        match node.unlock_and_confirm(now, id) {
+            Ok(()) => drop(self.releases.insert(id, slot)),
+            Err(_) => slot.finish(Some(false)),
+        }
+    }
+
+    fn finish_release(&mut self, id: LockId, is_confirmed: bool) {
+        if let Some(slot) = self.releases.remove(&id) {
+            slot.finish(Some(is_confirmed));
+        }
+    }
+
+    /// Ends the local lease of a lock that the node is about to release. Returns the id of the lock.
+    fn end_hold(&mut self, now: Instant, hold: &Hold) -> LockId {
+        let id = hold.end();
+        if let Some(entry) = self.remove(id) {
+            self.end_lease(now, &entry, LostReason::Expired);
+        }
+        id
+    }
+
     /// Records a finished run. The holder's lease ends first, because the node releases the lock without asking again.
     fn finish_run(
         &mut self,
@@ -144,12 +173,8 @@ impl Locks {
         run: &FinishedRun,
         slot: SlotWriter<bool>,
     ) {
-        let id = hold.end();
-        let result = node.finish_run(now, id, run);
-        if let Some(entry) = self.remove(id) {
-            self.end_lease(now, &entry, LostReason::Expired);
-        }
-        match result {
+        let id = self.end_hold(now, hold);
+        match node.finish_run(now, id, run) {
             Ok(()) => drop(self.entries.insert(id, Entry::FinishRun(slot))),
             Err(_) => slot.finish(Some(false)),
         }
@@ -371,7 +396,9 @@ impl Locks {
                     slot.finish(Some(Ok(state)));
                 }
             }
-            // All other releases were requested by `cancel`, which has already removed their entries.
+            LockEvent::ReleaseConfirmed { id, .. } => self.finish_release(id, true),
+            LockEvent::ReleaseUnconfirmed { id } => self.finish_release(id, false),
+            // All other releases were requested by `cancel` or `release`, which have already removed their entries.
             LockEvent::Released { id } => {
                 if let Some(Entry::FinishRun(slot)) = self.remove(id) {
                     slot.finish(Some(true));
@@ -399,10 +426,10 @@ impl Locks {
         self.alarms.first().map(|&(at, _)| at)
     }
 
-    /// Returns the number of entries and alarms.
+    /// Returns the number of entries, awaited releases and alarms.
     #[cfg(any(test, feature = "simulation"))]
     pub(super) fn len(&self) -> usize {
-        self.entries.len() + self.alarms.len()
+        self.entries.len() + self.releases.len() + self.alarms.len()
     }
 
     /// Returns the id of the latest operation.

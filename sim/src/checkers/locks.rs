@@ -289,6 +289,7 @@ impl Locks {
             LockEvent::Revoked { id, revoked } => self.on_revoked(world, node, id, revoked),
             LockEvent::RunRead { id, .. } => self.on_run_read(world, node, id),
             LockEvent::Downgraded { id } => self.on_downgraded(world, node, id),
+            LockEvent::ReleaseConfirmed { token, .. } => self.on_release_confirmed(world, node, token),
             LockEvent::AtRisk { id, until } => {
                 self.tally.count(Situation::LockAtRisk);
                 let local_lease = self.local_lease(world, node, id)?;

@@ -348,6 +348,12 @@ fn lock_event(event: &LockEvent) -> (Class, String, String) {
             format!("{id:?}: token {token}, {reason:?}"),
         ),
         LockEvent::Released { id } => (Class::Outcome, "released".into(), format!("{id:?}")),
+        LockEvent::ReleaseConfirmed { id, .. } => {
+            (Class::Outcome, "release confirmed".into(), format!("{id:?}"))
+        }
+        LockEvent::ReleaseUnconfirmed { id } => {
+            (Class::Trouble, "release not confirmed".into(), format!("{id:?}"))
+        }
         LockEvent::RunRead { id, state } => (Class::Outcome, "run read".into(), format!("{id:?}: {state:?}")),
         LockEvent::Downgraded { id } => (Class::Outcome, "downgraded".into(), format!("{id:?}")),
         LockEvent::Listed { id, page } => (

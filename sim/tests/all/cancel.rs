@@ -322,6 +322,9 @@ fn requests_for_free_locks_can_be_cancelled() {
     let first = once(&fixture.clusters);
     fixture.sim.block_on(first);
     cancel_at_every_step("once", fixture, |c, _| once(c));
+    cancel_at_every_step("lock_all", fixture, |c, _| {
+        boxed(c[0].lock_all(["k", "l"]).ttl(TTL).acquire())
+    });
     cancel_at_every_step("campaign", fixture, |c, _| {
         boxed(c[0].elect("k").value("me").ttl(TTL).campaign())
     });

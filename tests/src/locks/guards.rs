@@ -1,9 +1,12 @@
 //! How held locks are renewed, lost and released.
 
 use super::{
-    LONG, acquire, group, group_with_faulty_node, group_with_holder, short_lease_config, wait_for_counts,
+    LONG, acquire, group, group_config, group_of, group_with_faulty_node, group_with_holder,
+    short_lease_config, wait_for_counts,
 };
-use crate::{Runtime, finish, poll_once, shutdown, wait_for_members, wait_until, wait_until_async, within};
+use crate::{
+    Runtime, TIMEOUT, finish, poll_once, shutdown, wait_for_members, wait_until, wait_until_async, within,
+};
 use core::future::poll_fn;
 use core::pin::pin;
 use core::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +14,9 @@ use core::task::Poll;
 use core::time::Duration;
 use quorate::locks::LockFilter;
 use quorate::status::LeaveReason;
-use quorate::{AcquireError, Closed, ClusterEvent, LockError, LostReason, NotHeld, WithLockError};
+use quorate::{
+    AcquireError, Closed, ClusterEvent, LockError, LostReason, NotHeld, ReleaseError, WithLockError,
+};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
@@ -35,7 +40,10 @@ pub async fn disconnected_holder_loses_lock_before_next_grant<R: Runtime>() {
         panic!("the node has stopped");
     };
     assert_eq!(finish::<R, _>("the event", lost_event).await, guard.token());
-    assert_eq!(guard.release().await, Err(NotHeld::Lost(LostReason::Expired)));
+    assert_eq!(
+        guard.release().await,
+        Err(ReleaseError::Lost(LostReason::Expired))
+    );
     drop((next, events));
     third.crash::<R>().await;
     shutdown::<R>(nodes).await;
@@ -82,7 +90,10 @@ pub async fn work_is_dropped_when_lock_is_lost<R: Runtime>() {
 /// A leaving node waits until its guard is dropped. Then the next holder gets the lock, long before the
 /// lease would end.
 pub async fn leaving_node_releases_lock_at_once<R: Runtime>() {
-    let (nodes, guard) = group_with_holder::<R>().await;
+    // A leaving node waits for the confirmation of a release for at most `leave_wait`.
+    let nodes = group_of::<R>(|| group_config().tune(|tuning| tuning.leave_wait(TIMEOUT / 3))).await;
+    let guard = finish::<R, _>("a lock", nodes[0].lock("k").ttl(LONG).acquire()).await;
+    let guard = guard.expect("granted");
     let waiter = nodes[0].lock("k").acquire();
     let pending = async {
         let ended = finish::<R, _>("an outcome", waiter).await;
@@ -187,7 +198,10 @@ pub async fn lease_can_be_shortened_and_extended<R: Runtime>() {
     wait_until::<R>("the end of the lease", || guard.remaining().is_zero()).await;
     finish::<R, _>("a shutdown", nodes[0].shutdown()).await;
     assert_eq!(guard.set_ttl(short).await, Err(LockError::Leaving));
-    assert_eq!(guard.release().await, Err(NotHeld::Lost(LostReason::Revoked)));
+    assert_eq!(
+        guard.release().await,
+        Err(ReleaseError::Lost(LostReason::Revoked))
+    );
     shutdown::<R>(nodes).await;
 }
 

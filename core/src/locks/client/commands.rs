@@ -47,6 +47,20 @@ impl Client {
         self.acquires.cancel(now, id, &self.link, out)
     }
 
+    /// Releases a lock, and reports by `deadline` whether the group has confirmed the release.
+    pub fn release_and_confirm(
+        &mut self,
+        now: Instant,
+        id: LockId,
+        deadline: Instant,
+        out: &mut Actions,
+    ) -> Result<(), LockError> {
+        let token = self.leases.token_of(id)?;
+        self.release(now, id, out)?;
+        self.releases.await_confirmation(token, id, deadline, out);
+        Ok(())
+    }
+
     /// Changes the length of a lease, in milliseconds, and returns the current end of the local lease.
     ///
     /// A shorter lease applies at once, a longer lease when the leader has confirmed it.

@@ -4,17 +4,21 @@ use super::Actions;
 use super::backlog::Backlog;
 use super::link::Link;
 use super::records::Records;
-use crate::base::{GroupId, Instant};
+use crate::base::{GroupId, Instant, Timers};
 use crate::locks::call::LockCall;
 use crate::locks::codec::MAX_LIST;
 use crate::locks::key::Key;
 use crate::locks::numbers::Token;
-use alloc::collections::BTreeSet;
+use crate::locks::outcome::{LockEvent, LockId};
+use alloc::collections::{BTreeMap, BTreeSet};
 
 /// The tokens that must not begin a local lease, because the client releases them or may have released them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct Releases {
     backlog: Backlog<Token>,
+    /// The releases whose confirmation the application waits for, and when each wait ends.
+    awaited: BTreeMap<Token, LockId>,
+    deadlines: Timers<Token>,
     /// Highest token of a group that was revoked before its grant arrived, and when the latest such revocation arrived.
     highest_revoked: Option<(GroupId, Token, Instant)>,
 }
@@ -34,9 +38,43 @@ impl Releases {
         self.backlog.len()
     }
 
-    pub(super) fn on_released(&mut self, now: Instant, tokens: &[Token]) {
+    /// Reports by `deadline` whether the group has confirmed a release that has just begun.
+    pub(super) fn await_confirmation(
+        &mut self,
+        token: Token,
+        id: LockId,
+        deadline: Instant,
+        out: &mut Actions,
+    ) {
+        // The release is not sent if its group has ended, or if the backlog is full.
+        if !self.backlog.contains(token) {
+            return out.events.push(LockEvent::ReleaseUnconfirmed { id });
+        }
+        self.awaited.insert(token, id);
+        self.deadlines.set(token, deadline);
+    }
+
+    pub(super) fn is_any_awaited(&self) -> bool {
+        !self.awaited.is_empty()
+    }
+
+    pub(super) fn on_released(&mut self, now: Instant, tokens: &[Token], out: &mut Actions) {
         for &token in tokens {
             self.backlog.acknowledge(now, token);
+            if let Some(id) = self.awaited.remove(&token) {
+                self.deadlines.clear(token);
+                out.events
+                    .push(LockEvent::ReleaseConfirmed { id, token: token.0 });
+            }
+        }
+    }
+
+    /// Ends the waits for confirmations whose deadlines are at or before `until`. Their releases are still retransmitted.
+    pub(super) fn expire(&mut self, until: Instant, out: &mut Actions) {
+        while let Some(token) = self.deadlines.pop_due(until) {
+            let id = self.awaited.remove(&token);
+            out.events
+                .extend(id.map(|id| LockEvent::ReleaseUnconfirmed { id }));
         }
     }
 
@@ -63,7 +101,8 @@ impl Releases {
     }
 
     /// Drops all releases, because no leader takes calls about the locks of a replica that has ended.
-    pub(super) fn abandon(&mut self) {
+    pub(super) fn abandon(&mut self, out: &mut Actions) {
+        self.expire(Instant::FAR_FUTURE, out);
         self.backlog = Backlog::default();
     }
 
@@ -97,7 +136,8 @@ impl Releases {
     }
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
-        self.backlog.next_timeout()
+        let times = [self.backlog.next_timeout(), self.deadlines.next()];
+        times.into_iter().flatten().min()
     }
 }
 

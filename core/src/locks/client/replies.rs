@@ -30,7 +30,7 @@ impl Client {
             LockReply::Raised { token, ttl } => self.leases.on_raised(group, token, ttl),
             LockReply::NotHeld { ref tokens, revoked } => self.on_not_held(now, group, tokens, revoked, out),
             LockReply::Stop { ref tokens } => self.on_stop(now, group, tokens, out),
-            LockReply::Released { ref tokens } => self.releases.on_released(now, tokens),
+            LockReply::Released { ref tokens } => self.releases.on_released(now, tokens, out),
             LockReply::Revoked { request, held } => self.queries.on_revoked(request, held, out),
             LockReply::Downgraded { token } => self.queries.on_downgraded(token, out),
             LockReply::Page { request, ref page } => self.queries.on_page(request, page, out),

@@ -3,6 +3,7 @@
 mod late;
 mod leaders;
 mod queries;
+mod releases;
 mod runs;
 
 use super::*;

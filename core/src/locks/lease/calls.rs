@@ -102,7 +102,7 @@ impl Leases {
             | LockCall::Revoke { .. }
             | LockCall::Downgrade { .. }
                 if log.full => {}
-            LockCall::Release { ref tokens } => self.release(cx, from, tokens, actions),
+            LockCall::Release { ref tokens } => self.release(cx, from, tokens, round, actions),
             LockCall::Cancel { request, lowest_open } => self.cancel(cx, from, request, lowest_open, actions),
             LockCall::Revoke {
                 request,
@@ -300,7 +300,7 @@ impl Leases {
             return 0;
         };
         let lease = cx.limits.first_lease(holder.ttl, !knows_grant);
-        self.extend(cx.now, token, cx.limits.deadline(receipt.received_at, lease));
+        self.extend(token, cx.limits.deadline(receipt.received_at, lease));
         lease
     }
 
@@ -350,8 +350,16 @@ impl Leases {
         }
     }
 
-    fn release(&mut self, cx: &LeaseContext<'_>, from: RaftId, tokens: &[Token], actions: &mut Actions) {
-        let mut released = Vec::new();
+    /// Releases locks. The reply for a token means that its end is committed.
+    fn release(
+        &mut self,
+        cx: &LeaseContext<'_>,
+        from: RaftId,
+        tokens: &[Token],
+        round: Round,
+        actions: &mut Actions,
+    ) {
+        let (mut released, mut unknown) = (Vec::new(), Vec::new());
         for &token in tokens {
             match cx.holder(token) {
                 Some(holder) if holder.owner == from => {
@@ -360,8 +368,13 @@ impl Leases {
                         self.grant_next_of(cx, token, actions);
                     }
                 }
+                // A later leader may have granted this token. A quorum round shows that no such leader exists.
+                None if token.0 > cx.table.last_token() => unknown.push(token),
                 _ => released.push(token),
             }
+        }
+        if !unknown.is_empty() {
+            self.defer_reply(round, from, Query::Release { tokens: unknown });
         }
         if !released.is_empty() {
             actions

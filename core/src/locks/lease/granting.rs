@@ -230,10 +230,10 @@ impl Leases {
         let Some(holder) = cx.holder(token) else { return };
         let Some(receipt) = receipt else {
             // This leader has not received the request in its term. The next message of the client renews the lease.
-            return self.extend(cx.now, token, cx.limits.deadline(cx.now, holder.ttl));
+            return self.extend(token, cx.limits.deadline(cx.now, holder.ttl));
         };
         let lease = cx.limits.first_lease(holder.ttl, holder.queued);
-        self.extend(cx.now, token, cx.limits.deadline(receipt.received_at, lease));
+        self.extend(token, cx.limits.deadline(receipt.received_at, lease));
         // If the mandate has ended since the grant was appended, the client finds the grant with a later call.
         let Some(cap) = cx.cap else { return };
         let granted = LockReply::Granted(Grant {

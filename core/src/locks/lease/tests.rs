@@ -36,6 +36,7 @@ fn spec(key: &str) -> LockSpec {
 struct Leader {
     leases: Leases,
     table: Table,
+    ages: Ages,
     limits: LockLimits,
     cap: Option<u32>,
     round: u64,
@@ -48,6 +49,7 @@ impl Leader {
         let mut leader = Self {
             leases: Leases::default(),
             table: Table::new(100),
+            ages: Ages::default(),
             limits: LockLimits::default(),
             cap: Some(u32::MAX),
             round: 1,
@@ -64,6 +66,7 @@ impl Leader {
             now: at(now),
             limits: self.limits,
             table: &self.table,
+            ages: &self.ages,
             cap: self.cap,
         };
         act(&mut self.leases, &cx, &mut actions);
@@ -136,6 +139,7 @@ impl Leader {
     fn commit(&mut self, now: u64) {
         while let Some(change) = self.appended.pop_front() {
             for effect in self.table.apply(&change) {
+                self.ages.record(at(now), &effect);
                 self.with(now, |leases, cx, actions| leases.applied(cx, &effect, actions));
             }
         }
@@ -350,9 +354,34 @@ fn list_contains_time_held_and_waited() {
     leader.release(6000, 1, 101);
     leader.commit(6500);
     assert_eq!(ages(&mut leader, 7000), [500]);
-    // A new leader knows no earlier time.
+    // A new leader has applied the same entries.
     leader.serve(8000);
-    assert_eq!(ages(&mut leader, 8100), [100]);
+    assert_eq!(ages(&mut leader, 8100), [1600]);
+}
+
+#[test]
+fn release_is_answered_only_when_token_is_certainly_free() {
+    let released = |token| {
+        let tokens = vec![Token(token)];
+        [(raft_id(1), LockReply::Released { tokens })]
+    };
+    let mut leader = Leader::new(0);
+    leader.acquire(0, 1, 1, spec("a"));
+    leader.commit(0);
+    leader.replies();
+    for _ in 0..2 {
+        leader.release(0, 1, 101);
+        assert_eq!(leader.replies(), []);
+    }
+    leader.commit(0);
+    assert_eq!(leader.replies(), released(101));
+    leader.release(0, 1, 101);
+    assert_eq!(leader.replies(), released(101));
+    // This leader may have been replaced by a leader that has granted the token.
+    leader.release(0, 1, 102);
+    assert_eq!(leader.replies(), []);
+    leader.round();
+    assert_eq!(leader.replies(), released(102));
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use super::{Lease, LockBuilder, LockGuard, LockWatch};
 use crate::cluster::Cluster;
 use crate::cluster::work::Work;
-use crate::error::{AcquireError, NotHeld, WithLockError};
+use crate::error::{AcquireError, ReleaseError, WithLockError};
 use alloc::borrow::ToOwned;
 use alloc::string::String;
 use core::future::poll_fn;
@@ -99,7 +99,7 @@ impl Election {
 
     /// Campaigns, and runs `work` while this process is the leader. If it loses the leadership, the work is dropped, and
     /// it campaigns again. After a temporary refusal, it also tries again. Returns when `work` returns, even if the
-    /// lease has ended during its last step.
+    /// lease has ended during its last step. Before that it waits for [`Leadership::step_down`], and ignores its errors.
     ///
     /// # Errors
     /// Those errors of [`LockBuilder::acquire`] that another attempt cannot correct: they have no
@@ -111,9 +111,14 @@ impl Election {
         loop {
             match Work::begin(&self.cluster.handle.shared, self.clone().campaign()).await? {
                 (_work, Ok(leadership)) => {
-                    let work = pin!(work(leadership.lease()));
+                    let output = {
+                        let work = pin!(work(leadership.lease()));
+                        leadership.run(work).await
+                    };
                     // Without an output the leadership is lost. If this node is leaving, the next campaign fails.
-                    if let Some(output) = leadership.run(work).await {
+                    if let Some(output) = output {
+                        // The work has finished, whatever the result of the release.
+                        let _ = leadership.step_down().await;
                         return Ok(output);
                     }
                 }
@@ -168,11 +173,16 @@ impl Leadership {
         &self.value
     }
 
-    /// Ends the leadership, so that another candidate can lead. It works like [`LockGuard::release`].
+    /// Ends the leadership, and waits until the group has confirmed that. It works like [`LockGuard::release`].
     ///
     /// # Errors
-    /// [`NotHeld::Lost`] if the leadership was lost before.
-    pub async fn step_down(self) -> Result<(), NotHeld> {
+    /// - [`ReleaseError::Lost`] if the leadership was lost before.
+    /// - [`ReleaseError::Unconfirmed`] if the group has not confirmed the end within `message_timeout`. The next leader
+    ///   may have to wait until the lease ends.
+    ///
+    /// # Cancel safety
+    /// The leadership ends even if the future is dropped.
+    pub async fn step_down(self) -> Result<(), ReleaseError> {
         self.guard.release().await
     }
 }

@@ -4,7 +4,7 @@ use super::lease::{Hold, Lease};
 use crate::cluster::shared::{Command, Handle};
 use crate::cluster::slot::{Wake, Writer, slot};
 use crate::driver::LockCommand;
-use crate::error::{Closed, NotHeld};
+use crate::error::{Closed, NotHeld, ReleaseError};
 use alloc::sync::Arc;
 use core::future::poll_fn;
 use core::ops::Deref;
@@ -22,8 +22,8 @@ use quorate_core::{Duration, FinishedRun, LockError, LostReason, RunState, WallT
 /// **Drop the guard when its lock is lost.** If the lock was revoked or the node leaves, the next holder gets it when
 /// the guard is dropped, or else when the lease has ended ([`Lease::remaining`]).
 ///
-/// Dropping the guard releases the lock without blocking. It works on any thread, without a runtime, and during a
-/// panic. If a guard is leaked (`mem::forget`), its lock is renewed as long as the node runs.
+/// Dropping the guard releases the lock without waiting for the group; [`LockGuard::release`] waits. Dropping works on
+/// any thread, without a runtime, and during a panic. If a guard is leaked (`mem::forget`), its lock is renewed as long as the node runs.
 ///
 /// It is a [handle](crate::Cluster) that keeps the node running.
 ///
@@ -162,30 +162,43 @@ impl LockGuard {
             token: self.token(),
             due,
         };
+        self.hand_to_driver(|hold, slot| LockCommand::FinishRun(hold, run, slot))
+            .await
+    }
+
+    /// Passes the lock to the driver, and returns its answer; `false` if the driver has stopped. The node keeps running
+    /// until then, even if this guard is its last handle.
+    async fn hand_to_driver(self, command: impl FnOnce(Hold, Writer<bool>) -> LockCommand) -> bool {
         let (writer, mut reader) = slot(Wake::End);
-        let command = LockCommand::FinishRun(self.hold, run, writer);
-        let sent = self.handle.submit(Command::Lock(command)).await;
+        let sent = self
+            .handle
+            .submit(Command::Lock(command(self.hold, writer)))
+            .await;
         sent.is_ok() && matches!(poll_fn(|cx| reader.poll_next(cx)).await, Some(Ok(true)))
     }
 
-    /// Releases the lock and returns at once.
+    /// Releases the lock, and waits until the group has confirmed the release.
     ///
-    /// The node retransmits the release until the group acknowledges it. The next holder gets the lock one round trip
-    /// later, or at the end of the lease if this node is disconnected. Later lock requests of this node are sent
-    /// after the release.
+    /// After `Ok`, this guard blocks no request on any node. So you can tell another replica to
+    /// [`try_lock`](crate::Cluster::try_lock) the key. If you do not need that, drop the guard, which does not wait.
     ///
     /// # Errors
-    /// [`NotHeld::Lost`] if another holder may have had the lock already. Log this error: the work of both holders
-    /// may have overlapped.
+    /// - [`ReleaseError::Lost`], at once, if another holder may have had the lock already. Log this error: the work of
+    ///   both holders may have overlapped.
+    /// - [`ReleaseError::Unconfirmed`] if the group has not answered in time or has ended, or if this node has left.
+    ///   **The work under the lock is valid**, but the lock may stay taken until its lease ends.
     ///
     /// # Cancel safety
     /// The lock is released even if the future is dropped.
-    #[expect(
-        clippy::unused_async,
-        reason = "a later version may have to wait, and the signature must not change then"
-    )]
-    pub async fn release(self) -> Result<(), NotHeld> {
-        self.hold.release()
+    ///
+    /// # Limits
+    /// Takes as long as the request for a free lock, and at most `message_timeout` (5 s), even without a quorum.
+    pub async fn release(self) -> Result<(), ReleaseError> {
+        self.hold.begin_release().map_err(ReleaseError::Lost)?;
+        match self.hand_to_driver(LockCommand::Release).await {
+            true => Ok(()),
+            false => Err(ReleaseError::Unconfirmed),
+        }
     }
 }
 

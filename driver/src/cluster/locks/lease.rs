@@ -282,6 +282,15 @@ impl Lease {
         .await
     }
 
+    /// Returns why [`run`](Self::run) has stopped the work.
+    pub(super) fn stop_reason(&self) -> LostReason {
+        match self.check() {
+            Err(NotHeld::Lost(reason)) => reason,
+            // The work was stopped before the lease ended.
+            _ => LostReason::Expired,
+        }
+    }
+
     async fn wait<T>(&self, check: impl Fn(&Self) -> Option<T>) -> T {
         loop {
             let listener = self.0.changed.listen();
@@ -436,18 +445,23 @@ impl Hold {
         self.0.id()
     }
 
-    /// Releases the lock. Returns an error if the lock was lost before.
-    pub(super) fn release(self) -> Result<(), NotHeld> {
-        let has_time_left = !self.0.remaining().is_zero();
-        let result = match self.0.check() {
+    /// Ends the local lease before a release. The node keeps the lock until the driver receives this value, or until
+    /// this value is dropped. Fails if another holder may have had the lock.
+    pub(super) fn begin_release(&self) -> Result<(), LostReason> {
+        let lease = &self.0;
+        let has_time_left = !lease.remaining().is_zero();
+        match lease.check() {
             // The other group may have granted the lock before the two groups met.
-            Err(error @ NotHeld::Lost(LostReason::Conflict)) => Err(error),
-            // No other holder can have had the lock, even if this one had to stop.
-            _ if has_time_left => Ok(()),
-            result => result.map(drop),
-        };
-        self.0.release();
-        result
+            Err(NotHeld::Lost(reason @ LostReason::Conflict)) => return Err(reason),
+            // With time left, no other holder can have had the lock, even if this holder had to stop.
+            Err(NotHeld::Lost(reason)) if !has_time_left => return Err(reason),
+            _ => {}
+        }
+        let state = lock(&lease.0.state);
+        let end_reason = state.end_reason.unwrap_or(NotHeld::Released);
+        lease.0.free_at.store(0, Ordering::Release);
+        lease.finish(state, end_reason);
+        Ok(())
     }
 }
 

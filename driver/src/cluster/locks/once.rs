@@ -3,10 +3,10 @@
 use super::{Lease, LockGuard};
 use crate::cluster::Cluster;
 use crate::cluster::work::Work;
-use crate::error::{AcquireError, NotHeld, OnceError};
+use crate::error::{AcquireError, OnceError};
 use alloc::string::String;
 use core::pin::pin;
-use quorate_core::{Duration, LockError, LostReason, RunState, WallTime};
+use quorate_core::{Duration, LockError, RunState, WallTime};
 use std::time::SystemTime;
 
 /// Returns the time since the last multiple of `period`.
@@ -150,11 +150,7 @@ impl Cluster {
                 false => Err(OnceError::NotRecorded),
             },
             Some(Err(error)) => Err(OnceError::Failed(error)),
-            None => Err(OnceError::Lost(match guard.check() {
-                Err(NotHeld::Lost(reason)) => reason,
-                // The work was stopped before the lease ended.
-                _ => LostReason::Expired,
-            })),
+            None => Err(OnceError::Lost(guard.stop_reason())),
         }
     }
 

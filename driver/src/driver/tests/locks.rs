@@ -5,7 +5,9 @@ mod requests;
 
 use super::*;
 use crate::locks::{LockFilter, LockInfo};
-use crate::{AcquireError, ClusterEvent, Lease, LockError, LockGuard, LostReason, NotHeld, WithLockError};
+use crate::{
+    AcquireError, ClusterEvent, Lease, LockError, LockGuard, LostReason, NotHeld, ReleaseError, WithLockError,
+};
 use alloc::boxed::Box;
 use core::panic::AssertUnwindSafe;
 use core::sync::atomic::AtomicBool;
@@ -200,7 +202,10 @@ fn first_check_reports_loss_after_pause() {
     let received = core::iter::from_fn(|| block_on(poll_once(events.next())).flatten());
     let matching = received.filter(|event| matches!(event, ClusterEvent::LockLost { .. }));
     assert_eq!(matching.count(), 1);
-    assert_eq!(node.run(guard.release()), Err(NotHeld::Lost(LostReason::Expired)));
+    assert_eq!(
+        node.run(guard.release()),
+        Err(ReleaseError::Lost(LostReason::Expired))
+    );
     assert_eq!(node.rows(), 0);
 }
 
@@ -230,6 +235,35 @@ fn dropped_guard_releases_lock_without_running_driver() {
     assert_eq!(lease.check(), Err(NotHeld::Released));
     node.process_due();
     assert_eq!(node.rows(), 0);
+}
+
+#[test]
+fn lock_is_released_when_release_is_dropped_before_driver_receives_it() {
+    for is_queue_full in [false, true] {
+        let mut node = TestNode::new();
+        let guard = node.acquire("k");
+        if is_queue_full {
+            block_on(async { while poll_once(node.cluster.refresh()).await.is_some() {} });
+        }
+        let lease = guard.lease();
+        let mut release = Box::pin(guard.release());
+        assert_eq!(poll_now(pin!(&mut release)), None);
+        assert_eq!(
+            (lease.check(), lease.remaining()),
+            (Err(NotHeld::Released), Duration::ZERO)
+        );
+        drop(release);
+        assert_eq!((node.rows(), node.item_count()), (0, 0));
+    }
+}
+
+#[test]
+fn release_is_unconfirmed_when_driver_stops_first() {
+    let mut node = TestNode::new();
+    let mut release = pin!(node.acquire("k").release());
+    assert_eq!(poll_now(release.as_mut()), None);
+    node.driver = None;
+    assert_eq!(poll_now(release), Some(Err(ReleaseError::Unconfirmed)));
 }
 
 #[test]
@@ -492,7 +526,7 @@ fn guards_and_calls_fail_when_driver_ends() {
         assert_eq!(poll_now(pin!(guard.set_ttl(TTL))), Some(Err(LockError::Leaving)));
         assert_eq!(
             poll_now(pin!(guard.release())),
-            Some(Err(NotHeld::Lost(LostReason::Leaving)))
+            Some(Err(ReleaseError::Lost(LostReason::Leaving)))
         );
         assert!(matches!(
             poll_now(pin!(cluster.try_lock("k"))),

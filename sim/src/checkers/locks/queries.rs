@@ -1,4 +1,4 @@
-//! Rules for listings, downgrades and revocations of locks.
+//! Rules for listings, downgrades, confirmed releases and revocations of locks.
 
 use super::local_leases::Judge;
 use super::{Client, Locks, SLACK, UNDISTURBED, is_barred};
@@ -244,6 +244,25 @@ impl Locks {
                 )
             },
         )
+    }
+
+    /// **Confirmed release** The committed log no longer has the holder.
+    pub(super) fn on_release_confirmed(
+        &self,
+        world: &World,
+        node: NodeIndex,
+        token: u64,
+    ) -> Result<(), String> {
+        let consensus = self.consensus.borrow();
+        let ledger = Judge::new(world, &consensus).group_of(node);
+        let holder = ledger.and_then(|ledger| ledger.table().holder(Token(token)));
+        let own = world.process(node).node().map(|node| node.replica().id());
+        ensure(holder.is_none_or(|(_, holder)| Some(holder.owner) != own), || {
+            format!(
+                "{} has a confirmed release of token {token}, but the log has {holder:?}",
+                describe(world, node)
+            )
+        })
     }
 
     pub(super) fn on_revoked(

@@ -283,6 +283,17 @@ fn request_is_reported_when_outcome_misses_deadline() {
 }
 
 #[test]
+fn confirmed_release_is_reported_when_log_has_holder() {
+    let mut cluster = TestCluster::new();
+    let (id, _, token, _) = cluster.acquire(A, request_a());
+    cluster.expect_event_violation(
+        A,
+        LockEvent::ReleaseConfirmed { id, token },
+        "a confirmed release",
+    );
+}
+
+#[test]
 fn end_is_reported_when_lock_was_not_held() {
     let mut cluster = TestCluster::new();
     let [id, ..] = foreign_ids(&mut cluster);

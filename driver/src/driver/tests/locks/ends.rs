@@ -247,7 +247,10 @@ fn lead_returns_output_when_work_finishes_after_lease() {
 fn release_fails_after_stop_only_when_another_group_may_have_granted_lock() {
     for (reason, result) in [
         (LostReason::Abandoned, Ok(())),
-        (LostReason::Conflict, Err(NotHeld::Lost(LostReason::Conflict))),
+        (
+            LostReason::Conflict,
+            Err(ReleaseError::Lost(LostReason::Conflict)),
+        ),
     ] {
         let mut node = TestNode::new();
         let guard = node.acquire("k");
