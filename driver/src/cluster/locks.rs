@@ -312,7 +312,8 @@ impl LockBuilder {
     /// ```
     pub async fn run<F: Future>(self, work: impl FnOnce(Lease) -> F) -> Result<F::Output, WithLockError> {
         let shared = Arc::clone(&self.handle.shared);
-        let begun = Work::begin_or_continue(&shared, self.acquire()).await;
+        // Boxed, because each future around the request would store it again, and large futures overflow the stack.
+        let begun = Work::begin_or_continue(&shared, Box::pin(self.acquire())).await;
         let (_work, guard) = begun.map_err(AcquireError::from)?;
         let guard = guard?;
         let output = {

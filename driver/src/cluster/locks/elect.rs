@@ -5,6 +5,7 @@ use crate::cluster::Cluster;
 use crate::cluster::work::Work;
 use crate::error::{AcquireError, ReleaseError, WithLockError};
 use alloc::borrow::ToOwned;
+use alloc::boxed::Box;
 use alloc::string::String;
 use core::future::poll_fn;
 use core::ops::Deref;
@@ -109,7 +110,7 @@ impl Election {
     /// Dropping the future drops the work, then ends the leadership.
     pub async fn lead<F: Future>(self, mut work: impl FnMut(Lease) -> F) -> Result<F::Output, AcquireError> {
         loop {
-            match Work::begin(&self.cluster.handle.shared, self.clone().campaign()).await? {
+            match Work::begin(&self.cluster.handle.shared, Box::pin(self.clone().campaign())).await? {
                 (_work, Ok(leadership)) => {
                     let output = {
                         let work = pin!(work(leadership.lease()));

@@ -4,6 +4,7 @@ use super::{Lease, LockGuard};
 use crate::cluster::Cluster;
 use crate::cluster::work::Work;
 use crate::error::{AcquireError, OnceError};
+use alloc::boxed::Box;
 use alloc::string::String;
 use core::pin::pin;
 use quorate_core::{Duration, LockError, RunState, WallTime};
@@ -132,7 +133,7 @@ impl Cluster {
         F: Future<Output = Result<T, E>>,
     {
         let due = wall_time(due);
-        let begun = Work::begin_or_continue(&self.handle.shared, self.lock_job(key.into())).await;
+        let begun = Work::begin_or_continue(&self.handle.shared, Box::pin(self.lock_job(key.into()))).await;
         let (_work, locked) = begun.map_err(AcquireError::from)?;
         let (guard, state) = locked?;
         match state.check(due, max_delay) {
