@@ -28,8 +28,8 @@ use core::task::Poll;
 pub use events::Events;
 pub use health::Health;
 pub use locks::{
-    Election, Leader, Leaders, Leadership, Lease, LeaseState, LockBuilder, LockGuard, LockInfo, LockPages,
-    LockWatch,
+    Election, Leader, Leaders, Leadership, Lease, LeaseState, LockAllBuilder, LockBuilder, LockGuard,
+    LockInfo, LockPages, LockWatch,
 };
 pub use messages::{Incoming, Messages};
 use quorate_core::{Config, Duration, Instant, KeyRing, Member, NodeId, Security, Stats, Status, Target};

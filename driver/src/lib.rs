@@ -69,7 +69,7 @@ pub use cluster::{
     LockGuard, Messages, Shards, Topic,
 };
 pub use error::{
-    AcquireError, Closed, NotHeld, OnceError, ReadyError, ReplyError, SendError, ShardError, StartError,
+    AcquireError, Closed, NotHeld, OnceError, ReadyError, ReleaseError, ReplyError, SendError, ShardError, StartError,
     TopicError, WithLockError,
 };
 pub use quorate_core::{
@@ -93,9 +93,9 @@ pub mod witness {
     pub use quorate_witness::{Error, Witness};
 }
 
-/// Lists and watches of locks.
+/// Lists and watches of locks, and requests for several locks.
 pub mod locks {
-    pub use crate::cluster::{Leaders, LockInfo, LockPages, LockWatch};
+    pub use crate::cluster::{Leaders, LockAllBuilder, LockInfo, LockPages, LockWatch};
     pub use quorate_core::{LockCursor, LockFilter, LockKey, LockPage, LockRow, WallTime};
 }
 

@@ -4,8 +4,9 @@ use super::{Lease, LockBuilder, LockGuard, LockWatch};
 use crate::cluster::roles::Role;
 use crate::cluster::work::Work;
 use crate::cluster::{Cluster, Topic, lock};
-use crate::error::{AcquireError, NotHeld, TopicError, WithLockError};
+use crate::error::{AcquireError, ReleaseError, TopicError, WithLockError};
 use alloc::borrow::ToOwned;
+use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
 use core::future::poll_fn;
@@ -115,7 +116,7 @@ impl Election {
 
     /// Campaigns, and runs `work` while this process is the leader. If it loses the leadership, the work is dropped, and
     /// it campaigns again. After a temporary refusal, it also tries again. Returns when `work` returns, even if the
-    /// lease has ended during its last step.
+    /// lease has ended during its last step. Before that it waits for [`Leadership::step_down`], and ignores its errors.
     ///
     /// # Errors
     /// Those errors of [`LockBuilder::acquire`] that another attempt cannot correct: they have no
@@ -125,12 +126,17 @@ impl Election {
     /// Dropping the future drops the work, then ends the leadership.
     pub async fn lead<F: Future>(self, mut work: impl FnMut(Lease) -> F) -> Result<F::Output, AcquireError> {
         loop {
-            let campaign = self.cluster.retry(|| self.clone().campaign());
+            let campaign = Box::pin(self.cluster.retry(|| self.clone().campaign()));
             let (_work, leadership) = Work::begin(&self.cluster.handle.shared, campaign).await?;
             let leadership = leadership?;
-            let work = pin!(work(leadership.lease()));
+            let output = {
+                let work = pin!(work(leadership.lease()));
+                leadership.run(work).await
+            };
             // Without an output the leadership is lost. If this node is leaving, the next campaign fails.
-            if let Some(output) = leadership.run(work).await {
+            if let Some(output) = output {
+                // The work has finished, whatever the result of the release.
+                let _ = leadership.step_down().await;
                 return Ok(output);
             }
         }
@@ -231,11 +237,16 @@ impl Leadership {
         &self.value
     }
 
-    /// Ends the leadership, so that another candidate can lead. It works like [`LockGuard::release`].
+    /// Ends the leadership, and waits until the group has confirmed that. It works like [`LockGuard::release`].
     ///
     /// # Errors
-    /// [`NotHeld::Lost`] if the leadership was lost before.
-    pub async fn step_down(self) -> Result<(), NotHeld> {
+    /// - [`ReleaseError::Lost`] if the leadership was lost before.
+    /// - [`ReleaseError::Unconfirmed`] if the group has not confirmed the end within `message_timeout`. The next leader
+    ///   may have to wait until the lease ends.
+    ///
+    /// # Cancel safety
+    /// The leadership ends even if the future is dropped.
+    pub async fn step_down(self) -> Result<(), ReleaseError> {
         self.guard.release().await
     }
 }

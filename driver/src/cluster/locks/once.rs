@@ -3,10 +3,11 @@
 use super::{Lease, LockGuard};
 use crate::cluster::Cluster;
 use crate::cluster::work::Work;
-use crate::error::{AcquireError, NotHeld, OnceError};
+use crate::error::{AcquireError, OnceError};
+use alloc::boxed::Box;
 use alloc::string::String;
 use core::pin::pin;
-use quorate_core::{Duration, LockError, LostReason, RunState, WallTime};
+use quorate_core::{Duration, LockError, RunState, WallTime};
 use std::time::SystemTime;
 
 /// Returns the time since the last multiple of `period`.
@@ -132,7 +133,7 @@ impl Cluster {
         F: Future<Output = Result<T, E>>,
     {
         let due = wall_time(due);
-        let begun = Work::begin_or_continue(&self.handle.shared, self.lock_job(key.into())).await;
+        let begun = Work::begin_or_continue(&self.handle.shared, Box::pin(self.lock_job(key.into()))).await;
         let (_work, locked) = begun.map_err(AcquireError::from)?;
         let (guard, state) = locked?;
         match state.check(due, max_delay) {
@@ -150,11 +151,7 @@ impl Cluster {
                 false => Err(OnceError::NotRecorded),
             },
             Some(Err(error)) => Err(OnceError::Failed(error)),
-            None => Err(OnceError::Lost(match guard.check() {
-                Err(NotHeld::Lost(reason)) => reason,
-                // The work was stopped before the lease ended.
-                _ => LostReason::Expired,
-            })),
+            None => Err(OnceError::Lost(guard.stop_reason())),
         }
     }
 
