@@ -27,7 +27,7 @@
 //! | you want to | start with |
 //! |---|---|
 //! | configure a node | [`Config`] |
-//! | run a nightly job on one of the replicas | [`Cluster::once`] |
+//! | run a nightly job on one of the replicas | [`Cluster::every`] |
 //! | let one replica at a time do something | [`Cluster::lock`], and the [guide to locks](guide::locks) |
 //! | have one leader with a public address | [`Cluster::elect`] |
 //! | send messages and requests to other replicas | [`Cluster::send_to`], [`Cluster::request`], [`Cluster::messages`] |
@@ -39,6 +39,7 @@
 //! - `tokio` (default): [`start`], which runs a node on tokio.
 //! - `smol`: the module `smol` with its own `start`. It works inside any executor, also under async-std.
 //! - `ring` (default): encrypts with ring, which needs a C compiler. Without it, a slower implementation in Rust is used.
+//! - `cron`: a [`Schedule`] from a cron expression with a time zone.
 //! - `kubernetes`, `postgres`: these [witnesses](config::WitnessUrl), on tokio. With `kubernetes`, the application also
 //!   chooses a version feature of `k8s-openapi`.
 //! - `serde`: [`Config`] can be deserialized; [`Status`](status::Status), [`Stats`](status::Stats), [`Health`],

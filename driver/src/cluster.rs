@@ -22,8 +22,8 @@ use core::net::SocketAddr;
 pub use events::Events;
 pub use health::Health;
 pub use locks::{
-    Election, Leader, Leaders, Leadership, Lease, LeaseState, LockBuilder, LockGuard, LockInfo, LockPages,
-    LockWatch,
+    Election, Job, Leader, Leaders, Leadership, Lease, LeaseState, LockBuilder, LockGuard, LockInfo,
+    LockPages, LockWatch,
 };
 pub use messages::{Incoming, Messages};
 use quorate_core::{Config, Duration, Instant, KeyRing, Member, NodeId, Security, Stats, Status, Target};
@@ -573,13 +573,14 @@ impl Cluster {
 
     /// Lets running work finish for at most `limit`, and then leaves the cluster as [`Cluster::shutdown`] does.
     ///
-    /// *Work* is what runs under [`run`](crate::LockBuilder::run), [`once`](Cluster::once),
+    /// *Work* is the code that runs under [`run`](crate::LockBuilder::run), [`once`](Cluster::once),
     /// [`lead`](crate::Election::lead), shards and schedules. It learns of the shutdown from
     /// [`Lease::finish_requested`]. Until the node leaves, leases are renewed, and messages, requests and
     /// [`acquire`](crate::LockBuilder::acquire) work as before. The node does not wait for a guard that belongs to no work.
     ///
-    /// No new work begins: these calls return [`Closed`], also if they already wait for their lock. Running work may
-    /// still call `run` and `once` in its own task.
+    /// No new work begins: these calls return [`Closed`], also if they already wait for their lock, and a
+    /// [schedule](crate::Job::run) returns `Ok`. Running work may still call `run` and `once` of this node in its own
+    /// task. Work that itself waits for this call cannot finish, so the node waits for the whole `limit`.
     ///
     /// If there are several calls, the earliest limit counts. So `shutdown` ends the wait at once.
     ///

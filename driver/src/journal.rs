@@ -4,8 +4,8 @@ use alloc::vec::Vec;
 use bytes::Bytes;
 use core::ops::{Deref, DerefMut};
 use quorate_core::{
-    Duration, Event, FinishedRun, Instant, LockCursor, LockError, LockFilter, LockId, LockRequest, Message,
-    ReplyRefusal, ReplyTo, RequestId, SendId, SendRefusal, Target,
+    Duration, Event, FinishedRun, Instant, LockCursor, LockError, LockFilter, LockId, LockKey, LockRequest,
+    Message, ReplyRefusal, ReplyTo, RequestId, SendId, SendRefusal, Target,
 };
 
 /// A command of the application, and its immediate result.
@@ -62,6 +62,11 @@ pub enum Command {
     ReadRun {
         /// The lock.
         id: LockId,
+        /// The result of the call.
+        result: Result<LockId, LockError>,
+    },
+    /// See [`Node::list_runs`](quorate_core::Node::list_runs).
+    ListRuns {
         /// The result of the call.
         result: Result<LockId, LockError>,
     },
@@ -308,6 +313,12 @@ impl Node {
     pub fn read_run(&mut self, now: Instant, id: LockId) -> Result<LockId, LockError> {
         let result = self.node.read_run(now, id);
         self.record_command(Command::ReadRun { id, result });
+        result
+    }
+
+    pub fn list_runs(&mut self, now: Instant, after: Option<LockKey>) -> Result<LockId, LockError> {
+        let result = self.node.list_runs(now, after);
+        self.record_command(Command::ListRuns { result });
         result
     }
 

@@ -33,6 +33,7 @@
 //!
 //! - `os`: code that the runtimes on an operating system share. Off by default, because a simulator does not need it.
 //! - `ring`: encryption with ring, which is several times faster than the portable implementation.
+//! - `cron`: schedules from cron expressions with a time zone.
 //! - `serde`: `Config` can be deserialized; `Status`, `Health`, `Stats`, `Member` and `ClusterEvent` serialized.
 //! - `testing`: a filter for outgoing datagrams, to test an application under packet loss.
 //! - `simulation`: for simulators only. It replaces encryption by a checksum, and runs the driver step by step.
@@ -57,13 +58,14 @@ mod log;
 mod os;
 mod payload;
 pub mod runtime;
+mod schedule;
 mod tasks;
 #[cfg(feature = "testing")]
 mod testing;
 
 pub use bytes::Bytes;
 pub use cluster::{
-    Cluster, Election, Events, Health, Incoming, Leader, Leadership, Lease, LeaseState, LockBuilder,
+    Cluster, Election, Events, Health, Incoming, Job, Leader, Leadership, Lease, LeaseState, LockBuilder,
     LockGuard, Messages,
 };
 pub use error::{
@@ -73,6 +75,7 @@ pub use quorate_core::{
     ClusterEvent, Config, ConfigError, Duration, Instant, Key, KeyRing, LockError, LostReason, Member,
     NodeId, Role,
 };
+pub use schedule::{Schedule, ScheduleError};
 #[cfg(feature = "testing")]
 pub use testing::Filter;
 

@@ -14,6 +14,7 @@ use tracing::{Span, debug, info, warn};
 
 // `docs/operations.md` has a table of these targets.
 const CLUSTER: &str = "quorate::cluster";
+const JOBS: &str = "quorate::jobs";
 const LOCKS: &str = "quorate::locks";
 const MESSAGES: &str = "quorate::messages";
 
@@ -115,6 +116,21 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
         ClusterEvent::WitnessRecovered => log!(info, "the witness works again"),
         ClusterEvent::ClockSkewed { id, by } => {
             log!(warn, peer = %id, by_ms = ms(*by), "the wall clock of a peer differs by more than an hour");
+        }
+        ClusterEvent::RunFinished { key, due, took } => {
+            info!(target: JOBS, %node, key = &**key, %due, took_ms = ms(*took), "a run has finished");
+        }
+        ClusterEvent::RunFailed {
+            key,
+            due,
+            attempt,
+            error,
+        } => {
+            let error = error.as_str();
+            warn!(target: JOBS, %node, key = &**key, %due, attempt, error, "an attempt at a run has failed");
+        }
+        ClusterEvent::RunsMissed { key, last, count } => {
+            warn!(target: JOBS, %node, key = &**key, %last, count, "runs were missed");
         }
         ClusterEvent::LockAtRisk { .. } | ClusterEvent::LockLost { .. } | ClusterEvent::Lagged(_) => {}
         event => log!(info, "{event}"),

@@ -410,6 +410,7 @@ impl Coverage {
             | Command::Lock { .. }
             | Command::Unlock { .. }
             | Command::ReadRun { .. }
+            | Command::ListRuns { .. }
             | Command::FinishRun { .. }
             | Command::StopRenewing { .. }
             | Command::SetLockTtl { .. }

@@ -2,9 +2,11 @@
 
 pub mod cancel;
 pub mod elections;
+pub mod every;
 pub mod guards;
 pub mod once;
 pub mod queries;
+pub mod stopping;
 
 use crate::{
     FaultyNode, POLL_INTERVAL, Runtime, TIMEOUT, cluster, config, finish, local_config, poll_once, shutdown,

@@ -73,6 +73,14 @@ pub fn scenarios<R: Runtime>() -> Vec<Scenario> {
         locks::elections { all_nodes_see_elected_leader, candidate_leads_again_after_loss, candidates_lead_by_priority,
             disconnected_leader_stops_before_next_election }
         locks::once { each_planned_run_is_done_once }
+        locks::every { scheduled_runs_are_done_once_when_all_replicas_take_part,
+            run_is_tried_again_after_backoff_when_it_fails, late_run_does_not_begin_when_max_delay_has_passed,
+            job_returns_error_when_settings_are_invalid, all_nodes_list_last_runs }
+        locks::stopping { lease_is_renewed_while_node_stops, run_finishes_when_node_stops,
+            lead_finishes_when_node_stops, once_is_recorded_when_node_stops,
+            schedule_ends_after_its_run_when_node_stops, work_is_dropped_when_limit_of_shutdown_passes,
+            guard_is_lost_at_once_when_no_work_runs, waiting_calls_end_when_node_stops,
+            nested_calls_continue_when_node_stops }
         locks::queries { all_nodes_list_and_revoke_locks, long_list_has_several_pages,
             filters_return_matching_rows, watch_reports_each_change, status_counts_locks_and_requests }
         membership { nodes_join_by_name_address_and_gossip, crash_is_reported_as_failure,

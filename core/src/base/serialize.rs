@@ -1,6 +1,6 @@
 //! How ids, durations and other types look when serde writes them.
 
-use crate::base::{Duration, GroupId, KeyId, NodeId, RaftId};
+use crate::base::{Duration, GroupId, KeyId, NodeId, RaftId, WallTime};
 use alloc::string::String;
 use core::fmt::Display;
 use serde::{Serialize, Serializer};
@@ -15,7 +15,7 @@ macro_rules! as_text {
     };
 }
 
-as_text!(NodeId, RaftId, GroupId, KeyId, crate::LockKey);
+as_text!(NodeId, RaftId, GroupId, KeyId, WallTime, crate::LockKey);
 
 /// Writes a value as text. Tokens need it too: many readers of JSON round numbers above 2^53.
 ///

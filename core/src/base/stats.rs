@@ -117,8 +117,9 @@ macro_rules! stats {
     ($($(#[doc = $doc:literal])+ $name:ident: $kind:ident in $unit:ident,)+) => {
         /// Counters since the start of the node, and some present values.
         ///
-        /// `Cluster::stats` of the async API sets the gauges, `lock_waits` and `lock_holds`. They stay empty in a
-        /// [`Node`](crate::Node) that another program drives. [`Status`](crate::Status) has the present values there.
+        /// `Cluster::stats` of the async API sets the gauges, the counters of runs, `lock_waits` and `lock_holds`. They
+        /// stay empty in a [`Node`](crate::Node) that another program drives. [`Status`](crate::Status) has the present
+        /// values there.
         #[derive(Clone, Debug, PartialEq, Eq, Default)]
         #[cfg_attr(feature = "serde", derive(serde::Serialize))]
         #[non_exhaustive]
@@ -212,6 +213,12 @@ stats! {
     /// Lock requests that were refused, timed out or were cancelled. Also counts lists and revocations of locks that
     /// timed out or were cancelled.
     lock_requests_failed: Counter in requests,
+    /// Runs of scheduled jobs that this node has finished.
+    runs_finished: Counter in runs,
+    /// Attempts of this node at runs of scheduled jobs that failed or were stopped.
+    runs_failed: Counter in attempts,
+    /// Runs of scheduled jobs that no replica has finished in time. Several nodes can count the same run.
+    runs_missed: Counter in runs,
     /// Times from the first transmission of a part of a message to its acknowledgement. Parts that were sent again do
     /// not count.
     round_trips: Histogram in seconds,

@@ -102,7 +102,7 @@ impl WallTime {
     }
 
     /// Returns the time since `earlier`, or zero if `earlier` is later.
-    pub(crate) const fn saturating_since(self, earlier: Self) -> Duration {
+    pub const fn saturating_since(self, earlier: Self) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }
 

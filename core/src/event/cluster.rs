@@ -2,7 +2,7 @@
 
 use crate::base::{
     BootstrapRefusal, ConsensusProblem, Duration, GroupId, KeyId, Member, NodeId, NotReady, QuarantineReason,
-    RaftId, RejectReason,
+    RaftId, RejectReason, WallTime,
 };
 use crate::{LockKey, LostReason};
 use alloc::string::String;
@@ -12,8 +12,8 @@ use core::net::SocketAddr;
 
 /// An event in the cluster, or a warning about this node.
 ///
-/// `LockAtRisk`, `LockLost` and `Lagged` occur only in the streams of `Cluster::events`. A sans-IO node reports its
-/// locks as `Event::Lock`, and never drops an event.
+/// `LockAtRisk`, `LockLost`, `Lagged` and the events of runs occur only in the streams of `Cluster::events`. A sans-IO
+/// node reports its locks as `Event::Lock`, and never drops an event.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
@@ -172,6 +172,38 @@ pub enum ClusterEvent {
         /// Why the lock was lost.
         reason: LostReason,
     },
+    /// This node has finished a run of a job of `Cluster::every`.
+    RunFinished {
+        /// The key of the job.
+        key: LockKey,
+        /// When the run was planned.
+        due: WallTime,
+        /// Time from the begin of the work until the cluster had recorded the run.
+        #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::duration"))]
+        took: Duration,
+    },
+    /// An attempt of this node at a run of `Cluster::every` has failed: the work returned an error, the lock was lost,
+    /// or the record of the job forbids the run. The run is tried again until it is missed.
+    RunFailed {
+        /// The key of the job.
+        key: LockKey,
+        /// When the run was planned.
+        due: WallTime,
+        /// Number of this node's attempt at this run, from 1.
+        attempt: u32,
+        /// The text of the error.
+        error: String,
+    },
+    /// No replica has finished these runs of `Cluster::every`, and it is too late to begin them. Several replicas can
+    /// report the same run.
+    RunsMissed {
+        /// The key of the job.
+        key: LockKey,
+        /// When the last of these runs was planned.
+        last: WallTime,
+        /// Number of runs. Counting stops at 1,000.
+        count: u32,
+    },
     /// This subscriber read too slowly, and this number of events was lost before the next one.
     /// `Cluster::members` returns the current members.
     Lagged(u64),
@@ -272,6 +304,28 @@ impl fmt::Display for ClusterEvent {
             Self::LockLost { key, token, reason } => {
                 write!(f, "the lock {key:?} (token {token}) was lost: {reason}")
             }
+            Self::RunFinished { key, due, took } => {
+                write!(
+                    f,
+                    "the run of {key:?} for {due} has finished in {} ms",
+                    took.as_millis()
+                )
+            }
+            Self::RunFailed {
+                key,
+                due,
+                attempt,
+                error,
+            } => {
+                write!(
+                    f,
+                    "attempt {attempt} at the run of {key:?} for {due} has failed: {error}"
+                )
+            }
+            Self::RunsMissed { key, last, count } => write!(
+                f,
+                "runs of {key:?} were missed (number: {count}), the last of them for {last}: look for failed attempts, and for a time without locks or replicas"
+            ),
             Self::Lagged(count) => write!(f, "events were lost, because they were read too slowly: {count}"),
         }
     }

@@ -112,16 +112,21 @@ impl Participant {
         let (true, Some(time)) = (serves, runs::cluster_time(view)) else {
             return;
         };
-        match *call {
+        if matches!(call, RunCall::Read { .. } | RunCall::List { .. }) {
             // A leader without a mandate answers no query.
-            RunCall::Read { .. } if !self.locks.has_mandate(cx.now) => {}
-            RunCall::Read { request, token } => {
-                if let Phase::Leading(leader) = &mut self.phase
-                    && leader.handover().begin(view)
-                {
-                    self.announcer.announce_news(cx.now);
-                }
-                self.locks.read_run(from, request, token, time, actions);
+            if !self.locks.has_mandate(cx.now) {
+                return;
+            }
+            if let Phase::Leading(leader) = &mut self.phase
+                && leader.handover().begin(view)
+            {
+                self.announcer.announce_news(cx.now);
+            }
+        }
+        match *call {
+            RunCall::Read { request, token } => self.locks.read_run(from, request, token, time, actions),
+            RunCall::List { request, ref after } => {
+                self.locks.list_runs(from, request, after.as_ref(), actions)
             }
             RunCall::Record { number, ref batch } => {
                 if let Phase::Leading(leader) = &mut self.phase {

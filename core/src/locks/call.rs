@@ -134,6 +134,13 @@ pub enum RunCall {
     },
     /// Shows that the group has committed all records of the client.
     HandedOver,
+    /// Requests one page of the last finished runs.
+    List {
+        /// Request number.
+        request: RequestNumber,
+        /// Last key of the previous page; `None` for the first page.
+        after: Option<Key>,
+    },
 }
 
 /// Reason why the leader refuses an acquire.
@@ -267,6 +274,13 @@ pub enum LockReply {
         /// Number of the batch.
         number: u64,
     },
+    /// Result of [`RunCall::List`].
+    RunsListed {
+        /// Request number.
+        request: RequestNumber,
+        /// Keys of jobs in ascending order, each with the `due` of its last finished run. Empty after the last page.
+        runs: Vec<(Key, WallTime)>,
+    },
     /// The client holds at most one unit under this token.
     Downgraded {
         /// Token of the lock.
@@ -322,6 +336,7 @@ wire! { enum RunCall {
     1 = Read { request, token },
     2 = Record { number, batch },
     3 = HandedOver,
+    4 = List { request, after },
 } }
 
 wire! { struct Grant { request, token, sent_at, lease } }
@@ -344,6 +359,7 @@ wire! { enum LockReply {
     15 = Recorded { number },
     16 = Downgraded { token },
     17 = Raised { token, ttl },
+    18 = RunsListed { request, runs: list },
 } }
 
 wire! { enum Denial {

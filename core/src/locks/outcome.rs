@@ -5,6 +5,7 @@ use super::key::Key;
 use super::list::LockPage;
 use super::runs::RunState;
 use crate::base::{Duration, Instant, NodeId, WallTime};
+use alloc::vec::Vec;
 use core::fmt;
 
 /// Identifies a lock request, and the lock once it is granted. Lists, revocations and watches have such an id too.
@@ -318,6 +319,13 @@ pub enum LockEvent {
         id: LockId,
         /// The record of the job, and the time of the cluster.
         state: RunState,
+    },
+    /// Result of [`Node::list_runs`](crate::Node::list_runs).
+    RunsListed {
+        /// Id of the request.
+        id: LockId,
+        /// Keys of jobs in ascending order, each with the `due` of its last finished run. Empty after the last page.
+        runs: Vec<(Key, WallTime)>,
     },
     /// Result of [`Node::list_locks`](crate::Node::list_locks).
     Listed {

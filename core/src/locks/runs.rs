@@ -7,12 +7,15 @@
 #[cfg(test)]
 mod tests;
 
+use super::codec::{MAX_LIST, MAX_PAGE_BYTES};
 use super::key::Key;
 use super::outcome::LockError;
 use super::table::cost;
 use crate::base::{Duration, WallTime};
+use crate::wire::Wire as _;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
+use core::ops::Bound;
 
 /// How long before its `due` a run may begin. This allows for small differences between wall clocks.
 pub const MAX_EARLY_START: Duration = Duration::from_secs(5);
@@ -138,6 +141,19 @@ impl Runs {
             forgotten: self.forgotten,
             records: self.iter().map(|(key, &record)| (key.clone(), record)).collect(),
         }
+    }
+
+    /// Returns the last finished runs of the jobs behind the key `after`, as many as fit into one frame.
+    pub(super) fn page(&self, after: Option<&Key>) -> Vec<(Key, WallTime)> {
+        let from = after.map_or(Bound::Unbounded, Bound::Excluded);
+        let records = self.by_key.range::<Key, _>((from, Bound::Unbounded));
+        let runs = records.filter_map(|(key, record)| Some((key.clone(), record.due?)));
+        let mut bytes = 0;
+        let fits = |run: &(Key, WallTime)| {
+            bytes += run.wire_len();
+            bytes <= MAX_PAGE_BYTES
+        };
+        runs.take(MAX_LIST).take_while(fits).collect()
     }
 
     /// Returns whether [`merge`](Self::merge) would learn nothing from a batch.

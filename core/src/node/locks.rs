@@ -62,6 +62,20 @@ impl Node {
         self.with_client(now, |client, _| client.read_run(now, id, deadline))
     }
 
+    /// Requests a page of the last finished runs of all jobs. To get the next page, pass the last key of a page as
+    /// `after`.
+    ///
+    /// [`LockEvent::RunsListed`] follows with the returned id. [`LockEvent::Failed`] follows instead if there is no
+    /// answer within `message_timeout`. A new group answers as late as for [`read_run`](Self::read_run).
+    ///
+    /// # Errors
+    /// Those of [`Node::revoke_lock`]. Nothing is requested then.
+    pub fn list_runs(&mut self, now: Instant, after: Option<Key>) -> Result<LockId, LockError> {
+        self.participant.check_access()?;
+        let deadline = now + self.config.message_timeout;
+        self.with_client(now, |client, _| client.list_runs(now, after, deadline))
+    }
+
     /// Records a run that has finished under the lock `id`, and then releases the lock.
     ///
     /// [`LockEvent::Released`] follows when the group has committed the record. [`LockEvent::Lost`] follows instead if

@@ -1,6 +1,7 @@
 //! Lock requests of applications.
 
 mod elect;
+mod every;
 mod guard;
 mod lease;
 mod list;
@@ -20,12 +21,14 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use core::pin::{Pin, pin};
 pub use elect::{Election, Leader, Leaders, Leadership};
+pub use every::Job;
 pub use guard::LockGuard;
 pub use lease::{Lease, LeaseState};
 pub use list::{LockInfo, LockPages};
 use quorate_core::{Duration, LockError, LockRequest, LostReason};
 pub use watch::LockWatch;
 
+pub(crate) use every::RunCounts;
 pub(crate) use lease::Hold;
 
 /// # Locks
@@ -42,7 +45,7 @@ pub(crate) use lease::Hold;
 /// | a lock alone | [`Cluster::lock`] |
 /// | a lock with other readers | [`Cluster::read`] |
 /// | some units of a limited number | [`Cluster::semaphore`] |
-/// | a lock for one run of a planned job | [`Cluster::once`] |
+/// | a lock for each run of a planned job | [`Cluster::every`], or [`Cluster::once`] for one run |
 /// | a role, with a value that others can read | [`Cluster::elect`] |
 impl Cluster {
     /// Prepares a request for a lock that has one holder at a time. Nothing is sent until a method of the builder is

@@ -1,6 +1,7 @@
 //! State that the driver shares with all handles, and the commands that handles send to it.
 
 use super::events::Subscriber;
+use super::locks::RunCounts;
 use super::messages::Inbox;
 use super::slot::{OpKey, Reader, Writer, lock};
 use super::work::Works;
@@ -70,6 +71,7 @@ pub(crate) struct Shared {
     pub(crate) doorbell: Doorbell,
     pub(crate) inbox: Inbox,
     pub(crate) works: Works,
+    pub(crate) runs: RunCounts,
     view: RwLock<View>,
     /// Notified after each change of the view.
     changed: Event,
@@ -97,6 +99,7 @@ impl Shared {
             doorbell: Doorbell::default(),
             inbox: Inbox::new(max_inbox_bytes),
             works: Works::default(),
+            runs: RunCounts::default(),
             view: RwLock::new(view),
             changed: Event::new(),
             began_leaving: Event::new(),

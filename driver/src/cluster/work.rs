@@ -5,13 +5,14 @@ use super::slot::lock;
 use crate::error::Closed;
 use crate::tasks::unless;
 use alloc::sync::Arc;
-use core::cell::Cell;
+use alloc::vec::Vec;
+use core::cell::RefCell;
 use quorate_core::Instant;
 use std::sync::Mutex;
 
 std::thread_local! {
-    /// Whether this thread is in a step of work under a lock.
-    static IN_WORK: Cell<bool> = const { Cell::new(false) };
+    /// The nodes whose work this thread is in a step of, the outermost first. The addresses are only compared.
+    static IN_WORK: RefCell<Vec<*const Shared>> = const { RefCell::new(Vec::new()) };
 }
 
 /// Counts the work that runs on a node.
@@ -63,28 +64,31 @@ impl Work {
         Ok((Self(Arc::clone(shared)), prepared))
     }
 
-    /// Works like [`Work::begin`], unless the caller is running work itself. Such a call is a part of that work, and
-    /// is allowed during a shutdown.
+    /// Works like [`Work::begin`], unless the caller is running work of this node itself. Such a call is a part of that
+    /// work, and is allowed during a shutdown.
     pub(crate) async fn begin_or_continue<T>(
         shared: &Arc<Shared>,
         prepare: impl Future<Output = T>,
-    ) -> Result<(Option<Self>, T), Closed> {
-        if IN_WORK.get() {
-            return Ok((None, prepare.await));
+    ) -> Result<(Self, T), Closed> {
+        if !IN_WORK.with_borrow(|nodes| nodes.contains(&Arc::as_ptr(shared))) {
+            return Self::begin(shared, prepare).await;
         }
-        let (work, prepared) = Self::begin(shared, prepare).await?;
-        Ok((Some(work), prepared))
+        // The call counts too, because its future can outlive the work that began it.
+        lock(&shared.works.0).running += 1;
+        let work = Self(Arc::clone(shared));
+        Ok((work, prepare.await))
     }
 
     /// Runs one step of work.
-    pub(crate) fn step<T>(step: impl FnOnce() -> T) -> T {
-        struct Restore(bool);
+    pub(crate) fn step<T>(shared: &Shared, step: impl FnOnce() -> T) -> T {
+        struct Restore;
         impl Drop for Restore {
             fn drop(&mut self) {
-                IN_WORK.set(self.0);
+                IN_WORK.with_borrow_mut(Vec::pop);
             }
         }
-        let _restore = Restore(IN_WORK.replace(true));
+        IN_WORK.with_borrow_mut(|nodes| nodes.push(shared));
+        let _restore = Restore;
         step()
     }
 }

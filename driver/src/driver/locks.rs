@@ -5,17 +5,22 @@ use crate::cluster::{Hold, Lease, OpKey, Shared, SlotWriter};
 use crate::log;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 use quorate_core::{
     ClusterEvent, Duration, FinishedRun, Histogram, Instant, LockCursor, LockError, LockEvent, LockFilter,
-    LockId, LockKey, LockPage, LockRequest, LostReason, NodeId, RunState, Stats,
+    LockId, LockKey, LockPage, LockRequest, LostReason, NodeId, RunState, Stats, WallTime,
 };
 use tracing::Span;
+
+/// Keys of jobs, each with the `due` of its last finished run.
+type RunPage = Vec<(LockKey, WallTime)>;
 
 /// A lock operation of a handle, with the slot for its result.
 #[derive(Debug)]
 pub(crate) enum LockCommand {
     Acquire(LockRequest, Span, SlotWriter<Result<Hold, LockError>>),
     ReadRun(LockId, SlotWriter<Result<RunState, LockError>>),
+    ListRuns(Option<LockKey>, SlotWriter<Result<RunPage, LockError>>),
     /// Records a run and releases its lock. The answer is whether the run was recorded before the lease ended.
     FinishRun(Hold, FinishedRun, SlotWriter<bool>),
     SetTtl(LockId, Duration, SlotWriter<Result<(), LockError>>),
@@ -54,6 +59,7 @@ enum Entry {
     Downgrade(SlotWriter<Result<(), LockError>>),
     Watch(SlotWriter<Result<(), LockError>>),
     ReadRun(SlotWriter<Result<RunState, LockError>>),
+    ListRuns(SlotWriter<Result<RunPage, LockError>>),
     /// The holder has finished. The node releases the lock when the group has recorded the run.
     FinishRun(SlotWriter<bool>),
 }
@@ -94,6 +100,9 @@ impl Locks {
             LockCommand::ReadRun(id, slot) => {
                 self.query(node, now, slot, Entry::ReadRun, |node| node.read_run(now, id))
             }
+            LockCommand::ListRuns(after, slot) => self.query(node, now, slot, Entry::ListRuns, |node| {
+                node.list_runs(now, after)
+            }),
             LockCommand::FinishRun(hold, run, slot) => self.finish_run(node, now, &hold, &run, slot),
             LockCommand::SetTtl(id, ttl, slot) => slot.finish(Some(self.set_ttl(node, now, id, ttl))),
             LockCommand::List(filter, cursor, slot) => self.query(node, now, slot, Entry::List, |node| {
@@ -216,7 +225,10 @@ impl Locks {
     /// Removes an entry. If it was a query, the node has room for another one, so waiting calls are woken.
     fn remove(&mut self, id: LockId) -> Option<Entry> {
         let entry = self.entries.remove(&id);
-        if let Some(Entry::List(_) | Entry::Revoke(_) | Entry::Downgrade(_) | Entry::ReadRun(_)) = entry {
+        if let Some(
+            Entry::List(_) | Entry::Revoke(_) | Entry::Downgrade(_) | Entry::ReadRun(_) | Entry::ListRuns(_),
+        ) = entry
+        {
             self.shared.query_ended.notify(usize::MAX);
         }
         entry
@@ -344,6 +356,7 @@ impl Locks {
                 Some(Entry::Revoke(slot)) => slot.finish(Some(Err(error))),
                 Some(Entry::Downgrade(slot)) => slot.finish(Some(Err(error))),
                 Some(Entry::ReadRun(slot)) => slot.finish(Some(Err(error))),
+                Some(Entry::ListRuns(slot)) => slot.finish(Some(Err(error))),
                 Some(Entry::Held { .. } | Entry::Watch(_) | Entry::FinishRun(_)) | None => {}
             },
             LockEvent::Listed { id, page } => {
@@ -364,6 +377,11 @@ impl Locks {
             LockEvent::Downgraded { id } => {
                 if let Some(Entry::Downgrade(slot)) = self.remove(id) {
                     slot.finish(Some(Ok(())));
+                }
+            }
+            LockEvent::RunsListed { id, runs } => {
+                if let Some(Entry::ListRuns(slot)) = self.remove(id) {
+                    slot.finish(Some(Ok(runs)));
                 }
             }
             LockEvent::RunRead { id, state } => {

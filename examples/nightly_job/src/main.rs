@@ -41,7 +41,7 @@ struct Real {
 }
 
 impl Outside for Real {
-    /// To keep the example short, a night follows each second. See `Cluster::due` for real ones.
+    /// To keep the example short, a night follows each second. `Cluster::every` plans real nights.
     fn due(&self, night: u32) -> SystemTime {
         self.start + Duration::from_secs(night.into())
     }

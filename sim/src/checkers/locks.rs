@@ -179,6 +179,7 @@ impl Locks {
                 id,
                 result: Ok(query),
             } => self.on_query(world, node, query, Subject::Run { lock: id }),
+            &Command::ListRuns { result: Ok(query) } => self.on_query(world, node, query, Subject::Runs),
             Command::Unlock { id, result: Ok(()) } => {
                 let client = self.clients.entry(node).or_default();
                 if client.watches.remove(id).is_some() {
@@ -288,6 +289,7 @@ impl Locks {
             LockEvent::Listed { id, ref page } => self.on_listed(world, node, id, page),
             LockEvent::Revoked { id, revoked } => self.on_revoked(world, node, id, revoked),
             LockEvent::RunRead { id, .. } => self.on_run_read(world, node, id),
+            LockEvent::RunsListed { id, .. } => self.on_runs_listed(world, node, id),
             LockEvent::Downgraded { id } => self.on_downgraded(world, node, id),
             LockEvent::AtRisk { id, until } => {
                 self.tally.count(Situation::LockAtRisk);

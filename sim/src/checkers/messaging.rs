@@ -278,6 +278,7 @@ impl Messaging {
             Command::Lock { .. }
             | Command::Unlock { .. }
             | Command::ReadRun { .. }
+            | Command::ListRuns { .. }
             | Command::FinishRun { .. }
             | Command::StopRenewing { .. }
             | Command::SetLockTtl { .. }

@@ -247,6 +247,7 @@ pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> (Cl
             format!("{id:?}: {error}"),
         ),
         Command::ReadRun { id, result } => query(format!("reads the last run of {id:?}"), result),
+        Command::ListRuns { result } => query("lists the last runs".into(), result),
         Command::FinishRun { id, result, .. } => (
             Class::Message,
             "finishes its run".into(),
@@ -349,6 +350,9 @@ fn lock_event(event: &LockEvent) -> (Class, String, String) {
         ),
         LockEvent::Released { id } => (Class::Outcome, "released".into(), format!("{id:?}")),
         LockEvent::RunRead { id, state } => (Class::Outcome, "run read".into(), format!("{id:?}: {state:?}")),
+        LockEvent::RunsListed { id, runs } => {
+            (Class::Outcome, "runs listed".into(), format!("{id:?}: {runs:?}"))
+        }
         LockEvent::Downgraded { id } => (Class::Outcome, "downgraded".into(), format!("{id:?}")),
         LockEvent::Listed { id, page } => (
             Class::Outcome,

@@ -4,6 +4,7 @@
 mod cancel;
 mod cluster;
 mod consensus;
+mod every;
 mod handover;
 mod hostile;
 mod links;

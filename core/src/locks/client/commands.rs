@@ -87,6 +87,17 @@ impl Client {
         self.query(now, Some(deadline), call)
     }
 
+    /// Requests a page of the last finished runs. The query fails with a timeout at `deadline`.
+    pub fn list_runs(
+        &mut self,
+        now: Instant,
+        after: Option<Key>,
+        deadline: Instant,
+    ) -> Result<LockId, LockError> {
+        let call = |request| LockCall::Run(RunCall::List { request, after });
+        self.query(now, Some(deadline), call)
+    }
+
     /// Requests a page of locks. The query fails with a timeout at `deadline`.
     pub fn list(
         &mut self,

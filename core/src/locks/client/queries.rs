@@ -2,8 +2,9 @@
 //! client.
 
 use super::{Actions, MAX_OPEN_REQUESTS, MAX_RESEND_AFTER, RESEND_AFTER};
-use crate::base::{Duration, Instant};
+use crate::base::{Duration, Instant, WallTime};
 use crate::locks::call::{LockCall, RunCall};
+use crate::locks::key::Key;
 use crate::locks::list::LockPage;
 use crate::locks::numbers::{RequestNumber, Token};
 use crate::locks::outcome::{LockError, LockEvent, LockId};
@@ -90,6 +91,19 @@ impl Queries {
         if let Some(LockCall::List { .. }) = self.call(request) {
             let (id, page) = (self.close(request), page.clone());
             out.events.push(LockEvent::Listed { id, page });
+        }
+    }
+
+    pub(super) fn on_runs_listed(
+        &mut self,
+        request: RequestNumber,
+        runs: &[(Key, WallTime)],
+        out: &mut Actions,
+    ) {
+        if let Some(LockCall::Run(RunCall::List { .. })) = self.call(request) {
+            let id = self.close(request);
+            let runs = runs.to_vec();
+            out.events.push(LockEvent::RunsListed { id, runs });
         }
     }
 
@@ -180,6 +194,7 @@ mod tests {
         queries.on_revoked(request, true, &mut out);
         queries.on_page(request, &LockPage::default(), &mut out);
         queries.on_downgraded(token, &mut out);
+        queries.on_runs_listed(request, &[], &mut out);
         queries.on_watched(request, 1, &mut out);
         assert_eq!(out.events, []);
         assert_eq!(queries.take_read(request), Some(token));

@@ -41,6 +41,7 @@ impl Client {
                 forgotten,
                 now: cluster_time,
             } => self.on_run_read(request, record, forgotten, cluster_time, out),
+            LockReply::RunsListed { request, ref runs } => self.queries.on_runs_listed(request, runs, out),
             LockReply::Recorded { number } => self.on_recorded(now, group, number, out),
             LockReply::Elsewhere => {}
         }
@@ -69,6 +70,7 @@ impl Client {
             | LockReply::Downgraded { .. }
             | LockReply::Page { .. }
             | LockReply::Watched { .. }
+            | LockReply::RunsListed { .. }
             | LockReply::RunRead { .. } => true,
             LockReply::Elsewhere => false,
         }

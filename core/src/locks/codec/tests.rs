@@ -131,7 +131,11 @@ fn call(g: &mut Gen) -> LockCall {
         RequestNumber(u64::arbitrary(g)),
         Token(u64::arbitrary(g)),
     );
-    match u8::arbitrary(g) % 13 {
+    match u8::arbitrary(g) % 14 {
+        13 => LockCall::Run(RunCall::List {
+            request,
+            after: bool::arbitrary(g).then(|| key(g)),
+        }),
         12 => LockCall::Run(RunCall::HandedOver),
         11 => LockCall::Downgrade { token },
         10 => LockCall::Run(RunCall::Read { request, token }),
@@ -228,7 +232,11 @@ fn reply(g: &mut Gen) -> LockReply {
         RequestNumber(u64::arbitrary(g)),
         Token(u64::arbitrary(g)),
     );
-    match u8::arbitrary(g) % 15 {
+    match u8::arbitrary(g) % 16 {
+        15 => LockReply::RunsListed {
+            request,
+            runs: vec![(key(g), WallTime::from_unix_micros(sent_at.0))],
+        },
         14 => LockReply::Downgraded { token },
         13 => LockReply::RunRead {
             request,
@@ -404,6 +412,10 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         }),
         LockCall::Run(RunCall::HandedOver),
         LockCall::Downgrade { token },
+        LockCall::Run(RunCall::List {
+            request,
+            after: Key::new("jobs"),
+        }),
     ];
     let denials = [
         Denial::Held {
@@ -461,6 +473,10 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         LockReply::Downgraded { token },
         LockReply::Raised { token, ttl: 20_000 },
         LockReply::Raised { token, ttl: 20_000 },
+        LockReply::RunsListed {
+            request,
+            runs: vec![(Key::new("jobs").unwrap(), SAMPLE_DUE)],
+        },
     ]);
     (changes, calls, replies)
 }

@@ -133,3 +133,32 @@ fn median_is_the_earlier_middle_value() {
     assert_eq!(median(&[9, 1, 5]), Some(secs(5)));
     assert_eq!(median(&[9, 1, 5, 7]), Some(secs(5)));
 }
+
+#[test]
+fn pages_list_each_finished_run_once_when_keys_are_short_or_long() {
+    for width in [3, 255] {
+        let key = |number: u64| Key::new(&alloc::format!("{number:0width$}")).unwrap();
+        let mut runs = Runs::default();
+        for number in 0..300 {
+            runs.insert(&key(number), run(number, 1), 1 << 20);
+        }
+        // More removals than a page has rows must not look like the end of the list.
+        for number in 0..100 {
+            runs.insert(&key(number), RunRecord::after(None, 2, None), 1 << 20);
+        }
+        let mut listed: Vec<(Key, WallTime)> = Vec::new();
+        loop {
+            let page = runs.page(listed.last().map(|(key, _)| key));
+            assert!(page.iter().map(|run| run.wire_len()).sum::<usize>() <= MAX_PAGE_BYTES);
+            if page.is_empty() {
+                break;
+            }
+            listed.extend(page);
+        }
+        assert!(
+            listed
+                .into_iter()
+                .eq((100..300).map(|number| (key(number), secs(number))))
+        );
+    }
+}

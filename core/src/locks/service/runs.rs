@@ -5,6 +5,7 @@ use crate::base::{RaftId, WallTime};
 use crate::locks::Actions;
 use crate::locks::call::LockReply;
 use crate::locks::change::Change;
+use crate::locks::key::Key;
 use crate::locks::numbers::{RequestNumber, Token};
 use crate::locks::runs::RunBatch;
 use crate::raft::Command;
@@ -36,6 +37,23 @@ impl Service {
                 now,
             };
             actions.replies.push((from, reply));
+        }
+    }
+
+    /// Answers with one page of the last finished runs. There is no answer before the members have handed over their
+    /// records. No lease depends on the answer, so it does not wait for a quorum round.
+    pub(crate) fn list_runs(
+        &self,
+        from: RaftId,
+        request: RequestNumber,
+        after: Option<&Key>,
+        actions: &mut Actions,
+    ) {
+        if self.table.is_handed_over() {
+            let runs = self.table.runs().page(after);
+            actions
+                .replies
+                .push((from, LockReply::RunsListed { request, runs }));
         }
     }
 

@@ -274,7 +274,9 @@ impl Lease {
                     return Poll::Ready(None);
                 }
                 if Pin::new(changed).poll(cx).is_pending() {
-                    return Poll::Ready(Some(ready!(Work::step(|| work.as_mut().poll(cx)))));
+                    return Poll::Ready(Some(ready!(Work::step(&self.0.shared, || work
+                        .as_mut()
+                        .poll(cx)))));
                 }
                 listener = None;
             }

@@ -2,11 +2,15 @@
 
 use super::{Lease, LockGuard};
 use crate::cluster::Cluster;
+use crate::cluster::shared::Command;
 use crate::cluster::work::Work;
+use crate::driver::LockCommand;
 use crate::error::{AcquireError, NotHeld, OnceError};
+use crate::schedule::{system_time, wall_time};
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use core::pin::pin;
-use quorate_core::{Duration, LockError, LostReason, RunState, WallTime};
+use quorate_core::{Duration, LockError, LockKey, LostReason, RunState, WallTime};
 use std::time::SystemTime;
 
 /// Returns the time since the last multiple of `period`.
@@ -16,15 +20,31 @@ fn since_last(since_epoch: Duration, period: Duration) -> Duration {
     Duration::new((rest / 1_000_000_000) as u64, (rest % 1_000_000_000) as u32)
 }
 
-/// Returns the time in microseconds, as all replicas send it.
-fn wall_time(time: SystemTime) -> WallTime {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    WallTime::from_unix_micros(u64::try_from(since.as_micros()).unwrap_or(u64::MAX))
-}
-
-/// Returns the time for the application; `None` if the system cannot represent it.
-fn system_time(time: WallTime) -> Option<SystemTime> {
-    SystemTime::UNIX_EPOCH.checked_add(Duration::from_micros(time.as_unix_micros()))
+/// Does a run under the lock of its job, and records the run before the lock is released.
+pub(super) async fn run_job<T, E, F>(
+    guard: LockGuard,
+    due: WallTime,
+    work: impl FnOnce(Lease) -> F,
+) -> Result<T, OnceError<E>>
+where
+    F: Future<Output = Result<T, E>>,
+{
+    let result = {
+        let work = pin!(work(guard.lease()));
+        guard.run(work).await
+    };
+    match result {
+        Some(Ok(output)) => match guard.finish_run(Some(due)).await {
+            true => Ok(output),
+            false => Err(OnceError::NotRecorded),
+        },
+        Some(Err(error)) => Err(OnceError::Failed(error)),
+        None => Err(OnceError::Lost(match guard.check() {
+            Err(NotHeld::Lost(reason)) => reason,
+            // The work was stopped before the lease ended.
+            _ => LostReason::Expired,
+        })),
+    }
 }
 
 impl Cluster {
@@ -46,6 +66,7 @@ impl Cluster {
 
     /// Does one run of a planned job, unless another replica has done it. All replicas call this, with the same `key`
     /// and the same `due`: the time for which the run is planned, for example from [`Cluster::due`].
+    /// [`Cluster::every`] is the loop that does all runs of a schedule.
     ///
     /// The call waits for the lock `key`. Then it returns `None` if a run for `due` or a later time has finished,
     /// however long ago. Otherwise it does `work` under the lock, as [`Cluster::with_lock`] does, and the cluster
@@ -140,22 +161,7 @@ impl Cluster {
             Err(LockError::RunFinished) => return Ok(None),
             Err(error) => return Err(AcquireError::from(error).into()),
         }
-        let result = {
-            let work = pin!(work(guard.lease()));
-            guard.run(work).await
-        };
-        match result {
-            Some(Ok(output)) => match guard.finish_run(Some(due)).await {
-                true => Ok(Some(output)),
-                false => Err(OnceError::NotRecorded),
-            },
-            Some(Err(error)) => Err(OnceError::Failed(error)),
-            None => Err(OnceError::Lost(match guard.check() {
-                Err(NotHeld::Lost(reason)) => reason,
-                // The work was stopped before the lease ended.
-                _ => LostReason::Expired,
-            })),
-        }
+        run_job(guard, due, work).await.map(Some)
     }
 
     /// Removes the record of a job, so that its runs can be done again. This repairs a job after
@@ -182,8 +188,43 @@ impl Cluster {
         Ok(state.finished.and_then(system_time))
     }
 
+    /// Returns the key of each job of [`Cluster::every`] and [`Cluster::once`], with the time for which its last
+    /// finished run was planned. Every node that may take locks gets the same list, also if it runs no job.
+    ///
+    /// A job is missing if none of its runs has finished, or if its record was removed or lost, see [`Cluster::once`].
+    /// During a change of leader, the list can lack the newest runs. [`Cluster::lock_info`] shows a run in progress.
+    ///
+    /// # Errors
+    /// - [`LockError::Timeout`] if the group does not answer in time. A new group answers only when each member has
+    ///   sent its records or has failed.
+    /// - [`LockError::NotConfigured`] or [`LockError::Observer`] if this node may not take locks.
+    /// - [`LockError::TooManyRequests`] if this node already has 1,024 open lists and revocations.
+    /// - [`LockError::Leaving`] if the node is leaving or has left the cluster.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future has no effect.
+    ///
+    /// # Limits
+    /// The list arrives in pages of 3 to 80 jobs, each from its own moment. A page takes at most `message_timeout`.
+    pub async fn last_runs(&self) -> Result<BTreeMap<String, SystemTime>, LockError> {
+        let mut runs = BTreeMap::new();
+        let mut after = None;
+        loop {
+            let list = |slot| Command::Lock(LockCommand::ListRuns(after.clone(), slot));
+            let page = self.call(list).await??;
+            let last = page.last().map(|(key, _)| key.clone());
+            // The list ends with an empty page, or when a broken leader repeats a page.
+            if last <= after {
+                return Ok(runs);
+            }
+            after = last;
+            let convert = |(key, due): (LockKey, _)| Some((String::from(&*key), system_time(due)?));
+            runs.extend(page.into_iter().filter_map(convert));
+        }
+    }
+
     /// Takes the lock of a job, and reads the record of the job.
-    async fn lock_job(&self, key: String) -> Result<(LockGuard, RunState), AcquireError> {
+    pub(super) async fn lock_job(&self, key: String) -> Result<(LockGuard, RunState), AcquireError> {
         loop {
             let guard = self.lock(key.clone()).acquire().await?;
             let read = guard.run(pin!(guard.read_run())).await;

@@ -35,7 +35,7 @@ enum Kind {
     },
     /// A list or a revocation.
     Query,
-    /// A read of a run, which may wait for the records of all members.
+    /// A read or a list of runs, which may wait for the records of all members.
     Read,
     Downgrade {
         lock: LockId,
@@ -317,7 +317,9 @@ impl Client {
             Command::ListLocks { result: Ok(id), .. } | Command::RevokeLock { result: Ok(id), .. } => {
                 self.begin(now, id, Kind::Query)
             }
-            Command::ReadRun { result: Ok(id), .. } => self.begin(now, id, Kind::Read),
+            Command::ReadRun { result: Ok(id), .. } | Command::ListRuns { result: Ok(id) } => {
+                self.begin(now, id, Kind::Read)
+            }
             Command::WatchLock { result: Ok(id), .. } => self.begin(now, id, Kind::Watch),
             Command::DowngradeLock {
                 id: lock,
@@ -432,6 +434,7 @@ impl Client {
             | LockEvent::Listed { id, .. }
             | LockEvent::Revoked { id, .. }
             | LockEvent::RunRead { id, .. }
+            | LockEvent::RunsListed { id, .. }
             | LockEvent::Downgraded { id } => match self
                 .operations
                 .remove(&id.number())
@@ -463,7 +466,7 @@ impl Client {
             LockCall::Revoke { request, .. }
             | LockCall::List { request, .. }
             | LockCall::Watch { request, .. }
-            | LockCall::Run(RunCall::Read { request, .. }) => {
+            | LockCall::Run(RunCall::Read { request, .. } | RunCall::List { request, .. }) => {
                 _ = self
                     .operations
                     .entry(request.0)

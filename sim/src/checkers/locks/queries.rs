@@ -29,6 +29,7 @@ pub(super) enum Subject {
     Run {
         lock: LockId,
     },
+    Runs,
     Revoke {
         token: u64,
         at_once: bool,
@@ -222,6 +223,18 @@ impl Locks {
         let query = self.take_query(world, node, id)?;
         ensure(matches!(query.subject, Subject::Run { .. }), || {
             format!("{} has read no run", describe(world, node))
+        })
+    }
+
+    pub(super) fn on_runs_listed(
+        &mut self,
+        world: &World,
+        node: NodeIndex,
+        id: LockId,
+    ) -> Result<(), String> {
+        let query = self.take_query(world, node, id)?;
+        ensure(matches!(query.subject, Subject::Runs), || {
+            format!("{} requested no list of runs", describe(world, node))
         })
     }
 
