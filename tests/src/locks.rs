@@ -3,11 +3,13 @@
 pub mod all;
 pub mod cancel;
 pub mod elections;
+pub mod every;
 pub mod guards;
 pub mod once;
 pub mod queries;
 pub mod releases;
 pub mod shards;
+pub mod stopping;
 
 use crate::{
     FaultyNode, POLL_INTERVAL, Runtime, TIMEOUT, cluster, config, finish, local_config, poll_once, shutdown,

@@ -2,6 +2,7 @@
 
 mod all;
 mod elect;
+mod every;
 mod guard;
 mod lease;
 mod list;
@@ -22,12 +23,14 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use core::pin::{Pin, pin};
 pub use elect::{Election, Leader, Leaders, Leadership};
+pub use every::Job;
 pub use guard::LockGuard;
 pub use lease::{Lease, LeaseState};
 pub use list::{LockInfo, LockPages};
 use quorate_core::{Duration, LockError, LockRequest};
 pub use watch::LockWatch;
 
+pub(crate) use every::RunCounts;
 pub(crate) use lease::Hold;
 
 /// # Locks
@@ -45,7 +48,7 @@ pub(crate) use lease::Hold;
 /// | several locks, without a deadlock | [`Cluster::lock_all`] |
 /// | a lock with other readers | [`Cluster::read`] |
 /// | some units of a limited number | [`Cluster::semaphore`] |
-/// | a lock for one run of a planned job | [`Cluster::once`] |
+/// | a lock for each run of a planned job | [`Cluster::every`], or [`Cluster::once`] for one run |
 /// | a role, with a value that others can read | [`Cluster::elect`] |
 impl Cluster {
     /// Prepares a request for a lock that has one holder at a time. Nothing is sent until a method of the builder is

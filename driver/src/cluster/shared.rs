@@ -1,6 +1,7 @@
 //! State that the driver shares with all handles, and the commands that handles send to it.
 
 use super::events::Subscriber;
+use super::locks::RunCounts;
 use super::messages::{Inbox, ReplyPath};
 use super::roles::Roles;
 use super::slot::{OpKey, Reader, Writer, lock};
@@ -74,6 +75,7 @@ pub(crate) struct Shared {
     pub(crate) topics: Queues,
     pub(crate) roles: Roles,
     pub(crate) works: Works,
+    pub(crate) runs: RunCounts,
     view: RwLock<View>,
     /// Notified after each change of the view.
     changed: Event,
@@ -104,6 +106,7 @@ impl Shared {
             topics: Queues::default(),
             roles: Roles::default(),
             works: Works::default(),
+            runs: RunCounts::default(),
             view: RwLock::new(view),
             changed: Event::new(),
             began_leaving: Event::new(),

@@ -23,6 +23,7 @@ impl<I: Io> Driver<I> {
         stats.lock_requests_open = status.consensus.locks.own_waiting as u64;
         stats.messages_refused += self.own_messages_refused;
         self.locks.add_times(&mut stats);
+        self.shared.runs.add_to(&mut stats);
         stats
     }
 }

@@ -265,6 +265,7 @@ pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> (Cl
             format!("{id:?}: {error}"),
         ),
         Command::ReadRun { id, result } => query(format!("reads the last run of {id:?}"), result),
+        Command::ListRuns { result } => query("lists the last runs".into(), result),
         Command::FinishRun { id, result, .. } => (
             Class::Message,
             "finishes its run".into(),
@@ -373,6 +374,9 @@ fn lock_event(event: &LockEvent) -> (Class, String, String) {
             (Class::Trouble, "release not confirmed".into(), format!("{id:?}"))
         }
         LockEvent::RunRead { id, state } => (Class::Outcome, "run read".into(), format!("{id:?}: {state:?}")),
+        LockEvent::RunsListed { id, runs } => {
+            (Class::Outcome, "runs listed".into(), format!("{id:?}: {runs:?}"))
+        }
         LockEvent::Downgraded { id } => (Class::Outcome, "downgraded".into(), format!("{id:?}")),
         LockEvent::Listed { id, page } => (
             Class::Outcome,
