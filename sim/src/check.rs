@@ -12,7 +12,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 /// Number of seeds that [`check`] runs by default.
 const SEEDS: u64 = 100;
 
-/// Result of a test for one seed: `()`, if the test panics on failure, or a [`Result`].
+/// Result of a test or a program: `()`, if it panics on failure, or a [`Result`].
 pub trait Outcome {
     /// Returns why the test failed.
     fn failure(self) -> Option<String>;
@@ -30,7 +30,8 @@ impl<E: fmt::Display> Outcome for Result<(), E> {
     }
 }
 
-/// Runs a test for many seeds. At the first failure, panics with a command that runs only that seed.
+/// Runs a test for many seeds. At the first failure, panics with a command that runs only that seed. Use it for tests
+/// that control a [`Sim`](crate::Sim). [`simulate`](crate::simulate) runs its seeds itself.
 ///
 /// If the test runs programs ([`Sim::node`](crate::Sim::node)), each seed that is a multiple of 16 is run twice. The
 /// test fails if the two runs differ.
@@ -58,11 +59,15 @@ impl<E: fmt::Display> Outcome for Result<(), E> {
 /// # Panics
 /// If the test fails for a seed, or an environment variable is invalid.
 pub fn check<R: Outcome>(test: impl Fn(u64) -> R) {
-    let seeds = seeds(
+    check_seeds(seeds_from_env().unwrap_or_else(|error| panic!("{error}")), test);
+}
+
+/// Returns the seeds that the environment variables choose.
+pub(crate) fn seeds_from_env() -> Result<RangeInclusive<u64>, String> {
+    seeds(
         env::var("SIM_SEED").ok().as_deref(),
         env::var("SIM_SEEDS").ok().as_deref(),
-    );
-    check_seeds(seeds.unwrap_or_else(|error| panic!("{error}")), test);
+    )
 }
 
 fn check_seeds<R: Outcome>(seeds: RangeInclusive<u64>, test: impl Fn(u64) -> R) {
@@ -75,20 +80,41 @@ fn check_seeds<R: Outcome>(seeds: RangeInclusive<u64>, test: impl Fn(u64) -> R) 
         let failure = difference.map(|text| format!("determinism: {text}")).or(failure);
         if let Some(failure) = failure {
             panic!(
-                "seed {seed:#x}: {failure}\nto run only this one: {}",
-                command(seed)
+                "seed {seed:#x}: {failure}\nto run only this one: SIM_SEED={seed:#x} {}",
+                command()
             );
         }
     }
 }
 
-/// Returns the command that runs the current test for one seed. The test harness names its threads after the tests.
-fn command(seed: u64) -> String {
+/// Returns the name of the current test. The test harness names its threads after the tests.
+pub(crate) fn test_name() -> Option<String> {
     let thread = std::thread::current();
+    thread.name().filter(|&name| name != "main").map(str::to_owned)
+}
+
+/// Returns the command that runs the current test, or else the current program.
+pub(crate) fn command() -> String {
+    let Some(test) = test_name() else {
+        let words: Vec<_> = env::args_os()
+            .map(|word| quote(&word.to_string_lossy()))
+            .collect();
+        return words.join(" ");
+    };
+    let flags = match option_env!("RUSTFLAGS") {
+        Some(flags) if cfg!(tokio_unstable) => format!("RUSTFLAGS={} ", quote(flags)),
+        _ => String::new(),
+    };
     let package = env::var("CARGO_PKG_NAME").map_or(String::new(), |name| format!(" -p {name}"));
-    let test = thread.name().filter(|&name| name != "main");
-    let test = test.map_or(String::new(), |name| format!(" {name}"));
-    format!("SIM_SEED={seed:#x} cargo test{package}{test}")
+    format!("{flags}cargo test{package} {test}")
+}
+
+/// Returns a word as a shell needs it.
+pub(crate) fn quote(word: &str) -> String {
+    if word.chars().all(|c| c.is_alphanumeric() || "/._-:=".contains(c)) {
+        return word.to_owned();
+    }
+    format!("'{}'", word.replace('\'', r"'\''"))
 }
 
 fn seeds(one: Option<&str>, many: Option<&str>) -> Result<RangeInclusive<u64>, String> {

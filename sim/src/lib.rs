@@ -3,11 +3,10 @@
 //! A run depends only on its [`Schedule`], which can be drawn from a seed. The same schedule gives the same datagrams,
 //! the same events and the same [`Sim::trace_hash`].
 //!
-//! - [`run`] runs a whole schedule with the built-in [`Users`] and all [`checkers`].
-//! - [`check`] runs a test of your own for many seeds.
-//! - [`Sim`] gives a test control over every step.
+//! - [`simulate`] tests your service: tokio code that uses a [`Cluster`], with your config, for many seeds.
+//! - [`Sim`] gives a test control over every step, and [`check`] runs such a test for many seeds.
+//! - [`run`] tests quorate itself: it runs a whole schedule with the built-in [`Users`] and all [`checkers`].
 //!
-//! Your own logic is an [`App`], or async code that uses a [`Cluster`] ([`run_program`], [`Sim::node`], [`block_on`]).
 //! See `docs/simulator.md`.
 //!
 //! ```
@@ -46,6 +45,7 @@ mod recording;
 mod run;
 mod schedule;
 mod sim;
+mod simulate;
 mod trace;
 mod twice;
 mod workload;
@@ -67,10 +67,10 @@ pub use quorate_core::{
 #[doc(no_inline)]
 pub use quorate_driver::{self as quorate, Cluster, Filter, StartError};
 pub use recording::Recording;
-pub use run::{Report, group_bound, recovery_bound, run, run_observed, run_program, run_program_observed};
-/// Parts of a run, for `quorate-sim hostile`.
+pub use run::{Report, group_bound, recovery_bound, run, run_observed};
+/// Parts of a run, for `quorate-sim hostile` and the tests of quorate.
 #[doc(hidden)]
-pub use run::{await_recovery, build_with_users, check_operations};
+pub use run::{await_recovery, build_with_users, check_operations, run_program};
 pub use schedule::{
     Crypto, Draw, Invalid, Kinds, MAX_CHAOS, MAX_FAULTS, MAX_HOSTS, ParseError, Schedule, Shrunk, Workload,
     scenario, shrink,
@@ -79,6 +79,7 @@ pub use sim::{Builder, Sim, WITNESS, block_on};
 /// Shared by the tests and the trials of `quorate-sim liveness`.
 #[doc(hidden)]
 pub use sim::{Grant, SOON, Stage, StepResult, takeover_bound};
+pub use simulate::{Failure, Simulation, Summary, Test, simulate};
 pub use workload::Users;
 pub use world::{NodeIndex, Process, World};
 

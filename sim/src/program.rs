@@ -2,19 +2,27 @@
 //!
 //! A process that runs a program has a set of tasks, and its driver is the first of them. The [`Hub`] keeps the tasks
 //! that were woken, of all processes, in one queue. The simulator polls them all before time passes.
+//!
+//! A process can also have a tokio runtime. The simulator then polls its own tasks inside of that runtime, and all tasks of
+//! tokio together have one more place in the queue.
 
 mod clock;
 mod env;
 mod hub;
 mod io;
+mod panics;
+mod runtime;
+mod shared;
 mod tasks;
 
 pub(crate) use clock::HostClock;
 pub(crate) use env::{Context, Request, StartRequest as NodeStart};
 pub use env::{Env, Sleep, Start, Task};
-pub(crate) use hub::{DRIVER, Hub, Turn, Wakeup};
+pub(crate) use hub::{DRIVER, Hub, TOKIO, Turn, Wakeup};
 pub(crate) use io::{Lookup, SimIo};
+pub(crate) use panics::quietly;
 use quorate_driver::Cluster;
+pub(crate) use shared::SharedValues;
 use std::pin::Pin;
 use std::rc::Rc;
 pub(crate) use tasks::{Spawned, TURNS, Tasks};

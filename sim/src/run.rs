@@ -17,15 +17,15 @@ use crate::twice;
 use crate::workload::program::Program;
 use crate::workload::{MAX_USERS, TRIAL_SIZE, Users};
 use crate::world::{NodeIndex, Process, START};
-use quorate_core::{Config, Duration};
+use quorate_core::{Config, Duration, LockMode};
 use quorate_driver::Cluster;
 use std::any::Any;
-use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
 pub use groups::group_bound;
+pub(crate) use groups::lock_bound;
 
 /// Interval between two checks in the calm phase.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -79,8 +79,8 @@ fn drive_built_in(
 ) -> (Report, Vec<Box<dyn Observer>>) {
     if !schedule.program {
         let build = |builder: Builder| build_with_users(schedule, builder);
-        return drive(schedule, checkers, observers, build, |sim, config| {
-            check_users(sim, config, schedule)
+        return drive(schedule, checkers, observers, build, |sim| {
+            run_phases(sim, schedule, |sim, config| check_users(sim, config, schedule))
         });
     }
     let program = Program::new(schedule);
@@ -90,33 +90,16 @@ fn drive_built_in(
             .program(move |cluster, env| Rc::clone(&program).run(cluster, env))
             .build_with(|_| Idle)
     };
-    drive(schedule, checkers, observers, build, |sim, config| {
-        check_program(sim, config, &program)
+    drive(schedule, checkers, observers, build, |sim| {
+        run_phases(sim, schedule, |sim, config| check_program(sim, config, &program))
     })
 }
 
-/// As [`run`], with your own program on every host instead of the built-in users. Each process that starts runs the
-/// program again, see [`Sim::node`]. `make` is called once for each run. It creates the program, and the state that its
-/// processes share.
+/// As [`run`], with a program on every host instead of the built-in users. It tests quorate itself, with all faults and
+/// checkers, and without tokio. `make` is called once for each run, and creates the program.
 ///
 /// If the seed is a multiple of 16, the schedule is run twice. A difference between the two runs is a violation by
 /// `determinism`.
-///
-/// ```
-/// use quorate_sim::{Draw, Duration, Schedule, run_program};
-///
-/// let schedule = Schedule::draw(0, &Draw { chaos: Duration::from_secs(10), ..Draw::default() });
-/// let report = run_program(&schedule, || {
-///     |cluster, env| async move {
-///         let mut messages = cluster.messages();
-///         env.spawn(async move { while messages.next().await.is_some() {} });
-///         while cluster.broadcast("tick").await.is_ok() {
-///             env.sleep(Duration::from_secs(1)).await;
-///         }
-///     }
-/// });
-/// assert_eq!(report.violation, None);
-/// ```
 ///
 /// # Panics
 /// If the schedule is not valid ([`Schedule::validate`]).
@@ -125,53 +108,25 @@ where
     P: Fn(Cluster, Env) -> F + 'static,
     F: Future<Output = ()> + 'static,
 {
-    drive_program(schedule, Vec::new(), make).0
-}
-
-/// As [`run_program`], with an additional observer, which is returned at the end. If the schedule is run twice, the
-/// observer sees only the first run.
-///
-/// # Panics
-/// If the schedule is not valid ([`Schedule::validate`]).
-pub fn run_program_observed<P, F, O: Observer>(
-    schedule: &Schedule,
-    make: impl Fn() -> P,
-    observer: O,
-) -> (Report, O)
-where
-    P: Fn(Cluster, Env) -> F + 'static,
-    F: Future<Output = ()> + 'static,
-{
-    observed(drive_program(schedule, vec![Box::new(observer)], make))
-}
-
-fn drive_program<P, F>(
-    schedule: &Schedule,
-    observers: Vec<Box<dyn Observer>>,
-    make: impl Fn() -> P,
-) -> (Report, Vec<Box<dyn Observer>>)
-where
-    P: Fn(Cluster, Env) -> F + 'static,
-    F: Future<Output = ()> + 'static,
-{
-    // Observers have no effect on a run, so the second run does not need them.
-    let observers = Cell::new(observers);
     let run = || {
         let program = make();
         let build = |builder: Builder| builder.program(program).build_with(|_| Idle);
-        drive(schedule, true, observers.take(), build, |_, _| {})
+        drive(schedule, true, Vec::new(), build, |sim| {
+            run_phases(sim, schedule, |_, _| {})
+        })
+        .0
     };
-    let ((mut report, observers), difference) = twice::run(schedule.seed, run);
+    let (mut report, difference) = twice::run(schedule.seed, run);
     if let Some(message) = difference {
         let at = report.violation.map_or(report.simulated, |first| first.at);
         let source = "determinism";
         report.violation = Some(Violation { message, source, at });
     }
-    (report, observers)
+    report
 }
 
 /// Returns the report and the additional observer.
-fn observed<O: Observer>((report, observers): (Report, Vec<Box<dyn Observer>>)) -> (Report, O) {
+pub(crate) fn observed<O: Observer>((report, observers): (Report, Vec<Box<dyn Observer>>)) -> (Report, O) {
     let found = observers
         .into_iter()
         .find_map(|observer| (observer as Box<dyn Any>).downcast().ok());
@@ -191,12 +146,13 @@ pub fn build_with_users(schedule: &Schedule, builder: Builder) -> Sim<Users> {
     builder.build_with(move |host| Users::new(load(host), until))
 }
 
-fn drive<A: App>(
+/// Builds a simulation and calls `phases`, which returns the duration of the recovery. A panic counts as a violation.
+pub(crate) fn drive<A: App>(
     schedule: &Schedule,
     checkers: bool,
     observers: Vec<Box<dyn Observer>>,
     build: impl FnOnce(Builder) -> Sim<A>,
-    check_operations: impl FnOnce(&mut Sim<A>, &Config),
+    phases: impl FnOnce(&mut Sim<A>) -> Option<Duration>,
 ) -> (Report, Vec<Box<dyn Observer>>) {
     schedule.expect_valid();
     let mut builder = Sim::builder()
@@ -209,7 +165,7 @@ fn drive<A: App>(
     let mut sim = build(builder);
     let mut recovered_after = None;
     let result = catch_unwind(AssertUnwindSafe(|| {
-        recovered_after = run_phases(&mut sim, schedule, check_operations);
+        recovered_after = phases(&mut sim);
     }));
     let panicked = result.err().map(|payload| Violation {
         message: panic_message(&*payload),
@@ -277,7 +233,7 @@ fn run_phases<A: App>(
     let end = sim.world().now()
         + QUIET
             .max(3 * config.tuning.heartbeat_timeout)
-            .max(groups::lock_bound(&config));
+            .max(lock_bound(&config));
     while sim.violations().is_empty() && sim.world().now() < end {
         sim.run_for(CHECK_INTERVAL);
         let wrong = list_errors(sim)
@@ -314,6 +270,19 @@ pub fn await_recovery<A: App>(sim: &mut Sim<A>, config: &Config) -> Option<Durat
     let recovered = recover(sim, recovery_bound(config))?;
     groups::recover(sim, config);
     Some(recovered)
+}
+
+/// Runs until no process is being replaced, every member lists all others, and a group is open if there are locks.
+/// Unlike [`await_recovery`], it only gives up after its bound, because a program can prevent the recovery.
+pub(crate) fn run_until_recovered<A: App>(sim: &mut Sim<A>, config: &Config, stop_timeout: Duration) {
+    let end = sim.now() + stop_timeout + group_bound(config);
+    while sim.violations().is_empty() && sim.now() < end {
+        let has_group = config.lock_mode() == LockMode::Off || groups::unmet_requirement(sim).is_none();
+        if has_group && !sim.is_replacing() && list_errors(sim).is_empty() {
+            return;
+        }
+        sim.run_for(CHECK_INTERVAL);
+    }
 }
 
 fn recover<A: App>(sim: &mut Sim<A>, bound: Duration) -> Option<Duration> {
@@ -386,7 +355,7 @@ fn check_program(sim: &mut Sim<Idle>, config: &Config, program: &Program) {
         .filter(|&index| groups::must_grant_to(sim, index))
         .collect();
     // Each open operation may hold its lock for some seconds, and a planned run waits for the records of all members.
-    let limit = groups::lock_bound(config)
+    let limit = lock_bound(config)
         + Duration::from_secs(10) * members.len() as u32
         + 10 * config.tuning.heartbeat_timeout;
     let mut wait = |is_done: fn(&Program, NodeIndex) -> bool, pause| {
@@ -402,7 +371,7 @@ fn check_program(sim: &mut Sim<Idle>, config: &Config, program: &Program) {
         sim.run_for(pause);
     };
     // The leases of departed processes end in the pause, and all watches are repeated.
-    wait(Program::has_stopped, groups::lock_bound(config));
+    wait(Program::has_stopped, lock_bound(config));
     program.begin_checks();
     wait(Program::has_checked, Duration::ZERO);
     for index in members {
@@ -418,7 +387,7 @@ fn check_program(sim: &mut Sim<Idle>, config: &Config, program: &Program) {
 /// Every member sends a message and a request to every other one, and requests locks. All of this must succeed.
 pub fn check_operations(sim: &mut Sim<Users>, config: &Config) {
     let members: Vec<_> = sim.apps().map(|(index, _)| index).collect();
-    let lock_time = groups::lock_bound(config);
+    let lock_time = lock_bound(config);
     for (number, &from) in members.iter().enumerate() {
         // One message to each member has the maximum size. It needs the whole receive window.
         let next = members[(number + 1) % members.len()];
@@ -448,7 +417,7 @@ pub fn check_operations(sim: &mut Sim<Users>, config: &Config) {
 fn await_trials(sim: &mut Sim<Users>, config: &Config, members: &[NodeIndex]) {
     // Time for two attempts.
     let messages = 2 * config.message_timeout + Duration::from_secs(1);
-    let end = sim.world().now() + messages.max(groups::lock_bound(config) + Duration::from_secs(1));
+    let end = sim.world().now() + messages.max(lock_bound(config) + Duration::from_secs(1));
     let mut pending = members.to_vec();
     while sim.violations().is_empty() && !pending.is_empty() {
         sim.run_for(CHECK_INTERVAL);

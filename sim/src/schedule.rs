@@ -13,6 +13,7 @@ use crate::fault::Fault;
 use quorate_core::Duration;
 
 pub use generate::Draw;
+pub(crate) use generate::min_hosts;
 pub use kinds::Kinds;
 pub use shrink::{Shrunk, shrink};
 pub use text::ParseError;

@@ -3,9 +3,11 @@
 mod arrivals;
 mod builder;
 mod control;
+mod external;
 mod faults;
 mod processes;
 mod programs;
+mod signals;
 mod stage;
 #[cfg(test)]
 mod tests;
@@ -13,7 +15,8 @@ mod turns;
 mod witness;
 
 pub use builder::Builder;
-pub use programs::block_on;
+pub use external::block_on;
+pub(crate) use signals::STOP_TIMEOUT;
 pub use stage::{Grant, SOON, Stage, StepResult, takeover_bound};
 pub use witness::WITNESS;
 
@@ -22,7 +25,7 @@ use crate::dns::Dns;
 use crate::fault::Host;
 use crate::network::{InFlight, Network, RandomStreams};
 use crate::observe::{Observer, SimEvent, Violation};
-use crate::program::{Hub, Program, Tasks};
+use crate::program::{Hub, Program, SharedValues, Tasks};
 use crate::schedule::Crypto;
 use crate::trace::TraceHash;
 use crate::world::{NodeIndex, World};
@@ -136,6 +139,13 @@ pub struct Sim<A: App = Recorder> {
     external_tasks: Option<Tasks>,
     /// End of the current work of these tasks.
     external_busy_until: Instant,
+    /// Whether each process that runs a program has a tokio runtime.
+    has_tokio: bool,
+    /// Time from the stop signal until a platform kills a process. `None` without a platform.
+    stop_timeout: Option<Duration>,
+    /// The values of [`Env::shared`](crate::Env::shared). This field is the last, because the `Drop` code of tasks may use
+    /// them.
+    _shared: Arc<SharedValues>,
 }
 
 impl Sim<Recorder> {

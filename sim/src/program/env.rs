@@ -1,7 +1,9 @@
 //! The environment of a program: time, tasks, random numbers and access to the simulator.
 
 use super::clock::HostClock;
-use super::hub::{Hub, Turn, Wakeup, lock};
+use super::hub::{Hub, TOKIO, Turn, Wakeup, lock};
+use super::panics;
+use super::runtime::Runtime;
 use super::tasks::{Panic, Spawned};
 use crate::fault::Host;
 use crate::world::{NodeIndex, host_of, name_of};
@@ -18,9 +20,10 @@ use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::{Pin, pin};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::task::{Poll, Waker};
+use tokio::sync::Semaphore;
 
 thread_local! {
     /// Context of the task that is being polled or dropped on this thread.
@@ -83,8 +86,8 @@ impl StartRequest {
 
 /// Environment of a simulated program. A clone is cheap, and all tasks of a process share one environment.
 ///
-/// A run depends only on its schedule if programs use nothing but this environment to wait and to draw random numbers.
-/// Wakers are allowed too, and so are channels. Real clocks, real random numbers and threads are not simulated.
+/// It has what a test needs besides the code of the service: shared state, the true time, random numbers and the stop
+/// signal. Its timers and tasks work without tokio. Real clocks, real random numbers and threads are not simulated.
 #[derive(Clone)]
 pub struct Env(Arc<Inner>);
 
@@ -98,6 +101,10 @@ struct Inner {
     rng: Mutex<ChaCha8Rng>,
     /// Number of the last task.
     tasks: AtomicU64,
+    /// Whether the program has asked for the stop signal.
+    handles_stop: AtomicBool,
+    /// Has no permits, and the stop signal closes it. That wakes the waiting tasks in a fixed order.
+    stop: Semaphore,
 }
 
 /// Wakers by time on the host's clock. At the same time, they are called in the order in which the waits began.
@@ -123,6 +130,8 @@ impl Env {
             timers: Mutex::default(),
             rng: Mutex::new(rng),
             tasks: AtomicU64::new(0),
+            handles_stop: AtomicBool::new(false),
+            stop: Semaphore::new(0),
         }))
     }
 
@@ -131,8 +140,62 @@ impl Env {
     /// # Panics
     /// Outside of simulated tasks.
     pub fn current() -> Self {
-        let current = CURRENT.with_borrow(|current| current.as_ref().map(|context| context.env.clone()));
-        current.expect("a simulated task is running on this thread")
+        Self::try_current().expect("a simulated task is running on this thread")
+    }
+
+    /// Never panics, because the panic hook calls it.
+    pub(super) fn try_current() -> Option<Self> {
+        let current = CURRENT.try_with(|current| Some(current.try_borrow().ok()?.as_ref()?.env.clone()));
+        current.ok().flatten()
+    }
+
+    /// Returns the value of this type that all processes of the run share, such as a database or a log for the final
+    /// check. The first call in each run creates the value with `default`. Crashes have no effect on it.
+    pub fn shared<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        let values = self.0.hub.shared.upgrade();
+        values.unwrap_or_default().get()
+    }
+
+    /// Returns a future that waits for the stop signal, which stands for SIGTERM. A process gets the signal from the faults
+    /// `leave` and `rolling-update`, and at the end of a `crowd`.
+    ///
+    /// This call installs the handler of the signal, even if the future is never polled. After the signal, the process ends
+    /// when its program returns, or is killed after the [`stop_timeout`](crate::Simulation::stop_timeout).
+    ///
+    /// Without a handler, the signal kills the process in [`simulate`](crate::simulate). In a [`Sim`](crate::Sim), it acts
+    /// like [`Cluster::shutdown`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe: each future completes, also if it is created after the signal.
+    pub fn stop_requested(&self) -> impl Future<Output = ()> + Send + use<> {
+        self.0.handles_stop.store(true, Ordering::Relaxed);
+        let env = self.clone();
+        async move { drop(env.0.stop.acquire().await) }
+    }
+
+    pub(crate) fn handles_stop(&self) -> bool {
+        self.0.handles_stop.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn request_stop(&self) {
+        self.0.stop.close();
+    }
+
+    pub(crate) fn is_stop_requested(&self) -> bool {
+        self.0.stop.is_closed()
+    }
+
+    /// Creates the tokio runtime of the process and the waker for its turns, and queues the first turn.
+    pub(super) fn new_runtime(&self) -> (Runtime, Arc<Wakeup>) {
+        panics::install_hook();
+        let hub = Arc::clone(&self.0.hub);
+        let on_thread = move || hub.report(|reports| reports.started_thread = true);
+        let turn = Turn {
+            owner: self.process(),
+            task: TOKIO,
+        };
+        let runtime = Runtime::new(self.now(), self.random(), on_thread);
+        (runtime, Wakeup::queued(turn, &self.0.hub))
     }
 
     /// Returns the host, or `None` outside of all processes ([`block_on`](crate::block_on)).

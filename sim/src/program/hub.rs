@@ -1,16 +1,19 @@
 //! The connection between all tasks of a run and the simulator: the queue of turns, reports and requests.
 
 use super::env::Request;
+use super::shared::SharedValues;
 use crate::world::NodeIndex;
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::task::Wake;
 use std::thread::{self, ThreadId};
 
 /// Number of the task that runs a process's driver.
 pub(crate) const DRIVER: u64 = 0;
+/// Number that stands for all tasks of a process's tokio runtime.
+pub(crate) const TOKIO: u64 = u64::MAX;
 
 /// A task to be polled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,6 +28,8 @@ pub(crate) struct Turn {
 pub(crate) struct TaskReports {
     pub(crate) failure: Option<String>,
     pub(crate) covered: BTreeMap<&'static str, u64>,
+    /// Whether tokio has started a thread for blocking work.
+    pub(crate) started_thread: bool,
 }
 
 #[derive(Debug)]
@@ -36,6 +41,8 @@ pub(crate) struct Hub {
     turns: Mutex<VecDeque<Turn>>,
     reports: Mutex<TaskReports>,
     requests: Mutex<VecDeque<Request>>,
+    /// The simulation owns the values, because a value may contain an environment, which owns the hub.
+    pub(super) shared: Weak<SharedValues>,
 }
 
 /// Locks a mutex. A poisoned one is still valid, because no code panics while it holds such a lock.
@@ -44,8 +51,9 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Hub {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(shared: &Arc<SharedValues>) -> Self {
         Self {
+            shared: Arc::downgrade(shared),
             simulation_thread: thread::current().id(),
             woken_by_other_thread: AtomicBool::new(false),
             turns: Mutex::default(),
@@ -105,6 +113,10 @@ impl Wakeup {
             queued: AtomicBool::new(true),
             hub: Arc::clone(hub),
         })
+    }
+
+    pub(crate) fn is_queued(&self) -> bool {
+        self.queued.load(Ordering::Acquire)
     }
 
     /// Marks the start of a turn. From now on, the task can be woken for the next one.

@@ -2,7 +2,8 @@
 
 use super::TaskFuture;
 use super::env::{Context, Env};
-use super::hub::{DRIVER, Turn, Wakeup};
+use super::hub::{DRIVER, TOKIO, Turn, Wakeup};
+use super::runtime::Runtime;
 use quorate_core::Instant;
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
@@ -22,6 +23,8 @@ pub(crate) type Panic = Box<dyn Any + Send>;
 pub(crate) struct TurnOutcome {
     pub(crate) spawned: Vec<(Turn, Spawned)>,
     pub(crate) panic: Option<Panic>,
+    /// Number of polls of tokio's tasks.
+    pub(crate) tokio_polls: u32,
 }
 
 /// The tasks of one process, or those outside of all processes.
@@ -30,6 +33,8 @@ pub(crate) struct Tasks {
     tasks: BTreeMap<u64, Spawned>,
     /// Waker of the driver.
     driver: Option<Arc<Wakeup>>,
+    /// The tokio runtime, and the waker for its turns.
+    tokio: Option<(Runtime, Arc<Wakeup>)>,
     /// Turns that came while the process was paused or busy.
     waiting: VecDeque<Turn>,
     /// The task that runs the program.
@@ -58,14 +63,41 @@ impl Tasks {
             env,
             tasks: BTreeMap::new(),
             driver,
+            tokio: None,
             waiting: VecDeque::new(),
             main: None,
             turns: Turns::default(),
         }
     }
 
-    /// Counts a turn. Returns the new numbers.
-    pub(crate) fn count_turn(&mut self, now: Instant) -> Turns {
+    /// Gives the process a tokio runtime.
+    pub(crate) fn add_tokio(&mut self) {
+        self.tokio = Some(self.env.new_runtime());
+    }
+
+    /// Returns when a task next needs a turn although nothing wakes it, on the host's clock.
+    pub(crate) fn next_timer(&self) -> Option<Instant> {
+        self.env.next_timer().into_iter().chain(self.tokio_due()).min()
+    }
+
+    /// Returns when tokio needs its next turn, unless that turn is queued.
+    fn tokio_due(&self) -> Option<Instant> {
+        let (runtime, wakeup) = self.tokio.as_ref()?;
+        (!wakeup.is_queued()).then(|| runtime.due())
+    }
+
+    /// Wakes all tasks that are due at `now` on the host's clock.
+    pub(crate) fn fire(&self, now: Instant) {
+        self.env.fire();
+        if let Some((runtime, wakeup)) = &self.tokio
+            && runtime.due() <= now
+        {
+            wakeup.wake_by_ref();
+        }
+    }
+
+    /// Counts turns. Returns the new numbers.
+    pub(crate) fn count_turns(&mut self, now: Instant, count: u32) -> Turns {
         let turns = &mut self.turns;
         if turns.at != now {
             // Turns that were postponed because the host is slow do not mean that a task never waits.
@@ -77,8 +109,8 @@ impl Tasks {
                 ..Turns::default()
             };
         }
-        turns.now += 1;
-        turns.turns_without_wait += 1;
+        turns.now += count;
+        turns.turns_without_wait += count;
         *turns
     }
 
@@ -115,21 +147,52 @@ impl Tasks {
         self.main = Some(number);
     }
 
+    pub(crate) fn is_main(&self, number: u64) -> bool {
+        self.main == Some(number)
+    }
+
     /// Returns whether the program has returned, or never existed.
     pub(crate) fn has_ended(&self) -> bool {
         self.main.is_none_or(|main| !self.tasks.contains_key(&main))
     }
 
+    /// Polls a task, and then the tasks of tokio that can continue. [`TOKIO`] polls only the tasks of tokio.
     pub(crate) fn poll(&mut self, number: u64) -> TurnOutcome {
-        let Some(task) = self.tasks.get_mut(&number) else {
+        let mut task = self.tasks.get_mut(&number);
+        if task.is_none() && number != TOKIO {
             return TurnOutcome::default();
+        }
+        let mut poll = Poll::Pending;
+        let mut poll_task = || {
+            if let Some(task) = &mut task {
+                task.wakeup.begin_turn();
+                let waker = Waker::from(Arc::clone(&task.wakeup));
+                poll = task
+                    .future
+                    .as_mut()
+                    .poll(&mut std::task::Context::from_waker(&waker));
+            }
         };
-        task.wakeup.begin_turn();
-        let waker = Waker::from(Arc::clone(&task.wakeup));
-        let mut cx = std::task::Context::from_waker(&waker);
-        let (polled, spawned) = Context::enter(&self.env, || task.future.as_mut().poll(&mut cx));
-        let mut outcome = TurnOutcome { spawned, panic: None };
-        match polled {
+        let (polls, spawned) = Context::enter(&self.env, || {
+            let Some((runtime, wakeup)) = &mut self.tokio else {
+                poll_task();
+                return 0;
+            };
+            if number == TOKIO {
+                wakeup.begin_turn();
+            }
+            let polls = runtime.run(self.env.now(), &mut poll_task);
+            if runtime.is_busy() {
+                wakeup.wake_by_ref();
+            }
+            polls
+        });
+        let mut outcome = TurnOutcome {
+            spawned,
+            panic: None,
+            tokio_polls: *polls.as_ref().unwrap_or(&0),
+        };
+        match polls.map(|_| poll) {
             Ok(Poll::Pending) => {}
             Ok(Poll::Ready(())) => outcome.panic = self.remove(number),
             Err(panic) => {
@@ -143,6 +206,7 @@ impl Tasks {
     /// Drops a task. Tasks that it spawns while it is dropped never run.
     fn remove(&mut self, number: u64) -> Option<Panic> {
         let task = self.tasks.remove(&number);
+        let _entered = self.tokio.as_ref().map(|(runtime, _)| runtime.enter());
         Context::enter(&self.env, || drop(task)).0.err()
     }
 
@@ -153,6 +217,10 @@ impl Tasks {
         while let Some(number) = self.tasks.keys().next_back().copied() {
             let panic = self.remove(number);
             first = first.or(panic.map(|panic| (number, panic)));
+        }
+        if let Some((runtime, _)) = self.tokio.take() {
+            // tokio catches the panics of its tasks, and the panic hook reports them.
+            drop(Context::enter(&self.env, || runtime.end()));
         }
         first
     }

@@ -46,7 +46,7 @@ pub fn group_bound(config: &Config) -> Duration {
 /// - Earlier waiters are granted the lock, or dropped, within `waiter_ttl`.
 /// - A cancelled request can still be granted. Its lease ends after `waiter_ttl`.
 /// - Each earlier waiter releases the lock within the time of a message.
-pub(super) fn lock_bound(config: &Config) -> Duration {
+pub(crate) fn lock_bound(config: &Config) -> Duration {
     let lease = config.max_ttl + config.max_ttl * u32::from(config.drift_permille) / 1000;
     lease + 2 * config.waiter_ttl + config.message_timeout
 }

@@ -158,7 +158,6 @@ fn invalid_schedules_are_refused_by_all_functions() {
             panic_of(|| run(&schedule, true)),
             panic_of(|| run_observed(&schedule, false, crate::Recording::new(10))),
             panic_of(|| run_program(&schedule, program)),
-            panic_of(|| run_program_observed(&schedule, program, crate::Recording::new(10))),
             panic_of(|| crate::shrink(schedule.clone(), 10, |_| true)),
             panic_of(|| schedule.simpler().count()),
         ];

@@ -8,6 +8,7 @@ mod aimed;
 mod combinations;
 mod draws;
 mod platform;
+mod service;
 #[cfg(test)]
 mod tests;
 
@@ -15,6 +16,7 @@ use super::{Crypto, Invalid, Kinds, MAX_CHAOS, MAX_FAULTS, MAX_HOSTS, Schedule, 
 use crate::fault::{Fault, FaultKind, HostSet};
 use crate::random::Random;
 use quorate_core::{Duration, MAX_CLUSTER_SIZE};
+pub(crate) use service::min_hosts;
 use std::ops::RangeInclusive;
 
 /// Number of single faults after the recovery.

@@ -8,7 +8,7 @@ use crate::dns::{CLUSTER, Dns};
 use crate::fault::{FaultKind, Host};
 use crate::network::{Link, Network, RandomStreams, below};
 use crate::observe::Observer;
-use crate::program::{Env, Hub, Program};
+use crate::program::{Env, Hub, Program, SharedValues};
 use crate::schedule::Schedule;
 use crate::trace::TraceHash;
 use crate::world::{START, World, home_of};
@@ -38,6 +38,8 @@ pub struct Builder {
     checkers: bool,
     collect: bool,
     program: Option<Program>,
+    has_tokio: bool,
+    stop_timeout: Option<Duration>,
 }
 
 impl Default for Builder {
@@ -50,6 +52,8 @@ impl Default for Builder {
             checkers: true,
             collect: false,
             program: None,
+            has_tokio: false,
+            stop_timeout: None,
         }
     }
 }
@@ -120,6 +124,20 @@ impl Builder {
         self
     }
 
+    /// Sets whether each process that runs a program has a tokio runtime, as in [`simulate`](crate::simulate). Default
+    /// `false`, because such a process wakes up in each millisecond.
+    pub const fn tokio(mut self, has_tokio: bool) -> Self {
+        self.has_tokio = has_tokio;
+        self
+    }
+
+    /// Lets a platform stop the processes: it kills a process that has no handler for the stop signal, or that still runs
+    /// after `stop_timeout`.
+    pub(crate) const fn platform(mut self, stop_timeout: Duration) -> Self {
+        self.stop_timeout = Some(stop_timeout);
+        self
+    }
+
     /// Builds a simulation whose applications record all events and messages.
     ///
     /// # Panics
@@ -141,6 +159,8 @@ impl Builder {
             checkers,
             collect,
             program,
+            has_tokio,
+            stop_timeout,
         } = self;
         // Without hosts, the test starts its own. All other fields still have to be valid.
         let hosts = schedule.hosts;
@@ -173,6 +193,7 @@ impl Builder {
         }
         let (crypto, has_pods) = (schedule.crypto, schedule.witness && schedule.by_name);
         let template = move |host| adjust(host, member_config(&schedule, host));
+        let shared = Arc::<SharedValues>::default();
         let mut sim = Sim {
             seed,
             world: World::new(),
@@ -198,11 +219,14 @@ impl Builder {
             reports: Reports::default(),
             buf: Vec::new(),
             journal: Vec::new(),
-            hub: Arc::new(Hub::new()),
+            hub: Arc::new(Hub::new(&shared)),
             program,
             programs: BTreeMap::new(),
             external_tasks: None,
             external_busy_until: Instant::ZERO,
+            has_tokio,
+            stop_timeout,
+            _shared: shared,
         };
         for host in (0..hosts).map(Host) {
             let config = (sim.template)(host);

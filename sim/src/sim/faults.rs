@@ -20,6 +20,8 @@ const RETRY: Duration = Duration::from_millis(100);
 enum ScheduledAction {
     /// The process of a member starts on its host.
     Start(Host),
+    /// A process is killed, unless it has obeyed the stop signal.
+    Kill(NodeIndex),
     Begin(Fault),
     End(usize),
     /// One of the steps of a fault that has several.
@@ -70,6 +72,16 @@ impl Agenda {
 
     pub(super) fn start(&mut self, at: Instant, host: Host) {
         self.add(at, ScheduledAction::Start(host));
+    }
+
+    pub(super) fn kill(&mut self, at: Instant, node: NodeIndex) {
+        self.add(at, ScheduledAction::Kill(node));
+    }
+
+    /// Returns whether the start of a process is scheduled.
+    pub(super) fn has_start(&self) -> bool {
+        let mut actions = self.actions.values();
+        actions.any(|action| matches!(action, ScheduledAction::Start(_)))
     }
 
     pub(super) fn fault(&mut self, fault: Fault) {
@@ -178,6 +190,8 @@ impl<A: App> Sim<A> {
 
     pub(super) fn run_next_action(&mut self) {
         match self.agenda.take() {
+            Some(ScheduledAction::Start(host)) if self.has_stopping_process(host) => {}
+            Some(ScheduledAction::Kill(node)) => self.crash(node),
             Some(ScheduledAction::Start(host)) if self.running(host).is_none() && !self.is_down(host) => {
                 self.start_on(host);
             }
@@ -484,7 +498,7 @@ impl<A: App> Sim<A> {
         let rolling = self.agenda.any(|kind| *kind == FaultKind::RollingUpdate);
         let is_live = last.ended.is_none() && last.leaving.is_none();
         // During a rolling update, the restart of a leaving process is already scheduled.
-        if is_live || (rolling && last.leaving.is_some()) {
+        if is_live || (rolling && last.leaving.is_some()) || self.has_stopping_process(host) {
             return;
         }
         // A process that is still leaving is stopped.

@@ -261,14 +261,6 @@ impl<A: App> Sim<A> {
         }
     }
 
-    /// Makes a process leave the cluster, as an operator does.
-    pub(super) fn request_leave(&mut self, index: NodeIndex) {
-        match self.world.processes[index.0].driver_mut() {
-            Some(driver) => driver.leave(),
-            None => self.with(index, |cx| cx.leave()),
-        }
-    }
-
     /// Sets whether the application of a process takes messages.
     pub fn set_reading(&mut self, index: NodeIndex, reading: bool) {
         self.slots[index.0].reading = reading;

@@ -1,26 +1,25 @@
 //! Processes that run programs: the turns of their drivers and tasks.
 
 use super::processes::StartParams;
-use super::{Purpose, SOCKET_BUFFER, Sim, opened, stream};
-use crate::app::{App, Idle};
+use super::{SOCKET_BUFFER, Sim, opened, stream};
+use crate::app::App;
 use crate::fault::Host;
 use crate::network::InFlight;
 use crate::observe::SimEvent;
 use crate::program::{
-    self, DRIVER, Env, NodeStart, Program, Request, SimIo, Spawned, TURNS, Tasks, Turn, Wakeup,
+    self, DRIVER, Env, NodeStart, Program, Request, SimIo, Spawned, TOKIO, TURNS, Tasks, Turn, Wakeup,
 };
 use crate::run::panic_message;
-use crate::schedule::{Crypto, Schedule};
+use crate::schedule::Crypto;
+use crate::trace::TraceHash;
 use crate::twice;
 use crate::world::{Engine, NodeIndex, home_of, host_of};
-use quorate_core::{ConfigError, Duration, Instant};
+use quorate_core::{ConfigError, Duration};
 use quorate_driver::journal::Keep;
 use quorate_driver::runtime::{Driver, Setup};
 use quorate_driver::{Cluster, Filter, StartError};
 use std::io;
 use std::net::SocketAddr;
-use std::panic::resume_unwind;
-use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
@@ -28,44 +27,15 @@ use std::task::{Context, Poll, Waker};
 const TURNS_DURATION: Duration = Duration::from_millis(1);
 /// Number of turns without a moment at which all tasks wait. It is treated as an endless loop.
 const MAX_TURNS_WITHOUT_WAIT: u32 = 1_000_000;
-/// Maximum duration of [`Sim::block_on`], in true time.
-const MAX_BLOCK_ON: Duration = Duration::from_secs(2 * 3_600);
-
-/// Runs a future in a simulation of its own, with a healthy network, all checkers and the real cryptography. The future
-/// belongs to no node. It starts the nodes that it needs with [`Env::start`]. All random choices are drawn from `seed`.
-///
-/// ```
-/// use quorate_sim::{Env, block_on, config};
-///
-/// let members = block_on(7, async {
-///     let env = Env::current();
-///     let first = env.start(config()).await.expect("the settings are right");
-///     let second = env.start(config().seed(first.local_addr().to_string())).await.expect("these too");
-///     second.ready().await.expect("it runs");
-///     second.member_count()
-/// });
-/// assert_eq!(members, 1);
-/// ```
-///
-/// # Panics
-/// As [`Sim::block_on`].
-pub fn block_on<F: Future>(seed: u64, future: F) -> F::Output {
-    let schedule = Schedule {
-        crypto: Crypto::Real,
-        ..Schedule::calm(seed, 0)
-    };
-    Sim::builder()
-        .schedule(schedule)
-        .build_with(|_| Idle)
-        .block_on(future)
-}
+/// Time from the end of a stopped process until its replacement starts.
+const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 impl<A: App> Sim<A> {
     /// Starts a program on a new host, with the config that [`Builder::config`](crate::Builder::config) gives to
     /// members there. Each later process on that host, for example after a crash, runs the program again.
     ///
     /// The program is async code that uses a [`Cluster`], as on a real machine. Its node runs with the real driver.
-    /// Sockets, clocks, timers and names are simulated.
+    /// Sockets, clocks, timers and names are simulated. Code that uses tokio needs [`Builder::tokio`](crate::Builder::tokio).
     ///
     /// The process ends when its node has left or crashed. It does not end when the program returns, because other
     /// tasks may still work. But a node leaves when its last handle is dropped. If the node leaves first, the program
@@ -163,6 +133,9 @@ impl<A: App> Sim<A> {
         tasks.set_main(turn.task);
         let future = Box::pin(body);
         tasks.add(turn.task, Spawned { future, wakeup });
+        if self.has_tokio {
+            tasks.add_tokio();
+        }
     }
 
     /// Polls a task, unless its process is paused or busy.
@@ -180,32 +153,47 @@ impl<A: App> Sim<A> {
             None => self.external_tasks.as_mut(),
         };
         let Some(tasks) = tasks else { return };
-        self.trace.number(self.world.now.as_nanos());
-        self.trace
-            .number(turn.owner.map_or(u64::MAX, |index| index.0 as u64));
-        self.trace.number(turn.task);
+        let owner = turn.owner.map_or(u64::MAX, |index| index.0 as u64);
+        let now = self.world.now.as_nanos();
+        let trace_turn = |trace: &mut TraceHash, number| {
+            trace.number(now);
+            trace.number(owner);
+            trace.number(number);
+        };
+        if turn.task != TOKIO {
+            trace_turn(&mut self.trace, turn.task);
+        }
         // Code that uses `fastrand`, such as `race` of futures-lite, then draws the same numbers in the same run.
         fastrand::seed(self.trace.value());
         let done = tasks.poll(turn.task);
+        let has_returned = tasks.is_main(turn.task) && tasks.has_ended();
+        if done.tokio_polls > 0 {
+            trace_turn(&mut self.trace, done.tokio_polls.into());
+        } else if let (TOKIO, Some(index), None) = (turn.task, turn.owner, &done.panic) {
+            // No timer was due in this millisecond.
+            return self.rearm(index);
+        }
         self.add_tasks(done.spawned);
         if let Some(panic) = done.panic {
-            let name = self.name_of(turn.owner);
-            let message = panic_message(&*panic);
-            self.report_violation(
-                "program",
-                format!("task {} of {name} panicked: {message}", turn.task),
-            );
+            let (name, mut message) = (self.task_name(turn), panic_message(&*panic));
+            if !self.has_tokio && message.contains("Tokio 1.x runtime") {
+                message.push_str(". Use `simulate`, or `Builder::tokio`");
+            }
+            self.report_violation("program", format!("{name} panicked: {message}"));
         }
-        self.count_turn(turn);
+        self.count_turns(turn, u32::from(turn.task != TOKIO) + done.tokio_polls);
         self.process_hub();
         if let Some(index) = turn.owner {
+            if has_returned && self.is_stopping(index) {
+                self.crash(index);
+            }
             self.retire(index);
             self.rearm(index);
         }
         twice::record_hash(self.world.elapsed(), self.trace.value());
     }
 
-    fn add_tasks(&mut self, spawned: Vec<(Turn, Spawned)>) {
+    pub(super) fn add_tasks(&mut self, spawned: Vec<(Turn, Spawned)>) {
         for (turn, task) in spawned {
             let tasks = match turn.owner {
                 Some(index) => self.slots[index.0].tasks.as_mut(),
@@ -217,71 +205,8 @@ impl<A: App> Sim<A> {
         }
     }
 
-    /// Runs a future outside of all processes until it is done, while the simulation continues. In the future,
-    /// [`Env::current`] returns an environment without a host, whose clock is right.
-    ///
-    /// # Panics
-    /// If the future panics, if there is a violation, if nothing is left that could wake the future, or if it is not
-    /// done after two hours of true time.
-    pub fn block_on<F: Future>(&mut self, future: F) -> F::Output {
-        let env = match &self.external_tasks {
-            Some(tasks) => tasks.env.clone(),
-            None => {
-                let rng = stream(self.seed, Purpose::External as u64);
-                let env = Env::new(
-                    None,
-                    0,
-                    self.world.program_clock(None),
-                    Arc::clone(&self.hub),
-                    rng,
-                );
-                self.external_tasks.insert(Tasks::new(env, None)).env.clone()
-            }
-        };
-        let (own_turn, wakeup) = env.next_task();
-        let waker = Waker::from(Arc::clone(&wakeup));
-        let mut future = pin!(future);
-        let end = self.world.now + MAX_BLOCK_ON;
-        loop {
-            match self.hub.pop() {
-                Some(turn) if turn == own_turn => {
-                    if self.postpone(turn) {
-                        continue;
-                    }
-                    self.count_turn(turn);
-                    wakeup.begin_turn();
-                    fastrand::seed(self.trace.value());
-                    let mut cx = Context::from_waker(&waker);
-                    let (polled, spawned) = program::Context::enter(&env, || future.as_mut().poll(&mut cx));
-                    self.add_tasks(spawned);
-                    self.process_hub();
-                    match polled {
-                        Ok(Poll::Ready(output)) => return output,
-                        Ok(Poll::Pending) => {}
-                        Err(panic) => resume_unwind(panic),
-                    }
-                }
-                Some(turn) => self.take_turn(turn),
-                None if self.step(end) => {}
-                None => self.panic_unfinished(),
-            }
-        }
-    }
-
-    /// Panics with the reason why the future cannot finish.
-    fn panic_unfinished(&self) -> ! {
-        let seed = self.seed;
-        match self.violations.first() {
-            Some(violation) => panic!("seed {seed:#x}: {violation}"),
-            None if self.due() == [Instant::FAR_FUTURE; 4] => {
-                panic!("seed {seed:#x}: deadlock: the future is not done, and nothing is left to happen")
-            }
-            None => panic!("seed {seed:#x}: the future is not done after {MAX_BLOCK_ON:?} of the run"),
-        }
-    }
-
     /// Postpones a turn if its process is paused or busy. Returns whether it did.
-    fn postpone(&mut self, turn: Turn) -> bool {
+    pub(super) fn postpone(&mut self, turn: Turn) -> bool {
         let Some(index) = turn.owner else {
             let busy = self.world.now < self.external_busy_until;
             if let Some(tasks) = self.external_tasks.as_mut().filter(|_| busy) {
@@ -299,8 +224,8 @@ impl<A: App> Sim<A> {
         blocked
     }
 
-    /// Counts a turn of a task that is not the driver.
-    fn count_turn(&mut self, turn: Turn) {
+    /// Counts polls of tasks other than the driver, in a turn.
+    pub(super) fn count_turns(&mut self, turn: Turn, count: u32) {
         let (tasks, busy_until) = match turn.owner {
             Some(index) => {
                 let slot = &mut self.slots[index.0];
@@ -310,16 +235,15 @@ impl<A: App> Sim<A> {
         };
         let Some(tasks) = tasks else { return };
         let now = self.world.now;
-        let turns = tasks.count_turn(now);
+        let turns = tasks.count_turns(now, count);
         if turns.now >= TURNS {
             *busy_until = (*busy_until).max(now + TURNS_DURATION);
         }
-        if turns.turns_without_wait == MAX_TURNS_WITHOUT_WAIT {
-            let name = self.name_of(turn.owner);
+        if turns.turns_without_wait >= MAX_TURNS_WITHOUT_WAIT {
+            let name = self.task_name(turn);
             let message = format!(
-                "task {} of {name} wakes itself, or is woken, again and again: {MAX_TURNS_WITHOUT_WAIT} turns of the tasks there without \
-                 a moment at which all of them wait",
-                turn.task
+                "{name} wakes itself, or is woken, again and again: {MAX_TURNS_WITHOUT_WAIT} turns of the tasks there without \
+                 a moment at which all of them wait"
             );
             self.report_violation("program", message);
         }
@@ -330,6 +254,14 @@ impl<A: App> Sim<A> {
         self.world.process(index).paused.is_some() || self.world.now < self.slots[index.0].busy_until
     }
 
+    fn task_name(&self, turn: Turn) -> String {
+        let owner = self.name_of(turn.owner);
+        match turn.task {
+            TOKIO => format!("a tokio task of {owner}"),
+            number => format!("task {number} of {owner}"),
+        }
+    }
+
     fn name_of(&self, owner: Option<NodeIndex>) -> String {
         match owner {
             Some(index) => format!("{index} on host {}", self.world.process(index).host.0),
@@ -338,9 +270,14 @@ impl<A: App> Sim<A> {
     }
 
     /// Handles the reports and requests of tasks.
-    fn process_hub(&mut self) {
-        self.check_threads();
+    pub(super) fn process_hub(&mut self) {
         let reports = self.hub.take_reports();
+        if reports.started_thread {
+            let message = "a task started a thread, with `spawn_blocking`, `tokio::fs` or the lookup of a name: threads are \
+                           not simulated, so replace that call in the test";
+            self.report_violation("determinism", message.to_owned());
+        }
+        self.check_threads();
         for (name, times) in reports.covered {
             self.trace.bytes(name.as_bytes());
             self.trace.number(times);
@@ -538,7 +475,7 @@ impl<A: App> Sim<A> {
                 tasks.wake_driver();
             }
         }
-        tasks.env.fire();
+        tasks.fire(local);
         self.rearm(index);
     }
 
@@ -555,7 +492,7 @@ impl<A: App> Sim<A> {
         if tasks.has_postponed() {
             return self.arm(index, self.world.now);
         }
-        let deadline = [timer, tasks.env.next_timer()].into_iter().flatten().min();
+        let deadline = [timer, tasks.next_timer()].into_iter().flatten().min();
         if let Some(at) = deadline.and_then(|at| self.world.hosts[host.0].clock.due(at)) {
             self.arm(index, at);
         }
@@ -576,6 +513,10 @@ impl<A: App> Sim<A> {
         let Some(mut tasks) = self.slots[index.0].tasks.take() else {
             return;
         };
+        let host = self.world.process(index).host;
+        if tasks.env.is_stop_requested() && host.0 < self.network.members {
+            self.agenda.start(self.world.now + RESTART_DELAY, host);
+        }
         if let Some((task, panic)) = tasks.end() {
             let (name, message) = (self.name_of(Some(index)), panic_message(&*panic));
             let message = format!("task {task} of {name} panicked while it was dropped: {message}");
@@ -592,28 +533,5 @@ impl<A: App> Sim<A> {
                 self.end_tasks(NodeIndex(index));
             }
         }
-    }
-
-    /// Returns when the tasks outside of all processes need their next turn.
-    pub(super) fn external_due(&self) -> Instant {
-        let Some(tasks) = &self.external_tasks else {
-            return Instant::FAR_FUTURE;
-        };
-        let busy = tasks.has_postponed().then_some(self.external_busy_until);
-        let due = [busy, tasks.env.next_timer()].into_iter().flatten().min();
-        due.unwrap_or(Instant::FAR_FUTURE)
-    }
-
-    pub(super) fn run_external_tasks(&mut self) {
-        let busy = self.world.now < self.external_busy_until;
-        let Some(tasks) = &mut self.external_tasks else {
-            return;
-        };
-        if !busy {
-            for turn in tasks.take_postponed() {
-                self.hub.push(turn);
-            }
-        }
-        tasks.env.fire();
     }
 }

@@ -18,7 +18,9 @@ mod repair;
 mod replacement;
 mod restarts;
 mod scale;
+mod services;
 mod stories;
+mod tokio_code;
 mod traffic;
 mod witness;
 

@@ -2,8 +2,8 @@
 
 use quorate_sim::quorate::AcquireError;
 use quorate_sim::{
-    Cluster, Draw, Duration, Env, Host, Instant, Recording, Report, Schedule, Sim, StartError, block_on,
-    config, html, run_program, run_program_observed,
+    Cluster, Draw, Duration, Env, Host, Instant, Report, Schedule, Sim, StartError, block_on, config,
+    run_program,
 };
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -225,33 +225,6 @@ fn real_time_and_randomness_are_detected() {
         }
     });
     assert!(map.is_some_and(|message| message.contains("unordered map")));
-}
-
-#[test]
-fn nondeterminism_is_detected_in_observed_run() {
-    let schedule = Schedule {
-        chaos: Duration::from_secs(5),
-        ..Schedule::calm(16, 1)
-    };
-    let program = || {
-        |_, env: Env| async move {
-            let begun = std::time::Instant::now();
-            env.sleep(Duration::from_secs(2)).await;
-            env.sleep(begun.elapsed()).await;
-        }
-    };
-    let (report, recording) = run_program_observed(&schedule, program, Recording::new(1_000));
-    let violation = report.violation.expect("a real clock decided");
-    assert_eq!(violation.source, "determinism", "{violation}");
-    // The observer has seen one of the two runs.
-    let about = html::About {
-        title: "",
-        seed: schedule.seed,
-        trace_hash: report.trace_hash,
-        schedule: "",
-        violations: std::slice::from_ref(&violation),
-    };
-    assert!(html::page(&recording, &about).contains("the same seed gave two different runs"));
 }
 
 #[test]

@@ -1,0 +1,158 @@
+//! The tokio runtime of a process.
+//!
+//! The runtime has a paused clock, and runs only inside of [`Runtime::run`], which first sets that clock to the host's.
+//! So tokio's tasks and timers follow the pauses and the drift of the host. tokio does not reveal when its next timer is
+//! due. The simulator therefore runs the runtime at each millisecond, which is the resolution of tokio's timers.
+
+use super::tasks::TURNS;
+use quorate_core::{Duration, Instant};
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::task::{Poll, Waker};
+use tokio::runtime::{Builder, EnterGuard, RuntimeMetrics};
+use tokio::task::yield_now;
+use tokio::time;
+
+pub(crate) struct Runtime {
+    tokio: tokio::runtime::Runtime,
+    metrics: RuntimeMetrics,
+    /// The start of the process, on the host's clock.
+    started: Instant,
+    /// The start of the process, on tokio's clock.
+    origin: time::Instant,
+    /// The next instant at which a timer can be due, on the host's clock.
+    next_tick: Instant,
+    marker: Arc<Marker>,
+    /// Whether the last run has left tasks in the queue.
+    is_busy: bool,
+}
+
+impl Runtime {
+    /// Creates a runtime at `now` on the host's clock. It calls `on_thread` before it starts a thread for blocking work.
+    pub(crate) fn new(now: Instant, seed: u64, on_thread: impl Fn() + Send + Sync + 'static) -> Self {
+        let mut builder = Builder::new_current_thread();
+        builder.enable_time().start_paused(true);
+        // Each `yield_now` in `run` then polls exactly one task, and tasks that were woken from outside come first.
+        builder.event_interval(1).global_queue_interval(1);
+        // Unlike `on_thread_start`, this function runs in the task that causes the thread.
+        builder.thread_name_fn(move || {
+            on_thread();
+            "blocking".to_owned()
+        });
+        set_seed(&mut builder, seed);
+        let tokio = builder.build().expect("a runtime without I/O needs no resources");
+        let origin = {
+            let _entered = tokio.enter();
+            time::Instant::now()
+        };
+        Self {
+            metrics: tokio.metrics(),
+            started: now,
+            origin,
+            next_tick: now,
+            marker: Marker::spawn(&tokio),
+            is_busy: false,
+            tokio,
+        }
+    }
+
+    /// Fires the timers that are due at `now` on the host's clock, and calls `act` inside of the runtime. Then polls
+    /// tasks until all of them wait, or about [`TURNS`] times. Returns the number of polls.
+    pub(crate) fn run(&mut self, now: Instant, act: &mut dyn FnMut()) -> u32 {
+        let age = now.saturating_since(self.started);
+        self.next_tick = self.started + Duration::from_millis(age.as_millis() as u64 + 1);
+        // `advance` yields once.
+        let mut polls = u32::from(self.has_work());
+        let is_busy = self.tokio.block_on(async {
+            time::advance((self.origin + age).saturating_duration_since(time::Instant::now())).await;
+            act();
+            while polls < TURNS {
+                let was_last = self.marker.enqueue();
+                yield_now().await;
+                if self.marker.is_queued() {
+                    polls += 1;
+                } else if was_last {
+                    return false;
+                }
+            }
+            true
+        });
+        self.is_busy = is_busy;
+        polls
+    }
+
+    /// Returns when the runtime has to run next, on the host's clock.
+    pub(crate) fn due(&self) -> Instant {
+        if self.has_work() {
+            self.started
+        } else {
+            self.next_tick
+        }
+    }
+
+    /// Returns whether the last run ended before all tasks waited.
+    pub(crate) const fn is_busy(&self) -> bool {
+        self.is_busy
+    }
+
+    fn has_work(&self) -> bool {
+        self.is_busy || self.metrics.global_queue_depth() > 0
+    }
+
+    /// Makes this runtime the current one, for `Drop` code that uses tokio.
+    pub(crate) fn enter(&self) -> EnterGuard<'_> {
+        self.tokio.enter()
+    }
+
+    /// Drops all tasks, and does not wait for threads.
+    pub(crate) fn end(self) {
+        self.tokio.shutdown_background();
+    }
+}
+
+/// Seeds the random choices of `select!` and `watch`.
+#[cfg(tokio_unstable)]
+fn set_seed(builder: &mut Builder, seed: u64) {
+    builder.rng_seed(tokio::runtime::RngSeed::from_bytes(&seed.to_le_bytes()));
+}
+
+/// The stable API of tokio cannot set a seed.
+#[cfg(not(tokio_unstable))]
+const fn set_seed(_: &mut Builder, _: u64) {}
+
+/// A task without work, which shows whether the queue of the runtime is empty. It joins the queue at the end. So if it is
+/// the next task that runs, no other task was waiting for its turn.
+struct Marker {
+    waker: OnceLock<Waker>,
+    is_queued: AtomicBool,
+}
+
+impl Marker {
+    fn spawn(runtime: &tokio::runtime::Runtime) -> Arc<Self> {
+        let marker = Arc::new(Self {
+            waker: OnceLock::new(),
+            is_queued: AtomicBool::new(true),
+        });
+        let task = Arc::clone(&marker);
+        runtime.spawn(poll_fn(move |cx| {
+            task.waker.get_or_init(|| cx.waker().clone());
+            task.is_queued.store(false, Ordering::Relaxed);
+            Poll::<()>::Pending
+        }));
+        marker
+    }
+
+    /// Adds the task to the end of the queue. Returns `false` if it is in the queue already.
+    fn enqueue(&self) -> bool {
+        let was_queued = self.is_queued.swap(true, Ordering::Relaxed);
+        if let Some(waker) = self.waker.get() {
+            waker.wake_by_ref();
+        }
+        !was_queued
+    }
+
+    fn is_queued(&self) -> bool {
+        self.is_queued.load(Ordering::Relaxed)
+    }
+}

@@ -1,0 +1,52 @@
+//! Stops processes as a platform does: with a signal, and by force after a timeout.
+
+use super::Sim;
+use crate::app::App;
+use crate::fault::Host;
+use crate::world::NodeIndex;
+use quorate_core::Duration;
+
+/// Default time from the stop signal until a process is killed, as in Kubernetes.
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+
+impl<A: App> Sim<A> {
+    /// Makes a process leave the cluster, as an operator does.
+    pub(super) fn request_leave(&mut self, index: NodeIndex) {
+        let env = self.slots[index.0].tasks.as_ref().map(|tasks| &tasks.env);
+        if let Some(env) = env.filter(|env| env.handles_stop()) {
+            env.request_stop();
+            let timeout = self.stop_timeout.unwrap_or(STOP_TIMEOUT);
+            self.agenda.kill(self.world.now + timeout, index);
+            return self.rearm(index);
+        }
+        if self.stop_timeout.is_some() {
+            // A signal without a handler ends a real process at once.
+            return self.crash(index);
+        }
+        match self.world.processes[index.0].driver_mut() {
+            Some(driver) => driver.leave(),
+            None => self.with(index, |cx| cx.leave()),
+        }
+    }
+
+    /// Returns whether the program of a process has received the stop signal, and has not ended yet.
+    pub(super) fn is_stopping(&self, index: NodeIndex) -> bool {
+        let tasks = self.slots[index.0].tasks.as_ref();
+        tasks.is_some_and(|tasks| tasks.env.is_stop_requested())
+    }
+
+    /// Returns whether a process is stopping on this host. The next process starts there when it has ended.
+    pub(super) fn has_stopping_process(&self, host: Host) -> bool {
+        let last = self
+            .world
+            .processes
+            .iter()
+            .rposition(|process| process.host == host);
+        last.is_some_and(|index| self.is_stopping(NodeIndex(index)))
+    }
+
+    /// Returns whether a process is stopping, or has stopped and is about to be replaced.
+    pub(crate) fn is_replacing(&self) -> bool {
+        self.agenda.has_start() || self.world.processes().any(|(index, _)| self.is_stopping(index))
+    }
+}

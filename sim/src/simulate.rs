@@ -1,0 +1,312 @@
+//! The entry point for tests of a service.
+
+mod failure;
+mod runs;
+
+use crate::check::{self, Outcome};
+use crate::checkers::fixed_voters;
+use crate::program::{self, Env, Program};
+use crate::schedule::{Draw, Invalid, MAX_HOSTS, Schedule};
+use crate::sim::STOP_TIMEOUT;
+pub use failure::Failure;
+use quorate_core::{Config, Duration, LockMode};
+use quorate_driver::Cluster;
+use runs::Service;
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::{env, fmt, fs};
+
+/// Maximum of `calm` and `stop_timeout`.
+const MAX_WAIT: Duration = Duration::from_secs(86_400);
+
+/// Begins a test that runs the replicas of a service under faults, in virtual time, for many seeds.
+///
+/// Each run has two phases. During the *chaos*, faults strike, and a platform scales and replaces the replicas. Then all
+/// faults end, the cluster recovers, and a *calm* follows. The faults are only those under which quorate keeps its
+/// guarantees. `docs/simulator.md` lists them.
+///
+/// All replicas use `config`, except that the simulator sets their `seeds` and `name`, and removes `advertise`. Without a
+/// key, they get one. The URL of a witness is not opened: it stands for a simulated witness.
+///
+/// ```
+/// use quorate_sim::{Config, Duration, simulate};
+/// use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+///
+/// /// The highest token that has written.
+/// #[derive(Default)]
+/// struct Store(AtomicU64);
+///
+/// simulate(Config::new("orders.svc.local").witness("kubernetes:orders"))
+///     .replicas(2..=4)
+///     .run(|cluster, env| async move {
+///         let store = &*env.shared::<Store>();
+///         loop {
+///             let work = cluster.with_lock("import", |lease| async move {
+///                 tokio::time::sleep(Duration::from_secs(1)).await;
+///                 assert!(store.0.swap(lease.token(), Relaxed) < lease.token());
+///             });
+///             if work.await.is_err() {
+///                 tokio::time::sleep(Duration::from_secs(1)).await;
+///             }
+///         }
+///     })
+///     .finally(|env| assert!(env.shared::<Store>().0.load(Relaxed) > 0));
+/// ```
+pub fn simulate(config: Config) -> Simulation {
+    let seats = fixed_voters(&config);
+    Simulation {
+        replicas: if seats > 0 { seats..=seats } else { 2..=5 },
+        seeds: None,
+        chaos: config
+            .max_ttl
+            .saturating_mul(2)
+            .saturating_add(Duration::from_secs(30)),
+        calm: None,
+        stop_timeout: STOP_TIMEOUT,
+        schedule: None,
+        requires_determinism: cfg!(tokio_unstable),
+        config,
+    }
+}
+
+/// The settings of a test, see [`simulate`]. [`Test::finally`] checks their ranges.
+#[must_use = "nothing runs before `run` and `finally` are called"]
+pub struct Simulation {
+    config: Config,
+    replicas: RangeInclusive<usize>,
+    seeds: Option<Box<dyn Iterator<Item = u64>>>,
+    chaos: Duration,
+    calm: Option<Duration>,
+    stop_timeout: Duration,
+    schedule: Option<Schedule>,
+    requires_determinism: bool,
+}
+
+impl Simulation {
+    /// Sets the range in which the platform scales the replicas, within 0 to 64. Each run begins and ends with the same
+    /// number, at least 1.
+    ///
+    /// With `cluster_size` or `voters`, the maximum must be at least a majority of the voters. With `cluster_size`, it
+    /// must not be above that size. Default: the number of voters with these settings, otherwise `2..=5`.
+    pub const fn replicas(mut self, replicas: RangeInclusive<usize>) -> Self {
+        self.replicas = replicas;
+        self
+    }
+
+    /// Sets the seeds, one for each run. Default: those of the variable `SIM_SEEDS` (`500`, or `100-199`), or else
+    /// `0..100`. The variable `SIM_SEED` replaces both by one seed.
+    pub fn seeds(mut self, seeds: impl IntoIterator<Item = u64, IntoIter: 'static>) -> Self {
+        self.seeds = Some(Box::new(seeds.into_iter()));
+        self
+    }
+
+    /// Sets how long faults strike, at most 24 h. Default: twice `max_ttl` and 30 s.
+    pub const fn chaos(mut self, chaos: Duration) -> Self {
+        self.chaos = chaos;
+        self
+    }
+
+    /// Sets the time from the recovery of the cluster until the final check, at most 24 h. Default: the time in which a
+    /// dead holder loses its lock (about `max_ttl` and 11 s), and 30 s.
+    pub const fn calm(mut self, calm: Duration) -> Self {
+        self.calm = Some(calm);
+        self
+    }
+
+    /// Sets the time from the [stop signal](Env::stop_requested) until the process is killed, at most 24 h. Default 30 s.
+    pub const fn stop_timeout(mut self, timeout: Duration) -> Self {
+        self.stop_timeout = timeout;
+        self
+    }
+
+    /// Runs the `hosts`, `chaos` and `faults` of this schedule with each seed, in place of random faults. Its other fields
+    /// have no effect. Its faults may be beyond quorate's guarantees.
+    ///
+    /// The variable `SIM_SCHEDULE` names a file with a schedule that replaces this one and the seeds. That schedule runs
+    /// with its own seed, and is not shrunk.
+    pub fn schedule(mut self, schedule: Schedule) -> Self {
+        self.schedule = Some(schedule);
+        self
+    }
+
+    /// Sets whether the test fails if two runs of one seed differ. Otherwise it prints a warning. Each seed that is a
+    /// multiple of 16 runs twice.
+    ///
+    /// Default: `true` only in a build with `--cfg tokio_unstable`, because tokio has no seed without that flag.
+    pub const fn require_determinism(mut self, required: bool) -> Self {
+        self.requires_determinism = required;
+        self
+    }
+
+    /// Sets the program, which is the `main` of a replica. Each process calls it once, inside a tokio runtime of its own.
+    ///
+    /// The test fails if the program returns an error, if it calls [`Env::fail`], or if any of its tasks panics.
+    pub fn run<F>(self, program: impl Fn(Cluster, Env) -> F + 'static) -> Test
+    where
+        F: Future<Output: Outcome> + 'static,
+    {
+        let program = program::program(move |cluster, env: Env| {
+            let main = program(cluster, env.clone());
+            async move {
+                if let Some(error) = main.await.failure() {
+                    env.fail(format!("the program returned an error: {error}"));
+                }
+            }
+        });
+        Test {
+            settings: self,
+            program,
+        }
+    }
+
+    /// Returns a description of the first invalid setting.
+    fn validate(&self) -> Result<(), String> {
+        if tokio::runtime::Handle::try_current().is_ok() {
+            let remedy = "it creates its own runtimes, so use #[test] in place of #[tokio::test]";
+            return Err(format!("it was called inside of a tokio runtime: {remedy}"));
+        }
+        let first = runs::replica_config(&self.config, 0);
+        first.validate().map_err(|error| error.to_string())?;
+        self.validate_ranges().map_err(|error| error.to_string())
+    }
+
+    fn validate_ranges(&self) -> Result<(), Invalid> {
+        let (min, max) = (*self.replicas.start(), *self.replicas.end());
+        let (size, quorum) = (usize::from(self.config.cluster_size), self.config.quorum_size());
+        let invalid = |field, value: &dyn fmt::Debug, allowed: String| {
+            Err(Invalid {
+                fault: None,
+                field,
+                value: format!("{value:?}"),
+                allowed,
+            })
+        };
+        if min > max || !(1..=MAX_HOSTS).contains(&max) {
+            let allowed = format!("a range that is not empty, with a maximum of 1 to {MAX_HOSTS}");
+            return invalid("replicas", &self.replicas, allowed);
+        }
+        if max < quorum {
+            let allowed = format!("a range that reaches {quorum}, the majority of the voters");
+            return invalid("replicas", &self.replicas, allowed);
+        }
+        if self.config.lock_mode() == LockMode::ClusterSize && max > size {
+            let allowed =
+                format!("at most {size}, the cluster_size. More replicas need `witness` or `voters`");
+            return invalid("replicas", &self.replicas, allowed);
+        }
+        for (field, wait) in [("calm", self.calm), ("stop_timeout", Some(self.stop_timeout))] {
+            if let Some(wait) = wait.filter(|&wait| wait > MAX_WAIT) {
+                return invalid(field, &wait, "at most 24h".to_owned());
+            }
+        }
+        if let Some(schedule) = &self.schedule {
+            schedule.clone().with_settings_of(&self.config).validate()?;
+        }
+        Draw {
+            chaos: self.chaos,
+            ..Draw::default()
+        }
+        .validate()
+    }
+
+    /// Applies the environment variables, and checks all settings. Returns the seeds, and whether failures are shrunk.
+    fn prepare(&mut self) -> Result<(Box<dyn Iterator<Item = u64>>, bool), String> {
+        let file = env::var("SIM_SCHEDULE").ok();
+        let seeds: Box<dyn Iterator<Item = u64>> = match (&file, self.seeds.take()) {
+            (Some(path), _) => {
+                let error = |error: &dyn fmt::Display| format!("SIM_SCHEDULE is '{path}': {error}");
+                let text = fs::read_to_string(path).map_err(|cause| error(&cause))?;
+                let schedule: Schedule = text.parse().map_err(|cause| error(&cause))?;
+                Box::new(std::iter::once(self.schedule.insert(schedule).seed))
+            }
+            (None, Some(seeds)) if env::var_os("SIM_SEED").is_none() => seeds,
+            (None, _) => Box::new(check::seeds_from_env()?),
+        };
+        self.validate()?;
+        Ok((seeds, file.is_none()))
+    }
+}
+
+/// A test with its program, see [`Simulation::run`].
+#[must_use = "nothing runs before `finally` is called"]
+pub struct Test {
+    settings: Simulation,
+    program: Program,
+}
+
+impl Test {
+    /// Runs all seeds. At the end of each run, calls `check` while the replicas still run. `check` reads what they have
+    /// recorded with [`Env::shared`]. It fails by a panic or by returning an error.
+    ///
+    /// # Panics
+    /// With the text of the first [`Failure`], and as [`Test::try_finally`] does.
+    #[track_caller]
+    pub fn finally<R: Outcome>(self, check: impl Fn(Env) -> R) -> Summary {
+        match self.try_finally(check) {
+            Ok(summary) => summary,
+            Err(failure) => panic!("{failure}"),
+        }
+    }
+
+    /// Works like [`Test::finally`], but returns a failure. Use it to show that the test finds a planted bug.
+    ///
+    /// # Errors
+    /// The first run that fails, after its schedule was shrunk and its page was written.
+    ///
+    /// # Panics
+    /// If the config, a setting or an environment variable is invalid, if there are no seeds, or if the caller is inside
+    /// of a tokio runtime.
+    #[track_caller]
+    pub fn try_finally<R: Outcome>(mut self, check: impl Fn(Env) -> R) -> Result<Summary, Box<Failure>> {
+        let (seeds, shrinks) = match self.settings.prepare() {
+            Ok(prepared) => prepared,
+            Err(error) => panic!("`simulate` cannot run: {error}"),
+        };
+        let service = Service {
+            settings: &self.settings,
+            program: &self.program,
+            check: &|env| check(env).failure(),
+            shrinks,
+        };
+        let summary = service.run_seeds(seeds)?;
+        let runs = summary.runs;
+        assert!(
+            runs > 0,
+            "`simulate` cannot run: seeds has {runs} items: must have at least 1"
+        );
+        Ok(summary)
+    }
+}
+
+/// Totals of a test in which all runs have passed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Summary {
+    /// Number of seeds.
+    pub runs: u64,
+    /// Virtual time of all runs together.
+    pub simulated: Duration,
+    /// Number of faults that have begun, by the name of their kind.
+    pub faults: BTreeMap<&'static str, u64>,
+    /// Number of calls of [`Env::cover`], by name. A name without a call is missing.
+    pub coverage: BTreeMap<&'static str, u64>,
+    /// The seeds whose two runs differed, see [`Simulation::require_determinism`].
+    pub differing_seeds: Vec<u64>,
+}
+
+impl fmt::Debug for Simulation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Simulation")
+            .field("replicas", &self.replicas)
+            .field("chaos", &self.chaos)
+            .finish_non_exhaustive()
+    }
+}
+
+impl fmt::Debug for Test {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Test")
+            .field("settings", &self.settings)
+            .finish_non_exhaustive()
+    }
+}

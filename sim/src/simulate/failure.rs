@@ -1,0 +1,120 @@
+//! The description of a failed run, and its files.
+
+use crate::check;
+use crate::html;
+use crate::observe::Violation;
+use crate::recording::Recording;
+use crate::schedule::Schedule;
+use std::path::{Path, PathBuf};
+use std::{env, fmt, fs, io};
+
+/// The remedy for runs that differ.
+pub(super) const SEED_TOKIO: &str = if cfg!(tokio_unstable) {
+    "The section \"Determinism\" of docs/simulator.md lists the causes"
+} else {
+    "tokio's `select!` and `watch` are random too, unless you build with RUSTFLAGS=\"--cfg tokio_unstable\""
+};
+
+/// A run of [`simulate`](crate::simulate) that has failed. Its text has all fields, and the commands that repeat the run.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct Failure {
+    /// What went wrong with this schedule. The source is `program`, `finally`, `determinism` or `panic`.
+    pub violation: Violation,
+    /// The shortest schedule that was found to fail in the same way. It has the seed of the run.
+    pub schedule: Schedule,
+    /// The page that draws the run, in `target/quorate-sim`. The schedule is beside it, with the extension `txt`. An error
+    /// if the run did not fail again, or if the files could not be written.
+    pub page: io::Result<PathBuf>,
+    /// Whether a second run of the seed was the same as the first run.
+    pub repeats: bool,
+    /// The command that runs the test, without variables.
+    command: String,
+}
+
+impl Failure {
+    pub(super) fn new(violation: Violation, schedule: Schedule, repeats: bool) -> Box<Self> {
+        Box::new(Self {
+            violation,
+            schedule,
+            page: Err(io::Error::other("no second run failed in the same way")),
+            repeats,
+            command: check::command(),
+        })
+    }
+
+    pub(super) fn write_files(&mut self, recording: &Recording, trace_hash: u64) {
+        let (seed, title, schedule) = (self.schedule.seed, test_name(), self.schedule.to_string());
+        let about = html::About {
+            title: &title,
+            seed,
+            trace_hash,
+            schedule: &schedule,
+            violations: std::slice::from_ref(&self.violation),
+        };
+        let directory = directory();
+        let page = directory.join(format!("{title}-{seed:#x}.html"));
+        let written = fs::create_dir_all(&directory)
+            .and_then(|()| fs::write(&page, html::page(recording, &about)))
+            .and_then(|()| fs::write(page.with_extension("txt"), &schedule));
+        self.page = match written {
+            Ok(()) => Ok(page),
+            Err(error) => Err(io::Error::new(
+                error.kind(),
+                format!("{}: {error}", page.display()),
+            )),
+        };
+    }
+}
+
+/// Returns the names of the package and the test, as a part of a file name.
+fn test_name() -> String {
+    let package = env::var("CARGO_PKG_NAME").unwrap_or_else(|_| "run".to_owned());
+    let name = match check::test_name() {
+        Some(test) => format!("{package}-{test}"),
+        None => package,
+    };
+    name.replace(|c: char| !c.is_alphanumeric() && c != '_', "-")
+}
+
+/// Returns a directory in cargo's target directory, or in the system's temporary directory if the program is elsewhere.
+fn directory() -> PathBuf {
+    let program = env::current_exe().unwrap_or_default();
+    let mut parents = program.ancestors();
+    let target = parents.find(|parent| parent.join(".rustc_info.json").exists());
+    target
+        .map_or_else(env::temp_dir, Path::to_path_buf)
+        .join("quorate-sim")
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Schedule {
+            seed, hosts, faults, ..
+        } = &self.schedule;
+        writeln!(f, "seed {seed:#x}: {}\n", self.violation)?;
+        writeln!(f, "replicas at the start: {hosts}")?;
+        writeln!(f, "faults: {}", faults.len())?;
+        for fault in faults {
+            writeln!(f, "    {fault}")?;
+        }
+        if !self.repeats {
+            writeln!(
+                f,
+                "\nTwo runs of this seed differ, so a failure may not repeat. {SEED_TOKIO}."
+            )?;
+        }
+        let command = &self.command;
+        match &self.page {
+            Ok(page) => {
+                writeln!(f, "\npage: {}", page.display())?;
+                let file = check::quote(&page.with_extension("txt").to_string_lossy());
+                writeln!(f, "to run only these faults: SIM_SCHEDULE={file} {command}")?;
+            }
+            Err(error) => writeln!(f, "\nno page: {error}")?,
+        }
+        write!(f, "to run only this seed: SIM_SEED={seed:#x} {command}")
+    }
+}
+
+impl std::error::Error for Failure {}

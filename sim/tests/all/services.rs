@@ -1,0 +1,357 @@
+//! Tests of `simulate`.
+
+use crate::{ms, secs};
+use quorate_sim::quorate::{AcquireError, OnceError};
+use quorate_sim::{Cluster, Config, Duration, Env, Instant, Schedule, Simulation, simulate};
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Mutex;
+use std::time::SystemTime;
+use tokio::time::sleep;
+
+/// Returns a config of a real service, without a setting for locks.
+fn service() -> Config {
+    Config::new("orders.svc.local").name("pod").max_ttl(secs(4))
+}
+
+/// Returns a test with one seed, these faults and a short calm.
+fn with_faults(config: Config, schedule: &str) -> Simulation {
+    let schedule: Schedule = schedule.parse().unwrap();
+    simulate(config).seeds([0]).schedule(schedule).calm(secs(1))
+}
+
+/// The token and the true time of the last step of work.
+#[derive(Default)]
+struct LastStep(Mutex<(u64, Instant)>);
+
+/// Works under a lock in steps. With `in_own_task`, the work has the bug that it goes on when the lock is lost.
+async fn worker(cluster: Cluster, env: Env, in_own_task: bool) {
+    let (stop, stopping) = (env.stop_requested(), cluster.clone());
+    let stopped = tokio::spawn(async move {
+        stop.await;
+        stopping.shutdown_within(secs(1)).await;
+    });
+    loop {
+        let work = cluster.with_lock("import", |lease| async move {
+            let steps = async move {
+                for _ in 0..10 {
+                    let env = Env::current();
+                    let step = (lease.token(), env.true_time());
+                    let last = std::mem::replace(&mut *env.shared::<LastStep>().0.lock().unwrap(), step);
+                    assert!(last.0 <= step.0, "two replicas work at once");
+                    sleep(ms(100)).await;
+                }
+            };
+            match in_own_task {
+                true => drop(tokio::spawn(steps).await),
+                false => steps.await,
+            }
+        });
+        if work.await.is_err() {
+            sleep(ms(100)).await;
+        }
+        if stopped.is_finished() {
+            return;
+        }
+    }
+}
+
+fn is_working(env: Env) -> Result<(), String> {
+    let (_, at) = *env.shared::<LastStep>().0.lock().unwrap();
+    match env.true_time() - at {
+        idle if idle < secs(1) => Ok(()),
+        idle => Err(format!("no work for {idle:?}")),
+    }
+}
+
+fn check_correct_worker(simulation: Simulation) {
+    let test = simulation.calm(secs(15)).require_determinism(true);
+    test.run(|cluster, env| worker(cluster, env, false))
+        .finally(is_working);
+}
+
+#[test]
+fn correct_service_passes_with_witness() {
+    let config = service().witness("postgres://user:secret@db.invalid/orders");
+    check_correct_worker(simulate(config).replicas(0..=6));
+}
+
+#[test]
+fn correct_service_passes_with_voters() {
+    check_correct_worker(simulate(service().voters(["a", "b", "c"]).drift_permille(1)).replicas(2..=5));
+}
+
+#[test]
+fn correct_service_passes_with_cluster_size() {
+    check_correct_worker(simulate(service().insecure().cluster_size(3)));
+}
+
+#[test]
+fn failure_has_short_schedule_page_and_command() {
+    let test = |simulation: Simulation| {
+        let test = simulation
+            .calm(secs(15))
+            .run(|cluster, env| worker(cluster, env, true));
+        test.try_finally(is_working).expect_err("the bug is found")
+    };
+    let failure = test(simulate(service().cluster_size(3)).seeds(0..200));
+    let (text, seed) = (failure.to_string(), failure.schedule.seed);
+    assert!(
+        failure.violation.message.contains("two replicas work at once"),
+        "{text}"
+    );
+    assert!(
+        failure.repeats && (1..=3).contains(&failure.schedule.faults.len()),
+        "{text}"
+    );
+    let name = "services::failure_has_short_schedule_page_and_command";
+    assert!(
+        text.contains(&format!("SIM_SEED={seed:#x} ")) && text.ends_with(name),
+        "{text}"
+    );
+
+    let page = failure.page.as_ref().unwrap();
+    assert!(
+        std::fs::read_to_string(page)
+            .unwrap()
+            .contains("two replicas work at once")
+    );
+    let schedule = std::fs::read_to_string(page.with_extension("txt")).unwrap();
+    let again = test(with_faults(service().cluster_size(3), &schedule).seeds([seed]));
+    assert_eq!(again.violation.source, "program");
+}
+
+#[test]
+fn test_fails_when_final_check_or_program_fails() {
+    let idle = || with_faults(service(), "chaos 1s").run(|_, _| pending::<()>());
+    let failure = idle().try_finally(|_| Err("nothing was done")).unwrap_err();
+    assert!(
+        failure
+            .to_string()
+            .starts_with("seed 0x0: finally: nothing was done")
+    );
+    let failure = idle().try_finally::<()>(|_| panic!("on purpose")).unwrap_err();
+    assert_eq!(failure.violation.message, "on purpose");
+
+    let test = with_faults(service(), "chaos 1s").run(|_, _| async { Err("no database") });
+    let failure = test.try_finally(|_| ()).unwrap_err();
+    assert!(
+        failure
+            .violation
+            .message
+            .ends_with("returned an error: no database")
+    );
+}
+
+/// The beginnings and ends of the processes on host 0, in tenths of a second after the start of the run.
+#[derive(Default)]
+struct Lifetimes(Mutex<Vec<u64>>);
+
+/// Stops host 0 after 5 s with a fault of 1 s. Returns when its first process ended, and when its second process began.
+fn replace<F: Future<Output = ()> + 'static>(program: fn(Cluster, Env) -> F) -> [u64; 2] {
+    struct Lifetime(Env);
+    impl Lifetime {
+        fn note(&self) {
+            let tenths = self.0.true_time().as_nanos() / 100_000_000 - 10;
+            self.0.shared::<Lifetimes>().0.lock().unwrap().push(tenths);
+        }
+    }
+    impl Drop for Lifetime {
+        fn drop(&mut self) {
+            self.note();
+        }
+    }
+    let times = std::cell::Cell::new([0; 2]);
+    with_faults(
+        service().cluster_size(1),
+        "hosts 1\nchaos 6s\n5s +1s leave host=0",
+    )
+    .stop_timeout(secs(20))
+    .run(move |cluster, env| {
+        let lifetime = Lifetime(env.clone());
+        lifetime.note();
+        tokio::spawn(async move {
+            let _lifetime = lifetime;
+            pending::<()>().await;
+        });
+        program(cluster, env)
+    })
+    .finally(|env| {
+        times.set(
+            env.shared::<Lifetimes>().0.lock().unwrap()[1..]
+                .try_into()
+                .unwrap(),
+        )
+    });
+    times.get()
+}
+
+#[test]
+fn stop_signal_kills_process_without_handler() {
+    assert_eq!(
+        replace(|cluster, _| async move { cluster.leaving().await }),
+        [50, 60]
+    );
+}
+
+#[test]
+fn process_is_replaced_when_program_returns_after_stop_signal() {
+    let times = replace(|cluster, env| async move {
+        env.stop_requested().await;
+        sleep(secs(3)).await;
+        drop(cluster.lock("still works").acquire().await.unwrap());
+    });
+    assert_eq!(times, [80, 81]);
+
+    let times = replace(|cluster, env| async move {
+        env.stop_requested().await;
+        cluster.shutdown().await;
+        let stopped = env.true_time().saturating_since(Instant::from_millis(6_000));
+        env.sleep(secs(10) - stopped).await;
+    });
+    assert_eq!(times, [150, 151]);
+}
+
+#[test]
+fn process_is_killed_when_it_ignores_stop_signal() {
+    let times = replace(|cluster, env| async move {
+        drop(env.stop_requested());
+        cluster.leaving().await;
+    });
+    assert_eq!(times, [250, 251]);
+}
+
+#[test]
+fn replicas_have_config_of_user() {
+    let config = service().voters(["a", "b"]).metadata(*b"v2");
+    with_faults(config, "hosts 3\nchaos 5s")
+        .run(|cluster, env| async move {
+            sleep(secs(4)).await;
+            for member in cluster.members().iter() {
+                assert_eq!(&member.metadata[..], b"v2");
+                env.shared::<Mutex<BTreeSet<String>>>()
+                    .lock()
+                    .unwrap()
+                    .insert(member.name.to_string());
+            }
+            let guard = cluster.lock("a").ttl(secs(5)).acquire().await;
+            assert!(guard.is_err(), "max_ttl is 4 s");
+            cluster.leaving().await;
+        })
+        .finally(|env| {
+            let names = env.shared::<Mutex<BTreeSet<String>>>();
+            assert!(names.lock().unwrap().iter().eq(["a", "b", "simulated-2"]));
+        });
+}
+
+#[test]
+fn differing_runs_are_detected() {
+    let test = |is_required| {
+        let test = with_faults(service(), "hosts 1\nchaos 3s").require_determinism(is_required);
+        let test = test.run(|_, env| async move {
+            let begun = std::time::Instant::now();
+            sleep(secs(2)).await;
+            env.sleep(begun.elapsed() / 100).await;
+        });
+        test.try_finally(|_| ())
+    };
+    assert_eq!(test(false).unwrap().differing_seeds, [0]);
+    let failure = test(true).unwrap_err();
+    assert_eq!(failure.violation.source, "determinism");
+    assert!(
+        failure
+            .to_string()
+            .contains("the same seed gave two different runs")
+    );
+}
+
+#[test]
+fn select_repeats_only_when_tokio_has_seed() {
+    let test = with_faults(service(), "hosts 1\nchaos 1s").require_determinism(false);
+    let test = test.run(|_, _| async {
+        for _ in 0..100 {
+            tokio::select! {
+                () = async {} => sleep(ms(1)).await,
+                () = async {} => sleep(ms(2)).await,
+            }
+        }
+    });
+    assert_eq!(
+        test.finally(|_| ()).differing_seeds.is_empty(),
+        cfg!(tokio_unstable)
+    );
+}
+
+#[test]
+fn invalid_settings_are_refused() {
+    let refusal = |simulation: Simulation| {
+        let test = AssertUnwindSafe(|| simulation.run(|_, _| async {}).finally(|_| ()));
+        *catch_unwind(test).unwrap_err().downcast::<String>().unwrap()
+    };
+    let three = || simulate(service().cluster_size(3));
+    for (simulation, expected) in [
+        (three().replicas(2..=8), "replicas is 2..=8: must be at most 3"),
+        (three().replicas(1..=1), "must be a range that reaches 2"),
+        (simulate(service()).replicas(0..=0), "a maximum of 1 to 64"),
+        (simulate(service()).replicas(2..=65), "a maximum of 1 to 64"),
+        (three().chaos(Duration::MAX), "chaos is"),
+        (three().calm(Duration::MAX), "calm is"),
+        (three().stop_timeout(Duration::MAX), "stop_timeout is"),
+        (three().seeds([]), "seeds has 0 items"),
+        (three().schedule(Schedule::calm(0, 0)), "hosts is 0"),
+        (simulate(service().max_ttl(Duration::MAX)), "max_ttl"),
+    ] {
+        let refusal = refusal(simulation);
+        assert!(refusal.contains(expected), "{refusal}");
+    }
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    assert!(
+        runtime
+            .block_on(async { refusal(three()) })
+            .contains("use #[test]")
+    );
+}
+
+#[allow(unused_qualifications, reason = "the text is that of the guide")]
+#[rustfmt::skip]
+async fn scheduler(cluster: Cluster) {
+    loop {
+        // The last midnight in UTC: the same time in each replica.
+        let due = cluster.due(Duration::from_secs(24 * 3600));
+        match cluster.once("jobs/nightly", due, |lease| report(due, lease.token())).await {
+            Ok(Some(rows)) => println!("wrote {rows} rows"),
+            Ok(None) => {} // This run has finished, here or elsewhere.
+            Err(OnceError::NotAcquired(AcquireError::Closed(_))) => return,
+            Err(error) => eprintln!("another try in a minute: {error}"),
+        }
+        tokio::time::sleep(Duration::from_secs(60)).await;
+    }
+}
+
+/// The times for which reports were written.
+type Reports = Mutex<BTreeSet<SystemTime>>;
+
+async fn report(due: SystemTime, _token: u64) -> std::io::Result<u32> {
+    sleep(secs(3)).await;
+    Env::current().shared::<Reports>().lock().unwrap().insert(due);
+    Ok(1)
+}
+
+#[test]
+fn first_example_of_lock_guide_passes() {
+    let (_, example) = include_str!("../../../src/locks.md")
+        .split_once("\nasync fn ")
+        .unwrap();
+    let (example, _) = example.split_once("\n}\n").unwrap();
+    assert!(
+        include_str!("services.rs").contains(example),
+        "the guide has another example"
+    );
+
+    let new_year = SystemTime::UNIX_EPOCH + secs(1_767_225_600);
+    simulate(Config::new("orders.svc.local").cluster_size(3))
+        .calm(secs(120))
+        .run(|cluster, _| scheduler(cluster))
+        .finally(|env| assert_eq!(*env.shared::<Reports>().lock().unwrap(), [new_year].into()));
+}

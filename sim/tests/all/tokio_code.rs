@@ -1,0 +1,213 @@
+//! Code that uses tokio, in simulated processes.
+
+use crate::{ms, secs};
+use quorate_sim::{Cluster, Env, FaultKind, Host, Sim};
+use std::future::pending;
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::task::{JoinSet, LocalSet, spawn_blocking, spawn_local, yield_now};
+use tokio::time::{self, Instant, sleep, timeout};
+
+const HOST: Host = Host(0);
+
+/// Starts a program on one host. Its node runs on when the program returns.
+fn start<F: Future<Output = ()> + 'static>(program: impl Fn(Cluster, Env) -> F + 'static) -> Sim {
+    let mut sim = Sim::builder().tokio(true).collect_violations().build();
+    sim.node(move |cluster, env| {
+        let main = program(cluster.clone(), env.clone());
+        async move {
+            main.await;
+            env.cover("returned");
+            cluster.leaving().await;
+        }
+    });
+    sim
+}
+
+fn count(sim: &Sim, name: &str) -> u64 {
+    assert_eq!(sim.violations(), []);
+    sim.coverage().get(name).copied().unwrap_or_default()
+}
+
+fn violation(mut sim: Sim) -> String {
+    sim.run_for(secs(5));
+    sim.violations().first().expect("a violation").to_string()
+}
+
+/// Starts a task that counts a tick every 100 ms.
+fn start_ticker() -> Sim {
+    start(|_, _| async {
+        tokio::spawn(async {
+            loop {
+                sleep(ms(100)).await;
+                Env::current().cover("tick");
+            }
+        });
+    })
+}
+
+#[test]
+fn timers_fire_at_their_time() {
+    let mut sim = start(|_, env| async move {
+        let (begun, true_begun) = (Instant::now(), env.true_time());
+        sleep(ms(1_234)).await;
+        tokio::spawn(sleep(ms(1))).await.unwrap();
+        assert!(timeout(secs(70), pending::<()>()).await.is_err());
+        let mut interval = time::interval(ms(5));
+        for _ in 0..4 {
+            interval.tick().await;
+        }
+        assert_eq!(begun.elapsed(), ms(71_250));
+        assert_eq!(env.true_time() - true_begun, ms(71_250));
+    });
+    sim.run_for(secs(72));
+    assert_eq!(count(&sim, "returned"), 1);
+}
+
+#[test]
+fn tasks_and_channels_take_no_time() {
+    let mut sim = start(|cluster, env| async move {
+        env.sleep(ms(1) / 3).await;
+        let begun = env.true_time();
+        let (sender, mut receiver) = mpsc::channel(1);
+        let mut tasks = JoinSet::new();
+        for number in 0..20 {
+            let (cluster, sender) = (cluster.clone(), sender.clone());
+            tasks.spawn(async move {
+                // The driver answers from outside of the runtime.
+                cluster.stats().await.unwrap();
+                yield_now().await;
+                sender.send(number).await.unwrap();
+            });
+        }
+        drop(sender);
+        let mut sum = 0;
+        while let Some(number) = receiver.recv().await {
+            sum += number;
+        }
+        assert_eq!((sum, tasks.join_all().await.len()), (190, 20));
+        yield_now().await;
+        let local = LocalSet::new();
+        assert_eq!(
+            local
+                .run_until(async { spawn_local(async { 7 }).await })
+                .await
+                .unwrap(),
+            7
+        );
+        let (sender, receiver) = oneshot::channel();
+        env.spawn(async { sender.send(()) });
+        tokio::select! {
+            _ = receiver => {}
+            () = sleep(ms(1)) => panic!("the message was late"),
+        }
+        assert_eq!(env.true_time(), begun);
+    });
+    sim.run_for(secs(1));
+    assert_eq!(count(&sim, "returned"), 1);
+}
+
+#[test]
+fn task_wakes_when_another_process_notifies_it() {
+    let mut sim = start(|_, env| async move {
+        let waiter = tokio::spawn(async move { env.shared::<Notify>().notified().await });
+        waiter.await.unwrap();
+    });
+    sim.run_for(secs(1));
+    assert_eq!(count(&sim, "returned"), 0);
+    sim.node(|_, env| async move { env.shared::<Notify>().notify_one() });
+    sim.run_for(ms(2));
+    assert_eq!(count(&sim, "returned"), 1);
+}
+
+#[test]
+fn tasks_stand_still_when_process_is_paused() {
+    let mut sim = start_ticker();
+    sim.run_for(ms(1_050));
+    sim.inject(FaultKind::Pause { host: HOST }, secs(5));
+    sim.run_for(ms(4_999));
+    assert_eq!(count(&sim, "tick"), 10);
+    // The clock has run on, so the timer is overdue.
+    sim.run_for(ms(1));
+    assert_eq!(count(&sim, "tick"), 11);
+}
+
+#[test]
+fn timers_follow_clock_of_host() {
+    let mut sim = start_ticker();
+    let (host, ppm) = (HOST, 1_000_000);
+    sim.inject(FaultKind::Drift { host, ppm }, secs(1));
+    sim.run_for(secs(1));
+    assert_eq!(count(&sim, "tick"), 20);
+    sim.inject(FaultKind::Freeze { host }, secs(3));
+    sim.run_for(secs(3));
+    assert_eq!(count(&sim, "tick"), 20);
+    sim.inject(FaultKind::Jump { host, by: ms(100) }, ms(0));
+    sim.run_for(ms(0));
+    assert_eq!(count(&sim, "tick"), 21);
+}
+
+#[test]
+fn tasks_are_dropped_when_process_crashes() {
+    struct SpawnsWhenDropped;
+    impl Drop for SpawnsWhenDropped {
+        fn drop(&mut self) {
+            Env::current().cover("dropped");
+            tokio::spawn(async { Env::current().cover("ran after the crash") });
+        }
+    }
+    let hold = || async {
+        let _value = SpawnsWhenDropped;
+        pending::<()>().await;
+    };
+    let mut sim = start(move |_, _| async move {
+        tokio::spawn(hold());
+        hold().await;
+    });
+    sim.run_for(secs(1));
+    sim.inject(FaultKind::Crash { host: HOST }, secs(1));
+    sim.run_for(secs(2));
+    assert_eq!(count(&sim, "dropped"), 2);
+    assert_eq!(count(&sim, "ran after the crash"), 0);
+}
+
+#[test]
+fn panic_is_reported_when_nothing_awaits_the_task() {
+    let text = violation(start(|_, _| async {
+        tokio::spawn(async {
+            sleep(secs(1)).await;
+            panic!("on purpose");
+        });
+    }));
+    assert_eq!(
+        text,
+        "program: process 0 on host 0: a tokio task panicked: on purpose (at 1.000 s)"
+    );
+}
+
+#[test]
+fn endless_task_is_reported() {
+    let text = violation(start(|_, _| async {
+        tokio::spawn(async {
+            loop {
+                yield_now().await;
+            }
+        });
+    }));
+    assert!(
+        text.contains("a tokio task of process 0 on host 0 wakes itself"),
+        "{text}"
+    );
+}
+
+#[test]
+fn blocking_task_is_reported() {
+    let text = violation(start(|_, _| async { spawn_blocking(|| ()).await.unwrap() }));
+    assert!(text.starts_with("determinism: a task started a thread"), "{text}");
+}
+
+#[test]
+fn panic_names_remedy_when_process_has_no_runtime() {
+    let mut sim = Sim::builder().collect_violations().build();
+    sim.node(|_, _| async { sleep(secs(1)).await });
+    assert!(violation(sim).contains("`Builder::tokio`"));
+}
