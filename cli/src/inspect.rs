@@ -88,9 +88,12 @@ async fn status(view: &View) -> anyhow::Result<()> {
     row("voters", voters(&status));
     // Only the nodes with a copy of the locks belong to a group.
     if node.consensus.group.is_some() {
-        let leader = members.iter().find(|member| member.leader);
-        let leader = leader.map_or("none is known".to_owned(), ToString::to_string);
-        row("leader", format!("{leader}, term {}", node.consensus.term));
+        let coordinator = members.iter().find(|member| member.leader);
+        let coordinator = coordinator.map_or("none is known".to_owned(), ToString::to_string);
+        row(
+            "coordinator",
+            format!("{coordinator}, term {}", node.consensus.term),
+        );
         let locks = &node.consensus.locks;
         row("locks", format!("{} held, {} waiting", locks.held, locks.waiting));
     }
@@ -128,7 +131,7 @@ async fn members(view: &View) -> anyhow::Result<()> {
     for member in members {
         let addr = member.addr.map(|addr| addr.to_string());
         let group = match (member.leader, member.seat) {
-            (true, _) => "leader",
+            (true, _) => "coordinator",
             (_, true) => "seat",
             _ => "-",
         };

@@ -174,7 +174,7 @@ impl Lock {
 }
 
 /// Waits for a lease that leaves enough time to stop the command. The first lease after a wait is short, and with a
-/// witness no lease is longer than the `max_ttl` of the leader.
+/// witness no lease is longer than the `max_ttl` of the coordinator.
 async fn await_long_lease(lease: &mut Lease, lines: &mut Lines) -> anyhow::Result<()> {
     let mut short_leases = 0;
     loop {

@@ -6,7 +6,7 @@ use crate::base::{DeliveryError, Instant, NodeId};
 use crate::locks::LockEvent;
 use alloc::string::String;
 use bytes::Bytes;
-pub use cluster::{AbandonReason, ClusterEvent, LeaderLostReason, LeaveReason};
+pub use cluster::{AbandonReason, ClusterEvent, CoordinatorLostReason, LeaveReason};
 
 /// Id of a message that was passed to [`Node::send`](crate::Node::send), unique in this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -156,7 +156,7 @@ impl Cluster {
 
     /// Returns whether a quorum is present: at least [`quorum_size`](Cluster::quorum_size) live voters, including
     /// this node if it is a voter. Always true without `cluster_size` and `voters`, except with a witness: then it is
-    /// whether this node knows a leader that can grant locks. False after the node has left.
+    /// whether this node knows a coordinator that can grant locks. False after the node has left.
     pub fn has_quorum(&self) -> bool {
         self.handle.shared.view().has_quorum
     }
@@ -291,7 +291,7 @@ impl Cluster {
 
     // Subscriptions.
 
-    /// Returns a stream of all events from now on: changes of membership, quorum and leader, lost locks, and
+    /// Returns a stream of all events from now on: changes of membership, quorum and coordinator, lost locks, and
     /// warnings.
     pub fn events(&self) -> Events {
         Events::new(Arc::clone(&self.handle))
@@ -562,7 +562,7 @@ impl Cluster {
 
     /// Leaves the cluster and stops the node.
     ///
-    /// The node waits until its locks are released and hands over leadership. If its group would end without it, the
+    /// The node waits until its locks are released and hands its role as the coordinator over. If its group would end without it, the
     /// node waits for a replacement. Then it sends its leave message and waits for acknowledgements. You can call
     /// this several times, also concurrently: all calls wait for the same end.
     ///

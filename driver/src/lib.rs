@@ -67,12 +67,12 @@ mod testing;
 
 pub use bytes::Bytes;
 pub use cluster::{
-    Caller, Cluster, Election, Events, Health, Incoming, Job, Leader, Leadership, Lease, LeaseState, LockBuilder,
-    LockGuard, Messages, Shards, Topic,
+    Caller, Cluster, Election, Events, Health, Incoming, Job, Leader, Leadership, Lease, LeaseState,
+    LockBuilder, LockGuard, Messages, Shards, Topic,
 };
 pub use error::{
-    AcquireError, Closed, NotHeld, OnceError, ReadyError, ReleaseError, ReplyError, SendError, ShardError, StartError,
-    TopicError, WithLockError,
+    AcquireError, Closed, NotHeld, OnceError, ReadyError, ReleaseError, ReplyError, SendError, ShardError,
+    StartError, TopicError, WithLockError,
 };
 pub use quorate_core::{
     ClusterEvent, Config, ConfigError, Duration, Instant, Key, KeyRing, LockError, LostReason, Member,
@@ -113,9 +113,9 @@ pub mod messages {
 pub mod status {
     pub use crate::error::DriverError;
     pub use quorate_core::{
-        AbandonReason, BootstrapRefusal, ConsensusProblem, ConsensusRole, ConsensusStatus, DropReason,
-        GroupId, Histogram, KeyUsage, LeaderLostReason, LeaveReason, LockCounts, MemberState, Metric,
-        MetricValue, NotReady, PROTOCOL_VERSIONS, ParseNodeIdError, QuarantineReason, Quarantined, RaftId,
-        RejectReason, Replication, Security, Settings, Stats, Status,
+        AbandonReason, BootstrapRefusal, ConsensusProblem, ConsensusRole, ConsensusStatus,
+        CoordinatorLostReason, DropReason, GroupId, Histogram, KeyUsage, LeaveReason, LockCounts,
+        MemberState, Metric, MetricValue, NotReady, PROTOCOL_VERSIONS, ParseNodeIdError, QuarantineReason,
+        Quarantined, RaftId, RejectReason, Replication, Security, Settings, Stats, Status,
     };
 }

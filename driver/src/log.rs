@@ -89,14 +89,14 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
         ClusterEvent::UnknownKey { addr, key } => log!(warn, %addr, %key, "a process uses an unknown key"),
         ClusterEvent::NotReady(reason) => log!(warn, %reason, "this node is not ready"),
         ClusterEvent::Rejected { addr, reason } => log!(warn, %addr, %reason, "a process refused this node"),
-        ClusterEvent::LeaderChanged {
-            leader: Some(leader),
+        ClusterEvent::CoordinatorChanged {
+            coordinator: Some(coordinator),
             term,
             ..
-        } => log!(info, %leader, term, "the group has a new leader"),
-        ClusterEvent::LeaderChanged { term, reason, .. } => {
+        } => log!(info, %coordinator, term, "the group has a new coordinator"),
+        ClusterEvent::CoordinatorChanged { term, reason, .. } => {
             let reason = reason.map(tracing::field::display);
-            log!(info, term, reason, "the group has no known leader");
+            log!(info, term, reason, "the group has no known coordinator");
         }
         ClusterEvent::SeatChanged { voter, has_seat } => {
             log!(info, %voter, has_seat, "a seat of the group has changed");

@@ -2,7 +2,7 @@
 
 use quorate_core::{Node, WallTime};
 use quorate_driver::locks::LockKey;
-use quorate_driver::status::{LeaderLostReason, Security};
+use quorate_driver::status::{CoordinatorLostReason, Security};
 use quorate_driver::{ClusterEvent, Config, Duration, Instant, Key, LostReason, NodeId, Role};
 use serde_json::{from_str, json, to_value};
 
@@ -83,12 +83,12 @@ fn events_have_exact_tokens_and_durations_with_units() {
         ),
         (ClusterEvent::Ready, json!("ready")),
         (
-            ClusterEvent::LeaderChanged {
-                leader: None,
+            ClusterEvent::CoordinatorChanged {
+                coordinator: None,
                 term: 3,
-                reason: Some(LeaderLostReason::NoQuorum),
+                reason: Some(CoordinatorLostReason::NoQuorum),
             },
-            json!({"leader_changed": {"leader": null, "term": 3, "reason": "no_quorum"}}),
+            json!({"coordinator_changed": {"leader": null, "term": 3, "reason": "no_quorum"}}),
         ),
     ] {
         assert_eq!(to_value(event).unwrap(), expected);

@@ -187,7 +187,7 @@ pub(crate) struct Keys {
 
 /// Returns one line for each holder and each waiter of these keys.
 ///
-/// A list of 20,000 locks takes about 2,000 round trips to the leader. So it is a stream, which the client reads at its
+/// A list of 20,000 locks takes about 2,000 round trips to the coordinator. So it is a stream, which the client reads at its
 /// own pace, and never in memory as a whole.
 pub(crate) async fn list(cluster: &Cluster, keys: Keys) -> Result<Response<Body>, Problem> {
     let filter = match keys.prefix.as_str() {

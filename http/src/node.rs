@@ -192,7 +192,7 @@ impl Nodes {
         let group = &self.status.consensus;
         for row in &mut rows {
             row.seat = group.seats.iter().any(|seat| seat.node == row.id);
-            row.leader = group.leader == Some(row.id);
+            row.leader = group.coordinator == Some(row.id);
         }
         rows.sort_by_key(|row| row.id);
         rows

@@ -16,7 +16,7 @@ fn config() -> Config {
 async fn follows(node: &Cluster, leader: &Cluster) -> bool {
     node.health()
         .await
-        .is_ok_and(|health| health.leader == Some(leader.id()))
+        .is_ok_and(|health| health.coordinator == Some(leader.id()))
 }
 
 async fn pause() {

@@ -407,7 +407,9 @@ impl App for Users {
                 self.known.members.remove(&member.id);
                 self.departed = Some(member.id);
             }
-            Event::Cluster(ClusterEvent::LeaderChanged { leader, .. }) => self.known.leader = leader,
+            Event::Cluster(ClusterEvent::CoordinatorChanged {
+                coordinator: leader, ..
+            }) => self.known.leader = leader,
             Event::Cluster(ClusterEvent::QuorumChanged { has_quorum, .. }) => {
                 self.known.has_quorum = Some(has_quorum)
             }

@@ -377,7 +377,7 @@ pub async fn health_shows_whether_locks_are_available<R: Runtime>() {
         let find_leader = async {
             loop {
                 let health = health(node).await;
-                if health.is_serving() && health.can_lock() && health.leader_addr.is_some() {
+                if health.is_serving() && health.can_lock() && health.coordinator_addr.is_some() {
                     return health;
                 }
                 R::sleep(POLL_INTERVAL).await;
@@ -386,10 +386,10 @@ pub async fn health_shows_whether_locks_are_available<R: Runtime>() {
         let seen = finish::<R, _>("a leader", find_leader).await;
         let leader = nodes
             .iter()
-            .find(|node| Some(node.id()) == seen.leader)
+            .find(|node| Some(node.id()) == seen.coordinator)
             .expect("the leader is one of the nodes");
         assert_eq!(
-            seen.leader_addr.map(|addr| addr.port()),
+            seen.coordinator_addr.map(|addr| addr.port()),
             Some(leader.local_addr().port())
         );
         assert_eq!(seen.own_held, usize::from(node.id() == nodes[0].id()), "{seen:?}");
@@ -441,7 +441,7 @@ pub async fn best_effort_locks_survive_leader_change<R: Runtime>() {
     wait_until_async::<R>("all nodes follow one leader", async || {
         let mut leaders = BTreeSet::new();
         for node in &nodes {
-            leaders.insert(node.health().await.expect("the node runs").leader);
+            leaders.insert(node.health().await.expect("the node runs").coordinator);
         }
         leaders.len() == 1 && !leaders.contains(&None)
     })
@@ -457,7 +457,9 @@ pub async fn best_effort_locks_survive_leader_change<R: Runtime>() {
         loop {
             let health = nodes[0].health().await.expect("the node runs");
             assert_eq!(health.lock_mode, LockMode::BestEffort);
-            let leader = nodes.iter().position(|node| Some(node.id()) == health.leader);
+            let leader = nodes
+                .iter()
+                .position(|node| Some(node.id()) == health.coordinator);
             match leader.filter(|_| health.can_lock()) {
                 Some(leader) => return leader,
                 None => R::sleep(POLL_INTERVAL).await,

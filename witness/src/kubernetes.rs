@@ -16,7 +16,7 @@ const ANNOTATION: &str = "quorate/record";
 /// The task that creates the client.
 type Connecting = JoinHandle<Result<Api<Lease>, Error>>;
 
-/// A witness in a Kubernetes Lease. `kubectl get lease` shows the name of the leader. It needs tokio.
+/// A witness in a Kubernetes Lease. `kubectl get lease` shows the name of the coordinator. It needs tokio.
 ///
 /// It uses `KUBECONFIG` or `~/.kube/config`, or else the service account of the pod. The account needs the verbs `get`,
 /// `create` and `update` for `leases` in `coordination.k8s.io`. The first write creates the Lease.

@@ -1,7 +1,7 @@
 //! Witnesses for quorate.
 //!
 //! A witness is one small record in a system that you already have. With it, the locks of a service are safe with any
-//! number of replicas. The witness never sees a lock: the leader rewrites the record ten times in each `max_ttl`,
+//! number of replicas. The witness never sees a lock: the coordinator rewrites the record ten times in each `max_ttl`,
 //! however many locks there are.
 //!
 //! An application names its witness in `Config::witness` or `QUORATE_WITNESS`, and needs this crate only to implement

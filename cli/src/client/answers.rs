@@ -53,7 +53,7 @@ pub(crate) enum Problem {
     /// The group still grants locks.
     SurplusVoters(IgnoredAny),
     WitnessFails {
-        /// A duration such as `15s`. Missing if the witness works for the leader.
+        /// A duration such as `15s`. Missing if the witness works for the coordinator.
         locks_lost_in: Option<String>,
     },
     /// A problem that does not end by itself.

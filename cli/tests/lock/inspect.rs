@@ -101,7 +101,7 @@ fn state_of_node_is_shown() {
     let agent = Agent::dev(&folder);
     let status = output(&agent, &["status"]);
     assert!(
-        status.contains("1 of 1, a quorum needs 1") && status.contains("leader"),
+        status.contains("1 of 1, a quorum needs 1") && status.contains("coordinator"),
         "{status}"
     );
     assert_eq!(
@@ -111,7 +111,7 @@ fn state_of_node_is_shown() {
 
     let members = output(&agent, &["members"]);
     assert!(
-        members.starts_with("node ") && members.contains("  voter  alive  leader\n"),
+        members.starts_with("node ") && members.contains("  voter  alive  coordinator\n"),
         "{members}"
     );
     let members = json(&output(&agent, &["members", "--json"]));

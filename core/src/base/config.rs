@@ -228,8 +228,8 @@ config! {
     role: Role = Role::Voter,
 
     /// Where the witness is: a small record in another system, which makes locks safe with any number of replicas. The
-    /// leader rewrites the record ten times in each `max_ttl`. **All locks are lost** if the witness is away for longer
-    /// than 0.9 times `max_ttl`, or while the leader changes. [`WitnessUrl`] lists the forms. Default empty.
+    /// coordinator rewrites the record ten times in each `max_ttl`. **All locks are lost** if the witness is away for longer
+    /// than 0.9 times `max_ttl`, or while the coordinator changes. [`WitnessUrl`] lists the forms. Default empty.
     witness: WitnessUrl = WitnessUrl::default(),
     /// The names of the voters, 1 to 15 different ones. A process votes if its `name` is in the list. All other
     /// processes are observers, and take locks too. Broadcasts and locks need a majority of the list. Never run two
@@ -244,12 +244,12 @@ config! {
     /// network failure, or after half of the seats have failed. No effect if one of the three is set. Default `false`.
     best_effort_locks: bool = false,
     /// Maximum number of replicas that vote about locks, with `witness` or `best_effort_locks`, 1 to 13. The group keeps
-    /// an odd number of seats, and goes on at once if less than half of them fail. The value of the leader counts.
+    /// an odd number of seats, and goes on at once if less than half of them fail. The value of the coordinator counts.
     /// Default 5.
     max_seats: u8 = 5,
     /// Maximum length of a lease, 1 s to 5 min. A new group may have to wait as long before it grants locks, because
     /// leases of an earlier group may still be valid. With `voters` or `cluster_size`, all nodes need the same value.
-    /// Otherwise the leader shortens leases to its own value. Default 30 s.
+    /// Otherwise the coordinator shortens leases to its own value. Default 30 s.
     max_ttl: Duration = secs(30),
     /// Maximum error of the rate of this node's clock, in thousandths (10 is 1 %), 1 to 100. Locks are exclusive only
     /// if the clock of each node is within its bound. Default 10.
@@ -264,17 +264,17 @@ config! {
     /// is shorter.
     lock_ttl: Option<Duration> = None,
     /// Silence after which a waiter loses its place in the queue. Also the maximum length of a lease that was granted
-    /// from the queue, until its holder renews it. 2 s to 1 min. The value of the leader counts. Default 3 s.
+    /// from the queue, until its holder renews it. 2 s to 1 min. The value of the coordinator counts. Default 3 s.
     waiter_ttl: Duration = secs(3),
-    /// Maximum number of waiters for one lock, 1 to 65,536. The value of the leader counts. Default 4,096, so that
+    /// Maximum number of waiters for one lock, 1 to 65,536. The value of the coordinator counts. Default 4,096, so that
     /// each member can wait.
     max_waiters: u32 = 4096,
-    /// Maximum number of locks that are held or waited for, 1 to 65,536. The value of the leader counts.
+    /// Maximum number of locks that are held or waited for, 1 to 65,536. The value of the coordinator counts.
     /// Default 20,000.
     max_locks: u32 = 20_000,
     /// Maximum size of the lock table, 4 KiB to 8 MiB. Each holder and each waiter takes its key, its metadata and
     /// 64 bytes. Each job with planned runs takes its key and 64 bytes, and all jobs get at most a quarter of the table.
-    /// The value of the leader counts. Default 4 MiB.
+    /// The value of the coordinator counts. Default 4 MiB.
     max_lock_bytes: u32 = 4 << 20,
 
     /// Time after which a message or request fails if the call sets no deadline, 10 ms to 10 min. Also limits lock

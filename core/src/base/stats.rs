@@ -230,15 +230,15 @@ stats! {
     members: Gauge in members,
     /// Number of voters that are members, this node included if it is one.
     voters_present: Gauge in members,
-    /// 1 if a quorum of voters is present, or with a witness if a leader can grant locks. Otherwise 0.
+    /// 1 if a quorum of voters is present, or with a witness if a coordinator can grant locks. Otherwise 0.
     has_quorum: Gauge in boolean,
     /// 1 if the group can decide about locks, as far as this node knows, otherwise 0.
     can_decide: Gauge in boolean,
     /// Number of live voters above the number that the settings allow, once there have been too many for a minute.
     surplus_voters: Gauge in members,
-    /// 1 if the witness fails for this node or for the leader, otherwise 0.
+    /// 1 if the witness fails for this node or for the coordinator, otherwise 0.
     witness_fails: Gauge in boolean,
-    /// Whole seconds until all locks are lost, while the witness fails for the leader. Otherwise 0.
+    /// Whole seconds until all locks are lost, while the witness fails for the coordinator. Otherwise 0.
     locks_lost_in: Gauge in seconds,
     /// Number of locks that this node holds.
     locks_held: Gauge in locks,

@@ -318,14 +318,14 @@ pub enum ConsensusRole {
     None,
     /// Belongs to no group, and collects votes to bootstrap one.
     BootstrapCandidate,
-    /// Follows the leader without a seat.
+    /// Follows the coordinator without a seat.
     Learner,
-    /// Has a seat and follows the leader.
+    /// Has a seat and follows the coordinator.
     Follower,
     /// Has a seat and stands for election.
     Candidate,
-    /// Leads the group.
-    Leader,
+    /// Coordinates the group.
+    Coordinator,
 }
 
 impl fmt::Display for ConsensusRole {
@@ -336,12 +336,12 @@ impl fmt::Display for ConsensusRole {
             Self::Learner => "learner",
             Self::Follower => "follower",
             Self::Candidate => "candidate",
-            Self::Leader => "leader",
+            Self::Coordinator => "coordinator",
         })
     }
 }
 
-/// Replication of the log to one peer, as the leader knows it.
+/// Replication of the log to one peer, as the coordinator knows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize))]
 #[non_exhaustive]
@@ -370,8 +370,8 @@ pub struct ConsensusStatus {
     pub group: Option<GroupId>,
     /// Current term; 0 without a group.
     pub term: u64,
-    /// The leader, if it is known.
-    pub leader: Option<NodeId>,
+    /// The coordinator, if it is known.
+    pub coordinator: Option<NodeId>,
     /// Index of the last entry in the log.
     pub last: u64,
     /// Index of the last entry that is known to be committed.
@@ -386,12 +386,12 @@ pub struct ConsensusStatus {
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::duration"))]
     pub grace_left: Option<Duration>,
     /// Time for which this node may still grant and renew locks without another write to the witness. `None` unless
-    /// this node leads a group with a witness.
+    /// this node coordinates a group with a witness.
     #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::duration"))]
     pub mandate_left: Option<Duration>,
-    /// Replication to each peer. Empty unless this node leads.
+    /// Replication to each peer. Empty unless this node is the coordinator.
     pub peers: Vec<Replication>,
-    /// Whether the group counts as lost: it had no leader with a quorum for `max_ttl`, or too few of its seats are
+    /// Whether the group counts as lost: it had no coordinator with a quorum for `max_ttl`, or too few of its seats are
     /// left for a quorum. This node is then ready to bootstrap another group.
     pub group_lost: bool,
     /// Numbers of locks, according to the entries that are applied here.
@@ -465,18 +465,18 @@ pub enum ConsensusProblem {
     WitnessFails {
         /// The error of the witness.
         error: String,
-        /// Time until all locks are lost, unless the leader writes to the witness before. Zero if no locks are granted
-        /// now. `None` if the leader has no problem with the witness.
+        /// Time until all locks are lost, unless the coordinator writes to the witness before. Zero if no locks are granted
+        /// now. `None` if the coordinator has no problem with the witness.
         #[cfg_attr(feature = "serde", serde(serialize_with = "serialize::duration"))]
         locks_lost_in: Option<Duration>,
     },
-    /// A leader keeps rewriting the record of the witness, but this node does not hear of that leader.
+    /// A coordinator keeps rewriting the record of the witness, but this node does not hear of that coordinator.
     #[error(
-        "the leader {leader:?} writes to the witness, but this node cannot reach it: repair the network, or give each service a witness of its own"
+        "the coordinator {coordinator:?} writes to the witness, but this node cannot reach it: repair the network, or give each service a witness of its own"
     )]
-    LeaderUnreachable {
-        /// The `name` of the leader, from the record.
-        leader: String,
+    CoordinatorUnreachable {
+        /// The `name` of the coordinator, from the record.
+        coordinator: String,
     },
     /// For more than a minute, more voters have been alive than the settings allow: more than `cluster_size`, or two
     /// with the same name in `voters`. The group still grants locks.
@@ -504,7 +504,7 @@ impl ConsensusProblem {
 
 fn effect_on_locks(lost_in: Option<Duration>) -> String {
     match lost_in {
-        None => "locks work, but this node could not take over as the leader".into(),
+        None => "locks work, but this node could not take over as the coordinator".into(),
         Some(Duration::ZERO) => "no locks are granted until it works again".into(),
         Some(left) => alloc::format!(
             "all locks are lost in {} ms unless it works again",

@@ -84,14 +84,14 @@ pub enum ClusterEvent {
         /// Why it refused.
         reason: RejectReason,
     },
-    /// The leader of the group changed, or is no longer known.
-    LeaderChanged {
-        /// The leader, which can be this node. `None` if no leader is known.
-        leader: Option<NodeId>,
+    /// The coordinator of the group changed, or is no longer known.
+    CoordinatorChanged {
+        /// The coordinator, which can be this node. `None` if no coordinator is known.
+        coordinator: Option<NodeId>,
         /// The current term.
         term: u64,
-        /// Why no leader is known. `None` if there is a leader.
-        reason: Option<LeaderLostReason>,
+        /// Why no coordinator is known. `None` if there is a coordinator.
+        reason: Option<CoordinatorLostReason>,
     },
     /// A voter got a seat of the group, or lost it. Not reported for the seats that the group has when this node joins
     /// it: `status` returns all seats.
@@ -134,7 +134,7 @@ pub enum ClusterEvent {
         /// Maximum number of live voters.
         allowed: usize,
     },
-    /// The witness has begun to fail, for this node or for the leader. The problem is
+    /// The witness has begun to fail, for this node or for the coordinator. The problem is
     /// [`ConsensusProblem::WitnessFails`]. Reported again when its effect on locks changes.
     WitnessFailed(ConsensusProblem),
     /// The witness works again.
@@ -264,13 +264,13 @@ impl fmt::Display for ClusterEvent {
             }
             Self::NotReady(reason) => write!(f, "this node is not ready: {reason}"),
             Self::Rejected { addr, reason } => write!(f, "{addr} refused this node: {reason}"),
-            Self::LeaderChanged {
-                leader: Some(leader),
+            Self::CoordinatorChanged {
+                coordinator: Some(coordinator),
                 term,
                 ..
-            } => write!(f, "{leader} leads the group in term {term}"),
-            Self::LeaderChanged { term, reason, .. } => {
-                write!(f, "the group has no known leader in term {term}")?;
+            } => write!(f, "{coordinator} coordinates the group in term {term}"),
+            Self::CoordinatorChanged { term, reason, .. } => {
+                write!(f, "the group has no known coordinator in term {term}")?;
                 reason.map_or(Ok(()), |reason| write!(f, ": {reason}"))
             }
             Self::SeatChanged {
@@ -365,16 +365,16 @@ impl LeaveReason {
     }
 }
 
-/// Reason why a node no longer knows the leader of its group.
+/// Reason why a node no longer knows the coordinator of its group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
 #[non_exhaustive]
-pub enum LeaderLostReason {
-    /// The leader has left the cluster, or has handed over because it leaves or cannot reach the witness.
+pub enum CoordinatorLostReason {
+    /// The coordinator has left the cluster, or has handed over because it leaves or cannot reach the witness.
     Left,
-    /// The leader sent nothing for one to two `election_timeout`s.
+    /// The coordinator sent nothing for one to two `election_timeout`s.
     Silent,
-    /// This node was the leader, and no quorum answered it for two `election_timeout`s.
+    /// This node was the coordinator, and no quorum answered it for two `election_timeout`s.
     NoQuorum,
     /// Another voter has begun an election.
     Election,
@@ -382,12 +382,12 @@ pub enum LeaderLostReason {
     Abandoned,
 }
 
-impl fmt::Display for LeaderLostReason {
+impl fmt::Display for CoordinatorLostReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Left => "the leader has handed over, or has left the cluster",
-            Self::Silent => "the leader stopped answering",
-            Self::NoQuorum => "this node was the leader, and too few voters answered it",
+            Self::Left => "the coordinator has handed over, or has left the cluster",
+            Self::Silent => "the coordinator stopped answering",
+            Self::NoQuorum => "this node was the coordinator, and too few voters answered it",
             Self::Election => "another voter has begun an election",
             Self::Abandoned => "this node has abandoned the group",
         })

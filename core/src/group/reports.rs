@@ -4,7 +4,7 @@ use super::surplus::Surplus;
 use super::view::{ReplicaState, View};
 use super::{bootstrap, witness};
 use crate::base::{BootstrapRefusal, ConsensusProblem, Duration, RaftId};
-use crate::event::{ClusterEvent, Event, LeaderLostReason};
+use crate::event::{ClusterEvent, CoordinatorLostReason, Event};
 use crate::outbox::Context;
 use crate::raft::Seats;
 
@@ -24,8 +24,8 @@ impl Reports {
     pub(super) fn report_changes(&mut self, cx: &mut Context<'_>, view: &View<'_>, before: &ReplicaState) {
         let leader = view.raft.leader();
         if leader != before.leader {
-            cx.emit(ClusterEvent::LeaderChanged {
-                leader: leader.map(|leader| leader.node),
+            cx.emit(ClusterEvent::CoordinatorChanged {
+                coordinator: leader.map(|leader| leader.node),
                 term: view.raft.term(),
                 reason: leader.is_none().then(|| leader_lost_reason(view, before)),
             });
@@ -107,7 +107,7 @@ impl Reports {
 }
 
 /// Returns why the leader of the state `before` is no longer known.
-fn leader_lost_reason(view: &View<'_>, before: &ReplicaState) -> LeaderLostReason {
+fn leader_lost_reason(view: &View<'_>, before: &ReplicaState) -> CoordinatorLostReason {
     let is_leaving = |leader: RaftId| {
         let announcement = view.peers.last_announcement(leader.node);
         view.monitor.has_departed(leader.node) || announcement.is_some_and(|last| last.leaving)
@@ -117,15 +117,15 @@ fn leader_lost_reason(view: &View<'_>, before: &ReplicaState) -> LeaderLostReaso
     let hands_over = is_new_term && view.raft.vote() == Some(view.raft.id());
     let leaves = before.leader.is_some_and(is_leaving) || (before.leads && view.is_leaving);
     if before.group != view.raft.group() {
-        LeaderLostReason::Abandoned
+        CoordinatorLostReason::Abandoned
     } else if leaves || hands_over {
-        LeaderLostReason::Left
+        CoordinatorLostReason::Left
     } else if is_new_term {
-        LeaderLostReason::Election
+        CoordinatorLostReason::Election
     } else if before.leads {
-        LeaderLostReason::NoQuorum
+        CoordinatorLostReason::NoQuorum
     } else {
-        LeaderLostReason::Silent
+        CoordinatorLostReason::Silent
     }
 }
 

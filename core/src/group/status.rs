@@ -31,7 +31,7 @@ pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &
         role: role(raft, phase),
         group: raft.group(),
         term: raft.term(),
-        leader: raft.leader().map(|leader| leader.node),
+        coordinator: raft.leader().map(|leader| leader.node),
         last: raft.last().index,
         commit: raft.commit(),
         applied: raft.applied(),
@@ -89,7 +89,7 @@ fn role(raft: &Replica, phase: &Phase) -> ConsensusRole {
     match raft.role() {
         None if is_candidate => ConsensusRole::BootstrapCandidate,
         None => ConsensusRole::None,
-        Some(RaftRole::Leader(_)) => ConsensusRole::Leader,
+        Some(RaftRole::Leader(_)) => ConsensusRole::Coordinator,
         Some(RaftRole::PreCandidate { .. } | RaftRole::Candidate { .. }) => ConsensusRole::Candidate,
         Some(RaftRole::Follower { .. }) if raft.is_seated() => ConsensusRole::Follower,
         Some(RaftRole::Follower { .. }) => ConsensusRole::Learner,

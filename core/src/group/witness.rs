@@ -263,5 +263,6 @@ pub(super) fn unreachable_leader(view: &View<'_>) -> Option<ConsensusProblem> {
     let record = view.locks.witness().record()?;
     let is_rewritten = view.now - view.witness.changed_at? < record.hold / 5 + READ_INTERVAL;
     let leader = record.leader.clone();
-    (is_rewritten && record.group.is_some()).then_some(ConsensusProblem::LeaderUnreachable { leader })
+    (is_rewritten && record.group.is_some())
+        .then_some(ConsensusProblem::CoordinatorUnreachable { coordinator: leader })
 }

@@ -141,7 +141,7 @@ pub struct LockRow {
     /// Maximum remaining time of the current lease, in milliseconds; `None` for a waiter.
     pub left_ms: Option<u32>,
     /// How long the lock has been held, or the request has waited, in milliseconds. The age continues after a change of
-    /// leader. It is too low if the new leader has joined the group, or was cut off, after this time began.
+    /// coordinator. It is too low if the new coordinator has joined the group, or was cut off, after this time began.
     pub age_ms: u32,
     /// Whether the lock is revoked and its holder has not stopped yet.
     pub revoked: bool,
@@ -207,7 +207,7 @@ pub struct LockPage {
     pub next: Option<LockCursor>,
 }
 
-/// Maximum number of rows examined for one page. Otherwise a filter without matches would keep the leader busy.
+/// Maximum number of rows examined for one page. Otherwise a filter without matches would keep the coordinator busy.
 const MAX_EXAMINED: usize = 4096;
 
 /// Returns a page with as many rows as fit into one frame.

@@ -77,8 +77,8 @@ pub enum LockError {
         token: u64,
         /// Process of the first holder, or of the first waiter if there is no holder.
         owner: NodeId,
-        /// Remaining time of the holder's lease, unless it is renewed. This is the time on the leader's clock. At the
-        /// holder the lease ends slightly earlier, because the leader allows for clocks that drift.
+        /// Remaining time of the holder's lease, unless it is renewed. This is the time on the coordinator's clock. At the
+        /// holder the lease ends slightly earlier, because the coordinator allows for clocks that drift.
         left: Duration,
         /// Number of waiters.
         waiting: u32,
@@ -160,7 +160,7 @@ pub enum LockError {
     #[error("not granted in time")]
     Timeout,
     /// The application cancelled the request.
-    #[error("cancelled before the leader replied")]
+    #[error("cancelled before the coordinator replied")]
     Cancelled,
     /// This node is leaving the cluster, or has left it.
     #[error("this node is leaving the cluster")]

@@ -19,11 +19,12 @@ pub struct Health {
     pub leaving: bool,
     /// See [`Cluster::has_quorum`].
     pub has_quorum: bool,
-    /// The leader of the group, if known. `None` on a node that has no copy of the log, such as an observer.
-    pub leader: Option<NodeId>,
-    /// The address of the leader, if the leader is a member. If this node leads, its own address, which it knows from
+    /// The voter that decides about all locks, if known. It is unrelated to the leader of an [election](Cluster::elect).
+    /// `None` on a node that has no copy of the log, such as an observer.
+    pub coordinator: Option<NodeId>,
+    /// The address of the coordinator, if the coordinator is a member. If this node is the coordinator, its own address, which it knows from
     /// `advertise` or from other members.
-    pub leader_addr: Option<SocketAddr>,
+    pub coordinator_addr: Option<SocketAddr>,
     /// The most urgent problem of the group. `None` if no problem is known.
     pub problem: Option<ConsensusProblem>,
     /// Time until the group grants locks, while it waits for the leases of an earlier group to end.
@@ -72,8 +73,8 @@ impl Health {
             not_ready: status.not_ready.clone().filter(|_| !ready),
             leaving: status.leaving,
             has_quorum: status.has_quorum,
-            leader: group.leader,
-            leader_addr: group.leader.and_then(addr),
+            coordinator: group.coordinator,
+            coordinator_addr: group.coordinator.and_then(addr),
             problem: obstacle_of(status).or_else(|| group.problem.clone()),
             grace_left: group.grace_left,
             lock_mode: status.settings.locks,
@@ -90,7 +91,7 @@ impl Health {
 
 /// Returns why the group cannot decide anything now.
 pub(crate) fn obstacle_of(status: &Status) -> Option<ConsensusProblem> {
-    // A node that receives the leader's messages, but whose own messages are lost, detects the problem at the members
+    // A node that receives the coordinator's messages, but whose own messages are lost, detects the problem at the members
     // first.
     let too_few = ConsensusProblem::NoQuorum {
         answering: status.voters_present,
@@ -125,7 +126,7 @@ impl Cluster {
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
     /// let health = cluster.health().await?;
     /// let status = if health.is_serving() { 200 } else { 503 };
-    /// println!("{status}: led from {:?}, {} locks held", health.leader_addr, health.own_held);
+    /// println!("{status}: coordinated from {:?}, {} locks held", health.coordinator_addr, health.own_held);
     /// if !health.can_lock()
     ///     && let Some(problem) = &health.problem
     /// {

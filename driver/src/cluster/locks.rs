@@ -272,7 +272,7 @@ impl LockBuilder {
     /// - [`LockError::NotOpen`] if the group does not grant locks yet.
     /// - [`LockError::NoQuorum`] if too few voters are present: at once if the node knows it, otherwise within
     ///   `message_timeout`.
-    /// - [`LockError::Timeout`] if the voters form no group and elect no leader within `message_timeout`.
+    /// - [`LockError::Timeout`] if the voters form no group and elect no coordinator within `message_timeout`.
     ///   [`Cluster::health`] returns the reason at once.
     ///
     /// # Cancel safety

@@ -11,6 +11,7 @@ use super::work::Work;
 use super::{Cluster, Lease, LockBuilder, LockInfo, LockWatch, Topic, lock};
 use crate::error::{AcquireError, ShardError, TopicError};
 use crate::tasks::{Tasks, Turns, unless};
+use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::{String, ToString as _};
 use alloc::sync::Arc;
@@ -205,7 +206,7 @@ impl Shards {
                 let request = || self.with_ttl(cluster.lock(self.key(shard))).acquire();
                 unless(assigned.wait(shard, false), requests.run(cluster.retry(request))).await
             };
-            let (_work, guard) = match Work::begin(shared, acquire).await {
+            let (_work, guard) = match Work::begin(shared, Box::pin(acquire)).await {
                 Err(_) | Ok((_, Some(Err(AcquireError::Closed(_))))) => return Ok(()),
                 Ok((work, Some(guard))) => (work, guard?),
                 Ok((_, None)) => continue,

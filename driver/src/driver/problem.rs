@@ -45,7 +45,7 @@ impl ProblemLog {
         if problem != self.problem {
             let is_urgent = match problem {
                 Some(ConsensusProblem::InProgress | ConsensusProblem::Grace) => false,
-                Some(ConsensusProblem::Refused(_) | ConsensusProblem::LeaderUnreachable { .. }) => true,
+                Some(ConsensusProblem::Refused(_) | ConsensusProblem::CoordinatorUnreachable { .. }) => true,
                 _ => self.was_able,
             };
             log::problem_changed(status.id, problem.as_ref(), is_urgent);

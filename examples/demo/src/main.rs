@@ -1,4 +1,4 @@
-//! Three processes share a lock, while holders and the leader fail. The demo fails if quorate breaks a promise.
+//! Three processes share a lock, while holders and the coordinator fail. The demo fails if quorate breaks a promise.
 //!
 //!     cargo run -p demo
 //!
@@ -9,7 +9,7 @@
 //!    replica 1 runs as process 6914 on 127.0.0.1:44602
 //!    replica 2 runs as process 6918 on 127.0.0.1:48572
 //!    replica 3 runs as process 6921 on 127.0.0.1:42319
-//!    replica 3 is elected as the leader, which orders the requests for locks
+//!    replica 3 is elected as the coordinator, which orders the requests for locks
 //!    replica 1 sends an encrypted request to the others, and both reply
 //!
 //! 2. They take turns at a lock. Each holder gets a higher number, its fencing token.
@@ -29,11 +29,11 @@
 //!    replica 2 releases the lock
 //!    replica 1 starts again as process 7061
 //!
-//! 4. The leader is killed. The other two are a majority, so they go on.
+//! 4. The coordinator is killed. The other two are a majority, so they go on.
 //!    replica 1 gets the lock with token 902829543529410565
 //!    replica 3 is killed
 //!    replica 2 waits for the lock
-//!    replica 1 still holds the lock after a new leader is elected
+//!    replica 1 still holds the lock after a new coordinator is elected
 //!    replica 1 releases the lock
 //!    replica 2 gets the lock with token 902829543529410566
 //!    replica 2 releases the lock
@@ -85,7 +85,7 @@ fn play() -> Result {
     demo.take_turns()?;
     println!("\n3. A holder is killed. The lock becomes free when its lease of 2 s ends.");
     demo.kill_holder()?;
-    println!("\n4. The leader is killed. The other two are a majority, so they go on.");
+    println!("\n4. The coordinator is killed. The other two are a majority, so they go on.");
     demo.kill_leader()?;
     println!("\n5. A holder freezes just before a write. Its token protects the store.");
     demo.freeze_holder()?;
@@ -121,8 +121,8 @@ impl Demo {
             replica.say(format!("runs as process {} on {}", replica.id(), replica.addr()));
             demo.replicas.push(replica);
         }
-        let [leader, other, _] = demo.await_roles()?;
-        demo.replicas[leader].say("is elected as the leader, which orders the requests for locks");
+        let [coordinator, other, _] = demo.await_roles()?;
+        demo.replicas[coordinator].say("is elected as the coordinator, which orders the requests for locks");
         let replies: usize = demo.replicas[other].ask("greet")?;
         ensure(replies == 2, "all replicas answer a request")?;
         demo.replicas[other].say("sends an encrypted request to the others, and both reply");
@@ -160,18 +160,18 @@ impl Demo {
     }
 
     fn kill_leader(&mut self) -> Result {
-        let [leader, holder, waiter] = self.await_roles()?;
+        let [coordinator, holder, waiter] = self.await_roles()?;
         self.acquire(holder, LONG_LEASE)?;
-        self.replicas[leader].kill()?;
+        self.replicas[coordinator].kill()?;
         self.enqueue(waiter)?;
-        self.replicas[holder].ask::<String>("await-new-leader")?;
+        self.replicas[holder].ask::<String>("await-new-coordinator")?;
         let is_kept = self.replicas[holder].ask("is-held")? && self.replicas[waiter].is_silent();
-        ensure(is_kept, "a lock survives the leader")?;
-        self.replicas[holder].say("still holds the lock after a new leader is elected");
+        ensure(is_kept, "a lock survives the coordinator")?;
+        self.replicas[holder].say("still holds the lock after a new coordinator is elected");
         self.release(holder)?;
         self.await_grant(waiter)?;
         self.release(waiter)?;
-        self.restart(leader)
+        self.restart(coordinator)
     }
 
     fn freeze_holder(&mut self) -> Result {
@@ -201,7 +201,7 @@ impl Demo {
         Ok(())
     }
 
-    /// Waits until all three replicas vote. Returns their indices, the leader first.
+    /// Waits until all three replicas vote. Returns their indices, the coordinator first.
     fn await_roles(&mut self) -> Result<[usize; 3]> {
         let deadline = Instant::now() + TIMEOUT;
         loop {
@@ -210,10 +210,10 @@ impl Demo {
                 roles.push(replica.ask::<String>("role")?);
             }
             let all_vote = roles.iter().all(|role| role != "starting");
-            if all_vote && let Some(leader) = roles.iter().position(|role| role == "leader") {
-                return Ok([leader, (leader + 1) % 3, (leader + 2) % 3]);
+            if all_vote && let Some(coordinator) = roles.iter().position(|role| role == "coordinator") {
+                return Ok([coordinator, (coordinator + 1) % 3, (coordinator + 2) % 3]);
             }
-            ensure(Instant::now() < deadline, "three replicas elect a leader")?;
+            ensure(Instant::now() < deadline, "three replicas elect a coordinator")?;
             std::thread::sleep(Duration::from_millis(20));
         }
     }

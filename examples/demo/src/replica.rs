@@ -44,7 +44,7 @@ async fn serve(cluster: Cluster) -> Result {
 
 /// Executes the orders for a holder, until it releases the lock.
 async fn hold(cluster: &Cluster, guard: LockGuard, orders: &mut UnboundedReceiver<String>) -> Result {
-    let first_leader = leader(cluster).await?;
+    let first_leader = coordinator(cluster).await?;
     println!("{}", guard.token());
     while let Some(order) = orders.recv().await {
         match order.as_str() {
@@ -61,8 +61,8 @@ async fn hold(cluster: &Cluster, guard: LockGuard, orders: &mut UnboundedReceive
             }
             "is-held" => println!("{}", guard.is_held()),
             "remaining-ms" => println!("{}", guard.remaining().as_millis()),
-            "await-new-leader" => {
-                while [None, first_leader].contains(&leader(cluster).await?) {
+            "await-new-coordinator" => {
+                while [None, first_leader].contains(&coordinator(cluster).await?) {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 println!("elected");
@@ -84,11 +84,11 @@ async fn reply_to_requests(cluster: Cluster) {
     }
 }
 
-async fn leader(cluster: &Cluster) -> Result<Option<NodeId>> {
-    Ok(cluster.status().await?.consensus.leader)
+async fn coordinator(cluster: &Cluster) -> Result<Option<NodeId>> {
+    Ok(cluster.status().await?.consensus.coordinator)
 }
 
-/// Returns `starting` until this replica knows a leader and three live voters, and is one of these voters.
+/// Returns `starting` until this replica knows a coordinator and three live voters, and is one of these voters.
 async fn role(cluster: &Cluster) -> Result<&'static str> {
     let consensus = cluster.status().await?.consensus;
     let is_alive = |node| node == cluster.id() || cluster.member(node).is_some();
@@ -99,8 +99,8 @@ async fn role(cluster: &Cluster) -> Result<&'static str> {
         .filter(|&node| is_alive(node))
         .collect();
     let is_complete = consensus.open && voters.len() == 3 && voters.contains(&cluster.id());
-    Ok(match consensus.leader {
-        Some(leader) if is_complete && leader == cluster.id() => "leader",
+    Ok(match consensus.coordinator {
+        Some(coordinator) if is_complete && coordinator == cluster.id() => "coordinator",
         Some(_) if is_complete => "follower",
         _ => "starting",
     })

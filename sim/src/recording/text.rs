@@ -157,7 +157,11 @@ fn cluster_event(event: &ClusterEvent, name: impl Fn(NodeId) -> String) -> (Clas
         ClusterEvent::Rejected { addr, reason } => {
             (Class::Trouble, "rejected".into(), format!("{reason:?} by {addr}"))
         }
-        ClusterEvent::LeaderChanged { leader, term, reason } => {
+        ClusterEvent::CoordinatorChanged {
+            coordinator: leader,
+            term,
+            reason,
+        } => {
             let leader =
                 leader.map_or_else(|| "no leader".into(), |leader| format!("leader {}", name(leader)));
             let reason = reason.map_or_else(String::new, |reason| format!(": {reason}"));

@@ -44,7 +44,7 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
     let seats = leading.raft().seats()?;
     let role = match (has_log, process.id == leader, seats.contains(own.raft_id)) {
         (false, ..) => ConsensusRole::None,
-        (_, true, _) => ConsensusRole::Leader,
+        (_, true, _) => ConsensusRole::Coordinator,
         (_, _, true) => ConsensusRole::Follower,
         _ => ConsensusRole::Learner,
     };
@@ -59,7 +59,7 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
         ("role", own.role == role),
         (
             "leader",
-            own.leader == truth.leader && own.group == has_log.then_some(group),
+            own.coordinator == truth.leader && own.group == has_log.then_some(group),
         ),
         ("seats", !has_log || own.seats.iter().copied().eq(seats.iter())),
         ("gate", own.open == has_log && own.grace_left.is_none()),

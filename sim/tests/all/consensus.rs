@@ -4,8 +4,8 @@
 
 use crate::{ms, named, secs};
 use quorate_core::{
-    AbandonReason, BootstrapRefusal, ConsensusProblem, ConsensusStatus, GroupId, LeaderLostReason, LockError,
-    LockRequest,
+    AbandonReason, BootstrapRefusal, ConsensusProblem, ConsensusStatus, CoordinatorLostReason, GroupId,
+    LockError, LockRequest,
 };
 use quorate_sim::{ClusterEvent, Config, Duration, Event, FaultKind, NodeIndex, Role, Sim, Stage, config};
 use std::collections::BTreeSet;
@@ -297,10 +297,14 @@ fn returning_voter_does_not_change_term() {
 }
 
 /// Returns the reasons for which a node has lost its leader.
-fn leader_losses(stage: &Stage, node: NodeIndex) -> Vec<LeaderLostReason> {
+fn leader_losses(stage: &Stage, node: NodeIndex) -> Vec<CoordinatorLostReason> {
     let events = stage.events(node).iter();
     let reasons = events.filter_map(|(_, event)| match event {
-        Event::Cluster(ClusterEvent::LeaderChanged { leader, reason, .. }) => {
+        Event::Cluster(ClusterEvent::CoordinatorChanged {
+            coordinator: leader,
+            reason,
+            ..
+        }) => {
             assert_eq!(leader.is_none(), reason.is_some());
             *reason
         }
@@ -317,12 +321,12 @@ fn isolated_leader_steps_down() {
     cluster.partition(&[leader], &others);
     cluster.run_for(secs(2));
     assert!(cluster.replica(leader).leadership().is_none());
-    assert_eq!(leader_losses(&cluster, leader), [LeaderLostReason::NoQuorum]);
+    assert_eq!(leader_losses(&cluster, leader), [CoordinatorLostReason::NoQuorum]);
     // One of the others notices the silence first, and begins an election.
     let losses = others.iter().flat_map(|&node| leader_losses(&cluster, node));
     let losses: BTreeSet<_> = losses.collect();
-    assert!(losses.contains(&LeaderLostReason::Silent), "{losses:?}");
-    assert!(!losses.contains(&LeaderLostReason::Left), "{losses:?}");
+    assert!(losses.contains(&CoordinatorLostReason::Silent), "{losses:?}");
+    assert!(!losses.contains(&CoordinatorLostReason::Left), "{losses:?}");
 }
 
 #[test]
@@ -365,10 +369,10 @@ fn leaving_leader_hands_over_at_once() {
         let losses: BTreeSet<_> = voters.flat_map(|node| leader_losses(&cluster, node)).collect();
         // The successor knows that the leader leaves. The other voter may only notice the election.
         assert!(
-            losses.contains(&LeaderLostReason::Left),
+            losses.contains(&CoordinatorLostReason::Left),
             "seed {seed}: {losses:?}"
         );
-        assert!(losses.len() == 1 || losses.contains(&LeaderLostReason::Election));
+        assert!(losses.len() == 1 || losses.contains(&CoordinatorLostReason::Election));
         assert_eq!(current_group(&cluster), group);
     }
 }

@@ -30,7 +30,7 @@ async fn start_three_with(env: &Env, base: impl Fn(usize) -> Config) -> Vec<Clus
         node.ready().await.unwrap();
         drop(node.lock("k").acquire().await.unwrap());
     }
-    let leader = nodes[0].status().await.unwrap().consensus.leader.unwrap();
+    let leader = nodes[0].status().await.unwrap().consensus.coordinator.unwrap();
     nodes.sort_by_key(|node| node.id() != leader);
     nodes
 }

@@ -256,7 +256,7 @@ fn lock_has_one_holder_when_eight_replicas_split_in_halves() {
         };
         for &node in if left.contains(&grant.node) { right } else { left } {
             let problem = problem(&sim, node);
-            let is_reported = matches!(problem, Some(ConsensusProblem::LeaderUnreachable { .. }));
+            let is_reported = matches!(problem, Some(ConsensusProblem::CoordinatorUnreachable { .. }));
             assert!(is_reported, "seed {seed}: {problem:?}");
         }
         sim.heal();
@@ -409,7 +409,10 @@ fn nodes_elect_no_leader_without_setting_for_locks() {
     assert!(sim.is_whole());
     for node in nodes {
         let status = sim.node_of(node).status(sim.now()).consensus;
-        assert_eq!((status.group, status.leader, status.problem), (None, None, None));
+        assert_eq!(
+            (status.group, status.coordinator, status.problem),
+            (None, None, None)
+        );
         let refused = sim.with(node, |cx| cx.lock(LockRequest::new("a")));
         assert_eq!(refused, Err(LockError::NotConfigured));
     }

@@ -83,7 +83,7 @@ pub async fn ages_continue_when_leader_leaves<R: Runtime>() {
     let status = nodes[0].status().await.expect("the node runs");
     let position = nodes
         .iter()
-        .position(|node| Some(node.id()) == status.consensus.leader);
+        .position(|node| Some(node.id()) == status.consensus.coordinator);
     let leader = nodes.remove(position.unwrap_or(0));
     let guard = finish::<R, _>("a lock", nodes[0].lock("k").ttl(LONG).acquire()).await;
     let waiter = nodes[1].lock("k");

@@ -70,13 +70,13 @@ tuning! {
     /// Maximum time that a leaving node waits for acknowledgements of its LEAVE, 0 to 10 s. Default 500 ms.
     leave_timeout: Duration = ms(500),
 
-    /// Interval between heartbeats of a leader to its followers, and of a bootstrap candidate to its voters. 5 ms to
+    /// Interval between heartbeats of a coordinator to its followers, and of a bootstrap candidate to its voters. 5 ms to
     /// 10 s. Default 75 ms.
     ///
     /// While all followers answer each heartbeat, the interval is up to three times as long. At least half of
     /// `election_timeout`, and at least 250 ms, then remain to repeat a lost one.
     consensus_heartbeat: Duration = ms(75),
-    /// Silence of the leader after which a voter with a seat starts an election. The actual timeout is random,
+    /// Silence of the coordinator after which a voter with a seat starts an election. The actual timeout is random,
     /// between one and two times this value. At least four times `consensus_heartbeat`, at most 1 min.
     /// Default 500 ms.
     election_timeout: Duration = ms(500),
@@ -90,7 +90,7 @@ tuning! {
     /// the wait is not longer.
     bootstrap_wait: Duration = secs(3),
     /// Maximum time that a leaving node stays while its group needs its vote or its records of planned runs, while
-    /// another node takes over the leadership from it, or while the last leader releases the witness. 0 to 10 min. It
+    /// another node replaces it as the coordinator, or while the last coordinator releases the witness. 0 to 10 min. It
     /// begins when all locks of the node are released. Default 10 s.
     leave_wait: Duration = secs(10),
 
@@ -135,6 +135,6 @@ tuning! {
     /// stay for voters that lag. Default 4,096, so more entries stay than a group decides in a round trip.
     ///
     /// The log may always have as many entries as the table has locks. A value below 1,024 also limits the entries that
-    /// wait for a quorum: the leader drops further calls, and their clients repeat them.
+    /// wait for a quorum: the coordinator drops further calls, and their clients repeat them.
     log_entries: usize = 4096,
 }

@@ -124,8 +124,8 @@ pub struct LockInfo {
     /// Total number of units: that of the [`Cluster::semaphore`], or `u32::MAX`. 0 if the lock is free, because its next
     /// holder decides.
     pub capacity: u32,
-    /// All holders, ordered by token. Empty if the lock only has waiters: after a change of leader, until the new
-    /// leader has received a message from one of them.
+    /// All holders, ordered by token. Empty if the lock only has waiters: after a change of coordinator, until the new
+    /// coordinator has received a message from one of them.
     pub holders: Vec<LockRow>,
     /// All waiters, in the order in which they will get the lock.
     pub waiters: Vec<LockRow>,
@@ -144,7 +144,7 @@ impl LockInfo {
 /// queue. It is a [handle](crate::Cluster) that keeps the node running.
 ///
 /// # Limits
-/// A page has about ten entries and shows one moment. It costs one round trip to the leader, and one from the leader
+/// A page has about ten entries and shows one moment. It costs one round trip to the coordinator, and one from the coordinator
 /// to its quorum. Locks can change between two pages. An entry that does not change during the whole list appears
 /// exactly once.
 #[derive(Debug)]

@@ -95,7 +95,7 @@ impl Cluster {
     /// # Limits
     /// The wait for the lock has no time limit, even without a quorum. The lease has the length `lock_ttl` of the
     /// settings. At the first start and after a restart of most voters, runs also wait until each member has sent its
-    /// records or has failed. They wait 30 s (ten times `heartbeat_timeout`) for a member that cannot reach the leader.
+    /// records or has failed. They wait 30 s (ten times `heartbeat_timeout`) for a member that cannot reach the coordinator.
     ///
     /// The cluster keeps the last run of each key, in at most a quarter of `max_lock_bytes`. That is about 13,000 keys
     /// by default. Beyond that, the record with the oldest `due` is dropped. So use one key for each job, not one for
@@ -189,7 +189,7 @@ impl Cluster {
     /// finished run was planned. Every node that may take locks gets the same list, also if it runs no job.
     ///
     /// A job is missing if none of its runs has finished, or if its record was removed or lost, see [`Cluster::once`].
-    /// During a change of leader, the list can lack the newest runs. [`Cluster::lock_info`] shows a run in progress.
+    /// During a change of coordinator, the list can lack the newest runs. [`Cluster::lock_info`] shows a run in progress.
     ///
     /// # Errors
     /// - [`LockError::Timeout`] if the group does not answer in time. A new group answers only when each member has

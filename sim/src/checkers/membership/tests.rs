@@ -169,7 +169,7 @@ fn pair_with(cluster_size: u8) -> (Sim, CheckerSet) {
     // B leads. A leader may take longer to leave, and in these tests A leaves.
     let leads = |sim: &Sim, node| {
         let group = sim.node_of(node).status(sim.world().clock(Host(0))).consensus;
-        group.leader == Some(sim.id(node))
+        group.coordinator == Some(sim.id(node))
     };
     let sim = (1..)
         .map(started)

@@ -36,7 +36,7 @@ impl Node for Cluster {
         let entry = |member: Member| (member.id.to_string(), member.state == MemberState::Suspect);
         Ok(View {
             id: self.id().to_string(),
-            leader: health.leader.map(|id| id.to_string()),
+            leader: health.coordinator.map(|id| id.to_string()),
             ready: health.ready,
             has_quorum: health.has_quorum,
             members: self.members().into_iter().map(entry).collect(),
