@@ -105,7 +105,8 @@ pub struct AsyncStd;
 
 impl Runtime for AsyncStd {
     fn block_on<F: Future>(future: F) -> F::Output {
-        async_std::task::block_on(future)
+        // Without optimisation, async-std copies the future on the stack dozens of times.
+        async_std::task::block_on(Box::pin(future))
     }
 
     async fn start(config: Config) -> Result<Cluster, StartError> {

@@ -4,6 +4,7 @@ use super::shared::Shared;
 use super::slot::lock;
 use crate::error::Closed;
 use crate::tasks::unless;
+use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::cell::RefCell;
@@ -51,32 +52,39 @@ pub(crate) struct Work(Arc<Shared>);
 
 impl Work {
     /// Waits for `prepare`, usually the request for a lock, and then counts new work. Fails when a shutdown begins.
-    pub(crate) async fn begin<T>(
+    pub(crate) fn begin<T>(
         shared: &Arc<Shared>,
         prepare: impl Future<Output = T>,
-    ) -> Result<(Self, T), Closed> {
-        let prepared = unless(shared.leaving(), prepare).await.ok_or(Closed)?;
-        let mut state = lock(&shared.works.0);
-        if state.finish_by.is_some() {
-            return Err(Closed);
+    ) -> impl Future<Output = Result<(Self, T), Closed>> {
+        // Each async function that passes a future on stores a copy of it. The box keeps the caller's future small.
+        let prepare = Box::pin(prepare);
+        async move {
+            let prepared = unless(shared.leaving(), prepare).await.ok_or(Closed)?;
+            let mut state = lock(&shared.works.0);
+            if state.finish_by.is_some() {
+                return Err(Closed);
+            }
+            state.running += 1;
+            Ok((Self(Arc::clone(shared)), prepared))
         }
-        state.running += 1;
-        Ok((Self(Arc::clone(shared)), prepared))
     }
 
     /// Works like [`Work::begin`], unless the caller is running work of this node itself. Such a call is a part of that
     /// work, and is allowed during a shutdown.
-    pub(crate) async fn begin_or_continue<T>(
+    pub(crate) fn begin_or_continue<T>(
         shared: &Arc<Shared>,
         prepare: impl Future<Output = T>,
-    ) -> Result<(Self, T), Closed> {
-        if !IN_WORK.with_borrow(|nodes| nodes.contains(&Arc::as_ptr(shared))) {
-            return Self::begin(shared, prepare).await;
+    ) -> impl Future<Output = Result<(Self, T), Closed>> {
+        let prepare = Box::pin(prepare);
+        async move {
+            if !IN_WORK.with_borrow(|nodes| nodes.contains(&Arc::as_ptr(shared))) {
+                return Self::begin(shared, prepare).await;
+            }
+            // The call counts too, because its future can outlive the work that began it.
+            lock(&shared.works.0).running += 1;
+            let work = Self(Arc::clone(shared));
+            Ok((work, prepare.await))
         }
-        // The call counts too, because its future can outlive the work that began it.
-        lock(&shared.works.0).running += 1;
-        let work = Self(Arc::clone(shared));
-        Ok((work, prepare.await))
     }
 
     /// Runs one step of work.
