@@ -92,7 +92,7 @@ mod tests {
         let mut cx = Context::from_waker(Waker::noop());
         let mut poll = |alarm: &mut Alarm<ManualTimer>, until| alarm.poll(&mut cx, at(until), || now.get());
         assert_eq!(poll(&mut alarm, 0), Poll::Ready(()));
-        assert_eq!(alarm.timer.set, []);
+        assert!(alarm.timer.set.is_empty());
         assert_eq!(poll(&mut alarm, 100), Poll::Pending);
         // A later deadline does not set the timer, an earlier one does.
         assert_eq!(poll(&mut alarm, 300), Poll::Pending);

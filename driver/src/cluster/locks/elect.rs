@@ -6,7 +6,6 @@ use crate::cluster::work::Work;
 use crate::cluster::{Cluster, Topic, lock};
 use crate::error::{AcquireError, ReleaseError, TopicError, WithLockError};
 use alloc::borrow::ToOwned;
-use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::sync::Arc;
 use core::future::poll_fn;
@@ -126,7 +125,7 @@ impl Election {
     /// Dropping the future drops the work, then ends the leadership.
     pub async fn lead<F: Future>(self, mut work: impl FnMut(Lease) -> F) -> Result<F::Output, AcquireError> {
         loop {
-            let campaign = Box::pin(self.cluster.retry(|| self.clone().campaign()));
+            let campaign = self.cluster.retry(|| self.clone().campaign());
             let (_work, leadership) = Work::begin(&self.cluster.handle.shared, campaign).await?;
             let leadership = leadership?;
             let output = {

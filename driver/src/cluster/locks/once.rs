@@ -7,7 +7,6 @@ use crate::cluster::work::Work;
 use crate::driver::LockCommand;
 use crate::error::{AcquireError, OnceError};
 use crate::schedule::{system_time, wall_time};
-use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use core::pin::pin;
@@ -150,7 +149,7 @@ impl Cluster {
         F: Future<Output = Result<T, E>>,
     {
         let due = wall_time(due);
-        let begun = Work::begin_or_continue(&self.handle.shared, Box::pin(self.lock_job(key.into()))).await;
+        let begun = Work::begin_or_continue(&self.handle.shared, self.lock_job(key.into())).await;
         let (_work, locked) = begun.map_err(AcquireError::from)?;
         let (guard, state) = locked?;
         match state.check(due, max_delay) {
