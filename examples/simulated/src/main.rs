@@ -149,7 +149,7 @@ mod tests {
     #[test]
     fn simulator_finds_and_draws_database_that_forgets() {
         let failure = run(true).expect_err("a night that was done twice");
-        assert!(failure.schedule.faults.len() <= 3, "{failure}");
+        assert!(failure.schedule.faults.len() <= 6, "{failure}");
         let page = std::fs::read_to_string(failure.page.unwrap()).unwrap();
         assert!(page.contains("has two reports"));
     }

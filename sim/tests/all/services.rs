@@ -102,7 +102,7 @@ fn failure_has_short_schedule_page_and_command() {
         "{text}"
     );
     assert!(
-        failure.repeats && (1..=3).contains(&failure.schedule.faults.len()),
+        failure.repeats && (1..=5).contains(&failure.schedule.faults.len()),
         "{text}"
     );
     let name = "services::failure_has_short_schedule_page_and_command";

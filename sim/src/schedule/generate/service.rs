@@ -36,14 +36,22 @@ impl Schedule {
             ..Self::calm(seed, hosts)
         }
         .with_settings_of(config);
-        let mut faults = schedule.draw_platform(replicas);
-        let others = schedule.draw_faults(&Draw::default()).into_iter();
+        // With all faults in each run, the service would rarely hold a lock, and its bugs would stay hidden.
+        let mut random = Random::new(seed, "mix", 0);
+        let mut faults = match random.one_in(3) {
+            true => Vec::new(),
+            false => schedule.draw_platform(replicas),
+        };
+        let kept_one_in = random.choose(&[1, 3, 10]);
+        let mut others = schedule.draw_faults(&Draw::default());
+        others.retain(|_| random.one_in(kept_one_in));
         let others: Vec<_> = others
+            .into_iter()
             .filter_map(|fault| within_guarantees(fault, config))
+            .chain(schedule.draw_lost_leases(config))
             .filter(|fault| fault.on.is_some() || !faults.iter().any(|other| excludes(fault, other)))
             .collect();
         faults.extend(others);
-        faults.extend(schedule.draw_lost_leases(config));
         faults.sort_by_key(|fault| fault.at);
         schedule.faults = faults;
         schedule
@@ -75,18 +83,20 @@ impl Schedule {
         loop {
             let duration = ttl + random.millis(1_000, 8_000);
             at += random.millis(0, 2 * duration.as_millis() as u64);
-            // An aimed fault needs a sender and a recipient.
-            if self.hosts < 2 || at + duration > self.chaos {
+            if at + duration > self.chaos {
                 return faults;
             }
-            let (frame, holder) = random.choose(&[("renew", 0), ("granted", 1)]);
-            let left = HostSet::of([holder]);
-            let kind = random.choose(&[FaultKind::Pause { host: Host(holder) }, FaultKind::Split { left }]);
+            // Host 0 stands for the sender of the frame. A holder sends `renew`, unless it is the leader, which sends
+            // `append`.
+            let any_host = random.below(self.hosts as u64) as usize;
+            let (on, host) = random.choose(&[(Some("renew"), 0), (Some("append"), 0), (None, any_host)]);
+            let left = HostSet::of([host]);
+            let kind = random.choose(&[FaultKind::Pause { host: Host(host) }, FaultKind::Split { left }]);
             faults.push(Fault {
-                on: Some(FrameType::of(frame)),
+                on: on.map(FrameType::of),
                 ..Fault::new(at, duration, kind)
             });
-            at += 2 * duration;
+            at += duration;
         }
     }
 
