@@ -24,6 +24,25 @@ impl Outcome for () {
     }
 }
 
+/// The type `!`, which a program with an endless loop returns.
+impl Outcome for <fn() -> ! as never::Function>::Output {
+    fn failure(self) -> Option<String> {
+        self
+    }
+}
+
+/// Stable Rust can name the type `!` only as the output of a function.
+mod never {
+    #[allow(unreachable_pub, reason = "a public implementation names it")]
+    pub trait Function {
+        type Output;
+    }
+
+    impl<T> Function for fn() -> T {
+        type Output = T;
+    }
+}
+
 impl<E: fmt::Display> Outcome for Result<(), E> {
     fn failure(self) -> Option<String> {
         self.err().map(|error| error.to_string())

@@ -4,8 +4,8 @@
 //!     cargo run --release -p simulated
 //!
 //! ```text
-//! 20 runs: 295 nights have a report, and none has two
-//! 6 late calls of former holders were refused
+//! 20 runs: 204 nights have a report, and none has two
+//! 3 late calls of former holders were refused
 //! ```
 //!
 //! With `-- --forget`, the database accepts late calls. The simulator finds a night that was done twice, searches for a

@@ -86,8 +86,8 @@ impl StartRequest {
 
 /// Environment of a simulated program. A clone is cheap, and all tasks of a process share one environment.
 ///
-/// It has what a test needs besides the code of the service: shared state, the true time, random numbers and the stop
-/// signal. Its timers and tasks work without tokio. Real clocks, real random numbers and threads are not simulated.
+/// It gives a test shared state, the true time, random numbers and the stop signal. Its timers and tasks work without
+/// tokio. Real clocks, real random numbers and threads are not simulated.
 #[derive(Clone)]
 pub struct Env(Arc<Inner>);
 

@@ -19,7 +19,7 @@ pub(super) const SEED_TOKIO: &str = if cfg!(tokio_unstable) {
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Failure {
-    /// What went wrong with this schedule. The source is `program`, `finally`, `determinism` or `panic`.
+    /// The violation in the run of `schedule`. The source is `program`, `finally`, `determinism` or `panic`.
     pub violation: Violation,
     /// The shortest schedule that was found to fail in the same way. It has the seed of the run.
     pub schedule: Schedule,

@@ -131,7 +131,7 @@ fn test_fails_when_final_check_or_program_fails() {
             .to_string()
             .starts_with("seed 0x0: finally: nothing was done")
     );
-    let failure = idle().try_finally::<()>(|_| panic!("on purpose")).unwrap_err();
+    let failure = idle().try_finally(|_| panic!("on purpose")).unwrap_err();
     assert_eq!(failure.violation.message, "on purpose");
 
     let test = with_faults(service(), "chaos 1s").run(|_, _| async { Err("no database") });
