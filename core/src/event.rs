@@ -79,6 +79,13 @@ pub struct ReplyTo {
     pub(crate) sequence: u64,
 }
 
+impl ReplyTo {
+    /// Returns the sender of the request.
+    pub const fn peer(self) -> NodeId {
+        self.peer
+    }
+}
+
 /// A message or request from a member. The messages of one member arrive in the order in which it sent them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Message {

@@ -288,11 +288,7 @@ impl Participant {
     fn on_sighting(&mut self, cx: &Context<'_>, sighting: Sighting, age: Duration) {
         let ours = self.locks.raft().group();
         let before = self.sightings.get(sighting.group).map(|known| known.leader);
-        let is_leaving = |leader: RaftId| {
-            self.peers
-                .last_announcement(leader.node)
-                .is_some_and(|last| last.leaving)
-        };
+        let is_leaving = |leader: RaftId| self.peers.is_leaving(leader.node);
         self.sightings.learn(cx.now, cx.config, sighting, age, is_leaving);
         let Some(newest) = self.sightings.get(sighting.group) else {
             return;

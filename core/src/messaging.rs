@@ -273,6 +273,18 @@ impl Messaging {
         if queued { Ok(()) } else { Err(ReplyRefusal::Full) }
     }
 
+    pub(crate) fn are_replies_full(&self, to: ReplyTo, size: usize) -> bool {
+        let peer = self.peers.get(&to.peer);
+        size <= self.limits.max_message
+            && peer.is_some_and(|peer| !peer.sender.has_room_for_reply(&self.limits, size))
+    }
+
+    pub(crate) fn has_replies_in_flight(&self) -> bool {
+        self.peers
+            .values()
+            .any(|peer| peer.sender.replies_in_flight() > 0)
+    }
+
     /// Closes a received request without a reply. The request of the caller times out.
     pub(crate) fn ignore(&mut self, cx: &mut Context<'_>, to: ReplyTo) {
         let limits = self.limits;

@@ -471,6 +471,17 @@ impl Node {
         result
     }
 
+    /// Returns whether [`Node::reply`] would refuse a reply of this size with [`ReplyRefusal::Full`]. The request stays
+    /// open, so the caller can wait until the peer has acknowledged earlier replies.
+    pub fn are_replies_full(&self, to: ReplyTo, size: usize) -> bool {
+        self.messaging.are_replies_full(to, size)
+    }
+
+    /// Returns whether a peer has not acknowledged a reply yet. Such a reply can be lost if the node leaves now.
+    pub fn has_replies_in_flight(&self) -> bool {
+        self.messaging.has_replies_in_flight()
+    }
+
     /// Closes a received request without a reply. The caller is not notified: its request times out.
     ///
     /// Call this for every request that will not be answered. A peer can have `send_queue_size` + `window_messages`

@@ -42,6 +42,7 @@ pub(crate) use locks::Hold;
 pub(crate) use messages::{InboxMessage, ReplyPath};
 pub(crate) use shared::{COMMAND_QUEUE, Command, Handle, Outcome, Shared, View};
 pub(crate) use slot::{OpKey, Writer as SlotWriter, lock};
+pub(crate) use topics::Queues;
 
 /// A handle to a node of a cluster.
 ///

@@ -1,5 +1,6 @@
 //! The task that drives a node.
 
+mod backlog;
 mod locks;
 mod loopback;
 mod messages;
@@ -21,6 +22,7 @@ use crate::log;
 use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use backlog::Backlog;
 use bytes::Bytes;
 use core::fmt;
 use core::future::poll_fn;
@@ -54,6 +56,8 @@ const RECEIVE_FAILURES: u32 = 500;
 /// Number of calls in a row that may bring no datagram, for example because of ICMP errors. Then the driver pauses
 /// too, because this could continue without end.
 const MAX_EMPTY_RECEIVES: u32 = 64;
+/// Maximum time that a shutdown waits for the acknowledgements of replies after its work has ended.
+const LAST_REPLIES: Duration = Duration::from_secs(1);
 /// Time added to the config's limit for leaving. Then the driver stops, even if the node has not finished.
 const LEAVE_GRACE: Duration = Duration::from_secs(1);
 
@@ -112,6 +116,10 @@ pub struct Driver<I: Io> {
     expected: Option<Instant>,
     retry_receive_at: Option<Instant>,
     receive_failures: u32,
+    /// When the node begins to leave at the latest. Set when a shutdown begins.
+    leave_at: Option<Instant>,
+    /// End of the wait for the last replies.
+    replies_until: Option<Instant>,
     /// When to stop even if the node has not left yet. Set when it begins to leave.
     leave_deadline: Option<Instant>,
     has_left: bool,
@@ -123,6 +131,7 @@ pub struct Driver<I: Io> {
     stop_guard: StopGuard,
     /// Slots for the outcomes of messages and requests in progress.
     ops: BTreeMap<OpKey, SlotWriter<Outcome>>,
+    backlog: Backlog,
     loopback: Loopback,
     /// Number of messages to this node itself that were refused.
     own_messages_refused: u64,
@@ -175,6 +184,7 @@ impl<I: Io> Driver<I> {
                 result: None,
             },
             ops: BTreeMap::new(),
+            backlog: Backlog::new(node.config()),
             loopback: Loopback::new(node.id(), node.config()),
             own_messages_refused: 0,
             locks: Locks::new(node.id(), Arc::clone(&shared)),
@@ -195,6 +205,8 @@ impl<I: Io> Driver<I> {
             expected: None,
             retry_receive_at: None,
             receive_failures: 0,
+            leave_at: None,
+            replies_until: None,
             leave_deadline: None,
             has_left: false,
             #[cfg(feature = "simulation")]
@@ -266,6 +278,7 @@ impl<I: Io> Driver<I> {
                 self.stage = Stage::Deliver;
             }
             Stage::Deliver => {
+                self.backlog.send(&mut self.node, self.io.now());
                 self.more |= self.deliver_messages();
                 self.more |= self.send(cx);
                 self.stage = Stage::Begin;
@@ -403,16 +416,26 @@ impl<I: Io> Driver<I> {
             }
         }
         for (path, reply) in self.shared.take_closed_requests() {
-            // If the reply is refused, the caller gets `ReplyLost` or no longer waits.
-            let _ = self.close_request(self.io.now(), path, reply);
+            self.close_or_defer(self.io.now(), path, reply);
         }
     }
 
+    /// Lets the node leave when a shutdown has reached its limit, or when its work has ended and its replies have arrived.
     fn start_leaving(&mut self) {
-        if self.leave_deadline.is_none() && self.shared.leave_requested() {
-            let now = self.io.now();
-            // Work and handlers that have just ended have released locks and given replies.
-            self.cancel_abandoned();
+        let (None, Some((limit, is_idle))) = (self.leave_deadline, self.shared.works.progress()) else {
+            return;
+        };
+        // Work and handlers that have just ended have released locks and given replies.
+        self.cancel_abandoned();
+        let now = self.io.now();
+        let has_replies = !self.backlog.is_empty() || self.node.has_replies_in_flight();
+        let at = match (is_idle, has_replies) {
+            (false, _) => limit,
+            (true, true) => *self.replies_until.get_or_insert(now + LAST_REPLIES),
+            (true, false) => now,
+        };
+        self.leave_at = Some(at.min(limit));
+        if at.min(limit) <= now {
             self.node.leave(now);
             self.loopback.close();
             // The node first waits until its locks are released or their leases end.
@@ -532,7 +555,7 @@ impl<I: Io> Driver<I> {
             self.loopback.poll_timeout(),
             self.sleepers.iter().map(|&(until, _)| until).min(),
             self.retry_receive_at,
-            self.leave_deadline.or_else(|| self.shared.works.leave_at()),
+            self.leave_deadline.or(self.leave_at),
         ];
         self.expected = deadlines.into_iter().flatten().min();
         if let Some(until) = self.expected

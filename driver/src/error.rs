@@ -113,7 +113,10 @@ pub enum TopicError {
     /// The message was not delivered, or no answer arrived.
     #[error(transparent)]
     Send(#[from] SendError),
-    /// The receiver does not serve the topic.
+    /// A message for all nodes was not sent to the members, but this node may have handled it.
+    #[error("only this node may have received the message: {0}")]
+    OnlyThisNode(SendError),
+    /// The receiver does not serve the topic, or shuts down.
     #[error("the receiver does not serve the topic")]
     NotServed,
     /// The queue of the topic is full at the receiver.
@@ -137,7 +140,8 @@ pub enum TopicError {
     /// The handler panicked with this message.
     #[error("the handler has panicked: {0}")]
     Panicked(String),
-    /// The handler was dropped before its end, together with the future of [`serve`](crate::Topic::serve).
+    /// The handler was dropped before its end, together with the future of [`serve`](crate::Topic::serve), or
+    /// because the election or shard of its request was lost.
     #[error("the handler was dropped before it had replied")]
     Dropped,
     /// The handler has finished, but its reply cannot be written or read, or is too large.
@@ -154,7 +158,12 @@ impl TopicError {
                 error,
                 DeliveryError::QueueFull | DeliveryError::TooLarge | DeliveryError::NoQuorum
             ),
-            Self::Send(_) | Self::Failed(_) | Self::Panicked(_) | Self::Dropped | Self::BadReply(_) => true,
+            Self::Send(_)
+            | Self::OnlyThisNode(_)
+            | Self::Failed(_)
+            | Self::Panicked(_)
+            | Self::Dropped
+            | Self::BadReply(_) => true,
             _ => false,
         }
     }

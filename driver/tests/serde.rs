@@ -88,7 +88,7 @@ fn events_have_exact_tokens_and_durations_with_units() {
                 term: 3,
                 reason: Some(CoordinatorLostReason::NoQuorum),
             },
-            json!({"coordinator_changed": {"leader": null, "term": 3, "reason": "no_quorum"}}),
+            json!({"coordinator_changed": {"coordinator": null, "term": 3, "reason": "no_quorum"}}),
         ),
     ] {
         assert_eq!(to_value(event).unwrap(), expected);

@@ -74,7 +74,8 @@ pub fn scenarios<R: Runtime>() -> Vec<Scenario> {
             disconnected_leader_stops_before_next_election, requests_reach_leader_when_it_changes }
         locks::shards { shards_are_balanced_when_replicas_join_and_leave, shards_move_when_replica_is_cut_off,
             shard_finishes_before_it_moves, one_replica_runs_more_shards_than_it_may_request,
-            shards_report_wrong_numbers }
+            shards_report_wrong_numbers, shard_waits_for_its_handlers_when_it_moves,
+            finishing_replica_gets_requests_and_keeps_its_number }
         locks::releases { try_lock_succeeds_on_any_node_when_release_has_returned,
             release_is_unconfirmed_and_work_is_finished_when_quorum_is_lost, ages_continue_when_leader_leaves }
         locks::all { lock_all_has_no_deadlock_when_orders_differ, lock_all_holds_no_lock_when_it_fails,
@@ -102,7 +103,9 @@ pub fn scenarios<R: Runtime>() -> Vec<Scenario> {
             answers_arrive_one_by_one, undeliverable_messages_are_refused }
         topics { topics_keep_their_messages_apart, request_fails_with_reason_when_handler_does_not_reply,
             sender_gets_error_when_queue_of_topic_is_full, unread_messages_hold_up_only_their_sender,
-            request_is_read_when_fields_are_added, node_addresses_itself }
+            request_is_read_when_fields_are_added, large_replies_arrive_when_they_exceed_window,
+            slow_topic_leaves_room_for_requests_of_others, accepted_messages_are_handled_when_node_stops,
+            error_admits_own_handler_when_quorum_is_missing, node_addresses_itself }
         pending { shutdown_ends_pending_calls }
     )
 }
@@ -122,6 +125,6 @@ pub fn scenarios_os<R: Runtime>() -> Vec<Scenario> {
         os::sockets { node_reports_why_it_is_not_ready, nodes_join_over_ipv6,
             nodes_join_when_seeds_are_second_addresses, nodes_join_over_both_families_by_default,
             bind_error_contains_address }
-        os::threads { guard_releases_lock_outside_runtime, calls_work_outside_runtime }
+        os::threads { candidate_leads_again_when_lease_ends_during_step, guard_releases_lock_outside_runtime, calls_work_outside_runtime }
     )
 }

@@ -4,7 +4,7 @@ use crate::{Runtime, TIMEOUT, cluster, config, finish, local_config, shutdown, s
 use core::future::pending;
 use core::time::Duration;
 use quorate::messages::{DeliveryError, HandlerError};
-use quorate::{Bytes, Closed, SendError, TopicError};
+use quorate::{Bytes, Closed, SendError, Topic, TopicError};
 use serde::{Deserialize, Serialize};
 use smol::future::zip;
 
@@ -220,4 +220,101 @@ pub async fn node_addresses_itself<R: Runtime>() {
         finish::<R, _>("the end", open).await.0,
         Err(SendError::Closed(Closed))
     );
+}
+
+/// Sends this number of requests at once, and returns a queue with their results.
+fn request_many<R: Runtime>(
+    topic: &Topic<Bytes, Bytes>,
+    to: quorate::NodeId,
+    count: usize,
+) -> async_channel::Receiver<Result<Bytes, TopicError>> {
+    let (sender, results) = async_channel::bounded(count);
+    for _ in 0..count {
+        let (topic, sender) = (topic.clone(), sender.clone());
+        R::spawn(async move { _ = sender.try_send(topic.request(to, &Bytes::new()).await) });
+    }
+    results
+}
+
+/// Only 1 MiB of replies can be in flight to one peer.
+pub async fn large_replies_arrive_when_they_exceed_window<R: Runtime>() {
+    let nodes = cluster::<R>(2, local_config).await;
+    let large = |_, _| async { Ok(Bytes::from(vec![7; 50_000])) };
+    let _serving = spawn_until_dropped::<R>(nodes[1].byte_topic("t").serve(large));
+    let results = request_many::<R>(&nodes[0].byte_topic("t"), nodes[1].id(), 50);
+    for _ in 0..50 {
+        assert_eq!(
+            results.recv().await.expect("a result").map(|reply| reply.len()),
+            Ok(50_000)
+        );
+    }
+    shutdown::<R>(nodes).await;
+}
+
+/// The requests of one topic do not use up the open requests of their lane.
+pub async fn slow_topic_leaves_room_for_requests_of_others<R: Runtime>() {
+    let nodes = cluster::<R>(2, local_config).await;
+    for node in &nodes {
+        let to = node.id();
+        let _slow = spawn_until_dropped::<R>(node.byte_topic("slow").serve(|_, _| pending()));
+        let _echo = spawn_until_dropped::<R>(node.byte_topic("echo").serve(|bytes, _| async { Ok(bytes) }));
+        let results = request_many::<R>(&nodes[0].byte_topic("slow").timeout(10 * TIMEOUT), to, 1400);
+        for _ in 0..1400 - 512 - 256 {
+            let error = finish::<R, _>("a refusal", results.recv())
+                .await
+                .expect("a result")
+                .expect_err("no reply");
+            assert!(!error.may_have_run(), "{error}");
+        }
+        assert_eq!(
+            nodes[0].byte_topic("echo").request(to, &Bytes::new()).await,
+            Ok(Bytes::new())
+        );
+    }
+    shutdown::<R>(nodes).await;
+}
+
+/// A shutdown waits for queued messages and for the last reply. Handlers may still take locks.
+pub async fn accepted_messages_are_handled_when_node_stops<R: Runtime>() {
+    let (nodes, guard) = crate::locks::group_with_holder::<R>().await;
+    drop(guard);
+    let (node, to) = (nodes[1].clone(), nodes[1].id());
+    let (sender, handled) = async_channel::unbounded();
+    let handler = move |n, _| {
+        let (node, sender) = (node.clone(), sender.clone());
+        async move {
+            node.leaving().await;
+            node.with_lock("k", |_| R::sleep(Duration::from_millis(10)))
+                .await?;
+            sender.try_send(n)?;
+            Ok(n)
+        }
+    };
+    let _serving = spawn_until_dropped::<R>(nodes[1].topic::<u32, u32>("t").concurrency(1).serve(handler));
+    let topic = nodes[0].topic::<u32, u32>("t");
+    let stop = async {
+        for n in 1..10 {
+            topic.send(to, &n).await.expect("queued");
+        }
+        nodes[1].shutdown_within(10 * TIMEOUT).await;
+    };
+    assert_eq!(
+        finish::<R, _>("the end", zip(topic.request(to, &0), stop))
+            .await
+            .0,
+        Ok(0)
+    );
+    assert!((0..10).all(|n| handled.try_recv() == Ok(n)));
+    shutdown::<R>(nodes).await;
+}
+
+/// A request for all nodes has run on the own node, even if it fails.
+pub async fn error_admits_own_handler_when_quorum_is_missing<R: Runtime>() {
+    let node = crate::start::<R>(config().cluster_size(3)).await;
+    let topic = node.topic::<(), ()>("t").timeout(Duration::from_millis(200));
+    let _serving = spawn_until_dropped::<R>(topic.serve(|(), _| async { Ok(()) }));
+    let error = topic.request_all(&()).await.expect_err("no quorum");
+    assert_eq!(error, TopicError::OnlyThisNode(DeliveryError::NoQuorum.into()));
+    assert!(error.may_have_run());
+    shutdown::<R>(vec![node]).await;
 }

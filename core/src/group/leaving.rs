@@ -140,8 +140,7 @@ pub(super) fn successors(view: &View<'_>, leader: &Leader) -> Vec<RaftId> {
 
 /// Returns whether a member is a voter that has not announced that it leaves.
 fn may_any_voter_stay(view: &View<'_>) -> bool {
-    let is_leaving = |&id| view.peers.last_announcement(id).is_some_and(|last| last.leaving);
-    !view.peers.voters().iter().all(is_leaving)
+    !view.peers.voters().iter().all(|&id| view.peers.is_leaving(id))
 }
 
 /// Returns whether the group still needs the seat of this node.

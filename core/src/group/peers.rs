@@ -172,6 +172,11 @@ impl Peers {
         Some(&self.peers.get(&id)?.announcement.as_ref()?.1)
     }
 
+    /// Returns whether a node has announced that it leaves.
+    pub(super) fn is_leaving(&self, id: NodeId) -> bool {
+        self.last_announcement(id).is_some_and(|last| last.leaving)
+    }
+
     /// Returns the last announcement of a peer, unless it is older than `heartbeat_timeout`.
     pub(super) fn recent_announcement(
         &self,

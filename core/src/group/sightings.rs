@@ -33,6 +33,11 @@ pub(super) fn max_age(config: &Config) -> Duration {
     config.tuning.election_timeout * 4 + config.tuning.heartbeat_interval * 2
 }
 
+/// Returns the instant by which news of a leader is compared with news of another leader.
+pub(super) fn counts_from(heard: Instant, is_leaving: bool) -> Instant {
+    heard + HANDOVER_MARGIN * u32::from(!is_leaving)
+}
+
 /// The newest sighting of each group's leader.
 #[derive(Debug, Default)]
 pub(super) struct Sightings(BTreeMap<GroupId, Sighting>);
@@ -55,7 +60,7 @@ impl Sightings {
         }
         sighting.confirmed = now - age;
         let has_room = self.0.len() < MAX_SIGHTINGS;
-        let counts_from = |it: &Sighting| it.confirmed + HANDOVER_MARGIN * u32::from(!is_leaving(it.leader));
+        let counts_from = |it: &Sighting| counts_from(it.confirmed, is_leaving(it.leader));
         match self.0.get_mut(&sighting.group) {
             Some(known) if counts_from(&sighting) > counts_from(known) => *known = sighting,
             // A leader can begin to wait between two quorum rounds.

@@ -100,6 +100,18 @@ impl Sender {
         self.lanes[LaneId::Ordered as usize].update_probe(now, &self.rtt);
     }
 
+    /// Returns the number of replies that the peer has not acknowledged.
+    pub(super) fn replies_in_flight(&self) -> usize {
+        let lane = &self.lanes[LaneId::Unordered as usize];
+        lane.waiting().messages + lane.started().messages - self.lost_replies
+    }
+
+    pub(super) fn has_room_for_reply(&self, limits: &Limits, size: usize) -> bool {
+        let lane = &self.lanes[LaneId::Unordered as usize];
+        let bytes = lane.waiting().bytes + lane.started().bytes;
+        self.replies_in_flight() < limits.reply_messages && bytes.saturating_add(size) <= limits.reply_bytes
+    }
+
     /// Queues a reply. Returns `false` if there is no room for it. The caller then receives a notice that the reply
     /// is lost, unless too many notices are unacknowledged as well.
     pub(super) fn submit_reply(
@@ -111,11 +123,7 @@ impl Sender {
         deadline: Instant,
     ) -> bool {
         let (epoch, sequence) = request;
-        let lane = &self.lanes[LaneId::Unordered as usize];
-        let messages = lane.waiting().messages + lane.started().messages - self.lost_replies;
-        let bytes = lane.waiting().bytes + lane.started().bytes;
-        let fits =
-            messages < limits.reply_messages && bytes.saturating_add(payload.len()) <= limits.reply_bytes;
+        let fits = self.has_room_for_reply(limits, payload.len());
         let status = if fits { ReplyStatus::Ok } else { ReplyStatus::Lost };
         if !fits {
             if self.lost_replies >= limits.open_requests {

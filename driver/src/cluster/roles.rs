@@ -1,49 +1,80 @@
 //! The elections and shards that this node holds, so that requests can be addressed to their holder.
 
-use super::shared::Shared;
-use super::{Lease, lock};
+use super::{Cluster, Lease, lock};
 use alloc::collections::BTreeMap;
-use alloc::sync::Arc;
+use async_channel::{Receiver, Sender};
+use core::convert::Infallible;
+use core::pin::pin;
 use quorate_core::LockKey;
 use std::sync::Mutex;
 
-/// The leases of all [`Role`]s of a node.
+/// The [`Role`]s of a node that accept requests.
 #[derive(Debug, Default)]
-pub(crate) struct Roles(Mutex<BTreeMap<LockKey, Lease>>);
+pub(crate) struct Roles(Mutex<BTreeMap<LockKey, Permit>>);
+
+/// The permission to handle a request for the holder of a lock. [`Role::close`] waits until all permits are dropped.
+#[derive(Clone, Debug)]
+pub(super) struct Permit {
+    pub(super) lease: Lease,
+    _open: Sender<Infallible>,
+}
 
 impl Roles {
-    /// Returns the lease of the role with this key, if it is held now.
-    pub(super) fn held(&self, key: &[u8]) -> Option<Lease> {
+    /// Returns a permit of the role with this key, if its lock is held now.
+    pub(super) fn permit(&self, key: &[u8]) -> Option<Permit> {
         let key = LockKey::new(str::from_utf8(key).ok()?)?;
-        let lease = lock(&self.0).get(&key).cloned();
-        lease.filter(Lease::is_held)
+        let permit = lock(&self.0).get(&key).cloned();
+        permit.filter(|permit| permit.lease.is_held())
     }
 }
 
 /// While this value exists, the node accepts the requests for the holder of a lock.
 #[derive(Debug)]
 pub(super) struct Role {
-    shared: Arc<Shared>,
+    cluster: Cluster,
     lease: Lease,
+    /// Closes when the last permit is dropped.
+    permits: Receiver<Infallible>,
 }
 
 impl Role {
-    pub(super) fn new(shared: &Arc<Shared>, lease: Lease) -> Self {
-        lock(&shared.roles.0).insert(lease.lock_key().clone(), lease.clone());
-        let shared = Arc::clone(shared);
-        Self { shared, lease }
+    pub(super) fn new(cluster: &Cluster, lease: Lease) -> Self {
+        let (_open, permits) = async_channel::bounded(1);
+        let permit = Permit {
+            lease: lease.clone(),
+            _open,
+        };
+        lock(&cluster.handle.shared.roles.0).insert(lease.lock_key().clone(), permit);
+        Self {
+            cluster: cluster.clone(),
+            lease,
+            permits,
+        }
+    }
+
+    /// Refuses further requests, and waits for the running handlers: at most `message_timeout`, and only while the lock
+    /// is held.
+    pub(super) async fn close(self) {
+        self.withdraw();
+        let handlers = pin!(self.permits.recv());
+        let limit = self.cluster.config().message_timeout;
+        self.cluster.within(limit, self.lease.run(handlers)).await;
+    }
+
+    fn withdraw(&self) {
+        let (mut roles, key) = (lock(&self.cluster.handle.shared.roles.0), self.lease.lock_key());
+        // This node may have lost the lock and acquired it again.
+        if roles
+            .get(key)
+            .is_some_and(|permit| permit.lease.token() == self.lease.token())
+        {
+            roles.remove(key);
+        }
     }
 }
 
 impl Drop for Role {
     fn drop(&mut self) {
-        let (mut roles, key) = (lock(&self.shared.roles.0), self.lease.lock_key());
-        // This node may have lost the lock and acquired it again.
-        if roles
-            .get(key)
-            .is_some_and(|lease| lease.token() == self.lease.token())
-        {
-            roles.remove(key);
-        }
+        self.withdraw();
     }
 }

@@ -8,14 +8,15 @@ mod plan;
 
 use super::roles::Role;
 use super::work::Work;
-use super::{Cluster, Lease, LockBuilder, LockInfo, LockWatch, Topic, lock};
+use super::{Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockWatch, Topic, lock};
 use crate::error::{AcquireError, ShardError, TopicError};
 use crate::tasks::{Tasks, Turns, unless};
 use alloc::format;
 use alloc::string::{String, ToString as _};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-use core::future::poll_fn;
+use core::convert::Infallible;
+use core::future::{pending, poll_fn};
 use core::pin::pin;
 use core::task::Poll;
 use event_listener::Event;
@@ -30,6 +31,8 @@ const MAX_REQUESTS: usize = 512;
 const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// Name of the number of shards in the metadata of the lock `NAME/replicas`.
 const COUNT: &str = "shards";
+/// Name in that metadata that marks a replica which only finishes its work.
+const FINISHING: &str = "finishing";
 
 impl Cluster {
     /// Prepares `count` shards, from 1 to 10,000, with the numbers 0 to `count - 1`. They use the locks `NAME/0`,
@@ -139,50 +142,56 @@ impl Shards {
             // The first step of a shard only waits for the plan, or ends because the node shuts down.
             let _ = shards.start(self.run_shard(shard, &assigned, &requests, &work));
         }
-        let mut running = pin!(poll_fn(|cx| {
+        let mut taking_part = pin!(self.take_part(&assigned));
+        poll_fn(|cx| {
+            if let Poll::Ready(error) = taking_part.as_mut().poll(cx) {
+                return Poll::Ready(Err(error));
+            }
             let mut result = Ok(());
             shards.poll(cx, |ended| result = result.and(ended));
             match result.is_err() || shards.len() == 0 {
                 true => Poll::Ready(result.map_err(|error| LockError::from(error).into())),
                 false => Poll::Pending,
             }
-        }));
-        // At a shutdown, the other replicas request the shards while the work finishes here.
-        let mut taking_part = pin!(unless(self.cluster.leaving(), self.take_part(&assigned)));
-        let ended = poll_fn(|cx| match taking_part.as_mut().poll(cx) {
-            Poll::Ready(Some(Err(ShardError::Lock(LockError::Leaving)) | Ok(())) | None) => Poll::Ready(None),
-            Poll::Ready(result) => Poll::Ready(result),
-            Poll::Pending => running.as_mut().poll(cx).map(Some),
-        });
-        match ended.await {
-            Some(result) => result,
-            None => running.await,
-        }
+        })
+        .await
     }
 
-    /// Holds the lock of the replicas, and keeps `assigned` up to date. Returns `Ok` if the node leaves.
-    async fn take_part(&self, assigned: &Assigned) -> Result<(), ShardError> {
-        let (cluster, key) = (&self.cluster, self.replicas_key());
-        let request = self
-            .with_ttl(cluster.read(&key))
-            .metadata(COUNT, self.count.to_string());
-        loop {
-            let guard = cluster
-                .retry(|| request.clone().acquire())
-                .await
-                .map_err(LockError::from)?;
-            let following = async {
-                let mut watch = cluster.watch(&key).await?;
-                while let Some(replicas) = watch.next().await {
-                    let owners = self.plan(&replicas)?;
-                    assigned.set(owners.iter().map(|&owner| owner == cluster.id()).collect());
-                }
-                Ok(())
-            };
-            match unless(guard.lost(), following).await {
-                Some(result) => return result,
-                None => assigned.set(Vec::new()),
+    /// Holds the lock of the replicas, and keeps `assigned` up to date. Returns only after an error.
+    async fn take_part(&self, assigned: &Assigned) -> ShardError {
+        let cluster = &self.cluster;
+        let request = self.with_ttl(cluster.read(self.replicas_key()));
+        let request = request.metadata(COUNT, self.count.to_string());
+        let mut held = None;
+        let following = async {
+            loop {
+                let guard = cluster.retry(|| request.clone().acquire()).await;
+                let guard: &LockGuard = held.insert(guard.map_err(LockError::from)?);
+                unless(guard.lost(), self.follow_plan(assigned))
+                    .await
+                    .transpose()?;
+                assigned.set(Vec::new());
+                held = None;
             }
+        };
+        match unless::<Result<Infallible, _>>(cluster.leaving(), following).await {
+            Some(Err(ShardError::Lock(LockError::Leaving))) | None => {}
+            Some(Err(error)) => return error,
+        }
+        // The other replicas may request the shards now. But no replica with another number of shards may begin while
+        // the work finishes here.
+        let _finishing = request.metadata(FINISHING, "").acquire().await;
+        drop(held);
+        pending().await
+    }
+
+    async fn follow_plan(&self, assigned: &Assigned) -> Result<Infallible, ShardError> {
+        let (cluster, key) = (&self.cluster, self.replicas_key());
+        let watch = || async { Ok(cluster.watch(&key).await?) };
+        let mut watch = cluster.retry(watch).await.map_err(LockError::from)?;
+        loop {
+            let owners = self.plan(&watch.next().await.ok_or(LockError::Leaving)?)?;
+            assigned.set(owners.iter().map(|&owner| owner == cluster.id()).collect());
         }
     }
 
@@ -210,7 +219,7 @@ impl Shards {
                 Ok((work, Some(guard))) => (work, guard?),
                 Ok((_, None)) => continue,
             };
-            let _role = Role::new(shared, guard.lease());
+            let role = Role::new(cluster, guard.lease());
             let moved = async {
                 assigned.wait(shard, false).await;
                 guard.request_finish();
@@ -219,6 +228,7 @@ impl Shards {
                 }
             };
             let ended = unless(moved, guard.run(pin!(work(shard, guard.lease())))).await;
+            role.close().await;
             let has_returned_early = ended.flatten().is_some() && !guard.should_finish();
             pause = if has_returned_early {
                 RESTART_PAUSE
@@ -239,7 +249,7 @@ impl Shards {
     ///
     /// # Errors
     /// [`ShardError::NoSuchShard`], [`ShardError::Count`], [`ShardError::OtherCount`], and [`ShardError::Lock`] with the
-    /// errors of [`Cluster::lock_info`].
+    /// errors of [`Cluster::lock_info`]. The call takes at most `message_timeout`.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
@@ -264,7 +274,12 @@ impl Shards {
             let owners = self.plan(&self.cluster.lock_info(&self.replicas_key()).await?)?;
             Ok(lock(known).owners.insert(owners).get(shard).copied())
         };
-        self.directory.turns.run(look_up).await
+        let limit = self.cluster.config().message_timeout;
+        let found = self
+            .cluster
+            .within(limit, self.directory.turns.run(look_up))
+            .await;
+        found.unwrap_or(Err(LockError::Timeout.into()))
     }
 
     /// Sends a request to the replica that runs a shard, which may be this node, and returns the reply of its handler for
@@ -282,7 +297,16 @@ impl Shards {
         request: &Q,
     ) -> impl Future<Output = Result<R, TopicError>> + use<'a, Q, R> {
         let payload = topic.encode(true, &self.key(shard), request);
-        let find = move |_| async move {
+        let find = move |has_failed| async move {
+            // The previous owner may still be finishing its work.
+            if has_failed {
+                let info = self
+                    .cluster
+                    .lock_info(&self.key(shard))
+                    .await
+                    .map_err(TopicError::Lookup)?;
+                return Ok(info.holders.first().map(|holder| holder.owner.node));
+            }
             self.owner(shard).await.map_err(|error| match error {
                 ShardError::Lock(error) => TopicError::Lookup(error),
                 error => TopicError::Shard(error),
@@ -314,7 +338,9 @@ impl Shards {
         {
             return Err(ShardError::OtherCount { own, others });
         }
-        let agreeing = replicas.holders.iter().filter(|row| count_of(row) == own);
+        let takes_part =
+            |row: &&LockRow| count_of(row) == own && row.metadata().all(|(name, _)| name != FINISHING);
+        let agreeing = replicas.holders.iter().filter(takes_part);
         Ok(plan::plan(own, agreeing.map(|row| row.owner.node)))
     }
 

@@ -181,11 +181,6 @@ impl Shared {
         }
     }
 
-    /// Returns whether the node has to leave now.
-    pub(crate) fn leave_requested(&self) -> bool {
-        self.works.leave_at().is_some_and(|at| at <= self.now())
-    }
-
     pub(crate) fn abandon<T>(&self, reader: &mut Reader<T>) {
         if let Some(key) = reader.abandon() {
             self.cancel(key);

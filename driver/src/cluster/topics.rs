@@ -99,7 +99,8 @@ impl Cluster {
 /// # Limits
 /// All messages to one peer share one ordered lane. A topic never blocks that lane: if the topic is not served or its
 /// queue is full, the sender gets an error at once. Only messages that are sent without a topic and that the peer does
-/// not read from [`Cluster::messages`] hold up later messages of the same sender.
+/// not read from [`Cluster::messages`] hold up later messages of the same sender. A node can have 1,024 open requests to
+/// one receiver, of which one topic takes at most 512 plus its [`concurrency`](Topic::concurrency).
 ///
 /// `max_message_size` applies to the value plus 7 bytes, the name of the topic, and the key of an election or shard.
 #[must_use = "a topic does nothing until one of its methods is called"]
@@ -185,8 +186,8 @@ impl<Q, R> Topic<Q, R> {
     /// Sends a message to all members **and to this node**, as [`Topic::send`] does. Returns one answer for each node.
     ///
     /// # Errors
-    /// If the message cannot be sent to the members: see [`Cluster::request_all`], which also describes the wait for a
-    /// quorum. This node may have received the message then. An error of a single node is in its answer. For example,
+    /// [`TopicError::OnlyThisNode`] with the errors of [`Cluster::request_all`], which also describes the wait for a
+    /// quorum. An error of a single node is in its answer. For example,
     /// an agent answers [`TopicError::NotServed`].
     ///
     /// # Cancel safety
@@ -292,8 +293,12 @@ impl<Q, R> Topic<Q, R> {
             call.await.map_err(SendError::from)
         };
         let (others, own) = (begin(Target::All).await?, begin(Target::Node(id)).await?);
-        let others = Answers::new(others).all().await?;
+        let others = Answers::new(others).all().await;
         let own = (id, own.result().await);
+        let others = others.map_err(|error| match (error, &own.1) {
+            (SendError::Closed(_), _) | (_, Err(SendError::Refused(_))) => TopicError::Send(error),
+            _ => TopicError::OnlyThisNode(error),
+        })?;
         let others = others
             .into_iter()
             .map(|answer| (answer.from, answer.result.map_err(SendError::from)));

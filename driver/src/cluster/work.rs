@@ -23,6 +23,8 @@ pub(crate) struct Works(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     running: usize,
+    /// Number of messages of topics that wait for their handlers, or whose handlers run.
+    messages: usize,
     /// When the node leaves even if work still runs. `None` before a shutdown.
     finish_by: Option<Instant>,
 }
@@ -38,11 +40,43 @@ impl Works {
         lock(&self.0).finish_by.is_some()
     }
 
-    /// Returns when the node has to leave; `None` before a shutdown.
-    pub(crate) fn leave_at(&self) -> Option<Instant> {
+    /// Returns the limit of the shutdown, and whether all work and all handlers have ended. `None` before a shutdown.
+    pub(crate) fn progress(&self) -> Option<(Instant, bool)> {
         let state = lock(&self.0);
-        let limit = state.finish_by?;
-        Some(if state.running == 0 { Instant::ZERO } else { limit })
+        Some((state.finish_by?, state.running + state.messages == 0))
+    }
+}
+
+/// A message that a topic has accepted. A node that shuts down waits until all these values are dropped.
+#[derive(Debug)]
+pub(crate) struct Accepted(Arc<Shared>);
+
+impl Accepted {
+    /// Counts a message. Returns `None` for a message of a peer if the node shuts down and its work has ended, because
+    /// the peers could otherwise keep the node busy until the limit.
+    pub(crate) fn new(shared: &Arc<Shared>, is_own: bool) -> Option<Self> {
+        let mut state = lock(&shared.works.0);
+        if state.finish_by.is_some() && state.running == 0 && !is_own {
+            return None;
+        }
+        state.messages += 1;
+        Some(Self(Arc::clone(shared)))
+    }
+}
+
+impl Drop for Accepted {
+    fn drop(&mut self) {
+        count_down(&self.0, |state| state.messages -= 1);
+    }
+}
+
+fn count_down(shared: &Shared, change: impl FnOnce(&mut State)) {
+    let mut state = lock(&shared.works.0);
+    change(&mut state);
+    let is_awaited = state.finish_by.is_some();
+    drop(state);
+    if is_awaited {
+        shared.doorbell.ring();
     }
 }
 
@@ -60,18 +94,13 @@ impl Work {
         let prepare = Box::pin(prepare);
         async move {
             let prepared = unless(shared.leaving(), prepare).await.ok_or(Closed)?;
-            Ok((Self::begin_now(shared)?, prepared))
+            let mut state = lock(&shared.works.0);
+            if state.finish_by.is_some() {
+                return Err(Closed);
+            }
+            state.running += 1;
+            Ok((Self(Arc::clone(shared)), prepared))
         }
-    }
-
-    /// Counts new work. Fails if a shutdown has begun.
-    pub(crate) fn begin_now(shared: &Arc<Shared>) -> Result<Self, Closed> {
-        let mut state = lock(&shared.works.0);
-        if state.finish_by.is_some() {
-            return Err(Closed);
-        }
-        state.running += 1;
-        Ok(Self(Arc::clone(shared)))
     }
 
     /// Works like [`Work::begin`], unless the caller is running work of this node itself. Such a call is a part of that
@@ -108,12 +137,6 @@ impl Work {
 
 impl Drop for Work {
     fn drop(&mut self) {
-        let mut state = lock(&self.0.works.0);
-        state.running -= 1;
-        let is_awaited = state.finish_by.is_some();
-        drop(state);
-        if is_awaited {
-            self.0.doorbell.ring();
-        }
+        count_down(&self.0, |state| state.running -= 1);
     }
 }

@@ -1,7 +1,7 @@
 //! Passes messages and requests between the handles and the node.
 
 use super::{Driver, RECEIVE_BOUND};
-use crate::cluster::{InboxMessage, OpKey, Outcome, ReplyPath, SlotWriter};
+use crate::cluster::{InboxMessage, OpKey, Outcome, Queues, ReplyPath, SlotWriter};
 use crate::envelope;
 use crate::io::Io;
 use bytes::Bytes;
@@ -74,6 +74,17 @@ impl<I: Io> Driver<I> {
         }
     }
 
+    /// Closes a request whose handler does not wait for the result. Its reply waits if the lane has no room.
+    pub(super) fn close_or_defer(&mut self, now: Instant, path: ReplyPath, reply: Option<Bytes>) {
+        if let (ReplyPath::Peer(to), Some(reply)) = (path, &reply)
+            && self.backlog.keep(&self.node, to, reply)
+        {
+            return;
+        }
+        // If the reply is refused, the caller gets `ReplyLost` or no longer waits.
+        let _ = self.close_request(now, path, reply);
+    }
+
     fn start_operation(&mut self, result: Result<OpKey, SendRefusal>, slot: SlotWriter<Outcome>) {
         match result {
             Ok(key) if slot.set_operation(key) => {
@@ -121,9 +132,8 @@ impl<I: Io> Driver<I> {
             };
             match message.reply_to {
                 Some(path) if message.payload.starts_with(envelope::TOPIC) => {
-                    if let Some(reply) = self.shared.topics.deliver(now, path, &message) {
-                        // If the reply is refused, the caller gets `ReplyLost` or no longer waits.
-                        let _ = self.close_request(now, path, Some(reply));
+                    if let Some(reply) = Queues::deliver(&self.shared, now, path, &message) {
+                        self.close_or_defer(now, path, Some(reply));
                     }
                 }
                 Some(_) => {

@@ -315,9 +315,9 @@ fn node_leaves_when_last_handle_is_dropped() {
     let (events, messages) = (cluster.events(), cluster.messages());
     drop(cluster);
     drop(events);
-    assert!(!driver.shared.leave_requested());
+    assert!(!driver.shared.works.is_finishing());
     drop(messages);
-    assert!(driver.shared.leave_requested());
+    assert!(driver.shared.works.is_finishing());
     block_on(driver.run());
 }
 

@@ -14,6 +14,7 @@ const TTL: Duration = Duration::from_secs(5);
 pub enum Event {
     Work { tenant: usize, token: u64 },
     Job { name: &'static str, due: SystemTime },
+    Owner(Result<String, TopicError>),
     Quota(Result<u32, TopicError>),
     Names(Result<Vec<TopicAnswer<String>>, TopicError>),
 }
@@ -40,10 +41,12 @@ where
     );
     tokio::spawn(names.serve(move |(), _| std::future::ready(Ok(name.clone()))));
 
-    let answered = report.clone();
+    let shards = cluster.shards("tenants", TENANTS).ttl(TTL).finish_within(TTL);
+    let (answered, owners) = (report.clone(), shards.clone());
     tokio::spawn(async move {
-        loop {
+        for tenant in (0..TENANTS).cycle() {
             sleep(Duration::from_secs(1)).await;
+            answered(Event::Owner(owners.request(tenant, &names, &()).await));
             answered(Event::Quota(election.request(&quota, &25).await));
             answered(Event::Names(names.request_all(&()).await));
         }
@@ -60,10 +63,7 @@ where
             .run(work)
             .await?)
     };
-    let tenants = async {
-        let shards = cluster.shards("tenants", TENANTS).ttl(TTL).finish_within(TTL);
-        Ok(shards.run(|tenant, lease| work(tenant, lease, report)).await?)
-    };
+    let tenants = async { Ok(shards.run(|tenant, lease| work(tenant, lease, report)).await?) };
     let shutdown = async {
         stop.await;
         cluster.shutdown_within(Duration::from_secs(10)).await;

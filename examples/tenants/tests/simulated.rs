@@ -6,11 +6,12 @@ use std::sync::Mutex;
 use std::time::Duration;
 use tenants::{Event, TENANTS};
 
-/// The last step of each tenant, with its token, and the last successful request to the leader.
+/// The last step of each tenant, with its token, and the last successful requests to the leader and to a shard.
 #[derive(Default)]
 struct Seen {
     steps: [(u64, Instant); TENANTS],
     quota: Instant,
+    owner: Instant,
 }
 
 fn record(env: &Env, event: Event) {
@@ -26,6 +27,7 @@ fn record(env: &Env, event: Event) {
             seen.steps[tenant] = (token, now);
         }
         Event::Quota(Ok(10)) => seen.quota = now,
+        Event::Owner(Ok(_)) => seen.owner = now,
         _ => {}
     }
 }
@@ -48,5 +50,6 @@ fn each_tenant_has_one_replica_under_faults() {
                 assert!(last > recently, "no replica works for tenant {tenant}");
             }
             assert!(seen.quota > recently, "the leader does not answer");
+            assert!(seen.owner > recently, "the replicas of the tenants do not answer");
         });
 }

@@ -167,7 +167,7 @@ fn scenario(log: &Log) {
     assert_eq!(joined.len(), 2);
     assert_eq!(joined[0].fields["role"], "voter");
     log.only(&node, Level::INFO, CLUSTER, "a quorum of voters is present");
-    assert!(!log.find(&node, "the group has a new leader").is_empty());
+    assert!(!log.find(&node, "the group has a new coordinator").is_empty());
 
     // The span of a request ends before the lock is released.
     let granted = log.find(&node, "a lock was granted");
@@ -188,7 +188,7 @@ fn scenario(log: &Log) {
     sim.run_for(Duration::from_secs(40));
     assert_eq!(log.find(&node, "a member was lost").len(), 2);
     log.only(&node, Level::WARN, CLUSTER, "the quorum of voters was lost");
-    let losses = log.find(&node, "the group has no known leader");
+    let losses = log.find(&node, "the group has no known coordinator");
     assert!(
         losses
             .last()

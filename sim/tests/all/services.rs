@@ -1,7 +1,7 @@
 //! Tests of `simulate`.
 
 use crate::{ms, secs};
-use quorate_sim::quorate::{AcquireError, OnceError};
+use quorate_sim::quorate::ScheduleError;
 use quorate_sim::{Cluster, Config, Duration, Env, Instant, Schedule, Simulation, simulate};
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -313,29 +313,19 @@ fn invalid_settings_are_refused() {
     );
 }
 
-#[allow(unused_qualifications, reason = "the text is that of the guide")]
 #[rustfmt::skip]
-async fn scheduler(cluster: Cluster) {
-    loop {
-        // The last midnight in UTC: the same time in each replica.
-        let due = cluster.due(Duration::from_secs(24 * 3600));
-        match cluster.once("jobs/nightly", due, |lease| report(due, lease.token())).await {
-            Ok(Some(rows)) => println!("wrote {rows} rows"),
-            Ok(None) => {} // This run has finished, here or elsewhere.
-            Err(OnceError::NotAcquired(AcquireError::Closed(_))) => return,
-            Err(error) => eprintln!("another try in a minute: {error}"),
-        }
-        tokio::time::sleep(Duration::from_secs(60)).await;
-    }
+async fn scheduler(cluster: Cluster) -> Result<(), ScheduleError> {
+    let nightly = cluster.every("jobs/nightly", Duration::from_secs(24 * 3600));
+    nightly.run(|due, lease| report(due, lease.token())).await
 }
 
 /// The times for which reports were written.
 type Reports = Mutex<BTreeSet<SystemTime>>;
 
-async fn report(due: SystemTime, _token: u64) -> std::io::Result<u32> {
+async fn report(due: SystemTime, _token: u64) -> std::io::Result<()> {
     sleep(secs(3)).await;
     Env::current().shared::<Reports>().lock().unwrap().insert(due);
-    Ok(1)
+    Ok(())
 }
 
 #[test]

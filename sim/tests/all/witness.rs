@@ -4,8 +4,8 @@
 use crate::{ms, named, secs};
 use quorate_core::{BootstrapRefusal, ConsensusProblem, LockError, LockEvent, LockRequest, LostReason};
 use quorate_sim::{
-    Cluster, ClusterEvent, Config, Duration, Env, Event, FaultKind, Grant, HostSet, NodeIndex, Sim, Stage,
-    WITNESS, WitnessFault, config,
+    Cluster, ClusterEvent, Config, Duration, Env, Event, FaultKind, FrameType, Grant, HostSet, NodeIndex,
+    Sim, Stage, WITNESS, WitnessFault, config,
 };
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -122,6 +122,26 @@ fn eight_replicas_get_locks_at_once_after_clean_stop() {
             assert!(waited <= RECOVERY_BOUND, "seed {seed}, {count}: {waited:?}");
             assert!(hold(&mut sim, nodes[0]).token > before.token);
         }
+    }
+}
+
+/// The leader must not empty the seat of a replica that stays. The last seat would then lack a quorum for ever.
+#[test]
+fn two_replicas_keep_quorum_when_leader_departs_without_successor() {
+    for seed in SEEDS {
+        let mut sim = start(seed, 3);
+        let nodes = seats(&sim);
+        let (from, to, frame) = (
+            HostSet::ALL,
+            HostSet::ALL,
+            FrameType::named("request-vote").unwrap(),
+        );
+        sim.inject(FaultKind::DropFrames { from, to, frame }, secs(60));
+        leave(&mut sim, &nodes[..1]);
+        assert!(sim.run_until(secs(15), |sim| sim.apps().count() == 2));
+        sim.heal();
+        let waited = time_until_locks(&mut sim, &nodes[1..]);
+        assert!(waited <= RECOVERY_BOUND, "seed {seed}: {waited:?}");
     }
 }
 

@@ -1,7 +1,7 @@
 //! Requests for several locks.
 
 use super::{LONG, acquire, group, group_with_holder, wait_for_counts};
-use crate::{Runtime, finish, shutdown};
+use crate::{Runtime, finish, shutdown, wait_until_async};
 use core::time::Duration;
 use quorate::{AcquireError, ClusterEvent, LockError};
 use smol::future::zip;
@@ -53,6 +53,12 @@ pub async fn lock_all_begins_again_when_lock_is_lost_during_wait<R: Runtime>() {
         let mut events = nodes[1].events();
         assert_eq!(nodes[1].revoke(token).await, Ok(true));
         while !matches!(events.next().await, Some(ClusterEvent::LockLost { .. }) | None) {}
+        // The lost lock is released although the call still waits for the other lock.
+        wait_until_async::<R>("the lock is granted again", async || {
+            let info = nodes[1].lock_info("a").await.expect("an answer");
+            info.holders.iter().any(|holder| holder.token > Some(token))
+        })
+        .await;
         drop(held);
         token
     };

@@ -5,6 +5,7 @@ use crate::{Runtime, TIMEOUT, finish, shutdown, spawn_until_dropped, wait_until,
 use core::future::pending;
 use core::time::Duration;
 use quorate::{Cluster, Config, Instant, Lease, NodeId, ShardError, TopicError};
+use smol::future::zip;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -148,6 +149,65 @@ pub async fn shard_finishes_before_it_moves<R: Runtime>() {
     board.settle::<R>(&nodes[1..2], 4).await;
     wait_until::<R>("four shards and `run` have ended", || finished.len() == 5).await;
     assert!((0..5).all(|_| finished.try_recv() == Ok(true)));
+    shutdown::<R>(nodes).await;
+}
+
+/// The handler of a request for a shard is a part of the old work, which ends before the new work begins.
+pub async fn shard_waits_for_its_handlers_when_it_moves<R: Runtime>() {
+    let (nodes, board) = (group::<R>().await, Board::default());
+    let first = board.join::<R>(&nodes[0], 2, LONG);
+    board.settle::<R>(&nodes[..1], 2).await;
+    let (begin, begun) = async_channel::bounded(2);
+    let handler = move |(), caller: quorate::Caller| {
+        let begin = begin.clone();
+        async move {
+            let lease = caller.lease.ok_or("no lease")?;
+            begin.send(()).await?;
+            // Only one of the two shards moves.
+            crate::within::<R, _>(Duration::from_secs(2), lease.finish_requested()).await;
+            R::sleep(Duration::from_millis(200)).await;
+            Ok(lease.is_held())
+        }
+    };
+    let _serving = spawn_until_dropped::<R>(nodes[0].topic("t").serve(handler));
+    let (shards, topic) = (nodes[2].shards("s", 2), nodes[2].topic::<(), bool>("t"));
+    let join = async {
+        zip(begun.recv(), begun.recv())
+            .await
+            .0
+            .expect("both handlers have begun");
+        board.join::<R>(&nodes[1], 2, LONG)
+    };
+    let (held, second) = zip(
+        zip(shards.request(0, &topic, &()), shards.request(1, &topic, &())),
+        join,
+    )
+    .await;
+    assert_eq!(held, (Ok(true), Ok(true)));
+    board.settle::<R>(&nodes[..2], 2).await;
+    drop((first, second));
+    shutdown::<R>(nodes).await;
+}
+
+/// A replica that finishes its work is no longer in the plan. It still gets the requests for its shards, and still keeps
+/// replicas with another number of shards out.
+pub async fn finishing_replica_gets_requests_and_keeps_its_number<R: Runtime>() {
+    let nodes = group::<R>().await;
+    let (shards, topic) = (nodes[1].shards("s", 1), nodes[1].topic::<(), ()>("t"));
+    let _serving = spawn_until_dropped::<R>(nodes[0].topic::<(), ()>("t").serve(|(), _| async { Ok(()) }));
+    let running = spawn_until_dropped::<R>(nodes[0].shards("s", 1).ttl(LONG).run(|_, _| pending()));
+    assert_eq!(shards.request(0, &topic, &()).await, Ok(()));
+    let meanwhile = async {
+        wait_until_async::<R>("the replica has left the plan", async || {
+            shards.owner(0).await == Ok(None)
+        })
+        .await;
+        assert_eq!(shards.request(0, &topic, &()).await, Ok(()));
+        let other = nodes[2].shards("s", 2).run(|_, _| pending()).await;
+        assert_eq!(other, Err(ShardError::OtherCount { own: 2, others: 1 }));
+        drop(running);
+    };
+    finish::<R, _>("the end", zip(nodes[0].shutdown_within(10 * TIMEOUT), meanwhile)).await;
     shutdown::<R>(nodes).await;
 }
 

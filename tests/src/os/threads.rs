@@ -2,7 +2,7 @@
 
 use crate::locks::{acquire, group_with_holder};
 use crate::messages::echo;
-use crate::{Runtime, TIMEOUT, shutdown, wait_until};
+use crate::{Runtime, TIMEOUT, finish, shutdown, wait_until};
 
 /// A guard that is dropped in a thread without a runtime releases its lock.
 pub async fn guard_releases_lock_outside_runtime<R: Runtime>() {
@@ -35,5 +35,27 @@ pub async fn calls_work_outside_runtime<R: Runtime>() {
     wait_until::<R>("the end of the thread", || thread.is_finished()).await;
     thread.join().expect("no panic");
     assert!(token.recv().expect("a token") > first);
+    shutdown::<R>(nodes).await;
+}
+
+/// Work that blocks its thread beyond the lease learns of the loss and returns. That does not end the campaign.
+pub async fn candidate_leads_again_when_lease_ends_during_step<R: Runtime>() {
+    let (nodes, _guard) = group_with_holder::<R>().await;
+    let mut terms = 0;
+    let lead = nodes[0].elect("boss").lead(|lease| {
+        terms += 1;
+        let (term, node) = (terms, nodes[1].clone());
+        async move {
+            if term == 1 {
+                let token = lease.token();
+                R::spawn(async move { _ = node.revoke(token).await });
+                while !lease.should_finish() {
+                    std::thread::sleep(core::time::Duration::from_millis(10));
+                }
+            }
+            term
+        }
+    });
+    assert_eq!(finish::<R, _>("two terms", lead).await, Ok(2));
     shutdown::<R>(nodes).await;
 }

@@ -136,8 +136,9 @@ impl Leader {
         let step = match (least_useful, learner) {
             (Some(seat), _) if !is_useful(seat) => Some(Step::EmptySeat(seat)),
             (_, Some((_, learner))) if lacks_seats => Some(Step::FillSeat(learner)),
-            // A useful seat goes only after all others, which may have to answer a round first.
-            (Some(seat), _) if count(&is_useful) == filled => Some(Step::EmptySeat(seat)),
+            // A useful seat goes only after all others, which may have to answer a round first. A leaving leader keeps
+            // it, because its successor would otherwise depend on the leader's vote.
+            (Some(seat), _) if !view.is_leaving && count(&is_useful) == filled => Some(Step::EmptySeat(seat)),
             _ => None,
         };
         self.awaits_seat_change = filled != target || (lacks_seats && !self.learners.is_empty());
@@ -190,9 +191,7 @@ fn is_leaving(view: &View<'_>, seat: RaftId) -> bool {
     if seat == view.raft.id() {
         return view.is_leaving;
     }
-    view.peers
-        .last_announcement(seat.node)
-        .is_some_and(|last| last.leaving)
+    view.peers.is_leaving(seat.node)
 }
 
 /// Returns the largest odd number up to `limit`, or 0 if `limit` is 0.

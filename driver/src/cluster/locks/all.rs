@@ -3,11 +3,14 @@
 use super::LockGuard;
 use crate::cluster::Cluster;
 use crate::error::AcquireError;
+use crate::tasks::unless;
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
+use core::future::poll_fn;
 use core::pin::Pin;
+use core::task::Poll;
 use quorate_core::{Duration, LockError, LockKey};
 
 impl Cluster {
@@ -106,7 +109,10 @@ impl LockAllBuilder {
                 if let Some(ttl) = self.ttl {
                     lock = lock.ttl(ttl);
                 }
-                guards.push(lock.acquire().await?);
+                match unless(any_lost(&guards), lock.acquire()).await {
+                    Some(guard) => guards.push(guard?),
+                    None => break,
+                }
             }
             if guards.iter().all(|guard| guard.is_held()) {
                 return Ok(guards);
@@ -116,4 +122,16 @@ impl LockAllBuilder {
             }
         }
     }
+}
+
+/// Waits until one of these locks is lost.
+async fn any_lost(guards: &[LockGuard]) {
+    let mut losses: Vec<_> = guards.iter().map(|guard| Box::pin(guard.lost())).collect();
+    poll_fn(
+        |cx| match losses.iter_mut().any(|loss| loss.as_mut().poll(cx).is_ready()) {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        },
+    )
+    .await;
 }

@@ -90,8 +90,8 @@ impl Election {
             cluster, lock, value, ..
         } = self;
         let guard = lock.metadata(VALUE, value.clone()).acquire().await?;
-        let _role = Role::new(&cluster.handle.shared, guard.lease());
-        Ok(Leadership { _role, guard, value })
+        let role = Role::new(&cluster, guard.lease());
+        Ok(Leadership { role, guard, value })
     }
 
     /// Campaigns, and runs `work` while this process is the leader. It works like [`LockBuilder::run`].
@@ -105,17 +105,21 @@ impl Election {
         let Self {
             cluster, lock, value, ..
         } = self;
-        let mut _role = None;
         let work = |lease: Lease| {
-            _role = Some(Role::new(&cluster.handle.shared, lease.clone()));
-            work(lease)
+            let (role, work) = (Role::new(&cluster, lease.clone()), work(lease));
+            async {
+                let output = work.await;
+                role.close().await;
+                output
+            }
         };
         lock.metadata(VALUE, value).run(work).await
     }
 
     /// Campaigns, and runs `work` while this process is the leader. If it loses the leadership, the work is dropped, and
     /// it campaigns again. After a temporary refusal, it also tries again. Returns when `work` returns, even if the
-    /// lease has ended during its last step. Before that it waits for [`Leadership::step_down`], and ignores its errors.
+    /// lease has ended during its last step. But work that returns because [`Lease::should_finish`] has reported a loss
+    /// is not finished, and begins again with the next leadership. Before that it waits for [`Leadership::step_down`], and ignores its errors.
     ///
     /// # Errors
     /// Those errors of [`LockBuilder::acquire`] that another attempt cannot correct: they have no
@@ -133,7 +137,9 @@ impl Election {
                 leadership.run(work).await
             };
             // Without an output the leadership is lost. If this node is leaving, the next campaign fails.
-            if let Some(output) = output {
+            if let Some(output) = output
+                && !leadership.has_reported_loss()
+            {
                 // The work has finished, whatever the result of the release.
                 let _ = leadership.step_down().await;
                 return Ok(output);
@@ -161,8 +167,8 @@ impl Election {
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
     /// # fn spawn(_: impl Future + Send + 'static) {}
     /// let (election, echo) = (cluster.elect("quota"), cluster.byte_topic("echo"));
-    /// let served = echo.clone();
-    /// spawn(election.clone().lead(move |_| served.serve(|bytes, _| async { Ok(bytes) })));
+    /// spawn(echo.serve(|bytes, _| async { Ok(bytes) }));
+    /// spawn(election.clone().lead(|lease| async move { lease.finish_requested().await }));
     ///
     /// assert_eq!(election.request(&echo, &"hello".into()).await?, "hello");
     /// # Ok(())
@@ -225,7 +231,7 @@ impl Election {
 #[derive(Debug)]
 #[must_use = "a leadership ends as soon as it is dropped"]
 pub struct Leadership {
-    _role: Role,
+    role: Role,
     guard: LockGuard,
     value: String,
 }
@@ -236,7 +242,8 @@ impl Leadership {
         &self.value
     }
 
-    /// Ends the leadership, and waits until the group has confirmed that. It works like [`LockGuard::release`].
+    /// Ends the leadership, and waits until the group has confirmed that. It first waits for the handlers of
+    /// [requests to the leader](Election::request), at most `message_timeout`. Then it works like [`LockGuard::release`].
     ///
     /// # Errors
     /// - [`ReleaseError::Lost`] if the leadership was lost before.
@@ -246,6 +253,7 @@ impl Leadership {
     /// # Cancel safety
     /// The leadership ends even if the future is dropped.
     pub async fn step_down(self) -> Result<(), ReleaseError> {
+        self.role.close().await;
         self.guard.release().await
     }
 }

@@ -124,7 +124,8 @@ impl Job {
     ///   [`backoff`](Job::backoff). Attempts end when the run is too late, or the next run is due.
     /// - A run that has not finished by then is *missed*. A replica reports that when it next gets the lock. Runs from
     ///   before this call count only if the cluster remembers an earlier run of the job.
-    /// - After [`Cluster::shutdown_within`], running work may finish, and no attempt begins. That also holds if this
+    /// - After [`Cluster::shutdown_within`], running work may finish, and no attempt begins. Work that stops
+    ///   early has to return an error, because `Ok` records the run as finished. That also holds if this
     ///   call is a part of other work.
     ///
     /// The events [`RunFinished`](ClusterEvent::RunFinished), [`RunFailed`](ClusterEvent::RunFailed) and

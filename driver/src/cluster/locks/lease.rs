@@ -62,6 +62,7 @@ struct State {
     at_risk: bool,
     /// Whether the work should finish for a reason that concerns only this lock.
     should_finish: bool,
+    has_reported_loss: bool,
     renewals_stopped: bool,
     ttl: Duration,
 }
@@ -223,8 +224,15 @@ impl Lease {
     /// Returns whether work under this lock should finish: the node [shuts down](crate::Cluster::shutdown_within), the
     /// shard of the lock moves to another replica, or the lock is no longer held.
     pub fn should_finish(&self) -> bool {
-        let is_requested = lock(&self.0.state).should_finish;
-        is_requested || self.0.shared.works.is_finishing() || !self.is_held()
+        let is_held = self.is_held();
+        let mut state = lock(&self.0.state);
+        state.has_reported_loss |= !is_held;
+        state.should_finish || !is_held || self.0.shared.works.is_finishing()
+    }
+
+    /// Returns whether [`Lease::should_finish`] has told the work to finish because the lock was lost.
+    pub(super) fn has_reported_loss(&self) -> bool {
+        lock(&self.0.state).has_reported_loss
     }
 
     /// Waits until [`should_finish`](Lease::should_finish) is true.

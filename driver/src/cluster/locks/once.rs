@@ -70,6 +70,8 @@ impl Cluster {
     /// recorded, and the next replica does the run. A run begins however late it is; [`Cluster::once_within`] sets a
     /// limit.
     ///
+    /// Work that stops early, for example after [`Lease::should_finish`], has to return an error.
+    ///
     /// A finished run is not repeated while a process that knows of it is alive and reachable. **So a run can be done
     /// twice**: if its process dies or is cut off before the record, and if all processes that know the record have
     /// ended or are cut off. A job for which that matters also stores `due` in its database, in the transaction of its

@@ -3,7 +3,7 @@
 use super::queues::{Queued, Reader};
 use super::{Format, Topic};
 use crate::cluster::shared::Shared;
-use crate::cluster::work::Work;
+use crate::cluster::work::{Accepted, Work};
 use crate::cluster::{Lease, ReplyPath};
 use crate::envelope::encode_reply;
 use crate::error::TopicError;
@@ -17,7 +17,7 @@ use bytes::Bytes;
 use core::future::poll_fn;
 use core::panic::AssertUnwindSafe;
 use core::pin::pin;
-use core::task::{Context, Poll, ready};
+use core::task::{Poll, ready};
 use quorate_core::NodeId;
 
 /// The error of a handler. `?` converts any error into it, and `.into()` a text. The caller gets its text.
@@ -30,8 +30,9 @@ pub struct Caller {
     /// The sender, which can be this node.
     pub from: NodeId,
     /// The lease of this node, if the request is addressed to the [leader of an election](crate::Election::request) or
-    /// to the [owner of a shard](crate::Shards::request). The lock was held when the handler was called. The handler
-    /// continues if the lock is lost, so use the token for its writes.
+    /// to the [owner of a shard](crate::Shards::request). The handler then runs under that lock, as work does in
+    /// [`LockBuilder::run`](crate::LockBuilder::run): it is dropped if the lock is lost. A planned handover waits up to
+    /// `message_timeout` for it.
     pub lease: Option<Lease>,
 }
 
@@ -42,7 +43,8 @@ impl<Q, R> Topic<Q, R> {
     /// They run concurrently in the task of this future, so they must not block. If a handler returns an error or
     /// panics, only its request fails. A request whose caller's time has passed is not handled.
     ///
-    /// [`Cluster::shutdown_within`](crate::Cluster::shutdown_within) waits for the handlers that had begun before it.
+    /// [`Cluster::shutdown_within`](crate::Cluster::shutdown_within) waits for all accepted messages. When all work under locks
+    /// has ended, other nodes get [`TopicError::NotServed`].
     ///
     /// # Errors
     /// [`TopicError::AlreadyServed`] or [`TopicError::Name`], at once.
@@ -52,8 +54,11 @@ impl<Q, R> Topic<Q, R> {
     /// waiting requests get [`TopicError::NotServed`], and waiting messages are logged.
     ///
     /// # Limits
-    /// Up to 1,024 messages wait for a handler, with eight times `window_bytes` (8 MiB) in total. Further senders get
-    /// [`TopicError::QueueFull`].
+    /// Up to 1,024 messages wait for a handler, with eight times `window_bytes` (8 MiB) in total. At most 512 of
+    /// them are requests of one sender. Further senders get [`TopicError::QueueFull`].
+    ///
+    /// Up to 64 times `window_bytes` of replies wait for the network. Beyond that, callers get
+    /// [`ReplyLost`](crate::messages::DeliveryError::ReplyLost).
     pub fn serve<H, F>(
         &self,
         mut handler: H,
@@ -105,6 +110,7 @@ impl<Q, R> Topic<Q, R> {
             from,
             envelope,
             request,
+            accepted,
         } = message;
         if let Some((path, deadline)) = request
             && deadline <= shared.now()
@@ -118,18 +124,19 @@ impl<Q, R> Topic<Q, R> {
             from,
             path: request.map(|(path, _)| path),
             result: Err(TopicError::Dropped),
-            _work: Work::begin_now(shared).ok(),
+            _accepted: accepted,
         };
         let call = || {
-            let lease = match &*envelope.holder_of {
+            let permit = match &*envelope.holder_of {
                 [] => None,
-                key => Some(shared.roles.held(key).ok_or(TopicError::NoHolder)?),
+                key => Some(shared.roles.permit(key).ok_or(TopicError::NoHolder)?),
             };
             let value = (self.requests.read)(envelope.value).map_err(TopicError::BadRequest)?;
-            Ok(handler(value, Caller { from, lease }))
+            let lease = permit.as_ref().map(|permit| permit.lease.clone());
+            Ok((handler(value, Caller { from, lease }), permit))
         };
-        let future = match catch_panic(call).flatten() {
-            Ok(future) => future,
+        let (future, permit) = match catch_panic(call).flatten() {
+            Ok(begun) => begun,
             Err(error) => {
                 responder.finish(Err(error));
                 return None;
@@ -137,16 +144,23 @@ impl<Q, R> Topic<Q, R> {
         };
         let (format, max_size) = (self.replies, self.cluster.config().max_message_size);
         Some(async move {
-            let mut work = pin!(async {
-                let reply = future
-                    .await
-                    .map_err(|error| TopicError::Failed(error.to_string()))?;
-                write_reply(format, max_size, &reply)
-            });
-            let step = |cx: &mut Context<'_>| {
-                catch_panic(|| work.as_mut().poll(cx)).unwrap_or_else(|panic| Poll::Ready(Err(panic)))
+            let result = {
+                let mut work = pin!(async {
+                    let reply = future
+                        .await
+                        .map_err(|error| TopicError::Failed(error.to_string()))?;
+                    write_reply(format, max_size, &reply)
+                });
+                let steps = pin!(poll_fn(|cx| {
+                    let step = catch_panic(|| Work::step(&responder.shared, || work.as_mut().poll(cx)));
+                    step.unwrap_or_else(|panic| Poll::Ready(Err(panic)))
+                }));
+                match &permit {
+                    Some(permit) => permit.lease.run(steps).await.unwrap_or(Err(TopicError::Dropped)),
+                    None => steps.await,
+                }
             };
-            responder.finish(poll_fn(step).await);
+            responder.finish(result);
         })
     }
 }
@@ -178,7 +192,7 @@ struct Responder {
     /// `None` if the sender does not wait for the result.
     path: Option<ReplyPath>,
     result: Result<Bytes, TopicError>,
-    _work: Option<Work>,
+    _accepted: Accepted,
 }
 
 impl Responder {

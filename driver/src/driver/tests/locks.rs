@@ -553,7 +553,7 @@ fn node_stays_while_guard_exists() {
         .unwrap();
         other
     };
-    let leave_requested = |node: &TestNode| node.driver.as_ref().unwrap().shared.leave_requested();
+    let leave_requested = |node: &TestNode| node.driver.as_ref().unwrap().shared.works.is_finishing();
     assert!(!leave_requested(&node));
     drop(guard);
     assert!(leave_requested(&node));
