@@ -386,7 +386,8 @@ fn all_agents_take_locks_when_they_have_same_settings() {
                 run(&mut agent.lock(&["--wait=60s", "--ttl=5s", "--kill-after=1s", "k", "--", "true"]));
             assert_eq!(code, Some(0), "{mode}");
             let status = output(agent, &["status"]);
-            assert!(status.contains(&format!("lock mode    {mode}\n")), "{status}");
+            let row = status.lines().find_map(|line| line.strip_prefix("lock mode"));
+            assert_eq!(row.map(str::trim), Some(mode), "{status}");
         }
     }
 }

@@ -13,6 +13,11 @@ fn command_keeps_its_exit_code_when_release_is_not_confirmed() {
         (output.status.code(), has_warning)
     };
     assert_eq!(run("exit 3"), (Some(3), false));
-    let end_quorum = format!("kill -s STOP {} {}; exit 3", second.child.id(), third.child.id());
+    // The threads of a process stop some time after the signal.
+    let end_quorum = format!(
+        "kill -s STOP {} {}; sleep 2; exit 3",
+        second.child.id(),
+        third.child.id()
+    );
     assert_eq!(run(&end_quorum), (Some(3), true));
 }

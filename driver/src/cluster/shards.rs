@@ -241,7 +241,7 @@ impl Shards {
     /// Returns the replica to which a shard is assigned, or `None` if no replica takes part. This node does not have to
     /// take part itself.
     ///
-    /// While a shard moves, the result can be a replica that does not run it yet or any more. [`Shards::request`] handles
+    /// While a shard moves, the result can be a replica that does not run it yet, or no longer does. [`Shards::request`] handles
     /// that.
     ///
     /// This value and its clones keep one watch for all shards. So only the first call, and the first call after a replica

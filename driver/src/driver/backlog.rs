@@ -28,7 +28,7 @@ impl Backlog {
 
     /// Keeps a reply if the node has no room for it. Returns whether it is kept.
     pub(super) fn keep(&mut self, node: &Node, to: ReplyTo, reply: &Bytes) -> bool {
-        // Small replies do not overtake a large reply, which could otherwise wait for ever.
+        // Small replies do not overtake a large reply, which might otherwise never find room.
         let must_wait = self.replies.contains_key(&to.peer()) || node.are_replies_full(to, reply.len());
         let is_kept = must_wait && self.bytes + reply.len() <= self.max_bytes;
         if is_kept {

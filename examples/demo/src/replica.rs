@@ -44,7 +44,7 @@ async fn serve(cluster: Cluster) -> Result {
 
 /// Executes the orders for a holder, until it releases the lock.
 async fn hold(cluster: &Cluster, guard: LockGuard, orders: &mut UnboundedReceiver<String>) -> Result {
-    let first_leader = coordinator(cluster).await?;
+    let first_coordinator = coordinator(cluster).await?;
     println!("{}", guard.token());
     while let Some(order) = orders.recv().await {
         match order.as_str() {
@@ -62,7 +62,7 @@ async fn hold(cluster: &Cluster, guard: LockGuard, orders: &mut UnboundedReceive
             "is-held" => println!("{}", guard.is_held()),
             "remaining-ms" => println!("{}", guard.remaining().as_millis()),
             "await-new-coordinator" => {
-                while [None, first_leader].contains(&coordinator(cluster).await?) {
+                while [None, first_coordinator].contains(&coordinator(cluster).await?) {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 println!("elected");

@@ -9,7 +9,7 @@ pub const TENANTS: usize = 16;
 /// The tenants of a replica that dies pause this long.
 const TTL: Duration = Duration::from_secs(5);
 
-/// What the service has done.
+/// A step of the service, for its log.
 #[derive(Debug)]
 pub enum Event {
     Work { tenant: usize, token: u64 },

@@ -125,7 +125,7 @@ fn eight_replicas_get_locks_at_once_after_clean_stop() {
     }
 }
 
-/// The leader must not empty the seat of a replica that stays. The last seat would then lack a quorum for ever.
+/// The leader must not empty the seat of a replica that stays. The last seat would then never have a quorum.
 #[test]
 fn two_replicas_keep_quorum_when_leader_departs_without_successor() {
     for seed in SEEDS {

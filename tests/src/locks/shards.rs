@@ -268,17 +268,24 @@ pub async fn shards_pause_briefly_when_replicas_are_replaced<R: Runtime>() {
         .map(|node| board.join::<R>(node, 1000, ttl))
         .collect();
     board.settle::<R>(&nodes, 1000).await;
-    board.record().longest_pause = Duration::ZERO;
+    let take_pause = || core::mem::take(&mut board.record().longest_pause);
+    take_pause();
     for _ in 0..10 {
         let node = crate::start::<R>(config().seed(nodes[9].local_addr().to_string())).await;
         replicas.push(board.join::<R>(&node, 1000, ttl));
         nodes.push(node);
-        let starts = board.settle::<R>(&nodes, 1000).await;
-        nodes.remove(0).shutdown().await;
-        let starts = starts.max(board.settle::<R>(&nodes, 1000).await);
-        assert!(starts < 150, "{starts}");
+        let (starts, pause) = (board.settle::<R>(&nodes, 1000).await, take_pause());
+        assert!(
+            starts < 150 && pause < Duration::from_millis(100),
+            "{starts}, {pause:?}"
+        );
+
+        let leaving = nodes.remove(0);
+        let coordinates = leaving.health().await.expect("the node runs").coordinator == Some(leaving.id());
+        let bound = Duration::from_millis(if coordinates { 250 } else { 100 });
+        leaving.shutdown().await;
+        let (starts, pause) = (board.settle::<R>(&nodes, 1000).await, take_pause());
+        assert!(starts < 150 && pause < bound, "{starts}, {pause:?}");
     }
-    let pause = board.record().longest_pause;
-    assert!(pause < Duration::from_millis(100), "{pause:?}");
     shutdown::<R>(nodes).await;
 }

@@ -40,7 +40,8 @@ pub async fn calls_work_outside_runtime<R: Runtime>() {
 
 /// Work that blocks its thread beyond the lease learns of the loss and returns. That does not end the campaign.
 pub async fn candidate_leads_again_when_lease_ends_during_step<R: Runtime>() {
-    let (nodes, _guard) = group_with_holder::<R>().await;
+    let (nodes, guard) = group_with_holder::<R>().await;
+    drop(guard);
     let mut terms = 0;
     let lead = nodes[0].elect("boss").lead(|lease| {
         terms += 1;

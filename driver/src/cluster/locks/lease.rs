@@ -230,7 +230,7 @@ impl Lease {
         state.should_finish || !is_held || self.0.shared.works.is_finishing()
     }
 
-    /// Returns whether [`Lease::should_finish`] has told the work to finish because the lock was lost.
+    /// Returns whether [`Lease::should_finish`] has returned true because the lock was lost.
     pub(super) fn has_reported_loss(&self) -> bool {
         lock(&self.0.state).has_reported_loss
     }

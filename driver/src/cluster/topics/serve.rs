@@ -23,7 +23,7 @@ use quorate_core::NodeId;
 /// The error of a handler. `?` converts any error into it, and `.into()` a text. The caller gets its text.
 pub type HandlerError = Box<dyn core::error::Error + Send + Sync>;
 
-/// What a handler knows about the origin of its message.
+/// The origin of a message, for its handler.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Caller {
