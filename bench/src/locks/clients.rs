@@ -19,7 +19,7 @@ pub(crate) async fn group(cluster: &Cluster) -> anyhow::Result<Group> {
     let status = cluster.status().await?;
     let group = status.consensus;
     Ok(Group {
-        leader: group.leader.map(|id| id.to_string()),
+        leader: group.coordinator.map(|id| id.to_string()),
         seats: group
             .seats
             .iter()
