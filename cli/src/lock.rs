@@ -229,7 +229,8 @@ async fn hold(args: &Lock) -> anyhow::Result<End> {
         let _ = release().await;
         return Err(error);
     }
-    let supervisor = Supervisor::start(args, client.clone(), lease, lines, connection)?;
+    // The connection stays open until the release, because its end would free the lock without a confirmation.
+    let mut supervisor = Supervisor::start(args, client.clone(), lease, lines, connection)?;
     let end = supervisor.run().await?;
 
     // No process of the command is left. If the agent has ended, the lock is free when its lease ends.

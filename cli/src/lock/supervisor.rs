@@ -68,7 +68,7 @@ impl Supervisor {
     }
 
     /// Returns when no process of the command is left.
-    pub(super) async fn run(mut self) -> anyhow::Result<Outcome> {
+    pub(super) async fn run(&mut self) -> anyhow::Result<Outcome> {
         loop {
             if let Some(signal) = self.command.reap() {
                 self.pause(signal).await;
