@@ -1,6 +1,6 @@
 //! Encrypted sessions between two processes.
 //!
-//! A session begins with the handshake HELLO, CHALLENGE, M1 and M2 (`message`). The responder stores nothing before
+//! A session begins with the handshake HELLO, CHALLENGE, M1 and M2 (`message`). The responder stores no session before
 //! the initiator has proved that it has a shared key and receives at its address. A later handshake inside the
 //! session renews the keys (`rekey`). `docs/wire.md` describes all layouts.
 //!

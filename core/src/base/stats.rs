@@ -50,7 +50,7 @@ drop_reasons! {
     BadHandshake,
     /// A handshake message with a challenge that is not from this node, or has expired.
     BadChallenge,
-    /// A handshake opening beyond `challenges_per_second`.
+    /// A replayed handshake opening beyond `challenges_per_second`.
     ChallengeRate,
     /// A handshake of a peer beyond `max_half_open`.
     HalfOpenFull,

@@ -2,7 +2,7 @@
 
 use super::index::SessionIndex;
 use super::keys::Challenger;
-use super::limit::Bucket;
+use super::limit::HelloLimit;
 use super::message::{
     HELLO_LEN, M1_CLEAR_LEN, M1_LEN, M1_PAYLOAD_LEN, M2Payload, NodeInfo, Opening, prologue, put_challenge,
     verify_hello,
@@ -58,7 +58,7 @@ pub(super) enum Accepted {
 /// Answers HELLO and M1.
 pub(super) struct Acceptor {
     challenger: Challenger,
-    rate: Bucket,
+    limit: HelloLimit,
 }
 
 impl Acceptor {
@@ -66,11 +66,11 @@ impl Acceptor {
     pub(super) fn new(secret: [u8; 32], challenges_per_second: u32) -> Self {
         Self {
             challenger: Challenger::new(secret),
-            rate: Bucket::new(challenges_per_second),
+            limit: HelloLimit::new(challenges_per_second),
         }
     }
 
-    /// Answers a HELLO with a CHALLENGE, without storing anything.
+    /// Answers a HELLO with a CHALLENGE. The handshake has no state here yet.
     pub(super) fn handle_hello(
         &mut self,
         cx: &mut Scope<'_>,
@@ -87,7 +87,7 @@ impl Acceptor {
         if !verify_hello(datagram, key) {
             return Err(DropReason::BadHandshake);
         }
-        if !self.rate.take(cx.now) {
+        if !self.limit.take(cx.now, from.remote, opening.random) {
             return Err(DropReason::ChallengeRate);
         }
         let challenge = self.challenger.challenge(cx.now, from.remote, &opening);

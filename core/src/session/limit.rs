@@ -1,7 +1,8 @@
 //! Rate limits.
 
+use super::message::DELAYS;
 use crate::base::{Duration, Instant};
-use alloc::collections::{BTreeSet, VecDeque};
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use core::net::SocketAddr;
 
 /// A token bucket, implemented as the generic cell rate algorithm (ITU-T I.371): its only state is one instant.
@@ -37,6 +38,55 @@ impl Bucket {
     /// Returns when the next token is available.
     pub(super) fn next(&self) -> Instant {
         self.full + self.interval - self.burst
+    }
+}
+
+/// Maximum number of HELLOs that a [`HelloLimit`] remembers.
+const MAX_HELLOS: usize = 4096;
+
+/// Limits the answers to replayed HELLOs, but never refuses a new HELLO.
+///
+/// A HELLO stays valid as long as its key. With a rate limit alone, an eavesdropper could use up all answers with one
+/// recorded HELLO. So each HELLO may exceed the rate as often as its dialler sends it, from the address of its first copy.
+///
+/// An attacker with more than [`MAX_HELLOS`] recorded HELLOs gets an answer to each copy. That costs work, but it
+/// keeps no member out.
+#[derive(Debug)]
+pub(super) struct HelloLimit {
+    rate: Bucket,
+    /// The source address and the number of answers of each HELLO that has exceeded the rate, by its random number.
+    answered: BTreeMap<[u8; 16], (SocketAddr, usize)>,
+    /// The same random numbers, oldest first.
+    order: VecDeque<[u8; 16]>,
+}
+
+impl HelloLimit {
+    pub(super) fn new(per_second: u32) -> Self {
+        Self {
+            rate: Bucket::new(per_second),
+            answered: BTreeMap::new(),
+            order: VecDeque::new(),
+        }
+    }
+
+    /// Returns whether to answer the authenticated HELLO with this random number.
+    pub(super) fn take(&mut self, now: Instant, from: SocketAddr, random: [u8; 16]) -> bool {
+        if self.rate.take(now) {
+            return true;
+        }
+        if let Some((source, answers)) = self.answered.get_mut(&random) {
+            let allowed = *source == from && *answers < DELAYS.len();
+            *answers += usize::from(allowed);
+            return allowed;
+        }
+        if self.order.len() >= MAX_HELLOS
+            && let Some(oldest) = self.order.pop_front()
+        {
+            self.answered.remove(&oldest);
+        }
+        self.answered.insert(random, (from, 1));
+        self.order.push_back(random);
+        true
     }
 }
 
@@ -94,6 +144,23 @@ mod tests {
         while bucket.take(now) {}
         assert!(!bucket.take(bucket.next() - Duration::from_nanos(1)));
         assert!(bucket.take(bucket.next()));
+    }
+
+    #[test]
+    fn hello_exceeds_rate_three_times_from_its_first_address() {
+        let mut limit = HelloLimit::new(1);
+        let mut take = |port, random: usize| {
+            let from = SocketAddr::from(([127, 0, 0, 1], port));
+            limit.take(Instant::ZERO, from, (random as u128).to_be_bytes())
+        };
+        assert!(take(9, 0), "within the rate");
+        let answers = [1, 2, 1, 1, 1].map(|port| take(port, 0));
+        assert_eq!(answers, [true, false, true, true, false]);
+        assert!((1..2 * MAX_HELLOS).all(|random| take(1, random)));
+        assert_eq!(
+            (limit.answered.len(), limit.order.len()),
+            (MAX_HELLOS, MAX_HELLOS)
+        );
     }
 
     #[test]

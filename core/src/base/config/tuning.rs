@@ -120,8 +120,8 @@ tuning! {
     max_dials: usize = 32,
     /// Maximum number of handshakes that this node starts per second, 1 to 10,000. Default 100.
     dials_per_second: u32 = 100,
-    /// Maximum number of handshake openings that this node answers per second, 1 to 1,000,000, for all sources
-    /// together. Default 20,000.
+    /// Number of handshake openings per second above which this node drops replayed openings, 1 to 1,000,000, for all
+    /// sources together. New openings are always answered. Default 20,000.
     challenges_per_second: u32 = 20_000,
     /// Maximum number of addresses that wait to be dialled, and of seed addresses, 8 to 65,536. Default 1,024.
     max_candidates: usize = 1024,

@@ -192,6 +192,35 @@ fn handshake_flood_leaves_no_state() {
 }
 
 #[test]
+fn member_connects_when_replayed_hellos_use_up_rate() {
+    let limited = base().tune(|tuning| tuning.challenges_per_second(100_u32));
+    let mut net = Net::new([base(), limited, base()]);
+    net.dial(2, B);
+    net.run_ms(10);
+    // The member needs its last retransmission.
+    let (member, mut lost) = (net.sides[A].addr, 0);
+    net.delivery = Box::new(move |_, datagram| {
+        let is_lost = datagram.kind() == Kind::Challenge as u8 && datagram.to == member && lost < 2;
+        lost += u32::from(is_lost);
+        usize::from(!is_lost)
+    });
+    for ms in 0..2_000 {
+        if ms == 105 {
+            net.dial(A, B);
+        }
+        net.run_ms(1);
+        // The attacker replays each HELLO that has arrived, also the HELLO of the member.
+        let hellos = net.log.iter().filter(|sent| sent.kind() == Kind::Hello as u8);
+        for (hello, port) in hellos.zip(ms..) {
+            let from = SocketAddr::from(([10, 0, 0, 77], port));
+            net.sides[B].receive(net.now, from, hello.bytes.clone());
+        }
+    }
+    net.assert_open();
+    assert!(net.sides[B].dropped(DropReason::ChallengeRate) > 1_000);
+}
+
+#[test]
 fn reports_of_unknown_keys_and_sessions_are_bounded() {
     let mut net = Net::new([base(), Config::default().key(key(2))]);
     net.dial(A, B);
