@@ -32,7 +32,9 @@ pub use locks::{
     LockInfo, LockPages, LockWatch,
 };
 pub use messages::{Incoming, Messages};
-use quorate_core::{Config, Duration, Instant, KeyRing, Member, NodeId, Security, Stats, Status, Target};
+use quorate_core::{
+    ClusterEvent, Config, Duration, Instant, KeyRing, Member, NodeId, Security, Stats, Status, Target,
+};
 pub use shards::Shards;
 use slot::{Reader, Wake, Writer, slot};
 pub use topics::{Caller, HandlerError, Topic, TopicAnswer};
@@ -296,6 +298,12 @@ impl Cluster {
     /// warnings.
     pub fn events(&self) -> Events {
         Events::new(Arc::clone(&self.handle))
+    }
+
+    /// Returns the last 100 events, the oldest first, each with its time on the [clock of this node](Cluster::now).
+    /// Use it for a page that shows what has happened before it was opened.
+    pub fn recent_events(&self) -> Vec<(Instant, ClusterEvent)> {
+        self.handle.shared.history.to_vec()
     }
 
     /// Returns a reader of the messages and requests that other members send to this node. All readers of a node

@@ -380,6 +380,12 @@ pub struct ConsensusStatus {
     pub applied: u64,
     /// Voters that have a seat.
     pub seats: Vec<RaftId>,
+    /// The coordinator that other nodes have lately announced. `None` if this node belongs to a group, because it then
+    /// has [`coordinator`](Self::coordinator).
+    pub announced_coordinator: Option<NodeId>,
+    /// The seats in the group of `announced_coordinator`. Empty if no node of that group has lately announced them to
+    /// this node, which is usual in a cluster of more than 24 members.
+    pub announced_seats: Vec<RaftId>,
     /// Whether the group grants locks.
     pub open: bool,
     /// Time until the group grants locks, while it waits for the leases of another group to end.

@@ -5,10 +5,12 @@ use super::reports::Reports;
 use super::view::View;
 use super::{Phase, bootstrap, lost, witness};
 use crate::base::{
-    ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, LockCounts, LockMode, RaftId, Replication,
+    ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, GroupId, LockCounts, LockMode, RaftId,
+    Replication,
 };
 use crate::locks::Client;
 use crate::raft::{Leadership, RaftRole, Replica};
+use alloc::vec::Vec;
 
 pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &Reports) -> ConsensusStatus {
     let (raft, table) = (view.raft, view.locks.table());
@@ -26,6 +28,10 @@ pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &
     } else {
         None
     };
+    let announced = match raft.group() {
+        Some(_) => None,
+        None => view.preferred(view.live_sightings()),
+    };
     ConsensusStatus {
         raft_id: raft.id(),
         role: role(raft, phase),
@@ -39,6 +45,8 @@ pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &
         grace_left: grace_left(view),
         mandate_left: view.locks.mandate_left(view.now),
         seats: view.seats().collect(),
+        announced_coordinator: announced.map(|sighting| sighting.leader.node),
+        announced_seats: announced.map_or_else(Vec::new, |sighting| announced_seats(view, sighting.group)),
         peers: peers.collect(),
         group_lost: lost::is_lost(view),
         locks: LockCounts {
@@ -54,6 +62,13 @@ pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &
         problem: most_urgent(witness::failure(view), problem(view, reports))
             .or(surplus.map(|(seen, allowed)| ConsensusProblem::SurplusVoters { seen, allowed })),
     }
+}
+
+/// Returns the seats in the newest log of a group that a voter has lately announced.
+fn announced_seats(view: &View<'_>, group: GroupId) -> Vec<RaftId> {
+    let logs = view.voters().filter_map(|voter| voter.log_of(group));
+    let newest = logs.max_by_key(|log| (log.last.term, log.last.index));
+    newest.into_iter().flat_map(|log| log.seats.iter()).collect()
 }
 
 /// Returns the failure of the witness, unless locks have another problem and the failure does not block them.

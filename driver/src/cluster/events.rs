@@ -4,15 +4,36 @@ use super::shared::Handle;
 use super::slot::lock;
 use alloc::collections::VecDeque;
 use alloc::sync::Arc;
+use alloc::vec::Vec;
 use core::future::poll_fn;
 use core::pin::Pin;
 use core::task::{Context, Poll, Waker};
 use futures_core::Stream;
-use quorate_core::ClusterEvent;
+use quorate_core::{ClusterEvent, Instant};
 use std::sync::Mutex;
 
 /// Maximum number of unread events per subscriber.
 const EVENT_QUEUE: usize = 1024;
+/// Number of events that a node remembers.
+const HISTORY: usize = 100;
+
+/// The last events of a node with their times, the oldest first.
+#[derive(Debug, Default)]
+pub(super) struct History(Mutex<VecDeque<(Instant, ClusterEvent)>>);
+
+impl History {
+    pub(super) fn push(&self, now: Instant, event: ClusterEvent) {
+        let mut events = lock(&self.0);
+        if events.len() == HISTORY {
+            events.pop_front();
+        }
+        events.push_back((now, event));
+    }
+
+    pub(super) fn to_vec(&self) -> Vec<(Instant, ClusterEvent)> {
+        lock(&self.0).iter().cloned().collect()
+    }
+}
 
 /// The event queue of one subscriber.
 #[derive(Debug, Default)]
@@ -111,6 +132,16 @@ impl Stream for Events {
 mod tests {
     use super::*;
     use quorate_core::NodeId;
+
+    #[test]
+    fn history_forgets_oldest_events_when_it_is_full() {
+        let history = History::default();
+        for millis in 0..HISTORY as u64 + 3 {
+            history.push(Instant::from_millis(millis), ClusterEvent::Ready);
+        }
+        let times = history.to_vec().into_iter().map(|(time, _)| time);
+        assert!(times.eq((3..HISTORY as u64 + 3).map(Instant::from_millis)));
+    }
 
     #[test]
     fn lagged_reports_lost_events_when_queue_overflows() {

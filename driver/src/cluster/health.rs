@@ -3,7 +3,7 @@
 use super::{Cluster, View};
 use crate::error::{Closed, ReadyError};
 use core::net::SocketAddr;
-use quorate_core::{ConsensusProblem, Duration, LockMode, NodeId, NotReady, Role, Status};
+use quorate_core::{ConsensusProblem, Duration, LockError, LockMode, NodeId, NotReady, Role, Status};
 
 /// The state of a node at one instant, from its own point of view. Returned by [`Cluster::health`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -139,6 +139,24 @@ impl Cluster {
         let status = self.status().await?;
         let ready = matches!(self.handle.shared.view().readiness(), Some(Ok(())));
         Ok(Health::new(self, &status, ready))
+    }
+
+    /// Checks that the coordinator answers this node and has a quorum. Takes no lock.
+    ///
+    /// [`Health::can_lock`] relies on what this node receives. This call also notices that the messages of this node
+    /// are lost. It costs one round trip to the coordinator, and one from the coordinator to its quorum.
+    ///
+    /// # Errors
+    /// Those of [`Cluster::lock_info`]: [`LockError::Timeout`] if no answer has come within `limit`, or within
+    /// `message_timeout` if that is shorter.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future has no effect.
+    pub async fn ping_coordinator(&self, limit: Duration) -> Result<(), LockError> {
+        match self.within(limit, self.lock_info("quorate/ping")).await {
+            Some(answer) => answer.map(drop),
+            None => Err(LockError::Timeout),
+        }
     }
 }
 

@@ -1,6 +1,6 @@
 //! State that the driver shares with all handles, and the commands that handles send to it.
 
-use super::events::Subscriber;
+use super::events::{History, Subscriber};
 use super::locks::RunCounts;
 use super::messages::{Inbox, ReplyPath};
 use super::roles::Roles;
@@ -19,8 +19,8 @@ use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use core::task::Waker;
 use event_listener::Event;
 use quorate_core::{
-    DeliveryError, Duration, Instant, KeyRing, Member, NodeId, NotReady, ReplyRefusal, SendRefusal, Stats,
-    Status, Target, WallTime,
+    ClusterEvent, DeliveryError, Duration, Instant, KeyRing, Member, NodeId, NotReady, ReplyRefusal,
+    SendRefusal, Stats, Status, Target, WallTime,
 };
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 
@@ -76,6 +76,7 @@ pub(crate) struct Shared {
     pub(crate) roles: Roles,
     pub(crate) works: Works,
     pub(crate) runs: RunCounts,
+    pub(super) history: History,
     view: RwLock<View>,
     /// Notified after each change of the view.
     changed: Event,
@@ -107,6 +108,7 @@ impl Shared {
             roles: Roles::default(),
             works: Works::default(),
             runs: RunCounts::default(),
+            history: History::default(),
             view: RwLock::new(view),
             changed: Event::new(),
             began_leaving: Event::new(),
@@ -231,7 +233,13 @@ impl Shared {
         }
     }
 
-    pub(crate) fn for_subscribers(&self, f: impl Fn(&Subscriber)) {
+    /// Adds an event to the history, and sends it to all subscribers.
+    pub(crate) fn publish(&self, event: &ClusterEvent) {
+        self.history.push(self.now(), event.clone());
+        self.for_subscribers(|subscriber| subscriber.push(event.clone()));
+    }
+
+    fn for_subscribers(&self, f: impl Fn(&Subscriber)) {
         // Release the lock before `f` wakes any task, because that task may subscribe at once.
         let mut list = lock(&self.subscribers);
         if list.is_empty() {

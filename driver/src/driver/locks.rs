@@ -295,8 +295,7 @@ impl Locks {
     }
 
     fn emit(&self, event: ClusterEvent) {
-        self.shared
-            .for_subscribers(|subscriber| subscriber.push(event.clone()));
+        self.shared.publish(&event);
     }
 
     fn move_alarm(alarms: &mut BTreeSet<(Instant, LockId)>, id: LockId, stop_at: &mut Instant, to: Instant) {

@@ -44,7 +44,7 @@ impl ViewUpdater {
             _ => {}
         }
         log::cluster_event(node.id(), &event);
-        shared.for_subscribers(|subscriber| subscriber.push(event.clone()));
+        shared.publish(&event);
     }
 
     /// Updates the values that change without an event.

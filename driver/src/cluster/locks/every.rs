@@ -282,7 +282,7 @@ impl Job {
         let shared = &self.cluster.handle.shared;
         shared.runs.count(&event);
         log::cluster_event(self.cluster.id(), &event);
-        shared.for_subscribers(|subscriber| subscriber.push(event.clone()));
+        shared.publish(&event);
     }
 }
 
