@@ -56,6 +56,8 @@ pub enum Command {
     Unlock {
         /// The lock or the lock request.
         id: LockId,
+        /// Whether the caller waits for the group to confirm the release.
+        confirms: bool,
         /// The result of the call.
         result: Result<(), LockError>,
     },
@@ -317,13 +319,21 @@ impl Node {
 
     pub fn unlock(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
         let result = self.node.unlock(now, id);
-        self.record_command(Command::Unlock { id, result });
+        self.record_command(Command::Unlock {
+            id,
+            confirms: false,
+            result,
+        });
         result
     }
 
     pub fn unlock_and_confirm(&mut self, now: Instant, id: LockId) -> Result<(), LockError> {
         let result = self.node.unlock_and_confirm(now, id);
-        self.record_command(Command::Unlock { id, result });
+        self.record_command(Command::Unlock {
+            id,
+            confirms: true,
+            result,
+        });
         result
     }
 

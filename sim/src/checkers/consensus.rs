@@ -25,8 +25,8 @@ use ledger::{Ledger, Moment, RareEvent, ReplicaDiff};
 use quorate_core::locks::Service;
 use quorate_core::raft::{Position, Replica, Term};
 use quorate_core::{
-    AbandonReason, BootstrapRefusal, ClusterEvent, Config, Event, GroupId, Instant, LockMode, NodeId, RaftId,
-    Role,
+    AbandonReason, BootstrapRefusal, ClusterEvent, Config, Duration, Event, GroupId, Instant, LockMode,
+    NodeId, RaftId, Role,
 };
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -88,6 +88,8 @@ pub(super) struct Consensus {
     broken: bool,
     /// The setting for locks of the members.
     mode: LockMode,
+    /// The longest grace of all members so far.
+    longest_grace: Duration,
     /// Whether the record of the witness was ever deleted.
     was_deleted: bool,
     /// Requests that lost their places in a queue although their owners were in contact with the leader.
@@ -110,6 +112,14 @@ impl Observer for Shared {
 impl Consensus {
     pub(super) const fn groups(&self) -> &BTreeMap<GroupId, Ledger> {
         &self.groups
+    }
+
+    /// Returns an upper bound for each lease of a group. Without fixed seats, `max_ttl` can rise while the group lives.
+    pub(super) fn longest_lease(&self, ledger: &Ledger) -> Duration {
+        match ledger.rules.is_fixed() {
+            true => ledger.rules.grace,
+            false => ledger.rules.grace.max(self.longest_grace),
+        }
     }
 
     pub(super) const fn clocks(&self) -> &Clocks {
@@ -175,6 +185,7 @@ impl Consensus {
             clocks: Clocks::default(),
             broken: false,
             mode: LockMode::Off,
+            longest_grace: Duration::ZERO,
             was_deleted: false,
             dropped: Vec::new(),
         }
@@ -187,6 +198,7 @@ impl Consensus {
         // The first process that starts may be a stranger.
         if world.process(node).member {
             self.mode = config.lock_mode();
+            self.longest_grace = self.longest_grace.max(creation::grace(config));
             // The first record after a deletion has to cover the leases from before.
             let is_longer =
                 |(_, other): (NodeIndex, &Process)| other.member && other.config.max_ttl > config.max_ttl;

@@ -180,7 +180,9 @@ impl Locks {
                 result: Ok(query),
             } => self.on_query(world, node, query, Subject::Run { lock: id }),
             &Command::ListRuns { result: Ok(query) } => self.on_query(world, node, query, Subject::Runs),
-            Command::Unlock { id, result: Ok(()) } => {
+            Command::Unlock {
+                id, result: Ok(()), ..
+            } => {
                 let client = self.clients.entry(node).or_default();
                 if client.watches.remove(id).is_some() {
                     client.unwatched.insert(*id, world.now());

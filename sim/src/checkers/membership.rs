@@ -11,7 +11,7 @@ use super::truth::{Shared, Truth, isolation_timeout};
 use super::{Interval, ago, describe, describe_id, ensure, slot};
 use crate::dns;
 use crate::fault::{DnsFault, FaultKind};
-use crate::observe::{Observer, SimEvent};
+use crate::observe::{Command, Observer, SimEvent};
 use crate::world::{NodeIndex, Process, World, home_of};
 use evidence::{check_failure, check_goodbye, check_source};
 use leaving::Leaving;
@@ -127,11 +127,17 @@ impl Observer for Membership {
                 }
                 Ok(())
             }
-            SimEvent::Command {
-                node,
-                command: crate::observe::Command::Leave,
-            } => {
-                slot(&mut self.states, node.0).leaving.on_request(world, node);
+            SimEvent::Command { node, command } => {
+                let leaving = &mut slot(&mut self.states, node.0).leaving;
+                match command {
+                    Command::Leave => leaving.on_request(world, node),
+                    Command::Unlock {
+                        confirms: true,
+                        result: Ok(()),
+                        ..
+                    } => leaving.on_confirmation_awaited(),
+                    _ => {}
+                }
                 Ok(())
             }
             _ => Ok(()),
@@ -179,6 +185,10 @@ impl Membership {
                 ensure(!was_ready, || {
                     format!("{} reports twice that it is ready", describe(world, node))
                 })
+            }
+            Event::Lock(LockEvent::ReleaseConfirmed { .. } | LockEvent::ReleaseUnconfirmed { .. }) => {
+                slot(&mut self.states, node.0).leaving.on_confirmation_ended();
+                Ok(())
             }
             Event::LeaveDone => {
                 let state = slot(&mut self.states, node.0);

@@ -16,7 +16,7 @@ use leases::{Holder, Lessor};
 use quorate_core::locks::{LockCall, LockMessage, Service};
 use quorate_core::raft::{Envelope, Index, Message, Replica, Round, Term};
 use quorate_core::tap::Content;
-use quorate_core::{Config, Event, GroupId, Instant, LockEvent, RaftId};
+use quorate_core::{Config, Event, GroupId, Instant, LockEvent, Node, RaftId};
 use std::collections::BTreeMap;
 
 /// Distance from the highest token that a node knows to its floor.
@@ -68,6 +68,7 @@ struct Now<'a> {
     /// The clock of its host.
     local: Instant,
     config: &'a Config,
+    node: &'a Node,
     service: &'a Service,
     replica: &'a Replica,
 }
@@ -180,13 +181,15 @@ impl Observer for Premises {
             return Ok(());
         };
         let process = world.process(node);
-        let Some(service) = process.node().map(quorate_core::Node::locks) else {
+        let Some(running) = process.node() else {
             return Ok(());
         };
+        let service = running.locks();
         let now = Now {
             world,
             local: world.clock(process.host),
             config: &process.config,
+            node: running,
             service,
             replica: service.raft(),
         };
@@ -242,7 +245,9 @@ impl History {
         }
         // A later frame of the same datagram may have made the replica join the group.
         let is_stale = now.replica.group() == Some(envelope.group) && now.replica.term() < term;
-        ensure(!is_stale || now.replica.commit() == 0, || {
+        // A node that has said goodbye refuses new sessions, and drops the frames that arrive with them.
+        let has_no_peer = || now.node.status(now.local).sessions == 0;
+        ensure(!is_stale || now.replica.commit() == 0 || has_no_peer(), || {
             format!(
                 "stays in term {} after {:?} (one vote a term)",
                 now.replica.term(),

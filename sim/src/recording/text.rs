@@ -259,10 +259,13 @@ pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> (Cl
         Command::CancelSend(id) => (Class::Message, "cancel".into(), format!("{id:?}")),
         Command::CancelRequest(id) => (Class::Message, "cancel".into(), format!("{id:?}")),
         Command::Lock { request, result } => lock(request, result),
-        Command::Unlock { id, result: Ok(()) } => (Class::Message, "unlocks".into(), format!("{id:?}")),
+        Command::Unlock {
+            id, result: Ok(()), ..
+        } => (Class::Message, "unlocks".into(), format!("{id:?}")),
         Command::Unlock {
             id,
             result: Err(error),
+            ..
         } => (
             Class::Failure,
             "unlocks: refused".into(),

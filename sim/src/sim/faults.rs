@@ -8,7 +8,7 @@ use crate::observe::{Datagram, Provenance, SimEvent};
 use crate::program::Lookup;
 use crate::schedule::MAX_HOSTS;
 use crate::world::{NodeIndex, START};
-use quorate_core::{Config, Duration, Instant, Key, KeyRing, ResolveId, Role, WitnessUrl};
+use quorate_core::{Config, Duration, Instant, Key, KeyRing, ResolveId, Role, Tuning, WitnessUrl};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -578,6 +578,8 @@ fn with_difference(config: Config, differs: Difference) -> Config {
             } else {
                 config.cluster_size + 1
             };
+            // The stranger may be a quorum by itself, so its log has to keep each entry until the checkers have seen it.
+            let config = config.tune(|tuning| tuning.log_entries(Tuning::default().log_entries));
             config.voters(Vec::<String>::new()).cluster_size(size)
         }
         Difference::Name => config.cluster_name("another"),

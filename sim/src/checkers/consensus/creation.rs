@@ -6,7 +6,7 @@ use super::{Consensus, between, contact};
 use crate::checkers::{describe_id, ensure, fixed_voters};
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
-use quorate_core::{LockMode, Role};
+use quorate_core::{Config, Duration, LockMode, Role};
 
 impl Consensus {
     /// Adds a new group and checks its bootstrap.
@@ -25,7 +25,7 @@ impl Consensus {
         let rules = Rules {
             mode: config.lock_mode(),
             seats: fixed_voters(config),
-            grace: config.max_ttl + config.max_ttl * u32::from(config.drift_permille) / 1000,
+            grace: grace(config),
         };
         let mut ledger = Ledger::new(view, rules, world.now())?;
         ledger.wall_base = between::wall_base(world, node);
@@ -136,4 +136,9 @@ impl Consensus {
         self.groups.insert(view.group, ledger);
         Ok(())
     }
+}
+
+/// Returns the time after which all leases that a process has granted have ended.
+pub(super) fn grace(config: &Config) -> Duration {
+    config.max_ttl + config.max_ttl * u32::from(config.drift_permille) / 1000
 }

@@ -163,9 +163,9 @@ impl<'a> Judge<'a> {
     /// Returns whether a clock has been within the bound on drift since `at`, and before that for the length of the
     /// longest lease. Errors before `requested_at` do not count.
     fn clock_is_right(&self, host: Host, group: GroupId, at: Instant, requested_at: Instant) -> bool {
-        let longest = self
-            .ledger(group)
-            .map_or(Duration::ZERO, |ledger| ledger.rules.grace * 6 / 5);
+        let longest = self.ledger(group).map_or(Duration::ZERO, |ledger| {
+            self.consensus.longest_lease(ledger) * 6 / 5
+        });
         let since = (at - longest).max(requested_at);
         self.consensus.clocks().within_bound_since(host, since)
     }

@@ -328,7 +328,9 @@ impl Client {
                 self.overlap(lock, Overlap::Downgrade, Some(Overlapped::Downgrading), tally);
                 self.begin(now, id, Kind::Downgrade { lock });
             }
-            Command::Unlock { id, result: Ok(()) } => {
+            Command::Unlock {
+                id, result: Ok(()), ..
+            } => {
                 self.overlap(id, Overlap::Release, None, tally);
                 if self
                     .operations

@@ -322,17 +322,35 @@ fn end_is_reported_when_lock_was_not_held() {
     cluster.expect_event_violation(A, LockEvent::Released { id }, "which it did not release");
     let mut cluster = TestCluster::new();
     let [id, ..] = foreign_ids(&mut cluster);
-    let unlock = Command::Unlock { id, result: Ok(()) };
+    let unlock = Command::Unlock {
+        id,
+        confirms: false,
+        result: Ok(()),
+    };
     cluster.show_command(A, &unlock);
     cluster.expect_violation("which it does not have");
     let mut cluster = TestCluster::new();
     let (id, ..) = cluster.acquire(A, request_a());
-    cluster.show_command(A, &Command::Unlock { id, result: Ok(()) });
+    cluster.show_command(
+        A,
+        &Command::Unlock {
+            id,
+            confirms: false,
+            result: Ok(()),
+        },
+    );
     cluster.0.run_for(secs(1));
     cluster.expect_violation("and receives no confirmation");
     let mut cluster = TestCluster::new();
     let (id, _, token, _) = cluster.acquire(A, request_a());
-    cluster.show_command(A, &Command::Unlock { id, result: Ok(()) });
+    cluster.show_command(
+        A,
+        &Command::Unlock {
+            id,
+            confirms: false,
+            result: Ok(()),
+        },
+    );
     let reason = LostReason::Expired;
     cluster.expect_event_violation(A, LockEvent::Lost { id, token, reason }, "loses token");
 }
@@ -387,7 +405,14 @@ fn change_is_reported_when_lock_is_not_watched() {
     cluster.show_command(A, &Command::WatchLock { key, result });
     cluster.show_event(A, LockEvent::Changed { id });
     let result = Ok(());
-    cluster.show_command(A, &Command::Unlock { id, result });
+    cluster.show_command(
+        A,
+        &Command::Unlock {
+            id,
+            confirms: false,
+            result,
+        },
+    );
     cluster.0.run_for(Duration::from_millis(1));
     cluster.expect_event_violation(A, LockEvent::Changed { id }, "which it does not watch");
 }
@@ -745,7 +770,14 @@ fn reply_is_reported_when_wrong_or_missing() {
     cluster.expect_event_violation(A, LockEvent::Failed { id, error }, "has not ended");
     let (mut cluster, id) = pending(&list);
     let result = Ok(());
-    cluster.show_command(A, &Command::Unlock { id, result });
+    cluster.show_command(
+        A,
+        &Command::Unlock {
+            id,
+            confirms: false,
+            result,
+        },
+    );
     cluster.show_event(A, LockEvent::Failed { id, error });
     cluster.expect_event_violation(
         A,

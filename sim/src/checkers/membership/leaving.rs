@@ -15,8 +15,11 @@ pub(super) struct Leaving {
     no_input: bool,
     /// Number of locks that it holds.
     locks: usize,
-    /// Whether it may have records of planned runs to send: it has used them, or has abandoned a group.
-    may_have_runs: bool,
+    /// Number of releases whose confirmation it waits for.
+    unconfirmed: usize,
+    /// Whether it may wait for a commit before it leaves: it has used the records of planned runs, has abandoned a
+    /// group, or has waited for a confirmation while it was leaving.
+    may_await_commit: bool,
 }
 
 impl Leaving {
@@ -39,7 +42,17 @@ impl Leaving {
     }
 
     pub(super) const fn on_runs_used(&mut self) {
-        self.may_have_runs = true;
+        self.may_await_commit = true;
+    }
+
+    pub(super) const fn on_confirmation_awaited(&mut self) {
+        self.unconfirmed += 1;
+    }
+
+    /// Records that a release was confirmed, or that the wait for the confirmation has ended.
+    pub(super) const fn on_confirmation_ended(&mut self) {
+        self.unconfirmed = self.unconfirmed.saturating_sub(1);
+        self.may_await_commit |= self.since.is_some();
     }
 
     pub(super) const fn on_lock_granted(&mut self) {
@@ -65,7 +78,7 @@ impl Leaving {
         let is_needed = config.role == Role::Voter
             && config.lock_mode() != LockMode::Off
             && !matches!(fixed_voters(config), 1 | 2);
-        if is_needed || self.may_have_runs {
+        if is_needed || self.may_await_commit || self.unconfirmed > 0 {
             config.max_leave_duration()
         } else {
             config.tuning.leave_timeout

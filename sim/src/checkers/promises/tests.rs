@@ -110,7 +110,11 @@ fn promise_ends_when_released_or_revoked_unsafely() {
         at_once,
         result: Ok(id),
     };
-    let release = Command::Unlock { id, result: Ok(()) };
+    let release = Command::Unlock {
+        id,
+        confirms: false,
+        result: Ok(()),
+    };
     for (command, has_ended) in [(release, true), (revoke(true), true), (revoke(false), false)] {
         let mut scene = Scene::new(false);
         scene.command(A, &command);

@@ -135,6 +135,21 @@ pub(super) fn count_work(sim: &mut Sim<Users>, cluster: &Cluster) {
     );
     let times =
         |interval: Duration| (Duration::from_secs(SECONDS.into()).as_nanos() / interval.as_nanos()) as u64;
+    // Each member sends heartbeats to the others and repeats its watches. The leader's rounds are answered.
+    // A voter that has failed gets announcements in place of heartbeats, until its session expires.
+    let sessions = |(index, _)| {
+        sim.node_of(index)
+            .status(sim.world().clock(sim.world().process(index).host))
+            .sessions as u64
+    };
+    let peers: u64 = sim
+        .apps()
+        .map(sessions)
+        .map(|sessions| sessions.max(members - 1))
+        .sum();
+    let heartbeats = peers * times(tuning.heartbeat_interval);
+    let idle =
+        heartbeats + 2 * followers * times(tuning.consensus_heartbeat) + 4 * members * u64::from(SECONDS);
     let work = |sim: &Sim<Users>| {
         let each = sim
             .apps()
@@ -154,10 +169,6 @@ pub(super) fn count_work(sim: &mut Sim<Users>, cluster: &Cluster) {
             );
         }
     };
-    // Each member sends heartbeats to the others and repeats its watches. The leader's rounds are answered.
-    let heartbeats = members * (members - 1) * times(tuning.heartbeat_interval);
-    let idle =
-        heartbeats + 2 * followers * times(tuning.consensus_heartbeat) + 4 * members * u64::from(SECONDS);
     check("two idle seconds", (idle * 5 / 4, idle / 2), &|sim| {
         sim.run_for(Duration::from_secs(SECONDS.into()))
     });
