@@ -33,7 +33,7 @@ mod view;
 mod witness;
 
 use crate::base::{
-    Config, ConsensusStatus, DropReason, Duration, Instant, LockMode, NodeId, RaftId, Role, WallTime,
+    Config, ConsensusStatus, DropReason, Duration, Instant, LockMode, NodeId, Role, WallTime,
 };
 use crate::crypto::{Rng, Stream};
 use crate::event::{LeaveReason, WitnessCall, WitnessCallId};
@@ -288,8 +288,7 @@ impl Participant {
     fn on_sighting(&mut self, cx: &Context<'_>, sighting: Sighting, age: Duration) {
         let ours = self.locks.raft().group();
         let before = self.sightings.get(sighting.group).map(|known| known.leader);
-        let is_leaving = |leader: RaftId| self.peers.is_leaving(leader.node);
-        self.sightings.learn(cx.now, cx.config, sighting, age, is_leaving);
+        self.sightings.learn(cx.now, cx.config, sighting, age);
         let Some(newest) = self.sightings.get(sighting.group) else {
             return;
         };

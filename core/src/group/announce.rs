@@ -62,7 +62,7 @@ impl Announcer {
             announcement.group() == Some(sighting.group)
         };
         if is_first_hand {
-            self.first_hand.learn(cx.now, cx.config, sighting, age, |_| false);
+            self.first_hand.learn(cx.now, cx.config, sighting, age);
         }
     }
 

@@ -109,7 +109,8 @@ impl Announcement {
         }
         if let Some((sighting, age)) = self.sighting {
             let millis = |duration: Duration| u32::try_from(duration.as_millis()).unwrap_or(u32::MAX);
-            (sighting.group, sighting.leader, millis(age), sighting.token_base).put(buf);
+            (sighting.group, sighting.leader, sighting.term).put(buf);
+            (millis(age), sighting.token_base).put(buf);
             put_flags(
                 [
                     sighting.is_open,
@@ -133,11 +134,13 @@ impl Announcement {
 
 fn read_sighting(reader: &mut Reader<'_>) -> Option<(Sighting, Duration)> {
     let duration = |millis: u32| Duration::from_millis(millis.into());
-    let (group, leader, age, token_base) = Wire::read(reader)?;
+    let (group, leader, term) = Wire::read(reader)?;
+    let (age, token_base) = Wire::read(reader)?;
     let [is_open, witness_fails, awaits_runs] = known_flags(reader.u8()?);
     let sighting = Sighting {
         group,
         leader,
+        term,
         confirmed: Instant::ZERO,
         token_base,
         is_open,
@@ -197,7 +200,7 @@ mod tests {
         for (name, announcement) in [("announcement.full", full), ("announcement.bare", bare)] {
             let mut buf = Vec::new();
             announcement.put(&mut buf);
-            assert!(buf.len() <= 435);
+            assert!(buf.len() <= 443);
             assert_eq!(Announcement::read(sender.node, &buf), Some(announcement));
             for cut in 0..buf.len() {
                 assert_eq!(Announcement::read(sender.node, &buf[..cut]), None, "cut at {cut}");

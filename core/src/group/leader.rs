@@ -115,6 +115,7 @@ impl Leader {
         (has_committed && is_recent && view.locks.has_mandate(view.now)).then_some(Sighting {
             group: decisions.bootstrap.group,
             leader: view.raft.id(),
+            term: view.raft.term(),
             confirmed,
             token_base: decisions.bootstrap.token_base,
             is_open: decisions.is_open,

@@ -2,7 +2,7 @@
 //! nodes may call.
 
 use super::leader::Leader;
-use super::sightings::{Sighting, counts_from};
+use super::sightings::Sighting;
 use super::view::{View, view};
 use super::{Participant, Phase, plausible, relay, runs};
 use crate::base::{Config, DropReason, GroupId, Instant, LockMode, NodeId, RaftId};
@@ -352,9 +352,7 @@ pub(super) fn leader_for_calls(view: &View<'_>) -> Option<(GroupId, RaftId)> {
     // A replica without a seat takes no part in elections. It learns of a new leader from that leader's messages, or
     // from the announcements of other nodes if the link to the leader is cut.
     let sighting = view.sightings.get(group);
-    let news_of = |leader: RaftId, heard| counts_from(heard, view.peers.is_leaving(leader.node));
-    let contact = view.monitor.leader_contact().map(|at| news_of(leader, at));
-    let newer = sighting.filter(|sighting| Some(news_of(sighting.leader, sighting.confirmed)) > contact);
+    let newer = sighting.filter(|sighting| sighting.term > view.raft.term());
     Some((group, newer.map_or(leader, |sighting| sighting.leader)))
 }
 

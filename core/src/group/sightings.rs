@@ -1,19 +1,18 @@
 //! The leaders that this node has heard of, and when each last had a quorum.
 
 use crate::base::{Config, Duration, GroupId, Instant, RaftId};
+use crate::raft::Term;
 use alloc::collections::BTreeMap;
 
 /// Maximum number of groups with a recorded sighting. A healthy cluster has one group.
 const MAX_SIGHTINGS: usize = 8;
-/// A sighting of a leader that leaves counts as older by this time. A handover can take less time than the error of an
-/// age, which is rounded and lacks the time in transit. The successor would then seem to be the earlier leader.
-const HANDOVER_MARGIN: Duration = Duration::from_millis(10);
 
 /// A leader, and when it last had a quorum. With a witness, only a leader with a mandate is sighted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Sighting {
     pub(super) group: GroupId,
     pub(super) leader: RaftId,
+    pub(super) term: Term,
     /// Start of the newest round that a quorum answered, as far as this node can tell.
     pub(super) confirmed: Instant,
     pub(super) token_base: u64,
@@ -27,15 +26,16 @@ pub(super) struct Sighting {
     pub(super) mandate_left: Option<Duration>,
 }
 
+impl Sighting {
+    fn is_live(&self, now: Instant, config: &Config) -> bool {
+        now - self.confirmed < max_age(config)
+    }
+}
+
 /// Returns the age at which a sighting expires: two election timeouts of maximum length, and two announcement
 /// intervals.
 pub(super) fn max_age(config: &Config) -> Duration {
     config.tuning.election_timeout * 4 + config.tuning.heartbeat_interval * 2
-}
-
-/// Returns the instant by which news of a leader is compared with news of another leader.
-pub(super) fn counts_from(heard: Instant, is_leaving: bool) -> Instant {
-    heard + HANDOVER_MARGIN * u32::from(!is_leaving)
 }
 
 /// The newest sighting of each group's leader.
@@ -45,14 +45,9 @@ pub(super) struct Sightings(BTreeMap<GroupId, Sighting>);
 impl Sightings {
     /// Records a sighting of this age, unless a newer sighting is known. The age keeps growing on this node's clock,
     /// so a sighting never becomes newer when it is passed on.
-    pub(super) fn learn(
-        &mut self,
-        now: Instant,
-        config: &Config,
-        mut sighting: Sighting,
-        age: Duration,
-        is_leaving: impl Fn(RaftId) -> bool,
-    ) {
+    ///
+    /// A later term is newer whatever its age, because a handover can take less time than the error of an age.
+    pub(super) fn learn(&mut self, now: Instant, config: &Config, mut sighting: Sighting, age: Duration) {
         // The sender rounds the age down.
         let age = age + Duration::from_millis(1);
         if age >= max_age(config) || now.as_nanos() < age.as_nanos() as u64 {
@@ -60,9 +55,9 @@ impl Sightings {
         }
         sighting.confirmed = now - age;
         let has_room = self.0.len() < MAX_SIGHTINGS;
-        let counts_from = |it: &Sighting| counts_from(it.confirmed, is_leaving(it.leader));
+        let order = |it: &Sighting| (it.is_live(now, config), it.term, it.confirmed);
         match self.0.get_mut(&sighting.group) {
-            Some(known) if counts_from(&sighting) > counts_from(known) => *known = sighting,
+            Some(known) if order(&sighting) > order(known) => *known = sighting,
             // A leader can begin to wait between two quorum rounds.
             Some(known) => known.awaits_runs |= sighting.awaits_runs,
             None if has_room => {
@@ -74,14 +69,14 @@ impl Sightings {
     }
 
     pub(super) fn expire(&mut self, now: Instant, config: &Config) {
-        self.0
-            .retain(|_, sighting| now - sighting.confirmed < max_age(config));
+        self.0.retain(|_, sighting| sighting.is_live(now, config));
     }
 
     /// Returns the sightings that have not expired.
     pub(super) fn live<'a>(&'a self, now: Instant, config: &'a Config) -> impl Iterator<Item = &'a Sighting> {
-        let is_live = move |sighting: &&Sighting| now - sighting.confirmed < max_age(config);
-        self.0.values().filter(is_live)
+        self.0
+            .values()
+            .filter(move |sighting| sighting.is_live(now, config))
     }
 
     pub(super) fn get(&self, group: GroupId) -> Option<&Sighting> {
@@ -100,18 +95,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn successor_counts_when_it_seems_slightly_older_than_leaving_leader() {
+    fn later_term_counts_whatever_its_age_until_it_expires() {
         let (config, mut sightings) = (Config::default(), Sightings::default());
         let old = sighting(group_of(1), 0);
         let new = Sighting {
             leader: replica(2),
+            term: old.term + 1,
             ..old
         };
-        for (heard, age_ms, expected) in [(old, 0, old), (new, 50, old), (new, 1, new), (old, 0, new)] {
-            let age = Duration::from_millis(age_ms);
-            sightings.learn(Instant::from_millis(10_000), &config, heard, age, |it| {
-                it == old.leader
-            });
+        let start = Instant::from_millis(10_000);
+        let expired = start + max_age(&config);
+        for (now, heard, age_ms, expected) in [
+            (start, old, 0, old),
+            (start, new, 50, new),
+            (start, old, 0, new),
+            (expired, old, 0, old),
+        ] {
+            sightings.learn(now, &config, heard, Duration::from_millis(age_ms));
             assert_eq!(sightings.get(old.group).unwrap().leader, expected.leader);
         }
     }
@@ -121,13 +121,13 @@ mod tests {
         let (config, mut sightings) = (Config::default(), Sightings::default());
         let (at, ms) = (Instant::from_millis, Duration::from_millis);
         let sighting = sighting(group_of(1), 0);
-        sightings.learn(at(10_000), &config, sighting, ms(500), |_| false);
-        sightings.learn(at(10_100), &config, sighting, ms(900), |_| false);
+        sightings.learn(at(10_000), &config, sighting, ms(500));
+        sightings.learn(at(10_100), &config, sighting, ms(900));
         assert_eq!(sightings.get(sighting.group).unwrap().confirmed, at(9_499));
         let until = at(9_499) + max_age(&config);
         assert_eq!(sightings.live(until - ms(1), &config).count(), 1);
         assert_eq!(sightings.live(until, &config).count(), 0);
-        sightings.learn(at(20_000), &config, sighting, max_age(&config), |_| false);
+        sightings.learn(at(20_000), &config, sighting, max_age(&config));
         sightings.expire(at(20_000), &config);
         assert!(sightings.0.is_empty());
     }

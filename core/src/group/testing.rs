@@ -53,6 +53,7 @@ pub(super) fn sighting(group: GroupId, token_base: u64) -> Sighting {
     Sighting {
         group,
         leader: group.creator,
+        term: 1,
         confirmed: Instant::ZERO,
         token_base,
         is_open: false,

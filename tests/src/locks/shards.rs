@@ -280,12 +280,12 @@ pub async fn shards_pause_briefly_when_replicas_are_replaced<R: Runtime>() {
             "{starts}, {pause:?}"
         );
 
-        let leaving = nodes.remove(0);
-        let coordinates = leaving.health().await.expect("the node runs").coordinator == Some(leaving.id());
-        let bound = Duration::from_millis(if coordinates { 250 } else { 100 });
-        leaving.shutdown().await;
+        nodes.remove(0).shutdown().await;
         let (starts, pause) = (board.settle::<R>(&nodes, 1000).await, take_pause());
-        assert!(starts < 150 && pause < bound, "{starts}, {pause:?}");
+        assert!(
+            starts < 150 && pause < Duration::from_millis(100),
+            "{starts}, {pause:?}"
+        );
     }
     shutdown::<R>(nodes).await;
 }
