@@ -1,21 +1,19 @@
 //! `quorate agent`: a member of the cluster that holds locks for other processes on its machine.
 
 mod log;
+mod secrets;
+mod server;
 pub(crate) mod settings;
 
 use crate::output::note;
 use crate::socket;
 use anyhow::{Context as _, bail, ensure};
-use axum::Router;
-use axum::serve::ListenerExt as _;
 use clap::Args;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{Gid, Group};
 use quorate::{Cluster, Config, Key};
-use quorate_http::{Access, Api};
+use quorate_http::Access;
 use settings::{Settings, read_keys, why_no_locks};
-use socket2::{SockRef, TcpKeepalive};
-use std::future::IntoFuture as _;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,8 +21,6 @@ use tokio::net::{TcpListener, UnixListener};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tracing_subscriber::filter::LevelFilter;
 
-/// Time after which a TCP connection without an answer of the client counts as broken.
-const DEAD_CONNECTION: Duration = Duration::from_secs(15);
 /// Interval at which a new agent checks whether its group has opened.
 const OPEN_CHECK: Duration = Duration::from_millis(100);
 /// Time that clients have to read their last lines.
@@ -155,15 +151,12 @@ async fn serve(agent: &Agent) -> anyhow::Result<()> {
     ));
     if let Some((listener, access)) = tcp {
         note(format_args!("quorate agent: http://{}/", listener.local_addr()?));
-        tokio::spawn(serve_tcp(listener, api.with_access(access), cluster.clone()));
+        server::spawn_tcp(listener, api.with_access(access), cluster.clone())?;
     }
     if agent.dev {
         note("quorate agent: locks hold on this machine only. Try: quorate lock hello -- sleep 5");
     }
-    let end = cluster.clone();
-    let server =
-        axum::serve(listener, router(api)).with_graceful_shutdown(async move { drop(end.closed().await) });
-    let server = tokio::spawn(server.into_future());
+    let server = tokio::spawn(server::unix(listener, api, cluster.clone()));
 
     let mut has_opened = false;
     loop {
@@ -203,27 +196,6 @@ async fn any(first: &mut Signal, second: &mut Signal) {
         _ = first.recv() => {}
         _ = second.recv() => {}
     }
-}
-
-fn router(api: Api) -> Router {
-    Router::new().fallback_service(api)
-}
-
-/// Serves the interface over TCP until the node has left.
-async fn serve_tcp(listener: TcpListener, api: Api, cluster: Cluster) {
-    let listener = listener.tap_io(|stream| {
-        // Without these, a client that was cut off would keep its lock for a quarter of an hour. If the system refuses
-        // them, that is the only consequence.
-        let socket = SockRef::from(&*stream);
-        let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(DEAD_CONNECTION / 3));
-        #[cfg(target_os = "linux")]
-        let _ = socket.set_tcp_user_timeout(Some(DEAD_CONNECTION));
-    });
-    let end = async move { drop(cluster.closed().await) };
-    // It never returns an error: errors of connections concern their clients only.
-    let _ = axum::serve(listener, router(api))
-        .with_graceful_shutdown(end)
-        .await;
 }
 
 async fn reload_keys(path: Option<&Path>, cluster: &Cluster) {

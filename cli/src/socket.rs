@@ -1,6 +1,7 @@
 //! The Unix socket between an agent and the commands that use it.
 
 use anyhow::{Context as _, bail};
+use nix::sys::stat::{Mode, umask};
 use nix::unistd::{Gid, Uid, chown, geteuid};
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, ErrorKind};
@@ -67,10 +68,10 @@ pub(crate) fn listen(socket: Option<&Path>, group: Option<Gid>) -> anyhow::Resul
         }
         found => found.is_ok(),
     };
-    // The socket gets its permissions before it gets its name, so that no other user can connect in between.
+    // The socket gets its group before it gets its name, so that no member of the group is refused in between.
     let unnamed = path.with_extension(format!("{}.tmp", process::id()));
     let create = || -> io::Result<_> {
-        let listener = UnixListener::bind(&unnamed)?;
+        let listener = bind_private(&unnamed)?;
         chown(&unnamed, None, group)?;
         let mode = if group.is_some() { 0o660 } else { 0o600 };
         fs::set_permissions(&unnamed, Permissions::from_mode(mode))?;
@@ -89,6 +90,15 @@ pub(crate) fn listen(socket: Option<&Path>, group: Option<Gid>) -> anyhow::Resul
         },
         listener,
     ))
+}
+
+/// Creates a socket that only this user can open, from its first instant on.
+fn bind_private(path: &Path) -> io::Result<UnixListener> {
+    // The mask holds for the whole process. No other thread creates files before the node has started.
+    let mask = umask(Mode::S_IXUSR | Mode::S_IRWXG | Mode::S_IRWXO);
+    let listener = UnixListener::bind(path);
+    umask(mask);
+    listener
 }
 
 /// Returns the first default socket whose folder this user can write, and creates the folder.

@@ -12,6 +12,8 @@ use subtle::ConstantTimeEq as _;
 /// Every request with an `Origin` header is refused: a page in a browser must not take locks. Over TCP, the `Host` must
 /// be an IP address, `localhost` or a [name of this server](Access::host). So a page cannot reach the service through a
 /// DNS name of its own (DNS rebinding).
+///
+/// The rules also hold for the probes and metrics. Only the page `/` needs no token, because it contains no data.
 #[derive(Clone)]
 pub struct Access {
     scope: Scope,
@@ -75,25 +77,29 @@ impl Access {
         self.scope == Scope::Socket
     }
 
-    /// Checks a request that is not for a probe.
-    pub(crate) fn check(&self, method: &Method, headers: &HeaderMap) -> Result<(), Problem> {
-        let forbidden = |detail: String| Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail));
-        if headers.contains_key(ORIGIN) {
-            return forbidden("requests of web pages (with an Origin header) are refused".to_owned());
-        }
-        if self.scope == Scope::Socket {
-            return Ok(());
-        }
+    /// Refuses a request that a page of another site may have sent.
+    pub(crate) fn check_site(&self, headers: &HeaderMap) -> Result<(), Problem> {
         let host = headers
             .get(HOST)
             .and_then(|host| host.to_str().ok())
             .unwrap_or("");
-        if !self.is_own_host(host) {
-            return forbidden(format!(
+        match self.scope {
+            Scope::Probes => Ok(()),
+            _ if headers.contains_key(ORIGIN) => Err(forbidden(
+                "requests of web pages (with an Origin header) are refused",
+            )),
+            Scope::Socket => Ok(()),
+            _ if self.is_own_host(host) => Ok(()),
+            _ => Err(forbidden(format!(
                 "the Host {host:?} is neither an IP address nor a name of this server"
-            ));
+            ))),
         }
+    }
+
+    /// Refuses a request that lacks the token, or that would change something at a read-only address.
+    pub(crate) fn check_rights(&self, method: &Method, headers: &HeaderMap) -> Result<(), Problem> {
         match &self.scope {
+            Scope::Probes | Scope::Socket => Ok(()),
             Scope::Token(token) if has_token(headers, token) => Ok(()),
             Scope::Token(_) => Err(Problem::new(
                 StatusCode::UNAUTHORIZED,
@@ -101,10 +107,10 @@ impl Access {
                 "send the token of this server in the header `Authorization: Bearer`",
             )
             .with_header(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"))),
-            _ if method == Method::GET => Ok(()),
-            _ => forbidden(
-                "this address is read only: use the Unix socket, or give the server a token".to_owned(),
-            ),
+            Scope::Reading if matches!(*method, Method::GET | Method::HEAD) => Ok(()),
+            Scope::Reading => Err(forbidden(
+                "this address is read only: use the Unix socket, or give the server a token",
+            )),
         }
     }
 
@@ -121,11 +127,19 @@ impl Access {
     }
 }
 
+fn forbidden(detail: impl Into<String>) -> Problem {
+    Problem::new(StatusCode::FORBIDDEN, "forbidden", detail)
+}
+
 fn has_token(headers: &HeaderMap, token: &str) -> bool {
     let value = headers
         .get(AUTHORIZATION)
         .map_or(&b""[..], |value| value.as_bytes());
-    let given = value.strip_prefix(b"Bearer ").unwrap_or(b"");
+    // The name of the scheme is not case-sensitive (RFC 9110, section 11.1).
+    let given = match value.split_first_chunk::<7>() {
+        Some((scheme, given)) if scheme.eq_ignore_ascii_case(b"Bearer ") => given,
+        _ => b"",
+    };
     !token.is_empty() && given.ct_eq(token.as_bytes()).into()
 }
 
@@ -154,7 +168,10 @@ mod tests {
         for (name, value) in headers {
             map.insert(*name, HeaderValue::from_static(value));
         }
-        match access.check(&method, &map) {
+        match access
+            .check_site(&map)
+            .and_then(|()| access.check_rights(&method, &map))
+        {
             Ok(()) => 200,
             Err(problem) => problem.status.as_u16(),
         }
@@ -192,6 +209,7 @@ mod tests {
         let access = Access::token("secret");
         for (authorization, status) in [
             ("Bearer secret", 200),
+            ("bearer secret", 200),
             ("Bearer secre", 401),
             ("secret", 401),
             ("Bearer ", 401),

@@ -57,6 +57,7 @@ use tower_service::Service;
 const MAX_BODY: usize = 16 << 10;
 
 /// Returns a service with the probes `/livez` and `/readyz`, and with `/metrics`. It changes nothing and names no lock.
+/// It answers every client, whereas the probes of [`api`] follow the rules of its [`Access`].
 pub fn health(cluster: &Cluster) -> Api {
     api(cluster, Access::probes())
 }
@@ -123,6 +124,12 @@ impl Api {
         let (head, body) = request.into_parts();
         let path = head.uri.path();
         let is_get = matches!(head.method, Method::GET | Method::HEAD);
+        // The page contains no data. It reads them with requests of its own, which have the token.
+        let is_page = is_get && path == "/";
+        self.access.check_site(&head.headers)?;
+        if !is_page {
+            self.access.check_rights(&head.method, &head.headers)?;
+        }
         match path {
             "/livez" if is_get => return node::live(&self.cluster).await,
             "/readyz" if is_get => return node::ready(&self.cluster).await,
@@ -130,9 +137,8 @@ impl Api {
             _ if self.access.has_only_probes() => {
                 return Err(Problem::not_found("there are only probes here"));
             }
-            // The page contains no data. It reads them with requests of its own.
-            "/" if is_get => return Ok(page()),
-            _ => self.access.check(&head.method, &head.headers)?,
+            _ if is_page => return Ok(page()),
+            _ => {}
         }
         let query = Query(head.uri.query().unwrap_or(""));
         if let Some(key) = path.strip_prefix("/v1/locks/") {

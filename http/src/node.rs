@@ -64,9 +64,8 @@ fn warnings(cluster: &Cluster, health: &Health, status: &Status) -> Vec<String> 
         let (id, addr, reasons) = (process.id, process.addr, process.reasons.clone());
         ClusterEvent::Quarantined { id, addr, reasons }
     });
-    let unknown_keys = status.unknown_keys.iter();
-    let unknown_keys = unknown_keys.map(|&(addr, key)| ClusterEvent::UnknownKey { addr, key });
-    warnings.extend(excluded.chain(unknown_keys).map(|event| event.to_string()));
+    // Unknown keys are left out, because any host can send a datagram with an unknown key.
+    warnings.extend(excluded.map(|event| event.to_string()));
     warnings
 }
 

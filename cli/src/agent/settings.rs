@@ -1,5 +1,6 @@
 //! The settings of a node, from flags, variables and a file.
 
+use super::secrets;
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use quorate::config::{LockMode, WitnessUrl};
@@ -124,30 +125,13 @@ pub(crate) fn why_no_locks(config: &Config) -> Option<&'static str> {
 /// Reads a key file.
 pub(crate) fn read_keys(path: &Path) -> anyhow::Result<KeyRing> {
     let read = || -> anyhow::Result<_> { Ok(KeyRing::parse(&fs::read_to_string(path)?)?) };
-    read().with_context(|| format!("the key file {}", path.display()))
+    // Someone may have put the key itself in the place of its path.
+    read().with_context(|| secrets::hide_keys(&format!("the key file {}", path.display())))
 }
 
 fn read_file(path: &Path) -> anyhow::Result<ConfigFile> {
     let text = fs::read_to_string(path)?;
-    parse(&text).map_err(|mut error| {
-        let start = error.span().map_or(0, |span| span.start);
-        // An error at the end of the text is shown in the last line.
-        let before = text.bytes().take(start.min(text.len().saturating_sub(1)));
-        let index = before.filter(|&byte| byte == b'\n').count();
-        if text.lines().nth(index).is_some_and(may_have_password) {
-            return anyhow!("line {}: {}", index + 1, error.message());
-        }
-        // With the text, the error shows the wrong line.
-        error.set_input(Some(&text));
-        error.into()
-    })
-}
-
-/// Returns whether a line may have the URL of a witness, also if the name of the setting is misspelled.
-fn may_have_password(line: &str) -> bool {
-    ["witness", "://", "password"]
-        .iter()
-        .any(|part| line.contains(part))
+    parse(&text).map_err(|error| anyhow!(secrets::describe(error, &text)))
 }
 
 fn parse(text: &str) -> Result<ConfigFile, toml::de::Error> {

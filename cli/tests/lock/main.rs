@@ -1,6 +1,7 @@
 //! `quorate agent`, and the commands that use it, as processes.
 #![cfg(unix)]
 
+mod access;
 mod agent;
 mod arguments;
 mod command;

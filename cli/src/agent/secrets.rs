@@ -1,0 +1,53 @@
+//! Keeps keys and passwords out of error messages, which end up in logs. The fuzzer compiles this file too.
+
+/// Number of hexadecimal digits in a row that may be a key, or a large part of a key.
+const HEX_DIGITS: usize = 32;
+/// Length of a key in base64, without its padding.
+const BASE64_LEN: usize = 43;
+
+/// Describes an error in the TOML `text`. The description shows the wrong line, unless the line may have a secret.
+pub(crate) fn describe(mut error: toml::de::Error, text: &str) -> String {
+    let start = error.span().map_or(0, |span| span.start);
+    // An error at the end of the text is shown in the last line.
+    let before = text.bytes().take(start.min(text.len().saturating_sub(1)));
+    let index = before.filter(|&byte| byte == b'\n').count();
+    let line = text.lines().nth(index).unwrap_or_default();
+    let short = format!("line {}: {}", index + 1, error.message());
+    let description = if hide_keys(line) != line {
+        format!("{short}. If this line has a key, move the key to a file, and name that file in `key_file`")
+    } else if may_have_secret(line) {
+        short
+    } else {
+        error.set_input(Some(text));
+        error.to_string()
+    };
+    hide_keys(&description)
+}
+
+/// Returns whether a line may have a secret or the URL of a witness, also if the name of the setting is misspelled.
+fn may_have_secret(line: &str) -> bool {
+    let line = line
+        .to_lowercase()
+        .replace("key_file", "")
+        .replace("token_file", "");
+    let parts = ["witness", "://", "password", "key", "token", "secret"];
+    parts.iter().any(|part| line.contains(part))
+}
+
+/// Replaces each word that looks like a key.
+pub(crate) fn hide_keys(text: &str) -> String {
+    let is_base64 = |c: char| c.is_ascii_alphanumeric() || "+/-_".contains(c);
+    let mut shown = String::new();
+    for piece in text.split_inclusive(|c| !is_base64(c)) {
+        let word = piece.trim_end_matches(|c| !is_base64(c));
+        let end = &piece[word.len()..];
+        let mut digits = word.split(|c: char| !c.is_ascii_hexdigit());
+        let is_key = digits.any(|digits| digits.len() >= HEX_DIGITS)
+            || (word.len() >= BASE64_LEN && end == "=")
+            // TOML reads a line with only a key as the name of a setting, which ends before the padding.
+            || (word.len() == BASE64_LEN && word.contains(char::is_uppercase));
+        shown.push_str(if is_key { "(hidden)" } else { word });
+        shown.push_str(end);
+    }
+    shown
+}

@@ -1,0 +1,243 @@
+//! Serves HTTP on the Unix socket and over TCP, with limits for the time, memory and files that a client can use.
+
+mod slots;
+
+use anyhow::Context as _;
+use bytes::Bytes;
+use core::convert::Infallible;
+use core::pin::{Pin, pin};
+use core::task::{Context, Poll};
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::{Body as _, Frame, Incoming};
+use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use nix::sys::resource::{Resource, getrlimit};
+use quorate::Cluster;
+use quorate_http::{Api, Body};
+use slots::{NoSlot, Slot, Slots};
+use socket2::{SockRef, TcpKeepalive};
+use std::io::{self, ErrorKind};
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, UnixListener};
+use tokio::time::{Sleep, sleep};
+use tower_service::Service as _;
+
+/// Time within which the headers of the next request must arrive. The body has the same time again.
+const REQUEST_TIME: Duration = Duration::from_secs(10);
+/// Maximum length of the first line and the headers of a request, in bytes.
+const MAX_HEAD: usize = 16 << 10;
+/// Time after which a TCP connection without an answer of the client counts as broken.
+const DEAD_CONNECTION: Duration = Duration::from_secs(15);
+/// Pause after the system has refused to accept a connection.
+const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
+/// Number of TCP connections that the system keeps until the agent accepts them.
+const BACKLOG: i32 = 1024;
+
+/// Maximum number of TCP connections. It is half of the 1,024 requests, lists and watches that a node keeps open, so the
+/// other half is left for the Unix socket.
+const MAX_TCP: u64 = 512;
+/// Maximum number of connections to the Unix socket.
+const MAX_UNIX: u64 = 16_384;
+/// Number of open files that are kept for the node, its witness, DNS and the key file.
+const OWN_FILES: u64 = 64;
+
+/// Returns the maximum numbers of connections to the Unix socket and over TCP. Both fit into the limit for open files.
+fn capacities() -> (u32, u32) {
+    let files = getrlimit(Resource::RLIMIT_NOFILE).map_or(1024, |(files, _)| files);
+    let files = files.saturating_sub(OWN_FILES);
+    let tcp = (files / 4).min(MAX_TCP);
+    // A connection to the Unix socket needs two files.
+    let unix = ((files - tcp) / 2).min(MAX_UNIX);
+    (unix as u32, tcp as u32)
+}
+
+/// Serves the Unix socket until the node has left, and all answers are complete.
+pub(super) async fn unix(listener: UnixListener, api: Api, cluster: Cluster) {
+    let (capacity, _) = capacities();
+    let server = Server::new("the Unix socket", capacity, api, cluster);
+    while let Some(((stream, _), slot)) = server.admit(|| listener.accept()).await {
+        tokio::spawn(server.serve(stream, slot));
+    }
+    drop(listener);
+    server.slots.all_free().await;
+}
+
+/// Serves TCP until the node has left. A thread of its own does it, so that a flood of requests does not occupy the
+/// threads of the node and the Unix socket.
+pub(super) fn spawn_tcp(listener: TcpListener, api: Api, cluster: Cluster) -> anyhow::Result<()> {
+    let spawn = || -> io::Result<_> {
+        let listener = listener.into_std()?;
+        SockRef::from(&listener).listen(BACKLOG)?;
+        thread::Builder::new().name("tcp".to_owned()).spawn(move || {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+            if let Err(error) = runtime.and_then(|runtime| runtime.block_on(tcp(listener, api, cluster))) {
+                tracing::error!(%error, "the address of --http is not served");
+            }
+        })
+    };
+    spawn().map(drop).context("cannot serve the address of --http")
+}
+
+async fn tcp(listener: std::net::TcpListener, api: Api, cluster: Cluster) -> io::Result<()> {
+    let listener = TcpListener::from_std(listener)?;
+    let (_, capacity) = capacities();
+    let server = Server::new("the address of --http", capacity, api, cluster);
+    while let Some(((stream, _), slot)) = server.admit(|| listener.accept()).await {
+        // Without these, a client that was cut off would keep its lock for a quarter of an hour. If the system refuses
+        // them, that is the only consequence.
+        let socket = SockRef::from(&stream);
+        let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(DEAD_CONNECTION / 3));
+        #[cfg(target_os = "linux")]
+        let _ = socket.set_tcp_user_timeout(Some(DEAD_CONNECTION));
+        tokio::spawn(server.serve(stream, slot));
+    }
+    drop(listener);
+    server.slots.all_free().await;
+    Ok(())
+}
+
+/// The connections of one listener.
+struct Server {
+    slots: Arc<Slots>,
+    http: http1::Builder,
+    api: Api,
+    cluster: Cluster,
+}
+
+impl Server {
+    fn new(listener: &'static str, capacity: u32, api: Api, cluster: Cluster) -> Self {
+        let mut http = http1::Builder::new();
+        http.timer(TokioTimer::new())
+            .header_read_timeout(REQUEST_TIME)
+            .max_buf_size(MAX_HEAD);
+        Self {
+            slots: Slots::new(listener, capacity),
+            http,
+            api,
+            cluster,
+        }
+    }
+
+    /// Waits for the next connection, and for a slot for it. Returns `None` when the node has left.
+    async fn admit<C, F>(&self, accept: impl Fn() -> F) -> Option<(C, Slot)>
+    where
+        F: Future<Output = io::Result<C>>,
+    {
+        let next = async {
+            loop {
+                match accept().await {
+                    Ok(connection) => return (connection, self.slots.take().await),
+                    Err(error) if error.kind() == ErrorKind::ConnectionAborted => {}
+                    Err(error) => {
+                        tracing::warn!(%error, "a connection was not accepted");
+                        sleep(ACCEPT_PAUSE).await;
+                    }
+                }
+            }
+        };
+        tokio::select! {
+            next = next => Some(next),
+            _ = self.cluster.closed() => None,
+        }
+    }
+
+    /// Returns the task that answers the requests of a connection.
+    fn serve<S>(&self, stream: S, slot: Slot) -> impl Future<Output = ()> + use<S>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let (api, cluster, slot) = (self.api.clone(), self.cluster.clone(), Arc::new(slot));
+        let service = service_fn({
+            let slot = Arc::clone(&slot);
+            move |request| {
+                let answer = answer(api.clone(), Arc::clone(&slot), request);
+                async { Ok::<_, Infallible>(answer.await.unwrap_or_else(too_many)) }
+            }
+        });
+        let connection = self.http.serve_connection(TokioIo::new(stream), service);
+        async move {
+            let mut connection = pin!(connection);
+            // The errors of a connection concern only its client.
+            tokio::select! {
+                _ = &mut connection => {}
+                () = slot.evicted() => {}
+                _ = cluster.closed() => {
+                    connection.as_mut().graceful_shutdown();
+                    let _ = connection.await;
+                }
+            }
+        }
+    }
+}
+
+/// Answers a request. A connection is protected while it waits for a lock, holds a lock, or receives a stream.
+async fn answer(mut api: Api, slot: Arc<Slot>, request: Request<Incoming>) -> Result<Response<Body>, NoSlot> {
+    let protection = match *request.method() {
+        Method::POST => Some(slot.protect()?),
+        _ => None,
+    };
+    let Ok(response) = api.call(request.map(TimelyBody::new)).await;
+    if response.body().size_hint().exact().is_some() {
+        return Ok(response);
+    }
+    let protection = protection.map_or_else(|| slot.protect(), Ok)?;
+    let keep_protection = move |frame| {
+        let _ = &protection;
+        frame
+    };
+    Ok(response.map(|body| body.map_frame(keep_protection).boxed_unsync()))
+}
+
+fn too_many(error: NoSlot) -> Response<Body> {
+    let status = StatusCode::TOO_MANY_REQUESTS;
+    let problem = serde_json::json!({
+        "type": "urn:quorate:limit",
+        "status": status.as_u16(),
+        "title": status.canonical_reason(),
+        "detail": error.to_string(),
+    });
+    let mut response = Response::new(Full::from(format!("{problem}\n")).boxed_unsync());
+    *response.status_mut() = status;
+    let headers = response.headers_mut();
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
+    headers.insert(RETRY_AFTER, 1.into());
+    response
+}
+
+/// The body of a request. It fails if it is not complete after [`REQUEST_TIME`].
+struct TimelyBody {
+    body: Incoming,
+    end: Pin<Box<Sleep>>,
+}
+
+impl TimelyBody {
+    fn new(body: Incoming) -> Self {
+        Self {
+            body,
+            end: Box::pin(sleep(REQUEST_TIME)),
+        }
+    }
+}
+
+impl hyper::body::Body for TimelyBody {
+    type Data = Bytes;
+    type Error = anyhow::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<anyhow::Result<Frame<Bytes>>>> {
+        let frame = Pin::new(&mut self.body).poll_frame(cx);
+        if frame.is_pending() && self.end.as_mut().poll(cx).is_ready() {
+            let error = anyhow::anyhow!("it has not arrived within {} s", REQUEST_TIME.as_secs());
+            return Poll::Ready(Some(Err(error)));
+        }
+        frame.map_err(Into::into)
+    }
+}

@@ -1,0 +1,185 @@
+//! The limit for the connections of one listener.
+//!
+//! If all slots are taken, a new connection evicts the oldest one. So idle clients cannot keep others out. Connections
+//! of locks and streams are *protected* from that. They get three quarters of the slots at most, so that releases and
+//! probes always find a slot.
+
+use core::fmt;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout};
+
+/// Time for which a new connection is not evicted, so that its request can arrive.
+const MIN_AGE: Duration = Duration::from_millis(250);
+/// Interval at which a listener without a free slot looks for a connection that is old enough.
+const RETRY: Duration = Duration::from_millis(10);
+/// Minimum time between two warnings that a listener is full.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The slots of one listener.
+pub(super) struct Slots {
+    /// Name of the listener, for people.
+    listener: &'static str,
+    capacity: u32,
+    state: Mutex<State>,
+    /// Wakes the listener when a slot has become free.
+    freed: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    taken: u32,
+    protected: u32,
+    /// Number of the next connection.
+    next: u64,
+    /// The connections that are neither protected nor evicted, by their number.
+    evictable: BTreeMap<u64, Arc<Connection>>,
+    warned: Option<Instant>,
+}
+
+struct Connection {
+    accepted: Instant,
+    evicted: Notify,
+}
+
+impl Slots {
+    pub(super) fn new(listener: &'static str, capacity: u32) -> Arc<Self> {
+        Arc::new(Self {
+            listener,
+            // With fewer slots, a lock and its release would not fit.
+            capacity: capacity.max(4),
+            state: Mutex::default(),
+            freed: Notify::new(),
+        })
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits for a slot, and evicts a connection if no slot is free. Cancel safe.
+    pub(super) async fn take(self: &Arc<Self>) -> Slot {
+        loop {
+            if let Some(slot) = self.take_or_evict() {
+                return slot;
+            }
+            let _ = timeout(RETRY, self.freed.notified()).await;
+        }
+    }
+
+    fn take_or_evict(self: &Arc<Self>) -> Option<Slot> {
+        let mut state = self.state();
+        if state.taken < self.capacity {
+            let connection = Arc::new(Connection {
+                accepted: Instant::now(),
+                evicted: Notify::new(),
+            });
+            let number = state.next;
+            state.next += 1;
+            state.taken += 1;
+            state.evictable.insert(number, Arc::clone(&connection));
+            return Some(Slot {
+                slots: Arc::clone(self),
+                number,
+                connection,
+            });
+        }
+        // An evicted connection keeps its slot until its task has closed it.
+        let is_evicting = (state.taken - state.protected) as usize > state.evictable.len();
+        if !is_evicting
+            && let Some(oldest) = state.evictable.first_entry()
+            && oldest.get().accepted.elapsed() >= MIN_AGE
+        {
+            oldest.remove().evicted.notify_one();
+            self.warn(&mut state);
+        }
+        None
+    }
+
+    fn warn(&self, state: &mut State) {
+        if state.warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            state.warned = Some(Instant::now());
+            let (listener, connections) = (self.listener, state.taken);
+            tracing::warn!(
+                listener,
+                connections,
+                "clients have reached the limit for connections"
+            );
+        }
+    }
+
+    /// Waits until all connections are closed.
+    pub(super) async fn all_free(&self) {
+        while self.state().taken > 0 {
+            self.freed.notified().await;
+        }
+    }
+}
+
+/// The slot of one connection. Dropping it frees the slot.
+pub(super) struct Slot {
+    slots: Arc<Slots>,
+    number: u64,
+    connection: Arc<Connection>,
+}
+
+impl Slot {
+    /// Waits until the connection has to be closed.
+    pub(super) async fn evicted(&self) {
+        self.connection.evicted.notified().await;
+    }
+
+    /// Protects the connection from eviction, until the result is dropped. Fails if too many connections are protected,
+    /// or if this connection is evicted already.
+    pub(super) fn protect(self: &Arc<Self>) -> Result<Protection, NoSlot> {
+        let slots = &self.slots;
+        let (mut state, limit) = (slots.state(), slots.capacity * 3 / 4);
+        if state.protected >= limit || state.evictable.remove(&self.number).is_none() {
+            slots.warn(&mut state);
+            let listener = slots.listener;
+            return Err(NoSlot { listener, limit });
+        }
+        state.protected += 1;
+        Ok(Protection(Arc::clone(self)))
+    }
+}
+
+impl Drop for Slot {
+    fn drop(&mut self) {
+        let mut state = self.slots.state();
+        state.evictable.remove(&self.number);
+        state.taken -= 1;
+        self.slots.freed.notify_one();
+    }
+}
+
+/// Keeps a connection from being evicted.
+pub(super) struct Protection(Arc<Slot>);
+
+impl Drop for Protection {
+    fn drop(&mut self) {
+        let slot = &self.0;
+        let mut state = slot.slots.state();
+        state.protected -= 1;
+        state.evictable.insert(slot.number, Arc::clone(&slot.connection));
+    }
+}
+
+/// The error that a listener has no room for another lock or stream.
+#[derive(Debug)]
+pub(super) struct NoSlot {
+    listener: &'static str,
+    limit: u32,
+}
+
+impl fmt::Display for NoSlot {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { listener, limit } = self;
+        write!(
+            f,
+            "{listener} has {limit} connections for locks and streams, which is its limit: try again when one has ended"
+        )
+    }
+}
