@@ -19,6 +19,10 @@ pub(crate) enum Command {
     /// Run a command while it has a lock.
     #[cfg(unix)]
     Lock(crate::lock::Lock),
+    /// Stop the command of `quorate lock` if that process is killed or paused. Only for internal use.
+    #[cfg(unix)]
+    #[command(hide = true)]
+    Watchdog(crate::client::Client),
     #[cfg(unix)]
     #[command(flatten)]
     Inspect(crate::inspect::Inspect),

@@ -15,6 +15,7 @@ use hyper_util::rt::TokioIo;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use std::ffi::OsString;
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
 
@@ -34,6 +35,11 @@ pub(crate) struct Problem {
 }
 
 impl Problem {
+    /// Returns the kind of the problem, if the error is one.
+    pub(crate) fn kind_of(error: &anyhow::Error) -> Option<&str> {
+        error.downcast_ref().map(Self::kind)
+    }
+
     /// Returns the kind of the problem, such as `held`.
     pub(crate) fn kind(&self) -> &str {
         self.kind.rsplit(':').next().unwrap_or("")
@@ -47,6 +53,18 @@ impl fmt::Display for Problem {
 }
 
 impl core::error::Error for Problem {}
+
+/// The error that no agent runs, or that it has ended. The text is a sentence for the user.
+#[derive(Debug)]
+pub(crate) struct NoAgent(pub(crate) String);
+
+impl fmt::Display for NoAgent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl core::error::Error for NoAgent {}
 
 /// Maximum wait for an answer that is no stream. It is longer than the `message_timeout` of all presets.
 const ANSWER: core::time::Duration = core::time::Duration::from_secs(15);
@@ -78,6 +96,13 @@ impl Client {
     /// Connects to the agent.
     pub(crate) fn connect(&self) -> anyhow::Result<UnixStream> {
         socket::connect(self.socket.as_deref())
+    }
+
+    /// Returns the argument with which another process of this program finds the same agent.
+    pub(crate) fn to_argument(&self) -> Option<OsString> {
+        let mut argument = OsString::from("--socket=");
+        argument.push(self.socket.as_ref()?);
+        Some(argument)
     }
 
     /// Sends a request on a new connection.

@@ -1,5 +1,9 @@
 //! The Unix socket between an agent and the commands that use it.
 
+mod search;
+
+pub(crate) use search::connect;
+
 use anyhow::{Context as _, bail};
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{Gid, Uid, chown, geteuid};
@@ -12,30 +16,20 @@ use std::{env, process};
 
 const FILE: &str = "agent.sock";
 
-/// The sockets that a command tries, and that an agent creates, in this order.
+/// The folder of an agent for the whole machine. Only root can create it, and may give it to any user.
+const SYSTEM: &str = "/run/quorate";
+
+/// The sockets that an agent tries to create, in this order.
 fn defaults() -> Vec<PathBuf> {
-    let system = PathBuf::from("/run/quorate");
     let user = match env::var_os("XDG_RUNTIME_DIR") {
         Some(dir) if !dir.is_empty() => PathBuf::from(dir).join("quorate"),
-        _ => env::temp_dir().join(format!("quorate-{}", geteuid())),
+        _ => in_shared_folder(&env::temp_dir()),
     };
-    [system, user].map(|dir| dir.join(FILE)).into()
+    [PathBuf::from(SYSTEM), user].map(|dir| dir.join(FILE)).into()
 }
 
-/// Connects to the agent at this socket, or else at the default ones.
-pub(crate) fn connect(socket: Option<&Path>) -> anyhow::Result<UnixStream> {
-    let paths = socket.map_or_else(defaults, |path| vec![path.to_owned()]);
-    let mut errors = Vec::new();
-    for path in &paths {
-        match UnixStream::connect(path) {
-            Ok(stream) => return Ok(stream),
-            Err(error) => errors.push(format!("{}: {error}", path.display())),
-        }
-    }
-    bail!(
-        "no agent answers ({}): start one with `quorate agent`, or name its socket with --socket",
-        errors.join("; ")
-    )
+fn in_shared_folder(folder: &Path) -> PathBuf {
+    folder.join(format!("quorate-{}", geteuid()))
 }
 
 /// The socket of an agent. Dropping it removes the file, unless it has to stay.

@@ -32,9 +32,7 @@ mod testing;
 mod view;
 mod witness;
 
-use crate::base::{
-    Config, ConsensusStatus, DropReason, Duration, Instant, LockMode, NodeId, Role, WallTime,
-};
+use crate::base::{Config, ConsensusStatus, DropReason, Duration, Instant, LockMode, NodeId, Role, WallTime};
 use crate::crypto::{Rng, Stream};
 use crate::event::{LeaveReason, WitnessCall, WitnessCallId};
 use crate::locks::{Actions, Client, DepartedOwners, LockLimits, Service, is_readable};

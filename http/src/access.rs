@@ -33,6 +33,9 @@ impl Access {
     ///
     /// If the connection of a lock is closed, the lock is released at once. Only on a Unix socket does a closed
     /// connection prove that no process has it open any longer.
+    ///
+    /// **The server must keep a response until its client has closed both directions**, as `quorate agent` does. By
+    /// default, hyper and axum drop it when the client closes its sending side, and that releases the lock.
     pub fn unix_socket() -> Self {
         Self::new(Scope::Socket)
     }

@@ -5,54 +5,70 @@ use crate::body::{self, Body};
 use crate::problem::Problem;
 use bytes::Bytes;
 use futures_lite::{Stream, StreamExt as _, stream};
-use http::{Response, StatusCode};
+use http::header::CONNECTION;
+use http::{HeaderValue, Response, StatusCode};
 use quorate_driver::{Instant, Lease, LeaseState, LockGuard, LostReason, NotHeld, ReleaseError};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use subtle::ConstantTimeEq as _;
 
 /// The held locks, by token.
-#[derive(Debug, Default)]
-pub(crate) struct Leases(Mutex<BTreeMap<u64, LockGuard>>);
+#[derive(Default)]
+pub(crate) struct Leases(Mutex<BTreeMap<u64, Held>>);
+
+/// A lock that is held for a client.
+struct Held {
+    guard: LockGuard,
+    /// Known only to the client. The token cannot protect the lock, because lists of locks show it.
+    secret: String,
+    /// Number of open connections that hold the lock.
+    connections: usize,
+    /// Whether a connection has ended in a way that does not prove the end of its client.
+    may_be_in_use: bool,
+}
 
 impl Leases {
-    fn guards(&self) -> MutexGuard<'_, BTreeMap<u64, LockGuard>> {
+    fn locks(&self) -> MutexGuard<'_, BTreeMap<u64, Held>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps a lock for a client, and returns the lines that report its state. When they are dropped, the connection is
-    /// closed. On a Unix socket the lock is then released. Otherwise it is held until its lease ends.
+    /// Keeps a lock for a client, and returns the response whose lines report its state. The lock is held as long as
+    /// the body of that response lives.
     pub(crate) fn hold(
         self: Arc<Self>,
         guard: LockGuard,
         clock: ClientClock,
         api: &Api,
-    ) -> impl Stream<Item = Bytes> + Send + use<> {
+    ) -> Result<Response<Body>, Problem> {
         let lease = guard.lease();
-        let mut guards = self.guards();
-        // Guards whose connection was lost stay here until their leases have ended.
-        guards.retain(|_, guard| !matches!(guard.state(), LeaseState::Ended(_)));
-        guards.insert(lease.token(), guard);
-        drop(guards);
-        let connection = Connection {
-            leases: self,
-            lease,
-            ends_are_reliable: api.access.ends_are_reliable(),
-        };
+        let secret = new_secret()?;
         // The first line is always `granted`. Any other state needs a line of its own.
-        let until = match connection.lease.state() {
+        let until = match lease.state() {
             LeaseState::Held { until }
             | LeaseState::AtRisk { until }
             | LeaseState::Stopping { until, .. } => until,
             _ => clock.arrived,
         };
         let state = LeaseState::Held { until };
-        let first = body::line(&Line::granted(
-            &connection.lease,
-            state,
-            clock,
-            api.warning.as_deref(),
-        ));
+        let first = body::line(&Line {
+            event: "granted",
+            secret: Some(&secret),
+            warning: api.warning.as_deref(),
+            ..Line::new(&lease, state, clock)
+        });
+        let mut held = Held {
+            guard,
+            secret,
+            connections: 0,
+            may_be_in_use: false,
+        };
+        let connection = Connection::new(&self, &mut held, api);
+        let mut locks = self.locks();
+        // Locks whose connection was lost stay here until their leases have ended.
+        locks.retain(|_, held| !matches!(held.guard.state(), LeaseState::Ended(_)));
+        locks.insert(lease.token(), held);
+        drop(locks);
         let changes = stream::unfold((connection, state), move |(connection, known)| async move {
             if matches!(known, LeaseState::Ended(_)) {
                 return None;
@@ -61,19 +77,47 @@ impl Leases {
             let line = body::line(&Line::new(&connection.lease, state, clock));
             Some((line, (connection, state)))
         });
-        stream::once(first).chain(changes)
+        Ok(last_response(stream::once(first).chain(changes)))
+    }
+
+    /// Returns a further response that holds a lock. Its body is empty, and ends with the lease.
+    pub(crate) fn share(
+        self: &Arc<Self>,
+        token: u64,
+        secret: Option<&str>,
+        api: &Api,
+    ) -> Result<Response<Body>, Problem> {
+        let connection = Connection::new(self, find(&mut self.locks(), token, secret)?, api);
+        Ok(last_response(stream::unfold(
+            connection,
+            |connection| async move {
+                let mut state = connection.lease.state();
+                while !matches!(state, LeaseState::Ended(_)) {
+                    state = connection.lease.changed(state).await;
+                }
+                None
+            },
+        )))
     }
 
     pub(crate) fn state(&self, token: u64, clock: ClientClock) -> Result<Response<Body>, Problem> {
-        let lease = self.guards().get(&token).map(|guard| guard.lease());
+        let lease = self.locks().get(&token).map(|held| held.guard.lease());
         let lease = lease.ok_or_else(|| unknown(token))?;
         let line = Line::new(&lease, lease.state(), clock);
         Ok(body::json(StatusCode::OK, "application/json", &line))
     }
 
+    /// Removes a lock from the table, if the secret is right.
+    fn take(&self, token: u64, secret: Option<&str>) -> Result<LockGuard, Problem> {
+        let mut locks = self.locks();
+        find(&mut locks, token, secret)?;
+        let held = locks.remove(&token).ok_or_else(|| unknown(token))?;
+        Ok(held.guard)
+    }
+
     /// Releases a lock, and waits for the confirmation. An error means that another holder may have had it already.
-    pub(crate) async fn release(&self, token: u64) -> Result<Response<Body>, Problem> {
-        let guard = self.guards().remove(&token).ok_or_else(|| unknown(token))?;
+    pub(crate) async fn release(&self, token: u64, secret: Option<&str>) -> Result<Response<Body>, Problem> {
+        let guard = self.take(token, secret)?;
         let confirmed = match guard.release().await {
             Ok(()) => true,
             // The client's work is valid, so this is not an error.
@@ -103,21 +147,74 @@ fn unknown(token: u64) -> Problem {
     ))
 }
 
-/// The connection of the client that holds a lock.
+/// Returns the lock with this token, if the secret is right.
+fn find<'a>(
+    locks: &'a mut BTreeMap<u64, Held>,
+    token: u64,
+    secret: Option<&str>,
+) -> Result<&'a mut Held, Problem> {
+    let held = locks.get_mut(&token).ok_or_else(|| unknown(token))?;
+    if secret.is_some_and(|secret| secret.as_bytes().ct_eq(held.secret.as_bytes()).into()) {
+        return Ok(held);
+    }
+    let detail = "the secret of the lease is missing or wrong: add ?secret= from the line `granted`. To take a lock from another holder, revoke it";
+    Err(Problem::new(StatusCode::FORBIDDEN, "forbidden", detail))
+}
+
+/// Returns 128 random bits as text.
+fn new_secret() -> Result<String, Problem> {
+    let mut bytes = [0; 16];
+    getrandom::fill(&mut bytes).map_err(|error| {
+        let detail = format!("the system gives no random bytes for the secret of the lease: {error}");
+        Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", detail)
+    })?;
+    Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
+}
+
+/// Returns a response after which the server reads no further request from the connection. A process that inherits the
+/// connection may have fewer rights than the client that opened it.
+fn last_response(lines: impl Stream<Item = Bytes> + Send + 'static) -> Response<Body> {
+    let mut response = body::lines(lines);
+    let close = HeaderValue::from_static("close");
+    response.headers_mut().insert(CONNECTION, close);
+    response
+}
+
+/// A connection that holds a lock. After the last one has ended, the lock is released if all were Unix sockets.
+/// Otherwise it is held until its lease ends.
 struct Connection {
     leases: Arc<Leases>,
     lease: Lease,
     ends_are_reliable: bool,
 }
 
+impl Connection {
+    fn new(leases: &Arc<Leases>, held: &mut Held, api: &Api) -> Self {
+        held.connections += 1;
+        Self {
+            leases: Arc::clone(leases),
+            lease: held.guard.lease(),
+            ends_are_reliable: api.access.ends_are_reliable(),
+        }
+    }
+}
+
 impl Drop for Connection {
     fn drop(&mut self) {
         let token = self.lease.token();
-        let mut guards = self.leases.guards();
-        if self.ends_are_reliable || matches!(self.lease.state(), LeaseState::Ended(_)) {
-            guards.remove(&token);
-        } else if let Some(guard) = guards.get(&token) {
-            guard.stop_renewing();
+        let mut locks = self.leases.locks();
+        let Some(held) = locks.get_mut(&token) else {
+            return;
+        };
+        held.connections -= 1;
+        held.may_be_in_use |= !self.ends_are_reliable;
+        if held.connections > 0 {
+            return;
+        }
+        if held.may_be_in_use && !matches!(self.lease.state(), LeaseState::Ended(_)) {
+            held.guard.stop_renewing();
+        } else {
+            locks.remove(&token);
         }
     }
 }
@@ -143,12 +240,15 @@ impl ClientClock {
 }
 
 /// The state of a lock, as one line of JSON.
-#[derive(Debug, Serialize)]
+#[derive(Serialize)]
 struct Line<'a> {
     event: &'static str,
     key: &'a str,
     /// Text, because many readers of JSON round numbers above 2^53.
     token: String,
+    /// Only in the first line.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    secret: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<LostReason>,
     /// The reason as a sentence.
@@ -176,20 +276,12 @@ impl<'a> Line<'a> {
             event,
             key: lease.key(),
             token: lease.token().to_string(),
+            secret: None,
             reason,
             detail: reason.map(|reason| reason.to_string()),
             deadline_ms: until.and_then(|until| clock.convert(until)),
             left_ms: u64::try_from(lease.remaining().as_millis()).unwrap_or(u64::MAX),
             warning: None,
-        }
-    }
-
-    /// Returns the first line about a lock.
-    fn granted(lease: &'a Lease, state: LeaseState, clock: ClientClock, warning: Option<&'a str>) -> Self {
-        Self {
-            event: "granted",
-            warning,
-            ..Self::new(lease, state, clock)
         }
     }
 }

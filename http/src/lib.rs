@@ -17,7 +17,8 @@
 //! | request | answer |
 //! |---|---|
 //! | `POST /v1/locks/{key}` | takes a lock, and holds it as long as the connection is open |
-//! | `GET /v1/leases/{token}`, `DELETE /v1/leases/{token}` | the state of such a lock; its release |
+//! | `GET /v1/leases/{token}` | the state of such a lock |
+//! | `DELETE /v1/leases/{token}?secret=`, `POST /v1/leases/{token}?secret=` | its release; a further connection that holds it |
 //! | `GET /v1/locks`, `GET /v1/locks/{key}` | holders and waiters |
 //! | `GET /v1/locks/{key}?watch` | the same for one lock, now and after each change |
 //! | `DELETE /v1/locks/{key}?token=` | revokes a lock |
@@ -30,6 +31,7 @@
 
 mod access;
 mod body;
+mod caller;
 mod leases;
 mod locks;
 mod node;
@@ -37,6 +39,7 @@ mod problem;
 
 pub use access::Access;
 pub use body::Body;
+pub use caller::Caller;
 
 use core::convert::Infallible;
 use core::fmt;
@@ -153,19 +156,23 @@ impl Api {
                     })?;
                     locks::acquire(&self, arrived, &key, &body.to_bytes()).await
                 }
-                Method::DELETE => locks::revoke(&self.cluster, &key, query.number("token")?).await,
+                Method::DELETE => {
+                    locks::revoke(&self.cluster, &key, query.number("token")?, head.extensions.get()).await
+                }
                 _ => Err(Problem::method("GET, POST, DELETE")),
             };
         }
         if let Some(token) = path.strip_prefix("/v1/leases/") {
             let token = number("token", token)?;
+            let secret = query.text("secret")?;
             return match head.method {
                 Method::GET => {
                     let now_ms = query.number("now_ms")?;
                     self.leases.state(token, ClientClock { arrived, now_ms })
                 }
-                Method::DELETE => self.leases.release(token).await,
-                _ => Err(Problem::method("GET, DELETE")),
+                Method::POST => self.leases.share(token, secret.as_deref(), &self),
+                Method::DELETE => self.leases.release(token, secret.as_deref()).await,
+                _ => Err(Problem::method("GET, POST, DELETE")),
             };
         }
         match path {

@@ -1,10 +1,10 @@
 //! Requests about locks.
 
-use crate::Api;
 use crate::body::{self, Body};
 use crate::leases::ClientClock;
 use crate::node::Nodes;
 use crate::problem::Problem;
+use crate::{Api, Caller};
 use bytes::Bytes;
 use futures_lite::{StreamExt as _, future, stream};
 use http::{Response, StatusCode};
@@ -109,8 +109,7 @@ pub(crate) async fn acquire(
     };
     let now_ms = request.now_ms;
     let clock = ClientClock { arrived, now_ms };
-    let lines = Arc::clone(&api.leases).hold(guard, clock, api);
-    Ok(body::lines(lines))
+    Arc::clone(&api.leases).hold(guard, clock, api)
 }
 
 /// Returns the error that names the holder, for a request that has waited. `None` if there is no holder now.
@@ -287,6 +286,7 @@ pub(crate) async fn revoke(
     cluster: &Cluster,
     key: &str,
     token: Option<u64>,
+    caller: Option<&Caller>,
 ) -> Result<Response<Body>, Problem> {
     // Without the token, this could hit a holder that the caller has never seen.
     let token = token.ok_or_else(|| Problem::bad_request("add ?token= with the token of the holder"))?;
@@ -295,6 +295,9 @@ pub(crate) async fn revoke(
     let holder = info.holders.iter().find(|row| row.token == Some(token));
     let holder =
         holder.ok_or_else(|| Problem::not_found(format!("{key:?} is not held with the token {token}")))?;
+    // Logged first, because the caller can end this future by closing its connection.
+    let caller = caller.map_or("unknown", Caller::as_str);
+    tracing::warn!(target: "quorate::locks", key, token, caller, "a client revokes a lock");
     if !cluster.revoke(token).await.map_err(to_problem)? {
         return Err(Problem::not_found(format!(
             "{key:?} was released in the meantime"

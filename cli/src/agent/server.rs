@@ -1,12 +1,15 @@
 //! Serves HTTP on the Unix socket and over TCP, with limits for the time, memory and files that a client can use.
 
+mod hangup;
 mod slots;
 
 use anyhow::Context as _;
 use bytes::Bytes;
 use core::convert::Infallible;
+use core::future::pending;
 use core::pin::{Pin, pin};
 use core::task::{Context, Poll};
+use hangup::{Hangup, is_broken_pipe};
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as _, Frame, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
@@ -16,7 +19,7 @@ use hyper::{Method, Request, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use nix::sys::resource::{Resource, getrlimit};
 use quorate::Cluster;
-use quorate_http::{Api, Body};
+use quorate_http::{Api, Body, Caller};
 use slots::{NoSlot, Slot, Slots};
 use socket2::{SockRef, TcpKeepalive};
 use std::io::{self, ErrorKind};
@@ -24,7 +27,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, UnixListener, UnixStream};
 use tokio::time::{Sleep, sleep};
 use tower_service::Service as _;
 
@@ -60,12 +63,27 @@ fn capacities() -> (u32, u32) {
 /// Serves the Unix socket until the node has left, and all answers are complete.
 pub(super) async fn unix(listener: UnixListener, api: Api, cluster: Cluster) {
     let (capacity, _) = capacities();
-    let server = Server::new("the Unix socket", capacity, api, cluster);
-    while let Some(((stream, _), slot)) = server.admit(|| listener.accept()).await {
-        tokio::spawn(server.serve(stream, slot));
+    let mut server = Server::new("the Unix socket", capacity, api, cluster);
+    server.http.half_close(true);
+    let accept = || async {
+        let (stream, _) = listener.accept().await?;
+        Ok((Hangup::new(&stream)?, stream))
+    };
+    while let Some(((hangup, stream), slot)) = server.admit(accept).await {
+        let caller = describe_peer(&stream);
+        tokio::spawn(server.serve(stream, slot, &caller, Some(hangup)));
     }
     drop(listener);
     server.slots.all_free().await;
+}
+
+/// Returns the user and the process that have opened a connection.
+fn describe_peer(stream: &UnixStream) -> String {
+    match stream.peer_cred().map(|peer| (peer.uid(), peer.pid())) {
+        Ok((uid, Some(pid))) => format!("uid {uid}, pid {pid}"),
+        Ok((uid, None)) => format!("uid {uid}"),
+        Err(_) => "the Unix socket".to_owned(),
+    }
 }
 
 /// Serves TCP until the node has left. A thread of its own does it, so that a flood of requests does not occupy the
@@ -88,14 +106,14 @@ async fn tcp(listener: std::net::TcpListener, api: Api, cluster: Cluster) -> io:
     let listener = TcpListener::from_std(listener)?;
     let (_, capacity) = capacities();
     let server = Server::new("the address of --http", capacity, api, cluster);
-    while let Some(((stream, _), slot)) = server.admit(|| listener.accept()).await {
+    while let Some(((stream, addr), slot)) = server.admit(|| listener.accept()).await {
         // Without these, a client that was cut off would keep its lock for a quarter of an hour. If the system refuses
         // them, that is the only consequence.
         let socket = SockRef::from(&stream);
         let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(DEAD_CONNECTION / 3));
         #[cfg(target_os = "linux")]
         let _ = socket.set_tcp_user_timeout(Some(DEAD_CONNECTION));
-        tokio::spawn(server.serve(stream, slot));
+        tokio::spawn(server.serve(stream, slot, &addr.to_string(), None));
     }
     drop(listener);
     server.slots.all_free().await;
@@ -147,15 +165,24 @@ impl Server {
         }
     }
 
-    /// Returns the task that answers the requests of a connection.
-    fn serve<S>(&self, stream: S, slot: Slot) -> impl Future<Output = ()> + use<S>
+    /// Returns the task that answers the requests of a connection. With `hangup`, a response lives until the client has
+    /// closed both directions.
+    fn serve<S>(
+        &self,
+        stream: S,
+        slot: Slot,
+        caller: &str,
+        hangup: Option<Hangup>,
+    ) -> impl Future<Output = ()> + use<S>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let (api, cluster, slot) = (self.api.clone(), self.cluster.clone(), Arc::new(slot));
         let service = service_fn({
             let slot = Arc::clone(&slot);
-            move |request| {
+            let caller = Caller::new(caller);
+            move |mut request: Request<Incoming>| {
+                request.extensions_mut().insert(caller.clone());
                 let answer = answer(api.clone(), Arc::clone(&slot), request);
                 async { Ok::<_, Infallible>(answer.await.unwrap_or_else(too_many)) }
             }
@@ -163,14 +190,31 @@ impl Server {
         let connection = self.http.serve_connection(TokioIo::new(stream), service);
         async move {
             let mut connection = pin!(connection);
-            // The errors of a connection concern only its client.
-            tokio::select! {
-                _ = &mut connection => {}
-                () = slot.evicted() => {}
-                _ = cluster.closed() => {
-                    connection.as_mut().graceful_shutdown();
-                    let _ = connection.await;
+            let served = async {
+                // The errors of a connection concern only its client.
+                let result = tokio::select! {
+                    result = &mut connection => result,
+                    _ = cluster.closed() => {
+                        connection.as_mut().graceful_shutdown();
+                        return drop(connection.as_mut().await);
+                    }
+                };
+                // The failed connection still has the response, and so holds its lock.
+                if hangup.is_some() && result.is_err_and(|error| is_broken_pipe(&error)) {
+                    let _ = cluster.closed().await;
                 }
+            };
+            let closed = async {
+                match &hangup {
+                    Some(hangup) => hangup.wait().await,
+                    None => pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                () = slot.evicted() => {}
+                () = served => {}
+                () = closed => {}
             }
         }
     }

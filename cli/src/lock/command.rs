@@ -1,122 +1,111 @@
 //! The process group of a command, and the terminal that it shares with this process.
 
-use super::groups;
-use anyhow::Context as _;
-use core::future::poll_fn;
-use core::task::Poll;
-use nix::errno::Errno;
+use super::job::Job;
+use super::processes::Processes;
+use core::fmt;
+use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::signal::{SigSet, Signal, killpg};
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
-use nix::unistd::{Pid, getpgrp, getppid, getsid, tcgetpgrp, tcsetpgrp};
-use std::ffi::OsString;
+use nix::unistd::{Pid, getegid, getgid, getpgrp, getppid, getsid, setgid, tcgetpgrp, tcsetpgrp};
+use rustix::process::{WaitOptions, WaitStatus};
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
 use std::os::fd::OwnedFd;
 use std::os::unix::process::CommandExt as _;
-use std::process::{self, ExitCode};
-use tokio::signal::unix::{self, SignalKind};
+use std::process;
 
 /// How a command has ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum End {
+    /// Its exit code, or 128 plus the number of the signal that has ended it.
     Code(u8),
+    /// `SIGINT` or `SIGQUIT`. Shells treat these differently from an exit code.
     Signal(Signal),
 }
 
-/// Ends this process like its command, so that a shell sees the same. Only `SIGINT` and `SIGQUIT` matter to shells.
-pub(super) fn die_of(signal: Signal) -> ExitCode {
-    if matches!(signal, Signal::SIGINT | Signal::SIGQUIT) {
-        // It returns only if the signal is blocked.
-        let _ = signal_hook::low_level::emulate_default_handler(signal as i32);
+impl End {
+    fn of(status: WaitStatus) -> Option<Self> {
+        let code = match status.terminating_signal() {
+            Some(number) => match Signal::try_from(number) {
+                Ok(signal @ (Signal::SIGINT | Signal::SIGQUIT)) => return Some(Self::Signal(signal)),
+                _ => 128 + number,
+            },
+            None => status.exit_status()?,
+        };
+        Some(Self::Code(u8::try_from(code).unwrap_or(u8::MAX)))
     }
-    ExitCode::from(128 + signal as u8)
 }
 
-/// The signals that this process forwards to its command.
-const FORWARDED: [Signal; 8] = [
-    Signal::SIGINT,
-    Signal::SIGTERM,
-    Signal::SIGHUP,
-    Signal::SIGQUIT,
-    Signal::SIGUSR1,
-    Signal::SIGUSR2,
-    Signal::SIGWINCH,
-    Signal::SIGTSTP,
-];
-
-/// Signals to this process.
+/// The error that a command was not found or cannot be executed.
 #[derive(Debug)]
-pub(super) struct Signals {
-    forwarded: Vec<(Signal, unix::Signal)>,
-    child: unix::Signal,
+pub(super) struct NotStarted {
+    program: String,
+    pub(super) cause: io::Error,
 }
 
-impl Signals {
-    pub(super) fn new() -> io::Result<Self> {
-        let listen = |signal: Signal| unix::signal(SignalKind::from_raw(signal as i32));
-        let forwarded = FORWARDED.into_iter().map(|signal| Ok((signal, listen(signal)?)));
-        Ok(Self {
-            forwarded: forwarded.collect::<io::Result<_>>()?,
-            child: listen(Signal::SIGCHLD)?,
-        })
+impl fmt::Display for NotStarted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.program, self.cause)
     }
+}
 
-    /// Waits for the next signal to forward. Returns `None` if the state of a child process has changed.
-    ///
-    /// # Cancel safety
-    /// Cancel safe: dropping the future loses no signal.
-    pub(super) async fn next(&mut self) -> Option<Signal> {
-        poll_fn(|cx| {
-            for (signal, stream) in &mut self.forwarded {
-                if stream.poll_recv(cx).is_ready() {
-                    return Poll::Ready(Some(*signal));
-                }
-            }
-            self.child.poll_recv(cx).map(|_| None)
-        })
-        .await
-    }
+impl core::error::Error for NotStarted {}
+
+/// Collects a child process that has ended or was stopped, if there is one.
+pub(super) fn next_child() -> Option<(Pid, WaitStatus)> {
+    // The `waitpid` of nix loses the status of a process that a real-time signal has ended.
+    let (pid, status) = rustix::process::wait(WaitOptions::NOHANG | WaitOptions::UNTRACED).ok()??;
+    Some((Pid::from_raw(pid.as_raw_nonzero().get()), status))
 }
 
 /// A running command in its own process group.
 #[derive(Debug)]
 pub(super) struct Command {
     group: Pid,
+    pub(super) processes: Processes,
     /// The controlling terminal of this process, if there is one.
     terminal: Option<File>,
-    /// How the command itself has ended. Other processes of its group may still run.
+    /// How the command itself has ended. Other processes of it may still run.
     pub(super) end: Option<End>,
+    /// The signals that were forwarded to the group.
+    forwarded: SigSet,
 }
 
 impl Command {
     /// Starts the command. It inherits `connection`, and this process closes its own copy.
     ///
     /// # Errors
-    /// An [`io::Error`] if the command was not found or cannot be executed.
+    /// [`NotStarted`] if the command was not found or cannot be executed.
     pub(super) fn spawn(
-        command: &[OsString],
-        key: &str,
-        token: &str,
+        job: &Job,
+        env: &[(&str, String)],
         connection: OwnedFd,
+        mut processes: Processes,
     ) -> anyhow::Result<Self> {
-        let (program, args) = command.split_first().context("there is no command")?;
         // Orphans of the command become children of this process, which so notices their end.
         #[cfg(target_os = "linux")]
         nix::sys::prctl::set_child_subreaper(true)?;
-        // This process starts no other one, so no other one inherits the connection.
-        let flags = nix::fcntl::FcntlArg::F_SETFD(nix::fcntl::FdFlag::empty());
-        nix::fcntl::fcntl(&connection, flags)?;
-        let child = process::Command::new(program)
-            .args(args)
-            .env("QUORATE_LOCK_KEY", key)
-            .env("QUORATE_LOCK_TOKEN", token)
-            .process_group(0)
-            .spawn()
-            .with_context(|| program.to_string_lossy().into_owned())?;
+        // This process starts no other one from here on, so no other one inherits the connection.
+        fcntl(&connection, FcntlArg::F_SETFD(FdFlag::empty()))?;
+        let (program, args) = job.program_and_arguments();
+        let mut command = process::Command::new(program);
+        command.args(args).envs(env.iter().cloned()).process_group(0);
+        // Setting the group that it has anyway makes std use `fork` and `execvp`, as flock(1) does. The `posix_spawn`
+        // of glibc refuses scripts without `#!`, and leaves two signals ignored.
+        if getgid() == getegid() && setgid(getgid()).is_ok() {
+            command.gid(getgid().as_raw());
+        }
+        let child = command.spawn().map_err(|cause| NotStarted {
+            program: program.to_string_lossy().into_owned(),
+            cause,
+        })?;
+        let group = Pid::from_raw(child.id().cast_signed());
+        processes.add_group(group);
         let command = Self {
-            group: Pid::from_raw(i32::try_from(child.id())?),
+            group,
+            processes,
             terminal: File::open("/dev/tty").ok(),
             end: None,
+            forwarded: SigSet::empty(),
         };
         // In a pipeline, another program may need the terminal. The command then gets it when it reads from it.
         if io::stdin().is_terminal() && io::stdout().is_terminal() {
@@ -125,44 +114,57 @@ impl Command {
         Ok(command)
     }
 
-    /// Sends a signal to the process group of the command. If it is empty, nothing happens.
-    pub(super) fn send(&self, signal: Signal) {
-        let _ = killpg(self.group, signal);
-    }
-
-    /// Sends a signal to the process group of the command, and to all groups that the command has created.
-    pub(super) fn send_to_all(&self, signal: Signal) {
-        let mut groups = groups::of_descendants();
-        groups.insert(self.group);
-        for group in groups {
-            let _ = killpg(group, signal);
+    /// Sends a signal to the group of the command, or after the end of that group to its other groups. Sending it to
+    /// all at once would duplicate it, because a program such as timeout(1) forwards signals too.
+    pub(super) fn forward(&mut self, signal: Signal) {
+        if self.processes.has_group(self.group) {
+            self.forwarded.add(signal);
+            let _ = killpg(self.group, signal);
+        } else {
+            self.processes.send(signal);
         }
-    }
-
-    /// Returns whether all processes of the command have ended.
-    pub(super) fn is_gone(&self) -> bool {
-        self.end.is_some()
-            && killpg(self.group, None) == Err(Errno::ESRCH)
-            && groups::of_descendants().is_empty()
     }
 
     /// Collects the processes that have ended. Returns the signal that has stopped the command, if any.
     pub(super) fn reap(&mut self) -> Option<Signal> {
-        let flags = WaitPidFlag::WNOHANG | WaitPidFlag::WUNTRACED;
-        loop {
-            match waitpid(Pid::from_raw(-1), Some(flags)) {
-                Ok(WaitStatus::Exited(pid, code)) if pid == self.group => {
-                    // The code has eight bits.
-                    self.end = Some(End::Code(u8::try_from(code & 0xff).unwrap_or(u8::MAX)));
+        let mut stop = None;
+        while let Some((pid, status)) = next_child() {
+            if let Some(number) = status.stopping_signal() {
+                // After the end of the command, Ctrl-Z stops the rest of its group.
+                if pid == self.group || (self.end.is_some() && self.has_terminal()) {
+                    stop = Signal::try_from(number).ok();
                 }
-                Ok(WaitStatus::Signaled(pid, signal, _)) if pid == self.group => {
-                    self.end = Some(End::Signal(signal))
-                }
-                Ok(WaitStatus::Stopped(pid, signal)) if pid == self.group => return Some(signal),
-                Err(Errno::EINTR) => {}
-                Ok(WaitStatus::StillAlive) | Err(_) => return None,
-                Ok(_) => {}
+            } else if pid == self.group && self.end.is_none() {
+                self.end = End::of(status);
             }
+        }
+        stop
+    }
+
+    /// Returns how the command has ended, if none of its processes is left.
+    pub(super) fn check_end(&mut self) -> Option<End> {
+        let end = self.end?;
+        let had_group = self.processes.has_group(self.group);
+        self.processes.refresh();
+        if had_group && !self.processes.has_group(self.group) {
+            self.hand_over_signals(end);
+        }
+        self.processes.is_empty().then_some(end)
+    }
+
+    /// Passes on the signals that have reached only the group of the command, after that group has ended.
+    fn hand_over_signals(&self, end: End) {
+        if self.forwarded.contains(Signal::SIGTERM) {
+            self.processes.send(Signal::SIGTERM);
+        }
+        let had_terminal = self.has_terminal();
+        self.leave_foreground();
+        // A script that has called this process must get Ctrl-C too, or it would continue with its next line.
+        if let End::Signal(signal) = end
+            && had_terminal
+            && !self.forwarded.contains(signal)
+        {
+            let _ = killpg(getpgrp(), signal);
         }
     }
 
@@ -183,7 +185,7 @@ impl Command {
     }
 
     /// Takes the terminal back from the command.
-    pub(super) fn leave_foreground(&self) {
+    fn leave_foreground(&self) {
         if self.is_in_foreground(self.group) {
             self.set_foreground(getpgrp());
         }
@@ -204,13 +206,14 @@ impl Command {
     }
 
     /// Stops this process and its group too, so that a shell notices that the job has stopped. Returns when the shell
-    /// continues it.
-    pub(super) fn suspend(&self) {
+    /// continues it. `on_stopped` is called when the command no longer works, and this process still does.
+    pub(super) fn suspend(&self, on_stopped: impl FnOnce()) {
         self.leave_foreground();
         // Without a shell in the same session, no process would continue this one.
         if getsid(Some(getppid())) == getsid(None) {
             // Processes that ignore Ctrl-Z must not work while this one cannot watch the lease.
-            self.send_to_all(Signal::SIGSTOP);
+            self.processes.send(Signal::SIGSTOP);
+            on_stopped();
             let _ = killpg(getpgrp(), Signal::SIGSTOP);
         }
     }

@@ -1,6 +1,9 @@
 //! The lease of a lock that the agent holds, on the clock of this process.
 
-use super::{Lock, OnLost, millis};
+use super::job::{Job, OnLost};
+use super::millis;
+use super::plan::Plan;
+use crate::client::answers::Text;
 use nix::time::{ClockId, clock_gettime};
 use serde::Deserialize;
 
@@ -27,17 +30,14 @@ pub(super) fn now_ms() -> u64 {
 #[derive(Clone, Debug, Deserialize)]
 pub(super) struct Line {
     pub(super) event: String,
-    pub(super) token: String,
     /// End of the lease. Missing after the lock was lost.
     pub(super) deadline_ms: Option<u64>,
-    pub(super) reason: Option<String>,
-    pub(super) warning: Option<String>,
+    pub(super) reason: Option<Text>,
 }
 
 /// When the command has to end.
 #[derive(Clone, Debug)]
 pub(super) struct Lease {
-    pub(super) token: String,
     deadline_ms: u64,
     /// Time that the command needs between SIGTERM and its end. `None` if it continues after the loss of the lock.
     notice_ms: Option<u64>,
@@ -47,17 +47,16 @@ pub(super) struct Lease {
 }
 
 impl Lease {
-    pub(super) fn new(granted: &Line, args: &Lock) -> Self {
-        let notice_ms = match args.on_lost {
-            OnLost::Term => Some(millis(args.kill_after)),
+    pub(super) fn new(granted: &Line, job: &Job) -> Self {
+        let notice_ms = match job.on_lost {
+            OnLost::Term => Some(millis(job.kill_after())),
             OnLost::Kill => Some(0),
             OnLost::Ignore => None,
         };
         let mut lease = Self {
-            token: granted.token.clone(),
             deadline_ms: 0,
             notice_ms,
-            margin_ms: (millis(args.ttl) / 10).min(MAX_MARGIN_MS),
+            margin_ms: (millis(job.ttl) / 10).min(MAX_MARGIN_MS),
             stop: None,
         };
         lease.update(granted);
@@ -70,7 +69,7 @@ impl Lease {
             .deadline_ms
             .map_or(0, |deadline_ms| deadline_ms.max(self.deadline_ms));
         if matches!(&*line.event, "stop" | "lost") {
-            let reason = line.reason.as_deref().unwrap_or("lost");
+            let reason = line.reason.as_ref().map_or("lost".to_owned(), Text::to_string);
             self.stop.get_or_insert_with(|| reason.replace('_', " "));
         }
     }
@@ -86,20 +85,14 @@ impl Lease {
 
     /// Returns whether the command has to be stopped now.
     pub(super) fn must_stop(&self, now_ms: u64) -> bool {
-        self.notice_ms.is_some() && (self.stop.is_some() || self.stop_at() <= now_ms)
+        self.notice_ms.is_some() && (self.stop.is_some() || self.plan().next_at() <= now_ms)
     }
 
-    /// Returns when the command has to be stopped, unless the lease is renewed.
-    pub(super) fn stop_at(&self) -> u64 {
-        let notice_ms = self.notice_ms.map(|notice| self.kill_at().saturating_sub(notice));
-        notice_ms.unwrap_or(u64::MAX)
-    }
-
-    /// Returns when the command must have ended.
-    pub(super) fn kill_at(&self) -> u64 {
+    /// Returns how the command is stopped, unless the lease is renewed.
+    pub(super) fn plan(&self) -> Plan {
         match self.notice_ms {
-            Some(_) => self.deadline_ms.saturating_sub(self.margin_ms),
-            None => u64::MAX,
+            Some(notice_ms) => Plan::new(self.deadline_ms.saturating_sub(self.margin_ms), notice_ms),
+            None => Plan::new(u64::MAX, 0),
         }
     }
 }

@@ -1,128 +1,175 @@
-//! Stops the command before its lease can end.
+//! Stops the command before its lease can end, and otherwise waits for all of its processes.
 
-use super::command::{Command, End, Signals};
-use super::lease::{Lease, Line, now_ms};
-use super::{Lock, OnLost, millis};
-use crate::client::{Client, Lines, Problem};
+use super::Held;
+use super::command::{Command, End};
+use super::lease::{Line, now_ms};
+use super::plan::Plan;
+use super::signals::Signals;
+use super::watchdog::Watchdog;
+use crate::client::Problem;
 use crate::output::note;
 use core::future::pending;
-use nix::sys::signal::Signal;
-use std::os::fd::OwnedFd;
+use nix::sys::signal::{SigSet, Signal};
+use std::thread;
 use std::time::Duration;
 
-/// How often to look for remaining processes of the command. Not all of them report their end to this process.
-const POLL_MS: u64 = 10;
-/// Timers stand still while the machine is suspended. So no timer is longer.
-const MAX_SLEEP_MS: u64 = 1000;
+/// Time after the end of the command at which its remaining processes are reported, in milliseconds.
+const PATIENCE_MS: u64 = 5000;
+/// Maximum number of processes in that report.
+const MAX_NAMES: usize = 5;
 /// Maximum time to wait for an answer of the agent before a stopped command continues.
 const ANSWER: Duration = Duration::from_secs(1);
 
+/// The reason for the loss of a lock that the watchdog has ended.
+const PAUSED: &str = "this process was paused for too long";
+
 /// How the command has ended.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Outcome {
-    pub(super) command: End,
+pub(crate) struct Outcome {
+    pub(crate) command: End,
     /// Whether the command had to stop because of its lock.
-    pub(super) lost: bool,
+    pub(crate) lost: bool,
     /// Whether the command may have run beyond the last known deadline.
-    pub(super) late: bool,
+    pub(crate) late: bool,
 }
 
 /// Watches the command and its lease.
-#[derive(Debug)]
-pub(super) struct Supervisor {
-    client: Client,
+pub(super) struct Supervisor<'a, 'job> {
+    held: &'a mut Held<'job>,
     command: Command,
-    lease: Lease,
-    /// Reports of the agent. `None` after its end.
-    lines: Option<Lines>,
     signals: Signals,
-    kill_after_ms: u64,
-    on_lost: OnLost,
-    lost: bool,
-    /// When the processes of the command get SIGKILL, after SIGTERM was sent.
-    kill_at: Option<u64>,
+    /// `None` with `--on-lost ignore`.
+    watchdog: Option<Watchdog>,
+    /// The plan that has begun, after the loss of the lock.
+    stopping: Option<Plan>,
+    /// When the command has ended or began to be stopped.
+    ending_since: Option<u64>,
+    has_reported: bool,
 }
 
-impl Supervisor {
-    /// Starts the command, which inherits `connection`.
-    pub(super) fn start(
-        args: &Lock,
-        client: Client,
-        lease: Lease,
-        lines: Lines,
-        connection: OwnedFd,
-    ) -> anyhow::Result<Self> {
-        // A signal that arrives earlier ends this process, and so releases the lock.
-        let signals = Signals::new()?;
-        Ok(Self {
-            command: Command::spawn(&args.command, &args.key, &lease.token, connection)?,
-            client,
-            lease,
-            lines: Some(lines),
+impl<'a, 'job> Supervisor<'a, 'job> {
+    pub(super) fn new(
+        held: &'a mut Held<'job>,
+        command: Command,
+        signals: Signals,
+        watchdog: Option<Watchdog>,
+    ) -> Self {
+        Self {
+            held,
+            command,
             signals,
-            kill_after_ms: millis(args.kill_after),
-            on_lost: args.on_lost,
-            lost: false,
-            kill_at: None,
-        })
+            watchdog,
+            stopping: None,
+            ending_since: None,
+            has_reported: false,
+        }
     }
 
     /// Returns when no process of the command is left.
-    pub(super) async fn run(&mut self) -> anyhow::Result<Outcome> {
-        loop {
+    pub(super) async fn run(mut self) -> Outcome {
+        let end = loop {
             if let Some(signal) = self.command.reap() {
                 self.pause(signal).await;
             }
-            if let Some(end) = self.command.end.filter(|_| self.command.is_gone()) {
-                self.command.leave_foreground();
-                let lost = self.lost;
-                // A write can block, so it has to wait until the command has ended.
-                if lost {
-                    let reason = self.lease.stop.as_deref().unwrap_or("its lease was not renewed");
-                    note(format_args!(
-                        "quorate: stopped the command, because the lock is lost: {reason}"
-                    ));
-                }
-                return Ok(Outcome {
-                    command: end,
-                    lost,
-                    late: self.lease.kill_at() <= now_ms(),
-                });
+            if let Some(end) = self.command.check_end() {
+                break end;
             }
+            self.instruct_watchdog();
             self.stop_if_due();
+            self.report_remaining();
             self.wait().await;
+        };
+        if let Some(watchdog) = &mut self.watchdog {
+            watchdog.dismiss();
+        }
+        let was_paused = self.stopping.is_none() && self.was_paused();
+        let lost = self.stopping.is_some() || was_paused;
+        let late = self.held.lease.plan().kill_at <= now_ms();
+        // A write can block, so it has to wait until the command has ended.
+        if lost {
+            let reason = match &self.held.lease.stop {
+                _ if was_paused => PAUSED,
+                Some(reason) => reason,
+                None => "its lease was not renewed",
+            };
+            note(format_args!(
+                "quorate: stopped the command, because the lock is lost: {reason}"
+            ));
+        }
+        Outcome {
+            command: end,
+            lost,
+            late,
         }
     }
 
-    /// Stops the command if its lease is about to end, or the rest of its processes if the command itself has ended.
+    fn plan(&self) -> Plan {
+        self.stopping.unwrap_or_else(|| self.held.lease.plan())
+    }
+
+    fn was_paused(&self) -> bool {
+        self.watchdog.as_ref().is_some_and(Watchdog::may_have_acted)
+    }
+
+    fn instruct_watchdog(&mut self) {
+        let plan = self.plan();
+        if let Some(watchdog) = &mut self.watchdog {
+            watchdog.instruct(plan, &self.command.processes, false);
+        }
+    }
+
+    /// Stops the command if its lease is about to end.
     fn stop_if_due(&mut self) {
         let now = now_ms();
-        if !self.lost && self.lease.must_stop(now) {
-            self.lost = true;
-            // After the end of the lease, a paused command must not continue, not even to handle SIGTERM.
-            if self.on_lost == OnLost::Kill || self.lease.kill_at() <= now {
-                self.kill_at = Some(now);
+        if self.stopping.is_none() && !self.held.lease.must_stop(now) {
+            if !self.was_paused() {
+                return;
             }
+            self.held.lease.stop = Some(PAUSED.to_owned());
         }
-        if self.kill_at.is_none() && (self.lost || self.command.end.is_some()) {
-            self.kill_at = Some(now + self.kill_after_ms);
-            self.command.send_to_all(Signal::SIGTERM);
-            // A stopped process handles the signal only after it was continued.
-            self.command.send_to_all(Signal::SIGCONT);
+        let mut plan = self.plan();
+        plan.begin(now);
+        // The agent can report at any time that the lease has ended.
+        plan.kill_at = plan.kill_at.min(self.held.lease.plan().kill_at);
+        plan.enforce(now, &self.command.processes);
+        self.stopping = Some(plan);
+        self.ending_since.get_or_insert(now);
+        self.instruct_watchdog();
+    }
+
+    /// Says why the lock stays held, if processes remain for long after the end of the command.
+    fn report_remaining(&mut self) {
+        if self.command.end.is_none() {
+            return;
         }
-        if self.kill_at.is_some_and(|at| at.min(self.lease.kill_at()) <= now) {
-            self.command.send_to_all(Signal::SIGKILL);
+        let since = *self.ending_since.get_or_insert_with(now_ms);
+        let is_silent = self.has_reported || self.held.job.quiet || self.stopping.is_some();
+        if is_silent || now_ms().saturating_sub(since) < PATIENCE_MS {
+            return;
         }
+        self.has_reported = true;
+        let mut names = self.command.processes.names();
+        if names.is_empty() || names.len() > MAX_NAMES {
+            names.truncate(MAX_NAMES);
+            names.push("..".to_owned());
+        }
+        let text = format!(
+            "quorate: the command has ended; waits for its remaining processes, and keeps {:?}: {}",
+            self.held.job.key,
+            names.join(", ")
+        );
+        // The supervision must continue if the write blocks, or if a terminal forbids output from the background.
+        let _ = thread::Builder::new().spawn(|| {
+            let _ = SigSet::from(Signal::SIGTTOU).thread_block();
+            note(text);
+        });
     }
 
     /// Waits until there may be something to do.
     async fn wait(&mut self) {
-        let sleep_ms = match self.kill_at {
-            Some(_) => POLL_MS,
-            None => self.lease.stop_at().saturating_sub(now_ms()).min(MAX_SLEEP_MS),
-        };
+        let sleep = self.plan().sleep(now_ms(), self.ending_since);
         let line = async {
-            match &mut self.lines {
+            match &mut self.held.lines {
                 Some(lines) => lines.next::<Line>().await,
                 None => pending().await,
             }
@@ -130,26 +177,26 @@ impl Supervisor {
         tokio::select! {
             signal = self.signals.next() => {
                 if let Some(signal) = signal {
-                    self.command.send(signal);
+                    self.command.forward(signal);
                 }
             }
             line = line => match line {
-                Ok(Some(line)) => self.lease.update(&line),
+                Ok(Some(line)) => self.held.lease.update(&line),
                 // The agent has ended or was stopped, and the lease ends at its last deadline.
-                Ok(None) | Err(_) => self.lines = None,
+                Ok(None) | Err(_) => self.held.lines = None,
             },
-            () = tokio::time::sleep(Duration::from_millis(sleep_ms)) => {}
+            () = tokio::time::sleep(sleep) => {}
         }
     }
 
     /// Asks the agent for the state of the lock.
     async fn refresh(&mut self) {
-        let path = format!("/v1/leases/{}?now_ms={}", self.lease.token, now_ms());
-        let line = tokio::time::timeout(ANSWER, self.client.get::<Line>(&path)).await;
-        match line {
-            Ok(Ok(line)) => self.lease.update(&line),
+        let held = &mut *self.held;
+        let path = format!("{}&now_ms={}", held.lease_path, now_ms());
+        match tokio::time::timeout(ANSWER, held.job.client.get::<Line>(&path)).await {
+            Ok(Ok(line)) => held.lease.update(&line),
             // The agent has released the lock. Without an answer, the last deadline counts.
-            Ok(Err(error)) if error.is::<Problem>() => self.lease.stop = Some(format!("{error:#}")),
+            Ok(Err(error)) if error.is::<Problem>() => held.lease.stop = Some(format!("{error:#}")),
             _ => {}
         }
     }
@@ -163,14 +210,20 @@ impl Supervisor {
         // The command has used the terminal before it was given to it.
         let needs_terminal = matches!(signal, Signal::SIGTTIN | Signal::SIGTTOU);
         if !(needs_terminal && self.command.enter_foreground()) {
-            self.command.suspend();
+            let plan = self.plan();
+            self.command.suspend(|| {
+                if let Some(watchdog) = &mut self.watchdog {
+                    watchdog.instruct(plan, &self.command.processes, true);
+                }
+            });
             // The lock may have been lost in the meantime. Then `stop_if_due` ends the command.
             self.refresh().await;
-            if self.lease.must_stop(now_ms()) {
+            if self.held.lease.must_stop(now_ms()) {
                 return;
             }
+            self.instruct_watchdog();
             self.command.enter_foreground();
         }
-        self.command.send_to_all(Signal::SIGCONT);
+        self.command.processes.send(Signal::SIGCONT);
     }
 }

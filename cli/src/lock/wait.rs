@@ -8,7 +8,7 @@ use core::future::pending;
 use core::time::Duration;
 
 /// Time after which the command says why it waits.
-const PATIENCE: Duration = Duration::from_secs(1);
+pub(super) const PATIENCE: Duration = Duration::from_secs(1);
 
 /// Prints why the lock is not granted, if it is not granted soon. Never returns.
 pub(super) async fn report(client: &Client, path: &str, key: &str) -> Infallible {
@@ -55,4 +55,19 @@ async fn report_holder(client: &Client, path: &str, key: &str) {
             "quorate: waits for {key:?}: the cluster does not answer yet"
         )),
     }
+}
+
+/// Returns a sentence about a lock that was refused, with its holder if it still has one.
+pub(super) async fn describe_refusal(client: &Client, path: &str, key: &str) -> Option<String> {
+    let info = tokio::time::timeout(PATIENCE, client.get::<LockInfo>(path)).await;
+    let holders = info.ok()?.ok()?.holders;
+    let holder = holders.first()?;
+    let others = match holders.len() - 1 {
+        0 => String::new(),
+        count => format!(", and by {count} more"),
+    };
+    Some(format!(
+        "{key:?} is held by {holder} for {}{others}",
+        holder.age()
+    ))
 }

@@ -100,9 +100,9 @@ fn each_exit_code_has_its_cause() {
         ),
         (code(&mut agent.lock(&["k"])), 64, "no command"),
         (
-            code(&mut agent.lock(&["--ttl", "5s", "k", "--", "true"])),
+            code(&mut agent.lock(&["--ttl", "5s", "--kill-after", "2s", "k", "--", "true"])),
             64,
-            "a ttl that is too short",
+            "a ttl that is too short for --kill-after",
         ),
         (code(&mut agent.lock(&["", "--", "true"])), 64, "an empty key"),
         (code(&mut nobody), 69, "no agent"),
@@ -124,48 +124,6 @@ fn each_exit_code_has_its_cause() {
     }
     send_signal("TERM", holder.id().to_string());
     holder.wait().expect("it ends");
-}
-
-#[test]
-fn killed_supervisor_leaves_lock_to_its_command() {
-    let folder = Folder::new();
-    let agent = Agent::dev(&folder);
-    let pid = folder.path("pid");
-    let script = format!(
-        "echo $$ > {0}.tmp; mv {0}.tmp {0}; exec sleep 1000",
-        pid.display()
-    );
-    let mut holder = agent
-        .lock(&["k", "--", "sh", "-c", &script])
-        .spawn()
-        .expect("a holder");
-    wait_until("the command runs", || pid.exists());
-    send_signal("KILL", holder.id().to_string());
-    holder.wait().expect("it ends");
-    // The command still has the connection, so the lock is renewed.
-    std::thread::sleep(std::time::Duration::from_secs(2));
-    assert_eq!(agent.count("k", "holders"), 1);
-    let pid = std::fs::read_to_string(pid).expect("written").trim().to_owned();
-    send_signal("KILL", pid);
-    wait_until("the lock is free", || agent.count("k", "holders") == 0);
-}
-
-#[test]
-fn rest_of_command_ends_before_release() {
-    let folder = Folder::new();
-    let agent = Agent::dev(&folder);
-    let file = folder.path("alive");
-    // The shell ends at once. Its child ignores SIGTERM, and writes until it is killed.
-    let script = format!(
-        "(trap '' TERM; while :; do date +%s%N > {0}; sleep 0.01; done) & while ! test -e {0}; do sleep 0.01; done; exit 3",
-        file.display()
-    );
-    let args = ["--kill-after", "300ms", "k", "--", "sh", "-c", &script];
-    assert_eq!(code(&mut agent.lock(&args)), 3);
-    let last = std::fs::read_to_string(&file).expect("it has written");
-    std::thread::sleep(std::time::Duration::from_millis(200));
-    assert_eq!(std::fs::read_to_string(&file).expect("it has written"), last);
-    assert_eq!(agent.count("k", "holders"), 0);
 }
 
 #[test]

@@ -60,8 +60,10 @@ fn matches(documented: &str, line: &str) -> bool {
     rest.is_some_and(|rest| rest.ends_with(end))
 }
 
+/// Returns the tokens and secrets in a line.
 fn tokens(line: &str) -> impl Iterator<Item = &str> {
-    let values = line.split("\"token\":\"").skip(1);
+    let names = ["\"token\":\"", "\"secret\":\""].into_iter();
+    let values = names.flat_map(move |name| line.split(name).skip(1));
     values.filter_map(|rest| rest.split('"').next())
 }
 

@@ -1,9 +1,10 @@
 //! Two commands never run under one lock, whatever ends the first one.
 
 use crate::agent::{Agent, Folder, TIMEOUT, quorate, send_signal, wait_until};
+use crate::connection::hold;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::TcpStream;
+use std::net::{Shutdown, TcpStream};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::thread;
@@ -12,9 +13,17 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 const TTL: Duration = Duration::from_secs(6);
 
 /// Ignores SIGTERM, and has a child that writes the time every 10 ms and ignores SIGTERM too. The first line of the
-/// file is the process group.
+/// file is the process group. After SIGUSR1 and SIGUSR2, it closes one or both directions of the sockets that it has.
 const SCRIPT: &str = r#"
 trap '' TERM
+shut_down() { python3 -c "
+import os, socket
+for fd in range(3, 64):
+    if os.path.exists(f'/dev/fd/{fd}') and os.stat(fd).st_mode >> 12 == 12:
+        socket.socket(fileno=fd).shutdown(socket.$1)
+        open('$0.shut', 'w')"; }
+trap 'shut_down SHUT_WR' USR1
+trap 'shut_down SHUT_RDWR' USR2
 echo $$ >> "$0"
 (exec 9<> <(:); while :; do echo "$EPOCHREALTIME" >> "$0"; read -rt 0.01 -u 9; done) &
 while :; do wait; done
@@ -31,6 +40,14 @@ impl Cluster {
     /// Starts the agents with these commands, which add a subcommand. The node of each one binds to its address.
     fn start(command: impl Fn() -> Command, hosts: [&str; 3]) -> Self {
         let folder = Folder::new();
+        Self {
+            agents: Self::start_agents(&folder, command, hosts),
+            folder,
+            token: "5a".repeat(32),
+        }
+    }
+
+    fn start_agents(folder: &Folder, command: impl Fn() -> Command, hosts: [&str; 3]) -> [Agent; 3] {
         let [key, token] = ["key", "token"].map(|name| {
             let path = folder.path(name);
             fs::write(&path, "5a".repeat(32)).expect("a file");
@@ -58,11 +75,7 @@ impl Cluster {
         let seed = first.addr_after("node at ");
         let agents = [first, start(1, &["--seed", &seed]), start(2, &["--seed", &seed])];
         agents.iter().for_each(Agent::wait_until_ready);
-        Self {
-            agents,
-            folder,
-            token: "5a".repeat(32),
-        }
+        agents
     }
 
     pub(crate) fn on_loopback() -> Self {
@@ -142,6 +155,29 @@ fn hand_over(cluster: &mut Cluster, end: impl FnOnce(&mut Cluster, &Child, &str)
     first.wait().expect("it has ended");
     let last = lines().lines().last().map(micros).expect("it has written");
     (last, micros(&fs::read_to_string(&new).expect("it has written")))
+}
+
+/// The command calls `shutdown` on the connection that it has inherited, and works for longer than a lease.
+fn shut_down_inherited(signal: &str) -> Writes {
+    hand_over(&mut Cluster::on_loopback(), |cluster, _, group| {
+        send_signal(signal, group.to_owned());
+        wait_until("the shutdown", || cluster.folder.path("old.shut").exists());
+        thread::sleep(TTL);
+        revoke(&cluster.agents[1]);
+    })
+}
+
+/// A client on the Unix socket that closes its sending side, and works for longer than a lease.
+fn half_close(cluster: &Cluster) -> Writes {
+    let file = cluster.folder.path("new");
+    let (stream, _) = hold(&cluster.agents[0], "k", TTL);
+    let next = start_next(cluster, &file);
+    stream.shutdown(Shutdown::Write).expect("a socket");
+    thread::sleep(TTL);
+    let last = now();
+    drop(stream);
+    wait_for(next);
+    (last, micros(&fs::read_to_string(&file).expect("it has written")))
 }
 
 /// A client over TCP that writes as long as its lease lasts, because it does not notice the end of its connection.
@@ -243,7 +279,7 @@ fn cut_off() -> Option<Writes> {
     Some(hand_over(&mut cluster, cut))
 }
 
-fn revoke(agent: &Agent) {
+pub(crate) fn revoke(agent: &Agent) {
     let info = agent.request("GET", "/v1/locks/k", "");
     let token = info
         .split("\"token\":\"")
@@ -256,7 +292,7 @@ fn revoke(agent: &Agent) {
 #[test]
 fn next_command_never_overlaps_the_one_before() {
     type Case = fn() -> Writes;
-    let cases: [(&str, Case); 6] = [
+    let cases: [(&str, Case); 12] = [
         ("the agent is killed", || {
             hand_over(&mut Cluster::on_loopback(), |cluster, _, _| {
                 cluster.agents[0].signal("KILL")
@@ -280,12 +316,42 @@ fn next_command_never_overlaps_the_one_before() {
             })
         }),
         ("`quorate lock` is killed", || {
-            hand_over(&mut Cluster::on_loopback(), |_, first, group| {
-                send_signal("KILL", first.id().to_string());
-                // The command still runs, and the lock is held for it.
-                thread::sleep(TTL * 2);
-                send_signal("KILL", format!("-{group}"));
+            hand_over(&mut Cluster::on_loopback(), |_, first, _| {
+                send_signal("KILL", first.id().to_string())
             })
+        }),
+        ("`quorate lock` and its agent are killed", || {
+            hand_over(&mut Cluster::on_loopback(), |cluster, first, _| {
+                cluster.agents[0].signal("KILL");
+                send_signal("KILL", first.id().to_string());
+            })
+        }),
+        ("`quorate lock` is paused, lock revoked", || {
+            hand_over(&mut Cluster::on_loopback(), |cluster, first, _| {
+                send_signal("STOP", first.id().to_string());
+                revoke(&cluster.agents[1]);
+                wait_until("the next command runs", || cluster.folder.path("new").exists());
+                thread::sleep(Duration::from_millis(200));
+                send_signal("CONT", first.id().to_string());
+            })
+        }),
+        ("all agents are killed and started again", || {
+            hand_over(&mut Cluster::on_loopback(), |cluster, _, _| {
+                for agent in &mut cluster.agents {
+                    agent.child.kill().expect("it runs");
+                    agent.child.wait().expect("it ends");
+                }
+                cluster.agents = Cluster::start_agents(&cluster.folder, quorate, ["127.0.0.1"; 3]);
+            })
+        }),
+        ("the command half-closes its socket", || {
+            shut_down_inherited("USR1")
+        }),
+        ("the command shuts its socket down", || {
+            shut_down_inherited("USR2")
+        }),
+        ("a client half-closes its socket", || {
+            half_close(&Cluster::on_loopback())
         }),
         ("the connection of a TCP client is reset", || {
             reset_connection(&Cluster::on_loopback())

@@ -5,7 +5,10 @@ mod access;
 mod agent;
 mod arguments;
 mod command;
+mod connection;
 mod document;
+#[cfg(target_os = "linux")]
+mod flock;
 mod handover;
 mod inspect;
 mod load;
@@ -13,3 +16,6 @@ mod loss;
 mod release;
 mod restart;
 mod scaling;
+#[cfg(target_os = "linux")]
+mod supervision;
+mod waiting;

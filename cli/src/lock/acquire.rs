@@ -1,0 +1,198 @@
+//! Waits for a lock, also through a restart of the agent.
+
+use super::held::Held;
+use super::job::Job;
+use super::lease::{Lease, Line, now_ms};
+use super::signals::{Signals, is_init};
+use super::{millis, wait};
+use crate::client::answers::Text;
+use crate::client::{self, Lines, NoAgent, Problem};
+use crate::output::note;
+use anyhow::{Context as _, bail, ensure};
+use bytes::Bytes;
+use core::fmt;
+use hyper::Method;
+use nix::sys::signal::Signal;
+use serde::Deserialize;
+use serde_json::Value;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::os::unix::net::UnixStream;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// Maximum time for an answer of the agent, besides the time in the queue. It may have to wait for a quorum.
+const ANSWER: Duration = Duration::from_secs(15);
+const NO_ANSWER: &str = "the agent has not answered in time: check whether it is paused";
+/// Time between two attempts to reach the agent, in milliseconds.
+const RETRY_MS: u64 = 200;
+/// Number of leases in a row that are too short for the command, after which the command is not started.
+const MAX_SHORT_LEASES: u32 = 5;
+
+/// The error that a signal has ended the wait.
+#[derive(Debug)]
+pub(super) struct Interrupted(pub(super) Signal);
+
+impl fmt::Display for Interrupted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} has ended the wait", self.0)
+    }
+}
+
+impl core::error::Error for Interrupted {}
+
+/// The fields that only the first line about a lock has.
+#[derive(Deserialize)]
+struct Grant {
+    token: String,
+    secret: String,
+    warning: Option<Text>,
+}
+
+/// Takes the lock of a job, and waits at most for `wait`. `fields` is an object with further fields of the request.
+///
+/// # Errors
+/// A [`Problem`] if the agent has refused the request.
+pub(crate) async fn acquire(job: &Job, fields: Value, wait: Option<Duration>) -> anyhow::Result<Held<'_>> {
+    if !is_init() {
+        // Without handlers, a signal ends this process, and so its request.
+        return ask_until_answered(job, &fields, wait).await;
+    }
+    let mut signals = Signals::new()?;
+    let mut held = tokio::select! {
+        biased;
+        signal = signals.fatal() => return Err(Interrupted(signal).into()),
+        held = ask_until_answered(job, &fields, wait) => held?,
+    };
+    held.signals = Some(signals);
+    Ok(held)
+}
+
+async fn ask_until_answered<'a>(
+    job: &'a Job,
+    fields: &Value,
+    wait: Option<Duration>,
+) -> anyhow::Result<Held<'a>> {
+    let began = now_ms();
+    let left_ms = || wait.map(|wait| millis(wait).saturating_sub(now_ms().saturating_sub(began)));
+    let mut has_reached_agent = false;
+    let mut has_reported = false;
+    loop {
+        let error = match job.client.connect() {
+            Ok(stream) => {
+                has_reached_agent = true;
+                match ask(job, stream, fields, left_ms()).await {
+                    Ok(held) => return Ok(held),
+                    Err(error) => error,
+                }
+            }
+            Err(error) => error,
+        };
+        // Without any agent and without a limit, a wrong path would make the command wait forever.
+        let may_wait = left_ms().map_or(has_reached_agent, |left_ms| left_ms > 0);
+        if !may_wait || !is_restart(&error) {
+            return Err(error);
+        }
+        if !job.quiet && !has_reported && now_ms().saturating_sub(began) >= millis(wait::PATIENCE) {
+            has_reported = true;
+            note(format_args!("quorate: waits for {:?}: {error:#}", job.key));
+        }
+        sleep(Duration::from_millis(
+            left_ms().map_or(RETRY_MS, |left| left.min(RETRY_MS)),
+        ))
+        .await;
+    }
+}
+
+/// Returns whether an error can come from a restart of the agent.
+fn is_restart(error: &anyhow::Error) -> bool {
+    error.is::<NoAgent>() || error.is::<hyper::Error>() || Problem::kind_of(error) == Some("leaving")
+}
+
+/// Requests the lock on this connection.
+async fn ask<'a>(
+    job: &'a Job,
+    stream: UnixStream,
+    fields: &Value,
+    wait_ms: Option<u64>,
+) -> anyhow::Result<Held<'a>> {
+    let connection = stream.as_fd().try_clone_to_owned()?;
+    let path = job.path();
+    let body = serde_json::to_vec(&job.request(fields.clone(), wait_ms))?;
+    let limit = wait_ms.map(|wait| Duration::from_millis(wait) + ANSWER);
+    let response = tokio::select! {
+        response = client::send(stream, Method::POST, &path, body.into()) => response?,
+        never = wait::report(&job.client, &path, &job.key), if !job.quiet => match never {},
+        () = sleep(limit.unwrap_or_default()), if limit.is_some() => bail!(NO_ANSWER),
+    };
+    let mut lines = Lines::new(response);
+    let granted: Value = next_line(job, &mut lines).await?;
+    let (grant, line) = (Grant::deserialize(&granted)?, Line::deserialize(&granted)?);
+    // The command may paste the token into a query or a script.
+    let token: u64 = (grant.token.parse().ok()).context("the agent has sent a token that is not a number")?;
+    if let Some(warning) = &grant.warning
+        && !job.quiet
+    {
+        note(format_args!("quorate: {warning}"));
+    }
+    let lease_path = format!("/v1/leases/{token}?secret={}", client::encode(&grant.secret));
+    let inherited = timeout(ANSWER, connect_for_command(job, &lease_path)).await;
+    let inherited = inherited.ok().context(NO_ANSWER)??;
+    let mut lease = Lease::new(&line, job);
+    await_long_lease(job, &mut lease, &mut lines).await?;
+    Ok(Held {
+        job,
+        granted,
+        token,
+        lease,
+        lease_path,
+        lines: Some(lines),
+        connection,
+        inherited: Some(inherited),
+        signals: None,
+    })
+}
+
+async fn next_line<T: serde::de::DeserializeOwned>(job: &Job, lines: &mut Lines) -> anyhow::Result<T> {
+    let line = timeout(job.ttl.max(ANSWER), lines.next()).await;
+    let line = line.ok().context(NO_ANSWER)??;
+    line.ok_or_else(|| NoAgent("the agent has ended".to_owned()).into())
+}
+
+fn lost_before_start() -> anyhow::Error {
+    NoAgent("the lock was lost before the command has started".to_owned()).into()
+}
+
+/// Opens the connection that the command inherits. It holds the lock, and can do nothing else.
+async fn connect_for_command(job: &Job, lease_path: &str) -> anyhow::Result<OwnedFd> {
+    let stream = job.client.connect()?;
+    let connection = stream.as_fd().try_clone_to_owned()?;
+    match client::send(stream, Method::POST, lease_path, Bytes::new()).await {
+        // Dropping the response closes only the sending side, which is no release.
+        Ok(_) => Ok(connection),
+        Err(error) if Problem::kind_of(&error) == Some("not-found") => Err(lost_before_start()),
+        Err(error) => Err(error),
+    }
+}
+
+/// Waits for a lease that leaves enough time to stop the command. The first lease after a wait is short, and with a
+/// witness no lease is longer than the `max_ttl` of the coordinator.
+async fn await_long_lease(job: &Job, lease: &mut Lease, lines: &mut Lines) -> anyhow::Result<()> {
+    let mut short_leases = 0;
+    loop {
+        let (left, needed) = lease.left_and_needed(now_ms());
+        if left >= needed {
+            return Ok(());
+        }
+        // Lines whose deadline has passed have piled up while this process was paused.
+        short_leases += u32::from(left > 0);
+        ensure!(
+            short_leases < MAX_SHORT_LEASES,
+            "the cluster gives leases of only {left} ms, and the command needs {needed} ms: lower --kill-after, or raise max_ttl on all replicas"
+        );
+        let line: Line = next_line(job, lines).await?;
+        if line.deadline_ms.is_none() || line.event == "stop" {
+            return Err(lost_before_start());
+        }
+        lease.update(&line);
+    }
+}

@@ -1,0 +1,120 @@
+//! A lock that the agent holds for a command.
+
+use super::LOST;
+use super::command::{Command, End};
+use super::job::{Job, OnLost};
+use super::lease::{Lease, now_ms};
+use super::processes::Processes;
+use super::signals::Signals;
+use super::supervisor::{Outcome, Supervisor};
+use super::watchdog::Watchdog;
+use crate::client::{self, Lines, Problem};
+use crate::output::note;
+use anyhow::{Context as _, ensure};
+use bytes::Bytes;
+use hyper::Method;
+use quorate::ReleaseError;
+use serde::Deserialize;
+use std::os::fd::OwnedFd;
+use std::time::Duration;
+
+/// Maximum time for the answer to a release. Without a quorum, the agent answers after its `message_timeout` (5 s).
+const RELEASE: Duration = Duration::from_secs(7);
+
+/// The answer of the agent to a release.
+#[derive(Deserialize)]
+struct Released {
+    confirmed: bool,
+}
+
+/// A lock that is held. Dropping it closes its connections, which releases the lock without a confirmation.
+pub(crate) struct Held<'a> {
+    pub(super) job: &'a Job,
+    /// The first line of the agent.
+    #[allow(dead_code)]
+    pub(crate) granted: serde_json::Value,
+    pub(super) token: u64,
+    pub(super) lease: Lease,
+    /// The path of the lease, with its secret as the query.
+    pub(super) lease_path: String,
+    /// Reports of the agent. `None` after its end.
+    pub(super) lines: Option<Lines>,
+    /// The connection on which the reports arrive.
+    pub(super) connection: OwnedFd,
+    /// The connection for the command, until it has started.
+    pub(super) inherited: Option<OwnedFd>,
+    /// The handlers of signals, if they were needed during the wait.
+    pub(super) signals: Option<Signals>,
+}
+
+impl Held<'_> {
+    /// Runs the command with these further variables, and returns when none of its processes is left.
+    ///
+    /// # Errors
+    /// The command has not started, and the lock was released.
+    pub(crate) async fn run(&mut self, env: &[(&str, String)]) -> anyhow::Result<Outcome> {
+        let signals = self.signals.take().map_or_else(Signals::new, Ok)?;
+        let mut watchdog = match self.job.on_lost {
+            OnLost::Ignore => None,
+            OnLost::Term | OnLost::Kill => {
+                let connection = self.connection.try_clone()?;
+                Some(Watchdog::start(&self.job.client, &self.lease_path, connection)?)
+            }
+        };
+        match self.spawn(env, watchdog.as_mut()) {
+            Ok(command) => Ok(Supervisor::new(self, command, signals, watchdog).run().await),
+            Err(error) => {
+                if let Some(watchdog) = &mut watchdog {
+                    watchdog.dismiss();
+                }
+                let _ = self.delete("").await;
+                Err(error)
+            }
+        }
+    }
+
+    fn spawn(&mut self, env: &[(&str, String)], watchdog: Option<&mut Watchdog>) -> anyhow::Result<Command> {
+        let connection = self.inherited.take().context("the command has run already")?;
+        let processes = Processes::new(&connection);
+        // The first order comes before the command, so that the command never runs without it.
+        if let Some(watchdog) = watchdog {
+            watchdog.instruct(self.lease.plan(), &processes, false);
+        }
+        let lock = [
+            ("QUORATE_LOCK_KEY", self.job.key.clone()),
+            ("QUORATE_LOCK_TOKEN", self.token.to_string()),
+        ];
+        ensure!(
+            !self.lease.must_stop(now_ms()),
+            "the lock was lost before the command has started"
+        );
+        Command::spawn(self.job, &[&lock, env].concat(), connection, processes)
+    }
+
+    /// Sends the release. Returns `None` if the agent does not answer in time.
+    async fn delete(&self, query: &str) -> Option<anyhow::Result<Bytes>> {
+        let path = format!("{}{query}", self.lease_path);
+        let answer = self.job.client.read(Method::DELETE, &path);
+        tokio::time::timeout(RELEASE, answer).await.ok()
+    }
+
+    /// Releases the lock, and returns how this process ends. `query` is empty, or has further parameters after a `&`.
+    pub(crate) async fn release(self, outcome: Outcome, query: &str) -> End {
+        // If the agent has ended, the lock is free when its lease ends.
+        let lost = match self.delete(query).await {
+            Some(Ok(answer)) => {
+                if let Ok(Released { confirmed: false }) = client::parse(&answer) {
+                    note(format_args!("quorate: {}", ReleaseError::Unconfirmed));
+                }
+                false
+            }
+            Some(Err(error)) if Problem::kind_of(&error) == Some("lost") => true,
+            // The agent does not answer, or has forgotten the lease.
+            _ => outcome.late,
+        };
+        if self.job.on_lost != OnLost::Ignore && (outcome.lost || lost) {
+            return End::Code(LOST);
+        }
+        outcome.command
+    }
+}

@@ -1,0 +1,87 @@
+//! A command that runs under a lock, and its flags.
+
+use super::lease::now_ms;
+use super::millis;
+use crate::client::{self, Client};
+use clap::Args;
+use serde_json::{Value, json};
+use std::ffi::{OsStr, OsString};
+use std::time::Duration;
+
+/// The default of `--kill-after`, if the lease is long enough.
+const KILL_AFTER: Duration = Duration::from_secs(5);
+
+/// A command, the name of its lock, and how it is stopped.
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Job {
+    /// Length of the lease: others wait this long if this machine dies.
+    #[arg(long, value_name = "TIME", default_value = "15s", value_parser = quorate::config::parse_duration)]
+    pub(super) ttl: Duration,
+    /// Reaction to the loss of the lock.
+    #[arg(long, value_enum, default_value = "term")]
+    pub(super) on_lost: OnLost,
+    /// Time between SIGTERM and SIGKILL after the loss of the lock. At most a third of --ttl. Default: 5s, or that third.
+    #[arg(long, value_name = "TIME", value_parser = quorate::config::parse_duration)]
+    kill_after: Option<Duration>,
+    /// Print only errors: nothing about waiting, or about another holder.
+    #[arg(short, long)]
+    pub(crate) quiet: bool,
+    #[command(flatten)]
+    pub(crate) client: Client,
+    /// Name of the lock.
+    pub(crate) key: String,
+    /// The command and its arguments. No shell is involved.
+    #[arg(last = true, required = true)]
+    command: Vec<OsString>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum OnLost {
+    /// Send SIGTERM, and SIGKILL after --kill-after.
+    Term,
+    /// Send SIGKILL.
+    Kill,
+    /// Let it run. The exit code is its own.
+    Ignore,
+}
+
+impl Job {
+    pub(super) fn kill_after(&self) -> Duration {
+        self.kill_after.unwrap_or(KILL_AFTER.min(self.ttl / 3))
+    }
+
+    /// Checks that the flags fit together.
+    pub(super) fn check(&self) -> Result<(), String> {
+        let (kill_after, ttl) = (self.kill_after(), self.ttl);
+        if kill_after <= ttl / 3 {
+            return Ok(());
+        }
+        Err(format!(
+            "--kill-after is {kill_after:?}; it must be at most a third of --ttl, which is {ttl:?}"
+        ))
+    }
+
+    pub(super) fn program_and_arguments(&self) -> (&OsStr, &[OsString]) {
+        match self.command.split_first() {
+            Some((program, arguments)) => (program, arguments),
+            None => (OsStr::new(""), &[]),
+        }
+    }
+
+    /// Returns the path of the lock.
+    pub(super) fn path(&self) -> String {
+        format!("/v1/locks/{}", client::encode(&self.key))
+    }
+
+    /// Returns the body of the request for the lock: the object `fields`, and the fields that all requests have.
+    pub(super) fn request(&self, mut fields: Value, wait_ms: Option<u64>) -> Value {
+        // The arguments of a command can contain secrets.
+        let (program, _) = self.program_and_arguments();
+        let program: String = program.to_string_lossy().chars().take(60).collect();
+        fields["metadata"] = json!({ "command": program, "pid": std::process::id().to_string() });
+        fields["ttl_ms"] = millis(self.ttl).into();
+        fields["wait_ms"] = wait_ms.into();
+        fields["now_ms"] = now_ms().into();
+        fields
+    }
+}

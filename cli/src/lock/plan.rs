@@ -1,0 +1,81 @@
+//! When the processes of a command get SIGTERM and SIGKILL.
+
+use super::processes::Processes;
+use nix::sys::signal::Signal;
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// Minimum time between two searches for the processes of a command, in milliseconds.
+const MIN_POLL_MS: u64 = 10;
+/// Timers stand still while the machine is suspended, so no timer is longer than this, in milliseconds.
+const MAX_SLEEP_MS: u64 = 1000;
+
+/// The times at which a command is stopped, in milliseconds on the clock of [`now_ms`](super::lease::now_ms).
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Plan {
+    /// `None` after SIGTERM was sent.
+    term_at: Option<u64>,
+    pub(super) kill_at: u64,
+}
+
+impl Plan {
+    /// Returns the plan to send SIGKILL at `kill_at`, and SIGTERM `notice_ms` earlier.
+    pub(super) fn new(kill_at: u64, notice_ms: u64) -> Self {
+        Self {
+            term_at: Some(kill_at.saturating_sub(notice_ms)),
+            kill_at,
+        }
+    }
+
+    /// Returns the time of the next signal.
+    pub(super) fn next_at(&self) -> u64 {
+        self.term_at.unwrap_or(self.kill_at)
+    }
+
+    /// Moves the plan forward so that it begins now, unless it has begun already.
+    pub(super) fn begin(&mut self, now: u64) {
+        if let Some(term_at) = self.term_at.filter(|&term_at| term_at > now) {
+            self.kill_at = self.kill_at.saturating_sub(term_at - now);
+            self.term_at = Some(now);
+        }
+    }
+
+    /// Sends the signals that are due.
+    pub(super) fn enforce(&mut self, now: u64, processes: &Processes) {
+        // After the end of the lease, a paused command must not continue, not even to handle SIGTERM.
+        if self.kill_at <= now {
+            processes.send(Signal::SIGKILL);
+        } else if self.term_at.take_if(|term_at| *term_at <= now).is_some() {
+            processes.send(Signal::SIGTERM);
+            // A stopped process handles the signal only after it was continued.
+            processes.send(Signal::SIGCONT);
+        }
+    }
+
+    /// Returns how long to sleep before the plan and the processes are checked again.
+    ///
+    /// Not every process reports its end, so the caller polls from `polls_since` on, at growing intervals.
+    pub(super) fn sleep(&self, now: u64, polls_since: Option<u64>) -> Duration {
+        let poll = |since: u64| (now.saturating_sub(since) / 8).max(MIN_POLL_MS);
+        let until_signal = match self.next_at().checked_sub(now) {
+            Some(left) => left,
+            None => poll(self.next_at()),
+        };
+        let sleep_ms = until_signal.min(polls_since.map_or(u64::MAX, poll));
+        Duration::from_millis(sleep_ms.clamp(1, MAX_SLEEP_MS))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn begin_keeps_notice_and_never_delays_sigkill() {
+        for (now, term_at, kill_at) in [(1000, 1000, 6000), (9000, 9000, 14_000), (12_000, 9000, 14_000)] {
+            let mut plan = Plan::new(14_000, 5000);
+            plan.begin(now);
+            assert_eq!((plan.next_at(), plan.kill_at), (term_at, kill_at));
+        }
+    }
+}

@@ -1,0 +1,154 @@
+//! The processes of a command: those that are waited for after its end, and stopped after the loss of its lock.
+
+use crate::client::answers::Text;
+use nix::errno::Errno;
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::{Pid, getpgrp, getpid, getppid, getsid};
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use std::fs;
+use std::os::fd::{AsRawFd as _, OwnedFd, RawFd};
+use std::path::PathBuf;
+
+/// The process group of a command, and the groups that it has created, for example with timeout(1).
+///
+/// Daemons have another session, and are left out. Without the `/proc` of Linux, only the first group is found.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Processes {
+    /// The process that starts the command. It adopts the orphans, so all processes descend from it while it lives.
+    wrapper: i32,
+    /// The connection that the command inherits: its number and its name in `/proc`. The orphans of a wrapper that was
+    /// killed are recognised by it.
+    connection: (RawFd, Option<PathBuf>),
+    /// Groups that existed before the command, such as those of the wrapper and the watchdog.
+    foreign: BTreeSet<i32>,
+    /// Groups of the command, as of the last refresh.
+    groups: BTreeSet<i32>,
+}
+
+impl Processes {
+    /// Returns the processes of a command that this process is about to start, and that will inherit `connection`.
+    pub(super) fn new(connection: &OwnedFd) -> Self {
+        let (wrapper, number) = (getpid().as_raw(), connection.as_raw_fd());
+        let mut processes = Self {
+            wrapper,
+            connection: (number, open_file(wrapper, number)),
+            foreign: BTreeSet::new(),
+            groups: BTreeSet::new(),
+        };
+        processes.foreign = processes.find_groups();
+        processes.foreign.insert(getpgrp().as_raw());
+        processes
+    }
+
+    pub(super) fn add_group(&mut self, group: Pid) {
+        self.groups.insert(group.as_raw());
+    }
+
+    pub(super) fn has_group(&self, group: Pid) -> bool {
+        self.groups.contains(&group.as_raw())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.groups.is_empty()
+    }
+
+    /// Adds the groups that are new, and removes those that have ended.
+    pub(super) fn refresh(&mut self) {
+        self.groups = self.find_groups();
+    }
+
+    /// Sends a signal to all groups that exist now.
+    pub(super) fn send(&self, signal: Signal) {
+        for group in self.find_groups() {
+            let _ = killpg(Pid::from_raw(group), signal);
+        }
+    }
+
+    /// Returns the name and the id of each process.
+    pub(super) fn names(&self) -> Vec<String> {
+        let members = self.members(Process::in_session());
+        members
+            .map(|process| format!("{} (pid {})", process.name, process.pid))
+            .collect()
+    }
+
+    fn find_groups(&self) -> BTreeSet<i32> {
+        let session = Process::in_session();
+        // `/proc` can be missing, or hide the processes of other users.
+        let mut groups = self.groups.clone();
+        groups.retain(|&group| {
+            !session.iter().any(|process| process.group == group)
+                && killpg(Pid::from_raw(group), None) != Err(Errno::ESRCH)
+        });
+        groups.extend(self.members(session).map(|process| process.group));
+        groups
+    }
+
+    /// Returns the processes of the session that belong to the command.
+    fn members(&self, session: Vec<Process>) -> impl Iterator<Item = Process> {
+        let own = getpid().as_raw();
+        // The id of a wrapper that has ended can belong to another process.
+        let has_wrapper = self.wrapper == own || self.wrapper == getppid().as_raw();
+        let (number, name) = &self.connection;
+        let (mut family, mut others): (Vec<_>, Vec<_>) = session.into_iter().partition(|process| {
+            (has_wrapper && process.pid == self.wrapper)
+                || self.groups.contains(&process.group)
+                || (self.wrapper != own && name.is_some() && open_file(process.pid, *number) == *name)
+        });
+        let mut next = 0;
+        while let Some(parent) = family.get(next).map(|process| process.pid) {
+            family.extend(others.extract_if(.., |process| process.parent == parent));
+            next += 1;
+        }
+        family.into_iter().filter(move |process| {
+            // A child counts until it is collected, because it may have started a process after `/proc` was listed.
+            let is_alive = !process.is_zombie || process.parent == own;
+            // For `killpg`, 0 and 1 have special meanings.
+            is_alive && process.group > 1 && !self.foreign.contains(&process.group)
+        })
+    }
+}
+
+/// Returns the name of an open file of a process.
+fn open_file(pid: i32, number: RawFd) -> Option<PathBuf> {
+    fs::read_link(format!("/proc/{pid}/fd/{number}")).ok()
+}
+
+struct Process {
+    pid: i32,
+    name: Text,
+    parent: i32,
+    group: i32,
+    is_zombie: bool,
+}
+
+impl Process {
+    /// Returns the processes in the session of this process.
+    fn in_session() -> Vec<Self> {
+        let session = getsid(None);
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        entries
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+            .filter(|&pid| getsid(Some(Pid::from_raw(pid))) == session)
+            .filter_map(Self::read)
+            .collect()
+    }
+
+    fn read(pid: i32) -> Option<Self> {
+        let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
+        let stat = String::from_utf8_lossy(&stat);
+        // The name of the program can contain spaces and parentheses.
+        let (name, fields) = stat.split_once('(')?.1.rsplit_once(')')?;
+        let fields: Vec<_> = fields.split_whitespace().collect();
+        let (state, threads) = (*fields.first()?, *fields.get(17)?);
+        Some(Self {
+            pid,
+            name: name.to_owned().into(),
+            parent: fields.get(1)?.parse().ok()?,
+            group: fields.get(2)?.parse().ok()?,
+            // The state is that of the first thread, which can end before the others.
+            is_zombie: state == "Z" && threads == "1",
+        })
+    }
+}

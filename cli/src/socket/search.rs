@@ -1,0 +1,71 @@
+//! How a command finds its agent, and no impostor.
+
+use super::{FILE, SYSTEM, defaults, in_shared_folder};
+use crate::client::NoAgent;
+use nix::unistd::geteuid;
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::{env, fs};
+
+/// Connects to the agent at this socket, or else at the default ones.
+pub(crate) fn connect(socket: Option<&Path>) -> anyhow::Result<UnixStream> {
+    let paths = socket.map_or_else(candidates, |path| vec![path.to_owned()]);
+    let mut errors = Vec::new();
+    for path in &paths {
+        let is_trusted = socket.is_some() || path.parent() == Some(Path::new(SYSTEM));
+        let stream = match is_trusted {
+            true => UnixStream::connect(path),
+            false => connect_to_own(path),
+        };
+        match stream {
+            Ok(stream) => return Ok(stream),
+            Err(error) => errors.push(format!("{}: {error}", path.display())),
+        }
+    }
+    Err(NoAgent(format!(
+        "no agent answers ({}): start one with `quorate agent`, or name its socket with --socket",
+        errors.join("; ")
+    ))
+    .into())
+}
+
+/// Returns the default sockets. The agent may have had other variables than this process: cron sets neither
+/// `XDG_RUNTIME_DIR` nor `TMPDIR`.
+fn candidates() -> Vec<PathBuf> {
+    let mut paths = defaults();
+    let login = PathBuf::from(format!("/run/user/{}/quorate", geteuid()));
+    for folder in [
+        login,
+        in_shared_folder(&env::temp_dir()),
+        in_shared_folder(Path::new("/tmp")),
+    ] {
+        let path = folder.join(FILE);
+        if !paths.contains(&path) {
+            paths.push(path);
+        }
+    }
+    paths
+}
+
+/// Connects to a socket that another user could have created, unless another user has.
+fn connect_to_own(path: &Path) -> io::Result<UnixStream> {
+    // Links are not followed, because the link of another user could lead to the wrong agent of this user.
+    for file in path.parent().into_iter().chain([path]) {
+        check_owner(fs::symlink_metadata(file)?.uid())?;
+    }
+    let stream = UnixStream::connect(path)?;
+    // The owner of a folder further up could have replaced the files in the meantime.
+    #[cfg(target_os = "linux")]
+    check_owner(rustix::net::sockopt::socket_peercred(&stream)?.uid.as_raw())?;
+    Ok(stream)
+}
+
+fn check_owner(uid: u32) -> io::Result<()> {
+    if uid == 0 || uid == geteuid().as_raw() {
+        return Ok(());
+    }
+    let detail = format!("not trusted, because it belongs to another user (uid {uid})");
+    Err(io::Error::new(ErrorKind::PermissionDenied, detail))
+}

@@ -1,0 +1,212 @@
+//! The watchdog, the remaining processes of a command, and `quorate lock` as the first process of a container.
+
+use crate::agent::{Agent, Folder, send_signal, wait_until};
+use crate::connection::hold;
+use crate::handover::revoke;
+use std::fs::{self, File};
+use std::process::{Child, Command, Stdio};
+use std::thread;
+use std::time::Duration;
+
+/// Notes SIGTERM and continues, writes its process id, and outlasts the timeout of a test.
+const WORK: &str =
+    "trap 'touch term' TERM; echo $$ > tmp; mv tmp pid; for i in $(seq 1000); do sleep 0.1; done";
+
+/// A script that runs `sh work` under the lock `k`.
+struct Run {
+    wrapper: Child,
+    agent: Agent,
+    folder: Folder,
+}
+
+impl Run {
+    fn start(script: &str) -> Self {
+        let folder = Folder::new();
+        let agent = Agent::dev(&folder);
+        fs::write(folder.path("work"), WORK).expect("a file");
+        let mut command = agent.lock(&["--ttl", "6s", "k", "--", "sh", "-c", script]);
+        command.current_dir(&folder.0);
+        command.stderr(File::create(folder.path("stderr")).expect("a file"));
+        let wrapper = command.spawn().expect("a holder");
+        wait_until("the work runs", || folder.path("pid").exists());
+        Self {
+            wrapper,
+            agent,
+            folder,
+        }
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.folder.path(name))
+            .expect("a file")
+            .trim()
+            .to_owned()
+    }
+
+    fn is_working(&self) -> bool {
+        // A zombie has no folder.
+        fs::read_link(format!("/proc/{}/cwd", self.read("pid"))).is_ok()
+    }
+
+    fn is_held(&self) -> bool {
+        self.agent.count("k", "holders") == 1
+    }
+
+    fn signal(&self, signal: &str) {
+        send_signal(signal, self.wrapper.id().to_string());
+    }
+
+    fn kill_watchdog(&self) {
+        let find = || {
+            children(self.wrapper.id())
+                .into_iter()
+                .find(|(_, name)| name == "quorate-watch")
+        };
+        wait_until("the watchdog runs", || find().is_some());
+        send_signal("KILL", find().expect("found before").0);
+    }
+
+    /// Checks that the work gets SIGTERM, and ends before the lock is free.
+    fn assert_stopped(&self) {
+        wait_until("the lock is free", || !self.is_held());
+        assert!(!self.is_working(), "the work still runs");
+        assert!(self.folder.path("term").exists(), "the work got no SIGTERM");
+    }
+
+    fn code(&mut self) -> Option<i32> {
+        self.wrapper.wait().expect("it ends").code()
+    }
+}
+
+/// Returns the ids and names of the children of a process.
+fn children(parent: impl ToString) -> Vec<(String, String)> {
+    let mut ps = Command::new("ps");
+    let output = ps
+        .args(["-o", "pid=,comm=", "--ppid", &parent.to_string()])
+        .output();
+    let output = String::from_utf8(output.expect("ps").stdout).expect("UTF-8");
+    let rows = output.lines().filter_map(|line| line.trim().split_once(' '));
+    rows.map(|(pid, name)| (pid.to_owned(), name.trim().to_owned()))
+        .collect()
+}
+
+#[test]
+fn work_is_stopped_when_wrapper_is_killed() {
+    let scripts = [
+        "sh work",
+        "timeout 100 sh work; true",
+        // An orphan in another group, whose start the wrapper has not seen.
+        "(timeout 100 sh work &); sleep 100",
+        // A daemon must not keep the lock.
+        "setsid sh -c 'while [ -e work ]; do sleep 0.1; done' & sh work",
+    ];
+    thread::scope(|scope| {
+        for script in scripts {
+            scope.spawn(move || {
+                let mut run = Run::start(script);
+                run.signal("KILL");
+                assert_eq!(run.code(), None);
+                run.assert_stopped();
+                wait_until(script, || run.read("stderr").contains("was killed"));
+            });
+        }
+    });
+}
+
+#[test]
+fn work_is_stopped_when_wrapper_stays_paused() {
+    let mut run = Run::start("sh work");
+    run.signal("STOP");
+    run.assert_stopped();
+    run.signal("CONT");
+    assert_eq!(run.code(), Some(75));
+}
+
+#[test]
+fn wrapper_still_supervises_when_watchdog_is_killed() {
+    let mut run = Run::start("sh work");
+    run.kill_watchdog();
+    thread::sleep(Duration::from_secs(7));
+    assert!(run.is_working() && !run.folder.path("term").exists());
+    revoke(&run.agent);
+    run.assert_stopped();
+    assert_eq!(run.code(), Some(75));
+}
+
+#[test]
+fn command_keeps_lock_when_wrapper_and_watchdog_are_killed() {
+    let mut run = Run::start("exec sh work");
+    run.kill_watchdog();
+    run.signal("KILL");
+    assert_eq!(run.code(), None);
+    thread::sleep(Duration::from_secs(2));
+    assert!(run.is_held() && run.is_working());
+    send_signal("KILL", run.read("pid"));
+    wait_until("the lock is free", || !run.is_held());
+}
+
+#[test]
+fn remaining_process_is_reported_and_stopped_only_when_lock_is_lost() {
+    let mut run = Run::start("sh work &");
+    let name = format!("sh (pid {})", run.read("pid"));
+    wait_until("the report", || run.read("stderr").contains(&name));
+    assert!(run.is_held() && !run.folder.path("term").exists());
+    revoke(&run.agent);
+    run.assert_stopped();
+    assert_eq!(run.code(), Some(75));
+}
+
+#[test]
+fn signals_work_when_wrapper_is_first_process_of_container() {
+    let unshare = || {
+        let mut unshare = Command::new("env");
+        unshare.args([
+            "--default-signal",
+            "unshare",
+            "--map-root-user",
+            "--pid",
+            "--kill-child",
+            "--mount-proc",
+        ]);
+        unshare.stdin(Stdio::null());
+        unshare
+    };
+    if !unshare().arg("true").status().expect("env").success() {
+        return eprintln!("skipped: the system permits no namespace for processes");
+    }
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    let start = || {
+        let lock = agent.lock(&[
+            "-q",
+            "k",
+            "--",
+            "sh",
+            "-c",
+            "(true &); echo >started; exec sleep 100",
+        ]);
+        let mut unshare = unshare();
+        unshare.arg(lock.get_program()).args(lock.get_args());
+        unshare.current_dir(&folder.0).spawn().expect("a container")
+    };
+    let end = |mut container: Child, signal: &str| {
+        send_signal(signal, children(container.id()).remove(0).0);
+        container.wait().expect("it ends").code()
+    };
+
+    let (holder, _) = hold(&agent, "k", Duration::from_secs(15));
+    let waiter = start();
+    wait_until("it waits", || agent.count("k", "waiters") == 1);
+    assert_eq!(end(waiter, "TERM"), Some(143));
+    drop(holder);
+    assert!(!folder.path("started").exists());
+
+    let container = start();
+    wait_until("the command runs", || folder.path("started").exists());
+    let init = children(container.id()).remove(0).0;
+    wait_until("the orphan is collected", || {
+        let names: Vec<_> = children(&init).into_iter().map(|(_, name)| name).collect();
+        names.len() == 2 && names.contains(&"sleep".to_owned())
+    });
+    assert_eq!(end(container, "INT"), Some(130));
+}
