@@ -1,24 +1,98 @@
-//! Passes arbitrary frames to a node, as if they came from another member.
+//! Passes forged frames to the voters of a group that has locks and elections, as if another voter had sent them.
+//!
+//! Random bytes rarely have the right group and term. So an input can also change a frame that a voter has just sent.
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use quorate_sim::{Duration, Sim, config};
+use quorate_core::{Key, LockRequest, tap};
+use quorate_sim::{Config, Duration, NodeIndex, Sim, Stage};
+
+const MAX_STEPS: usize = 24;
+/// Number of recent datagrams whose frames an input can change.
+const RECENT: usize = 32;
 
 fuzz_target!(|data: &[u8]| {
     // Without checkers, because they would treat the forged frames as real events.
-    let mut world = Sim::builder().seed(1).checkers(false).build();
-    let a = world.start(config());
-    let b = world.start(config().seed(world.addr(a).to_string()));
-    world.run_for(Duration::from_secs(1));
-    let peer = world.id(b);
+    let mut stage = Stage::from(Sim::builder().seed(1).checkers(false));
+    stage.capture(RECENT);
+    let config = Config::default().key(Key::from_bytes([7; 32])).cluster_size(3);
+    let voters = stage.join_all(3, config);
+    stage.settle().expect("the voters form a group");
+    let mut locks = Vec::new();
     let mut rest = data;
-    while let Some((&len, tail)) = rest.split_first() {
-        let (frames, tail) = tail.split_at(tail.len().min(usize::from(len) * 5));
-        world.with(a, |cx| cx.node_mut(|node, now| node.handle_frames(now, peer, frames)));
-        world.run_for(Duration::from_millis(u64::from(len)));
+    for _ in 0..MAX_STEPS {
+        let Some((&[action, choice, len], tail)) = rest.split_first_chunk() else {
+            break;
+        };
+        let (bytes, tail) = tail.split_at(tail.len().min(len.into()));
         rest = tail;
+        let choice = usize::from(choice);
+        let voter = voters[choice % 3];
+        match action % 8 {
+            0 => deliver(
+                &mut stage,
+                voters[(choice + 1 + choice / 3 % 2) % 3],
+                voter,
+                bytes,
+            ),
+            1..=3 => change_recent_frame(&mut stage, choice, bytes),
+            4 => locks.extend(
+                stage
+                    .request_lock(voter, LockRequest::new("a"))
+                    .map(|id| (voter, id)),
+            ),
+            5 if !locks.is_empty() => {
+                let (voter, id) = locks.swap_remove(choice % locks.len());
+                // A forged frame may have ended the lock already.
+                let _ = stage.release(voter, id);
+            }
+            6 => begin_election(&mut stage, &voters),
+            _ => stage.heal(),
+        }
+        stage.run_for(Duration::from_millis(u64::from(action / 8).pow(2)));
     }
-    // The node must continue to run, and its state must stay within its limits.
-    world.run_for(Duration::from_secs(2));
-    assert!(world.node_of(a).members().count() <= 4096);
+    // The nodes must continue to run, and their state must stay within its limits.
+    stage.heal();
+    stage.run_for(Duration::from_secs(2));
+    for voter in voters {
+        assert!(stage.node_of(voter).members().count() <= 4096);
+    }
 });
+
+fn deliver(stage: &mut Stage, from: NodeIndex, to: NodeIndex, frames: &[u8]) {
+    let peer = stage.id(from);
+    stage.with(to, |cx| {
+        cx.node_mut(|node, now| node.handle_frames(now, peer, frames))
+    });
+}
+
+/// Repeats a recent frame. Each pair in `changes` is a position in the frame's body, and a number to add there.
+fn change_recent_frame(stage: &mut Stage, choice: usize, changes: &[u8]) {
+    let recent = stage.captured().iter().rev();
+    let mut frames = recent.flat_map(|sent| tap::frames(&sent.payload).map(|frame| (sent.datagram, frame)));
+    let Some((datagram, (kind, body))) = frames.nth(choice % RECENT) else {
+        return;
+    };
+    let mut body = body.to_vec();
+    drop(frames);
+    for change in changes.chunks_exact(2) {
+        if let Some(byte) = body.get_mut(usize::from(change[0])) {
+            *byte = byte.wrapping_add(change[1]);
+        }
+    }
+    let frame = [&[kind][..], &(body.len() as u16).to_be_bytes(), &body].concat();
+    if let (Some(from), Some(to)) = (datagram.sender, datagram.recipient) {
+        deliver(stage, from, to, &frame);
+    }
+}
+
+/// Cuts the leader off, and runs until another voter has a new term. So the next step meets the election.
+fn begin_election(stage: &mut Stage, voters: &[NodeIndex]) {
+    let Ok(leader) = stage.leader() else { return };
+    let term = stage.replica(leader).term();
+    let others: Vec<_> = voters.iter().copied().filter(|&voter| voter != leader).collect();
+    stage.partition(&[leader], &others);
+    stage.run_until(Duration::from_secs(5), |stage| {
+        others.iter().any(|&voter| stage.replica(voter).term() > term)
+    });
+}
