@@ -13,7 +13,9 @@ pub(crate) struct Text(String);
 
 impl From<String> for Text {
     fn from(text: String) -> Self {
-        Self(text.replace(char::is_control, "\u{fffd}"))
+        // These change the direction of the text that follows, and so can reorder the columns of a table.
+        let reorders = |c| matches!(c, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        Self(text.replace(|c: char| c.is_control() || reorders(c), "\u{fffd}"))
     }
 }
 
