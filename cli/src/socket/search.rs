@@ -1,4 +1,4 @@
-//! How a command finds its agent, and no impostor.
+//! The search for the agent. It refuses sockets with which another user could pose as the agent.
 
 use super::{FILE, SYSTEM, defaults, in_shared_folder};
 use crate::client::NoAgent;

@@ -1,4 +1,4 @@
-//! What the connection of a lock can do, and who can end a lock.
+//! The connection of a lock, the secret of its lease, and the log of revocations.
 
 use crate::agent::{Agent, Folder, TIMEOUT, wait_until};
 use crate::handover::revoke;

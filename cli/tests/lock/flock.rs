@@ -8,7 +8,7 @@ use std::fs::{self, File};
 use std::process::{Command, Stdio};
 use std::thread;
 
-/// What each script can use. `$W` is the wrapper, and `$TRY` is the same wrapper without waiting.
+/// Functions and variables for all scripts. `$W` is the wrapper, and `$TRY` is the same wrapper without waiting.
 const PRELUDE: &str = r#"
 await() { until [ -e "$1" ]; do sleep 0.02; done; }
 # Starts a job in a process group of its own, and waits until it has created the file `ready`.
