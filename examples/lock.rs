@@ -10,7 +10,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let config = Config::default().bind("127.0.0.1:0").insecure().cluster_size(1);
     let cluster = quorate::start(config).await?;
 
-    let guard = cluster.lock("jobs/nightly").acquire().await?;
+    let guard = cluster.lock("orders/export").acquire().await?;
     println!("holds {} under token {}", guard.key(), guard.token());
     guard.release().await?;
 

@@ -27,7 +27,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         }
     });
     loop {
-        let guard = cluster.lock("jobs/nightly").acquire().await?;
+        let guard = cluster.lock("orders/export").acquire().await?;
         println!("{port} holds {} under token {}", guard.key(), guard.token());
         tokio::time::sleep(Duration::from_secs(1)).await;
         guard.release().await?;

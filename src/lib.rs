@@ -9,7 +9,7 @@
 //!     let config = Config::new("orders.svc.local:5000").key(key).voters(["orders-0", "orders-1", "orders-2"]);
 //!     let cluster = quorate::start(config).await?;
 //!
-//!     let guard = cluster.lock("jobs/nightly").acquire().await?;
+//!     let guard = cluster.lock("orders/export").acquire().await?;
 //!     println!("holds {} under token {}", guard.key(), guard.token());
 //!     guard.release().await?;
 //!

@@ -19,6 +19,9 @@ pub(crate) enum Command {
     /// Run a command while it has a lock.
     #[cfg(unix)]
     Lock(crate::lock::Lock),
+    /// Run a planned job on only one of the hosts that start it.
+    #[cfg(unix)]
+    Once(crate::lock::once::Once),
     /// Stop the command of `quorate lock` if that process is killed or paused. Only for internal use.
     #[cfg(unix)]
     #[command(hide = true)]

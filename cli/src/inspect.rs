@@ -2,6 +2,7 @@
 
 mod check;
 mod doctor;
+mod jobs;
 mod locks;
 mod table;
 
@@ -24,6 +25,8 @@ pub(crate) enum Inspect {
     Members(View),
     /// List, watch and revoke locks.
     Locks(locks::Locks),
+    /// List and remove the records of planned jobs.
+    Jobs(jobs::Jobs),
     /// Print the events of the cluster from now on.
     Events(View),
     /// Show the keys that the agent's node accepts, and the number of peers that use each one.
@@ -60,6 +63,7 @@ pub(crate) fn run(command: &Inspect) -> anyhow::Result<ExitCode> {
             Inspect::Status(view) => status(view).await?,
             Inspect::Members(view) => members(view).await?,
             Inspect::Locks(args) => locks::run(args).await?,
+            Inspect::Jobs(args) => jobs::run(args).await?,
             Inspect::Events(view) => events(view).await?,
             Inspect::Keys(view) => keys(view).await?,
             Inspect::Check(client) => return check::run(client).await,

@@ -12,6 +12,7 @@ mod command;
 mod held;
 mod job;
 mod lease;
+pub(crate) mod once;
 mod plan;
 mod processes;
 mod signals;
@@ -89,9 +90,9 @@ pub(crate) fn run(args: &Lock) -> ExitCode {
     };
     let wait = args.try_once.then_some(Duration::ZERO).or(args.wait);
     exit(&args.job, args.conflict_exit_code, async {
-        let mut held = acquire(&args.job, json!({ "mode": mode }), wait).await?;
+        let mut held = acquire(&args.job, || json!({ "mode": mode }), wait).await?;
         let outcome = held.run(&[]).await?;
-        Ok(held.release(outcome, "").await)
+        Ok(held.release(outcome).await)
     })
 }
 

@@ -36,6 +36,8 @@ fn main() -> ExitCode {
         #[cfg(unix)]
         Command::Lock(args) => return lock::run(&args),
         #[cfg(unix)]
+        Command::Once(args) => return lock::once::run(&args),
+        #[cfg(unix)]
         Command::Watchdog(client) => lock::watch(&client),
         #[cfg(unix)]
         Command::Inspect(command) => match inspect::run(&command) {

@@ -29,7 +29,7 @@ pub use events::Events;
 pub use health::Health;
 pub use locks::{
     Election, Job, Leader, Leaders, Leadership, Lease, LeaseState, LockAllBuilder, LockBuilder, LockGuard,
-    LockInfo, LockPages, LockWatch,
+    LockInfo, LockPages, LockWatch, RunPlan,
 };
 pub use messages::{Incoming, Messages};
 use quorate_core::{

@@ -98,7 +98,7 @@ pub mod witness {
 
 /// Lists and watches of locks, and requests for several locks.
 pub mod locks {
-    pub use crate::cluster::{Leaders, LockAllBuilder, LockInfo, LockPages, LockWatch};
+    pub use crate::cluster::{Leaders, LockAllBuilder, LockInfo, LockPages, LockWatch, RunPlan};
     pub use quorate_core::{LockCursor, LockFilter, LockKey, LockPage, LockRow, WallTime};
 }
 

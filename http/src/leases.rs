@@ -2,6 +2,7 @@
 
 use crate::Api;
 use crate::body::{self, Body};
+use crate::jobs;
 use crate::problem::Problem;
 use bytes::Bytes;
 use futures_lite::{Stream, StreamExt as _, stream};
@@ -11,6 +12,7 @@ use quorate_driver::{Instant, Lease, LeaseState, LockGuard, LostReason, NotHeld,
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::SystemTime;
 use subtle::ConstantTimeEq as _;
 
 /// The held locks, by token.
@@ -22,6 +24,8 @@ struct Held {
     guard: LockGuard,
     /// Known only to the client. The token cannot protect the lock, because lists of locks show it.
     secret: String,
+    /// The time for which the run is planned, if the lock is that of a run.
+    due: Option<SystemTime>,
     /// Number of open connections that hold the lock.
     connections: usize,
     /// Whether a connection has ended in a way that does not prove the end of its client.
@@ -38,6 +42,7 @@ impl Leases {
     pub(crate) fn hold(
         self: Arc<Self>,
         guard: LockGuard,
+        due: Option<SystemTime>,
         clock: ClientClock,
         api: &Api,
     ) -> Result<Response<Body>, Problem> {
@@ -54,12 +59,14 @@ impl Leases {
         let first = body::line(&Line {
             event: "granted",
             secret: Some(&secret),
+            due_ms: due.map(jobs::unix_ms),
             warning: api.warning.as_deref(),
             ..Line::new(&lease, state, clock)
         });
         let mut held = Held {
             guard,
             secret,
+            due,
             connections: 0,
             may_be_in_use: false,
         };
@@ -107,18 +114,31 @@ impl Leases {
         Ok(body::json(StatusCode::OK, "application/json", &line))
     }
 
-    /// Removes a lock from the table, if the secret is right.
-    fn take(&self, token: u64, secret: Option<&str>) -> Result<LockGuard, Problem> {
+    /// Removes a lock from the table, if the secret is right. Only the lock of a run can be `is_finished`.
+    fn take(&self, token: u64, secret: Option<&str>, is_finished: bool) -> Result<Held, Problem> {
         let mut locks = self.locks();
-        find(&mut locks, token, secret)?;
-        let held = locks.remove(&token).ok_or_else(|| unknown(token))?;
-        Ok(held.guard)
+        if find(&mut locks, token, secret)?.due.is_none() && is_finished {
+            return Err(Problem::bad_request(
+                "finished=true needs a lock that was taken with due_ms or within_ms",
+            ));
+        }
+        locks.remove(&token).ok_or_else(|| unknown(token))
     }
 
     /// Releases a lock, and waits for the confirmation. An error means that another holder may have had it already.
-    pub(crate) async fn release(&self, token: u64, secret: Option<&str>) -> Result<Response<Body>, Problem> {
-        let guard = self.take(token, secret)?;
-        let confirmed = match guard.release().await {
+    /// With `is_finished`, the run of the lock is recorded first.
+    pub(crate) async fn release(
+        &self,
+        token: u64,
+        secret: Option<&str>,
+        is_finished: bool,
+    ) -> Result<Response<Body>, Problem> {
+        let Held { guard, due, .. } = self.take(token, secret, is_finished)?;
+        let released = match due {
+            Some(due) if is_finished => guard.finish_run(due).await,
+            _ => guard.release().await,
+        };
+        let confirmed = match released {
             Ok(()) => true,
             // The client's work is valid, so this is not an error.
             Err(ReleaseError::Unconfirmed) => false,
@@ -249,6 +269,9 @@ struct Line<'a> {
     /// Only in the first line.
     #[serde(skip_serializing_if = "Option::is_none")]
     secret: Option<&'a str>,
+    /// Only in the first line about the lock of a run.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    due_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<LostReason>,
     /// The reason as a sentence.
@@ -277,6 +300,7 @@ impl<'a> Line<'a> {
             key: lease.key(),
             token: lease.token().to_string(),
             secret: None,
+            due_ms: None,
             reason,
             detail: reason.map(|reason| reason.to_string()),
             deadline_ms: until.and_then(|until| clock.convert(until)),

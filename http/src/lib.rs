@@ -22,6 +22,8 @@
 //! | `GET /v1/locks`, `GET /v1/locks/{key}` | holders and waiters |
 //! | `GET /v1/locks/{key}?watch` | the same for one lock, now and after each change |
 //! | `DELETE /v1/locks/{key}?token=` | revokes a lock |
+//! | `POST /v1/locks/{key}` with `due_ms` or `within_ms` | takes the lock for a run of a planned job; a release with `finished=true` records the run |
+//! | `GET /v1/jobs`, `DELETE /v1/jobs/{key}` | the last finished run of each job; the removal of such a record |
 //! | `GET /v1/status`, `/v1/members`, `/v1/events` | the state of the node, the members, a stream of events |
 //! | `GET /livez`, `/readyz`, `/metrics` | probes, and metrics in the text format of Prometheus |
 //! | `GET /` | a page for people; with `#token=..` at the end of the URL if the server needs a token |
@@ -32,6 +34,7 @@
 mod access;
 mod body;
 mod caller;
+mod jobs;
 mod leases;
 mod locks;
 mod node;
@@ -171,12 +174,21 @@ impl Api {
                     self.leases.state(token, ClientClock { arrived, now_ms })
                 }
                 Method::POST => self.leases.share(token, secret.as_deref(), &self),
-                Method::DELETE => self.leases.release(token, secret.as_deref()).await,
+                Method::DELETE => {
+                    let is_finished = query.flag("finished")?;
+                    self.leases.release(token, secret.as_deref(), is_finished).await
+                }
                 _ => Err(Problem::method("GET, POST, DELETE")),
             };
         }
+        if let Some(key) = path.strip_prefix("/v1/jobs/") {
+            return match head.method {
+                Method::DELETE => jobs::remove(&self.cluster, decode(key)?).await,
+                _ => Err(Problem::method("DELETE")),
+            };
+        }
         match path {
-            "/v1/locks" | "/v1/status" | "/v1/members" | "/v1/events" if !is_get => {
+            "/v1/locks" | "/v1/jobs" | "/v1/status" | "/v1/members" | "/v1/events" if !is_get => {
                 Err(Problem::method("GET"))
             }
             "/v1/locks" => {
@@ -185,6 +197,7 @@ impl Api {
                 locks::list(&self.cluster, locks::Keys { prefix, after }).await
             }
             "/v1/status" => node::status(&self.cluster).await,
+            "/v1/jobs" => jobs::list(&self.cluster, query.text("prefix")?.unwrap_or_default()).await,
             "/v1/members" => node::members(&self.cluster).await,
             "/v1/events" => Ok(node::events(&self.cluster)),
             _ => Err(Problem::not_found(format!("there is no {path:?} here"))),
@@ -276,6 +289,16 @@ impl Query<'_> {
             .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
         let mut values = pairs.filter(|&(key, _)| key == name);
         values.next().map(|(_, value)| decode(value)).transpose()
+    }
+
+    fn flag(&self, name: &str) -> Result<bool, Problem> {
+        match self.text(name)?.as_deref() {
+            None | Some("false") => Ok(false),
+            Some("true") => Ok(true),
+            Some(text) => Err(Problem::bad_request(format!(
+                "{name} is {text:?}; it must be true or false"
+            ))),
+        }
     }
 
     fn number(&self, name: &str) -> Result<Option<u64>, Problem> {

@@ -1,6 +1,7 @@
 //! Requests about locks.
 
 use crate::body::{self, Body};
+use crate::jobs;
 use crate::leases::ClientClock;
 use crate::node::Nodes;
 use crate::problem::Problem;
@@ -27,6 +28,10 @@ struct LockRequest {
     mode: Mode,
     priority: u8,
     metadata: BTreeMap<String, String>,
+    /// Time for which the run of a job is planned, since 1970.
+    due_ms: Option<u64>,
+    /// The run of a job is skipped if a finished run began less than this time ago.
+    within_ms: Option<u64>,
 }
 
 /// How many holders a lock can have.
@@ -75,6 +80,12 @@ pub(crate) async fn acquire(
         body => serde_json::from_slice(body)
             .map_err(|error| Problem::bad_request(format!("the body: {error}")))?,
     };
+    let plan = jobs::plan(request.due_ms, request.within_ms)?;
+    if plan.is_some() && !matches!(request.mode, Mode::Exclusive) {
+        return Err(Problem::bad_request(
+            "with due_ms or within_ms, the mode must be exclusive",
+        ));
+    }
     let cluster = &api.cluster;
     let mut lock = match request.mode {
         Mode::Exclusive => cluster.lock(key),
@@ -91,25 +102,35 @@ pub(crate) async fn acquire(
     for (name, value) in request.metadata {
         lock = lock.metadata(name, value);
     }
-    let waits = request.wait_ms != Some(0);
-    let guard = match lock.acquire().await {
-        Ok(guard) => guard,
-        Err(AcquireError::Refused(error @ (LockError::Timeout | LockError::NotOpen))) => {
-            if let Some(left) = cluster.health().await?.grace_left {
-                return Err(Problem::not_open(left));
-            }
-            let holder = if waits {
-                find_holder(cluster, key).await
-            } else {
-                None
-            };
-            return Err(Problem::of_lock(&holder.unwrap_or(error), waits, cluster));
-        }
-        Err(error) => return Err(Problem::of_acquire(&error, waits, cluster)),
+    let acquired = match plan {
+        Some(plan) => lock.begin_run(plan).await.map(|(guard, due)| (guard, Some(due))),
+        None => lock.acquire().await.map(|guard| (guard, None)),
+    };
+    let (guard, due) = match acquired {
+        Ok(acquired) => acquired,
+        Err(error) => return Err(refusal(cluster, key, error, request.wait_ms != Some(0)).await),
     };
     let now_ms = request.now_ms;
     let clock = ClientClock { arrived, now_ms };
-    Arc::clone(&api.leases).hold(guard, clock, api)
+    Arc::clone(&api.leases).hold(guard, due, clock, api)
+}
+
+/// Explains why a lock was not granted. `waits` is whether the request could wait in the queue.
+pub(crate) async fn refusal(cluster: &Cluster, key: &str, error: AcquireError, waits: bool) -> Problem {
+    let AcquireError::Refused(error @ (LockError::Timeout | LockError::NotOpen)) = error else {
+        return Problem::of_acquire(&error, waits, cluster);
+    };
+    match cluster.health().await.map(|health| health.grace_left) {
+        Ok(None) => {}
+        Ok(Some(left)) => return Problem::not_open(left),
+        Err(closed) => return closed.into(),
+    }
+    let holder = if waits {
+        find_holder(cluster, key).await
+    } else {
+        None
+    };
+    Problem::of_lock(&holder.unwrap_or(error), waits, cluster)
 }
 
 /// Returns the error that names the holder, for a request that has waited. `None` if there is no holder now.

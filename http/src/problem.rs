@@ -90,6 +90,16 @@ impl Problem {
             LockError::Held { .. } => (StatusCode::CONFLICT, "held"),
             LockError::Timeout if waited => (StatusCode::CONFLICT, "held"),
             LockError::OtherCapacity(_) => (StatusCode::CONFLICT, "other-mode"),
+            LockError::RunFinished => (StatusCode::CONFLICT, "finished"),
+            LockError::RunTooEarly { .. } => (StatusCode::CONFLICT, "too-early"),
+            LockError::RunForgotten { .. } => (StatusCode::CONFLICT, "forgotten"),
+            // The text of this error names a method of the library.
+            LockError::RunInFuture { finished, now } => {
+                let detail = format!(
+                    "a run for {finished} is recorded as finished, but it is only {now} by the voters' clocks: correct the clocks if they are behind, or else remove the record with `quorate jobs rm`"
+                );
+                return Self::new(StatusCode::CONFLICT, "in-future", detail);
+            }
             LockError::TooManyWaiters(_) | LockError::TableFull | LockError::TooManyRequests => {
                 (StatusCode::TOO_MANY_REQUESTS, "limit")
             }

@@ -48,11 +48,16 @@ struct Grant {
     warning: Option<Text>,
 }
 
-/// Takes the lock of a job, and waits at most for `wait`. `fields` is an object with further fields of the request.
+/// Takes the lock of a job, and waits at most for `wait`. `fields` returns an object with further fields of
+/// each request.
 ///
 /// # Errors
 /// A [`Problem`] if the agent has refused the request.
-pub(crate) async fn acquire(job: &Job, fields: Value, wait: Option<Duration>) -> anyhow::Result<Held<'_>> {
+pub(crate) async fn acquire(
+    job: &Job,
+    fields: impl Fn() -> Value,
+    wait: Option<Duration>,
+) -> anyhow::Result<Held<'_>> {
     if !is_init() {
         // Without handlers, a signal ends this process, and so its request.
         return ask_until_answered(job, &fields, wait).await;
@@ -69,7 +74,7 @@ pub(crate) async fn acquire(job: &Job, fields: Value, wait: Option<Duration>) ->
 
 async fn ask_until_answered<'a>(
     job: &'a Job,
-    fields: &Value,
+    fields: impl Fn() -> Value,
     wait: Option<Duration>,
 ) -> anyhow::Result<Held<'a>> {
     let began = now_ms();
@@ -80,7 +85,7 @@ async fn ask_until_answered<'a>(
         let error = match job.client.connect() {
             Ok(stream) => {
                 has_reached_agent = true;
-                match ask(job, stream, fields, left_ms()).await {
+                match ask(job, stream, fields(), left_ms()).await {
                     Ok(held) => return Ok(held),
                     Err(error) => error,
                 }
@@ -92,7 +97,7 @@ async fn ask_until_answered<'a>(
         if !may_wait || !is_restart(&error) {
             return Err(error);
         }
-        if !job.quiet && !has_reported && now_ms().saturating_sub(began) >= millis(wait::PATIENCE) {
+        if job.reports_wait() && !has_reported && now_ms().saturating_sub(began) >= millis(wait::PATIENCE) {
             has_reported = true;
             note(format_args!("quorate: waits for {:?}: {error:#}", job.key));
         }
@@ -112,16 +117,16 @@ fn is_restart(error: &anyhow::Error) -> bool {
 async fn ask<'a>(
     job: &'a Job,
     stream: UnixStream,
-    fields: &Value,
+    fields: Value,
     wait_ms: Option<u64>,
 ) -> anyhow::Result<Held<'a>> {
     let connection = stream.as_fd().try_clone_to_owned()?;
     let path = job.path();
-    let body = serde_json::to_vec(&job.request(fields.clone(), wait_ms))?;
+    let body = serde_json::to_vec(&job.request(fields, wait_ms))?;
     let limit = wait_ms.map(|wait| Duration::from_millis(wait) + ANSWER);
     let response = tokio::select! {
         response = client::send(stream, Method::POST, &path, body.into()) => response?,
-        never = wait::report(&job.client, &path, &job.key), if !job.quiet => match never {},
+        never = wait::report(&job.client, &path, &job.key), if job.reports_wait() => match never {},
         () = sleep(limit.unwrap_or_default()), if limit.is_some() => bail!(NO_ANSWER),
     };
     let mut lines = Lines::new(response);

@@ -23,15 +23,14 @@ const RELEASE: Duration = Duration::from_secs(7);
 
 /// The answer of the agent to a release.
 #[derive(Deserialize)]
-struct Released {
-    confirmed: bool,
+pub(super) struct Released {
+    pub(super) confirmed: bool,
 }
 
 /// A lock that is held. Dropping it closes its connections, which releases the lock without a confirmation.
 pub(crate) struct Held<'a> {
     pub(super) job: &'a Job,
     /// The first line of the agent.
-    #[allow(dead_code)]
     pub(crate) granted: serde_json::Value,
     pub(super) token: u64,
     pub(super) lease: Lease,
@@ -91,24 +90,31 @@ impl Held<'_> {
         Command::spawn(self.job, &[&lock, env].concat(), connection, processes)
     }
 
-    /// Sends the release. Returns `None` if the agent does not answer in time.
-    async fn delete(&self, query: &str) -> Option<anyhow::Result<Bytes>> {
+    /// Sends the release. Returns `None` if the agent does not answer in time. `query` is empty, or has further
+    /// parameters after a `&`.
+    pub(super) async fn delete(&self, query: &str) -> Option<anyhow::Result<Bytes>> {
         let path = format!("{}{query}", self.lease_path);
         let answer = self.job.client.read(Method::DELETE, &path);
         tokio::time::timeout(RELEASE, answer).await.ok()
     }
 
-    /// Releases the lock, and returns how this process ends. `query` is empty, or has further parameters after a `&`.
-    pub(crate) async fn release(self, outcome: Outcome, query: &str) -> End {
+    /// Releases the lock, and returns how this process ends.
+    pub(crate) async fn release(self, outcome: Outcome) -> End {
         // If the agent has ended, the lock is free when its lease ends.
-        let lost = match self.delete(query).await {
-            Some(Ok(answer)) => {
-                if let Ok(Released { confirmed: false }) = client::parse(&answer) {
-                    note(format_args!("quorate: {}", ReleaseError::Unconfirmed));
-                }
-                false
-            }
-            Some(Err(error)) if Problem::kind_of(&error) == Some("lost") => true,
+        let answer = self.delete("").await;
+        if let Some(Ok(answer)) = &answer
+            && let Ok(Released { confirmed: false }) = client::parse(answer)
+        {
+            note(format_args!("quorate: {}", ReleaseError::Unconfirmed));
+        }
+        self.end(outcome, answer.as_ref())
+    }
+
+    /// Returns how this process ends after this answer to the release.
+    pub(super) fn end(&self, outcome: Outcome, answer: Option<&anyhow::Result<Bytes>>) -> End {
+        let lost = match answer {
+            Some(Ok(_)) => false,
+            Some(Err(error)) if Problem::kind_of(error) == Some("lost") => true,
             // The agent does not answer, or has forgotten the lease.
             _ => outcome.late,
         };

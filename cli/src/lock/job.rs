@@ -26,6 +26,9 @@ pub(crate) struct Job {
     /// Print only errors: nothing about waiting, or about another holder.
     #[arg(short, long)]
     pub(crate) quiet: bool,
+    /// Whether the reasons for a wait are left out, even without `quiet`.
+    #[arg(skip)]
+    pub(super) waits_silently: bool,
     #[command(flatten)]
     pub(crate) client: Client,
     /// Name of the lock.
@@ -48,6 +51,10 @@ pub(super) enum OnLost {
 impl Job {
     pub(super) fn kill_after(&self) -> Duration {
         self.kill_after.unwrap_or(KILL_AFTER.min(self.ttl / 3))
+    }
+
+    pub(super) const fn reports_wait(&self) -> bool {
+        !self.quiet && !self.waits_silently
     }
 
     /// Checks that the flags fit together.

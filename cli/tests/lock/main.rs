@@ -13,6 +13,7 @@ mod handover;
 mod inspect;
 mod load;
 mod loss;
+mod once;
 mod release;
 mod restart;
 mod scaling;

@@ -8,6 +8,7 @@ mod lease;
 mod list;
 mod once;
 mod query;
+mod run;
 mod watch;
 
 use super::shared::{Command, Handle};
@@ -28,6 +29,7 @@ pub use guard::LockGuard;
 pub use lease::{Lease, LeaseState};
 pub use list::{LockInfo, LockPages};
 use quorate_core::{Duration, LockError, LockRequest};
+pub use run::RunPlan;
 pub use watch::LockWatch;
 
 pub(crate) use every::RunCounts;
@@ -63,7 +65,7 @@ impl Cluster {
     /// use std::time::Duration;
     ///
     /// let guard = cluster
-    ///     .lock("jobs/nightly")
+    ///     .lock("orders/export")
     ///     .ttl(Duration::from_secs(10))
     ///     .wait(Duration::from_secs(30))
     ///     .acquire()
@@ -89,7 +91,7 @@ impl Cluster {
     /// # use quorate_driver as quorate;
     /// use quorate::{AcquireError, LockError};
     ///
-    /// match cluster.try_lock("jobs/nightly").await {
+    /// match cluster.try_lock("orders/export").await {
     ///     Ok(guard) => println!("mine, under {}", guard.token()),
     ///     Err(AcquireError::Refused(LockError::Held { token, .. })) => println!("held under {token}"),
     ///     Err(error) => return Err(error.into()),
@@ -313,7 +315,7 @@ impl LockBuilder {
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
     /// # async fn store(token: u64, row: u32) {}
-    /// let lock = cluster.lock("jobs/nightly").metadata("who", "me");
+    /// let lock = cluster.lock("orders/export").metadata("who", "me");
     /// let rows = lock
     ///     .run(|lease| async move {
     ///         for row in 0..10 {

@@ -194,7 +194,8 @@ impl Job {
         work: impl FnOnce(SystemTime, Lease) -> F,
     ) -> Result<Pause, AcquireError> {
         let cluster = &self.cluster;
-        let (_work, locked) = Work::begin(&cluster.handle.shared, cluster.lock_job(self.key.clone())).await?;
+        let (_work, locked) =
+            Work::begin(&cluster.handle.shared, cluster.lock(&self.key).acquire_job()).await?;
         let (guard, state) = locked?;
         let key = guard.lock_key().clone();
         let mut pause = Pause::begin(cluster, MAX_PAUSE);

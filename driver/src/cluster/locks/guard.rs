@@ -5,10 +5,12 @@ use crate::cluster::shared::{Command, Handle};
 use crate::cluster::slot::{Wake, Writer, slot};
 use crate::driver::LockCommand;
 use crate::error::{Closed, NotHeld, ReleaseError};
+use crate::schedule::wall_time;
 use alloc::sync::Arc;
 use core::future::poll_fn;
 use core::ops::Deref;
 use quorate_core::{Duration, FinishedRun, LockError, LostReason, RunState, WallTime};
+use std::time::SystemTime;
 
 /// A lock that is held. It is renewed automatically, and released when the guard is dropped.
 ///
@@ -29,7 +31,7 @@ use quorate_core::{Duration, FinishedRun, LockError, LostReason, RunState, WallT
 ///
 /// ```no_run
 /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-/// let guard = cluster.lock("jobs/nightly").acquire().await?;
+/// let guard = cluster.lock("orders/export").acquire().await?;
 /// println!("held under token {} for {:?}", guard.token(), guard.remaining());
 /// guard.release().await?;
 /// # Ok(())
@@ -64,7 +66,7 @@ impl LockGuard {
     /// # async fn work(token: u64) {}
     /// use futures_lite::future;
     ///
-    /// let guard = cluster.lock("jobs/nightly").acquire().await?;
+    /// let guard = cluster.lock("orders/export").acquire().await?;
     /// let lost = async { Err(guard.lost().await) };
     /// let done = async { Ok(work(guard.token()).await) };
     /// // The work is dropped when the lock is lost.
@@ -156,7 +158,7 @@ impl LockGuard {
     /// whether the group has committed the record before the lease ended.
     ///
     /// The lock is released even if the future is dropped.
-    pub(super) async fn finish_run(self, due: Option<WallTime>) -> bool {
+    pub(super) async fn write_run(self, due: Option<WallTime>) -> bool {
         let run = FinishedRun {
             key: self.lock_key().clone(),
             token: self.token(),
@@ -164,6 +166,27 @@ impl LockGuard {
         };
         self.hand_to_driver(|hold, slot| LockCommand::FinishRun(hold, run, slot))
             .await
+    }
+
+    /// Records that the run from [`LockBuilder::begin_run`](crate::LockBuilder::begin_run) has finished, and then
+    /// releases the lock. `due` is the time that `begin_run` has returned.
+    ///
+    /// # Errors
+    /// After an error, this node keeps sending the record. Another replica may repeat the run before the record arrives.
+    ///
+    /// - [`ReleaseError::Lost`] if another holder may have had the lock already.
+    /// - [`ReleaseError::Unconfirmed`] if the group has not committed the record before the lease ended.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the lock is released, and the run may or may not be recorded.
+    ///
+    /// # Limits
+    /// Without a quorum, the call returns when the lease ends.
+    pub async fn finish_run(self, due: SystemTime) -> Result<(), ReleaseError> {
+        let held = self.hold.begin_release();
+        let is_recorded = self.write_run(Some(wall_time(due))).await;
+        held.map_err(ReleaseError::Lost)?;
+        is_recorded.then_some(()).ok_or(ReleaseError::Unconfirmed)
     }
 
     /// Passes the lock to the driver, and returns its answer; `false` if the driver has stopped. The node keeps running

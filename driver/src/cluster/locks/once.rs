@@ -10,7 +10,7 @@ use crate::schedule::{system_time, wall_time};
 use alloc::collections::BTreeMap;
 use alloc::string::String;
 use core::pin::pin;
-use quorate_core::{Duration, LockError, LockKey, RunState, WallTime};
+use quorate_core::{Duration, LockError, LockKey, WallTime};
 use std::time::SystemTime;
 
 /// Returns the time since the last multiple of `period`.
@@ -34,7 +34,7 @@ where
         guard.run(work).await
     };
     match result {
-        Some(Ok(output)) => match guard.finish_run(Some(due)).await {
+        Some(Ok(output)) => match guard.write_run(Some(due)).await {
             true => Ok(output),
             false => Err(OnceError::NotRecorded),
         },
@@ -151,7 +151,7 @@ impl Cluster {
         F: Future<Output = Result<T, E>>,
     {
         let due = wall_time(due);
-        let begun = Work::begin_or_continue(&self.handle.shared, self.lock_job(key.into())).await;
+        let begun = Work::begin_or_continue(&self.handle.shared, self.lock(key).acquire_job()).await;
         let (_work, locked) = begun.map_err(AcquireError::from)?;
         let (guard, state) = locked?;
         match state.check(due, max_delay) {
@@ -179,11 +179,7 @@ impl Cluster {
     /// # Limits
     /// The wait for the lock has no time limit, even without a quorum.
     pub async fn remove_run(&self, key: impl Into<String>) -> Result<Option<SystemTime>, AcquireError> {
-        let (guard, state) = self.lock_job(key.into()).await?;
-        if !guard.finish_run(None).await {
-            return Err(LockError::Timeout.into());
-        }
-        Ok(state.finished.and_then(system_time))
+        self.lock(key).remove_run().await
     }
 
     /// Returns the key of each job of [`Cluster::every`] and [`Cluster::once`], with the time for which its last
@@ -218,23 +214,6 @@ impl Cluster {
             after = last;
             let convert = |(key, due): (LockKey, _)| Some((String::from(&*key), system_time(due)?));
             runs.extend(page.into_iter().filter_map(convert));
-        }
-    }
-
-    /// Takes the lock of a job, and reads the record of the job.
-    pub(super) async fn lock_job(&self, key: String) -> Result<(LockGuard, RunState), AcquireError> {
-        loop {
-            let guard = self.lock(key.clone()).acquire().await?;
-            let read = guard.run(pin!(guard.read_run())).await;
-            let error = match read {
-                Some(Ok(state)) => return Ok((guard, state)),
-                // The lock was lost before the work began, so it is requested again.
-                None | Some(Err(LockError::UnknownId)) => continue,
-                Some(Err(error)) => error,
-            };
-            drop(guard);
-            let after = error.retry_after().ok_or(error)?;
-            self.sleep(after).await?;
         }
     }
 }

@@ -29,7 +29,7 @@ impl Cluster {
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// let mut watch = cluster.watch("jobs/nightly").await?;
+    /// let mut watch = cluster.watch("orders/export").await?;
     /// while let Some(info) = watch.next().await {
     ///     match info.holders.first() {
     ///         Some(holder) => println!("held by {} under token {:?}", holder.owner, holder.token),

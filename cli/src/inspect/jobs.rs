@@ -1,0 +1,78 @@
+//! `quorate jobs`.
+
+use super::View;
+use super::table::Table;
+use crate::client::answers::Text;
+use crate::client::{encode, parse};
+use clap::{Args, Subcommand};
+use hyper::Method;
+use serde::Deserialize;
+use std::io::{self, Write as _};
+
+#[derive(Debug, Args)]
+pub(crate) struct Jobs {
+    #[command(flatten)]
+    view: View,
+    #[command(subcommand)]
+    command: Option<Command>,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// List the last finished run of each job. This is the default.
+    Ls {
+        /// Only keys that begin with this text.
+        #[arg(default_value = "")]
+        prefix: String,
+    },
+    /// Remove the record of a job, so that its last run can be done again. Fails while the job runs.
+    Rm {
+        /// Name of the job.
+        key: String,
+    },
+}
+
+/// The last finished run of a job.
+#[derive(Debug, Deserialize)]
+struct Record {
+    key: Text,
+    due: Text,
+}
+
+pub(super) async fn run(args: &Jobs) -> anyhow::Result<()> {
+    let view = &args.view;
+    match &args.command {
+        None => list(view, "").await,
+        Some(Command::Ls { prefix }) => list(view, prefix).await,
+        Some(Command::Rm { key }) => remove(view, key).await,
+    }
+}
+
+async fn list(view: &View, prefix: &str) -> anyhow::Result<()> {
+    let path = format!("/v1/jobs?prefix={}", encode(prefix));
+    if view.json {
+        return view.print_json(Method::GET, &path).await;
+    }
+    let lines = view.client.read(Method::GET, &path).await?;
+    if lines.is_empty() {
+        return Ok(writeln!(io::stdout(), "no run is recorded")?);
+    }
+    let mut table = Table::with_header(&["key", "last finished run"]);
+    for line in lines.split_inclusive(|&byte| byte == b'\n') {
+        let record: Record = parse(line)?;
+        table.row(vec![record.key.to_string(), record.due.to_string()]);
+    }
+    Ok(table.print(&mut io::stdout())?)
+}
+
+async fn remove(view: &View, key: &str) -> anyhow::Result<()> {
+    let path = format!("/v1/jobs/{}", encode(key));
+    if view.json {
+        return view.print_json(Method::DELETE, &path).await;
+    }
+    let Record { due, .. } = parse(&view.client.read(Method::DELETE, &path).await?)?;
+    Ok(writeln!(
+        io::stdout(),
+        "removed the record of {key:?}, whose last run was planned for {due}"
+    )?)
+}

@@ -1,0 +1,147 @@
+//! `quorate once`: runs a planned job on one of the hosts that start it.
+
+use super::held::Released;
+use super::lease::now_ms;
+use super::signals::Signals;
+use super::supervisor::Outcome;
+use super::{End, HELD, Held, Job, acquire, exit, millis};
+use crate::client::{self, Problem};
+use crate::output::note;
+use anyhow::Context as _;
+use clap::Args;
+use serde_json::json;
+use std::process::ExitCode;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use tokio::time::sleep;
+
+/// The parameter with which a release records the run.
+const FINISHED: &str = "&finished=true";
+/// Maximum time in the queue for a late record. A new group grants no locks for `max_ttl` (30 s).
+const RECORD_WAIT: Duration = Duration::from_secs(60);
+/// Time between two attempts to reach the next agent.
+const RETRY: Duration = Duration::from_millis(100);
+
+#[derive(Debug, Args)]
+#[command(
+    after_help = "Put the same line into the crontab of each host. One host runs the command, and the others \
+wait for its end. They repeat the run if that host dies or loses the lock. Otherwise they print nothing and exit with 0.
+
+The host that runs the command exits with its code (128 + n if signal n has ended it). Other codes:
+  1    another holder kept the lock for longer than --wait
+  64   wrong arguments
+  69   no agent, no quorum, leases that are too short, or wrong clocks
+  75   the lock was lost
+  126  the command cannot be executed
+  127  the command was not found"
+)]
+pub(crate) struct Once {
+    /// Skip the job if a finished run began less than this time ago. For timers with a random delay.
+    #[arg(long, value_name = "TIME", value_parser = quorate::config::parse_duration)]
+    within: Option<Duration>,
+    /// Time for which the run is planned, in seconds since 1970. Default: the present minute.
+    #[arg(long, value_name = "SECONDS", conflicts_with = "within")]
+    #[arg(value_parser = clap::value_parser!(u64).range(..=253_402_300_799))]
+    due: Option<u64>,
+    /// Let the next host repeat the run if the command fails.
+    #[arg(long)]
+    retry: bool,
+    /// Wait at most this long for the run of another host, and for an agent that restarts. Default: no limit.
+    #[arg(long, value_name = "TIME", value_parser = quorate::config::parse_duration)]
+    wait: Option<Duration>,
+    /// Exit code if another holder kept the lock.
+    #[arg(short = 'E', long, value_name = "CODE", default_value_t = HELD)]
+    conflict_exit_code: u8,
+    #[command(flatten)]
+    job: Job,
+}
+
+/// Runs the command unless another host has done this run, and returns the exit code.
+pub(crate) fn run(args: &Once) -> ExitCode {
+    let began = now_ms();
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    let due = args.due.unwrap_or(now.as_secs() / 60 * 60);
+    let fields = || match args.within {
+        // The agent counts from the request, which is sent again after each restart of the agent.
+        Some(within) => json!({ "within_ms": millis(within).saturating_add(now_ms().saturating_sub(began)) }),
+        None => json!({ "due_ms": due * 1000 }),
+    };
+    let mut job = args.job.clone();
+    // Most hosts wait and then skip the run, and cron would mail each line.
+    job.waits_silently = true;
+    exit(&job, args.conflict_exit_code, async {
+        let Some(mut held) = unless_finished(acquire(&job, fields, args.wait).await)? else {
+            return Ok(End::Code(0));
+        };
+        let due_ms = held.granted["due_ms"].as_u64();
+        let due_ms = due_ms.context("the agent has granted the lock without the time of the run")?;
+        let env = [("QUORATE_RUN_DUE", (due_ms / 1000).to_string())];
+        let outcome = held.run(&env).await?;
+        let has_failed = !matches!(outcome.command, End::Code(0));
+        if outcome.lost || (has_failed && args.retry) {
+            return Ok(held.release(outcome).await);
+        }
+        Ok(finish(held, outcome, due_ms).await)
+    })
+}
+
+/// Returns `None` in place of the error that the run has finished already.
+fn unless_finished(acquired: anyhow::Result<Held<'_>>) -> anyhow::Result<Option<Held<'_>>> {
+    match acquired {
+        Err(error) if Problem::kind_of(&error) == Some("finished") => Ok(None),
+        acquired => acquired.map(Some),
+    }
+}
+
+/// Records the run, releases its lock, and returns how this process ends.
+async fn finish(held: Held<'_>, outcome: Outcome, due_ms: u64) -> End {
+    let answer = held.delete(FINISHED).await;
+    let end = held.end(outcome, answer.as_ref());
+    let (left_ms, _) = held.lease.left_and_needed(now_ms());
+    let is_recorded = match answer {
+        Some(Ok(answer)) => is_confirmed(&answer),
+        Some(Err(error)) if left_ms > 0 && Problem::kind_of(&error) != Some("lost") => {
+            let job = held.job;
+            drop(held);
+            matches!(record_late(job, due_ms, left_ms).await, Ok(true))
+        }
+        _ => false,
+    };
+    if !is_recorded {
+        note("quorate: the run has finished, but may not be recorded: another host may repeat it");
+    }
+    end
+}
+
+fn is_confirmed(answer: &[u8]) -> bool {
+    matches!(client::parse(answer), Ok(Released { confirmed: true }))
+}
+
+/// Records a run at the next agent, after the agent that held its lock has ended. Returns whether the run is recorded.
+///
+/// The lock stays taken for the rest of its lease, `left_ms`. If the next agent starts in that time, a request with the
+/// highest priority gets the lock before the other hosts.
+async fn record_late(job: &Job, due_ms: u64, left_ms: u64) -> anyhow::Result<bool> {
+    let give_up_at = now_ms().saturating_add(left_ms);
+    let mut job = job.clone();
+    job.quiet = true;
+    let record = async {
+        while job.client.connect().is_err() {
+            if give_up_at <= now_ms() {
+                return Ok(false);
+            }
+            sleep(RETRY).await;
+        }
+        let fields = || json!({ "due_ms": due_ms, "priority": u8::MAX });
+        let Some(held) = unless_finished(acquire(&job, fields, Some(RECORD_WAIT)).await)? else {
+            return Ok(true);
+        };
+        let answer = held.delete(FINISHED).await.transpose()?;
+        Ok(answer.is_some_and(|answer| is_confirmed(&answer)))
+    };
+    // The handlers from the time of the command are still installed, so a signal would not end this process.
+    let mut signals = Signals::new()?;
+    tokio::select! {
+        is_recorded = record => is_recorded,
+        _ = signals.fatal() => Ok(false),
+    }
+}

@@ -1,0 +1,218 @@
+//! `quorate once` and `quorate jobs`.
+
+use crate::agent::{Agent, Folder, quorate, send_signal, wait_until};
+use std::fs;
+use std::process::{Child, Command, Output, Stdio};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+fn unix_seconds() -> u64 {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH);
+    now.expect("after 1970").as_secs()
+}
+
+/// Returns `quorate once` for the job `k`. Its script runs in the folder of the agent's socket.
+fn once(agent: &Agent, flags: &[&str], script: &str) -> Command {
+    let mut command = quorate();
+    command.arg("once").arg("--socket").arg(&agent.socket);
+    command.args(flags).args(["k", "--", "sh", "-c", script]);
+    command.current_dir(agent.socket.parent().expect("a folder"));
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+fn code_and_text(output: Output) -> (Option<i32>, String) {
+    let text = String::from_utf8_lossy(&output.stdout).into_owned();
+    (output.status.code(), text)
+}
+
+fn run(agent: &Agent, flags: &[&str], script: &str) -> (Option<i32>, String) {
+    code_and_text(once(agent, flags, script).output().expect("a command"))
+}
+
+fn jobs(agent: &Agent, args: &[&str]) -> (Option<i32>, String) {
+    let mut command = quorate();
+    command.arg("jobs").args(args).arg("--socket").arg(&agent.socket);
+    code_and_text(command.output().expect("a command"))
+}
+
+fn ran(code: i32) -> (Option<i32>, String) {
+    (Some(code), "ran\n".to_owned())
+}
+
+const SKIPPED: (Option<i32>, String) = (Some(0), String::new());
+
+#[test]
+fn run_is_planned_for_present_minute_when_no_time_is_given() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    let before = unix_seconds() / 60 * 60;
+    let (_, due) = run(&agent, &[], "printf %s $QUORATE_RUN_DUE");
+    let seconds: u64 = due.parse().expect("a number");
+    assert!(seconds.is_multiple_of(60) && (before..=unix_seconds()).contains(&seconds));
+    assert_eq!(run(&agent, &["--due", &due], "echo ran"), SKIPPED);
+}
+
+#[test]
+fn failed_run_is_repeated_only_when_retry_is_given_or_command_is_missing() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    assert_eq!(run(&agent, &["--due=60", "--retry"], "echo ran; exit 3"), ran(3));
+    assert_eq!(run(&agent, &["--due=60"], "echo ran; exit 4"), ran(4));
+    assert_eq!(run(&agent, &["--due=60", "--retry"], "echo ran"), SKIPPED);
+    assert_eq!(run(&agent, &["--due=120"], "echo ran; kill -9 $$"), ran(137));
+    assert_eq!(run(&agent, &["--due=120"], "echo ran"), SKIPPED);
+
+    let mut missing = quorate();
+    missing.env("QUORATE_SOCKET", &agent.socket);
+    let missing = missing.args(["once", "--due=180", "k", "--", "/none"]).output();
+    assert_eq!(missing.expect("a command").status.code(), Some(127));
+    assert_eq!(run(&agent, &["--due=180"], "echo ran"), ran(0));
+}
+
+#[test]
+fn job_is_skipped_only_when_run_began_within_span() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    let due = (unix_seconds() - 3600).to_string();
+    assert_eq!(run(&agent, &["--due", &due], "echo ran"), ran(0));
+    assert_eq!(run(&agent, &["--within=2h"], "echo ran"), SKIPPED);
+    assert_eq!(run(&agent, &["--within=30m"], "echo ran"), ran(0));
+    assert_eq!(run(&agent, &["--within=30m"], "echo ran"), SKIPPED);
+}
+
+#[test]
+fn host_waits_when_its_clock_is_ahead() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    let far = (unix_seconds() + 3600).to_string();
+    let refused = run(&agent, &["--due", &far, "--wait=1s"], "echo ran");
+    assert_eq!(refused, (Some(69), String::new()));
+    let due = unix_seconds() + 8;
+    assert_eq!(run(&agent, &["--due", &due.to_string()], "echo ran"), ran(0));
+    assert!(unix_seconds() + 5 >= due);
+}
+
+#[test]
+fn run_can_be_repeated_when_its_record_was_removed() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    assert_eq!(run(&agent, &["--due=86460"], "echo ran"), ran(0));
+    let table = "key  last finished run\nk    1970-01-02 00:01:00 UTC\n";
+    assert_eq!(jobs(&agent, &[]), (Some(0), table.to_owned()));
+    assert_eq!(jobs(&agent, &["ls", "other"]).1, "no run is recorded\n");
+    assert_eq!(jobs(&agent, &["rm", "k"]).0, Some(0));
+    assert_eq!(jobs(&agent, &["rm", "k"]).0, Some(1));
+    assert_eq!(run(&agent, &["--due=86460"], "echo ran"), ran(0));
+}
+
+#[test]
+fn request_is_refused_when_its_run_is_invalid() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    for body in [
+        r#"{"due_ms": 1, "within_ms": 1}"#,
+        r#"{"due_ms": 1, "mode": "shared"}"#,
+        r#"{"due_ms": 18446744073709551615}"#,
+    ] {
+        let response = agent.request("POST", "/v1/locks/k", body);
+        assert!(response.starts_with("HTTP/1.1 400"), "{body}: {response}");
+    }
+}
+
+/// Three hosts with an agent each.
+struct Hosts {
+    agents: Vec<Agent>,
+    folder: Folder,
+}
+
+impl Hosts {
+    fn start() -> Self {
+        let mut hosts = Self {
+            agents: Vec::new(),
+            folder: Folder::new(),
+        };
+        for host in 0..3 {
+            let agent = hosts.start_agent(host, (host > 0).then_some(0));
+            hosts.agents.push(agent);
+        }
+        hosts.agents.iter().for_each(Agent::wait_until_ready);
+        hosts
+    }
+
+    fn start_agent(&self, host: usize, seed: Option<usize>) -> Agent {
+        let seed = seed.map(|seed| self.agents[seed].addr_after("node at "));
+        let mut args = vec!["--voter", "--cluster-size", "3", "--bind", "127.0.0.1:0"];
+        args.extend(seed.iter().flat_map(|seed| ["--seed", seed]));
+        let mut command = quorate();
+        command.env("QUORATE_INSECURE", "true");
+        command.env("QUORATE_MAX_TTL", "15s");
+        Agent::start_with(command, self.folder.path(&format!("{host}.sock")), &args)
+    }
+
+    /// Starts a run on all hosts. The first host gets the lock, and its job ends with `code` after [`Hosts::finish`].
+    fn begin(&self, due: u64, code: u8) -> [Child; 3] {
+        let due = due.to_string();
+        let start = |host: usize, first: &str| {
+            let script = format!("{first} echo $QUORATE_RUN_DUE:{host} >>runs");
+            let mut command = once(&self.agents[host], &["--retry", "--due", &due], &script);
+            command.spawn().expect("a command")
+        };
+        let pause = format!("touch began{due}; until [ -e end{due} ]; do sleep 0.05; done;");
+        let first = start(0, &format!("{pause} [ {code} = 0 ] || exit {code};"));
+        wait_until("the job runs", || {
+            self.folder.path(&format!("began{due}")).exists()
+        });
+        let others = [1, 2].map(|host| {
+            let child = start(host, "");
+            wait_until("the host waits", || self.agents[1].count("k", "waiters") == host);
+            child
+        });
+        let [second, third] = others;
+        [first, second, third]
+    }
+
+    fn finish(&self, due: u64) {
+        fs::write(self.folder.path(&format!("end{due}")), "").expect("a file");
+    }
+}
+
+/// Returns the exit code of the first host. The other hosts must succeed, and print nothing.
+fn wait_for(children: [Child; 3]) -> Option<i32> {
+    let [first, others @ ..] = children.map(|child| child.wait_with_output().expect("an exit code"));
+    for output in others {
+        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+    }
+    first.status.code()
+}
+
+#[test]
+fn each_run_finishes_once_when_jobs_fail_and_processes_are_killed() {
+    let mut hosts = Hosts::start();
+    for (due, code) in [(1, 0), (2, 3)] {
+        let children = hosts.begin(due, code);
+        hosts.finish(due);
+        assert_eq!(wait_for(children), Some(code.into()));
+    }
+
+    let children = hosts.begin(3, 0);
+    send_signal("KILL", children[0].id().to_string());
+    assert_eq!(wait_for(children), None);
+
+    let children = hosts.begin(4, 0);
+    let mut revoke = quorate();
+    revoke.env("QUORATE_SOCKET", &hosts.agents[1].socket);
+    let revoked = revoke.args(["locks", "revoke", "k"]).output();
+    assert!(revoked.expect("a command").status.success());
+    assert_eq!(wait_for(children), Some(75));
+
+    // The job finishes while its host has no agent, so the next agent has to record the run.
+    let children = hosts.begin(5, 0);
+    hosts.agents[0].signal("KILL");
+    hosts.agents[0].child.wait().expect("an exit code");
+    hosts.finish(5);
+    hosts.agents[0] = hosts.start_agent(0, Some(1));
+    assert_eq!(wait_for(children), Some(0));
+
+    let runs = fs::read_to_string(hosts.folder.path("runs")).expect("a file");
+    assert_eq!(runs, "1:0\n2:1\n3:1\n4:1\n5:0\n");
+}
