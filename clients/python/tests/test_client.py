@@ -8,24 +8,40 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 import os
 import pickle
 import re
+import signal
+import socket
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 import unittest
 import warnings
-from contextlib import closing
+from contextlib import suppress
 from pathlib import Path
-from typing import Callable
+from typing import Any, Callable
+from unittest import mock
 
 PACKAGE = Path(__file__).parent.parent
 sys.path.insert(0, str(PACKAGE))
 
 import quorate_client  # noqa: E402
-from quorate_client import Agent, Error, HeldError, Lock, LostError, UnavailableError  # noqa: E402
+from quorate_client import (  # noqa: E402
+    Agent,
+    CancelledError,
+    DeadlockError,
+    Error,
+    HeldError,
+    Lock,
+    LostError,
+    UnavailableError,
+    aio,
+)
 
 # Seconds. Longer than any step takes on a busy machine.
 TIMEOUT = 60
@@ -55,6 +71,16 @@ def wait_until(check: Callable[[], bool], what: str) -> None:
         time.sleep(0.01)
 
 
+def command(*args: str) -> str:
+    """Runs the command `quorate`, and returns its output."""
+    return subprocess.check_output([os.environ.get("QUORATE", "quorate"), *args], text=True)
+
+
+def rows(key: str, kind: str) -> Any:
+    """Returns the `holders` or `waiters` of a lock."""
+    return json.loads(command("locks", "show", key, "--json"))[kind]
+
+
 def wait_for_loss(lock: Lock) -> LostError:
     """Calls `check` until it raises."""
     end = time.monotonic() + TIMEOUT
@@ -67,14 +93,16 @@ def wait_for_loss(lock: Lock) -> LostError:
     raise TimeoutError("the loss of the lock")
 
 
-def start_client(socket: str, work: str) -> subprocess.Popen[str]:
+def start_client(socket: str, work: str, inherit: bool = False) -> subprocess.Popen[str]:
     """Starts a process that takes the lock `k` and works under it."""
-    script = f"import os, time, quorate_client\nwith quorate_client.lock('k', ttl=30) as lock:\n  {work}"
+    script = f"import os, time, quorate_client\nwith quorate_client.lock('k', ttl=30, {inherit=}) as lock:\n  {work}"
     environment = {**os.environ, "PYTHONPATH": str(PACKAGE), "PYTHONWARNINGS": "ignore", "QUORATE_SOCKET": socket}
     return subprocess.Popen([sys.executable, "-c", script], env=environment, stdout=subprocess.PIPE, text=True)
 
 
-class ClientTest(unittest.TestCase):
+class AgentTest(unittest.TestCase):
+    """Tests that share an agent."""
+
     folder: Path
     agent: RunningAgent
     tcp: Agent
@@ -106,9 +134,10 @@ class ClientTest(unittest.TestCase):
         warnings.simplefilter("ignore", DeprecationWarning)
         os.environ["QUORATE_SOCKET"] = self.agent.socket
 
+
+class ClientTest(AgentTest):
     def revoke(self, lock: Lock) -> None:
-        with closing(Agent()._connect(TIMEOUT)) as connection:
-            Agent()._send(connection, "DELETE", f"/v1/locks/{lock.key}?token={lock.token}")
+        command("locks", "revoke", lock.key)
 
     def test_processes_never_overlap(self) -> None:
         # A second process in the block would fail to create the folder.
@@ -168,19 +197,137 @@ class ClientTest(unittest.TestCase):
 
     def test_late_renewal_is_not_a_loss(self) -> None:
         with quorate_client.lock("late") as lock:
-            # As if the thread that reads the reports had not run since the last deadline.
+            # As if the report of the last renewal had not arrived yet.
             lock._deadline_ms = 0
             lock.check()
 
-    def test_forked_process_can_check_but_not_release(self) -> None:
-        with quorate_client.lock("forked") as lock:
-            child = os.fork()
-            if child == 0:
-                with lock:
-                    lock.check()
-                os._exit(0)
-            self.assertEqual(os.waitpid(child, 0)[1], 0)
-            self.assertRaises(HeldError, quorate_client.lock, "forked", wait=0)
+    def test_forked_process_never_releases_and_can_check_only_when_it_inherits(self) -> None:
+        for inherit in False, True:
+            with self.subTest(inherit=inherit), quorate_client.lock("forked", inherit=inherit) as lock:
+                child = os.fork()
+                if child == 0:
+                    code = 1
+                    with suppress(BaseException), lock:
+                        lock.check()
+                        code = 0
+                    os._exit(code)
+                self.assertEqual(os.waitpid(child, 0)[1] == 0, inherit)
+                self.assertRaises(HeldError, quorate_client.lock, "forked", wait=0)
+                lock.check()
+
+    def test_child_keeps_lock_of_killed_parent_only_when_it_inherits(self) -> None:
+        work = "os.fork() or print(os.getpid(), flush=True); time.sleep(100)"
+        for inherit in False, True:
+            client = start_client(self.agent.socket, work, inherit)
+            assert client.stdout
+            child = int(client.stdout.readline())
+            client.kill()
+            client.wait()
+            try:
+                if inherit:
+                    self.assertRaises(HeldError, quorate_client.lock, "k", wait=0.5)
+                else:
+                    quorate_client.lock("k", wait=15).release()
+            finally:
+                os.kill(child, signal.SIGKILL)
+                client.stdout.close()
+        quorate_client.lock("k", wait=15).release()
+
+    def test_holder_shows_pid_and_command(self) -> None:
+        with mock.patch("sys.argv", ["/opt/export.py", "--password=x"]), quorate_client.lock("shown"):
+            metadata = rows("shown", "holders")[0]["metadata"]
+        self.assertEqual(metadata, {"command": "/opt/export.py", "pid": str(os.getpid())})
+
+    def test_wait_is_refused_when_own_thread_holds_lock(self) -> None:
+        with quorate_client.lock("own"):
+            self.assertRaises(DeadlockError, quorate_client.lock, "own", agent=Agent(self.agent.socket))
+            self.assertRaises(DeadlockError, quorate_client.lock, "own", mode="shared")
+            other = threading.Thread(target=lambda: quorate_client.lock("own").release())
+            other.start()
+            wait_until(lambda: len(rows("own", "waiters")) == 1, "the other thread waits")
+        other.join()
+        with quorate_client.lock("own", mode="shared"), quorate_client.lock("own", mode="shared"):
+            self.assertRaises(DeadlockError, quorate_client.lock, "own")
+
+    def test_queue_is_left_when_wait_is_cancelled_or_interrupted(self) -> None:
+        def interrupt(*_: object) -> None:
+            raise TimeoutError("from the handler")
+
+        self.addCleanup(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, interrupt))
+        cancel = threading.Event()
+        main = threading.get_ident()
+
+        def when_queued(end: Callable[[], None]) -> None:
+            wait_until(lambda: len(rows("ended", "waiters")) == 1, "the request waits")
+            end()
+
+        ends: dict[type[Exception], Callable[[], None]] = {
+            TimeoutError: lambda: signal.pthread_kill(main, signal.SIGUSR1),
+            CancelledError: cancel.set,
+        }
+        with quorate_client.lock("ended"):
+            for error, end in ends.items():
+                threading.Thread(target=when_queued, args=[end]).start()
+                try:
+                    quorate_client.lock("ended", wait=TIMEOUT, cancel=cancel)
+                except error:
+                    # The traceback is still alive here, so the garbage collector cannot help.
+                    wait_until(lambda: not rows("ended", "waiters"), "the queue is empty")
+
+    def test_lock_is_freed_when_exception_comes_at_any_call(self) -> None:
+        # Python runs signal handlers at the start of functions, and after calls.
+        point = calls = 0
+
+        def interrupt(_frame: object, event: str, _argument: object) -> None:
+            nonlocal calls
+            calls -= event in ("call", "c_return")
+            if calls == 0:
+                raise KeyboardInterrupt
+
+        def hold() -> None:
+            sys.setprofile(interrupt)
+            try:
+                with quorate_client.lock("any", wait=TIMEOUT):
+                    pass
+            finally:
+                sys.setprofile(None)
+
+        warnings.simplefilter("ignore")
+        while calls <= 0:
+            calls = point = point + 1
+            with mock.patch("sys.unraisablehook", lambda _: None), suppress(KeyboardInterrupt):
+                hold()
+            quorate_client.lock("any", wait=15).release()
+
+    def test_lock_is_released_with_warning_when_nothing_refers_to_it(self) -> None:
+        with self.assertWarnsRegex(RuntimeWarning, "nothing refers"):
+            quorate_client.lock("forgotten")
+        quorate_client.lock("forgotten", wait=15).release()
+
+    def test_default_socket_is_refused_when_another_user_owns_it(self) -> None:
+        runtime = self.folder / "runtime"
+        (runtime / "quorate").mkdir(parents=True)
+        path = runtime / "quorate" / "agent.sock"
+        os.link(self.agent.socket, path)
+        with mock.patch.dict(os.environ, QUORATE_SOCKET="", XDG_RUNTIME_DIR=str(runtime)):
+            quorate_client.lock("owner").release()
+            if os.geteuid() == 0:
+                os.chown(path.parent, 1002, 1002)
+            with mock.patch("os.geteuid", return_value=os.geteuid() + 1):
+                self.assertRaisesRegex(UnavailableError, "another user", quorate_client.lock, "owner")
+
+    def test_grant_is_refused_when_token_is_not_a_number(self) -> None:
+        def answer() -> None:
+            with server.accept()[0] as stream:
+                stream.recv(4096)
+                stream.sendall(b'HTTP/1.0 200 OK\r\n\r\n{"event":"granted","token":"1; drop table orders"}\n')
+
+        path = str(self.folder / "false.sock")
+        with socket.socket(socket.AF_UNIX) as server:
+            server.bind(path)
+            server.listen()
+            threading.Thread(target=answer).start()
+            self.assertRaisesRegex(UnavailableError, "token", quorate_client.lock, "k", agent=Agent(path))
 
     def test_second_release_does_nothing(self) -> None:
         with quorate_client.lock("released") as lock:
@@ -229,6 +376,96 @@ class ClientTest(unittest.TestCase):
     def test_limits_of_agent_are_warnings(self) -> None:
         with self.assertWarnsRegex(UserWarning, "this machine only"):
             quorate_client.lock("warned").release()
+
+
+class OnceTest(AgentTest):
+    def test_run_is_skipped_when_it_has_finished(self) -> None:
+        runs: list[Any] = []
+        before = time.time() // 60 * 60
+        self.assertTrue(quorate_client.once("job", lambda lock: runs.append(lock.due)))
+        self.assertFalse(quorate_client.once("job", runs.append, due=runs[0]))
+        self.assertFalse(quorate_client.once("job", runs.append, within=3600, agent=self.tcp))
+        self.assertEqual(len(runs), 1)
+        self.assertIn(runs[0].timestamp() - before, (0, 60))
+        self.assertTrue(quorate_client.once("job", runs.append, within=0, agent=self.tcp))
+
+    def test_failed_run_is_repeated_only_when_retried_or_interrupted(self) -> None:
+        cases = [(OSError, False, False), (OSError, True, True), (KeyboardInterrupt, False, True)]
+        for due, (error, retry, is_repeated) in enumerate(cases):
+            with self.subTest(error=error, retry=retry):
+                work = mock.Mock(side_effect=error)
+                self.assertRaises(error, quorate_client.once, "fails", work, due=due, retry=retry)
+                self.assertEqual(quorate_client.once("fails", Lock.check, due=due), is_repeated)
+
+    def test_run_is_repeated_when_work_has_stopped_after_loss(self) -> None:
+        def work(lock: Lock) -> None:
+            command("locks", "revoke", lock.key)
+            wait_for_loss(lock)
+
+        self.assertRaises(LostError, quorate_client.once, "lost", work, due=1)
+        self.assertTrue(quorate_client.once("lost", Lock.check, due=1))
+
+    def test_run_is_recorded_by_next_agent_when_agent_was_killed(self) -> None:
+        def work(_: Lock) -> None:
+            first.kill()
+            # Without the old socket, the next agent does not wait for the end of the lease.
+            os.remove(first.socket)
+            self.start("restarted", "--dev")
+
+        first = self.start("restarted", "--dev")
+        self.assertTrue(quorate_client.once("k", work, due=1, ttl=30, agent=Agent(first.socket)))
+        self.assertFalse(quorate_client.once("k", Lock.check, due=1, agent=Agent(first.socket)))
+
+
+class AsyncTest(AgentTest):
+    def test_tasks_take_turns_when_they_outnumber_threads(self) -> None:
+        steps = []
+
+        async def work(agent: Agent) -> None:
+            async with aio.lock("turns", agent=agent) as lock:
+                steps.append(lock.token)
+                await asyncio.sleep(0.001)
+                lock.check()
+                steps.append(lock.token)
+
+        async def main() -> None:
+            await asyncio.wait_for(asyncio.gather(*map(work, [Agent(), self.tcp] * 25)), TIMEOUT)
+
+        asyncio.run(main())
+        self.assertEqual((steps, len(set(steps))), (sorted(steps), 50))
+
+    def test_queue_and_lock_are_left_when_task_is_cancelled(self) -> None:
+        async def hold() -> None:
+            async with aio.lock("cancelled"):
+                with self.assertRaises(DeadlockError):
+                    async with aio.lock("cancelled"):
+                        pass
+                await asyncio.sleep(1000)
+
+        async def until(kind: str, count: int) -> None:
+            await asyncio.to_thread(wait_until, lambda: len(rows("cancelled", kind)) == count, kind)
+
+        async def main() -> None:
+            holder = asyncio.create_task(hold())
+            await until("holders", 1)
+            waiter = asyncio.create_task(hold())
+            await until("waiters", 1)
+            for task, kind in (waiter, "waiters"), (holder, "holders"):
+                task.cancel()
+                await until(kind, 0)
+                await asyncio.wait([task])
+                self.assertTrue(task.cancelled())
+
+        asyncio.run(main())
+
+    def test_run_is_repeated_only_when_it_was_cancelled(self) -> None:
+        async def main() -> None:
+            with self.assertRaises(asyncio.CancelledError):
+                await aio.once("job", mock.AsyncMock(side_effect=asyncio.CancelledError), due=1)
+            results = await asyncio.gather(*(aio.once("job", mock.AsyncMock(), due=1) for _ in range(3)))
+            self.assertEqual(sorted(results), [False, False, True])
+
+        asyncio.run(main())
 
 
 if __name__ == "__main__":

@@ -1,0 +1,252 @@
+"""Connections to an agent."""
+
+from __future__ import annotations
+
+import errno
+import json
+import math
+import os
+import socket
+import struct
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+from urllib.parse import urlsplit
+
+from ._errors import UnavailableError, to_error
+from ._waiter import Waiter
+
+_SYSTEM_SOCKET = "/run/quorate/agent.sock"
+# Maximum length of the path of a socket, in bytes.
+_MAX_PATH = 107 if sys.platform == "linux" else 103
+# Maximum length of a line of the agent, in bytes.
+_MAX_LINE = 1 << 16
+# Maximum seconds of one wait. The system refuses very long timeouts.
+_MAX_WAIT = 3600.0
+
+state_lock = threading.RLock()
+"""Protects the sets of connections and locks, and the use of a socket against its closing. It is never held in a wait.
+
+A fork takes it too, so that the child knows of each socket that it has inherited.
+"""
+
+_connections: weakref.WeakSet[Connection] = weakref.WeakSet()
+# In a forked process: the connections that it keeps until it ends.
+_inherited: set[Connection] = set()
+
+
+def _after_fork_in_child() -> None:
+    try:
+        for connection in list(_connections):
+            if connection.is_inheritable:
+                _inherited.add(connection)
+            else:
+                connection.close()
+    finally:
+        state_lock.release()
+
+
+os.register_at_fork(before=state_lock.acquire, after_in_parent=state_lock.release, after_in_child=_after_fork_in_child)
+
+
+@dataclass(frozen=True)
+class Agent:
+    """The agent that holds a lock. Without arguments, it is the one that `quorate lock` uses on this machine."""
+
+    socket: str | None = None
+    """Path of its Unix socket."""
+    address: str | None = None
+    """`host:port`, to use TCP instead. No proxy may stand between, and the traffic is not encrypted."""
+    token: str | None = field(default=None, repr=False)
+    """The token that the agent requires over TCP."""
+
+
+def _reason(error: OSError) -> str:
+    """Returns the text of an error of the system. Raises any other error again, such as that of a signal handler."""
+    if error.errno is None:
+        raise error
+    return str(error.strerror)
+
+
+def unavailable(reason: str) -> UnavailableError:
+    return UnavailableError(f"the agent has not answered: {reason}", "no-agent")
+
+
+@contextmanager
+def expect_answer() -> Iterator[None]:
+    """Reports a broken connection, and an answer that has the wrong form, as `UnavailableError`."""
+    try:
+        yield
+    except OSError as error:
+        raise unavailable(_reason(error)) from error
+    except (json.JSONDecodeError, UnicodeError, KeyError) as error:
+        raise unavailable(f"its answer has the wrong form: {error!r}") from error
+
+
+def _default_sockets() -> list[str]:
+    """Returns the sockets that `quorate lock` tries, in its order."""
+    user = os.geteuid()
+    runtime = [os.environ.get("XDG_RUNTIME_DIR"), f"/run/user/{user}"]
+    temporary = [os.environ.get("TMPDIR"), "/tmp"]
+    paths = [_SYSTEM_SOCKET]
+    paths += [f"{folder}/quorate/agent.sock" for folder in runtime if folder]
+    paths += [f"{folder}/quorate-{user}/agent.sock" for folder in temporary if folder]
+    return list(dict.fromkeys(paths))
+
+
+def _check_owner(what: str, owner: int) -> None:
+    if owner not in (0, os.geteuid()):
+        raise PermissionError(errno.EACCES, f"{what} belongs to another user (uid {owner})")
+
+
+class Connection:
+    """The connection for one request. Closing it cancels the request, or releases its lock.
+
+    It uses HTTP/1.0, whose answers have no chunks. Each body of the agent consists of lines of JSON.
+    """
+
+    def __init__(self, agent: Agent) -> None:
+        self.is_inheritable = False
+        """Whether forked processes keep the connection."""
+        self.peer: object = None
+        """The path or address of the agent, after `connect`."""
+        self._agent = agent
+        self._socket: socket.socket | None = None
+        self._end = math.inf  # The time limit for the answer, on `time.monotonic`.
+        self._unread = b""
+
+    def close(self) -> None:
+        # No `shutdown`, because it would also affect the copies of the socket in other processes.
+        with state_lock:
+            if self._socket:
+                self._socket.close()
+            _connections.discard(self)
+
+    async def connect(self, waiter: Waiter, timeout: float) -> None:
+        """Connects to the agent. The answer has to arrive within `timeout` seconds from now."""
+        self._end = time.monotonic() + timeout
+        if self._agent.address is None:
+            await self._connect_unix(waiter)
+        else:
+            with expect_answer():
+                await self._connect_tcp(waiter, self._agent.address)
+
+    async def _connect_unix(self, waiter: Waiter) -> None:
+        named = self._agent.socket or os.environ.get("QUORATE_SOCKET")
+        errors = []
+        for path in [os.fspath(named)] if named else _default_sockets():
+            # Another user can create the other default paths, and pose as the agent there.
+            is_trusted = bool(named) or path == _SYSTEM_SOCKET
+            try:
+                if not is_trusted:
+                    _check_owner("its folder", os.lstat(os.path.dirname(path)).st_uid)
+                    _check_owner("the socket", os.lstat(path).st_uid)
+                stream = await self._open(waiter, socket.AF_UNIX, path)
+                if not is_trusted and hasattr(socket, "SO_PEERCRED"):
+                    credentials = stream.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, struct.calcsize("iII"))
+                    _check_owner("its process", struct.unpack("iII", credentials)[1])
+                self.peer = os.path.realpath(path)
+                return
+            except OSError as error:
+                errors.append(f"{path}: {_reason(error)}")
+        detail = f"no agent answers ({'; '.join(errors)}): start one with `quorate agent`, or name its socket"
+        raise UnavailableError(detail, "no-agent")
+
+    async def _connect_tcp(self, waiter: Waiter, address: str) -> None:
+        url = urlsplit(f"//{address}")
+        errors = []
+        for family, *_, peer in await waiter.resolve(url.hostname, url.port or 80):
+            try:
+                stream = await self._open(waiter, family, peer)
+                break
+            except OSError as error:
+                errors.append(f"{peer[0]}: {_reason(error)}")
+        else:
+            raise unavailable("; ".join(errors))
+        self.peer = stream.getpeername()
+        # Without these, a request in a queue would wait forever if the machine of the agent has failed.
+        stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        for option, value in (("TCP_KEEPIDLE", 15), ("TCP_KEEPINTVL", 5), ("TCP_KEEPCNT", 3)):
+            if hasattr(socket, option):
+                stream.setsockopt(socket.IPPROTO_TCP, getattr(socket, option), value)
+
+    async def _open(self, waiter: Waiter, family: int, peer: Any) -> socket.socket:
+        with state_lock:
+            self.close()
+            _connections.add(self)
+            stream = self._socket = socket.socket(family)
+        stream.setblocking(False)
+        if family == socket.AF_UNIX and len(os.fsencode(peer)) > _MAX_PATH:
+            raise OSError(errno.ENAMETOOLONG, f"the path has more than {_MAX_PATH} bytes")
+        # A Unix socket reports EAGAIN while its queue of new connections is full.
+        while (code := stream.connect_ex(peer)) == errno.EAGAIN:
+            await waiter.wait(min(self._time_left(), 0.01))
+        if code == errno.EINPROGRESS:
+            await self._wait(waiter, writes=True)
+            code = stream.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
+        if code:
+            raise OSError(code, os.strerror(code))
+        return stream
+
+    def _time_left(self) -> float:
+        left = self._end - time.monotonic()
+        if left <= 0:
+            raise unavailable("the time limit has passed; check whether it is paused")
+        return min(left, _MAX_WAIT)
+
+    async def _wait(self, waiter: Waiter, writes: bool = False) -> None:
+        while not await waiter.wait(self._time_left(), self._socket, writes):
+            pass
+
+    async def send(self, waiter: Waiter, method: str, path: str, body: bytes = b"") -> dict[str, Any]:
+        """Sends the request, and returns the first line of the answer. Raises the error that the agent has sent."""
+        head = [f"{method} {path} HTTP/1.0", f"Host: {self._agent.address or 'localhost'}"]
+        head.append(f"Content-Length: {len(body)}")
+        if self._agent.token:
+            head.append(f"Authorization: Bearer {self._agent.token.strip()}")
+        unsent = "\r\n".join([*head, "", ""]).encode() + body
+        assert self._socket
+        with expect_answer():
+            while unsent:
+                await self._wait(waiter, writes=True)
+                unsent = unsent[self._socket.send(unsent) :]
+            while (answer := self.receive()) is None:
+                await self._wait(waiter)
+            if "type" in answer:
+                raise to_error(answer)
+        return answer
+
+    def receive(self) -> dict[str, Any] | None:
+        """Returns the next line of JSON, or `None` if it has not arrived. Raises `UnavailableError` at the end."""
+        assert self._socket
+        with state_lock, expect_answer():
+            while True:
+                line, is_complete, rest = self._unread.partition(b"\n")
+                if is_complete:
+                    self._unread = rest
+                    # The other lines are the head. A problem document contains its status itself.
+                    if line.startswith(b"{"):
+                        return dict(json.loads(line))
+                    continue
+                try:
+                    data = self._socket.recv(4096)
+                except BlockingIOError:
+                    return None
+                if not data or len(line) > _MAX_LINE:
+                    raise unavailable("it has ended, or its answer is incomplete")
+                self._unread += data
+
+
+async def request(agent: Agent, waiter: Waiter, method: str, path: str, timeout: float) -> dict[str, Any]:
+    """Sends a request on a new connection, and returns the answer."""
+    connection = Connection(agent)
+    try:
+        await connection.connect(waiter, timeout)
+        return await connection.send(waiter, method, path)
+    finally:
+        connection.close()

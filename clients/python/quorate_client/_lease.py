@@ -1,0 +1,273 @@
+"""A lock from its request to its release, for blocking calls and for asyncio."""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import re
+import sys
+import threading
+import time
+import warnings
+import weakref
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import datetime, timezone
+from typing import Any, Literal, TypedDict
+from urllib.parse import quote
+
+from ._connection import Agent, Connection, expect_answer, request, state_lock, unavailable
+from ._errors import DeadlockError, Error, LostError, UnavailableError, printable
+from ._waiter import Waiter, block_on
+
+# Seconds that the agent has for an answer, besides the time in the queue of a lock. It may have to wait for a quorum.
+_ANSWER_TIME = 15.0
+# The same for the state of a lock, which the agent knows itself.
+_STATE_TIME = 2.0
+# A clock that also runs while the machine is suspended, unlike `time.monotonic`.
+_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+_TOKEN = re.compile("[0-9]{1,19}")
+
+# The locks that this process, or its parent before a fork, has taken and not released.
+_held: weakref.WeakSet[Lease] = weakref.WeakSet()
+
+
+def now_ms() -> int:
+    return time.clock_gettime_ns(_CLOCK) // 1_000_000
+
+
+class RunOptions(TypedDict, total=False):
+    """The options that `lock` and `once` have in common. `quorate_client.lock` explains them."""
+
+    wait: float | None
+    ttl: float | None
+    priority: int
+    metadata: Mapping[str, str] | None
+    inherit: bool
+    agent: Agent
+
+
+class Options(RunOptions, total=False):
+    """The options of `lock`."""
+
+    mode: Literal["exclusive", "shared"]
+    units: int
+    capacity: int | None
+
+
+@dataclass(frozen=True)
+class Request:
+    """A request for a lock, with the defaults of all options."""
+
+    key: str
+    wait: float | None = None
+    ttl: float | None = None
+    mode: Literal["exclusive", "shared"] = "exclusive"
+    units: int = 1
+    capacity: int | None = None
+    priority: int = 0
+    metadata: Mapping[str, str] | None = None
+    inherit: bool = False
+    agent: Agent = Agent()
+
+    def __post_init__(self) -> None:
+        if self.units != 1 and self.capacity is None:
+            raise ValueError("`units` needs `capacity`")
+        if self.mode != "exclusive" and self.capacity is not None:
+            raise ValueError(f"a lock with a capacity cannot have the mode {self.mode!r}")
+
+    @property
+    def limit(self) -> float:
+        """Maximum seconds in the queue."""
+        return math.inf if self.wait is None else self.wait
+
+    @property
+    def is_exclusive(self) -> bool:
+        return self.units == self.capacity or (self.mode == "exclusive" and self.capacity is None)
+
+    def fields(self) -> dict[str, Any]:
+        # The arguments of a command can contain secrets. The end of a long path says more than its beginning.
+        script = sys.argv[0] if sys.argv and sys.argv[0] not in ("", "-", "-c") else "python"
+        command = os.fsencode(script)[-60:].decode(errors="ignore")
+        return {
+            "now_ms": now_ms(),
+            "wait_ms": None if self.limit == math.inf else round(self.limit * 1000),
+            "ttl_ms": None if self.ttl is None else round(self.ttl * 1000),
+            "mode": self.mode if self.capacity is None else {"units": self.units, "capacity": self.capacity},
+            "priority": self.priority,
+            "metadata": {"command": command, "pid": str(os.getpid()), **(self.metadata or {})},
+        }
+
+
+def _release_forgotten(connection: Connection, key: str, process: int) -> None:
+    if os.getpid() == process:
+        connection.close()
+        warnings.warn(f"the lock {key!r} was released, because nothing refers to it any longer", RuntimeWarning)
+
+
+class Lease:
+    """The parts of a lock that are the same with and without asyncio.
+
+    No thread follows the lock. The reports of the agent stay in the socket until `check` or the release reads them.
+    """
+
+    key: str
+    token: int
+    """Fencing token, higher than those of earlier holders. A store that compares tokens refuses a late writer."""
+    due: datetime | None = None
+    """In the work of `once`: the time for which the run is planned, in UTC."""
+
+    def __init__(self, options: Request) -> None:
+        self.key = options.key
+        self._options = options
+        self._connection = Connection(options.agent)
+        self._process = os.getpid()
+        self._thread = threading.current_thread()
+        self._task: object = None
+        self._secret = ""
+        self._due_ms = 0
+        self._deadline_ms = 0
+        self._end: str | None = None  # Why the holder has to stop.
+        self._has_reported_loss = False
+        self._is_released = threading.Lock()  # The first release acquires it for good.
+        self._finalizer = weakref.finalize(self, _release_forgotten, self._connection, self.key, self._process)
+        self._finalizer.atexit = False
+
+    def check(self) -> float:
+        """Returns the seconds until the next holder can get the lock, unless the agent renews it.
+
+        Call it before each step of the work. The result can be the timeout of that step. It blocks, for at most 2
+        seconds, only if it has to ask the agent: at the end of the known lease, in a forked process, and over TCP after
+        a renewal.
+
+        Raises `LostError` if the lock was lost, or if the holder has to stop, for example after a revocation. In a
+        forked process it always raises, unless the lock was taken with `inherit=True`.
+        """
+        if os.getpid() == self._process:
+            must_ask = self._read_reports() and self._options.agent.address is not None
+        elif self._options.inherit:
+            # The reports are for the parent, and each report can be read only once.
+            must_ask = True
+        else:
+            raise LostError(f"{self.key!r} is held by the parent of this process: take it with inherit=True", "lost")
+        if not self._end and (must_ask or self._deadline_ms <= now_ms()):
+            block_on(self._ask(Waiter()))
+        left_ms = self._deadline_ms - now_ms()
+        if self._end or left_ms <= 0:
+            self._has_reported_loss = True
+            raise self._loss()
+        return left_ms / 1000
+
+    def _loss(self) -> LostError:
+        self._end = self._end or "its lease was not renewed"
+        return LostError(f"{self.key!r} is no longer held: {self._end}", "lost")
+
+    async def _acquire(self, waiter: Waiter, plan: Mapping[str, int] | None = None) -> None:
+        """Waits for the lock. After any exception, the caller has to call `_close`."""
+        self._task = waiter.task()
+        await self._connection.connect(waiter, max(self._options.limit, 0) + _ANSWER_TIME)
+        with state_lock:
+            held = [lease for lease in _held if lease._process == self._process]
+        if self._options.limit == math.inf and any(lease._blocks(self) for lease in held):
+            owner = "task" if self._task else "thread"
+            raise DeadlockError(f"this {owner} holds {self.key!r} already: release it first, or set `wait`", "deadlock")
+        # An agent that is about to end grants locks only to jobs that hold another lock.
+        tokens = _TOKEN.findall(os.environ.get("QUORATE_LOCK_TOKEN", "")) + [str(lease.token) for lease in held]
+        del held  # The wait must not keep forgotten locks alive.
+        path = f"/v1/locks/{quote(self.key)}" + (f"?holding={','.join(tokens[:16])}" if tokens else "")
+        body = json.dumps({**self._options.fields(), **(plan or {})}).encode()
+        granted = await self._connection.send(waiter, "POST", path, body)
+
+        if granted.get("event") != "granted" or not _TOKEN.fullmatch(str(granted.get("token"))):
+            raise unavailable("its answer is not a grant with a number as its token")
+        self.token = int(granted["token"])
+        self._secret = quote(str(granted.get("secret", "")))
+        if plan:
+            with expect_answer():
+                self._due_ms = int(granted["due_ms"])
+            self.due = datetime.fromtimestamp(self._due_ms / 1000, timezone.utc)
+        if self._options.agent.address is None:
+            self._update(granted)
+        else:
+            await self._ask(waiter)
+        with state_lock:
+            self._connection.is_inheritable = self._options.inherit
+            _held.add(self)
+        if "warning" in granted:
+            warnings.warn(printable(granted["warning"]), stacklevel=4)
+
+    def _blocks(self, other: Lease) -> bool:
+        """Returns whether the request `other` has to wait for this lock, which only its own caller can release."""
+        is_same_lock = self.key == other.key and self._connection.peer == other._connection.peer
+        # A blocking wait stops all tasks of its thread.
+        is_same_owner = self._thread is other._thread and other._task in (None, self._task)
+        if not (is_same_lock and is_same_owner and (self._options.is_exclusive or other._options.is_exclusive)):
+            return False
+        self._read_reports()
+        # A lost lock is no longer renewed, so the wait ends with its lease.
+        return self._end is None
+
+    def _read_reports(self) -> bool:
+        """Reads the reports that have arrived, and returns whether there was any report."""
+        has_news = False
+        # If the agent has ended, the last deadline counts.
+        with state_lock, suppress(UnavailableError):
+            while (report := self._connection.receive()) is not None:
+                has_news = True
+                # The deadline counts from the time of the request, and the clocks of two machines drift apart.
+                self._update(report, trusts_deadline=self._options.agent.address is None)
+        return has_news
+
+    async def _ask(self, waiter: Waiter) -> None:
+        """Asks the agent for the state of the lock. Without an answer, the last deadline counts."""
+        path = f"/v1/leases/{self.token}?now_ms={now_ms()}"
+        try:
+            self._update(await request(self._options.agent, waiter, "GET", path, _STATE_TIME))
+        except UnavailableError:
+            pass
+        except Error as error:
+            if error.kind == "cancelled":
+                raise
+            self._end = self._end or str(error)
+
+    def _update(self, report: dict[str, Any], trusts_deadline: bool = True) -> None:
+        with state_lock:
+            if report.get("event") in ("stop", "lost", "released"):
+                self._end = self._end or printable(report.get("detail", "it was released"))
+            if "deadline_ms" not in report:
+                self._deadline_ms = 0
+            elif trusts_deadline:
+                # An unread report can be older than the last answer to a question.
+                self._deadline_ms = max(self._deadline_ms, int(report["deadline_ms"]))
+
+    async def _release(self, waiter: Waiter, is_finished: bool = False) -> bool | None:
+        """Returns whether the cluster has confirmed the release, or `None` if the agent has not received it.
+
+        The caller has to call `_close` afterwards, also after an exception.
+        """
+        if os.getpid() != self._process or not self._is_released.acquire(blocking=False):
+            return None
+        self._read_reports()
+        is_in_time = now_ms() < self._deadline_ms
+        path = f"/v1/leases/{self.token}?secret={self._secret}" + ("&finished=true" if is_finished else "")
+        try:
+            answer = await request(self._options.agent, waiter, "DELETE", path, _ANSWER_TIME)
+            return bool(answer.get("confirmed"))
+        except LostError:
+            raise
+        except Error as error:
+            # The agent may have ended, or may still wait for a quorum. That does not matter if the work ended in time.
+            if is_in_time:
+                return None
+            raise self._loss() from error
+
+    def _close(self) -> None:
+        """Ends the request or the lock, without waiting for the agent. Does nothing in a forked process."""
+        if os.getpid() == self._process:
+            with state_lock:
+                self._end = self._end or "it was released"
+                self._connection.close()
+                self._finalizer.detach()
+                _held.discard(self)

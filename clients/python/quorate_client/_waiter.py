@@ -1,0 +1,51 @@
+"""The two ways to wait for a socket. All other code is written once, as coroutines that take a `Waiter`."""
+
+from __future__ import annotations
+
+import select
+import socket
+import threading
+from collections.abc import Coroutine, Sequence
+from typing import Any, TypeVar
+
+from ._errors import CancelledError
+
+T = TypeVar("T")
+
+# Maximum seconds until a blocking wait notices its event `cancel`.
+_CANCEL_TIME = 0.05
+
+
+class Waiter:
+    """Waits by blocking the thread, so its coroutines never suspend. `aio` has a subclass for an event loop."""
+
+    def __init__(self, cancel: threading.Event | None = None) -> None:
+        self._cancel = cancel
+
+    def task(self) -> object:
+        """Returns the task that waits, or `None` if the whole thread waits."""
+        return None
+
+    async def wait(self, seconds: float, stream: socket.socket | None = None, writes: bool = False) -> bool:
+        """Waits at most `seconds`, and returns whether `stream` can be read, or written with `writes`."""
+        poll = select.poll()
+        if stream:
+            poll.register(stream, select.POLLOUT if writes else select.POLLIN)
+        if self._cancel:
+            if self._cancel.is_set():
+                raise CancelledError("the wait for the lock was cancelled", "cancelled")
+            seconds = min(seconds, _CANCEL_TIME)
+        return bool(poll.poll(seconds * 1000))
+
+    async def resolve(self, host: str | None, port: int) -> Sequence[tuple[Any, ...]]:
+        return socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+
+
+def block_on(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine that waits only with the blocking `Waiter`."""
+    try:
+        coroutine.send(None)
+    except StopIteration as end:
+        result: T = end.value
+        return result
+    raise AssertionError("a blocking call was suspended")

@@ -1,0 +1,112 @@
+"""Locks and planned jobs for asyncio. They use no thread, so any number of tasks can wait.
+
+    async with quorate_client.aio.lock("orders/export", wait=30) as lock:
+        lock.check()
+        await write(row, lock.token)
+
+A cancellation gives up the place in the queue, or releases the lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from . import _once
+from ._errors import LostError
+from ._lease import Lease, Options, Request, RunOptions
+from ._waiter import Waiter
+
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+__all__ = ["Lock", "lock", "once"]
+
+
+class _LoopWaiter(Waiter):
+    """Waits in the running event loop."""
+
+    def task(self) -> object:
+        return asyncio.current_task()
+
+    async def wait(self, seconds: float, stream: socket.socket | None = None, writes: bool = False) -> bool:
+        loop = asyncio.get_running_loop()
+        is_ready: asyncio.Future[bool] = loop.create_future()
+
+        def wake(result: bool) -> None:
+            if not is_ready.done():
+                is_ready.set_result(result)
+
+        descriptor = stream.fileno() if stream else None
+        timer = loop.call_later(seconds, wake, False)
+        try:
+            if descriptor is not None:
+                (loop.add_writer if writes else loop.add_reader)(descriptor, wake, True)
+            return await is_ready
+        finally:
+            timer.cancel()
+            if descriptor is not None:
+                (loop.remove_writer if writes else loop.remove_reader)(descriptor)
+
+    async def resolve(self, host: str | None, port: int) -> Sequence[tuple[Any, ...]]:
+        return await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
+
+
+class Lock(Lease):
+    """A lock that an agent holds for this process, until the end of its `async with` block."""
+
+    async def release(self) -> bool:
+        """Releases the lock early, as `quorate_client.Lock.release` does. A cancellation releases it too."""
+        try:
+            return bool(await self._release(_LoopWaiter()))
+        finally:
+            self._close()
+
+
+@asynccontextmanager
+async def lock(key: str, **options: Unpack[Options]) -> AsyncIterator[Lock]:
+    """Holds a lock during an `async with` block. Options and errors are those of `quorate_client.lock`.
+
+    There is no option `cancel`: cancel the task instead. A lost lock does not cancel the task, so call `check`.
+    """
+    held = Lock(Request(key, **options))
+    try:
+        await held._acquire(_LoopWaiter())
+        try:
+            yield held
+        except (Exception, asyncio.CancelledError):
+            # An error of the work is more important.
+            with suppress(LostError):
+                await held.release()
+            raise
+        await held.release()
+    finally:
+        held._close()
+
+
+async def once(
+    key: str,
+    work: Callable[[Lock], Awaitable[object]],
+    *,
+    due: datetime | float | None = None,
+    within: float | None = None,
+    retry: bool = False,
+    **options: Unpack[RunOptions],
+) -> bool:
+    """Awaits `work(lock)` unless another host has done this run, as `quorate_client.once` does.
+
+    A cancelled run is not recorded, so the next host repeats it.
+    """
+    plan = _once.to_plan(due, within)
+    held = Lock(Request(key, **options))
+    try:
+        if not await _once.begin(held, _LoopWaiter(), plan):
+            return False
+        await _once.run(held, _LoopWaiter(), work, retry)
+        return True
+    finally:
+        held._close()
