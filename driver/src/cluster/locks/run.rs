@@ -74,7 +74,8 @@ impl LockBuilder {
             };
             // The caller may start the next request at once, and that request has to find the lock free.
             let _ = guard.release().await;
-            self.pause_after(error, began).await?;
+            let pause = unless(self.handle.shared.leaving(), self.pause_after(error, began));
+            pause.await.ok_or(Closed)??;
         }
     }
 
@@ -133,8 +134,7 @@ impl LockBuilder {
             _ => return Err(error.into()),
         };
         let mut timer = Call::begin(&self.handle, Wake::End, |slot| Command::Sleep(pause, slot)).await?;
-        let slept = unless(self.handle.shared.leaving(), timer.next()).await;
-        Ok(slept.flatten().unwrap_or(Err(Closed))?)
+        Ok(timer.next().await.unwrap_or(Err(Closed))?)
     }
 }
 
