@@ -36,6 +36,8 @@ pub(crate) enum Command {
         #[arg(value_enum)]
         shell: Shell,
     },
+    /// Print the man page. To read it: quorate man | man -l -
+    Man,
 }
 
 #[cfg(test)]

@@ -2,6 +2,7 @@
 
 pub(crate) mod answers;
 
+use crate::agent::settings::{NEEDS_LOCK_SETTING, NEEDS_VOTER};
 use crate::socket;
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -48,7 +49,12 @@ impl Problem {
 
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.detail)
+        // The agent names the settings of the library.
+        f.write_str(match self.kind() {
+            "not-configured" => NEEDS_LOCK_SETTING,
+            "observer" => NEEDS_VOTER,
+            _ => &self.detail,
+        })
     }
 }
 
@@ -93,6 +99,13 @@ pub(crate) fn encode(text: &str) -> impl fmt::Display {
 }
 
 impl Client {
+    /// Returns a client that uses `socket`, unless a flag or variable has named another socket.
+    pub(crate) fn or_socket(&self, socket: Option<PathBuf>) -> Self {
+        Self {
+            socket: self.socket.clone().or(socket),
+        }
+    }
+
     /// Connects to the agent.
     pub(crate) fn connect(&self) -> anyhow::Result<UnixStream> {
         socket::connect(self.socket.as_deref())

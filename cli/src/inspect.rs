@@ -83,23 +83,29 @@ async fn status(view: &View) -> anyhow::Result<()> {
     let mut table = Table::default();
     let mut row = |name: &str, text: String| table.row(vec![name.into(), text]);
     if let Some(this) = members.iter().find(|member| member.this) {
-        let state = if status.health.ready { "ready" } else { "not ready" };
+        let state = if status.ready { "ready" } else { "not ready" };
         row("node", format!("{this}, {}, {state}", this.role));
     }
+    row("version", status.version.to_string());
     row("cluster", node.cluster_name.to_string());
     row("members", members.len().to_string());
     row("lock mode", status.health.lock_mode.to_string());
+    if let Some(witness) = &status.witness {
+        row("witness", witness.to_string());
+    }
     row("voters", voters(&status));
+    let coordinator = members.iter().find(|member| member.leader);
+    let coordinator = coordinator.map_or("none is known".to_owned(), ToString::to_string);
     // Only the nodes with a copy of the locks belong to a group.
     if node.consensus.group.is_some() {
-        let coordinator = members.iter().find(|member| member.leader);
-        let coordinator = coordinator.map_or("none is known".to_owned(), ToString::to_string);
         row(
             "coordinator",
             format!("{coordinator}, term {}", node.consensus.term),
         );
         let locks = &node.consensus.locks;
         row("locks", format!("{} held, {} waiting", locks.held, locks.waiting));
+    } else {
+        row("coordinator", coordinator);
     }
     for warning in &status.warnings {
         row("warning", warning.to_string());
@@ -118,12 +124,11 @@ fn voters(status: &Status) -> String {
 
 /// Describes a cluster without warnings.
 fn summary(status: &Status) -> String {
-    let state = match status.health.may_lock {
-        true => "the cluster can grant locks",
-        false => "the settings of this agent allow no locks",
-    };
     let mode = &status.health.lock_mode;
-    format!("{state}; lock mode: {mode}; voters: {}", voters(status))
+    format!(
+        "the cluster can grant locks; lock mode: {mode}; voters: {}",
+        voters(status)
+    )
 }
 
 async fn members(view: &View) -> anyhow::Result<()> {

@@ -11,6 +11,7 @@ mod inspect;
 mod keygen;
 #[cfg(unix)]
 mod lock;
+mod manual;
 mod output;
 #[cfg(unix)]
 mod socket;
@@ -32,7 +33,10 @@ fn main() -> ExitCode {
     });
     let result = match cli.command {
         #[cfg(unix)]
-        Command::Agent(args) => agent::run(&args),
+        Command::Agent(args) => match agent::run(args) {
+            Ok(code) => return code,
+            Err(error) => Err(error),
+        },
         #[cfg(unix)]
         Command::Lock(args) => return lock::run(&args),
         #[cfg(unix)]
@@ -46,6 +50,7 @@ fn main() -> ExitCode {
         },
         Command::Keygen(args) => keygen::run(&args),
         Command::Completions { shell } => completions(shell),
+        Command::Man => manual::write(&mut io::stdout().lock(), Cli::command()).map_err(Into::into),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

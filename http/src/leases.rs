@@ -107,6 +107,12 @@ impl Leases {
         )))
     }
 
+    /// Returns whether a client has the lock with this token, and need not stop.
+    pub(crate) fn is_held(&self, token: u64) -> bool {
+        let state = self.locks().get(&token).map(|held| held.guard.state());
+        matches!(state, Some(LeaseState::Held { .. } | LeaseState::AtRisk { .. }))
+    }
+
     pub(crate) fn state(&self, token: u64, clock: ClientClock) -> Result<Response<Body>, Problem> {
         let lease = self.locks().get(&token).map(|held| held.guard.lease());
         let lease = lease.ok_or_else(|| unknown(token))?;

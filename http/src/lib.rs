@@ -34,16 +34,19 @@
 mod access;
 mod body;
 mod caller;
+mod drain;
 mod jobs;
 mod leases;
 mod locks;
 mod node;
 mod problem;
+mod status;
 
 pub use access::Access;
 pub use body::Body;
 pub use caller::Caller;
 
+use async_lock::OnceCell;
 use core::convert::Infallible;
 use core::fmt;
 use core::pin::Pin;
@@ -70,6 +73,9 @@ pub fn health(cluster: &Cluster) -> Api {
 
 /// Returns a service with the whole interface.
 ///
+/// Its `/readyz` answers with 200 only while locks work at this node. An application that is of use without locks
+/// serves [`health`] for its probes.
+///
 /// With `cluster_size`, it holds locks only if the node has the setting `external_holders`, because its clients can
 /// outlive the node. All voters of the cluster need that setting. Without it, a request for a lock fails with the
 /// status 503. The other settings for locks do not need `external_holders`.
@@ -81,6 +87,8 @@ pub fn api(cluster: &Cluster, access: Access) -> Api {
         warning: None,
         may_hold_locks: config.external_holders || config.lock_mode() != LockMode::ClusterSize,
         leases: Arc::default(),
+        draining: Arc::default(),
+        ping: Arc::default(),
     }
 }
 
@@ -95,6 +103,9 @@ pub struct Api {
     warning: Option<Arc<str>>,
     may_hold_locks: bool,
     leases: Arc<Leases>,
+    /// Set by [`Api::drain`].
+    draining: Arc<OnceCell<()>>,
+    ping: Arc<status::Ping>,
 }
 
 impl Api {
@@ -138,7 +149,7 @@ impl Api {
         }
         match path {
             "/livez" if is_get => return node::live(&self.cluster).await,
-            "/readyz" if is_get => return node::ready(&self.cluster).await,
+            "/readyz" if is_get => return status::ready(&self).await,
             "/metrics" if is_get => return node::metrics(&self.cluster).await,
             _ if self.access.has_only_probes() => {
                 return Err(Problem::not_found("there are only probes here"));
@@ -157,7 +168,9 @@ impl Api {
                     let body = body.map_err(|error| {
                         Problem::bad_request(format!("the body is not readable: {error}"))
                     })?;
-                    locks::acquire(&self, arrived, &key, &body.to_bytes()).await
+                    let body = body.to_bytes();
+                    let request = locks::acquire(&self, arrived, &key, &body);
+                    self.unless_sent_away(query.text("holding")?, request).await
                 }
                 Method::DELETE => {
                     locks::revoke(&self.cluster, &key, query.number("token")?, head.extensions.get()).await
@@ -196,9 +209,10 @@ impl Api {
                     [query.text("prefix")?, query.text("after")?].map(Option::unwrap_or_default);
                 locks::list(&self.cluster, locks::Keys { prefix, after }).await
             }
-            "/v1/status" => node::status(&self.cluster).await,
+            "/v1/status" => status::status(&self).await,
             "/v1/jobs" => jobs::list(&self.cluster, query.text("prefix")?.unwrap_or_default()).await,
             "/v1/members" => node::members(&self.cluster).await,
+            "/v1/events" if query.text("recent")?.is_some() => Ok(node::recent_events(&self.cluster)),
             "/v1/events" => Ok(node::events(&self.cluster)),
             _ => Err(Problem::not_found(format!("there is no {path:?} here"))),
         }

@@ -16,6 +16,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+pub(crate) const NO_EXTERNAL_HOLDERS: &str = "external_holders is off on this node; with cluster_size it must be on for all voters, because a client can outlive the node that holds its lock";
+
 /// The body of a request for a lock. All fields can be left out.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
@@ -68,11 +70,10 @@ pub(crate) async fn acquire(
     body: &[u8],
 ) -> Result<Response<Body>, Problem> {
     if !api.may_hold_locks {
-        let detail = "external_holders is off on this node; with cluster_size it must be on for all voters, because a client can outlive the node that holds its lock";
         return Err(Problem::new(
             StatusCode::SERVICE_UNAVAILABLE,
             "no-external-holders",
-            detail,
+            NO_EXTERNAL_HOLDERS,
         ));
     }
     let request: LockRequest = match body.trim_ascii() {
@@ -125,17 +126,25 @@ pub(crate) async fn refusal(cluster: &Cluster, key: &str, error: AcquireError, w
         Ok(Some(left)) => return Problem::not_open(left),
         Err(closed) => return closed.into(),
     }
-    let holder = if waits {
-        find_holder(cluster, key).await
-    } else {
-        None
-    };
-    Problem::of_lock(&holder.unwrap_or(error), waits, cluster)
+    if !waits {
+        return Problem::of_lock(&error, false, cluster);
+    }
+    match cluster.lock_info(key).await {
+        // The request has waited for the cluster. A client must not conclude that another holder does the work.
+        Err(LockError::Timeout) => Problem::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            "no-quorum",
+            "the coordinator has not answered this node: start the missing voters, or repair the network",
+        ),
+        info => {
+            let holder = info.ok().as_ref().and_then(find_holder);
+            Problem::of_lock(&holder.unwrap_or(error), true, cluster)
+        }
+    }
 }
 
 /// Returns the error that names the holder, for a request that has waited. `None` if there is no holder now.
-async fn find_holder(cluster: &Cluster, key: &str) -> Option<LockError> {
-    let info = cluster.lock_info(key).await.ok()?;
+fn find_holder(info: &LockInfo) -> Option<LockError> {
     let holder = info.holders.first()?;
     Some(LockError::Held {
         token: holder.token?,

@@ -1,17 +1,18 @@
 //! Requests about the node and its members.
 
 use crate::body::{self, Body};
-use crate::problem::{Problem, describe_grace};
+use crate::problem::Problem;
+use bytes::Bytes;
 use core::net::SocketAddr;
 use futures_lite::{future, stream};
 use http::{Response, StatusCode};
-use quorate_driver::status::{ConsensusProblem, MemberState, Status};
-use quorate_driver::{Cluster, ClusterEvent, Health, Member, NodeId, Role};
+use quorate_driver::status::{MemberState, Status};
+use quorate_driver::{Cluster, ClusterEvent, Member, NodeId, Role};
 use serde::Serialize;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-const JSON: &str = "application/json";
-const TEXT: &str = "text/plain; charset=utf-8";
+pub(crate) const JSON: &str = "application/json";
+pub(crate) const TEXT: &str = "text/plain; charset=utf-8";
 /// The text format of Prometheus.
 const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
@@ -21,107 +22,10 @@ pub(crate) async fn live(cluster: &Cluster) -> Result<Response<Body>, Problem> {
     Ok(body::text(StatusCode::OK, TEXT, "the node runs\n"))
 }
 
-/// Answers with 200 if the node is of use, otherwise with 503 and the reason.
-pub(crate) async fn ready(cluster: &Cluster) -> Result<Response<Body>, Problem> {
-    let health = cluster.health().await?;
-    if health.is_serving() {
-        return Ok(body::text(StatusCode::OK, TEXT, "ready\n"));
-    }
-    let reason = why_not_serving(&health);
-    Ok(body::text(
-        StatusCode::SERVICE_UNAVAILABLE,
-        TEXT,
-        format!("{reason}\n"),
-    ))
-}
-
-/// Returns a sentence for each thing that needs the attention of an operator, the most important first.
-fn warnings(cluster: &Cluster, health: &Health, status: &Status) -> Vec<String> {
-    let mut warnings = match health.is_serving() {
-        true => Vec::from_iter(describe_problem(health)),
-        false => vec![why_not_serving(health)],
-    };
-    let (present, size) = (status.voters_present, status.settings.cluster_size);
-    let absent = absent_voters(cluster);
-    if !absent.is_empty() {
-        warnings.push(format!(
-            "no member has these names of `voters`: {}. Start these replicas, or correct their `name`",
-            absent.join(", ")
-        ));
-    } else if health.has_quorum && present < usize::from(size) {
-        warnings.push(format!(
-            "{present} of {size} voters are members: start the others"
-        ));
-    }
-    if status.members_suspect > 0 {
-        let suspects = status.members_suspect;
-        warnings.push(format!(
-            "members that do not answer at present: {suspects}. Check their machines and the network"
-        ));
-    }
-    // The sentences of the events have the remedies.
-    let excluded = status.quarantined.iter().map(|process| {
-        let (id, addr, reasons) = (process.id, process.addr, process.reasons.clone());
-        ClusterEvent::Quarantined { id, addr, reasons }
-    });
-    // Unknown keys are left out, because any host can send a datagram with an unknown key.
-    warnings.extend(excluded.map(|event| event.to_string()));
-    warnings
-}
-
-/// Returns the names in `voters` that neither this node nor a member has.
-fn absent_voters(cluster: &Cluster) -> Vec<&str> {
-    let (config, members) = (cluster.config(), cluster.members());
-    let is_present = |name: &str| config.name == name || members.iter().any(|member| member.name == name);
-    config
-        .voters
-        .iter()
-        .map(String::as_str)
-        .filter(|name| !is_present(name))
-        .collect()
-}
-
-fn describe_problem(health: &Health) -> Option<String> {
-    let problem = health.problem.as_ref()?;
-    Some(match health.grace_left {
-        Some(left) if *problem == ConsensusProblem::Grace => describe_grace(left),
-        _ => problem.to_string(),
-    })
-}
-
-fn why_not_serving(health: &Health) -> String {
-    if health.leaving {
-        return "this node is leaving the cluster".to_owned();
-    }
-    let not_ready = health.not_ready.as_ref().map(ToString::to_string);
-    let reason = not_ready.or_else(|| describe_problem(health));
-    reason.unwrap_or_else(|| "this node is looking for the other members".to_owned())
-}
-
 pub(crate) async fn metrics(cluster: &Cluster) -> Result<Response<Body>, Problem> {
     let stats = cluster.stats().await?;
     let text: String = stats.iter().map(|metric| format!("{metric}\n")).collect();
     Ok(body::text(StatusCode::OK, METRICS, text))
-}
-
-/// Returns the full status of the node, the summary for people and probes, and warnings.
-pub(crate) async fn status(cluster: &Cluster) -> Result<Response<Body>, Problem> {
-    #[derive(Serialize)]
-    struct Answer {
-        warnings: Vec<String>,
-        /// Address that the node is bound to.
-        local_addr: SocketAddr,
-        health: Health,
-        status: Status,
-    }
-    let (health, status) = (cluster.health().await?, cluster.status().await?);
-    let answer = Answer {
-        warnings: warnings(cluster, &health, &status),
-        local_addr: cluster.local_addr(),
-        health,
-        status,
-    };
-    Ok(body::json(StatusCode::OK, JSON, &answer))
 }
 
 /// The members at one moment, this node included.
@@ -190,8 +94,9 @@ impl Nodes {
         let mut rows: Vec<_> = core::iter::once(self.this.clone()).chain(others).collect();
         let group = &self.status.consensus;
         for row in &mut rows {
-            row.seat = group.seats.iter().any(|seat| seat.node == row.id);
-            row.leader = group.coordinator == Some(row.id);
+            let mut seats = group.seats.iter().chain(&group.announced_seats);
+            row.leader = group.coordinator.or(group.announced_coordinator) == Some(row.id);
+            row.seat = row.leader || seats.any(|seat| seat.node == row.id);
         }
         rows.sort_by_key(|row| row.id);
         rows
@@ -204,16 +109,36 @@ pub(crate) async fn members(cluster: &Cluster) -> Result<Response<Body>, Problem
     Ok(body::json(StatusCode::OK, JSON, &rows))
 }
 
+/// An event, as a line of JSON.
+#[derive(Serialize)]
+struct EventLine {
+    /// Unix time of this process.
+    time_ms: u64,
+    /// The event as a sentence.
+    text: String,
+    event: ClusterEvent,
+}
+
+fn event_line(event: ClusterEvent, age: Duration) -> Bytes {
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    body::line(&EventLine {
+        time_ms: u64::try_from(now.saturating_sub(age).as_millis()).unwrap_or(u64::MAX),
+        text: event.to_string(),
+        event,
+    })
+}
+
+/// Returns the last events, the oldest first.
+pub(crate) fn recent_events(cluster: &Cluster) -> Response<Body> {
+    let (events, now) = (cluster.recent_events(), cluster.now());
+    let lines = events
+        .into_iter()
+        .map(|(time, event)| event_line(event, now.saturating_since(time)));
+    body::lines(stream::iter(lines.collect::<Vec<_>>()))
+}
+
 /// Returns a stream of the events from now on. It ends when the node begins to leave.
 pub(crate) fn events(cluster: &Cluster) -> Response<Body> {
-    #[derive(Serialize)]
-    struct Line {
-        /// Unix time of this process.
-        time_ms: u64,
-        /// The event as a sentence.
-        text: String,
-        event: ClusterEvent,
-    }
     let (cluster, events) = (cluster.clone(), cluster.events());
     body::lines(stream::unfold(
         (cluster, events),
@@ -224,13 +149,7 @@ pub(crate) fn events(cluster: &Cluster) -> Response<Body> {
             };
             // Events come first, so that the last ones are not lost.
             let event = future::or(events.next(), end).await?;
-            let time = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-            let line = body::line(&Line {
-                time_ms: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
-                text: event.to_string(),
-                event,
-            });
-            Some((line, (cluster, events)))
+            Some((event_line(event, Duration::ZERO), (cluster, events)))
         },
     ))
 }

@@ -1,15 +1,21 @@
 //! The log of an agent, on standard error.
 
+use super::options::{LogFormat, LogLevel};
 use std::io::{self, Write};
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread;
 use std::time::Duration;
-use tracing_subscriber::filter::LevelFilter;
+use tracing::Level;
+use tracing_subscriber::filter::{LevelFilter, filter_fn};
+use tracing_subscriber::prelude::*;
 
 /// Maximum number of lines that wait to be written. Further ones are lost.
 const QUEUE: usize = 1024;
 /// Maximum time that the end of the process waits for the last lines.
 const FLUSH: Duration = Duration::from_secs(1);
+
+/// Target of the few lines about the start and the end of the agent. They are written at every level, also `off`.
+const AGENT: &str = "quorate::agent";
 
 /// A running log. Dropping it waits until all lines are written.
 #[derive(Debug)]
@@ -22,7 +28,7 @@ enum Item {
 
 /// Writes everything from this level on. A thread of its own does it, because a node that waits for a slow terminal or
 /// pipe sends no heartbeats.
-pub(super) fn start(level: LevelFilter) -> anyhow::Result<Log> {
+pub(super) fn start(level: LogLevel, format: LogFormat) -> anyhow::Result<Log> {
     let (sender, items) = sync_channel(QUEUE);
     thread::Builder::new().name("log".to_owned()).spawn(move || {
         for item in items {
@@ -34,10 +40,26 @@ pub(super) fn start(level: LevelFilter) -> anyhow::Result<Log> {
         }
     })?;
     let writer = sender.clone();
-    let subscriber = tracing_subscriber::fmt()
-        .with_max_level(level)
-        .with_writer(move || Line(writer.clone()));
-    subscriber.try_init().map_err(anyhow::Error::from_boxed)?;
+    let lines = tracing_subscriber::fmt::layer().with_writer(move || Line(writer.clone()));
+    let lines = match format {
+        LogFormat::Text => lines.boxed(),
+        LogFormat::Json => lines.json().flatten_event(true).with_span_list(false).boxed(),
+    };
+    let least = match level {
+        LogLevel::Off => LevelFilter::OFF,
+        LogLevel::Error => LevelFilter::ERROR,
+        LogLevel::Warn => LevelFilter::WARN,
+        LogLevel::Info => LevelFilter::INFO,
+        LogLevel::Debug => LevelFilter::DEBUG,
+        LogLevel::Trace => LevelFilter::TRACE,
+    };
+    let filter = filter_fn(move |event| {
+        *event.level() <= least || (event.target() == AGENT && *event.level() <= Level::INFO)
+    });
+    tracing_subscriber::registry()
+        .with(lines)
+        .with(filter)
+        .try_init()?;
     Ok(Log(sender))
 }
 

@@ -1,20 +1,26 @@
 //! The settings of a node, from flags, variables and a file.
 
+use super::options::Options;
 use super::secrets;
 use anyhow::{Context as _, anyhow};
 use clap::Args;
-use quorate::config::{LockMode, WitnessUrl};
+use quorate::config::{ConfigFault, LockMode, WitnessUrl};
 use quorate::status::Security;
-use quorate::{Config, KeyRing, Role};
+use quorate::{Config, ConfigError, KeyRing, Role, StartError};
 use serde::Deserialize as _;
+use serde::de::DeserializeOwned;
 use std::fs;
 use std::path::{Path, PathBuf};
+use toml::Spanned;
 use toml::de::{DeTable, Deserializer, ValueDeserializer};
+
+pub(crate) const NEEDS_LOCK_SETTING: &str = "locks need an agent with --witness, --voters or --cluster-size";
+pub(crate) const NEEDS_VOTER: &str = "with --cluster-size, locks need an agent with --voter. With --witness or --voters, all agents take locks";
 
 /// The options of `agent` and `doctor` for the settings of a node.
 #[derive(Debug, Args)]
 pub(crate) struct Settings {
-    /// TOML file with the fields of `Config`, and `key_file`. Flags and variables come first.
+    /// TOML file with settings, such as voters = ["a", "b", "c"]. Flags and variables come first.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Look for other members at this name or address. Can be repeated.
@@ -51,19 +57,33 @@ pub(crate) struct Settings {
 
 /// The contents of the file of `--config`.
 #[derive(Debug, Default)]
-struct ConfigFile {
+pub(crate) struct ConfigFile {
+    pub(crate) options: Options,
     config: Config,
     key_file: Option<PathBuf>,
     has_role: bool,
+    /// Whether the file has any setting of the node.
+    has_settings: bool,
 }
 
 impl Settings {
+    /// Reads the file of `--config`. Without that flag, the result has only defaults.
+    pub(crate) fn file(&self) -> anyhow::Result<ConfigFile> {
+        match &self.config {
+            Some(path) => read_file(path).with_context(|| format!("--config {}", path.display())),
+            None => Ok(ConfigFile::default()),
+        }
+    }
+
+    /// Returns whether the flags or the file have a setting that `--dev` would ignore.
+    pub(super) fn describes_cluster(&self, file: &ConfigFile) -> bool {
+        let has_locks = self.witness.is_some() || !self.voters.is_empty() || self.cluster_size.is_some();
+        let has_network = !self.seed.is_empty() || self.bind.is_some() || self.key_file.is_some();
+        file.has_settings || has_locks || has_network
+    }
+
     /// Returns the settings, and the file that has the keys. Only the keys in `QUORATE_KEY_FILE` are read already.
-    pub(crate) fn load(&self) -> anyhow::Result<(Config, Option<PathBuf>)> {
-        let file = match &self.config {
-            Some(path) => read_file(path).with_context(|| format!("--config {}", path.display()))?,
-            None => ConfigFile::default(),
-        };
+    pub(crate) fn load(&self, file: ConfigFile) -> anyhow::Result<(Config, Option<PathBuf>)> {
         let mut config = file.config.with_env()?;
         if !self.seed.is_empty() {
             config.seeds.clone_from(&self.seed);
@@ -114,19 +134,47 @@ const fn default_role(mode: LockMode) -> Role {
 /// Returns why an agent with these settings can take no locks; `None` if it can take locks.
 pub(crate) fn why_no_locks(config: &Config) -> Option<&'static str> {
     match (config.lock_mode(), config.role) {
-        (LockMode::Off, _) => Some("locks need --witness, --voters or --cluster-size"),
-        (LockMode::ClusterSize, Role::Observer) => {
-            Some("with --cluster-size, locks need --voter. With --witness or --voters, all agents take locks")
-        }
+        (LockMode::Off, _) => Some(NEEDS_LOCK_SETTING),
+        (LockMode::ClusterSize, Role::Observer) => Some(NEEDS_VOTER),
         _ => None,
     }
+}
+
+/// Describes a wrong setting with the flag that sets it. The library names its own fields and methods.
+pub(crate) fn describe_fault(fault: &ConfigFault) -> String {
+    match fault.field {
+        "security" => {
+            "there is no key: make one with `quorate keygen -o FILE`, and use it with --key-file".to_owned()
+        }
+        "seeds" => format!("{fault} (--seed)"),
+        "witness" | "max_seats" | "voters" | "cluster_size" | "bind" | "name" => {
+            format!("{fault} (--{})", fault.field.replace('_', "-"))
+        }
+        // The other settings have the same names in the file, and the faults of variables name the variable.
+        _ => fault.to_string(),
+    }
+}
+
+/// Rewrites an error of the library in the words of the command.
+pub(super) fn name_flags(error: anyhow::Error) -> anyhow::Error {
+    let faults = match (error.downcast_ref(), error.downcast_ref()) {
+        (Some(StartError::Bind { addr, error }), _) => {
+            return anyhow!("UDP {addr}: {error}. Choose another --bind");
+        }
+        (Some(StartError::Config(ConfigError { faults, .. })), _) | (_, Some(ConfigError { faults, .. })) => {
+            faults
+        }
+        _ => return error,
+    };
+    let faults: Vec<_> = faults.iter().map(describe_fault).collect();
+    anyhow!("invalid settings: {}", faults.join("; "))
 }
 
 /// Reads a key file.
 pub(crate) fn read_keys(path: &Path) -> anyhow::Result<KeyRing> {
     let read = || -> anyhow::Result<_> { Ok(KeyRing::parse(&fs::read_to_string(path)?)?) };
     // Someone may have put the key itself in the place of its path.
-    read().with_context(|| secrets::hide_keys(&format!("the key file {}", path.display())))
+    read().with_context(|| secrets::hide_keys(&format!("--key-file {}", path.display())))
 }
 
 fn read_file(path: &Path) -> anyhow::Result<ConfigFile> {
@@ -136,14 +184,37 @@ fn read_file(path: &Path) -> anyhow::Result<ConfigFile> {
 
 fn parse(text: &str) -> Result<ConfigFile, toml::de::Error> {
     let mut table = DeTable::parse(text)?;
-    let key_file = table.get_mut().remove("key_file");
-    let key_file = key_file.map(|value| PathBuf::deserialize(ValueDeserializer::from(value)));
-    let has_role = table.get_ref().contains_key("role");
+    // Both parts keep their places in the text, so that errors show the line.
+    let mut options = Spanned::new(table.span(), DeTable::new());
+    let settings = table.get_mut();
+    for field in Options::fields() {
+        options.get_mut().extend(settings.remove_entry(field.as_str()));
+    }
+    let has_settings = !settings.is_empty();
+
+    // These flags have no field of the same name in `Config`.
+    let key_file = take(settings, "key_file")?;
+    let seeds: Vec<String> = take(settings, "seed")?.unwrap_or_default();
+    let is_voter = take(settings, "voter")?.unwrap_or(false);
+    let has_role = is_voter || settings.contains_key("role");
+    let mut config = Config::deserialize(Deserializer::from(table))?;
+    config.seeds.extend(seeds);
+    if is_voter {
+        config.role = Role::Voter;
+    }
     Ok(ConfigFile {
-        config: Config::deserialize(Deserializer::from(table))?,
-        key_file: key_file.transpose()?,
+        options: Options::deserialize(Deserializer::from(options))?,
+        config,
+        key_file,
         has_role,
+        has_settings,
     })
+}
+
+/// Removes a field from a table, and reads its value.
+fn take<T: DeserializeOwned>(table: &mut DeTable<'_>, name: &str) -> Result<Option<T>, toml::de::Error> {
+    let value = table.remove(name).map(ValueDeserializer::from);
+    value.map(T::deserialize).transpose()
 }
 
 #[cfg(test)]
@@ -160,7 +231,8 @@ mod tests {
     fn load(flags: &str) -> Config {
         let flags = Flags::parse_from(["agent"].into_iter().chain(flags.split_whitespace()));
         assert!(!format!("{flags:?}").contains("secret"));
-        flags.settings.load().expect("valid").0
+        let file = flags.settings.file().expect("valid");
+        flags.settings.load(file).expect("valid").0
     }
 
     #[test]
@@ -189,6 +261,8 @@ mod tests {
         for (text, role) in [
             ("cluster_size = 3", Role::Observer),
             ("cluster_size = 3\nrole = 'voter'", Role::Voter),
+            ("cluster_size = 3\nvoter = true", Role::Voter),
+            ("cluster_size = 3\nvoter = false", Role::Observer),
             ("voters = ['a', 'b']", Role::Voter),
             ("witness = 'file:/a'\nrole = 'observer'", Role::Observer),
         ] {
@@ -228,11 +302,45 @@ mod tests {
     }
 
     #[test]
+    fn file_has_field_for_each_flag() {
+        let text = "
+            seed = ['a.example']
+            witness = 'file:/a'
+            max_seats = 3
+            voters = ['a']
+            cluster_size = 3
+            voter = true
+            bind = 5000
+            key_file = '/key'
+            name = 'a'
+            dev = true
+            drain = '5m'
+            log = 'warn'
+            log_format = 'json'
+            socket = '/socket'
+            socket_group = 'cron'
+            http = '127.0.0.1:8080'
+            http_token_file = '/token'
+            http_host = ['a.example']";
+        let agent = crate::agent::Agent::augment_args(clap::Command::new("agent"));
+        for flag in agent.get_arguments().filter_map(clap::Arg::get_long) {
+            let field = format!(" {} = ", flag.replace('-', "_"));
+            assert!(flag == "config" || text.contains(&field), "--{flag}");
+        }
+        let file = parse(text).expect("valid");
+        assert_eq!(file.config.seeds, ["a.example"]);
+        let merged = Options::default().or(file.options.clone());
+        assert_eq!(format!("{merged:?}"), format!("{:?}", file.options));
+        assert_eq!(merged.drain.map(|time| time.as_secs()), Some(300));
+    }
+
+    #[test]
     fn errors_show_line_of_file() {
         let path = std::env::temp_dir().join(format!("quorate-settings-{}.toml", std::process::id()));
         for (line, reason) in [
             ("cluster_sise = 3", "unknown field `cluster_sise`"),
             ("max_ttl = 15", "expected a duration such as 500ms"),
+            ("drain = 'soon'", "a number and a unit"),
             ("key_file = 3", "expected path string"),
             ("cluster_size = ", "expected"),
         ] {

@@ -30,6 +30,12 @@ impl fmt::Display for Text {
 pub(crate) struct Status {
     /// A sentence for each thing that needs attention, with its remedy.
     pub(crate) warnings: Vec<Text>,
+    /// Whether locks work at the agent.
+    pub(crate) ready: bool,
+    /// Whether the agent waits for its jobs before it ends.
+    pub(crate) draining: bool,
+    pub(crate) version: Text,
+    pub(crate) witness: Option<Text>,
     pub(crate) local_addr: SocketAddr,
     pub(crate) health: Health,
     pub(crate) status: Node,
@@ -37,7 +43,7 @@ pub(crate) struct Status {
 
 #[derive(Debug, Deserialize)]
 pub(crate) struct Health {
-    pub(crate) ready: bool,
+    pub(crate) leaving: bool,
     pub(crate) has_quorum: bool,
     pub(crate) problem: Option<Problem>,
     pub(crate) grace_left: Option<IgnoredAny>,

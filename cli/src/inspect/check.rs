@@ -34,11 +34,16 @@ pub(super) async fn status(client: &Client) -> anyhow::Result<Status> {
 
 fn severity(status: &Status) -> (u8, &'static str) {
     match &status.health.problem {
+        // The operator has asked for this.
+        _ if status.draining || status.health.leaving => WARNING,
+        _ if !status.health.may_lock => CRITICAL,
         // With a witness, a cluster has no quorum while it waits for earlier leases.
         Some(Problem::Grace) if status.status.quorum_size == 0 => WARNING,
         _ if !status.health.has_quorum => CRITICAL,
         Some(Problem::Lasting(_)) => CRITICAL,
         Some(problem @ Problem::WitnessFails { .. }) if problem.blocks_locks() => CRITICAL,
+        // The agent knows of no problem, but gets no answer from the coordinator.
+        problem if !status.ready && !problem.as_ref().is_some_and(Problem::blocks_locks) => CRITICAL,
         None if status.warnings.is_empty() => OK,
         _ => WARNING,
     }

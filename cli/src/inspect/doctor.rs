@@ -2,7 +2,7 @@
 
 use super::table::Table;
 use super::{check, summary, unix_ms};
-use crate::agent::settings::{Settings, read_keys, why_no_locks};
+use crate::agent::settings::{Settings, describe_fault, read_keys, why_no_locks};
 use crate::client::Client;
 use crate::client::answers::Status;
 use clap::Args;
@@ -62,8 +62,10 @@ pub(super) async fn run(args: &Doctor) -> anyhow::Result<ExitCode> {
         table: Table::default(),
         has_faults: false,
     };
-    let agent = check::status(&args.client).await;
-    match args.settings.load() {
+    let file = args.settings.file();
+    let socket = file.as_ref().ok().and_then(|file| file.options.socket.clone());
+    let agent = check::status(&args.client.or_socket(socket)).await;
+    match file.and_then(|file| args.settings.load(file)) {
         Ok((config, key_file)) => {
             examine_settings(&mut report, &config);
             examine_lock_mode(&mut report, &config, agent.is_ok());
@@ -101,7 +103,7 @@ fn add_faults(report: &mut Report, error: &anyhow::Error) {
     match error.downcast_ref::<ConfigError>() {
         Some(error) => {
             for fault in &error.faults {
-                report.wrong("settings", fault.to_string());
+                report.wrong("settings", describe_fault(fault));
             }
         }
         None => report.wrong("settings", format!("{error:#}")),

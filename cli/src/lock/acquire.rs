@@ -122,10 +122,15 @@ async fn ask<'a>(
 ) -> anyhow::Result<Held<'a>> {
     let connection = stream.as_fd().try_clone_to_owned()?;
     let path = job.path();
+    // An agent that is about to stop serves only the jobs that hold a lock already.
+    let target = match outer_token() {
+        Some(token) => format!("{path}?holding={token}"),
+        None => path.clone(),
+    };
     let body = serde_json::to_vec(&job.request(fields, wait_ms))?;
     let limit = wait_ms.map(|wait| Duration::from_millis(wait) + ANSWER);
     let response = tokio::select! {
-        response = client::send(stream, Method::POST, &path, body.into()) => response?,
+        response = client::send(stream, Method::POST, &target, body.into()) => response?,
         never = wait::report(&job.client, &path, &job.key), if job.reports_wait() => match never {},
         () = sleep(limit.unwrap_or_default()), if limit.is_some() => bail!(NO_ANSWER),
     };
@@ -155,6 +160,11 @@ async fn ask<'a>(
         inherited: Some(inherited),
         signals: None,
     })
+}
+
+/// Returns the token of the lock under which this process runs.
+fn outer_token() -> Option<u64> {
+    std::env::var("QUORATE_LOCK_TOKEN").ok()?.parse().ok()
 }
 
 async fn next_line<T: serde::de::DeserializeOwned>(job: &Job, lines: &mut Lines) -> anyhow::Result<T> {

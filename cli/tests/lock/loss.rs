@@ -33,27 +33,27 @@ fn assert_work_ends(options: &[&str], script: &str, fault: impl FnOnce(&Agent, &
 fn work_ends_when_stderr_is_closed() {
     assert_work_ends(&[], "sh work", |agent, holder| {
         drop(holder.stderr.take());
-        agent.signal("TERM");
+        agent.signal("INT");
     });
 }
 
 #[test]
 #[cfg(target_os = "linux")]
 fn work_ends_when_in_another_process_group() {
-    assert_work_ends(&[], "timeout 100 sh work; true", |agent, _| agent.signal("TERM"));
+    assert_work_ends(&[], "timeout 100 sh work; true", |agent, _| agent.signal("INT"));
 }
 
 #[test]
 fn work_ends_when_its_parent_is_paused() {
     assert_work_ends(&[], "sh work & kill -STOP $$; wait", |agent, _| {
-        agent.signal("TERM")
+        agent.signal("INT")
     });
 }
 
 #[test]
 fn on_lost_kill_sends_no_sigterm() {
     let script = "trap 'touch term' TERM; sh work & wait";
-    let folder = assert_work_ends(&["--on-lost", "kill"], script, |agent, _| agent.signal("TERM"));
+    let folder = assert_work_ends(&["--on-lost", "kill"], script, |agent, _| agent.signal("INT"));
     assert!(!folder.path("term").exists());
 }
 

@@ -7,13 +7,16 @@ mod arguments;
 mod command;
 mod connection;
 mod document;
+mod drain;
 #[cfg(target_os = "linux")]
 mod flock;
+mod guide;
 mod handover;
 mod inspect;
 mod load;
 mod loss;
 mod once;
+mod operator;
 mod release;
 mod restart;
 mod scaling;

@@ -174,7 +174,8 @@ class Lease:
             owner = "task" if self._task else "thread"
             raise DeadlockError(f"this {owner} holds {self.key!r} already: release it first, or set `wait`", "deadlock")
         # An agent that is about to end grants locks only to jobs that hold another lock.
-        tokens = _TOKEN.findall(os.environ.get("QUORATE_LOCK_TOKEN", "")) + [str(lease.token) for lease in held]
+        tokens = _TOKEN.findall(os.environ.get("QUORATE_LOCK_TOKEN", ""))
+        tokens += [str(lease.token) for lease in held if lease.key != self.key]
         del held  # The wait must not keep forgotten locks alive.
         path = f"/v1/locks/{quote(self.key)}" + (f"?holding={','.join(tokens[:16])}" if tokens else "")
         body = json.dumps({**self._options.fields(), **(plan or {})}).encode()

@@ -179,8 +179,19 @@ class ClientTest(AgentTest):
         self.assertRaisesRegex(LostError, "not renewed", lock.check)
         self.assertRaises(LostError, lock.release)
 
+    def test_only_holder_gets_another_lock_when_agent_drains(self) -> None:
+        running = self.start("draining", "--dev", "--drain", "5m")
+        agent = Agent(running.socket)
+        with quorate_client.lock("k", agent=agent):
+            running.process.terminate()
+            wait_until(lambda: "waits up to" in running.log.read_text(), "the agent drains")
+            with quorate_client.lock("other", wait=0, agent=agent):
+                pass
+            self.assertRaises(UnavailableError, quorate_client.lock, "k", wait=0, agent=agent)
+        self.assertEqual(running.process.wait(TIMEOUT), 0)
+
     def test_release_is_unconfirmed_when_agent_ends_after_work(self) -> None:
-        agent = self.start("ended", "--dev")
+        agent = self.start("ended", "--dev", "--drain", "0s")
         lock = quorate_client.lock("k", ttl=30, agent=Agent(agent.socket))
         agent.process.terminate()
         wait_for_loss(lock)

@@ -143,7 +143,7 @@ impl Cluster {
 
     /// Checks that the coordinator answers this node and has a quorum. Takes no lock.
     ///
-    /// [`Health::can_lock`] relies on what this node receives. This call also notices that the messages of this node
+    /// [`Health::can_lock`] relies on the messages that arrive. This call also notices that the messages of this node
     /// are lost. It costs one round trip to the coordinator, and one from the coordinator to its quorum.
     ///
     /// # Errors

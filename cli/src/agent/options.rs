@@ -1,0 +1,136 @@
+//! The options of an agent that are not settings of its node. Each is a flag, and a field in the file of `--config`.
+
+use super::secrets::hide_keys;
+use anyhow::{Context as _, bail, ensure};
+use clap::{Args, ValueEnum};
+use nix::unistd::{Gid, Group};
+use quorate::config::parse_duration;
+use quorate_http::Access;
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+#[derive(Clone, Debug, Default, Args, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Options {
+    /// Run alone on this machine, without any configuration. Its locks hold on this machine only.
+    #[arg(long, conflicts_with_all = [
+        "seed", "witness", "voters", "max_seats", "voter", "cluster_size", "bind", "key_file"
+    ])]
+    pub(crate) dev: bool,
+    /// Time that running jobs get to finish after SIGTERM. Default: 10s.
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    #[serde(deserialize_with = "duration")]
+    pub(crate) drain: Option<Duration>,
+    /// Least important events in the log on standard error. Default: info.
+    #[arg(long, value_name = "LEVEL", ignore_case = true)]
+    pub(crate) log: Option<LogLevel>,
+    /// Form of the lines of the log. Default: text.
+    #[arg(long, value_name = "FORMAT")]
+    pub(crate) log_format: Option<LogFormat>,
+    /// Unix socket for clients. Default: /run/quorate/agent.sock, or a folder of this user.
+    #[arg(long, value_name = "PATH", env = "QUORATE_SOCKET")]
+    pub(crate) socket: Option<PathBuf>,
+    /// Also let this group use the socket.
+    #[arg(long, value_name = "GROUP")]
+    socket_group: Option<String>,
+    /// Also serve HTTP at this address. Without a token it must be a loopback address, and is read only.
+    #[arg(long, value_name = "ADDR")]
+    http: Option<SocketAddr>,
+    /// File with the token that HTTP clients have to send.
+    #[arg(long, value_name = "FILE")]
+    http_token_file: Option<PathBuf>,
+    /// A name under which HTTP clients reach this machine. Can be repeated.
+    #[arg(long, value_name = "NAME")]
+    http_host: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum LogLevel {
+    Off,
+    Error,
+    Warn,
+    #[default]
+    Info,
+    Debug,
+    Trace,
+}
+
+#[derive(Clone, Copy, Debug, Default, ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum LogFormat {
+    #[default]
+    Text,
+    Json,
+}
+
+fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    parse_duration(&text).map(Some).map_err(D::Error::custom)
+}
+
+impl Options {
+    /// Returns the names of the options in the file.
+    pub(super) fn fields() -> Vec<String> {
+        let command = Self::augment_args(clap::Command::new("agent"));
+        let ids = command.get_arguments().map(|flag| flag.get_id().to_string());
+        ids.collect()
+    }
+
+    /// Adds the options of the file for which there is no flag.
+    pub(super) fn or(self, file: Self) -> Self {
+        Self {
+            dev: self.dev || file.dev,
+            drain: self.drain.or(file.drain),
+            log: self.log.or(file.log),
+            log_format: self.log_format.or(file.log_format),
+            socket: self.socket.or(file.socket),
+            socket_group: self.socket_group.or(file.socket_group),
+            http: self.http.or(file.http),
+            http_token_file: self.http_token_file.or(file.http_token_file),
+            http_host: if self.http_host.is_empty() {
+                file.http_host
+            } else {
+                self.http_host
+            },
+        }
+    }
+
+    /// Returns the group that may use the socket.
+    pub(crate) fn socket_group(&self) -> anyhow::Result<Option<Gid>> {
+        let Some(name) = &self.socket_group else {
+            return Ok(None);
+        };
+        let find = || Group::from_name(name)?.context("there is no such group");
+        let group = find().with_context(|| format!("--socket-group {name}"))?;
+        Ok(Some(group.gid))
+    }
+
+    /// Returns the TCP address and its rules of access.
+    pub(crate) fn http(&self) -> anyhow::Result<Option<(SocketAddr, Access)>> {
+        let Some(addr) = self.http else {
+            ensure!(
+                self.http_token_file.is_none() && self.http_host.is_empty(),
+                "--http-token-file and --http-host need --http"
+            );
+            return Ok(None);
+        };
+        let access = match &self.http_token_file {
+            Some(path) => {
+                let flag = hide_keys(&format!("--http-token-file {}", path.display()));
+                let token = std::fs::read_to_string(path).context(flag.clone())?;
+                ensure!(
+                    !token.trim().is_empty(),
+                    "{flag}: the file is empty; it must have a token"
+                );
+                Access::token(token.trim())
+            }
+            None if addr.ip().is_loopback() => Access::read_only(),
+            None => bail!("--http {addr}: an address that other machines reach needs --http-token-file"),
+        };
+        Ok(Some((addr, self.http_host.iter().fold(access, Access::host))))
+    }
+}

@@ -1,0 +1,94 @@
+# Each series has one value a minute. Each test has a time without the alert, and a time with it.
+rule_files: [alerts.yaml]
+evaluation_interval: 1m
+tests:
+  - name: a restart is no alert
+    interval: 1m
+    input_series:
+      - { series: 'up{job="quorate", instance="alpha"}', values: 1 0 1 1 0 0 0 }
+    alert_rule_test:
+      - { alertname: QuorateNodeDown, eval_time: 3m }
+      - alertname: QuorateNodeDown
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, severity: warning }
+            exp_annotations:
+              summary: "alpha does not answer. Start it before another voter fails."
+
+  - name: the wait of a new cluster is no alert
+    interval: 1m
+    input_series:
+      - { series: 'quorate_can_decide{job="quorate", instance="alpha"}', values: 0 1 1 1 0 0 }
+    alert_rule_test:
+      - { alertname: QuorateNoLocks, eval_time: 1m }
+      - alertname: QuorateNoLocks
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, severity: critical }
+            exp_annotations:
+              summary: "alpha gets no locks. `quorate check` on that host names the cause."
+
+  - name: a failing witness is reported at once
+    interval: 1m
+    input_series:
+      - { series: 'quorate_witness_fails{job="quorate", instance="alpha"}', values: 0 0 1 }
+    alert_rule_test:
+      - { alertname: QuorateWitnessFails, eval_time: 1m }
+      - alertname: QuorateWitnessFails
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, severity: critical }
+            exp_annotations:
+              summary: "The witness fails for alpha. Repair it, or all locks can be lost."
+
+  - name: surplus voters are reported at once
+    interval: 1m
+    input_series:
+      - { series: 'quorate_surplus_voters{job="quorate", instance="alpha"}', values: 0 0 2 }
+    alert_rule_test:
+      - { alertname: QuorateSurplusVoters, eval_time: 1m }
+      - alertname: QuorateSurplusVoters
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, severity: critical }
+            exp_annotations:
+              summary: "alpha sees too many voters. Stop the surplus, or a lock can get two holders."
+
+  - name: one conflict is an alert
+    interval: 1m
+    input_series:
+      - { series: 'quorate_conflicts_total{job="quorate", instance="alpha"}', values: 0 0 1 }
+    alert_rule_test:
+      - { alertname: QuorateClusterWasSplit, eval_time: 1m }
+      - alertname: QuorateClusterWasSplit
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, severity: critical }
+            exp_annotations:
+              summary: "alpha has met a second coordinator. A lock may have had two holders."
+
+  - name: a counter that restarts is no loss
+    interval: 1m
+    input_series:
+      - { series: 'quorate_locks_lost_total{job="quorate", instance="alpha"}', values: 5 5 0 0 1 }
+    alert_rule_test:
+      - { alertname: QuorateLocksLost, eval_time: 3m }
+      - alertname: QuorateLocksLost
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, severity: warning }
+            exp_annotations:
+              summary: "Work on alpha has lost its lock. The log has the key and the reason."
+
+  - name: one late renewal is no alert
+    interval: 1m
+    input_series:
+      - { series: 'quorate_locks_at_risk_total{job="quorate", instance="alpha"}', values: 0 0 1 1 3 6 }
+    alert_rule_test:
+      - { alertname: QuorateRenewalsLate, eval_time: 3m }
+      - alertname: QuorateRenewalsLate
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, severity: warning }
+            exp_annotations:
+              summary: "alpha often renews its locks late. Look for load and packet loss."

@@ -1,0 +1,49 @@
+# Alert rules for Prometheus. They expect the scrape job `quorate`, with an interval of at most 30 s.
+# `promtool test rules alerts.test.yaml` tests them.
+groups:
+  - name: quorate
+    rules:
+      - alert: QuorateNodeDown
+        expr: up{job="quorate"} == 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} does not answer. Start it before another voter fails."
+
+      # A new cluster waits for max_ttl (30 s), so a shorter time would report each first start.
+      - alert: QuorateNoLocks
+        expr: quorate_can_decide == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} gets no locks. `quorate check` on that host names the cause."
+
+      - alert: QuorateWitnessFails
+        expr: quorate_witness_fails == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "The witness fails for {{ $labels.instance }}. Repair it, or all locks can be lost."
+
+      - alert: QuorateSurplusVoters
+        expr: quorate_surplus_voters > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} sees too many voters. Stop the surplus, or a lock can get two holders."
+
+      - alert: QuorateClusterWasSplit
+        expr: increase(quorate_conflicts_total[1h]) > 0
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.instance }} has met a second coordinator. A lock may have had two holders."
+
+      - alert: QuorateLocksLost
+        expr: increase(quorate_locks_lost_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Work on {{ $labels.instance }} has lost its lock. The log has the key and the reason."
+
+      - alert: QuorateRenewalsLate
+        expr: increase(quorate_locks_at_risk_total[15m]) > 3
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} often renews its locks late. Look for load and packet loss."

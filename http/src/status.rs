@@ -1,0 +1,193 @@
+//! Whether the node can be used, and why not: `/readyz` and `/v1/status`.
+
+use crate::body::{self, Body};
+use crate::node::{JSON, TEXT};
+use crate::problem::{Problem, describe_grace};
+use crate::{Api, drain, locks};
+use async_lock::Mutex;
+use core::net::SocketAddr;
+use core::time::Duration;
+use http::{Response, StatusCode};
+use quorate_driver::config::LockMode;
+use quorate_driver::status::{ConsensusProblem, Status};
+use quorate_driver::{Cluster, ClusterEvent, Health, Instant, LockError};
+use serde::Serialize;
+
+/// Maximum time for the answer of the coordinator. It is longer than an election, and shorter than the 5 s that
+/// `quorate check` and the page wait.
+const PING_LIMIT: Duration = Duration::from_secs(3);
+/// Time for which the result of a ping is used, so that many probes cause no more load than one.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+
+/// When the last ping of the coordinator ended, and whether it was answered.
+#[derive(Debug, Default)]
+pub(crate) struct Ping(Mutex<Option<(Instant, bool)>>);
+
+impl Ping {
+    async fn is_answered(&self, cluster: &Cluster) -> bool {
+        let mut last = self.0.lock().await;
+        if let Some((ended, is_answered)) = *last
+            && cluster.now().saturating_since(ended) < PING_INTERVAL
+        {
+            return is_answered;
+        }
+        let is_answered = cluster.ping_coordinator(PING_LIMIT).await != Err(LockError::Timeout);
+        *last = Some((cluster.now(), is_answered));
+        is_answered
+    }
+}
+
+/// Returns the health of the node, and why the service is not ready. `None` if it is ready.
+async fn examine(api: &Api) -> Result<(Health, Option<String>), Problem> {
+    let health = api.cluster.health().await?;
+    if api.access.has_only_probes() {
+        let reason = why_not_serving(&health);
+        return Ok((health, reason));
+    }
+    let reason = why_no_locks(api, &health);
+    if reason.is_some() || api.ping.is_answered(&api.cluster).await {
+        return Ok((health, reason));
+    }
+    // The node may have found the cause while it waited.
+    let health = api.cluster.health().await?;
+    let reason = why_no_locks(api, &health).unwrap_or_else(|| {
+        format!(
+            "the coordinator has not answered this node within {PING_LIMIT:?}: check that UDP passes in both directions"
+        )
+    });
+    Ok((health, Some(reason)))
+}
+
+/// Returns why a request for a lock would fail now, as far as the node knows without asking the coordinator.
+fn why_no_locks(api: &Api, health: &Health) -> Option<String> {
+    if api.is_draining() && !health.leaving {
+        return Some(drain::REASON.to_owned());
+    }
+    if let Some(reason) = why_not_serving(health) {
+        return Some(reason);
+    }
+    if !health.may_lock {
+        let error = match health.lock_mode {
+            LockMode::Off => LockError::NotConfigured,
+            _ => LockError::Observer,
+        };
+        return Some(format!("this node takes no locks: {error}"));
+    }
+    if !api.may_hold_locks {
+        return Some(locks::NO_EXTERNAL_HOLDERS.to_owned());
+    }
+    if health.can_lock() {
+        None
+    } else {
+        describe_problem(health)
+    }
+}
+
+fn why_not_serving(health: &Health) -> Option<String> {
+    if health.is_serving() {
+        return None;
+    }
+    if health.leaving {
+        return Some("this node is leaving the cluster".to_owned());
+    }
+    let not_ready = health.not_ready.as_ref().map(ToString::to_string);
+    let reason = not_ready.or_else(|| describe_problem(health));
+    Some(reason.unwrap_or_else(|| "this node is looking for the other members".to_owned()))
+}
+
+fn describe_problem(health: &Health) -> Option<String> {
+    let problem = health.problem.as_ref()?;
+    Some(match health.grace_left {
+        Some(left) if *problem == ConsensusProblem::Grace => describe_grace(left),
+        _ => problem.to_string(),
+    })
+}
+
+/// Answers with 200 if the service can be used, otherwise with 503 and the reason.
+pub(crate) async fn ready(api: &Api) -> Result<Response<Body>, Problem> {
+    Ok(match examine(api).await? {
+        (_, None) => body::text(StatusCode::OK, TEXT, "ready\n"),
+        (_, Some(reason)) => body::text(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
+    })
+}
+
+/// Returns the full status of the node, the summary for people and probes, and warnings.
+pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
+    #[derive(Serialize)]
+    struct Answer {
+        /// A sentence for each thing that needs the attention of an operator, the most important first.
+        warnings: Vec<String>,
+        /// Whether locks work here, as `/readyz` reports it.
+        ready: bool,
+        draining: bool,
+        version: &'static str,
+        /// The URL of the witness, without its password.
+        witness: Option<String>,
+        /// Address that the node is bound to.
+        local_addr: SocketAddr,
+        health: Health,
+        status: Status,
+    }
+    let cluster = &api.cluster;
+    let (health, not_ready) = examine(api).await?;
+    let status = cluster.status().await?;
+    let ready = not_ready.is_none();
+    let mut warnings: Vec<_> = not_ready.into_iter().chain(describe_problem(&health)).collect();
+    warnings.dedup();
+    warnings.extend(warnings_about_members(cluster, &health, &status));
+    let witness = &cluster.config().witness;
+    let answer = Answer {
+        warnings,
+        ready,
+        draining: api.is_draining(),
+        version: env!("CARGO_PKG_VERSION"),
+        witness: witness.kind().map(|_| witness.name()),
+        local_addr: cluster.local_addr(),
+        health,
+        status,
+    };
+    Ok(body::json(StatusCode::OK, JSON, &answer))
+}
+
+fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let (present, size) = (status.voters_present, status.settings.cluster_size);
+    let absent = absent_voters(cluster);
+    if !absent.is_empty() {
+        warnings.push(format!(
+            "no member has these names of `voters`: {}. Start these replicas, or correct their `name`",
+            absent.join(", ")
+        ));
+    } else if health.has_quorum && present < usize::from(size) {
+        warnings.push(format!(
+            "{present} of {size} voters are members: start the others"
+        ));
+    }
+    if status.members_suspect > 0 {
+        let suspects = status.members_suspect;
+        warnings.push(format!(
+            "members that do not answer at present: {suspects}. Check their machines and the network"
+        ));
+    }
+    // Unknown keys are left out, because any host can send a datagram with an unknown key.
+    for process in &status.quarantined {
+        // A quarantine outlasts its process by 30 s. A member at the same address shows that the fault is repaired.
+        if cluster.member_by_addr(process.addr).is_none() {
+            let (id, addr, reasons) = (process.id, process.addr, process.reasons.clone());
+            warnings.push(ClusterEvent::Quarantined { id, addr, reasons }.to_string());
+        }
+    }
+    warnings
+}
+
+/// Returns the names in `voters` that neither this node nor a member has.
+fn absent_voters(cluster: &Cluster) -> Vec<&str> {
+    let (config, members) = (cluster.config(), cluster.members());
+    let is_present = |name: &str| config.name == name || members.iter().any(|member| member.name == name);
+    config
+        .voters
+        .iter()
+        .map(String::as_str)
+        .filter(|name| !is_present(name))
+        .collect()
+}
