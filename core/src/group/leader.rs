@@ -12,6 +12,8 @@ use alloc::collections::BTreeMap;
 
 /// Maximum number of learners that receive the log. That is enough to fill all seats of the largest cluster.
 pub(super) const MAX_LEARNERS: usize = 16;
+/// Minimum time between two searches of the lock table for processes that have departed.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A step that a [`Leader`] wants the replica to take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,8 +49,8 @@ pub(super) struct Leader {
     lacks_learners: bool,
     /// The last number that the tokens were lifted above.
     lifted: u64,
-    /// Whether the leader has begun to answer lock calls.
-    serves: bool,
+    /// When the leader next searches the lock table for processes that have departed.
+    sweep_at: Instant,
     handover: Handover,
 }
 
@@ -66,7 +68,7 @@ impl Leader {
             awaits_seat_change: false,
             lacks_learners: false,
             lifted: 0,
-            serves: false,
+            sweep_at: view.now,
             handover: Handover::default(),
         }
     }
@@ -80,9 +82,13 @@ impl Leader {
         self.rounds.expedite(now);
     }
 
-    /// Records that the leader answers lock calls. Returns `true` the first time.
-    pub(super) const fn begin_to_serve(&mut self) -> bool {
-        !core::mem::replace(&mut self.serves, true)
+    /// Returns `true` on the first call, and then once in each [`SWEEP_INTERVAL`].
+    pub(super) fn begin_sweep(&mut self, now: Instant) -> bool {
+        let is_due = self.sweep_at <= now;
+        if is_due {
+            self.sweep_at = now + SWEEP_INTERVAL;
+        }
+        is_due
     }
 
     pub(super) const fn awaits_runs(&self) -> bool {

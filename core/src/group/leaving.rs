@@ -171,6 +171,7 @@ mod tests {
     use super::super::testing::{Tested, node, replica};
     use super::*;
     use crate::base::Role;
+    use crate::event::LeaveReason;
     use crate::locks::{Key, LockCall, LockMessage, LockSpec, RequestNumber, SentAt};
     use crate::outbox::Context;
     use crate::raft::{Envelope, codec};
@@ -218,6 +219,29 @@ mod tests {
         };
         codec::put_envelope(&mut body, &envelope);
         leader.handle_lock_frame(cx, from, kind, &body).unwrap();
+    }
+
+    #[test]
+    fn owner_is_removed_when_its_request_arrives_long_after_its_leave() {
+        let at = |secs: u64| Instant::from_millis(secs * 1000);
+        let mut leader = Tested::new(1, 0);
+        leader.state.peers.session_opened(node(2), Role::Observer);
+        leader.state.member_joined(node(2), Role::Observer);
+        (1..=90).for_each(|secs| leader.run_timers(at(secs)));
+        leader.at(at(91), |state, cx| {
+            state.member_left(cx, node(2), LeaveReason::Left)
+        });
+        (91..=200).for_each(|secs| leader.run_timers(at(secs)));
+        // Another departure makes the leader forget the first.
+        leader.at(at(200), |state, cx| {
+            state.member_left(cx, node(3), LeaveReason::Left)
+        });
+        leader.at(at(200), |state, cx| acquire(state, cx, 1, false));
+        leader.at(at(200), |state, cx| state.peer_down(cx, node(2)));
+        leader.run_timers(at(200));
+        assert!(leader.state.locks.table().contains_node(node(2)));
+        (201..=300).for_each(|secs| leader.run_timers(at(secs)));
+        assert!(!leader.state.locks.table().contains_node(node(2)));
     }
 
     #[test]

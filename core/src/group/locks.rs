@@ -314,7 +314,7 @@ impl Participant {
             return;
         };
         // A leader that begins to answer calls has applied all grants of earlier leaders.
-        if leader.begin_to_serve() {
+        if leader.begin_sweep(now) {
             let is_present = |node| node == self.locks.raft().id().node || self.peers.is_peer(node);
             self.departed_owners.insert_absent(now, &self.locks, is_present);
         }

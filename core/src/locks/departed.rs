@@ -41,7 +41,8 @@ impl DepartedOwners {
         }
     }
 
-    /// Records the owners that departed before this node became a member. It received no news of their departure.
+    /// Records the absent owners that [`insert`](Self::insert) has missed: they departed before this node became a
+    /// member, or their first request arrived long after their departure.
     pub(crate) fn insert_absent(
         &mut self,
         now: Instant,

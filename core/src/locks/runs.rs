@@ -67,7 +67,7 @@ pub struct RunBatch {
 }
 
 /// The record of a job and the time of the cluster, from [`Node::read_run`](crate::Node::read_run).
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
 #[non_exhaustive]
 pub struct RunState {
     /// When the last finished run was planned; `None` if there is no record of a run.

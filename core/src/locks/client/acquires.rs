@@ -127,7 +127,8 @@ impl Acquires {
     }
 
     pub(super) fn on_queued(&mut self, now: Instant, request: RequestNumber) {
-        if let Some(acquire) = self.open.get_mut(&request) {
+        // Further copies of the reply may be old, so they must not delay a keepalive.
+        if let Some(acquire) = self.open.get_mut(&request).filter(|acquire| !acquire.queued) {
             acquire.queued = true;
             acquire.send_at = now + acquire.keepalive_interval();
         }

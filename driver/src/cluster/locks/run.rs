@@ -146,11 +146,8 @@ mod tests {
     fn span_counts_from_request_when_request_has_waited() {
         let hours = |hours: u64| Duration::from_secs(hours * 3600);
         let at = |hour| wall_time(SystemTime::UNIX_EPOCH + hours(hour));
-        let state = RunState {
-            finished: Some(at(10)),
-            forgotten: None,
-            now: at(13),
-        };
+        let mut state = RunState::default();
+        (state.finished, state.now) = (Some(at(10)), at(13));
         let plan = RunPlan::UnlessWithin(hours(2));
         assert_eq!(plan.check(&state, Duration::ZERO).map(wall_time), Ok(at(13)));
         assert_eq!(plan.check(&state, hours(2)), Err(LockError::RunFinished));

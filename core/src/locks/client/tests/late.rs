@@ -535,3 +535,18 @@ fn shortened_lease_is_at_risk_before_its_end() {
     }
     assert_eq!(events, [LockEvent::AtRisk { id, until }]);
 }
+
+#[test]
+fn keepalive_is_on_time_when_copies_of_queued_arrive_late() {
+    let mut client = client();
+    client.acquire(at(0), spec(10_000), None).unwrap();
+    timeout(&mut client, 0);
+    let request = RequestNumber(1);
+    for now in [10, 900] {
+        handle_reply(&mut client, now, &LockReply::Queued { request });
+    }
+    assert!(matches!(
+        timeout(&mut client, 1010).calls[..],
+        [LockCall::Wait { .. }]
+    ));
+}
