@@ -1,12 +1,14 @@
 //! Agents that tests start, and requests to them.
 
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT};
+use signal_hook::flag;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::{Arc, Mutex, Once};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -38,7 +40,18 @@ impl Drop for Folder {
     }
 }
 
+/// Gives all children the default actions for the signals of a terminal. This process ignores them if a script has
+/// started it in the background, and `quorate lock` passes that on to its command.
+fn restore_signals() {
+    for signal in [SIGHUP, SIGINT, SIGQUIT] {
+        // A handler ends at `exec`. Until then, this one takes the default action.
+        flag::register_conditional_default(signal, Arc::new(AtomicBool::new(true))).expect("a handler");
+    }
+}
+
 pub(crate) fn quorate() -> Command {
+    static RESTORED: Once = Once::new();
+    RESTORED.call_once(restore_signals);
     let mut command = Command::new(env!("CARGO_BIN_EXE_quorate"));
     command.stdin(Stdio::null());
     command
