@@ -16,10 +16,12 @@ from __future__ import annotations
 
 import inspect
 import threading
+import weakref
 from collections.abc import Callable
 from datetime import datetime
+from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from . import _once, aio
 from ._connection import Agent
@@ -46,12 +48,33 @@ __all__ = [
 ]
 
 
+class _WatchedExit:
+    """The attribute `__exit__` of a lock. It lets the lock notice the end of a `with` block without being called.
+
+    Python can run a signal handler at the start of `__exit__`, where no `try` catches its exception. A signal waits for
+    that point if it arrives during the last operation of the block, which can be long. So each `with` statement gets a
+    callable of its own, which only the statement refers to, and `__enter__` closes the lock when that callable is gone.
+    """
+
+    def __init__(self, method: Callable[..., None]) -> None:
+        self._method = method
+
+    def __get__(self, lock: Lock | None, owner: object = None) -> Callable[..., None]:
+        if lock is None:
+            return self._method
+        bound = partial(self._method, lock)
+        lock._exit = weakref.ref(bound)
+        return bound
+
+
 class Lock(Lease):
     """A lock that an agent holds for this process. `lock` returns it. All threads can use it.
 
     It is held until `release`, or until this process ends. If nothing refers to it any longer, it is released with a
     `RuntimeWarning`. In a forked process, `release` and the end of a `with` block do nothing.
     """
+
+    _exit: weakref.ref[Any] | None = None
 
     def release(self) -> bool:
         """Releases the lock, and returns whether the cluster has confirmed the release. Later calls return `False`.
@@ -67,8 +90,11 @@ class Lock(Lease):
             self._close()
 
     def __enter__(self) -> Lock:
+        if self._exit and (bound := self._exit()):
+            weakref.finalize(bound, self._close).atexit = False
         return self
 
+    @_WatchedExit
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
@@ -97,7 +123,8 @@ def lock(key: str, *, cancel: threading.Event | None = None, **options: Unpack[O
     - `inherit`: with `True`, forked processes keep the lock if this process dies, and can call `check`.
     - `agent`: the `Agent` that holds the lock. Default: the agent on this machine.
 
-    Any exception during the wait, also one from a signal handler, gives up the place in the queue.
+    Any exception during the wait, also one from a signal handler, gives up the place in the queue. If the agent
+    restarts, the request is sent again within `wait`, and joins the end of the queue.
 
     Raises `HeldError` if another holder kept the lock, `UnavailableError` without an agent or a quorum,
     `CancelledError` after `cancel`, `DeadlockError` if the wait has no limit and this thread holds the lock, and
@@ -131,8 +158,8 @@ def once(
     - `wait`, `cancel`, `ttl`, `priority`, `metadata`, `inherit`, `agent`: as for `lock`.
 
     The run is recorded when `work` returns or raises. It is not recorded, and the next host repeats it, if this process
-    dies, if `KeyboardInterrupt` ends the work, or if `lock.check()` has raised. If the cluster does not confirm the
-    record, there is a `RuntimeWarning`.
+    dies, if `KeyboardInterrupt` ends the work, if `lock.check()` has raised, or if `work` raises after the loss of the
+    lock. If the cluster does not confirm the record, there is a `RuntimeWarning`.
 
     Raises the exception of `work`, the errors of `lock`, and `LostError` if the lock was lost.
     """

@@ -13,8 +13,8 @@ import threading
 import time
 import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager
-from dataclasses import dataclass, field
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field, replace
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -24,10 +24,12 @@ from ._waiter import Waiter
 _SYSTEM_SOCKET = "/run/quorate/agent.sock"
 # Maximum length of the path of a socket, in bytes.
 _MAX_PATH = 107 if sys.platform == "linux" else 103
-# Maximum length of a line of the agent, in bytes.
+# Maximum length of a line of the agent, and of the head of its answer, in bytes.
 _MAX_LINE = 1 << 16
 # Maximum seconds of one wait. The system refuses very long timeouts.
 _MAX_WAIT = 3600.0
+# Many scripts restore the default action of SIGPIPE, which ends the process.
+_SEND_FLAGS: int = getattr(socket, "MSG_NOSIGNAL", 0)
 
 state_lock = threading.RLock()
 """Protects the sets of connections and locks, and the use of a socket against its closing. It is never held in a wait.
@@ -66,6 +68,18 @@ class Agent:
     """The token that the agent requires over TCP."""
 
 
+def pin(agent: Agent) -> Agent:
+    """Returns an agent whose named socket depends neither on the environment nor on the working directory.
+
+    Both can change while a lock is held, and its release needs a new connection to the same agent.
+    """
+    named = agent.socket or os.environ.get("QUORATE_SOCKET")
+    if not named:
+        return agent
+    path = os.fspath(named) if os.path.isabs(named) else os.path.join(os.getcwd(), named)
+    return replace(agent, socket=path if len(os.fsencode(path)) <= _MAX_PATH else os.fspath(named))
+
+
 def _reason(error: OSError) -> str:
     """Returns the text of an error of the system. Raises any other error again, such as that of a signal handler."""
     if error.errno is None:
@@ -78,13 +92,23 @@ def unavailable(reason: str) -> UnavailableError:
 
 
 @contextmanager
-def expect_answer() -> Iterator[None]:
-    """Reports a broken connection, and an answer that has the wrong form, as `UnavailableError`."""
+def _expect_connection() -> Iterator[None]:
+    """Reports a broken connection as `UnavailableError`."""
     try:
         yield
     except OSError as error:
         raise unavailable(_reason(error)) from error
-    except (json.JSONDecodeError, UnicodeError, KeyError) as error:
+
+
+@contextmanager
+def expect_form() -> Iterator[None]:
+    """Reports an answer that has the wrong form as `UnavailableError`.
+
+    The block must not wait, because a signal handler can raise the same exceptions.
+    """
+    try:
+        yield
+    except (KeyError, OverflowError, RecursionError, TypeError, ValueError) as error:
         raise unavailable(f"its answer has the wrong form: {error!r}") from error
 
 
@@ -115,13 +139,25 @@ class Connection:
         """Whether forked processes keep the connection."""
         self.peer: object = None
         """The path or address of the agent, after `connect`."""
+        self.has_answer = False
+        """Whether any byte has arrived since the last call of `connect`."""
         self._agent = agent
         self._socket: socket.socket | None = None
         self._end = math.inf  # The time limit for the answer, on `time.monotonic`.
         self._unread = b""
+        self._head_length = 0
+
+    def shut_down(self) -> None:
+        """Closes the connection, and also its copies in forked processes."""
+        with state_lock:
+            if self._socket:
+                # It fails if the socket is not connected.
+                with suppress(OSError):
+                    self._socket.shutdown(socket.SHUT_RDWR)
+            self.close()
 
     def close(self) -> None:
-        # No `shutdown`, because it would also affect the copies of the socket in other processes.
+        """Closes the connection in this process only."""
         with state_lock:
             if self._socket:
                 self._socket.close()
@@ -130,16 +166,19 @@ class Connection:
     async def connect(self, waiter: Waiter, timeout: float) -> None:
         """Connects to the agent. The answer has to arrive within `timeout` seconds from now."""
         self._end = time.monotonic() + timeout
+        self.has_answer = False
+        self._unread = b""
+        self._head_length = 0
         if self._agent.address is None:
             await self._connect_unix(waiter)
         else:
-            with expect_answer():
+            with _expect_connection():
                 await self._connect_tcp(waiter, self._agent.address)
 
     async def _connect_unix(self, waiter: Waiter) -> None:
-        named = self._agent.socket or os.environ.get("QUORATE_SOCKET")
+        named = self._agent.socket
         errors = []
-        for path in [os.fspath(named)] if named else _default_sockets():
+        for path in [named] if named else _default_sockets():
             # Another user can create the other default paths, and pose as the agent there.
             is_trusted = bool(named) or path == _SYSTEM_SOCKET
             try:
@@ -211,34 +250,44 @@ class Connection:
             head.append(f"Authorization: Bearer {self._agent.token.strip()}")
         unsent = "\r\n".join([*head, "", ""]).encode() + body
         assert self._socket
-        with expect_answer():
-            while unsent:
-                await self._wait(waiter, writes=True)
-                unsent = unsent[self._socket.send(unsent) :]
-            while (answer := self.receive()) is None:
-                await self._wait(waiter)
-            if "type" in answer:
+        while unsent:
+            await self._wait(waiter, writes=True)
+            with _expect_connection():
+                try:
+                    unsent = unsent[self._socket.send(unsent, _SEND_FLAGS) :]
+                except (BrokenPipeError, ConnectionResetError):
+                    # The agent refuses a long request before it has read all of it, and its answer has the reason.
+                    break
+        while (answer := self.receive()) is None:
+            await self._wait(waiter)
+        if "type" in answer:
+            with expect_form():
                 raise to_error(answer)
         return answer
 
     def receive(self) -> dict[str, Any] | None:
         """Returns the next line of JSON, or `None` if it has not arrived. Raises `UnavailableError` at the end."""
         assert self._socket
-        with state_lock, expect_answer():
+        with state_lock, _expect_connection():
             while True:
                 line, is_complete, rest = self._unread.partition(b"\n")
                 if is_complete:
                     self._unread = rest
                     # The other lines are the head. A problem document contains its status itself.
                     if line.startswith(b"{"):
-                        return dict(json.loads(line))
+                        with expect_form():
+                            return dict(json.loads(line))
+                    self._head_length += len(line) + 1
                     continue
                 try:
                     data = self._socket.recv(4096)
                 except BlockingIOError:
                     return None
-                if not data or len(line) > _MAX_LINE:
+                if not data:
                     raise unavailable("it has ended, or its answer is incomplete")
+                if max(len(line), self._head_length) > _MAX_LINE:
+                    raise unavailable("its answer is too long: check whether the server is an agent")
+                self.has_answer = True
                 self._unread += data
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, NamedTuple
 
 
@@ -50,6 +51,13 @@ def printable(text: object) -> str:
     return "".join(character if character.isprintable() else "\ufffd" for character in str(text))
 
 
+def to_number(value: object) -> int:
+    """Returns a token or a time of the agent. Raises `ValueError` unless it consists of at most 19 digits."""
+    if not re.fullmatch("[0-9]{1,19}", str(value)):
+        raise ValueError("a token or a time is not a number")
+    return int(str(value))
+
+
 def to_error(problem: dict[str, Any]) -> Error:
     """Converts a problem document of the agent."""
     kind = str(problem["type"]).rpartition(":")[2]
@@ -58,7 +66,7 @@ def to_error(problem: dict[str, Any]) -> Error:
         error = HeldError(detail, kind)
         holder = problem.get("holder")
         if holder:
-            error.holder = Holder(holder["node"], holder.get("name"), int(holder["token"]))
+            error.holder = Holder(holder["node"], holder.get("name"), to_number(holder["token"]))
         return error
     classes = {410: LostError, 503: UnavailableError}
     return classes.get(problem["status"], Error)(detail, kind)

@@ -13,22 +13,23 @@ import warnings
 import weakref
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime, timezone
 from typing import Any, Literal, TypedDict
 from urllib.parse import quote
 
-from ._connection import Agent, Connection, expect_answer, request, state_lock, unavailable
-from ._errors import DeadlockError, Error, LostError, UnavailableError, printable
+from ._connection import Agent, Connection, expect_form, pin, request, state_lock, unavailable
+from ._errors import DeadlockError, Error, LostError, UnavailableError, printable, to_number
 from ._waiter import Waiter, block_on
 
 # Seconds that the agent has for an answer, besides the time in the queue of a lock. It may have to wait for a quorum.
 _ANSWER_TIME = 15.0
 # The same for the state of a lock, which the agent knows itself.
 _STATE_TIME = 2.0
+# Seconds between two attempts to reach the next agent.
+RETRY_TIME = 0.2
 # A clock that also runs while the machine is suspended, unlike `time.monotonic`.
 _CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-_TOKEN = re.compile("[0-9]{1,19}")
 
 # The locks that this process, or its parent before a fork, has taken and not released.
 _held: weakref.WeakSet[Lease] = weakref.WeakSet()
@@ -87,13 +88,14 @@ class Request:
     def is_exclusive(self) -> bool:
         return self.units == self.capacity or (self.mode == "exclusive" and self.capacity is None)
 
-    def fields(self) -> dict[str, Any]:
+    def fields(self, waited_ms: int) -> dict[str, Any]:
+        """Returns the body of the request, which has waited for `waited_ms` at earlier agents."""
         # The arguments of a command can contain secrets. The end of a long path says more than its beginning.
         script = sys.argv[0] if sys.argv and sys.argv[0] not in ("", "-", "-c") else "python"
         command = os.fsencode(script)[-60:].decode(errors="ignore")
         return {
             "now_ms": now_ms(),
-            "wait_ms": None if self.limit == math.inf else round(self.limit * 1000),
+            "wait_ms": None if self.limit == math.inf else round(self.limit * 1000) - waited_ms,
             "ttl_ms": None if self.ttl is None else round(self.ttl * 1000),
             "mode": self.mode if self.capacity is None else {"units": self.units, "capacity": self.capacity},
             "priority": self.priority,
@@ -121,8 +123,8 @@ class Lease:
 
     def __init__(self, options: Request) -> None:
         self.key = options.key
-        self._options = options
-        self._connection = Connection(options.agent)
+        self._options = replace(options, agent=pin(options.agent))
+        self._connection = Connection(self._options.agent)
         self._process = os.getpid()
         self._thread = threading.current_thread()
         self._task: object = None
@@ -145,6 +147,9 @@ class Lease:
         Raises `LostError` if the lock was lost, or if the holder has to stop, for example after a revocation. In a
         forked process it always raises, unless the lock was taken with `inherit=True`.
         """
+        return block_on(self._check(Waiter()))
+
+    async def _check(self, waiter: Waiter) -> float:
         if os.getpid() == self._process:
             must_ask = self._read_reports() and self._options.agent.address is not None
         elif self._options.inherit:
@@ -153,7 +158,7 @@ class Lease:
         else:
             raise LostError(f"{self.key!r} is held by the parent of this process: take it with inherit=True", "lost")
         if not self._end and (must_ask or self._deadline_ms <= now_ms()):
-            block_on(self._ask(Waiter()))
+            await self._ask(waiter)
         left_ms = self._deadline_ms - now_ms()
         if self._end or left_ms <= 0:
             self._has_reported_loss = True
@@ -167,28 +172,15 @@ class Lease:
     async def _acquire(self, waiter: Waiter, plan: Mapping[str, int] | None = None) -> None:
         """Waits for the lock. After any exception, the caller has to call `_close`."""
         self._task = waiter.task()
-        await self._connection.connect(waiter, max(self._options.limit, 0) + _ANSWER_TIME)
-        with state_lock:
-            held = [lease for lease in _held if lease._process == self._process]
-        if self._options.limit == math.inf and any(lease._blocks(self) for lease in held):
-            owner = "task" if self._task else "thread"
-            raise DeadlockError(f"this {owner} holds {self.key!r} already: release it first, or set `wait`", "deadlock")
-        # An agent that is about to end grants locks only to jobs that hold another lock.
-        tokens = _TOKEN.findall(os.environ.get("QUORATE_LOCK_TOKEN", ""))
-        tokens += [str(lease.token) for lease in held if lease.key != self.key]
-        del held  # The wait must not keep forgotten locks alive.
-        path = f"/v1/locks/{quote(self.key)}" + (f"?holding={','.join(tokens[:16])}" if tokens else "")
-        body = json.dumps({**self._options.fields(), **(plan or {})}).encode()
-        granted = await self._connection.send(waiter, "POST", path, body)
-
-        if granted.get("event") != "granted" or not _TOKEN.fullmatch(str(granted.get("token"))):
-            raise unavailable("its answer is not a grant with a number as its token")
-        self.token = int(granted["token"])
-        self._secret = quote(str(granted.get("secret", "")))
-        if plan:
-            with expect_answer():
-                self._due_ms = int(granted["due_ms"])
-            self.due = datetime.fromtimestamp(self._due_ms / 1000, timezone.utc)
+        granted = await self._request_until_answered(waiter, plan or {})
+        if granted.get("event") != "granted":
+            raise unavailable("its answer is not a grant")
+        with expect_form():
+            self.token = to_number(granted["token"])
+            self._secret = quote(str(granted.get("secret", "")))
+            if plan:
+                self._due_ms = to_number(granted["due_ms"])
+                self.due = datetime.fromtimestamp(self._due_ms / 1000, timezone.utc)
         if self._options.agent.address is None:
             self._update(granted)
         else:
@@ -199,12 +191,50 @@ class Lease:
         if "warning" in granted:
             warnings.warn(printable(granted["warning"]), stacklevel=4)
 
+    async def _request_until_answered(self, waiter: Waiter, plan: Mapping[str, int]) -> dict[str, Any]:
+        """Returns the answer to the request for the lock. If the agent restarts, the next agent gets the request."""
+        began_ms = now_ms()
+        waited_ms = 0
+        while True:
+            try:
+                return await self._request(waiter, plan, waited_ms)
+            except UnavailableError as error:
+                # A path at which no agent has ever listened is more likely wrong.
+                has_ended = self._connection.peer is not None and not self._connection.has_answer
+                if not (has_ended or error.kind == "leaving"):
+                    raise
+                await waiter.wait(max(0, min(RETRY_TIME, self._options.limit - (now_ms() - began_ms) / 1000)))
+                waited_ms = now_ms() - began_ms
+                if waited_ms + 1 >= self._options.limit * 1000:
+                    raise
+
+    async def _request(self, waiter: Waiter, plan: Mapping[str, int], waited_ms: int) -> dict[str, Any]:
+        await self._connection.connect(waiter, max(self._options.limit - waited_ms / 1000, 0) + _ANSWER_TIME)
+        with state_lock:
+            held = list(_held)
+        if self._options.limit == math.inf and any(lease._blocks(self) for lease in held):
+            owner = "task" if self._task else "thread"
+            raise DeadlockError(f"this {owner} holds {self.key!r} already: release it first, or set `wait`", "deadlock")
+        # An agent that is about to end grants locks only to jobs that hold a lock. Forked processes belong to the job.
+        tokens = re.findall("[0-9]{1,19}", os.environ.get("QUORATE_LOCK_TOKEN", ""))
+        tokens += [str(lease.token) for lease in held if not lease._excludes(self)]
+        del held  # The wait must not keep forgotten locks alive.
+        path = f"/v1/locks/{quote(self.key)}" + (f"?holding={','.join(tokens[:16])}" if tokens else "")
+        fields = {**self._options.fields(waited_ms), **plan}
+        if "within_ms" in plan:
+            # The agent counts from the arrival of this request, and the caller from the first request.
+            fields["within_ms"] += waited_ms
+        return await self._connection.send(waiter, "POST", path, json.dumps(fields).encode())
+
+    def _excludes(self, other: Lease) -> bool:
+        return self.key == other.key and (self._options.is_exclusive or other._options.is_exclusive)
+
     def _blocks(self, other: Lease) -> bool:
         """Returns whether the request `other` has to wait for this lock, which only its own caller can release."""
-        is_same_lock = self.key == other.key and self._connection.peer == other._connection.peer
+        is_same_agent = self._connection.peer == other._connection.peer
         # A blocking wait stops all tasks of its thread.
         is_same_owner = self._thread is other._thread and other._task in (None, self._task)
-        if not (is_same_lock and is_same_owner and (self._options.is_exclusive or other._options.is_exclusive)):
+        if not (self._process == other._process and is_same_owner and is_same_agent and self._excludes(other)):
             return False
         self._read_reports()
         # A lost lock is no longer renewed, so the wait ends with its lease.
@@ -241,7 +271,8 @@ class Lease:
                 self._deadline_ms = 0
             elif trusts_deadline:
                 # An unread report can be older than the last answer to a question.
-                self._deadline_ms = max(self._deadline_ms, int(report["deadline_ms"]))
+                with expect_form():
+                    self._deadline_ms = max(self._deadline_ms, to_number(report["deadline_ms"]))
 
     async def _release(self, waiter: Waiter, is_finished: bool = False) -> bool | None:
         """Returns whether the cluster has confirmed the release, or `None` if the agent has not received it.
@@ -252,6 +283,10 @@ class Lease:
             return None
         self._read_reports()
         is_in_time = now_ms() < self._deadline_ms
+        if not is_in_time:
+            self._end = self._end or "its lease was not renewed"
+        # The next holder can begin before the answer arrives, so `check` has to fail in all threads from now on.
+        self._end = self._end or "it was released"
         path = f"/v1/leases/{self.token}?secret={self._secret}" + ("&finished=true" if is_finished else "")
         try:
             answer = await request(self._options.agent, waiter, "DELETE", path, _ANSWER_TIME)
@@ -269,6 +304,6 @@ class Lease:
         if os.getpid() == self._process:
             with state_lock:
                 self._end = self._end or "it was released"
-                self._connection.close()
+                self._connection.shut_down()
                 self._finalizer.detach()
                 _held.discard(self)

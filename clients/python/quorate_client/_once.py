@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import TypeVar
 
 from ._errors import Error, LostError, UnavailableError
-from ._lease import Lease, now_ms
+from ._lease import RETRY_TIME, Lease, now_ms
 from ._waiter import Waiter
 
 L = TypeVar("L", bound=Lease)
@@ -55,9 +55,9 @@ async def run(lease: L, waiter: Waiter, work: Callable[[L], Awaitable[object]], 
         # An error of the work is more important than the loss of the lock.
         with suppress(LostError):
             if not isinstance(error, GeneratorExit):
-                await _end(lease, waiter, _is_finished(error, retry))
+                await _end(lease, waiter, _is_finished(error, retry), must_check=True)
         raise
-    await _end(lease, waiter, True)
+    await _end(lease, waiter, True, must_check=lease._options.inherit)
 
 
 def _is_finished(error: BaseException, retry: bool) -> bool:
@@ -68,9 +68,16 @@ def _is_finished(error: BaseException, retry: bool) -> bool:
     return isinstance(error, Exception) and not isinstance(error, NotStartedError) and not retry
 
 
-async def _end(lease: Lease, waiter: Waiter, is_finished: bool) -> None:
+async def _end(lease: Lease, waiter: Waiter, is_finished: bool, must_check: bool) -> None:
+    """Ends a run. `must_check` is whether a loss can have ended the work without a call of `check` in this process.
+
+    That happens if a store has refused the token, or if a forked process has called `check`.
+    """
     if os.getpid() != lease._process:
         return
+    if is_finished and must_check:
+        with suppress(LostError):
+            await lease._check(waiter)
     if lease._has_reported_loss:
         # The work may have stopped early, even if it has returned normally.
         await lease._release(waiter)
@@ -102,4 +109,4 @@ async def _record_late(finished: Lease, waiter: Waiter) -> bool:
                 return False
         finally:
             lease._close()
-        await waiter.wait(0.2)
+        await waiter.wait(RETRY_TIME)

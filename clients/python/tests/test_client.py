@@ -9,10 +9,12 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import pickle
 import re
+import select
 import signal
 import socket
 import subprocess
@@ -22,6 +24,7 @@ import threading
 import time
 import unittest
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Callable
@@ -187,8 +190,55 @@ class ClientTest(AgentTest):
             wait_until(lambda: "waits up to" in running.log.read_text(), "the agent drains")
             with quorate_client.lock("other", wait=0, agent=agent):
                 pass
-            self.assertRaises(UnavailableError, quorate_client.lock, "k", wait=0, agent=agent)
+            child = os.fork()
+            if child == 0:
+                with suppress(BaseException):
+                    quorate_client.lock("other", wait=0, agent=agent).release()
+                    os._exit(0)
+                os._exit(1)
+            self.assertEqual(os.waitpid(child, 0)[1], 0)
+            for wait in 0, 0.3:
+                self.assertRaisesRegex(UnavailableError, "stop", quorate_client.lock, "k", wait=wait, agent=agent)
         self.assertEqual(running.process.wait(TIMEOUT), 0)
+
+    def test_waiter_reaches_next_agent_when_agent_restarts(self) -> None:
+        for end in signal.SIGTERM, signal.SIGKILL:
+            with self.subTest(end=end), ThreadPoolExecutor() as threads:
+                first = self.start(end.name, "--dev", "--drain", "5m")
+                os.environ["QUORATE_SOCKET"] = first.socket
+                with quorate_client.lock("k", ttl=30):
+                    waiter = threads.submit(quorate_client.once, "k", Lock.check, within=1, wait=TIMEOUT)
+                    wait_until(lambda: len(rows("k", "waiters")) == 1, "the request waits")
+                    first.process.send_signal(end)
+                    if end == signal.SIGTERM:
+                        wait_until(lambda: "waits up to" in first.log.read_text(), "the agent drains")
+                first.process.wait(TIMEOUT)
+                # Without the old socket, the next agent does not wait for the end of the lease.
+                Path(first.socket).unlink(missing_ok=True)
+                self.start(end.name, "--dev")
+                self.assertTrue(waiter.result())
+
+    def test_check_raises_when_another_thread_has_begun_release(self) -> None:
+        agent = self.start("paused", "--dev")
+        lock = quorate_client.lock("k", ttl=30, agent=Agent(agent.socket))
+        agent.process.send_signal(signal.SIGSTOP)
+        with ThreadPoolExecutor() as threads:
+            release = threads.submit(lock.release)
+            wait_for_loss(lock)
+            agent.process.send_signal(signal.SIGCONT)
+            self.assertTrue(release.result())
+
+    def test_lock_is_free_when_release_is_interrupted_and_child_has_inherited(self) -> None:
+        lock = quorate_client.lock("inherited", inherit=True)
+        child = os.fork()
+        if child == 0:
+            time.sleep(TIMEOUT)
+            os._exit(0)
+        self.addCleanup(os.waitpid, child, 0)
+        self.addCleanup(os.kill, child, signal.SIGKILL)
+        with mock.patch("select.poll", side_effect=KeyboardInterrupt):
+            self.assertRaises(KeyboardInterrupt, lock.release)
+        quorate_client.lock("inherited", wait=15).release()
 
     def test_release_is_unconfirmed_when_agent_ends_after_work(self) -> None:
         agent = self.start("ended", "--dev", "--drain", "0s")
@@ -262,7 +312,7 @@ class ClientTest(AgentTest):
 
     def test_queue_is_left_when_wait_is_cancelled_or_interrupted(self) -> None:
         def interrupt(*_: object) -> None:
-            raise TimeoutError("from the handler")
+            raise TimeoutError(errno.ETIMEDOUT, "from the handler")
 
         self.addCleanup(signal.signal, signal.SIGUSR1, signal.signal(signal.SIGUSR1, interrupt))
         cancel = threading.Event()
@@ -288,6 +338,7 @@ class ClientTest(AgentTest):
     def test_lock_is_freed_when_exception_comes_at_any_call(self) -> None:
         # Python runs signal handlers at the start of functions, and after calls.
         point = calls = 0
+        kept: list[Lock] = []
 
         def interrupt(_frame: object, event: str, _argument: object) -> None:
             nonlocal calls
@@ -298,8 +349,9 @@ class ClientTest(AgentTest):
         def hold() -> None:
             sys.setprofile(interrupt)
             try:
-                with quorate_client.lock("any", wait=TIMEOUT):
-                    pass
+                with quorate_client.lock("any", wait=TIMEOUT) as lock:
+                    # Like the variable of a script, this keeps the garbage collector from helping.
+                    kept[:] = [lock]
             finally:
                 sys.setprofile(None)
 
@@ -327,18 +379,28 @@ class ClientTest(AgentTest):
             with mock.patch("os.geteuid", return_value=os.geteuid() + 1):
                 self.assertRaisesRegex(UnavailableError, "another user", quorate_client.lock, "owner")
 
-    def test_grant_is_refused_when_token_is_not_a_number(self) -> None:
-        def answer() -> None:
-            with server.accept()[0] as stream:
+    def test_answer_is_refused_when_it_has_wrong_form(self) -> None:
+        answers = {
+            b'{"event":"granted","token":"1; drop table orders"}\n': "token",
+            b'{"event":"granted","token":"1","deadline_ms":Infinity}\n': "not a number",
+            b'{"type":"held","detail":"","holder":{"node":"","token":"x"}}\n': "token",
+            b'{"type":"lost","detail":"","status":[]}\n': "wrong form",
+            b"<html>\n" * 20_000: "too long",
+            b"<html>\n": "incomplete",
+        }
+
+        def answer(body: bytes) -> None:
+            with server.accept()[0] as stream, suppress(OSError):
                 stream.recv(4096)
-                stream.sendall(b'HTTP/1.0 200 OK\r\n\r\n{"event":"granted","token":"1; drop table orders"}\n')
+                stream.sendall(b"HTTP/1.0 200 OK\r\n\r\n" + body)
 
         path = str(self.folder / "false.sock")
         with socket.socket(socket.AF_UNIX) as server:
             server.bind(path)
             server.listen()
-            threading.Thread(target=answer).start()
-            self.assertRaisesRegex(UnavailableError, "token", quorate_client.lock, "k", agent=Agent(path))
+            for body, reason in answers.items():
+                threading.Thread(target=answer, args=[body]).start()
+                self.assertRaisesRegex(UnavailableError, reason, quorate_client.lock, "k", agent=Agent(path))
 
     def test_second_release_does_nothing(self) -> None:
         with quorate_client.lock("released") as lock:
@@ -379,8 +441,9 @@ class ClientTest(AgentTest):
             (Agent(address=self.tcp.address, token="wrong"), {}, Error, "unauthorized"),
             (Agent(), {"ttl": 0.5}, Error, "bad-request"),
             (Agent(), {"wait": -1}, Error, "bad-request"),
+            (Agent(), {"metadata": {"long": "x" * 2**20}}, Error, "bad-request"),
         ):
-            with self.subTest(agent=agent, **options_of_lock), self.assertRaises(error) as caught:
+            with self.subTest(agent=agent, options=list(options_of_lock)), self.assertRaises(error) as caught:
                 quorate_client.lock("k", agent=agent, **options_of_lock)
             self.assertEqual((type(caught.exception), caught.exception.kind), (error, kind))
 
@@ -415,6 +478,26 @@ class OnceTest(AgentTest):
 
         self.assertRaises(LostError, quorate_client.once, "lost", work, due=1)
         self.assertTrue(quorate_client.once("lost", Lock.check, due=1))
+
+    def test_run_is_repeated_when_work_has_failed_after_loss_without_check(self) -> None:
+        def work(lock: Lock) -> None:
+            command("locks", "revoke", lock.key)
+            # Waits for the report of the agent without reading it, as a forked worker does.
+            wait_until(lambda: b'"stop"' in peek(lock._connection._socket), "the agent reports the loss")
+            raise PermissionError("the store has refused the token")
+
+        def peek(stream: Any) -> bytes:
+            select.select([stream], [], [], TIMEOUT)
+            return bytes(stream.recv(1 << 16, socket.MSG_PEEK))
+
+        self.assertRaises(PermissionError, quorate_client.once, "refused", work, due=1)
+        self.assertTrue(quorate_client.once("refused", Lock.check, due=1))
+
+    def test_run_is_recorded_when_work_has_changed_directory(self) -> None:
+        self.addCleanup(os.chdir, os.getcwd())
+        os.chdir(self.folder)
+        quorate_client.once("moved", lambda _: os.chdir("/"), due=1, agent=Agent("agent.sock"))
+        self.assertFalse(quorate_client.once("moved", Lock.check, due=1))
 
     def test_run_is_recorded_by_next_agent_when_agent_was_killed(self) -> None:
         def work(_: Lock) -> None:
