@@ -118,6 +118,7 @@ class AgentTest(unittest.TestCase):
         token = cls.folder / "token"
         token.write_text("secret\n")
         cls.agent = cls.start("agent", "--dev", "--http", "127.0.0.1:0", "--http-token-file", str(token))
+        wait_until(lambda: "Try:" in cls.agent.log.read_text(), "the agent has printed its address")
         address = re.search("http://(.*)/", cls.agent.log.read_text())
         assert address
         cls.tcp = Agent(address=address[1], token="secret\n")
