@@ -4,10 +4,32 @@ use clap::{Arg, Command};
 use std::io::{self, Write};
 
 /// The sections that `--help` does not have.
-const END: &str = r".SH FILES
+const END: &str = r".SH ENVIRONMENT
+The command of
+.B quorate lock
+or
+.B quorate once
+gets these variables:
+.TP
+.B QUORATE_LOCK_KEY
+The name of the lock.
+.TP
+.B QUORATE_LOCK_TOKEN
+The fencing token, a number that rises from holder to holder.
+.TP
+.B QUORATE_RUN_DUE
+With
+.BR once :
+the time for which the run is planned, in seconds since 1970.
+.SH FILES
 .TP
 .I /run/quorate/agent.sock
-The socket of the agent of this machine. An agent of another user has its socket in a folder of that user.
+The socket of the agent of this machine. An agent that may not create it uses
+.I $XDG_RUNTIME_DIR/quorate
+or
+.IR $TMPDIR/quorate\-UID ,
+by default in
+.IR /tmp .
 .TP
 .I /etc/quorate/agent.toml
 The settings of the agent that the unit
@@ -18,7 +40,7 @@ The same line in the crontab of each host runs a job on one of the hosts:
 .PP
 .RS
 .nf
-0 3 * * * quorate once jobs/backup \-\- /usr/local/bin/backup
+0 3 * * * /usr/local/bin/quorate once jobs/backup \-\- /usr/local/bin/backup
 .fi
 .RE
 .SH SEE ALSO

@@ -131,11 +131,7 @@ pub(crate) async fn refusal(cluster: &Cluster, key: &str, error: AcquireError, w
     }
     match cluster.lock_info(key).await {
         // The request has waited for the cluster. A client must not conclude that another holder does the work.
-        Err(LockError::Timeout) => Problem::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            "no-quorum",
-            "the coordinator has not answered this node: start the missing voters, or repair the network",
-        ),
+        Err(error @ LockError::Timeout) => Problem::of_lock(&error, false, cluster),
         info => {
             let holder = info.ok().as_ref().and_then(find_holder);
             Problem::of_lock(&holder.unwrap_or(error), true, cluster)

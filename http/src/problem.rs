@@ -7,6 +7,9 @@ use quorate_driver::{AcquireError, Closed, Cluster, LockError, NodeId};
 use serde::Serialize;
 use std::time::Duration;
 
+const NO_ANSWER: &str =
+    "the coordinator has not answered this node: start the missing voters, or repair the network";
+
 /// An error response.
 #[derive(Debug, Serialize)]
 pub(crate) struct Problem {
@@ -103,7 +106,12 @@ impl Problem {
             LockError::TooManyWaiters(_) | LockError::TableFull | LockError::TooManyRequests => {
                 (StatusCode::TOO_MANY_REQUESTS, "limit")
             }
-            LockError::NoQuorum { .. } | LockError::Timeout => (StatusCode::SERVICE_UNAVAILABLE, "no-quorum"),
+            // The text of this error fits only a wait in the queue.
+            LockError::Timeout => {
+                return Self::new(StatusCode::SERVICE_UNAVAILABLE, "no-quorum", NO_ANSWER)
+                    .with_header(RETRY_AFTER, 1);
+            }
+            LockError::NoQuorum { .. } => (StatusCode::SERVICE_UNAVAILABLE, "no-quorum"),
             LockError::NotOpen => (StatusCode::SERVICE_UNAVAILABLE, "not-open"),
             LockError::Leaving => (StatusCode::SERVICE_UNAVAILABLE, "leaving"),
             LockError::NotConfigured => (StatusCode::SERVICE_UNAVAILABLE, "not-configured"),

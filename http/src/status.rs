@@ -10,7 +10,7 @@ use core::time::Duration;
 use http::{Response, StatusCode};
 use quorate_driver::config::LockMode;
 use quorate_driver::status::{ConsensusProblem, Status};
-use quorate_driver::{Cluster, ClusterEvent, Health, Instant, LockError};
+use quorate_driver::{Cluster, ClusterEvent, Health, Instant, LockError, Role};
 use serde::Serialize;
 
 /// Maximum time for the answer of the coordinator. It is longer than an election, and shorter than the 5 s that
@@ -37,33 +37,49 @@ impl Ping {
     }
 }
 
-/// Returns the health of the node, and why the service is not ready. `None` if it is ready.
-async fn examine(api: &Api) -> Result<(Health, Option<String>), Problem> {
-    let health = api.cluster.health().await?;
-    if api.access.has_only_probes() {
-        let reason = why_not_serving(&health);
-        return Ok((health, reason));
+/// The state of the node, as a summary and in detail.
+struct State {
+    health: Health,
+    status: Status,
+}
+
+impl State {
+    async fn read(cluster: &Cluster) -> Result<Self, Problem> {
+        Ok(Self {
+            health: cluster.health().await?,
+            status: cluster.status().await?,
+        })
     }
-    let reason = why_no_locks(api, &health);
+}
+
+/// Returns the state of the node, and why the service is not ready. `None` if it is ready.
+async fn examine(api: &Api) -> Result<(State, Option<String>), Problem> {
+    let state = State::read(&api.cluster).await?;
+    if api.access.has_only_probes() {
+        let reason = why_not_serving(&state);
+        return Ok((state, reason));
+    }
+    let reason = why_no_locks(api, &state);
     if reason.is_some() || api.ping.is_answered(&api.cluster).await {
-        return Ok((health, reason));
+        return Ok((state, reason));
     }
     // The node may have found the cause while it waited.
-    let health = api.cluster.health().await?;
-    let reason = why_no_locks(api, &health).unwrap_or_else(|| {
+    let state = State::read(&api.cluster).await?;
+    let reason = why_no_locks(api, &state).unwrap_or_else(|| {
         format!(
             "the coordinator has not answered this node within {PING_LIMIT:?}: check that UDP passes in both directions"
         )
     });
-    Ok((health, Some(reason)))
+    Ok((state, Some(reason)))
 }
 
 /// Returns why a request for a lock would fail now, as far as the node knows without asking the coordinator.
-fn why_no_locks(api: &Api, health: &Health) -> Option<String> {
+fn why_no_locks(api: &Api, state: &State) -> Option<String> {
+    let health = &state.health;
     if api.is_draining() && !health.leaving {
         return Some(drain::REASON.to_owned());
     }
-    if let Some(reason) = why_not_serving(health) {
+    if let Some(reason) = why_not_serving(state) {
         return Some(reason);
     }
     if !health.may_lock {
@@ -79,11 +95,12 @@ fn why_no_locks(api: &Api, health: &Health) -> Option<String> {
     if health.can_lock() {
         None
     } else {
-        describe_problem(health)
+        describe_problem(state)
     }
 }
 
-fn why_not_serving(health: &Health) -> Option<String> {
+fn why_not_serving(state: &State) -> Option<String> {
+    let health = &state.health;
     if health.is_serving() {
         return None;
     }
@@ -91,14 +108,28 @@ fn why_not_serving(health: &Health) -> Option<String> {
         return Some("this node is leaving the cluster".to_owned());
     }
     let not_ready = health.not_ready.as_ref().map(ToString::to_string);
-    let reason = not_ready.or_else(|| describe_problem(health));
+    let reason = not_ready.or_else(|| describe_problem(state));
     Some(reason.unwrap_or_else(|| "this node is looking for the other members".to_owned()))
 }
 
-fn describe_problem(health: &Health) -> Option<String> {
+fn describe_problem(State { health, status }: &State) -> Option<String> {
     let problem = health.problem.as_ref()?;
-    Some(match health.grace_left {
-        Some(left) if *problem == ConsensusProblem::Grace => describe_grace(left),
+    Some(match (problem, health.grace_left) {
+        (ConsensusProblem::Grace, Some(left)) => describe_grace(left),
+        // The number in this problem leaves out each voter that still belongs to its old group.
+        (ConsensusProblem::TooFewVoters { .. }, _) if status.voters_present < status.quorum_size => {
+            let too_few = ConsensusProblem::NoQuorum {
+                answering: status.voters_present,
+                needed: status.quorum_size,
+            };
+            too_few.to_string()
+        }
+        // An observer does not read the witness, so it cannot distinguish an election from the other causes.
+        (ConsensusProblem::InProgress, _)
+            if status.role == Role::Observer && health.lock_mode == LockMode::Witness =>
+        {
+            "this observer hears of no coordinator: start a voter, or check the voters".to_owned()
+        }
         _ => problem.to_string(),
     })
 }
@@ -129,11 +160,11 @@ pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
         status: Status,
     }
     let cluster = &api.cluster;
-    let (health, not_ready) = examine(api).await?;
-    let status = cluster.status().await?;
+    let (state, not_ready) = examine(api).await?;
     let ready = not_ready.is_none();
-    let mut warnings: Vec<_> = not_ready.into_iter().chain(describe_problem(&health)).collect();
+    let mut warnings: Vec<_> = not_ready.into_iter().chain(describe_problem(&state)).collect();
     warnings.dedup();
+    let State { health, status } = state;
     warnings.extend(warnings_about_members(cluster, &health, &status));
     let witness = &cluster.config().witness;
     let answer = Answer {

@@ -179,7 +179,14 @@ pub(crate) fn read_keys(path: &Path) -> anyhow::Result<KeyRing> {
 
 fn read_file(path: &Path) -> anyhow::Result<ConfigFile> {
     let text = fs::read_to_string(path)?;
-    parse(&text).map_err(|error| anyhow!(secrets::describe(error, &text)))
+    parse(&text).map_err(|error| {
+        // This error lists only the fields of `Config`.
+        let hint = match error.message().starts_with("unknown field") {
+            true => ". The file can also have each flag of `quorate agent --help`, with _ for -",
+            false => "",
+        };
+        anyhow!("{}{hint}", secrets::describe(error, &text).trim_end())
+    })
 }
 
 fn parse(text: &str) -> Result<ConfigFile, toml::de::Error> {
@@ -339,6 +346,7 @@ mod tests {
         let path = std::env::temp_dir().join(format!("quorate-settings-{}.toml", std::process::id()));
         for (line, reason) in [
             ("cluster_sise = 3", "unknown field `cluster_sise`"),
+            ("log-format = 'json'", "with _ for -"),
             ("max_ttl = 15", "expected a duration such as 500ms"),
             ("drain = 'soon'", "a number and a unit"),
             ("key_file = 3", "expected path string"),

@@ -2,7 +2,7 @@
 
 use super::table::Table;
 use super::{check, summary, unix_ms};
-use crate::agent::settings::{Settings, describe_fault, read_keys, why_no_locks};
+use crate::agent::settings::{ConfigFile, Settings, describe_fault, read_keys, why_no_locks};
 use crate::client::Client;
 use crate::client::answers::Status;
 use clap::Args;
@@ -65,6 +65,9 @@ pub(super) async fn run(args: &Doctor) -> anyhow::Result<ExitCode> {
     let file = args.settings.file();
     let socket = file.as_ref().ok().and_then(|file| file.options.socket.clone());
     let agent = check::status(&args.client.or_socket(socket)).await;
+    if let Ok(file) = &file {
+        examine_options(&mut report, file);
+    }
     match file.and_then(|file| args.settings.load(file)) {
         Ok((config, key_file)) => {
             examine_settings(&mut report, &config);
@@ -110,6 +113,14 @@ fn add_faults(report: &mut Report, error: &anyhow::Error) {
     }
 }
 
+/// Reports the options of the file with which the agent would not start.
+fn examine_options(report: &mut Report, file: &ConfigFile) {
+    let errors = [file.options.socket_group().err(), file.options.http().err()];
+    for error in errors.iter().flatten() {
+        report.wrong("options", format!("{error:#}"));
+    }
+}
+
 fn examine_settings(report: &mut Report, config: &Config) {
     // Keys have a line of their own.
     let with_key = match config.security {
@@ -124,6 +135,15 @@ fn examine_settings(report: &mut Report, config: &Config) {
 
 fn examine_lock_mode(report: &mut Report, config: &Config, has_agent: bool) {
     match why_no_locks(config) {
+        // That is right for further hosts. It also happens if the host name has a domain, and `voters` has none.
+        None if !config.voters.is_empty() && !config.voters.contains(&config.name) => report.add(
+            "-",
+            "locks",
+            format!(
+                "this agent takes locks but does not vote, because its name {:?} (--name) is not in --voters",
+                config.name
+            ),
+        ),
         None => report.good("locks", format!("they use the setting {}", config.lock_mode())),
         // The command may have been called without the settings of the agent, which reports its own lock mode.
         Some(_) if has_agent => {}

@@ -63,6 +63,50 @@ fn observer_follows_failure_and_recovery_of_voter() {
 }
 
 #[test]
+fn observer_names_cause_when_quorum_is_lost() {
+    let folder = Folder::new();
+    let first = start(&folder, "a", &["--voters=a,b"]);
+    let flags = ["--voters=a,b", "--seed", &first.addr_after("node at ")];
+    let second = start(&folder, "b", &flags);
+    let observer = start(&folder, "c", &flags);
+    wait_until("locks work", || is_ready(&observer));
+    second.signal("KILL");
+    wait_until("the observer counts the live voter", || {
+        ask(&observer, &["check"]).1.contains("(1, and 2 are needed)")
+    });
+    let (_, text) = ask(&observer, &["jobs"]);
+    assert!(text.contains("start the missing voters"), "{text}");
+}
+
+#[test]
+fn observer_reports_no_election_when_witness_has_no_voters() {
+    let folder = Folder::new();
+    let config = folder.path("agent.toml");
+    let witness = folder.path("witness");
+    let settings = format!("role = 'observer'\nwitness = 'file:{}'", witness.display());
+    fs::write(&config, settings).expect("a file");
+    let observer = start(&folder, "a", &[&format!("--config={}", config.display())]);
+    wait_until("the reason is shown", || {
+        let (code, text) = ask(&observer, &["check"]);
+        code == Some(2) && text.contains("hears of no coordinator")
+    });
+}
+
+#[test]
+fn doctor_reports_options_and_name_when_agent_has_not_started() {
+    let folder = Folder::new();
+    let file = "socket_group = 'no-such-group'\nhttp = '0.0.0.0:1'\nvoters = ['a']\nname = 'a.example'";
+    fs::write(folder.path("agent.toml"), file).expect("a file");
+    let mut command = quorate();
+    command.args(["doctor", "--config=agent.toml", "--socket=none"]);
+    let output = command.current_dir(&folder.0).output().expect("a command");
+    let text = String::from_utf8_lossy(&output.stdout);
+    for part in ["no such group", "needs --http-token-file", "does not vote"] {
+        assert!(text.contains(part), "{part}: {text}");
+    }
+}
+
+#[test]
 fn agent_is_not_ok_when_its_settings_allow_no_locks() {
     let folder = Folder::new();
     let voter = start(&folder, "a", &["--voter", "--cluster-size=1"]);

@@ -33,7 +33,7 @@ async fn serve(cluster: Cluster) -> Result {
             }
             ("acquire", seconds) => {
                 let lease = Duration::from_secs(seconds.parse()?);
-                let guard = cluster.lock("jobs/nightly").ttl(lease).acquire().await?;
+                let guard = cluster.lock("orders/export").ttl(lease).acquire().await?;
                 hold(&cluster, guard, &mut orders).await?;
             }
             _ => return Err(format!("unknown order {order:?}").into()),
