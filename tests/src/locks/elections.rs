@@ -114,6 +114,8 @@ pub async fn candidates_lead_by_priority<R: Runtime>() {
         done.len() == 2
     })
     .await;
+    // The next leader may finish before the previous one has the confirmation of its release.
+    done.sort_by_key(|&(_, token)| token);
     assert_eq!(done.iter().map(|done| done.0).collect::<Vec<_>>(), [2, 1]);
     assert!(token < done[0].1 && done[0].1 < done[1].1, "{token}, {done:?}");
     wait_for_counts::<R>(&nodes[0], "boss", (0, 0)).await;
