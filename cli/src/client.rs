@@ -184,7 +184,8 @@ fn unexpected(status: StatusCode) -> String {
     format!("the agent has answered with {status} and no explanation")
 }
 
-async fn read(response: Response<Incoming>) -> anyhow::Result<Bytes> {
+/// Reads the whole body of an answer.
+pub(crate) async fn read(response: Response<Incoming>) -> anyhow::Result<Bytes> {
     let body = response.into_body().collect().await;
     Ok(body.context("the answer of the agent is incomplete")?.to_bytes())
 }

@@ -3,8 +3,9 @@
 use super::held::Held;
 use super::job::Job;
 use super::lease::{Lease, Line, now_ms};
+use super::processes::TOKEN_VARIABLE;
 use super::signals::{Signals, is_init};
-use super::{millis, wait};
+use super::{millis, once, wait};
 use crate::client::answers::Text;
 use crate::client::{self, Lines, NoAgent, Problem};
 use crate::output::note;
@@ -128,12 +129,17 @@ async fn ask<'a>(
         None => path.clone(),
     };
     let body = serde_json::to_vec(&job.request(fields, wait_ms))?;
+    let asked_at = now_ms();
     let limit = wait_ms.map(|wait| Duration::from_millis(wait) + ANSWER);
     let response = tokio::select! {
         response = client::send(stream, Method::POST, &target, body.into()) => response?,
         never = wait::report(&job.client, &path, &job.key), if job.reports_wait() => match never {},
         () = sleep(limit.unwrap_or_default()), if limit.is_some() => bail!(NO_ANSWER),
     };
+    if job.gives_way && once::must_give_way(job, asked_at).await {
+        // Closing the connection releases the lock, and the caller asks again.
+        bail!(NoAgent("another host records a finished run".to_owned()));
+    }
     let mut lines = Lines::new(response);
     let granted: Value = next_line(job, &mut lines).await?;
     let (grant, line) = (Grant::deserialize(&granted)?, Line::deserialize(&granted)?);
@@ -164,7 +170,7 @@ async fn ask<'a>(
 
 /// Returns the token of the lock under which this process runs.
 fn outer_token() -> Option<u64> {
-    std::env::var("QUORATE_LOCK_TOKEN").ok()?.parse().ok()
+    std::env::var(TOKEN_VARIABLE).ok()?.parse().ok()
 }
 
 async fn next_line<T: serde::de::DeserializeOwned>(job: &Job, lines: &mut Lines) -> anyhow::Result<T> {

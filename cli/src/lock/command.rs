@@ -4,7 +4,7 @@ use super::job::Job;
 use super::processes::Processes;
 use core::fmt;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
-use nix::sys::signal::{SigSet, Signal, killpg};
+use nix::sys::signal::{SigSet, Signal, killpg, raise};
 use nix::unistd::{Pid, getegid, getgid, getpgrp, getppid, getsid, setgid, tcgetpgrp, tcsetpgrp};
 use rustix::process::{WaitOptions, WaitStatus};
 use std::fs::File;
@@ -205,16 +205,28 @@ impl Command {
         changed
     }
 
-    /// Stops this process and its group too, so that a shell notices that the job has stopped. Returns when the shell
-    /// continues it. `on_stopped` is called when the command no longer works, and this process still does.
-    pub(super) fn suspend(&self, on_stopped: impl FnOnce()) {
+    /// Returns whether SIGTSTP was forwarded since the last call.
+    pub(super) fn take_stop_request(&mut self) -> bool {
+        let was_forwarded = self.forwarded.contains(Signal::SIGTSTP);
+        self.forwarded.remove(Signal::SIGTSTP);
+        was_forwarded
+    }
+
+    /// Stops this process too, so that a shell notices that the job has stopped. Returns when the shell continues it.
+    /// `on_stopped` is called when the command no longer works, and this process still does.
+    ///
+    /// A signal `from_terminal` has reached only the group of the command, so the group of this process is stopped too.
+    pub(super) fn suspend(&self, from_terminal: bool, on_stopped: impl FnOnce()) {
         self.leave_foreground();
         // Without a shell in the same session, no process would continue this one.
         if getsid(Some(getppid())) == getsid(None) {
             // Processes that ignore Ctrl-Z must not work while this one cannot watch the lease.
             self.processes.send(Signal::SIGSTOP);
             on_stopped();
-            let _ = killpg(getpgrp(), Signal::SIGSTOP);
+            let _ = match from_terminal {
+                true => killpg(getpgrp(), Signal::SIGSTOP),
+                false => raise(Signal::SIGSTOP),
+            };
         }
     }
 }

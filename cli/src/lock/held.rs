@@ -4,7 +4,7 @@ use super::LOST;
 use super::command::{Command, End};
 use super::job::{Job, OnLost};
 use super::lease::{Lease, now_ms};
-use super::processes::Processes;
+use super::processes::{Processes, TOKEN_VARIABLE};
 use super::signals::Signals;
 use super::supervisor::{Outcome, Supervisor};
 use super::watchdog::Watchdog;
@@ -17,9 +17,10 @@ use quorate::ReleaseError;
 use serde::Deserialize;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
+use tokio::time::timeout;
 
 /// Maximum time for the answer to a release. Without a quorum, the agent answers after its `message_timeout` (5 s).
-const RELEASE: Duration = Duration::from_secs(7);
+pub(super) const RELEASE: Duration = Duration::from_secs(7);
 
 /// The answer of the agent to a release.
 #[derive(Deserialize)]
@@ -66,7 +67,7 @@ impl Held<'_> {
                 if let Some(watchdog) = &mut watchdog {
                     watchdog.dismiss();
                 }
-                let _ = self.delete("").await;
+                let _ = timeout(RELEASE, self.delete("")).await;
                 Err(error)
             }
         }
@@ -74,14 +75,14 @@ impl Held<'_> {
 
     fn spawn(&mut self, env: &[(&str, String)], watchdog: Option<&mut Watchdog>) -> anyhow::Result<Command> {
         let connection = self.inherited.take().context("the command has run already")?;
-        let processes = Processes::new(&connection);
+        let processes = Processes::new(&connection, self.token);
         // The first order comes before the command, so that the command never runs without it.
         if let Some(watchdog) = watchdog {
             watchdog.instruct(self.lease.plan(), &processes, false);
         }
         let lock = [
             ("QUORATE_LOCK_KEY", self.job.key.clone()),
-            ("QUORATE_LOCK_TOKEN", self.token.to_string()),
+            (TOKEN_VARIABLE, self.token.to_string()),
         ];
         ensure!(
             !self.lease.must_stop(now_ms()),
@@ -90,18 +91,17 @@ impl Held<'_> {
         Command::spawn(self.job, &[&lock, env].concat(), connection, processes)
     }
 
-    /// Sends the release. Returns `None` if the agent does not answer in time. `query` is empty, or has further
-    /// parameters after a `&`.
-    pub(super) async fn delete(&self, query: &str) -> Option<anyhow::Result<Bytes>> {
+    /// Sends the release, and waits for the answer without a limit. `query` is empty, or has further parameters after
+    /// a `&`.
+    pub(super) async fn delete(&self, query: &str) -> anyhow::Result<Bytes> {
         let path = format!("{}{query}", self.lease_path);
-        let answer = self.job.client.read(Method::DELETE, &path);
-        tokio::time::timeout(RELEASE, answer).await.ok()
+        client::read(self.job.client.send(Method::DELETE, &path, Bytes::new()).await?).await
     }
 
     /// Releases the lock, and returns how this process ends.
     pub(crate) async fn release(self, outcome: Outcome) -> End {
         // If the agent has ended, the lock is free when its lease ends.
-        let answer = self.delete("").await;
+        let answer = timeout(RELEASE, self.delete("")).await.ok();
         if let Some(Ok(answer)) = &answer
             && let Ok(Released { confirmed: false }) = client::parse(answer)
         {

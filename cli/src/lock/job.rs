@@ -4,7 +4,7 @@ use super::lease::now_ms;
 use super::millis;
 use crate::client::{self, Client};
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
@@ -29,6 +29,9 @@ pub(crate) struct Job {
     /// Whether the reasons for a wait are left out, even without `quiet`.
     #[arg(skip)]
     pub(super) waits_silently: bool,
+    /// Whether the lock is passed on to a waiter that only records a finished run.
+    #[arg(skip)]
+    pub(super) gives_way: bool,
     #[command(flatten)]
     pub(crate) client: Client,
     /// Name of the lock.
@@ -85,7 +88,8 @@ impl Job {
         // The arguments of a command can contain secrets.
         let (program, _) = self.program_and_arguments();
         let program: String = program.to_string_lossy().chars().take(60).collect();
-        fields["metadata"] = json!({ "command": program, "pid": std::process::id().to_string() });
+        fields["metadata"]["command"] = program.into();
+        fields["metadata"]["pid"] = std::process::id().to_string().into();
         fields["ttl_ms"] = millis(self.ttl).into();
         fields["wait_ms"] = wait_ms.into();
         fields["now_ms"] = now_ms().into();

@@ -1,10 +1,11 @@
 //! `quorate once`: runs a planned job on one of the hosts that start it.
 
-use super::held::Released;
+use super::held::{RELEASE, Released};
 use super::lease::now_ms;
 use super::signals::Signals;
 use super::supervisor::Outcome;
 use super::{End, HELD, Held, Job, acquire, exit, millis};
+use crate::client::answers::{LockInfo, Text};
 use crate::client::{self, Problem};
 use crate::output::note;
 use anyhow::Context as _;
@@ -12,12 +13,16 @@ use clap::Args;
 use serde_json::json;
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 /// The parameter with which a release records the run.
 const FINISHED: &str = "&finished=true";
 /// Maximum time in the queue for a late record. A new group grants no locks for `max_ttl` (30 s).
 const RECORD_WAIT: Duration = Duration::from_secs(60);
+/// The name in the metadata of a request that only records a finished run.
+const LATE_RECORD: &str = "late_record";
+/// Time in which all requests reach the queue of a new group. Agents repeat their requests at least once a second.
+const QUEUE_FILLS: Duration = Duration::from_millis(1500);
 /// Time between two attempts to reach the next agent.
 const RETRY: Duration = Duration::from_millis(100);
 
@@ -68,6 +73,7 @@ pub(crate) fn run(args: &Once) -> ExitCode {
     let mut job = args.job.clone();
     // Most hosts wait and then skip the run, and cron would mail each line.
     job.waits_silently = true;
+    job.gives_way = true;
     exit(&job, args.conflict_exit_code, async {
         let Some(mut held) = unless_finished(acquire(&job, fields, args.wait).await)? else {
             return Ok(End::Code(0));
@@ -92,24 +98,59 @@ fn unless_finished(acquired: anyhow::Result<Held<'_>>) -> anyhow::Result<Option<
     }
 }
 
+/// Returns whether the lock that was just granted has to go to a host that records a finished run.
+///
+/// A new group has no queue before it opens, so it grants the first request that arrives, whatever its priority is.
+pub(super) async fn must_give_way(job: &Job, asked_at: u64) -> bool {
+    if now_ms().saturating_sub(asked_at) < millis(QUEUE_FILLS) {
+        return false;
+    }
+    sleep(QUEUE_FILLS).await;
+    let name = Text::from(LATE_RECORD.to_owned());
+    let info = job.client.get::<LockInfo>(&job.path()).await;
+    info.is_ok_and(|info| {
+        info.waiters
+            .iter()
+            .any(|waiter| waiter.metadata.contains_key(&name))
+    })
+}
+
 /// Records the run, releases its lock, and returns how this process ends.
 async fn finish(held: Held<'_>, outcome: Outcome, due_ms: u64) -> End {
-    let answer = held.delete(FINISHED).await;
-    let end = held.end(outcome, answer.as_ref());
-    let (left_ms, _) = held.lease.left_and_needed(now_ms());
-    let is_recorded = match answer {
-        Some(Ok(answer)) => is_confirmed(&answer),
-        Some(Err(error)) if left_ms > 0 && Problem::kind_of(&error) != Some("lost") => {
-            let job = held.job;
-            drop(held);
-            matches!(record_late(job, due_ms, left_ms).await, Ok(true))
+    let mut end = held.end(outcome, None);
+    let left_ms = |held: &Held<'_>| held.lease.left_and_needed(now_ms()).0;
+    let record = async {
+        // The end of this process would release the lock without a record, so a slow agent gets the whole lease.
+        let limit = Duration::from_millis(left_ms(&held)) + RELEASE;
+        let answer = timeout(limit, held.delete(FINISHED)).await.ok();
+        end = held.end(outcome, answer.as_ref());
+        match (answer, left_ms(&held)) {
+            (Some(Ok(answer)), _) => is_confirmed(&answer),
+            (Some(Err(error)), left_ms @ 1..) if Problem::kind_of(&error) != Some("lost") => {
+                let job = held.job;
+                drop(held);
+                matches!(record_late(job, due_ms, left_ms).await, Ok(true))
+            }
+            _ => false,
         }
-        _ => false,
+    };
+    let is_recorded = tokio::select! {
+        is_recorded = record => is_recorded,
+        Ok(()) = interruption() => false,
     };
     if !is_recorded {
         note("quorate: the run has finished, but may not be recorded: another host may repeat it");
     }
     end
+}
+
+/// Waits for a signal that would end this process without the handlers from the time of the command.
+async fn interruption() -> std::io::Result<()> {
+    let mut signals = Signals::new()?;
+    // The signal that has ended the command must not prevent the record.
+    sleep(RELEASE).await;
+    signals.fatal().await;
+    Ok(())
 }
 
 fn is_confirmed(answer: &[u8]) -> bool {
@@ -124,24 +165,16 @@ async fn record_late(job: &Job, due_ms: u64, left_ms: u64) -> anyhow::Result<boo
     let give_up_at = now_ms().saturating_add(left_ms);
     let mut job = job.clone();
     job.quiet = true;
-    let record = async {
-        while job.client.connect().is_err() {
-            if give_up_at <= now_ms() {
-                return Ok(false);
-            }
-            sleep(RETRY).await;
+    job.gives_way = false;
+    while job.client.connect().is_err() {
+        if give_up_at <= now_ms() {
+            return Ok(false);
         }
-        let fields = || json!({ "due_ms": due_ms, "priority": u8::MAX });
-        let Some(held) = unless_finished(acquire(&job, fields, Some(RECORD_WAIT)).await)? else {
-            return Ok(true);
-        };
-        let answer = held.delete(FINISHED).await.transpose()?;
-        Ok(answer.is_some_and(|answer| is_confirmed(&answer)))
-    };
-    // The handlers from the time of the command are still installed, so a signal would not end this process.
-    let mut signals = Signals::new()?;
-    tokio::select! {
-        is_recorded = record => is_recorded,
-        _ = signals.fatal() => Ok(false),
+        sleep(RETRY).await;
     }
+    let fields = || json!({ "due_ms": due_ms, "priority": u8::MAX, "metadata": { LATE_RECORD: "true" } });
+    let Some(held) = unless_finished(acquire(&job, fields, Some(RECORD_WAIT)).await)? else {
+        return Ok(true);
+    };
+    Ok(is_confirmed(&timeout(RELEASE, held.delete(FINISHED)).await??))
 }

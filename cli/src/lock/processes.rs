@@ -10,6 +10,9 @@ use std::fs;
 use std::os::fd::{AsRawFd as _, OwnedFd, RawFd};
 use std::path::PathBuf;
 
+/// The variable in which a command finds its fencing token.
+pub(super) const TOKEN_VARIABLE: &str = "QUORATE_LOCK_TOKEN";
+
 /// The process group of a command, and the groups that it has created, for example with timeout(1).
 ///
 /// Daemons have another session, and are left out. Without the `/proc` of Linux, only the first group is found.
@@ -20,6 +23,8 @@ pub(super) struct Processes {
     /// The connection that the command inherits: its number and its name in `/proc`. The orphans of a wrapper that was
     /// killed are recognised by it.
     connection: (RawFd, Option<PathBuf>),
+    /// The fencing token. Orphans that have closed the connection are recognised by its variable.
+    token: u64,
     /// Groups that existed before the command, such as those of the wrapper and the watchdog.
     foreign: BTreeSet<i32>,
     /// Groups of the command, as of the last refresh.
@@ -28,11 +33,12 @@ pub(super) struct Processes {
 
 impl Processes {
     /// Returns the processes of a command that this process is about to start, and that will inherit `connection`.
-    pub(super) fn new(connection: &OwnedFd) -> Self {
+    pub(super) fn new(connection: &OwnedFd, token: u64) -> Self {
         let (wrapper, number) = (getpid().as_raw(), connection.as_raw_fd());
         let mut processes = Self {
             wrapper,
             connection: (number, open_file(wrapper, number)),
+            token,
             foreign: BTreeSet::new(),
             groups: BTreeSet::new(),
         };
@@ -51,6 +57,12 @@ impl Processes {
 
     pub(super) fn is_empty(&self) -> bool {
         self.groups.is_empty()
+    }
+
+    /// Returns whether a process can work now, because it is not stopped.
+    pub(super) fn is_any_awake(&self) -> bool {
+        self.members(Process::in_session())
+            .any(|process| process.is_awake)
     }
 
     /// Adds the groups that are new, and removes those that have ended.
@@ -91,10 +103,12 @@ impl Processes {
         // The id of a wrapper that has ended can belong to another process.
         let has_wrapper = self.wrapper == own || self.wrapper == getppid().as_raw();
         let (number, name) = &self.connection;
+        let variable = format!("{TOKEN_VARIABLE}={}", self.token);
         let (mut family, mut others): (Vec<_>, Vec<_>) = session.into_iter().partition(|process| {
             (has_wrapper && process.pid == self.wrapper)
                 || self.groups.contains(&process.group)
                 || (self.wrapper != own && name.is_some() && open_file(process.pid, *number) == *name)
+                || (!has_wrapper && has_variable(process.pid, &variable))
         });
         let mut next = 0;
         while let Some(parent) = family.get(next).map(|process| process.pid) {
@@ -115,12 +129,21 @@ fn open_file(pid: i32, number: RawFd) -> Option<PathBuf> {
     fs::read_link(format!("/proc/{pid}/fd/{number}")).ok()
 }
 
+/// Returns whether a process was started with a variable, which has the form `NAME=value`.
+fn has_variable(pid: i32, variable: &str) -> bool {
+    let variables = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+    variables
+        .split(|&byte| byte == 0)
+        .any(|found| found == variable.as_bytes())
+}
+
 struct Process {
     pid: i32,
     name: Text,
     parent: i32,
     group: i32,
     is_zombie: bool,
+    is_awake: bool,
 }
 
 impl Process {
@@ -149,6 +172,8 @@ impl Process {
             group: fields.get(2)?.parse().ok()?,
             // The state is that of the first thread, which can end before the others.
             is_zombie: state == "Z" && threads == "1",
+            // A process that waits for a disk (`D`) may have a pending SIGSTOP.
+            is_awake: matches!(state, "R" | "S"),
         })
     }
 }

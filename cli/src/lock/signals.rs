@@ -2,6 +2,7 @@
 
 use core::future::poll_fn;
 use core::task::Poll;
+use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::signal::Signal;
 use std::process::{self, ExitCode};
 use std::{fs, io};
@@ -27,6 +28,8 @@ pub(super) fn is_init() -> bool {
 /// Ends this process with a signal, so that a shell sees the same as without it.
 pub(super) fn die_of(signal: Signal) -> ExitCode {
     if !is_init() {
+        // A core dump of this process would replace the core dump of the command.
+        let _ = setrlimit(Resource::RLIMIT_CORE, 0, 0);
         // It returns only if the signal is blocked.
         let _ = signal_hook::low_level::emulate_default_handler(signal as i32);
     }

@@ -107,8 +107,8 @@ impl<'a, 'job> Supervisor<'a, 'job> {
         self.stopping.unwrap_or_else(|| self.held.lease.plan())
     }
 
-    fn was_paused(&self) -> bool {
-        self.watchdog.as_ref().is_some_and(Watchdog::may_have_acted)
+    fn was_paused(&mut self) -> bool {
+        self.watchdog.as_mut().is_some_and(Watchdog::has_acted)
     }
 
     fn instruct_watchdog(&mut self) {
@@ -203,15 +203,16 @@ impl<'a, 'job> Supervisor<'a, 'job> {
 
     /// Handles a command that was stopped, mostly with Ctrl-Z.
     async fn pause(&mut self, signal: Signal) {
-        // The sender of this signal can continue the command at any time, so this process has to keep running.
-        if signal == Signal::SIGSTOP && !self.command.has_terminal() {
-            return;
-        }
         // The command has used the terminal before it was given to it.
         let needs_terminal = matches!(signal, Signal::SIGTTIN | Signal::SIGTTOU);
+        let from_terminal = needs_terminal || self.command.has_terminal();
+        // A process that has stopped only the command can continue it at any time, so this process has to keep running.
+        if !self.command.take_stop_request() && !from_terminal {
+            return;
+        }
         if !(needs_terminal && self.command.enter_foreground()) {
             let plan = self.plan();
-            self.command.suspend(|| {
+            self.command.suspend(from_terminal, || {
                 if let Some(watchdog) = &mut self.watchdog {
                     watchdog.instruct(plan, &self.command.processes, true);
                 }

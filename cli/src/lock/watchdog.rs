@@ -2,6 +2,7 @@
 //!
 //! The wrapper sends it an [`Order`] after each change. The watchdog acts when that connection ends, or when an order
 //! is due and no newer one has arrived. It has a copy of the connection to the agent, so the lock is held until then.
+//! Before it acts, it sends one byte to the wrapper.
 
 use super::lease::now_ms;
 use super::plan::Plan;
@@ -12,7 +13,7 @@ use anyhow::Context as _;
 use hyper::Method;
 use nix::sys::signal::SigSet;
 use serde::{Deserialize, Serialize};
-use std::io::{self, BufRead as _, BufReader, ErrorKind, Write as _};
+use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
@@ -25,13 +26,15 @@ use std::{env, thread};
 const SLACK_MS: u64 = 250;
 /// Maximum time for which the watchdog waits before it reads the clock again, in milliseconds.
 const MAX_WAIT_MS: u64 = 1000;
+/// Interval at which the watchdog looks for work of the command after an order has become due, in milliseconds.
+const POLL_MS: u64 = 250;
 
 /// Everything that the watchdog has to know.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Order {
     plan: Plan,
     processes: Processes,
-    /// Whether the command was stopped together with the wrapper, with Ctrl-Z. It then needs no deadline.
+    /// Whether the command was stopped together with the wrapper, with Ctrl-Z.
     is_suspended: bool,
     /// The path for the release. It contains the secret, so it is not an argument.
     lease_path: String,
@@ -39,13 +42,20 @@ struct Order {
 
 impl Order {
     fn due_at(&self) -> u64 {
-        if self.is_suspended {
-            return u64::MAX;
-        }
         self.plan
             .next_at()
             .saturating_add(SLACK_MS)
             .min(self.plan.kill_at)
+    }
+
+    /// Returns whether the command has to be stopped when this order is due. Otherwise the lock stays held until the
+    /// wrapper continues, because only the wrapper can learn how the command has ended, and record its run.
+    fn finds_work(&mut self) -> bool {
+        self.processes.refresh();
+        match self.is_suspended {
+            true => self.processes.is_any_awake(),
+            false => !self.processes.is_empty(),
+        }
     }
 }
 
@@ -57,7 +67,7 @@ pub(super) struct Watchdog {
     lease_path: String,
     /// The last order that the watchdog has received.
     order: Option<Order>,
-    was_late: bool,
+    has_acted: bool,
 }
 
 impl Watchdog {
@@ -80,7 +90,7 @@ impl Watchdog {
             orders,
             lease_path: lease_path.to_owned(),
             order: None,
-            was_late: false,
+            has_acted: false,
         })
     }
 
@@ -97,8 +107,6 @@ impl Watchdog {
         }
         let line = serde_json::to_string(&order).unwrap_or_default() + "\n";
         let is_sent = self.orders.write_all(line.as_bytes()).is_ok();
-        // The clock is read after the write: if the old order is not due yet, the watchdog will find the new one.
-        self.was_late = self.may_have_acted();
         self.order = is_sent.then_some(order);
         if !is_sent {
             // It was killed, or has been paused for long. It must not act on an old order later.
@@ -106,10 +114,10 @@ impl Watchdog {
         }
     }
 
-    /// Returns whether an order has become due, so that the watchdog may have stopped the command.
-    pub(super) fn may_have_acted(&self) -> bool {
-        let is_due = |order: &Order| order.due_at() <= now_ms();
-        self.was_late || self.order.as_ref().is_some_and(is_due)
+    /// Returns whether the watchdog has begun to stop the command. It never blocks.
+    pub(super) fn has_acted(&mut self) -> bool {
+        self.has_acted |= matches!(self.orders.read(&mut [0]), Ok(1));
+        self.has_acted
     }
 
     /// Ends the watchdog.
@@ -141,6 +149,8 @@ pub(crate) fn watch(client: &Client) -> anyhow::Result<()> {
     let (Some(mut order), cause) = await_failure(&input) else {
         return Ok(());
     };
+    // It fails if the wrapper was killed.
+    let _ = (&input).write(b"!");
     stop(&mut order.plan, &mut order.processes);
     // Closing the connection is not enough, because a daemon can have inherited the other one.
     let _ = client::block_on(client.read(Method::DELETE, &order.lease_path));
@@ -156,15 +166,22 @@ fn await_failure(input: &UnixStream) -> (Option<Order>, &'static str) {
     let mut line = Vec::new();
     let mut order: Option<Order> = None;
     loop {
-        // The clock is read first, so that an order which was sent in time is found in time.
+        // The clock and the processes are read first, so that an order which was sent in time is found in time.
         let due_at = order.as_ref().map_or(u64::MAX, Order::due_at);
         let left_ms = due_at.saturating_sub(now_ms());
+        let must_act = left_ms == 0 && order.as_mut().is_some_and(Order::finds_work);
+        let wait_ms = match &order {
+            _ if left_ms > 0 => left_ms.min(MAX_WAIT_MS),
+            // A suspended wrapper that was continued together with its command needs a moment for the next order.
+            Some(order) if must_act && !order.is_suspended => 1,
+            _ => POLL_MS,
+        };
         // It fails on macOS if the wrapper has ended, and then the read does not wait.
-        let _ = input.set_read_timeout(Some(Duration::from_millis(left_ms.clamp(1, MAX_WAIT_MS))));
+        let _ = input.set_read_timeout(Some(Duration::from_millis(wait_ms)));
         match lines.read_until(b'\n', &mut line) {
             Ok(1..) => order = serde_json::from_slice(&core::mem::take(&mut line)).ok().or(order),
             Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                if left_ms == 0 {
+                if must_act {
                     return (order, "was paused");
                 }
             }

@@ -55,10 +55,13 @@ const CASES: &[(&str, &str, Expected)] = &[
     ("dies of SIGKILL", "run $W sh -c 'kill -KILL $$'", Same("exit 137")),
     ("dies of SIGINT", r#"python3 -c 'import subprocess, sys; print(subprocess.call(sys.argv[1:]))' $W sh -c 'kill -INT $$'"#, Differs("130", "-2")),
     ("dies of SIGQUIT", "ulimit -c 0; run $W sh -c 'kill -QUIT $$'", Same("exit 131")),
+    ("leaves the only core dump", "ulimit -c hard; run $W sh -c 'ulimit -c 0; kill -QUIT $$'; ls | grep core", Same("exit 131")),
     ("dies of a real-time signal", "run $W sh -c 'kill -40 $$'", Same("exit 168")),
     ("its reader ends", "$W yes | head -1; echo exit ${PIPESTATUS[0]}", Same("y, exit 141")),
     ("is stopped and continued", "start $W sh -c 'echo $$ >pid; touch ready; until [ -e go ]; do sleep 0.02; done'
         kill -STOP $(<pid); sleep 0.3; touch go; kill -CONT $(<pid); finish", Same("exit 0")),
+    ("gets SIGTSTP and SIGCONT", "start $W sh -c 'echo $$ >pid; touch ready; until [ -e go ]; do sleep 0.02; done'
+        kill -TSTP $(<pid); sleep 0.3; touch go; kill -CONT $(<pid); finish", Same("exit 0")),
     ("a filter still writes", "run $W bash -c 'seq 3 | tee >(sleep 0.5; wc -l >out) >/dev/null'; settle; cat out", Same("exit 0, 3")),
     ("another group still writes", r#"run $W sh -c 'timeout 50 sh -c "sleep 0.5; echo late >out" &'; settle; cat out"#, Same("exit 0, late")),
     ("a process remains", r#"[[ $W = flock* ]] && work='exec sleep 100' || work='sleep 1; echo late'; run $W sh -c "($work) & exit 3""#,
@@ -79,6 +82,9 @@ const CASES: &[(&str, &str, Expected)] = &[
         Differs("exit 143, lock held, survives: sleep timeout", "exit 143")),
     ("SIGKILL to the wrapper", "start $W sh -c 'echo >ready; exec sleep 100'; kill -KILL $job; finish; [[ $W = flock* ]] || settle",
         Differs("exit 137, lock held, survives: sleep", "exit 137")),
+    ("a script suspends the wrapper", r#"start bash -c '$W sh -c "touch ready; until [ -e go ]; do sleep 0.02; done" &
+        until [ -e ready ]; do sleep 0.02; done; kill -TSTP $!; until [[ $(</proc/$!/stat) = *" T "* ]]; do sleep 0.02; done
+        touch go; kill -CONT $!; wait $!'; finish"#, Same("exit 0")),
     ("short pause of the wrapper", "start $W sh -c 'touch ready; sleep 1'; kill -STOP $job; sleep 0.3; kill -CONT $job; finish",
         Same("exit 0")),
 ];

@@ -3,7 +3,8 @@
 use crate::agent::{Agent, Folder, quorate, send_signal, wait_until};
 use std::fs;
 use std::process::{Child, Command, Output, Stdio};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::thread::sleep;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 fn unix_seconds() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -117,6 +118,76 @@ fn request_is_refused_when_its_run_is_invalid() {
         let response = agent.request("POST", "/v1/locks/k", body);
         assert!(response.starts_with("HTTP/1.1 400"), "{body}: {response}");
     }
+}
+
+/// Starts a run, and other commands that wait for it. The job finishes when the file `end` exists.
+fn begin_with_waiters(agent: &Agent, folder: &Folder, ttl: &str, waiters: usize) -> Vec<Child> {
+    let start = |script| {
+        let mut command = once(agent, &["--due=60", "--ttl", ttl], script);
+        command.spawn().expect("a command")
+    };
+    let mut children = vec![start(
+        "touch began; until [ -e end ]; do sleep 0.05; done; echo ran",
+    )];
+    wait_until("the job runs", || folder.path("began").exists());
+    children.extend((0..waiters).map(|_| start("echo ran again")));
+    wait_until("the others wait", || agent.count("k", "waiters") == waiters);
+    children
+}
+
+fn assert_only_first_ran(children: Vec<Child>) {
+    for (index, child) in children.into_iter().enumerate() {
+        let result = code_and_text(child.wait_with_output().expect("an exit code"));
+        assert_eq!(result, if index == 0 { ran(0) } else { SKIPPED });
+    }
+}
+
+/// Pauses a process, lets the job finish, and continues the process after this time.
+fn finish_during_pause(folder: &Folder, process: &Child, seconds: u64) {
+    send_signal("STOP", process.id().to_string());
+    fs::write(folder.path("end"), "").expect("a file");
+    sleep(Duration::from_secs(seconds));
+    send_signal("CONT", process.id().to_string());
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn run_is_recorded_when_it_finishes_while_wrapper_is_paused() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    let children = begin_with_waiters(&agent, &folder, "10s", 1);
+    finish_during_pause(&folder, &children[0], 8);
+    assert_only_first_ran(children);
+}
+
+#[test]
+fn run_is_recorded_when_it_finishes_while_agent_is_paused() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    let children = begin_with_waiters(&agent, &folder, "30s", 1);
+    finish_during_pause(&folder, &agent.child, 9);
+    assert_only_first_ran(children);
+}
+
+#[test]
+fn run_is_recorded_when_waiters_reach_new_group_first() {
+    let folder = Folder::new();
+    let start = || {
+        let mut command = quorate();
+        command.env("QUORATE_INSECURE", "true");
+        command.env("QUORATE_MAX_TTL", "10s");
+        let args = ["--voter", "--cluster-size", "1", "--bind", "127.0.0.1:0"];
+        Agent::start_with(command, folder.path("agent.sock"), &args)
+    };
+    let agent = start();
+    agent.wait_until_ready();
+    let children = begin_with_waiters(&agent, &folder, "10s", 8);
+    drop(agent);
+    let _agent = start();
+    // The waiters ask the next agent before the record does.
+    sleep(Duration::from_millis(400));
+    fs::write(folder.path("end"), "").expect("a file");
+    assert_only_first_ran(children);
 }
 
 /// Three hosts with an agent each.

@@ -4,6 +4,7 @@ use crate::agent::{Agent, Folder, send_signal, wait_until};
 use crate::connection::hold;
 use crate::handover::revoke;
 use std::fs::{self, File};
+use std::os::unix::process::CommandExt as _;
 use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
@@ -24,8 +25,11 @@ impl Run {
         let folder = Folder::new();
         let agent = Agent::dev(&folder);
         fs::write(folder.path("work"), WORK).expect("a file");
+        let late = "until [ -e orphaned ]; do sleep 0.02; done; . ./work";
+        fs::write(folder.path("late"), late).expect("a file");
         let mut command = agent.lock(&["--ttl", "6s", "k", "--", "sh", "-c", script]);
-        command.current_dir(&folder.0);
+        // A wrapper that stops its own group must not stop the tests.
+        command.current_dir(&folder.0).process_group(0);
         command.stderr(File::create(folder.path("stderr")).expect("a file"));
         let wrapper = command.spawn().expect("a holder");
         wait_until("the work runs", || folder.path("pid").exists());
@@ -97,6 +101,8 @@ fn work_is_stopped_when_wrapper_is_killed() {
         "timeout 100 sh work; true",
         // An orphan in another group, whose start the wrapper has not seen.
         "(timeout 100 sh work &); sleep 100",
+        // The same, but it has closed the connection.
+        "python3 -c 'import subprocess; subprocess.Popen([\"timeout\", \"100\", \"sh\", \"late\"])'; touch orphaned; sleep 100",
         // A daemon must not keep the lock.
         "setsid sh -c 'while [ -e work ]; do sleep 0.1; done' & sh work",
     ];
@@ -117,6 +123,20 @@ fn work_is_stopped_when_wrapper_is_killed() {
 fn work_is_stopped_when_wrapper_stays_paused() {
     let mut run = Run::start("sh work");
     run.signal("STOP");
+    run.assert_stopped();
+    run.signal("CONT");
+    assert_eq!(run.code(), Some(75));
+}
+
+#[test]
+fn work_is_stopped_when_it_continues_without_its_suspended_wrapper() {
+    let mut run = Run::start("exec sh work");
+    run.signal("TSTP");
+    let stat = format!("/proc/{}/stat", run.wrapper.id());
+    wait_until("the wrapper is stopped", || {
+        fs::read_to_string(&stat).is_ok_and(|stat| stat.contains(" T "))
+    });
+    send_signal("CONT", format!("-{}", run.read("pid")));
     run.assert_stopped();
     run.signal("CONT");
     assert_eq!(run.code(), Some(75));
