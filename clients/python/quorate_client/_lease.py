@@ -28,6 +28,10 @@ _ANSWER_TIME = 15.0
 _STATE_TIME = 2.0
 # Seconds between two attempts to reach the next agent.
 RETRY_TIME = 0.2
+# The name in the metadata of a request that only records a finished run.
+LATE_RECORD = "late_record"
+# Seconds in which all requests reach the queue of a new group. Agents repeat their requests at least once a second.
+_QUEUE_TIME = 1.5
 # A clock that also runs while the machine is suspended, unlike `time.monotonic`.
 _CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
@@ -197,7 +201,11 @@ class Lease:
         waited_ms = 0
         while True:
             try:
-                return await self._request(waiter, plan, waited_ms)
+                answer = await self._request(waiter, plan, waited_ms)
+                if plan and now_ms() - began_ms - waited_ms >= _QUEUE_TIME * 1000 and await self._must_give_way(waiter):
+                    self._connection.close()
+                    raise UnavailableError("another host records a finished run", "leaving")
+                return answer
             except UnavailableError as error:
                 # A path at which no agent has ever listened is more likely wrong.
                 has_ended = self._connection.peer is not None and not self._connection.has_answer
@@ -207,6 +215,21 @@ class Lease:
                 waited_ms = now_ms() - began_ms
                 if waited_ms + 1 >= self._options.limit * 1000:
                     raise
+
+    async def _must_give_way(self, waiter: Waiter) -> bool:
+        """Returns whether the lock that was just granted has to go to a host that records a finished run.
+
+        A new group has no queue before it opens, so it grants the first request that arrives, whatever its priority is.
+        """
+        if LATE_RECORD in (self._options.metadata or {}):
+            return False
+        await waiter.wait(_QUEUE_TIME)
+        try:
+            lock = await request(self._options.agent, waiter, "GET", f"/v1/locks/{quote(self.key)}", _STATE_TIME)
+            with expect_form():
+                return any(LATE_RECORD in row["metadata"] for row in lock["waiters"])
+        except Error:
+            return False
 
     async def _request(self, waiter: Waiter, plan: Mapping[str, int], waited_ms: int) -> dict[str, Any]:
         await self._connection.connect(waiter, max(self._options.limit - waited_ms / 1000, 0) + _ANSWER_TIME)

@@ -12,7 +12,7 @@ from datetime import datetime
 from typing import TypeVar
 
 from ._errors import Error, LostError, UnavailableError
-from ._lease import RETRY_TIME, Lease, now_ms
+from ._lease import LATE_RECORD, RETRY_TIME, Lease, now_ms
 from ._waiter import Waiter
 
 L = TypeVar("L", bound=Lease)
@@ -98,8 +98,9 @@ async def _record_late(finished: Lease, waiter: Waiter) -> bool:
 
     The lock stays taken until its lease ends. A request with the highest priority then gets it before the other hosts.
     """
+    options = replace(finished._options, priority=255, wait=_RECORD_TIME, inherit=False, metadata={LATE_RECORD: "true"})
     while True:
-        lease = Lease(replace(finished._options, priority=255, wait=_RECORD_TIME, inherit=False))
+        lease = Lease(options)
         try:
             if not await begin(lease, waiter, {"due_ms": finished._due_ms}):
                 return True

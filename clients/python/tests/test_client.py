@@ -511,6 +511,21 @@ class OnceTest(AgentTest):
         self.assertTrue(quorate_client.once("k", work, due=1, ttl=30, agent=Agent(first.socket)))
         self.assertFalse(quorate_client.once("k", Lock.check, due=1, agent=Agent(first.socket)))
 
+    def test_waiting_run_gives_way_when_late_record_is_queued_behind_it(self) -> None:
+        order = []
+
+        def record() -> None:
+            with quorate_client.lock("late", metadata={"late_record": "true"}):
+                order.append("record")
+
+        with ThreadPoolExecutor() as pool, quorate_client.lock("late"):
+            ran = pool.submit(quorate_client.once, "late", lambda _: order.append("work"), due=1)
+            wait_until(lambda: len(rows("late", "waiters")) == 1, "the run waits")
+            pool.submit(record)
+            wait_until(lambda: len(rows("late", "waiters")) == 2, "the record waits")
+            time.sleep(1.6)
+        self.assertEqual((ran.result(), order), (True, ["record", "work"]))
+
 
 class AsyncTest(AgentTest):
     def test_tasks_take_turns_when_they_outnumber_threads(self) -> None:
