@@ -1,0 +1,72 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  # New advisories appear without a commit.
+  schedule:
+    - cron: "17 4 * * 1"
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ${{ github.workflow }}-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  linux:
+    name: ${{ matrix.command }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 60
+    # The scripts install Debian's packages, and the tests create network namespaces.
+    container:
+      image: rust:1.95-bookworm
+      options: --privileged --init
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          - .ci/run lint
+          - .ci/run tests
+          - .ci/run hosts
+          - .ci/run bench
+          - .ci/run simulation
+          - .ci/run fuzz
+          - .ci/release minimum-rust
+    steps:
+      - uses: actions/checkout@v5
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: rustup component add clippy rustfmt
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: ${{ matrix.command }}
+
+  # The tests of the library. Those of the command and of several real processes need Linux.
+  other-systems:
+    name: tests on ${{ matrix.os }}
+    runs-on: ${{ matrix.os }}
+    timeout-minutes: 60
+    strategy:
+      fail-fast: false
+      matrix:
+        os: [macos-latest, windows-latest]
+    steps:
+      # The tests compare documents byte by byte.
+      - run: git config --global core.autocrlf false
+      - uses: actions/checkout@v5
+      - run: >-
+          cargo test --locked -p quorate -p quorate-core -p quorate-driver -p quorate-tokio -p quorate-smol
+          -p quorate-witness -p quorate-sim
+      - run: cargo check --locked -p quorate-cli --all-features
+
+  advisories:
+    runs-on: ubuntu-latest
+    timeout-minutes: 10
+    steps:
+      - uses: actions/checkout@v5
+      - uses: EmbarkStudios/cargo-deny-action@v2
+        with:
+          command: check advisories
