@@ -10,6 +10,7 @@ mod announce;
 mod announcement;
 mod bootstrap;
 mod conflict;
+mod doubt;
 mod duties;
 mod flight;
 mod leader;
@@ -37,12 +38,13 @@ use crate::crypto::{Rng, Stream};
 use crate::event::{LeaveReason, WitnessCall, WitnessCallId};
 use crate::locks::{Actions, Client, DepartedOwners, LockLimits, Service, is_readable};
 use crate::outbox::{BadFrame, Context};
-use crate::raft::{Envelope, Hints, Message, Replica, Rules, codec};
+use crate::raft::{Envelope, Hints, Message, Replica, Rules, Seats, codec};
 use crate::wire::{Wire as _, kind};
 use alloc::vec::Vec;
 use announce::Announcer;
 use announcement::Announcement;
 use bootstrap::Search;
+use doubt::Doubt;
 use leader::Leader;
 use leaving::Leaving;
 use monitor::Monitor;
@@ -117,6 +119,10 @@ pub(crate) struct Participant {
     repair: Repair,
     /// When this replica campaigns, or becomes a bootstrap candidate.
     election_at: Instant,
+    /// The check of the leader that the last hint has begun.
+    doubt: Option<Doubt>,
+    /// Whether the leader in `doubt` has to be probed.
+    has_probe: bool,
     /// Whether a heartbeat of Raft was just sent or answered.
     has_heartbeat: bool,
     /// Whether the wait for `Open` began in the last `handle_timeout`.
@@ -128,9 +134,8 @@ pub(crate) struct Participant {
     handled_at: Instant,
 }
 
-/// Draws an election timeout, one to two times the configured timeout.
-fn election_timeout(rng: &mut Rng, config: &Config) -> Duration {
-    let base = config.tuning.election_timeout;
+/// Draws an election timeout, one to two times `base`.
+fn election_timeout(rng: &mut Rng, base: Duration) -> Duration {
     base + Duration::from_nanos(rng.below(base.as_nanos() as u64))
 }
 
@@ -163,6 +168,8 @@ impl Participant {
             phase: Phase::Searching(Search::default()),
             repair: Repair::default(),
             election_at: now,
+            doubt: None,
+            has_probe: false,
             has_heartbeat: false,
             wait_began: false,
             wake_now: false,
@@ -208,6 +215,43 @@ impl Participant {
             self.monitor.record_departure(id);
         }
         self.wake_now |= reason.is_final();
+    }
+
+    /// Handles a hint that a datagram could not be delivered to a member.
+    pub(crate) fn handle_hint(&mut self, cx: &Context<'_>, id: NodeId) {
+        let view = view!(self, cx);
+        let leader = locks::leader_for_calls(view).map(|(_, leader)| leader.node);
+        if leader != Some(id) || self.doubt.as_ref().is_some_and(|doubt| doubt.covers(cx.now, id)) {
+            return;
+        }
+        let announced = self.peers.recent_announcement(cx.now, cx.config, id);
+        let round_trip = match announced.and_then(|announced| announced.round_trip) {
+            Some(round_trip) => round_trip.min(cx.config.tuning.election_timeout),
+            // A seat has to know how long to wait. Other nodes only pass the hint on.
+            None if view.raft.is_seated() => return,
+            None => Duration::ZERO,
+        };
+        self.doubt = Some(Doubt::new(cx.now, id, round_trip));
+    }
+
+    /// Handles a datagram of a peer, before its frames.
+    pub(crate) fn peer_heard(&mut self, cx: &Context<'_>, id: NodeId) {
+        if let Some(doubt) = &mut self.doubt
+            && doubt.on_datagram(cx.now, cx.config, id)
+        {
+            self.restart_election_timer(cx);
+        }
+    }
+
+    /// Returns the leader if it has to be probed now, and the other seats, which have to probe it too.
+    pub(crate) fn take_probe(&mut self, now: Instant, config: &Config) -> Option<(NodeId, Vec<NodeId>)> {
+        let leader = core::mem::take(&mut self.has_probe).then_some(self.doubt.as_ref()?.leader())?;
+        let announced = self.peers.voter_announcements(now, config);
+        let mut seats = announced.filter_map(|(_, it)| Some(&it.log.as_ref()?.seats));
+        let has_leader = |seats: &&Seats| seats.iter().any(|seat| seat.node == leader);
+        let seats = self.locks.raft().seats().or_else(|| seats.find(has_leader));
+        let nodes = seats.into_iter().flat_map(Seats::iter).map(|seat| seat.node);
+        Some((leader, nodes.filter(|&node| node != leader).collect()))
     }
 
     /// Updates the view of the cluster, and the time of the next `handle_timeout`. The node calls this once after each
@@ -315,7 +359,8 @@ impl Participant {
         let hints = Hints {
             fresh: envelope.message == Message::BootstrapRequest
                 && matches!(&self.phase, Phase::Searching(search) if search.would_vote_for(view, envelope.from)),
-            leader_contact: self.monitor.leader_contact().is_some_and(is_recent),
+            leader_contact: self.monitor.leader_contact().is_some_and(is_recent)
+                && !self.doubt.as_ref().is_some_and(Doubt::is_silent),
         };
         let term_before = view.raft.term();
         let mut actions = Actions::default();
@@ -327,6 +372,7 @@ impl Participant {
                 if is_ours && raft.leader() == Some(envelope.from) =>
             {
                 self.monitor.record_leader_contact(cx.now);
+                self.doubt.take_if(|doubt| doubt.leader() != envelope.from.node);
                 self.has_heartbeat |= flight::content(&envelope.message).is_none();
                 self.restart_election_timer(cx);
             }
@@ -384,7 +430,10 @@ impl Participant {
         let before = core::mem::replace(&mut self.last_state, state);
         if state.group != before.group {
             self.monitor = match state.group {
-                Some(_) => Monitor::of_group(cx.now, election_timeout(&mut self.rng, cx.config)),
+                Some(_) => Monitor::of_group(
+                    cx.now,
+                    election_timeout(&mut self.rng, cx.config.tuning.election_timeout),
+                ),
                 None => Monitor::without_group(cx.now),
             };
             self.restart_election_timer(cx);
@@ -417,7 +466,14 @@ impl Participant {
     }
 
     fn restart_election_timer(&mut self, cx: &Context<'_>) {
-        self.election_at = cx.now + election_timeout(&mut self.rng, cx.config);
+        let configured = cx.config.tuning.election_timeout;
+        let doubt = self
+            .doubt
+            .as_ref()
+            .filter(|_| self.locks.raft().group().is_some());
+        let short = doubt.and_then(|doubt| doubt.election_timeout(cx.now));
+        let base = short.map_or(configured, |short| short.min(configured));
+        self.election_at = cx.now + election_timeout(&mut self.rng, base);
     }
 
     /// Updates the time of the next `handle_timeout`.
@@ -442,6 +498,7 @@ impl Participant {
             phase,
             opens_at.map(|at| at.max(now)),
             self.monitor.poll_timeout(),
+            self.doubt.as_ref().and_then(Doubt::poll_timeout),
             replace_at
                 .into_iter()
                 .flatten()

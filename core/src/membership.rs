@@ -250,6 +250,11 @@ impl Membership {
         }
     }
 
+    /// Probes a member at once, and asks the `helpers` to do the same. A missing answer has no effect on the member.
+    pub(crate) fn probe_now(&mut self, cx: &mut Context<'_>, id: NodeId, helpers: &[NodeId]) {
+        self.detector.probe_now(lend!(self, cx), id, helpers);
+    }
+
     /// Starts to leave. The acknowledgement of `leader` is required. Calling it again has no effect.
     pub(crate) fn leave(&mut self, cx: &mut Context<'_>, leader: Option<NodeId>) {
         let (cx, partners) = (lend!(self, cx), self.detector.partners());

@@ -68,13 +68,15 @@ enum State {
     Left,
 }
 
-/// Why the operating system refused to send a datagram. Such errors are not authenticated, so they are only counted
-/// and reported.
+/// Why a datagram has not reached its destination, according to the operating system. Such errors are not
+/// authenticated, so they never end a lease or remove a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum TransmitError {
     /// The destination has no route, or no process listens there.
     Unreachable,
+    /// An earlier datagram was sent, and the network has answered with an ICMP error such as "port unreachable".
+    Undelivered,
     /// The socket does not support the address family of the destination.
     AddressFamily,
     /// The datagram is larger than the path allows.
@@ -87,6 +89,7 @@ impl fmt::Display for TransmitError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Unreachable => "the address has no route, or no process listens there",
+            Self::Undelivered => "the network has reported that a datagram was not delivered",
             Self::AddressFamily => "the socket does not support the address family",
             Self::TooLarge => "the datagram is larger than the path allows",
             Self::Other => "the operating system refused to send the datagram",
@@ -218,6 +221,7 @@ impl Node {
             // This datagram may complete a handshake. The other parts have to know the peer before they receive its
             // frames.
             self.drain_sessions(now);
+            self.participant.peer_heard(context!(self, now), opened.peer);
             let frames = datagram.get(opened.frames.clone()).unwrap_or_default();
             self.route(now, &opened, frames);
         }
@@ -342,9 +346,22 @@ impl Node {
     }
 
     /// Records that the operating system refused to send a datagram to this address, and counts it in [`Stats`].
-    pub fn handle_transmit_error(&mut self, _now: Instant, to: SocketAddr, error: TransmitError) {
-        self.sessions.send_failed(to, error);
-        self.stats.drop(DropReason::SendRefusal);
+    ///
+    /// [`TransmitError::Undelivered`] is not counted. It is a hint that a process may have died. If the address is the
+    /// coordinator's, the node probes the coordinator, and asks for an election without waiting for `election_timeout`
+    /// if no probe is answered.
+    pub fn handle_transmit_error(&mut self, now: Instant, to: SocketAddr, error: TransmitError) {
+        if error != TransmitError::Undelivered {
+            self.sessions.send_failed(to, error);
+            self.stats.drop(DropReason::SendRefusal);
+        } else if let Some(member) = self
+            .membership
+            .member_at(to)
+            .filter(|_| self.state != State::Left)
+        {
+            self.participant.handle_hint(context!(self, now), member);
+            self.settle(now);
+        }
     }
 
     /// Sends a message. One [`Event::SendDone`] follows for each recipient, and then one [`Event::SendFinished`].

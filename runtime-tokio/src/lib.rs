@@ -109,6 +109,7 @@ struct TokioIo {
     clock: Clock,
     udp: Udp,
     socket: UdpSocket,
+    runtime: Handle,
     alarm: Alarm<TokioTimer>,
 }
 
@@ -117,6 +118,7 @@ impl TokioIo {
         Ok(Self {
             clock: Clock::new(),
             socket: UdpSocket::from_std(udp.try_clone_socket()?)?,
+            runtime: Handle::current(),
             udp,
             alarm: Alarm::new(TokioTimer(Box::pin(tokio::time::sleep(Duration::ZERO)))),
         })
@@ -166,9 +168,19 @@ impl Io for TokioIo {
                 return Poll::Pending;
             }
             // Fails only with `WouldBlock`. Then the next iteration waits until the socket is ready again.
-            let _ = self
+            let sent = self
                 .socket
                 .try_io(Interest::WRITABLE, || self.udp.send_front(batch));
+            if sent.is_err() && self.socket.poll_send_ready(cx).is_ready() {
+                // After an ICMP error, tokio counts the socket as closed for writing, and so as always ready. Only a
+                // new registration can wait again. The next pass gives it the waker.
+                let _context = self.runtime.enter();
+                if let Ok(socket) = self.udp.try_clone_socket().and_then(UdpSocket::from_std) {
+                    self.socket = socket;
+                }
+                cx.waker().wake_by_ref();
+                return Poll::Pending;
+            }
         }
         Poll::Ready(())
     }

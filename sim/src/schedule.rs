@@ -78,6 +78,9 @@ pub struct Schedule {
     pub crypto: Crypto,
     /// Whether members find each other by a DNS name. Otherwise, their seeds are the addresses of the first two hosts.
     pub by_name: bool,
+    /// Whether the sender of a datagram to a dead process gets an ICMP error. During the chaos, some of these errors are
+    /// lost or late, and others are forged.
+    pub hints: bool,
     /// Whether [`run`](crate::run) gives each host the built-in async program instead of the built-in users. The
     /// program uses the driver, as real applications do.
     pub program: bool,
@@ -108,6 +111,7 @@ impl Default for Schedule {
             small: false,
             crypto: Crypto::Simulated,
             by_name: true,
+            hints: false,
             program: false,
             single_faults: 0,
             chaos: Duration::from_secs(60),

@@ -5,6 +5,7 @@ mod builder;
 mod control;
 mod external;
 mod faults;
+mod hints;
 mod processes;
 mod programs;
 mod signals;
@@ -121,6 +122,7 @@ pub struct Sim<A: App = Recorder> {
     /// Timers of the processes, earliest first. An entry is ignored if it differs from `armed_at` of its process.
     timers: BinaryHeap<Reverse<(Instant, NodeIndex)>>,
     agenda: Agenda,
+    hints: Option<hints::Hints>,
     observers: Vec<Box<dyn Observer>>,
     violations: Vec<Violation>,
     collect: bool,
@@ -336,7 +338,9 @@ impl<A: App> Sim<A> {
     /// Delivers a datagram. If its receiver is paused or busy, the datagram waits.
     fn arrive(&mut self, in_flight: InFlight) {
         let receiver = self.world.process_at(in_flight.datagram.to);
-        let Some(index) = receiver.filter(|&index| self.world.process(index).ended.is_none()) else {
+        let receiver = receiver.filter(|&index| self.world.process(index).ended.is_none());
+        self.draw_hint(&in_flight.datagram, receiver.is_none());
+        let Some(index) = receiver else {
             return self.undelivered(in_flight);
         };
         if self.world.process(index).is_driven() {

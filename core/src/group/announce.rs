@@ -145,6 +145,7 @@ impl Announcer {
             },
             log: AnnouncedLog::of(view.raft),
             sighting: sighting.map(|sighting| (sighting, view.now - sighting.confirmed)),
+            round_trip: leader.and_then(Leader::round_trip),
         }
     }
 

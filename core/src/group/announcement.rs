@@ -44,6 +44,8 @@ pub(super) struct Announcement {
     pub(super) log: Option<AnnouncedLog>,
     /// The latest sighting of a leader, and its age. The recipient computes `confirmed` from the age.
     pub(super) sighting: Option<(Sighting, Duration)>,
+    /// If the sender leads: the time in which a quorum answers it.
+    pub(super) round_trip: Option<Duration>,
 }
 
 impl Announcement {
@@ -73,6 +75,7 @@ impl Announcement {
             has_sighting,
             reaches_witness,
             has_floor,
+            has_round_trip,
         ] = known_flags(reader.u8()?);
         Some(Self {
             raft_id: RaftId { node, generation },
@@ -88,6 +91,11 @@ impl Announcement {
             },
             reaches_witness,
             floor: if has_floor { reader.u64()? } else { 0 },
+            round_trip: if has_round_trip {
+                Some(Duration::from_micros(reader.u32()?.into()))
+            } else {
+                None
+            },
         })
     }
 
@@ -102,6 +110,7 @@ impl Announcement {
             has_sighting,
             self.reaches_witness,
             self.floor > 0,
+            self.round_trip.is_some(),
         ];
         put_flags(flags, buf);
         if let Some(log) = &self.log {
@@ -128,6 +137,9 @@ impl Announcement {
         }
         if self.floor > 0 {
             self.floor.put(buf);
+        }
+        if let Some(round_trip) = self.round_trip {
+            u32::try_from(round_trip.as_micros()).unwrap_or(u32::MAX).put(buf);
         }
     }
 }
@@ -177,6 +189,7 @@ mod tests {
             floor: 0,
             log: None,
             sighting: None,
+            round_trip: None,
         };
         let failing = Sighting {
             mandate_left: Some(Duration::from_secs(9)),
@@ -194,13 +207,14 @@ mod tests {
                 seats: [creator, sender].into_iter().collect(),
             }),
             sighting: Some((failing, Duration::from_millis(123))),
+            round_trip: Some(Duration::from_micros(258)),
             ..bare
         };
         let mut vectors = Vec::new();
         for (name, announcement) in [("announcement.full", full), ("announcement.bare", bare)] {
             let mut buf = Vec::new();
             announcement.put(&mut buf);
-            assert!(buf.len() <= 443);
+            assert!(buf.len() <= 447);
             assert_eq!(Announcement::read(sender.node, &buf), Some(announcement));
             for cut in 0..buf.len() {
                 assert_eq!(Announcement::read(sender.node, &buf[..cut]), None, "cut at {cut}");

@@ -188,7 +188,7 @@ impl Search {
             steps.push(Step::BecomeCandidate);
             self.candidacy = Some(Candidacy {
                 since: now,
-                until: now + election_timeout(rng, view.config) * 2,
+                until: now + election_timeout(rng, view.config.tuning.election_timeout) * 2,
                 request_at: now,
                 quorum_since: None,
                 voters: BTreeMap::new(),

@@ -148,7 +148,12 @@ impl Leader {
         {
             self.rounds.on_answered_by_all(view.now, view.config);
         }
-        self.rounds.complete(view.raft.completed_round())
+        self.rounds.complete(view.now, view.raft.completed_round())
+    }
+
+    /// Returns the time in which a quorum answers, once a round has measured it.
+    pub(super) const fn round_trip(&self) -> Option<Duration> {
+        self.rounds.round_trip()
     }
 
     /// Returns whether a change of seats only waits for replies.

@@ -31,6 +31,8 @@ pub(super) struct Rounds {
     incomplete: VecDeque<(Round, Instant)>,
     /// Start of the newest round that a quorum answered.
     confirmed: Option<Instant>,
+    /// Time in which a quorum answers. It rises at once, and falls by at most a quarter with each round.
+    round_trip: Option<Duration>,
 }
 
 impl Rounds {
@@ -43,6 +45,7 @@ impl Rounds {
             calm: 0,
             incomplete: VecDeque::from([(round, now)]),
             confirmed: is_quorum.then_some(now),
+            round_trip: None,
         }
     }
 
@@ -53,6 +56,10 @@ impl Rounds {
 
     pub(super) const fn confirmed(&self) -> Option<Instant> {
         self.confirmed
+    }
+
+    pub(super) const fn round_trip(&self) -> Option<Duration> {
+        self.round_trip
     }
 
     /// Lets the next round begin at the end of this pass, so that all steps of the pass share it.
@@ -83,7 +90,7 @@ impl Rounds {
     }
 
     /// Removes all rounds up to `completed`. Returns when the newest removed round began.
-    pub(super) fn complete(&mut self, completed: Round) -> Option<Instant> {
+    pub(super) fn complete(&mut self, now: Instant, completed: Round) -> Option<Instant> {
         let mut newest = None;
         while let Some(&(round, began)) = self.incomplete.front()
             && round <= completed
@@ -92,6 +99,12 @@ impl Rounds {
             self.incomplete.pop_front();
         }
         self.confirmed = newest.or(self.confirmed);
+        if let Some(began) = newest {
+            self.round_trip = self
+                .round_trip
+                .map(|before| before * 3 / 4)
+                .max(Some(now - began));
+        }
         newest
     }
 
@@ -119,7 +132,7 @@ mod tests {
             let completed = millis.saturating_sub(1_300);
             assert!(
                 rounds
-                    .complete(completed)
+                    .complete(Instant::ZERO, completed)
                     .is_none_or(|began| began <= at(completed))
             );
             // The confirmed round lags by at most twice the delay of the replies.

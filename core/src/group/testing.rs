@@ -39,6 +39,7 @@ pub(super) fn announcement(name: u8) -> Announcement {
         floor: 0,
         log: None,
         sighting: None,
+        round_trip: None,
     }
 }
 

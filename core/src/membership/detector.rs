@@ -15,7 +15,7 @@ use super::scope::{Scope, Timer};
 use super::suspicion::{Health, Suspicion};
 use crate::base::{Config, IdMap, Instant, NodeId, SMALL_CLUSTER};
 use crate::outbox::BadFrame;
-use crate::wire::Wire as _;
+use crate::wire::{Wire as _, kind};
 use alloc::vec::Vec;
 
 /// Maximum number of voters that are direct partners of each other. Each partner costs all others two datagrams per
@@ -313,6 +313,17 @@ impl Detector {
         let timeout = self.health.scale(cx.config.tuning.probe_timeout);
         cx.arm(Timer::Probe(id), timeout);
         true
+    }
+
+    /// Sends a probe and requests for indirect probes, without a deadline for their answers.
+    pub(super) fn probe_now(&mut self, cx: &mut Scope<'_>, id: NodeId, helpers: &[NodeId]) {
+        let Some(watch) = self.watches.get_mut(&id) else {
+            return;
+        };
+        let number = self.prober.probe(cx, id, &mut watch.contact, FLAG_ECHO);
+        for &helper in helpers.iter().filter(|helper| self.watches.contains_key(helper)) {
+            cx.send(helper, kind::PROBE_REQUEST, |buf| (number, id).put(buf));
+        }
     }
 
     /// Handles a missing echo: requests indirect probes, or suspects the member if that was done already.

@@ -18,6 +18,9 @@ impl Node {
         if self.participant.take_heartbeat() {
             self.membership.expedite_heartbeats(context!(self, now));
         }
+        if let Some((leader, seats)) = self.participant.take_probe(now, &self.config) {
+            self.membership.probe_now(context!(self, now), leader, &seats);
+        }
         self.participant
             .announce_to(context!(self, now), self.membership.take_recipients());
         while let Some(Dial { addr, expect }) = self.membership.poll_dial() {

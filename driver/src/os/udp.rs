@@ -2,6 +2,7 @@
 
 use crate::io::SendBatch;
 use alloc::boxed::Box;
+use alloc::vec::Vec;
 use core::array;
 use core::fmt;
 use core::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -18,6 +19,10 @@ const BUFFER_LEN: usize = 65_536;
 /// Requested size of the socket's own buffers, which the system may limit. They store datagrams while the driver's
 /// thread is busy.
 const SOCKET_BUFFER: usize = 4 << 20;
+/// Maximum number of ICMP errors that are read at once, and of those that wait for their report.
+const MAX_ERRORS: usize = 64;
+/// Maximum number of attempts to send one datagram. An ICMP error about any earlier datagram fails one attempt.
+const ATTEMPTS: usize = 8;
 
 /// A non-blocking UDP socket and its receive buffers (512 KiB, of which unused pages need no memory).
 ///
@@ -29,6 +34,8 @@ pub struct Udp {
     buffers: Box<[u8]>,
     metas: [RecvMeta; BUFFERS],
     received: usize,
+    /// The destinations of datagrams that have caused ICMP errors. The next send reports them.
+    undelivered: Vec<SocketAddr>,
 }
 
 impl fmt::Debug for Udp {
@@ -60,6 +67,8 @@ impl Udp {
         socket.bind(&addr.into())?;
         let socket = UdpSocket::from(socket);
         let state = UdpSocketState::new(UdpSockRef::from(&socket))?;
+        // Not an error: without ICMP errors, a failover only takes longer.
+        let _ = state.enable_transport_errors(UdpSockRef::from(&socket));
         Ok(Self {
             local_addr: socket.local_addr()?,
             socket,
@@ -67,6 +76,7 @@ impl Udp {
             buffers: alloc::vec![0; BUFFERS * BUFFER_LEN].into_boxed_slice(),
             metas: array::from_fn(|_| RecvMeta::default()),
             received: 0,
+            undelivered: Vec::new(),
         })
     }
 
@@ -102,7 +112,8 @@ impl Udp {
                 self.received = count;
                 Ok(())
             }
-            Err(error) if is_delayed_error(&error) => Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(error),
+            Err(error) if self.read_errors() || is_delayed_error(&error) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -113,9 +124,8 @@ impl Udp {
         let is_wildcard = self.local_addr.ip().is_unspecified();
         let buffers = self.buffers.chunks_exact_mut(BUFFER_LEN);
         for (meta, buffer) in self.metas.iter().zip(buffers).take(self.received) {
-            let from = SocketAddr::new(meta.addr.ip().to_canonical(), meta.addr.port());
             let from = Path {
-                remote: if from.is_ipv4() { from } else { meta.addr },
+                remote: canonical(meta.addr),
                 local: meta.dst_ip.filter(|_| is_wildcard).map(|ip| ip.to_canonical()),
             };
             let len = meta.len.min(buffer.len());
@@ -161,7 +171,7 @@ impl Udp {
             segment_size: (len > run.segment).then_some(run.segment),
             src_ip: run.path.local.and_then(|ip| self.in_family(ip)),
         };
-        let mut sent = self.state.try_send(UdpSockRef::from(&self.socket), &transmit);
+        let mut sent = self.try_send(&transmit);
         if let Err(error) = &sent
             && error.kind() != io::ErrorKind::WouldBlock
             && transmit.src_ip.take().is_some()
@@ -173,7 +183,7 @@ impl Udp {
             {
                 self.state = state;
             }
-            sent = self.state.try_send(UdpSockRef::from(&self.socket), &transmit);
+            sent = self.try_send(&transmit);
         }
         match sent {
             Ok(()) => batch.advance(len),
@@ -184,7 +194,40 @@ impl Udp {
             Err(error) if quinn_udp::is_msg_size_err(&error) => batch.refuse(TransmitError::TooLarge),
             Err(_) => batch.refuse(TransmitError::Other),
         }
+        for to in self.undelivered.drain(..) {
+            batch.report_undelivered(to);
+        }
         Ok(())
+    }
+
+    /// Sends datagrams. Repeats the attempt if its error may belong to an earlier datagram.
+    fn try_send(&mut self, transmit: &quinn_udp::Transmit<'_>) -> io::Result<()> {
+        let mut attempts = 0;
+        loop {
+            attempts += 1;
+            let error = match self.state.try_send(UdpSockRef::from(&self.socket), transmit) {
+                Err(error) if is_dropped_by_device(&error) => return Ok(()),
+                Err(error) if error.kind() != io::ErrorKind::WouldBlock => error,
+                result => return result,
+            };
+            // If the receive buffer is full, an ICMP error fails the call, but is not queued.
+            let may_be_earlier = self.read_errors() || (attempts == 1 && is_delayed_error(&error));
+            if !may_be_earlier || attempts == ATTEMPTS {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Reads the socket's queue of ICMP errors. Returns whether it had any.
+    fn read_errors(&mut self) -> bool {
+        let mut has_any = false;
+        for to in core::iter::from_fn(|| next_undelivered(&self.socket)).take(MAX_ERRORS) {
+            has_any = true;
+            if self.undelivered.len() < MAX_ERRORS && !self.undelivered.contains(&to) {
+                self.undelivered.push(to);
+            }
+        }
+        has_any
     }
 
     /// Converts an address to the family of the socket. Returns `None` for an IPv6 address if the socket has only IPv4.
@@ -194,6 +237,42 @@ impl Udp {
             (SocketAddr::V4(_), IpAddr::V6(_)) => None,
             _ => Some(ip),
         }
+    }
+}
+
+/// Converts an IPv4 address that is mapped to IPv6 back to IPv4.
+fn canonical(addr: SocketAddr) -> SocketAddr {
+    match addr.ip().to_canonical() {
+        ip @ IpAddr::V4(_) => SocketAddr::new(ip, addr.port()),
+        IpAddr::V6(_) => addr,
+    }
+}
+
+/// Removes one ICMP error from the queue of a socket, and returns the destination of the datagram that caused it.
+///
+/// `quinn_udp` would return the sender of the error instead, which has no port and may be a router.
+#[cfg(any(target_os = "linux", target_os = "android"))]
+fn next_undelivered(socket: &UdpSocket) -> Option<SocketAddr> {
+    use rustix::net::{RecvFlags, recvfrom};
+    let (_, _, to) = recvfrom(socket, &mut [0_u8; 1], RecvFlags::ERRQUEUE | RecvFlags::DONTWAIT).ok()?;
+    let to = to.and_then(|to| SocketAddr::try_from(to).ok());
+    Some(to.map_or((Ipv4Addr::UNSPECIFIED, 0).into(), canonical))
+}
+
+#[cfg(not(any(target_os = "linux", target_os = "android")))]
+fn next_undelivered(_: &UdpSocket) -> Option<SocketAddr> {
+    None
+}
+
+/// Returns whether the queue of the network device was full. That is an ordinary loss, which Linux reports only to
+/// sockets that want ICMP errors.
+fn is_dropped_by_device(error: &io::Error) -> bool {
+    #[cfg(unix)]
+    return rustix::io::Errno::from_io_error(error) == Some(rustix::io::Errno::NOBUFS);
+    #[cfg(not(unix))]
+    {
+        let _ = error;
+        false
     }
 }
 
@@ -233,7 +312,6 @@ fn is_route_error(error: &io::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloc::vec::Vec;
     use core::net::Ipv6Addr;
     use core::time::Duration;
     use std::time::Instant;
@@ -303,6 +381,27 @@ mod tests {
             .map(|(_, datagram)| datagram)
             .collect();
         assert_eq!(received, [&b""[..], b"x", b"y"]);
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn closed_port_is_reported_and_fails_no_send_to_another_peer() {
+        for bind in ["127.0.0.1:0", "[::]:0"] {
+            let (mut a, mut b) = (Udp::bind(bind.parse().unwrap()).unwrap(), loopback());
+            // The socket keeps its port from other tests, but takes only datagrams from itself.
+            let closed = loopback();
+            closed.socket.connect(closed.local_addr()).unwrap();
+            let (mut batch, mut failures) = (SendBatch::default(), Vec::new());
+            for _ in 0..100 {
+                batch.push(closed.local_addr(), b"anybody there?");
+                batch.push(b.local_addr(), b"x");
+                send_all(&mut a, &mut batch);
+                failures.extend(core::iter::from_fn(|| batch.take_failure()));
+            }
+            assert_eq!(receive(&mut b, 100).len(), 100);
+            failures.dedup();
+            assert_eq!(failures, [(closed.local_addr(), TransmitError::Undelivered)]);
+        }
     }
 
     #[test]

@@ -292,6 +292,7 @@ impl Schedule {
         visit("small", Field::Flag(&mut self.small));
         visit("crypto", Field::Choice(&mut self.crypto));
         visit("by_name", Field::Flag(&mut self.by_name));
+        visit("hints", Field::Flag(&mut self.hints));
         visit("program", Field::Flag(&mut self.program));
         visit("single_faults", Field::Number(&mut self.single_faults, 0..=100));
         visit("chaos", Field::Time(&mut self.chaos, MAX_CHAOS));

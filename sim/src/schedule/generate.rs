@@ -114,6 +114,7 @@ impl Schedule {
                 false => Crypto::Simulated,
             },
             by_name: witness || !Random::new(seed, "by_name", 0).one_in(4),
+            hints: Random::new(seed, "hints", 0).one_in(2),
             program: Random::new(seed, "program", 0).one_in(6),
             single_faults: if options.kinds == Kinds::ALL {
                 SINGLE_FAULTS

@@ -192,6 +192,7 @@ impl Builder {
             agenda.fault(fault);
         }
         let (crypto, has_pods) = (schedule.crypto, schedule.witness && schedule.by_name);
+        let hints = super::hints::Hints::of(&schedule);
         let template = move |host| adjust(host, member_config(&schedule, host));
         let shared = Arc::<SharedValues>::default();
         let mut sim = Sim {
@@ -208,6 +209,7 @@ impl Builder {
             configs: Vec::new(),
             timers: BinaryHeap::new(),
             agenda,
+            hints,
             observers,
             violations: Vec::new(),
             collect,

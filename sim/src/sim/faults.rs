@@ -30,6 +30,8 @@ enum ScheduledAction {
     /// A name was resolved for a program.
     LookupDone(Lookup, Vec<SocketAddr>),
     Witness(NodeIndex, InTransit),
+    /// A process gets an ICMP error about this destination.
+    Hint(NodeIndex, SocketAddr),
 }
 
 /// A fault in progress.
@@ -98,6 +100,10 @@ impl Agenda {
 
     pub(super) fn witness(&mut self, at: Instant, node: NodeIndex, arrival: InTransit) {
         self.add(at, ScheduledAction::Witness(node, arrival));
+    }
+
+    pub(super) fn hint(&mut self, at: Instant, node: NodeIndex, to: SocketAddr) {
+        self.add(at, ScheduledAction::Hint(node, to));
     }
 
     fn take(&mut self) -> Option<ScheduledAction> {
@@ -206,6 +212,7 @@ impl<A: App> Sim<A> {
             Some(ScheduledAction::Resolved(node, id, addrs)) => self.resolved(node, id, &addrs),
             Some(ScheduledAction::LookupDone(lookup, addrs)) => lookup.complete(&addrs),
             Some(ScheduledAction::Witness(node, arrival)) => self.on_witness_arrival(node, arrival),
+            Some(ScheduledAction::Hint(node, to)) => self.on_hint(node, to),
             Some(ScheduledAction::Start(_)) | None => {}
         }
     }

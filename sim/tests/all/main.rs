@@ -5,6 +5,7 @@ mod cancel;
 mod cluster;
 mod consensus;
 mod every;
+mod failover;
 mod handover;
 mod hostile;
 mod links;

@@ -1,0 +1,178 @@
+//! The check of a leader after a hint: the operating system has reported that a datagram could not be delivered to it.
+//!
+//! Anybody can forge a hint. So a hint only causes probes, and the first datagram of the leader ends the check.
+
+use crate::base::{Config, Duration, Instant, NodeId};
+
+/// Number of probes that a leader has to leave unanswered.
+const PROBES: u32 = 4;
+/// Minimum time between two probes. A live process on a busy machine needs some milliseconds to answer.
+const MIN_INTERVAL: Duration = Duration::from_millis(5);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    Probing {
+        sent: u32,
+        next_at: Instant,
+    },
+    /// The leader has answered none of the probes.
+    Silent {
+        since: Instant,
+    },
+    /// The leader has answered. Further hints are ignored for a while, which limits the probes that an attacker causes.
+    Answered {
+        until: Instant,
+    },
+}
+
+/// A step of a [`Doubt`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Step {
+    /// Probe the leader, and ask the seats to do the same. If the leader is dead, they then get hints of their own.
+    Probe,
+    /// Begin an election after a random time. Seats often get their hints together, and would otherwise split the vote.
+    Campaign { within: Duration },
+}
+
+/// The check of one leader.
+#[derive(Debug)]
+pub(super) struct Doubt {
+    leader: NodeId,
+    interval: Duration,
+    state: State,
+}
+
+impl Doubt {
+    /// Begins a check. `round_trip` is the time in which a quorum answers the leader. Each quorum that could depose the
+    /// leader has a seat in common with that quorum, so this seat gets an answer to its probe in time.
+    pub(super) fn new(now: Instant, leader: NodeId, round_trip: Duration) -> Self {
+        Self {
+            leader,
+            interval: round_trip.max(MIN_INTERVAL),
+            state: State::Probing {
+                sent: 0,
+                next_at: now,
+            },
+        }
+    }
+
+    pub(super) const fn leader(&self) -> NodeId {
+        self.leader
+    }
+
+    /// Returns whether a further hint about `leader` has to be ignored.
+    pub(super) fn covers(&self, now: Instant, leader: NodeId) -> bool {
+        self.leader == leader && !matches!(self.state, State::Answered { until } if until <= now)
+    }
+
+    pub(super) const fn is_silent(&self) -> bool {
+        matches!(self.state, State::Silent { .. })
+    }
+
+    /// Handles a datagram from any peer. Returns whether it comes from a leader that was silent.
+    pub(super) fn on_datagram(&mut self, now: Instant, config: &Config, from: NodeId) -> bool {
+        if from != self.leader || matches!(self.state, State::Answered { .. }) {
+            return false;
+        }
+        let was_silent = self.is_silent();
+        let until = now + config.tuning.consensus_heartbeat;
+        self.state = State::Answered { until };
+        was_silent
+    }
+
+    pub(super) const fn poll_timeout(&self) -> Option<Instant> {
+        match self.state {
+            State::Probing { next_at, .. } => Some(next_at),
+            State::Silent { .. } | State::Answered { .. } => None,
+        }
+    }
+
+    /// Returns the step that is due. Each interval counts from its probe, so a pause of this process shortens no wait.
+    pub(super) fn handle_timeout(&mut self, now: Instant) -> Option<Step> {
+        let State::Probing { sent, next_at } = self.state else {
+            return None;
+        };
+        if now < next_at {
+            return None;
+        }
+        if sent == PROBES {
+            self.state = State::Silent { since: now };
+            return Some(Step::Campaign {
+                within: self.interval,
+            });
+        }
+        self.state = State::Probing {
+            sent: sent + 1,
+            next_at: now + self.interval,
+        };
+        Some(Step::Probe)
+    }
+
+    /// Returns the election timeout if the leader is silent. The timeout is short, because the other seats may only
+    /// need a moment more to give up. It grows with the silence, so a seat that stays alone makes few attempts.
+    pub(super) fn election_timeout(&self, now: Instant) -> Option<Duration> {
+        match self.state {
+            State::Silent { since } => Some(self.interval.max((now - since) / 2)),
+            State::Probing { .. } | State::Answered { .. } => None,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::testing::node;
+    use super::*;
+
+    const fn at(millis: u64) -> Instant {
+        Instant::from_millis(millis)
+    }
+
+    /// Runs a check to its end, and returns when it gives up.
+    fn give_up(doubt: &mut Doubt) -> Instant {
+        loop {
+            let now = doubt.poll_timeout().unwrap();
+            if doubt.handle_timeout(now) != Some(Step::Probe) {
+                return now;
+            }
+        }
+    }
+
+    #[test]
+    fn leader_gets_four_round_trips_and_at_least_20_ms() {
+        for (round_trip, end) in [(0, 20), (80, 320)] {
+            let mut doubt = Doubt::new(at(0), node(1), Duration::from_millis(round_trip));
+            assert_eq!(give_up(&mut doubt), at(end));
+            assert!(doubt.is_silent());
+        }
+    }
+
+    #[test]
+    fn check_sends_all_probes_when_process_was_paused() {
+        let mut doubt = Doubt::new(at(0), node(1), Duration::ZERO);
+        assert_eq!(doubt.handle_timeout(at(0)), Some(Step::Probe));
+        assert_eq!(doubt.handle_timeout(at(900)), Some(Step::Probe));
+        assert_eq!(give_up(&mut doubt), at(915));
+    }
+
+    #[test]
+    fn hints_are_ignored_for_a_while_when_leader_has_answered() {
+        let (config, mut doubt) = (Config::default(), Doubt::new(at(0), node(1), Duration::ZERO));
+        doubt.on_datagram(at(1), &config, node(2));
+        assert!(doubt.poll_timeout().is_some());
+        doubt.on_datagram(at(1), &config, node(1));
+        assert_eq!(doubt.poll_timeout(), None);
+        let until = at(1) + config.tuning.consensus_heartbeat;
+        assert!(doubt.covers(at(2), node(1)) && !doubt.covers(at(2), node(2)));
+        assert!(!doubt.covers(until, node(1)));
+    }
+
+    #[test]
+    fn election_timeout_grows_until_leader_answers() {
+        let mut doubt = Doubt::new(at(0), node(1), Duration::ZERO);
+        give_up(&mut doubt);
+        let timeouts = [20, 220].map(|now| doubt.election_timeout(at(now)).map(|it| it.as_millis()));
+        assert_eq!(timeouts, [Some(5), Some(100)]);
+        assert!(doubt.on_datagram(at(300), &Config::default(), node(1)));
+        assert_eq!(doubt.election_timeout(at(300)), None);
+    }
+}
