@@ -38,7 +38,7 @@ use crate::crypto::{Rng, Stream};
 use crate::event::{LeaveReason, WitnessCall, WitnessCallId};
 use crate::locks::{Actions, Client, DepartedOwners, LockLimits, Service, is_readable};
 use crate::outbox::{BadFrame, Context};
-use crate::raft::{Envelope, Hints, Message, Replica, Rules, Seats, codec};
+use crate::raft::{Envelope, Message, Observations, Replica, Rules, Seats, codec};
 use crate::wire::{Wire as _, kind};
 use alloc::vec::Vec;
 use announce::Announcer;
@@ -356,7 +356,7 @@ impl Participant {
             return cx.stats.drop(DropReason::ImplausibleNumber);
         }
         let is_recent = |at| cx.now - at < cx.config.tuning.election_timeout;
-        let hints = Hints {
+        let observed = Observations {
             fresh: envelope.message == Message::BootstrapRequest
                 && matches!(&self.phase, Phase::Searching(search) if search.would_vote_for(view, envelope.from)),
             leader_contact: self.monitor.leader_contact().is_some_and(is_recent)
@@ -364,7 +364,7 @@ impl Participant {
         };
         let term_before = view.raft.term();
         let mut actions = Actions::default();
-        self.locks.receive(cx.now, envelope, hints, &mut actions);
+        self.locks.receive(cx.now, envelope, observed, &mut actions);
         let raft = self.locks.raft();
         let is_ours = raft.group() == Some(envelope.group);
         match envelope.message {

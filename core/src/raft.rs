@@ -30,7 +30,7 @@ pub use entry::{Bootstrap, Command, Committed, Entry, Index, Position, Round, Te
 pub(crate) use log::MAX_KEPT_ENTRIES;
 pub use log::{Log, Snapshot};
 pub use message::{Envelope, Message};
-pub use replica::{BootstrapError, Candidacy, Flow, Hints, Leadership, Progress, RaftRole, Replica};
+pub use replica::{BootstrapError, Candidacy, Flow, Leadership, Observations, Progress, RaftRole, Replica};
 pub use rules::Rules;
 pub(crate) use rules::with_drift;
 pub use seats::{SeatChange, Seats};

@@ -13,7 +13,7 @@ use super::mandate::WitnessState;
 use super::table::Table;
 use super::{Actions, tokens};
 use crate::base::{GroupId, Instant, LockMode, NodeId, RaftId, WallTime};
-use crate::raft::{Bootstrap, BootstrapError, Envelope, Flow, Hints, Leadership, Replica, Term};
+use crate::raft::{Bootstrap, BootstrapError, Envelope, Flow, Leadership, Observations, Replica, Term};
 use crate::wire::Wire as _;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -101,7 +101,13 @@ impl Service {
     }
 
     /// Handles a message of another replica.
-    pub fn receive(&mut self, now: Instant, envelope: &Envelope, hints: Hints, actions: &mut Actions) {
+    pub fn receive(
+        &mut self,
+        now: Instant,
+        envelope: &Envelope,
+        observed: Observations,
+        actions: &mut Actions,
+    ) {
         let restore = |bootstrap: &Bootstrap, data: &[u8]| {
             let Some(table) = Table::restore(bootstrap.token_base, data) else {
                 return false;
@@ -112,7 +118,7 @@ impl Service {
             true
         };
         self.raft
-            .receive(now, envelope, hints, restore, &mut actions.sends);
+            .receive(now, envelope, observed, restore, &mut actions.sends);
         self.settle(now, actions);
     }
 

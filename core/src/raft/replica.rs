@@ -30,7 +30,7 @@ pub use progress::{Flow, Progress};
 
 /// Facts that depend on the owner's timers. The replica needs them to handle a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Hints {
+pub struct Observations {
     /// Whether the replica may vote for a bootstrap candidate: its node has found no group, and no other live
     /// candidate.
     pub fresh: bool,
@@ -128,7 +128,7 @@ impl Replica {
         &mut self,
         now: Instant,
         envelope: &Envelope,
-        hints: Hints,
+        observed: Observations,
         restore: impl FnOnce(&Bootstrap, &[u8]) -> bool,
         out: &mut Vec<Envelope>,
     ) {
@@ -137,7 +137,7 @@ impl Replica {
             return;
         }
         match envelope.message {
-            Message::BootstrapRequest => return self.on_bootstrap_request(group, from, hints, out),
+            Message::BootstrapRequest => return self.on_bootstrap_request(group, from, observed, out),
             Message::BootstrapVote { floor } => return self.on_bootstrap_vote(group, from, floor),
             _ => {}
         }
@@ -154,7 +154,7 @@ impl Replica {
         }
         self.adopt_term(&envelope.message);
         match &envelope.message {
-            Message::PreVote { term, last } => self.on_pre_vote(from, *term, *last, hints, out),
+            Message::PreVote { term, last } => self.on_pre_vote(from, *term, *last, observed, out),
             Message::PreVoteReply { term, granted } => self.on_pre_vote_reply(from, *term, *granted, out),
             Message::RequestVote { term, last } => self.on_request_vote(from, *term, *last, out),
             Message::Vote { term, granted } => self.on_vote(from, *term, *granted, out),

@@ -6,7 +6,7 @@ use super::state::rules;
 use quorate_core::locks::{
     Actions, Change, Client, LockId, LockMessage, LockReply, Purpose, Service, Signature,
 };
-use quorate_core::raft::{Command, Entry, Envelope, Hints, Message, RaftRole, Replica, Term};
+use quorate_core::raft::{Command, Entry, Envelope, Message, Observations, RaftRole, Replica, Term};
 use quorate_core::{GroupId, Instant, NodeId, RaftId, WallTime, WitnessCall};
 
 /// Time in ticks of the search.
@@ -195,13 +195,13 @@ impl Process {
         let mut effects = Effects::default();
         match (action, target) {
             (Action::Read(_), Target::Message(Frame::Raft(envelope))) => {
-                // The most permissive hints: each replica with an empty log votes for every bootstrap candidate,
+                // The most permissive observations: each replica with an empty log votes for every bootstrap candidate,
                 // and contact with a leader is no reason to refuse a vote.
-                let hints = Hints {
+                let observed = Observations {
                     fresh: true,
                     leader_contact: false,
                 };
-                self.locks.receive(clock, envelope, hints, &mut actions);
+                self.locks.receive(clock, envelope, observed, &mut actions);
             }
             (Action::Read(_), Target::Message(Frame::Lock(envelope))) => {
                 self.route(now, envelope.clone(), &mut actions, &mut effects)

@@ -6,7 +6,7 @@ use super::super::view::view;
 use super::*;
 use crate::base::Duration;
 use crate::locks::Actions;
-use crate::raft::Hints;
+use crate::raft::Observations;
 
 fn announcement_of(sender: &Tested, now: Instant) -> Announcement {
     let view = view!(sender.state, now, &sender.config);
@@ -18,7 +18,7 @@ fn announcement_of(sender: &Tested, now: Instant) -> Announcement {
 
 /// Adds a replica to the group of this leader.
 fn join(leader: &mut Tested, learner: &mut Tested) {
-    let hints = Hints {
+    let observed = Observations {
         fresh: true,
         leader_contact: false,
     };
@@ -33,7 +33,7 @@ fn join(leader: &mut Tested, learner: &mut Tested) {
         } else {
             &mut *leader
         };
-        to.state.locks.receive(NOW, &envelope, hints, &mut out);
+        to.state.locks.receive(NOW, &envelope, observed, &mut out);
     }
     assert_eq!(learner.raft().group(), leader.raft().group());
 }

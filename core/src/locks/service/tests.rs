@@ -7,7 +7,7 @@ use alloc::{format, vec};
 use bytes::Bytes;
 
 const NOW: Instant = Instant::from_millis(1000);
-const HINTS: Hints = Hints {
+const OBSERVED: Observations = Observations {
     fresh: true,
     leader_contact: false,
 };
@@ -101,8 +101,8 @@ fn teach(leader: &mut Service, learner: &mut Service, change: impl Fn(&mut Messa
     while let Some(mut envelope) = in_flight.pop_front() {
         change(&mut envelope.message);
         let mut actions = Actions::default();
-        leader.receive(NOW, &envelope, HINTS, &mut actions);
-        learner.receive(NOW, &envelope, HINTS, &mut actions);
+        leader.receive(NOW, &envelope, OBSERVED, &mut actions);
+        learner.receive(NOW, &envelope, OBSERVED, &mut actions);
         in_flight.extend(actions.sends);
     }
 }

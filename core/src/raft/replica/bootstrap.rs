@@ -1,6 +1,6 @@
 //! The beginning of a group (docs/safety.md): votes of replicas with empty logs, and the first entry of the new log.
 
-use super::{GroupState, Hints, Leadership, RaftRole, Replica};
+use super::{GroupState, Leadership, Observations, RaftRole, Replica};
 use crate::base::{GroupId, Instant, RaftId};
 use crate::raft::entry::{Bootstrap, Command, Entry, MAX_TOKEN_BASE, Term};
 use crate::raft::message::{Envelope, Message};
@@ -89,10 +89,10 @@ impl Replica {
         &mut self,
         group: GroupId,
         from: RaftId,
-        hints: Hints,
+        observed: Observations,
         out: &mut Vec<Envelope>,
     ) {
-        if !self.eligible || self.state.is_some() || !hints.fresh || group.creator != from {
+        if !self.eligible || self.state.is_some() || !observed.fresh || group.creator != from {
             return;
         }
         let floor = self.floor();

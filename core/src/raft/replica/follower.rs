@@ -2,7 +2,7 @@
 
 use super::bootstrap::empty_log_reply;
 use super::incoming::{add_piece, take_complete};
-use super::{GroupState, Hints, Leadership, RaftRole, Replica};
+use super::{GroupState, Leadership, Observations, RaftRole, Replica};
 use crate::base::{Instant, RaftId};
 use crate::raft::decisions::Decisions;
 use crate::raft::entry::{Bootstrap, Command, Entry, Index, Position, Term};
@@ -294,12 +294,12 @@ impl Replica {
         from: RaftId,
         term: Term,
         last: Position,
-        hints: Hints,
+        observed: Observations,
         out: &mut Vec<Envelope>,
     ) {
         let Some(state) = &self.state else { return };
         let leads = matches!(state.role, RaftRole::Leader(_));
-        let granted = term > state.term && last >= state.log.last() && !hints.leader_contact && !leads;
+        let granted = term > state.term && last >= state.log.last() && !observed.leader_contact && !leads;
         let message = Message::PreVoteReply {
             term: if granted { term } else { state.term },
             granted,

@@ -29,7 +29,7 @@ impl Counter {
         &mut self,
         now: Instant,
         envelope: &Envelope,
-        hints: Hints,
+        observed: Observations,
         out: &mut Vec<Envelope>,
     ) {
         let restore = |bootstrap: &Bootstrap, data: &[u8]| {
@@ -39,7 +39,7 @@ impl Counter {
             (self.group, self.value) = (Some(bootstrap.group), value);
             true
         };
-        self.raft.receive(now, envelope, hints, restore, out);
+        self.raft.receive(now, envelope, observed, restore, out);
         self.apply();
     }
 

@@ -2,7 +2,7 @@
 
 use super::super::*;
 use super::counter::Counter;
-use super::units::{HINTS, NOW, raft_id, replica};
+use super::units::{NOW, OBSERVED, raft_id, replica};
 use crate::raft::seats::SeatChange;
 use alloc::collections::VecDeque;
 use core::cell::Cell;
@@ -40,7 +40,7 @@ fn deliver_all(replicas: &mut [Counter], out: &mut Vec<Envelope>) {
             return;
         };
         if let Some(to) = replicas.iter_mut().find(|replica| replica.id() == envelope.to) {
-            to.receive(NOW, &envelope, HINTS, out);
+            to.receive(NOW, &envelope, OBSERVED, out);
         }
     }
 }
@@ -89,7 +89,7 @@ fn stays_in_bounds(start: u8, script: Vec<(Envelope, u8)>) -> bool {
         }
         let before = replica.clone();
         let mut out = Vec::new();
-        replica.receive(NOW, &envelope, HINTS, &mut out);
+        replica.receive(NOW, &envelope, OBSERVED, &mut out);
         EFFECTIVE.set(EFFECTIVE.get() + usize::from(replica != before || !out.is_empty()));
         decide(&mut replica, choice, &mut out);
         replica.flush(&mut out);
@@ -146,7 +146,7 @@ quickcheck! {
             },
         };
         let mut out = Vec::new();
-        learner.receive(NOW, &envelope, HINTS, &mut out);
+        learner.receive(NOW, &envelope, OBSERVED, &mut out);
         learner.campaign(&mut out);
         learner.heartbeat(&mut out);
         learner.decisions().is_none_or(|decisions| {

@@ -2,7 +2,7 @@
 
 use super::super::*;
 use super::counter::Counter;
-use super::units::{HINTS, NOW, raft_id, replica};
+use super::units::{NOW, OBSERVED, raft_id, replica};
 use crate::raft::seats::SeatChange;
 
 /// Delivers a message in the group that replica 1 created. Returns the messages that it causes.
@@ -15,7 +15,7 @@ fn deliver(to: &mut Counter, from: u8, message: Message) -> Vec<Envelope> {
         message,
     };
     let mut out = Vec::new();
-    to.receive(NOW, &envelope, HINTS, &mut out);
+    to.receive(NOW, &envelope, OBSERVED, &mut out);
     out
 }
 

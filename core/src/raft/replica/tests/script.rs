@@ -56,7 +56,7 @@ const MAX_DELIVERIES: usize = 1000;
 
 struct Process {
     replica: Counter,
-    hints: Hints,
+    observed: Observations,
 }
 
 pub(super) struct World {
@@ -321,7 +321,7 @@ impl World {
     fn start(&mut self, name: char, eligible: bool) {
         let process = Process {
             replica: Counter::new(Replica::new(self.rules, node(name), eligible)),
-            hints: Hints {
+            observed: Observations {
                 fresh: true,
                 leader_contact: false,
             },
@@ -337,13 +337,13 @@ impl World {
         &mut self,
         name: char,
         depth: usize,
-        f: impl FnOnce(&mut Counter, Instant, Hints, &mut Vec<Envelope>) -> T,
+        f: impl FnOnce(&mut Counter, Instant, Observations, &mut Vec<Envelope>) -> T,
     ) -> T {
         let now = self.now;
         let process = self.process(name);
         let before = state(&process.replica);
         let mut output = Vec::new();
-        let result = f(&mut process.replica, now, process.hints, &mut output);
+        let result = f(&mut process.replica, now, process.observed, &mut output);
         process.replica.flush(&mut output);
         let after = state(&process.replica);
         let changes: Vec<String> = before
@@ -414,8 +414,8 @@ impl World {
         }
         if alive {
             let depth = if self.quiet { 1 } else { 2 };
-            self.with_replica(to, depth, |replica, now, hints, out| {
-                replica.receive(now, envelope, hints, out)
+            self.with_replica(to, depth, |replica, now, observed, out| {
+                replica.receive(now, envelope, observed, out)
             });
         }
     }
@@ -462,10 +462,10 @@ impl World {
             "tick" => self.now += Duration::from_millis(numbers[0]),
             "floor" => self.process(names[0]).replica.raise_floor(numbers[0]),
             "used" => self.process(names[0]).replica.set_used(),
-            "busy" => self.process(names[0]).hints.fresh = false,
-            "fresh" => self.process(names[0]).hints.fresh = true,
-            "heard" => self.process(names[0]).hints.leader_contact = true,
-            "unheard" => self.process(names[0]).hints.leader_contact = false,
+            "busy" => self.process(names[0]).observed.fresh = false,
+            "fresh" => self.process(names[0]).observed.fresh = true,
+            "heard" => self.process(names[0]).observed.leader_contact = true,
+            "unheard" => self.process(names[0]).observed.leader_contact = false,
             "cut" => self.cut.extend(names),
             "heal" => self.cut.clear(),
             "settle" => {

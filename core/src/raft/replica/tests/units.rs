@@ -6,7 +6,7 @@ use crate::base::Duration;
 use crate::raft::log::Snapshot;
 use bytes::Bytes;
 
-pub(super) const HINTS: Hints = Hints {
+pub(super) const OBSERVED: Observations = Observations {
     fresh: true,
     leader_contact: false,
 };
@@ -113,9 +113,9 @@ fn exchange(a: &mut Counter, b: &mut Counter, out: Vec<Envelope>) {
     while let Some(envelope) = in_flight.pop_front() {
         let mut out = Vec::new();
         if envelope.to == a.id() {
-            a.receive(NOW, &envelope, HINTS, &mut out);
+            a.receive(NOW, &envelope, OBSERVED, &mut out);
         } else if envelope.to == b.id() {
-            b.receive(NOW, &envelope, HINTS, &mut out);
+            b.receive(NOW, &envelope, OBSERVED, &mut out);
         }
         a.flush(&mut out);
         b.flush(&mut out);
@@ -140,9 +140,9 @@ fn reordered_messages_cause_little_extra_traffic() {
         let envelope = in_flight.swap_remove((random >> 33) as usize % in_flight.len());
         let mut out = Vec::new();
         if envelope.to == leader.id() {
-            leader.receive(NOW, &envelope, HINTS, &mut out);
+            leader.receive(NOW, &envelope, OBSERVED, &mut out);
         } else {
-            learner.receive(NOW, &envelope, HINTS, &mut out);
+            learner.receive(NOW, &envelope, OBSERVED, &mut out);
         }
         leader.flush(&mut out);
         in_flight.extend(out);
@@ -178,13 +178,13 @@ fn late_replies_cause_little_extra_traffic() {
         leader.flush(&mut out);
         while delayed.front().is_some_and(|&(at, _)| at <= step) {
             let (_, reply) = delayed.pop_front().unwrap();
-            leader.receive(NOW, &reply, HINTS, &mut out);
+            leader.receive(NOW, &reply, OBSERVED, &mut out);
         }
         for envelope in out {
             messages += 1;
             pieces += usize::from(matches!(envelope.message, Message::Snapshot { .. }));
             let mut replies = Vec::new();
-            learner.receive(NOW, &envelope, HINTS, &mut replies);
+            learner.receive(NOW, &envelope, OBSERVED, &mut replies);
             delayed.extend(replies.into_iter().map(|reply| (step + DELAY, reply)));
         }
         assert!(messages <= 3 * (step + 100), "{messages} messages by step {step}");
@@ -210,7 +210,7 @@ fn pieces(leader: &mut Counter, learner: RaftId) -> Vec<Envelope> {
         message: bootstrap::empty_log_reply(term),
         ..probe
     };
-    leader.receive(NOW, &reply, HINTS, &mut out);
+    leader.receive(NOW, &reply, OBSERVED, &mut out);
     assert!(out.len() > 1);
     out
 }
@@ -310,7 +310,7 @@ fn reply_is_ignored_when_beyond_snapshot_end() {
             },
             ..sent[0]
         };
-        leader.receive(NOW, &reply, HINTS, &mut out);
+        leader.receive(NOW, &reply, OBSERVED, &mut out);
         assert_eq!(out, []);
         leader.resend_snapshots();
         leader.resend_snapshots();
@@ -328,7 +328,7 @@ fn snapshot_pieces_of_two_groups_are_not_combined() {
     assert!(first.len() == 5 && second.len() == 5);
     let mut out = Vec::new();
     for envelope in first[..3].iter().chain([&second[3], &first[4]]) {
-        learner.receive(NOW, envelope, HINTS, &mut out);
+        learner.receive(NOW, envelope, OBSERVED, &mut out);
     }
     assert_eq!(learner.group(), None);
     // The learner now reports fewer bytes than before, so the leader sends the missing ones again.
@@ -350,9 +350,9 @@ fn transfer_restarts_when_learner_dropped_its_pieces() {
     let mut learner = replica(3, 1);
     let (first, second) = (pieces(&mut one, raft_id(3)), pieces(&mut other, raft_id(3)));
     let mut out = Vec::new();
-    learner.receive(NOW, &first[0], HINTS, &mut out);
-    one.receive(NOW, &out[0], HINTS, &mut Vec::new());
-    learner.receive(NOW, &second[0], HINTS, &mut out);
+    learner.receive(NOW, &first[0], OBSERVED, &mut out);
+    one.receive(NOW, &out[0], OBSERVED, &mut Vec::new());
+    learner.receive(NOW, &second[0], OBSERVED, &mut out);
     for _ in 0..2 {
         let mut out = Vec::new();
         one.resend_snapshots();
@@ -391,7 +391,7 @@ fn bootstrap_is_refused_when_it_names_another_group() {
                 round: 1,
             },
         };
-        replica.receive(NOW, &envelope, HINTS, &mut Vec::new());
+        replica.receive(NOW, &envelope, OBSERVED, &mut Vec::new());
         replica.group()
     };
     assert_eq!(receive(group(1)), Some(group(1)));
