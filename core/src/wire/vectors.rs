@@ -8,6 +8,8 @@ use alloc::vec::Vec;
 use core::fmt::Write as _;
 
 const DOCUMENT: &str = include_str!("../../../docs/wire.md");
+/// For each version: its vectors, and a record of its witness.
+const RELEASED: [&str; 1] = [include_str!("released/0.1.md")];
 /// The first parts of the names of the vectors. Each family has one test that checks all of its vectors.
 const FAMILIES: [&str; 9] = [
     "kdf",
@@ -23,9 +25,9 @@ const FAMILIES: [&str; 9] = [
 
 /// Reads all vectors from the blocks that begin with `# vectors`. A line is `name = hex`, or begins with a space and
 /// continues the previous line.
-fn document() -> BTreeMap<&'static str, Vec<u8>> {
+fn parse(text: &str) -> BTreeMap<&str, Vec<u8>> {
     let mut all = BTreeMap::new();
-    for block in DOCUMENT.split("```text\n# vectors\n").skip(1) {
+    for block in text.split("```text\n# vectors\n").skip(1) {
         let block = block.split("```").next().unwrap();
         let mut name = "";
         for line in block.lines() {
@@ -52,7 +54,7 @@ fn document() -> BTreeMap<&'static str, Vec<u8>> {
 /// Checks that the document has exactly these vectors of a family.
 pub(crate) fn check(family: &str, computed: &[(&str, Vec<u8>)]) {
     assert!(FAMILIES.contains(&family));
-    let mut documented = document();
+    let mut documented = parse(DOCUMENT);
     documented.retain(|name, _| name.split('.').next() == Some(family));
     let computed: BTreeMap<_, _> = computed.iter().cloned().collect();
     if computed != documented {
@@ -65,7 +67,7 @@ pub(crate) fn check(family: &str, computed: &[(&str, Vec<u8>)]) {
 
 /// Returns one vector of the document.
 pub(crate) fn vector(name: &str) -> Vec<u8> {
-    document()
+    parse(DOCUMENT)
         .remove(name)
         .unwrap_or_else(|| panic!("{name} is not in docs/wire.md"))
 }
@@ -88,9 +90,31 @@ fn show(vectors: &BTreeMap<&str, Vec<u8>>) -> String {
 
 #[test]
 fn documented_vectors_have_known_family() {
-    let names: Vec<_> = document().into_keys().collect();
+    let names: Vec<_> = parse(DOCUMENT).into_keys().collect();
     assert!(!names.is_empty());
     for name in names {
         assert!(FAMILIES.contains(&name.split('.').next().unwrap()), "{name}");
+    }
+}
+
+/// The tests of the families prove that the code writes and reads the vectors of the document.
+#[test]
+fn vectors_of_released_versions_are_still_documented() {
+    let documented = parse(DOCUMENT);
+    for (name, bytes) in RELEASED.into_iter().flat_map(parse) {
+        let is_kept = documented.values().any(|vector| *vector == bytes);
+        assert!(
+            is_kept,
+            "nodes of an earlier version send {name}: keep it, and add a new vector"
+        );
+    }
+}
+
+#[test]
+fn witness_records_of_released_versions_are_read_and_extended_only_at_their_end() {
+    for version in RELEASED {
+        let text = version.lines().find(|line| line.starts_with("quorate/")).unwrap();
+        let record = crate::locks::WitnessRecord::parse(text).unwrap();
+        assert!(alloc::format!("{record} ").starts_with(&alloc::format!("{text} ")));
     }
 }

@@ -65,6 +65,9 @@ struct Args {
     /// The `quorate` command for the agents. Default: built with cargo.
     #[arg(long, value_name = "FILE")]
     quorate: Option<PathBuf>,
+    /// Another version of the command. An agent changes between the two at each restart of its host.
+    #[arg(long, value_name = "FILE")]
+    other_quorate: Option<PathBuf>,
     /// Folder for the page, the history, the database and the logs. Those of an earlier run are replaced.
     #[arg(long, value_name = "FOLDER", default_value = "target/chaos")]
     output: PathBuf,

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 const KEY_FILE: &str = "/run/key";
 /// Copies of the programs, so that a build during the run changes nothing.
-const AGENT: &str = "/run/quorate";
+const AGENTS: [&str; 2] = ["/run/quorate", "/run/other-quorate"];
 const REPLICA: &str = "/run/chaos";
 const POLL: Duration = Duration::from_millis(20);
 
@@ -47,6 +47,8 @@ pub(super) struct Hosts<'a> {
     history: History,
     logs: Vec<File>,
     addresses: BTreeMap<usize, Ipv4Addr>,
+    /// Number of agents that each host has started so far.
+    starts: [usize; HOSTS],
     processes: BTreeMap<usize, Process>,
     /// For each process so far, the thread that adds its records to the history.
     reporters: Vec<JoinHandle<()>>,
@@ -57,7 +59,10 @@ impl<'a> Hosts<'a> {
     pub(super) fn new(args: &'a Args, history: History) -> anyhow::Result<Self> {
         write(KEY_FILE.as_ref(), quorate::Key::generate()?.to_text())?;
         let agent = args.quorate.as_ref().context("--quorate is missing")?;
-        fs::copy(agent, AGENT).with_context(|| format!("--quorate {}", agent.display()))?;
+        let other = args.other_quorate.as_ref().unwrap_or(agent);
+        for (command, copy) in [agent, other].into_iter().zip(AGENTS) {
+            fs::copy(command, copy).with_context(|| format!("cannot copy {}", command.display()))?;
+        }
         fs::copy("/proc/self/exe", REPLICA).context("cannot copy this program")?;
         let log = |host| {
             let path = log_path(args, host);
@@ -73,6 +78,7 @@ impl<'a> Hosts<'a> {
             history,
             logs: (0..HOSTS).map(log).collect::<Result<_, _>>()?,
             addresses: BTreeMap::new(),
+            starts: [0; HOSTS],
             processes: BTreeMap::new(),
             reporters: Vec::new(),
             has_failed: false,
@@ -95,8 +101,11 @@ impl<'a> Hosts<'a> {
         let socket = format!("/run/agent-{process}.sock");
         let mut command = self.command(host, ip)?;
         if has_agent(host) {
+            let agent = AGENTS[self.starts[host] % 2];
+            self.starts[host] += 1;
+            writeln!(self.logs[host], "== runs {agent}")?;
             command
-                .args([AGENT, "agent", "--voter", "--socket", &socket])
+                .args([agent, "agent", "--voter", "--socket", &socket])
                 .stdout(Stdio::null());
         } else {
             command.args([
@@ -166,7 +175,12 @@ impl<'a> Hosts<'a> {
             command
                 .env("QUORATE_NAME", format!("extra-{number}"))
                 .env("QUORATE_BIND", format!("{ip}:0"))
-                .args([AGENT, "agent", "--socket", &format!("/run/extra-{number}.sock")]);
+                .args([
+                    AGENTS[number % 2],
+                    "agent",
+                    "--socket",
+                    &format!("/run/extra-{number}.sock"),
+                ]);
             self.extras.push((host, command.stdout(Stdio::null()).spawn()?));
         }
         Ok(())
