@@ -61,8 +61,15 @@ impl Announcer {
         } else {
             announcement.group() == Some(sighting.group)
         };
-        if is_first_hand {
-            self.first_hand.learn(cx.now, cx.config, sighting, age);
+        if !is_first_hand {
+            return;
+        }
+        let leader = |known: &Sightings| known.get(sighting.group).map(|known| known.leader);
+        let before = leader(&self.first_hand);
+        self.first_hand.learn(cx.now, cx.config, sighting, age);
+        // A new leader reaches only the nodes that have a session with it. The others wait for this news.
+        if Some(sighting.group) == ours && before.is_some() && before != leader(&self.first_hand) {
+            self.announce_news(cx.now);
         }
     }
 
