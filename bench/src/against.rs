@@ -2,6 +2,7 @@
 //!
 //! A [`deployment`] is one running system: its [`servers`], and the processes of its [`clients`].
 
+mod agent;
 mod clients;
 mod deployment;
 mod etcd;
@@ -34,6 +35,7 @@ const MAX_WARM_UP_MILLIS: u64 = 1_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Product {
+    Agent,
     Etcd,
     Redis,
     Zookeeper,
@@ -42,6 +44,7 @@ pub(crate) enum Product {
 impl Product {
     const fn systems(self) -> &'static [System] {
         match self {
+            Self::Agent => &[System::Agent],
             Self::Etcd => &[System::Etcd],
             Self::Redis => &[System::Redlock, System::Redis],
             Self::Zookeeper => &[System::Zookeeper],
@@ -54,6 +57,9 @@ impl Product {
 #[serde(rename_all = "snake_case")]
 enum System {
     Quorate,
+    /// quorate with clients that drop their guards, and so do not wait for the confirmation of a release.
+    DroppedGuard,
+    Agent,
     Etcd,
     Redlock,
     Redis,
@@ -64,6 +70,8 @@ impl System {
     const fn name(self) -> &'static str {
         match self {
             Self::Quorate => "quorate",
+            Self::DroppedGuard => "quorate, dropped guard",
+            Self::Agent => "quorate agent",
             Self::Etcd => "etcd",
             Self::Redlock => "Redlock",
             Self::Redis => "one Redis",
@@ -71,8 +79,9 @@ impl System {
         }
     }
 
-    const fn has_leader(self) -> bool {
-        !matches!(self, Self::Redlock | Self::Redis)
+    /// Returns whether the system has a failover of its own.
+    const fn has_failover(self) -> bool {
+        matches!(self, Self::Quorate | Self::Etcd | Self::Zookeeper)
     }
 }
 
@@ -81,7 +90,10 @@ pub(crate) fn run(args: &Locks) -> anyhow::Result<()> {
     let sandbox = Sandbox::create(args.nodes)?;
     let setup = Setup::new("against", args.runtime.name(), args.nodes.into(), args.seconds);
     let mut results = Results::new(setup, sandbox.in_memory, args.json);
-    let mut deployments = vec![Deployment::quorate(args)?];
+    let mut deployments = vec![
+        Deployment::quorate(args, System::Quorate)?,
+        Deployment::quorate(args, System::DroppedGuard)?,
+    ];
     for &product in Product::value_variants()
         .iter()
         .filter(|product| args.against.contains(product))
@@ -193,7 +205,7 @@ fn measure_failovers(
     let mut times = vec![Vec::new(); deployments.len()];
     for repeat in 0..args.repeats {
         for (deployment, times) in deployments.iter_mut().zip(&mut times) {
-            if deployment.system.has_leader() {
+            if deployment.system.has_failover() {
                 times.push(deployment.kill_leader(repeat).context(deployment.system.name())?);
             }
         }

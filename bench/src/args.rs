@@ -29,7 +29,7 @@ pub(crate) enum Command {
     Idle(Idle),
     /// Measure the load, a join and a failure in a cluster of 5 voters and many observers.
     Members(Members),
-    /// Measure requests over links with a limited rate, a delay and losses.
+    /// Measure messages over links with a limited rate, a delay and losses.
     Links(Links),
     /// Run one process of a benchmark, which takes orders on standard input.
     #[command(hide = true)]

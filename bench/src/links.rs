@@ -1,4 +1,4 @@
-//! `quorate-bench links`: requests over real sockets, through a relay that limits the rate, delays and loses datagrams.
+//! `quorate-bench links`: messages over real sockets, through a relay that limits the rate, delays and loses datagrams.
 //!
 //! The relay does the work of netem, but needs neither Linux nor privileges.
 
@@ -16,7 +16,7 @@ use std::sync::{OnceLock, mpsc};
 use std::time::Instant;
 use std::{io, thread};
 
-const REQUEST_BYTES: usize = 16 << 10;
+const MESSAGE_BYTES: usize = 16 << 10;
 
 /// The limits of a link, in each direction.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
@@ -35,7 +35,7 @@ const LINKS: [(u64, u64, u64, u32); 4] = [(50, 80, 40, 0), (50, 80, 40, 1), (10,
 pub(crate) struct Link {
     #[serde(flatten)]
     pub(crate) limits: Limits,
-    /// Payload of answered requests, relative to the rate.
+    /// Payload of delivered messages, relative to the rate.
     pub(crate) used_percent: f64,
     /// Retransmitted fragments, relative to all datagrams of the caller.
     pub(crate) retransmitted_percent: f64,
@@ -69,7 +69,7 @@ pub(crate) fn run(args: &args::Links) -> anyhow::Result<()> {
     reporter.finish()
 }
 
-/// Starts a second node that knows only the relay, and lets it send requests to the first.
+/// Starts a second node that knows only the relay, and lets it send messages to the first.
 fn measure(peers: &mut Peers, relay: SocketAddr, limits: Limits, seconds: u32) -> anyhow::Result<Link> {
     let mut start = peers.start_order();
     if let Order::Start { seeds, .. } = &mut start {
@@ -79,18 +79,18 @@ fn measure(peers: &mut Peers, relay: SocketAddr, limits: Limits, seconds: u32) -
     peers.peers.push(caller);
     peers.await_members()?;
     let load = Load {
-        size: REQUEST_BYTES,
-        // Enough to fill the link, and few enough for the queue of replies and for the timeout of a request.
-        in_flight: (limits.mbit_per_second as usize * 4).min(48),
+        size: MESSAGE_BYTES,
+        // As many as in the simulator's benchmark, unless they would wait longer than the timeout of a message.
+        in_flight: (limits.mbit_per_second as usize * 4).min(100),
         millis: u64::from(seconds) * 1000,
     };
     let (to, caller) = (peers.peers[0].id.clone(), &mut peers.peers[1].child);
     let slice = caller.slice(
-        &Order::Request { to, load },
+        &Order::Send { to, load },
         ORDER_TIMEOUT + Duration::from_millis(load.millis),
     )?;
     let usage = caller.usage()?;
-    let mbit = slice.per_second * REQUEST_BYTES as f64 * 8e-6;
+    let mbit = slice.per_second * MESSAGE_BYTES as f64 * 8e-6;
     Ok(Link {
         limits,
         used_percent: round(100.0 * mbit / limits.mbit_per_second as f64, 0),

@@ -111,6 +111,15 @@ impl Tally {
     }
 }
 
+/// One operation of a task.
+#[derive(Clone)]
+pub(crate) enum Exchange {
+    Request,
+    TopicRequest(Topic<Bytes, Bytes>),
+    /// A message without a reply. Its answer is the acknowledgement.
+    Message,
+}
+
 /// Sends requests to one member from `in_flight` tasks. Each task waits for the answer before it sends
 /// the next request.
 pub(crate) async fn requests(
@@ -118,7 +127,7 @@ pub(crate) async fn requests(
     cluster: &Cluster,
     to: NodeId,
     load: Load,
-    topic: Option<Topic<Bytes, Bytes>>,
+    exchange: Exchange,
 ) -> anyhow::Result<Slice> {
     let window = Window::start(load.millis);
     let payload = Bytes::from(vec![0x5a; load.size]);
@@ -126,7 +135,7 @@ pub(crate) async fn requests(
         .map(|_| {
             runtime.spawn(request_loop(
                 cluster.clone(),
-                topic.clone(),
+                exchange.clone(),
                 to,
                 payload.clone(),
                 window,
@@ -142,7 +151,7 @@ pub(crate) async fn requests(
 
 async fn request_loop(
     cluster: Cluster,
-    topic: Option<Topic<Bytes, Bytes>>,
+    exchange: Exchange,
     to: NodeId,
     payload: Bytes,
     window: Window,
@@ -150,12 +159,19 @@ async fn request_loop(
     let mut tally = Tally::new(window);
     let mut began = Instant::now();
     while !tally.is_complete(began) {
-        let reply = match &topic {
-            Some(topic) => topic.request(to, &payload).await,
-            None => (cluster.request(to, payload.clone(), REQUEST_TIMEOUT).await).map_err(TopicError::Send),
+        let reply = match &exchange {
+            Exchange::Request => {
+                let reply = cluster.request(to, payload.clone(), REQUEST_TIMEOUT).await;
+                reply.map(drop).map_err(TopicError::Send)
+            }
+            Exchange::TopicRequest(topic) => topic.request(to, &payload).await.map(drop),
+            Exchange::Message => cluster
+                .send_to(to, payload.clone())
+                .await
+                .map_err(TopicError::Send),
         };
         match reply {
-            Ok(_) => tally.record(began, Instant::now()),
+            Ok(()) => tally.record(began, Instant::now()),
             Err(error) => {
                 tally.errors += 1;
                 // These errors are returned at once. Further attempts would be a busy loop.

@@ -31,6 +31,8 @@ pub(crate) enum Order {
     Request { to: String, load: Load },
     /// Send requests to a member through a topic. Answered by `Slice`.
     TopicRequest { to: String, load: Load },
+    /// Send messages to a member. Answered by `Slice`.
+    Send { to: String, load: Load },
     /// Send messages to all members. Answered by `Broadcasts`.
     Broadcast {
         size: usize,

@@ -2,6 +2,7 @@
 //! A thread can do the same with channels.
 
 use crate::args;
+use crate::load::Exchange;
 use crate::output::json_line;
 use crate::protocol::{Order, Report, Usage, parse_id};
 use crate::runtime::{Loss, Runtime};
@@ -139,11 +140,19 @@ impl Worker {
             }
             Order::Request { to, load } => {
                 let to = parse_id(&to)?;
-                Report::Slice(load::requests(self.runtime, self.cluster()?, to, load, None).await?)
+                Report::Slice(
+                    load::requests(self.runtime, self.cluster()?, to, load, Exchange::Request).await?,
+                )
+            }
+            Order::Send { to, load } => {
+                let to = parse_id(&to)?;
+                Report::Slice(
+                    load::requests(self.runtime, self.cluster()?, to, load, Exchange::Message).await?,
+                )
             }
             Order::TopicRequest { to, load } => {
                 let (to, cluster) = (parse_id(&to)?, self.cluster()?);
-                let topic = Some(cluster.byte_topic(ECHO));
+                let topic = Exchange::TopicRequest(cluster.byte_topic(ECHO));
                 Report::Slice(load::requests(self.runtime, cluster, to, load, topic).await?)
             }
             Order::Broadcast { size, paced, millis } => Report::Broadcasts(

@@ -1,6 +1,6 @@
 //! The client loops that all systems share. They run in the child processes, on tokio.
 
-use super::{etcd, redis, zookeeper};
+use super::{agent, etcd, redis, zookeeper};
 use crate::child::ORDER_TIMEOUT;
 use crate::load::{Tally, Window};
 use crate::protocol::{PairsDone, Report};
@@ -10,6 +10,7 @@ use core::time::Duration;
 use quorate::{Cluster, LockBuilder, LockGuard};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
 use std::time::Instant;
 use tokio::task::JoinSet;
 
@@ -25,7 +26,11 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The servers that the clients of a process use.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) enum Target {
-    Quorate,
+    /// The node in this process. A client that `confirms` waits until the group has confirmed each release.
+    Quorate {
+        confirms: bool,
+    },
+    Agent(PathBuf),
     Etcd(SocketAddr),
     Redis(Vec<SocketAddr>),
     Zookeeper(SocketAddr),
@@ -74,7 +79,12 @@ impl Clients {
 }
 
 enum Lock {
-    Quorate(LockBuilder, Option<LockGuard>),
+    Quorate {
+        lock: LockBuilder,
+        guard: Option<LockGuard>,
+        confirms: bool,
+    },
+    Agent(agent::Lock),
     Etcd(etcd::Lock),
     Redis(redis::Lock),
     Zookeeper(zookeeper::Lock),
@@ -83,10 +93,11 @@ enum Lock {
 impl Lock {
     async fn acquire(&mut self) -> anyhow::Result<()> {
         match self {
-            Self::Quorate(lock, guard) => {
+            Self::Quorate { lock, guard, .. } => {
                 *guard = Some(lock.clone().acquire().await?);
                 Ok(())
             }
+            Self::Agent(lock) => lock.acquire().await,
             Self::Etcd(lock) => lock.acquire().await,
             Self::Redis(lock) => lock.acquire().await,
             Self::Zookeeper(lock) => lock.acquire().await,
@@ -96,11 +107,15 @@ impl Lock {
     /// Releases the lock. Fails if it was not held.
     async fn release(&mut self) -> anyhow::Result<()> {
         match self {
-            Self::Quorate(_, guard) => {
-                // Dropping the guard releases the lock, and does not wait for the confirmation.
-                guard.take().context("the lock was not held")?.check()?;
+            Self::Quorate { guard, confirms, .. } => {
+                let guard = guard.take().context("the lock was not held")?;
+                guard.check()?;
+                if *confirms {
+                    guard.release().await?;
+                }
                 Ok(())
             }
+            Self::Agent(lock) => lock.release().await,
             Self::Etcd(lock) => lock.release().await,
             Self::Redis(lock) => lock.release().await,
             Self::Zookeeper(lock) => lock.release().await,
@@ -111,12 +126,20 @@ impl Lock {
 /// Returns one client per key. They share their connections, as the clients of quorate share a node.
 async fn connect(target: Target, cluster: Option<&Cluster>, keys: &[String]) -> anyhow::Result<Vec<Lock>> {
     Ok(match target {
-        Target::Quorate => {
+        Target::Quorate { confirms } => {
             let cluster = cluster.context("no node was started")?;
             keys.iter()
-                .map(|key| Lock::Quorate(cluster.lock(key.as_str()), None))
+                .map(|key| Lock::Quorate {
+                    lock: cluster.lock(key.as_str()),
+                    guard: None,
+                    confirms,
+                })
                 .collect()
         }
+        Target::Agent(socket) => keys
+            .iter()
+            .map(|key| Lock::Agent(agent::Lock::new(&socket, key)))
+            .collect(),
         Target::Etcd(addr) => etcd::locks(addr, keys)
             .await?
             .into_iter()

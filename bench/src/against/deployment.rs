@@ -32,9 +32,9 @@ enum Processes<'a> {
 }
 
 impl<'a> Deployment<'a> {
-    pub(super) fn quorate(args: &Locks) -> anyhow::Result<Self> {
+    pub(super) fn quorate(args: &Locks, system: System) -> anyhow::Result<Self> {
         Ok(Self {
-            system: System::Quorate,
+            system,
             version: env!("CARGO_PKG_VERSION").into(),
             retries: 0,
             nodes: args.nodes.into(),
@@ -173,7 +173,9 @@ impl<'a> Deployment<'a> {
 
     fn target(&self, node: usize) -> Target {
         match &self.processes {
-            Processes::Quorate(_) => Target::Quorate,
+            Processes::Quorate(_) => Target::Quorate {
+                confirms: self.system == System::Quorate,
+            },
             Processes::Other(_, servers) => servers.target(node),
         }
     }

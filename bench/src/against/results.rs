@@ -208,7 +208,7 @@ impl Results {
         )?;
         writeln!(
             out,
-            "A pair is an acquire and a release. Only quorate's release does not wait for an answer."
+            "A pair is an acquire and a release. Only a dropped guard does not wait for the answer to its release."
         )?;
         if self.versions.contains_key(&System::Redis) {
             writeln!(

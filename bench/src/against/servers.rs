@@ -2,7 +2,7 @@
 
 use super::clients::Target;
 use super::sandbox::Sandbox;
-use super::{Product, etcd, redis, zookeeper};
+use super::{Product, agent, etcd, redis, zookeeper};
 use anyhow::{Context as _, bail};
 use core::net::SocketAddr;
 use core::time::Duration;
@@ -18,6 +18,8 @@ const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Number of lines of a server's log in an error.
 const LOG_LINES: usize = 20;
+/// The file with the shared key of the agents, in the folder of the sandbox.
+const KEY_FILE: &str = "key";
 const DEBIAN_ZOOKEEPER: &str = "/usr/share/java/zookeeper.jar";
 /// Without this library, Debian's ZooKeeper logs no errors.
 const DEBIAN_LOGGER: &str = "/usr/share/java/slf4j-simple.jar";
@@ -25,6 +27,7 @@ const DEBIAN_LOGGER: &str = "/usr/share/java/slf4j-simple.jar";
 /// An installed server.
 #[derive(Clone)]
 pub(super) enum Program {
+    Agent(PathBuf),
     Etcd(PathBuf),
     Redis(PathBuf),
     Zookeeper { java: PathBuf, classes: Vec<PathBuf> },
@@ -34,6 +37,9 @@ impl Program {
     /// Returns the server, or a sentence that says how to install it.
     pub(super) fn find(product: Product) -> Result<Self, String> {
         Ok(match product {
+            Product::Agent => {
+                Self::Agent(in_path("quorate").ok_or("`quorate` is not in PATH: see docs/install.md")?)
+            }
             Product::Etcd => Self::Etcd(executable("etcd", "etcd-server")?),
             Product::Redis => Self::Redis(executable("redis-server", "redis-server")?),
             Product::Zookeeper => Self::Zookeeper {
@@ -44,16 +50,19 @@ impl Program {
     }
 }
 
-fn executable(name: &str, package: &str) -> Result<PathBuf, String> {
+fn in_path(name: &str) -> Option<PathBuf> {
     env::split_paths(&env::var_os("PATH").unwrap_or_default())
         .filter_map(|folder| path::absolute(folder.join(name)).ok())
         .find(|path| {
             path.metadata()
                 .is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
         })
-        .ok_or_else(|| {
-            format!("`{name}` is not in PATH: install it, on Debian with `apt-get install {package}`")
-        })
+}
+
+fn executable(name: &str, package: &str) -> Result<PathBuf, String> {
+    in_path(name).ok_or_else(|| {
+        format!("`{name}` is not in PATH: install it, on Debian with `apt-get install {package}`")
+    })
 }
 
 fn zookeeper_classes() -> Result<Vec<PathBuf>, String> {
@@ -89,6 +98,11 @@ struct Server {
 }
 
 impl Server {
+    /// Returns the socket of an agent.
+    fn socket(&self) -> PathBuf {
+        self.folder.join("agent.sock")
+    }
+
     fn describe(&self) -> String {
         let log = fs::read(self.folder.join("log")).unwrap_or_default();
         let log = String::from_utf8_lossy(&log);
@@ -129,6 +143,9 @@ impl<'a> Servers<'a> {
                 process: None,
             });
         }
+        if matches!(program, Program::Agent(_)) {
+            fs::write(sandbox.folder.join(KEY_FILE), quorate::Key::generate()?.to_text())?;
+        }
         if !cfg!(target_os = "linux") {
             reservations.clear();
         }
@@ -144,10 +161,13 @@ impl<'a> Servers<'a> {
 
     /// Starts a server, with its old data after a crash.
     pub(super) fn spawn(&mut self, index: usize) -> anyhow::Result<()> {
-        let (Program::Etcd(path) | Program::Redis(path) | Program::Zookeeper { java: path, .. }) =
-            &self.program;
+        let (Program::Agent(path)
+        | Program::Etcd(path)
+        | Program::Redis(path)
+        | Program::Zookeeper { java: path, .. }) = &self.program;
         let (server, mut command) = (&self.servers[index], Command::new(path));
         match &self.program {
+            Program::Agent(_) => self.configure_agent(index, &mut command),
             Program::Etcd(_) => self.configure_etcd(index, &mut command),
             Program::Redis(_) => {
                 let port = server.client.port().to_string();
@@ -175,6 +195,27 @@ impl<'a> Servers<'a> {
             .with_context(|| format!("cannot run {}", path.display()))?;
         self.servers[index].process = Some(process);
         Ok(())
+    }
+
+    fn configure_agent(&self, index: usize, command: &mut Command) {
+        let server = &self.servers[index];
+        command
+            .env_clear()
+            .args(["agent", "--voter", "--socket"])
+            .arg(server.socket());
+        command.args([
+            format!("--bind={}", server.peer),
+            format!("--cluster-size={}", self.servers.len()),
+        ]);
+        command.args(
+            self.servers
+                .iter()
+                .map(|server| format!("--seed={}", server.peer)),
+        );
+        // Agents wait for `max_ttl` after their start.
+        command
+            .env("QUORATE_KEY_FILE", self.sandbox.folder.join(KEY_FILE))
+            .env("QUORATE_MAX_TTL", "15s");
     }
 
     fn configure_etcd(&self, index: usize, command: &mut Command) {
@@ -227,6 +268,7 @@ impl<'a> Servers<'a> {
 
     pub(super) fn target(&self, node: usize) -> Target {
         match self.program {
+            Program::Agent(_) => Target::Agent(self.servers[node].socket()),
             Program::Etcd(_) => Target::Etcd(self.servers[node].client),
             Program::Redis(_) => Target::Redis(self.servers.iter().map(|server| server.client).collect()),
             Program::Zookeeper { .. } => Target::Zookeeper(self.servers[node].client),
@@ -258,7 +300,7 @@ impl<'a> Servers<'a> {
     async fn leader(&self) -> anyhow::Result<(usize, String)> {
         let mut leader = None;
         for (index, server) in self.servers.iter().enumerate() {
-            let status = tokio::time::timeout(STATUS_TIMEOUT, self.status(server.client)).await;
+            let status = tokio::time::timeout(STATUS_TIMEOUT, self.status(server)).await;
             match status.unwrap_or_else(|_| bail!("no answer")) {
                 Ok(status) if status.leads => leader = Some((index, status.version)),
                 Ok(_) => {}
@@ -268,8 +310,10 @@ impl<'a> Servers<'a> {
         leader.context("no server leads")
     }
 
-    async fn status(&self, addr: SocketAddr) -> anyhow::Result<Status> {
+    async fn status(&self, server: &Server) -> anyhow::Result<Status> {
+        let addr = server.client;
         match self.program {
+            Program::Agent(_) => agent::status(&server.socket()).await,
             Program::Etcd(_) => etcd::status(addr).await,
             Program::Redis(_) => redis::status(addr).await,
             Program::Zookeeper { .. } => zookeeper::status(addr).await,

@@ -34,15 +34,16 @@ fn missing_systems_are_skipped_with_advice() -> anyhow::Result<()> {
     assert!(output.status.success(), "{output:?}");
     let lines = str::from_utf8(&output.stdout)?.lines().map(serde_json::from_str);
     let lines: Vec<Value> = lines.collect::<Result<_, _>>()?;
-    assert_eq!(lines.len(), 5, "{lines:?}");
+    assert_eq!(lines.len(), 6, "{lines:?}");
     for (line, name) in lines.iter().zip(["etcd", "redis", "zookeeper"]) {
         assert!(line["case"] == "skipped" && line["what"] == name, "{line}");
         assert!(str::from_utf8(&output.stderr)?.contains(&format!("apt-get install {name}")));
     }
-    assert_eq!(lines[3]["system"], "quorate");
-    assert_eq!(lines[3]["checked_holds"], 160);
-    assert_eq!(lines[4]["event"], "summary");
-    assert_eq!(lines[4]["cases"], Value::from(&lines[..4]));
+    for (line, system) in lines[3..].iter().zip(["quorate", "dropped_guard"]) {
+        assert!(line["system"] == system && line["checked_holds"] == 160, "{line}");
+    }
+    assert_eq!(lines[5]["event"], "summary");
+    assert_eq!(lines[5]["cases"], Value::from(&lines[..5]));
     Ok(())
 }
 
