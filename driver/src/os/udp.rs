@@ -367,12 +367,12 @@ mod tests {
     fn empty_datagram_and_closed_port_are_harmless() {
         let (mut a, mut b) = (loopback(), loopback());
         let closed_port = loopback().local_addr();
+        a.socket.send_to(&[], b.local_addr()).unwrap();
         let mut batch = SendBatch::default();
         for _ in 0..3 {
             batch.push(closed_port, b"anybody there?");
             send_all(&mut a, &mut batch);
         }
-        a.socket.send_to(&[], b.local_addr()).unwrap();
         batch.push(b.local_addr(), b"x");
         batch.push(b.local_addr(), b"y");
         send_all(&mut a, &mut batch);
