@@ -218,7 +218,7 @@ impl Participant {
     }
 
     /// Handles a hint that a datagram could not be delivered to a member.
-    pub(crate) fn handle_hint(&mut self, cx: &Context<'_>, id: NodeId) {
+    pub(crate) fn handle_hint(&mut self, cx: &mut Context<'_>, id: NodeId) {
         let view = view!(self, cx);
         let leader = locks::leader_for_calls(view).map(|(_, leader)| leader.node);
         if leader != Some(id) || self.doubt.as_ref().is_some_and(|doubt| doubt.covers(cx.now, id)) {
@@ -235,7 +235,7 @@ impl Participant {
     }
 
     /// Handles a datagram of a peer, before its frames.
-    pub(crate) fn peer_heard(&mut self, cx: &Context<'_>, id: NodeId) {
+    pub(crate) fn peer_heard(&mut self, cx: &mut Context<'_>, id: NodeId) {
         if let Some(doubt) = &mut self.doubt
             && doubt.on_datagram(cx.now, cx.config, id)
         {

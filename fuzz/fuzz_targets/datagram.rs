@@ -7,7 +7,8 @@ use std::net::SocketAddr;
 
 fuzz_target!(|data: &[u8]| {
     let config = quorate_sim::config();
-    let mut node = Node::simulated(config, [1; 32], Instant::ZERO, WallTime::default()).expect("a valid config");
+    let mut node =
+        Node::simulated(config, [1; 32], Instant::ZERO, WallTime::default()).expect("a valid config");
     let from = SocketAddr::from(([10, 0, 0, 9], 5000));
     let mut buf = Vec::new();
     let mut rest = data;
@@ -15,7 +16,11 @@ fuzz_target!(|data: &[u8]| {
         let (datagram, tail) = tail.split_at(tail.len().min(usize::from(len) * 5));
         node.handle_datagram(Instant::from_millis(1), from, &mut datagram.to_vec());
         while let Some(path) = node.poll_transmit(Instant::from_millis(1), &mut buf) {
-            assert!(buf.len() <= datagram.len(), "an answer to {} larger than its cause", path.remote);
+            assert!(
+                buf.len() <= datagram.len(),
+                "an answer to {} larger than its cause",
+                path.remote
+            );
         }
         rest = tail;
     }

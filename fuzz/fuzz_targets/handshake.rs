@@ -6,14 +6,25 @@ use quorate_core::{Instant, Node, WallTime};
 use std::net::SocketAddr;
 
 fuzz_target!(|data: &[u8]| {
-    let addrs = [SocketAddr::from(([10, 0, 0, 1], 5000)), SocketAddr::from(([10, 0, 0, 2], 5000))];
+    let addrs = [
+        SocketAddr::from(([10, 0, 0, 1], 5000)),
+        SocketAddr::from(([10, 0, 0, 2], 5000)),
+    ];
     let mut now = Instant::from_millis(1);
-    let make = |config, seed| Node::simulated(config, [seed; 32], now, WallTime::default()).expect("a valid config");
-    let mut nodes = [make(quorate_sim::config(), 1), make(quorate_sim::config().seed("10.0.0.1:5000"), 2)];
+    let make =
+        |config, seed| Node::simulated(config, [seed; 32], now, WallTime::default()).expect("a valid config");
+    let mut nodes = [
+        make(quorate_sim::config(), 1),
+        make(quorate_sim::config().seed("10.0.0.1:5000"), 2),
+    ];
     let mut held: Vec<(usize, Vec<u8>)> = Vec::new();
     let mut buf = Vec::new();
     for action in data.chunks(3) {
-        let [what, a, b] = [action[0], *action.get(1).unwrap_or(&0), *action.get(2).unwrap_or(&0)];
+        let [what, a, b] = [
+            action[0],
+            *action.get(1).unwrap_or(&0),
+            *action.get(2).unwrap_or(&0),
+        ];
         for i in 0..2 {
             while nodes[i].poll_transmit(now, &mut buf).is_some() {
                 if held.len() < 64 {

@@ -4,7 +4,7 @@
 //!     cargo run --release -p simulated
 //!
 //! ```text
-//! 20 runs: 204 nights have a report, and none has two
+//! 40 runs: 204 nights have a report, and none has two
 //! 3 late calls of former holders were refused
 //! ```
 //!
@@ -114,7 +114,7 @@ fn run(forget: bool) -> Result<Summary, Box<Failure>> {
         .cluster_size(3)
         .max_ttl(Duration::from_secs(2));
     simulate(config)
-        .seeds(0..20)
+        .seeds(0..40)
         .calm(Duration::from_secs(15))
         .run(move |cluster, env| replica(cluster, env, forget))
         .try_finally(check_reports)
