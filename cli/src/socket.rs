@@ -34,7 +34,7 @@ fn in_shared_folder(folder: &Path) -> PathBuf {
 
 /// The socket of an agent. Dropping it removes the file, unless it has to stay.
 ///
-/// A file that stays tells the next agent that a client of this agent, or of an earlier one, may still hold a lock.
+/// A file that stays shows the next agent that a client of this agent, or of an earlier one, may still hold a lock.
 #[derive(Debug)]
 pub(crate) struct Listener {
     pub(crate) path: PathBuf,

@@ -68,6 +68,7 @@ impl Udp {
         let socket = UdpSocket::from(socket);
         let state = UdpSocketState::new(UdpSockRef::from(&socket))?;
         // Not an error: without ICMP errors, a failover only takes longer.
+        #[cfg(any(target_os = "linux", target_os = "android"))]
         let _ = state.enable_transport_errors(UdpSockRef::from(&socket));
         Ok(Self {
             local_addr: socket.local_addr()?,

@@ -1,4 +1,4 @@
-//! ICMP errors, which tell a node that one of its datagrams was not delivered.
+//! ICMP errors, which report to a node that one of its datagrams was not delivered.
 
 use super::Sim;
 use crate::app::App;
