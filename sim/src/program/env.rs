@@ -94,6 +94,7 @@ pub struct Env(Arc<Inner>);
 struct Inner {
     /// `None` outside of all processes.
     process: Option<(NodeIndex, Host)>,
+    is_member: bool,
     attempt: u32,
     clock: HostClock,
     hub: Arc<Hub>,
@@ -117,6 +118,7 @@ struct Timers {
 impl Env {
     pub(crate) fn new(
         process: Option<(NodeIndex, Host)>,
+        is_member: bool,
         attempt: u32,
         clock: HostClock,
         hub: Arc<Hub>,
@@ -124,6 +126,7 @@ impl Env {
     ) -> Self {
         Self(Arc::new(Inner {
             process,
+            is_member,
             attempt,
             clock,
             hub,
@@ -133,6 +136,11 @@ impl Env {
             handles_stop: AtomicBool::new(false),
             stop: Semaphore::new(0),
         }))
+    }
+
+    /// Returns whether the process belongs to the cluster of the run. A stranger, which has other settings, does not.
+    pub(crate) fn is_member(&self) -> bool {
+        self.0.is_member
     }
 
     /// Returns the environment of the current task.

@@ -104,6 +104,7 @@ impl<A: App> Sim<A> {
         let rng = stream(self.seed, Purpose::External as u64);
         Env::new(
             None,
+            false,
             0,
             self.world.program_clock(None),
             Arc::clone(&self.hub),

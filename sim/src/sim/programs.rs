@@ -105,6 +105,7 @@ impl<A: App> Sim<A> {
         let index = self.add_process(params, member, Engine::Driven(Box::new(driver)));
         let env = Env::new(
             Some((index, host)),
+            member,
             attempt,
             clock,
             Arc::clone(&self.hub),

@@ -270,7 +270,11 @@ impl User {
     }
 
     /// Claims that no other task writes under the same lock.
-    fn begin_writing(&self, lease: &Lease) -> Writer {
+    fn begin_writing(&self, lease: &Lease) -> Option<Writer> {
+        // A stranger that finds no member can be a cluster of its own.
+        if !self.env.is_member() {
+            return None;
+        }
         let mut writers = self.program.writers.borrow_mut();
         let is_valid = |lease: &Lease| !lease.remaining().is_zero();
         if self.program.is_exclusive
@@ -283,7 +287,7 @@ impl User {
                 .fail(format!("{lease:?} begins while {other:?} has time left"));
         }
         writers.insert(lease.token(), lease.clone());
-        Writer(Rc::clone(&self.program), lease.token())
+        Some(Writer(Rc::clone(&self.program), lease.token()))
     }
 
     /// Works in steps. The driver must run no step after the end of the lease.
@@ -299,7 +303,7 @@ impl User {
 
     /// Uses a guard in several steps that follow each other closely, and releases it.
     async fn hold(&mut self, guard: LockGuard) {
-        let mut writer = Some(self.begin_writing(&guard));
+        let mut writer = self.begin_writing(&guard);
         for _ in 0..self.random.below(4) {
             let (env, ttl) = (self.env.clone(), self.ttl());
             let time = Duration::from_micros(self.random.scale(100, 1_500_000));
