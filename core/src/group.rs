@@ -13,6 +13,7 @@ mod conflict;
 mod doubt;
 mod duties;
 mod flight;
+mod hints;
 mod leader;
 mod leaving;
 mod locks;
@@ -38,7 +39,7 @@ use crate::crypto::{Rng, Stream};
 use crate::event::{LeaveReason, WitnessCall, WitnessCallId};
 use crate::locks::{Actions, Client, DepartedOwners, LockLimits, Service, is_readable};
 use crate::outbox::{BadFrame, Context};
-use crate::raft::{Envelope, Message, Observations, Replica, Rules, Seats, codec};
+use crate::raft::{Envelope, Message, Observations, Replica, Rules, codec};
 use crate::wire::{Wire as _, kind};
 use alloc::vec::Vec;
 use announce::Announcer;
@@ -217,43 +218,6 @@ impl Participant {
         self.wake_now |= reason.is_final();
     }
 
-    /// Handles a hint that a datagram could not be delivered to a member.
-    pub(crate) fn handle_hint(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        let view = view!(self, cx);
-        let leader = locks::leader_for_calls(view).map(|(_, leader)| leader.node);
-        if leader != Some(id) || self.doubt.as_ref().is_some_and(|doubt| doubt.covers(cx.now, id)) {
-            return;
-        }
-        let announced = self.peers.recent_announcement(cx.now, cx.config, id);
-        let round_trip = match announced.and_then(|announced| announced.round_trip) {
-            Some(round_trip) => round_trip.min(cx.config.tuning.election_timeout),
-            // A seat has to know how long to wait. Other nodes only pass the hint on.
-            None if view.raft.is_seated() => return,
-            None => Duration::ZERO,
-        };
-        self.doubt = Some(Doubt::new(cx.now, id, round_trip));
-    }
-
-    /// Handles a datagram of a peer, before its frames.
-    pub(crate) fn peer_heard(&mut self, cx: &mut Context<'_>, id: NodeId) {
-        if let Some(doubt) = &mut self.doubt
-            && doubt.on_datagram(cx.now, cx.config, id)
-        {
-            self.restart_election_timer(cx);
-        }
-    }
-
-    /// Returns the leader if it has to be probed now, and the other seats, which have to probe it too.
-    pub(crate) fn take_probe(&mut self, now: Instant, config: &Config) -> Option<(NodeId, Vec<NodeId>)> {
-        let leader = core::mem::take(&mut self.has_probe).then_some(self.doubt.as_ref()?.leader())?;
-        let announced = self.peers.voter_announcements(now, config);
-        let mut seats = announced.filter_map(|(_, it)| Some(&it.log.as_ref()?.seats));
-        let has_leader = |seats: &&Seats| seats.iter().any(|seat| seat.node == leader);
-        let seats = self.locks.raft().seats().or_else(|| seats.find(has_leader));
-        let nodes = seats.into_iter().flat_map(Seats::iter).map(|seat| seat.node);
-        Some((leader, nodes.filter(|&node| node != leader).collect()))
-    }
-
     /// Updates the view of the cluster, and the time of the next `handle_timeout`. The node calls this once after each
     /// input, however many frames the input had.
     pub(crate) fn set_view(&mut self, cx: &mut Context<'_>, cluster: ClusterView) {
@@ -356,15 +320,23 @@ impl Participant {
             return cx.stats.drop(DropReason::ImplausibleNumber);
         }
         let is_recent = |at| cx.now - at < cx.config.tuning.election_timeout;
+        let goes_first = self.goes_first(cx, envelope);
+        let is_silent = self.doubt.as_ref().is_some_and(Doubt::is_silent);
         let observed = Observations {
             fresh: envelope.message == Message::BootstrapRequest
                 && matches!(&self.phase, Phase::Searching(search) if search.would_vote_for(view, envelope.from)),
-            leader_contact: self.monitor.leader_contact().is_some_and(is_recent)
-                && !self.doubt.as_ref().is_some_and(Doubt::is_silent),
+            leader_contact: goes_first
+                || (!is_silent && self.monitor.leader_contact().is_some_and(is_recent)),
         };
         let term_before = view.raft.term();
         let mut actions = Actions::default();
         self.locks.receive(cx.now, envelope, observed, &mut actions);
+        if goes_first {
+            self.election_at = cx.now;
+        } else if is_silent && self.locks.raft().term() > term_before {
+            // The rest of a short timeout would end before the votes arrive.
+            self.restart_election_timer(cx);
+        }
         let raft = self.locks.raft();
         let is_ours = raft.group() == Some(envelope.group);
         match envelope.message {
@@ -392,6 +364,9 @@ impl Participant {
             match (&sent.message, &mut self.phase) {
                 (Message::BootstrapVote { .. }, Phase::Searching(search)) => {
                     search.on_vote_sent(cx.now, sent.to)
+                }
+                (Message::PreVoteReply { granted: true, .. }, _) if is_silent => {
+                    self.restart_election_timer(cx)
                 }
                 (Message::Vote { granted: true, .. }, _) => self.restart_election_timer(cx),
                 (reply, _) => self.repair.keep_if_early(cx, self.locks.raft(), envelope, reply),
@@ -466,13 +441,9 @@ impl Participant {
     }
 
     fn restart_election_timer(&mut self, cx: &Context<'_>) {
-        let configured = cx.config.tuning.election_timeout;
-        let doubt = self
-            .doubt
-            .as_ref()
-            .filter(|_| self.locks.raft().group().is_some());
-        let short = doubt.and_then(|doubt| doubt.election_timeout(cx.now));
-        let base = short.map_or(configured, |short| short.min(configured));
+        let base = self
+            .short_election_timeout(cx)
+            .unwrap_or(cx.config.tuning.election_timeout);
         self.election_at = cx.now + election_timeout(&mut self.rng, base);
     }
 

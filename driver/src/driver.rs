@@ -31,7 +31,7 @@ pub(crate) use locks::LockCommand;
 use locks::Locks;
 use loopback::Loopback;
 use problem::ProblemLog;
-use quorate_core::{ConfigError, Duration, Event, Instant, MAX_DATAGRAM, NodeId};
+use quorate_core::{ConfigError, Duration, Event, Instant, MAX_DATAGRAM, NodeId, TransmitError};
 use resolver::Resolver;
 pub use setup::Setup;
 use view::ViewUpdater;
@@ -281,6 +281,7 @@ impl<I: Io> Driver<I> {
                 self.backlog.send(&mut self.node, self.io.now());
                 self.more |= self.deliver_messages();
                 self.more |= self.send(cx);
+                self.more |= self.report_undelivered();
                 self.stage = Stage::Begin;
             }
         }
@@ -494,6 +495,17 @@ impl<I: Io> Driver<I> {
                 event => debug_assert!(false, "the driver does not know {event:?}"),
             }
         }
+    }
+
+    /// Passes ICMP errors to the node. Returns whether there were any.
+    fn report_undelivered(&mut self) -> bool {
+        let mut has_any = false;
+        while let Some(to) = self.io.take_undelivered() {
+            self.node
+                .handle_transmit_error(self.io.now(), to, TransmitError::Undelivered);
+            has_any = true;
+        }
+        has_any
     }
 
     /// Sends a limited number of batches. Returns whether there may be more to send.

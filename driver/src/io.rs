@@ -71,6 +71,14 @@ pub trait Io: Send + 'static {
     ///   when the socket accepts more.
     fn poll_send(&mut self, cx: &mut Context<'_>, batch: &mut SendBatch) -> Poll<()>;
 
+    /// Returns the destination of an earlier datagram that has caused an ICMP error, once for each report. With these
+    /// reports, the voters replace a crashed coordinator sooner. The default returns `None`.
+    ///
+    /// The driver calls this in each pass until it returns `None`. [`Io::poll_recv`] should wake the task for a report.
+    fn take_undelivered(&mut self) -> Option<SocketAddr> {
+        None
+    }
+
     /// Waits until [`Io::now`] reaches `until`. There is only one timer: each call replaces the previous deadline.
     ///
     /// - `Ready`: the time is reached.

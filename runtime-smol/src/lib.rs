@@ -171,6 +171,10 @@ impl Io for SmolIo {
         Poll::Ready(())
     }
 
+    fn take_undelivered(&mut self) -> Option<SocketAddr> {
+        self.udp.take_undelivered()
+    }
+
     fn poll_sleep(&mut self, cx: &mut Context<'_>, until: Instant) -> Poll<()> {
         self.alarm.poll(cx, until, || self.clock.now())
     }

@@ -108,21 +108,30 @@ pub fn node(
 struct TokioIo {
     clock: Clock,
     udp: Udp,
-    socket: UdpSocket,
+    socket: Arc<UdpSocket>,
+    /// Ends when the socket has an ICMP error. tokio does not count that as readable.
+    has_error: Pin<Box<dyn Future<Output = ()> + Send>>,
     runtime: Handle,
     alarm: Alarm<TokioTimer>,
 }
 
 impl TokioIo {
     fn new(udp: Udp) -> io::Result<Self> {
+        let socket = Arc::new(UdpSocket::from_std(udp.try_clone_socket()?)?);
         Ok(Self {
             clock: Clock::new(),
-            socket: UdpSocket::from_std(udp.try_clone_socket()?)?,
+            has_error: Box::pin(await_error(Arc::clone(&socket))),
+            socket,
             runtime: Handle::current(),
             udp,
             alarm: Alarm::new(TokioTimer(Box::pin(tokio::time::sleep(Duration::ZERO)))),
         })
     }
+}
+
+async fn await_error(socket: Arc<UdpSocket>) {
+    // This fails only if the runtime has shut down, and `poll_recv` reports that.
+    let _ = socket.ready(Interest::ERROR).await;
 }
 
 impl Io for TokioIo {
@@ -148,7 +157,16 @@ impl Io for TokioIo {
         sink: &mut dyn FnMut(Path, &mut [u8]),
     ) -> Poll<io::Result<()>> {
         loop {
-            ready!(self.socket.poll_recv_ready(cx))?;
+            if self.socket.poll_recv_ready(cx)?.is_pending() {
+                ready!(self.has_error.as_mut().poll(cx));
+                self.has_error = Box::pin(await_error(Arc::clone(&self.socket)));
+                // `WouldBlock` clears tokio's flag.
+                let _ = self
+                    .socket
+                    .try_io(Interest::ERROR, || Err::<(), _>(io::ErrorKind::WouldBlock.into()));
+                self.udp.read_errors();
+                return Poll::Ready(Ok(()));
+            }
             // `try_io` clears tokio's readiness flag if there is nothing left to receive.
             match self.socket.try_io(Interest::READABLE, || self.udp.recv()) {
                 Ok(()) => {
@@ -176,13 +194,18 @@ impl Io for TokioIo {
                 // new registration can wait again. The next pass gives it the waker.
                 let _context = self.runtime.enter();
                 if let Ok(socket) = self.udp.try_clone_socket().and_then(UdpSocket::from_std) {
-                    self.socket = socket;
+                    self.socket = Arc::new(socket);
+                    self.has_error = Box::pin(await_error(Arc::clone(&self.socket)));
                 }
                 cx.waker().wake_by_ref();
                 return Poll::Pending;
             }
         }
         Poll::Ready(())
+    }
+
+    fn take_undelivered(&mut self) -> Option<SocketAddr> {
+        self.udp.take_undelivered()
     }
 
     fn poll_sleep(&mut self, cx: &mut Context<'_>, until: Instant) -> Poll<()> {

@@ -30,8 +30,8 @@ enum State {
 pub(super) enum Step {
     /// Probe the leader, and ask the seats to do the same. If the leader is dead, they then get hints of their own.
     Probe,
-    /// Begin an election after a random time. Seats often get their hints together, and would otherwise split the vote.
-    Campaign { within: Duration },
+    /// Begin an election.
+    Campaign,
 }
 
 /// The check of one leader.
@@ -97,9 +97,7 @@ impl Doubt {
         }
         if sent == PROBES {
             self.state = State::Silent { since: now };
-            return Some(Step::Campaign {
-                within: self.interval,
-            });
+            return Some(Step::Campaign);
         }
         self.state = State::Probing {
             sent: sent + 1,
@@ -108,11 +106,11 @@ impl Doubt {
         Some(Step::Probe)
     }
 
-    /// Returns the election timeout if the leader is silent. The timeout is short, because the other seats may only
-    /// need a moment more to give up. It grows with the silence, so a seat that stays alone makes few attempts.
+    /// Returns the election timeout if the leader is silent. An election takes two round trips. The timeout grows with
+    /// the silence, so it adapts to seats that are further away, and a seat that stays alone makes few attempts.
     pub(super) fn election_timeout(&self, now: Instant) -> Option<Duration> {
         match self.state {
-            State::Silent { since } => Some(self.interval.max((now - since) / 2)),
+            State::Silent { since } => Some(2 * self.interval + (now - since)),
             State::Probing { .. } | State::Answered { .. } => None,
         }
     }
@@ -171,7 +169,7 @@ mod tests {
         let mut doubt = Doubt::new(at(0), node(1), Duration::ZERO);
         give_up(&mut doubt);
         let timeouts = [20, 220].map(|now| doubt.election_timeout(at(now)).map(|it| it.as_millis()));
-        assert_eq!(timeouts, [Some(5), Some(100)]);
+        assert_eq!(timeouts, [Some(10), Some(210)]);
         assert!(doubt.on_datagram(at(300), &Config::default(), node(1)));
         assert_eq!(doubt.election_timeout(at(300)), None);
     }

@@ -4,8 +4,8 @@ use super::leader::{self, Leader};
 use super::leaving::{self, Leaving};
 use super::sightings::Sighting;
 use super::view::{ReplicaState, View, view};
-use super::{Participant, Phase, bootstrap, conflict, doubt, lost};
-use crate::base::{Instant, LockMode};
+use super::{Participant, Phase, bootstrap, conflict, lost};
+use crate::base::LockMode;
 use crate::event::{AbandonReason, ClusterEvent};
 use crate::locks::Actions;
 use crate::outbox::Context;
@@ -51,17 +51,6 @@ impl Participant {
         self.drive(cx, Replica::flush);
         self.handle_changes(cx);
         self.announce_if_due(cx);
-    }
-
-    /// Probes a leader after a hint, or lets the election begin.
-    fn doubt_due(&mut self, now: Instant) {
-        match self.doubt.as_mut().and_then(|doubt| doubt.handle_timeout(now)) {
-            Some(doubt::Step::Probe) => self.has_probe = true,
-            Some(doubt::Step::Campaign { within }) if matches!(self.phase, Phase::Following) => {
-                self.election_at = self.election_at.min(now + self.rng.duration_below(within));
-            }
-            Some(doubt::Step::Campaign { .. }) | None => {}
-        }
     }
 
     /// Runs the bootstrap of a node without a group.

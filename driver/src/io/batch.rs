@@ -89,12 +89,6 @@ impl SendBatch {
         }
     }
 
-    /// Reports to the node that an earlier datagram to this address has caused an ICMP error. This is optional, and
-    /// lets the voters replace a crashed coordinator sooner.
-    pub fn report_undelivered(&mut self, to: SocketAddr) {
-        self.failures.push((to, TransmitError::Undelivered));
-    }
-
     /// Adds a datagram. The caller checks [`SendBatch::is_full`] first.
     pub(crate) fn push(&mut self, path: impl Into<Path>, datagram: &[u8]) {
         let path = path.into();

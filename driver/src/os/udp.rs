@@ -34,7 +34,7 @@ pub struct Udp {
     buffers: Box<[u8]>,
     metas: [RecvMeta; BUFFERS],
     received: usize,
-    /// The destinations of datagrams that have caused ICMP errors. The next send reports them.
+    /// The destinations of datagrams that have caused ICMP errors.
     undelivered: Vec<SocketAddr>,
 }
 
@@ -113,8 +113,10 @@ impl Udp {
                 self.received = count;
                 Ok(())
             }
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(error),
-            Err(error) if self.read_errors() || is_delayed_error(&error) => Ok(()),
+            Err(error) if may_come_from_icmp(&error) => {
+                self.read_errors();
+                Ok(())
+            }
             Err(error) => Err(error),
         }
     }
@@ -195,40 +197,36 @@ impl Udp {
             Err(error) if quinn_udp::is_msg_size_err(&error) => batch.refuse(TransmitError::TooLarge),
             Err(_) => batch.refuse(TransmitError::Other),
         }
-        for to in self.undelivered.drain(..) {
-            batch.report_undelivered(to);
-        }
         Ok(())
     }
 
     /// Sends datagrams. Repeats the attempt if its error may belong to an earlier datagram.
     fn try_send(&mut self, transmit: &quinn_udp::Transmit<'_>) -> io::Result<()> {
-        let mut attempts = 0;
-        loop {
-            attempts += 1;
-            let error = match self.state.try_send(UdpSockRef::from(&self.socket), transmit) {
-                Err(error) if is_dropped_by_device(&error) => return Ok(()),
-                Err(error) if error.kind() != io::ErrorKind::WouldBlock => error,
-                result => return result,
-            };
-            // If the receive buffer is full, an ICMP error fails the call, but is not queued.
-            let may_be_earlier = self.read_errors() || (attempts == 1 && is_delayed_error(&error));
-            if !may_be_earlier || attempts == ATTEMPTS {
-                return Err(error);
+        let mut result = Ok(());
+        for _ in 0..ATTEMPTS {
+            result = self.state.try_send(UdpSockRef::from(&self.socket), transmit);
+            match &result {
+                Err(error) if is_dropped_by_device(error) => return Ok(()),
+                Err(error) if may_come_from_icmp(error) => self.read_errors(),
+                _ => break,
             }
         }
+        result
     }
 
-    /// Reads the socket's queue of ICMP errors. Returns whether it had any.
-    fn read_errors(&mut self) -> bool {
-        let mut has_any = false;
+    /// Reads the socket's queue of ICMP errors, for [`Udp::take_undelivered`]. Only Linux has such a queue. A send or
+    /// a receive that meets such an error does this too.
+    pub fn read_errors(&mut self) {
         for to in core::iter::from_fn(|| next_undelivered(&self.socket)).take(MAX_ERRORS) {
-            has_any = true;
             if self.undelivered.len() < MAX_ERRORS && !self.undelivered.contains(&to) {
                 self.undelivered.push(to);
             }
         }
-        has_any
+    }
+
+    /// Returns the destination of a datagram that has caused an ICMP error.
+    pub fn take_undelivered(&mut self) -> Option<SocketAddr> {
+        self.undelivered.pop()
     }
 
     /// Converts an address to the family of the socket. Returns `None` for an IPv6 address if the socket has only IPv4.
@@ -302,6 +300,28 @@ fn is_delayed_error(error: &io::Error) -> bool {
             | Interrupted
             | NetworkUnreachable
     )
+}
+
+/// Returns whether any ICMP error can have caused this error. Anybody can forge one, so it must not count as a failure
+/// of the socket. The queue of errors does not decide this: it stays empty while the receive buffer is full.
+fn may_come_from_icmp(error: &io::Error) -> bool {
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    {
+        use rustix::io::Errno as E;
+        let others = [
+            E::ACCESS,
+            E::HOSTDOWN,
+            E::MSGSIZE,
+            E::NONET,
+            E::NOPROTOOPT,
+            E::OPNOTSUPP,
+            E::PROTO,
+        ];
+        if E::from_io_error(error).is_some_and(|errno| others.contains(&errno)) {
+            return true;
+        }
+    }
+    is_delayed_error(error)
 }
 
 /// Returns whether a send error concerns the route to this destination.
@@ -392,17 +412,28 @@ mod tests {
             // The socket keeps its port from other tests, but takes only datagrams from itself.
             let closed = loopback();
             closed.socket.connect(closed.local_addr()).unwrap();
-            let (mut batch, mut failures) = (SendBatch::default(), Vec::new());
+            let mut batch = SendBatch::default();
             for _ in 0..100 {
                 batch.push(closed.local_addr(), b"anybody there?");
                 batch.push(b.local_addr(), b"x");
                 send_all(&mut a, &mut batch);
-                failures.extend(core::iter::from_fn(|| batch.take_failure()));
+                assert_eq!(batch.take_failure(), None);
             }
             assert_eq!(receive(&mut b, 100).len(), 100);
-            failures.dedup();
-            assert_eq!(failures, [(closed.local_addr(), TransmitError::Undelivered)]);
+            let undelivered: Vec<_> = core::iter::from_fn(|| a.take_undelivered()).collect();
+            assert_eq!(undelivered, [closed.local_addr()]);
         }
+    }
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn forged_icmp_errors_are_no_failures_of_the_socket() {
+        use rustix::io::Errno as E;
+        // "Parameter problem", "protocol unreachable", "fragmentation needed" and "host isolated".
+        for errno in [E::PROTO, E::NOPROTOOPT, E::MSGSIZE, E::NONET] {
+            assert!(may_come_from_icmp(&errno.into()), "{errno}");
+        }
+        assert!(!may_come_from_icmp(&E::BADF.into()) && !may_come_from_icmp(&E::AGAIN.into()));
     }
 
     #[test]

@@ -42,7 +42,7 @@ struct ObservedReplica {
     /// groups.
     rounds: VecDeque<(u64, Instant)>,
     newest_round: Option<u64>,
-    /// Nodes in quarantine, and whether there was a reason not to bootstrap a group before this input.
+    /// Voters in quarantine, and whether there was a reason not to bootstrap a group before this input.
     quarantined: BTreeSet<NodeId>,
     must_not_bootstrap: bool,
     /// Since when it leads with the present seats, and the learners that could get one.
@@ -482,7 +482,11 @@ impl Consensus {
                 // Checks the changes of the replica in this input before the event that reports them.
                 self.check_replica(world, node)?;
             }
-            Event::Cluster(ClusterEvent::Quarantined { id, .. }) => self.quarantine(node, *id, true),
+            Event::Cluster(ClusterEvent::Quarantined { id, .. }) => {
+                // An observer can be in no other group, so it does not prevent a bootstrap.
+                let is_observer = |other| world.process(other).config.role == Role::Observer;
+                self.quarantine(node, *id, !world.find(*id).is_some_and(is_observer));
+            }
             Event::Cluster(ClusterEvent::QuarantineEnded { id }) => self.quarantine(node, *id, false),
             Event::Cluster(ClusterEvent::ConflictDetected { ours, theirs }) => {
                 self.tally.count(Situation::Conflict);

@@ -25,6 +25,13 @@ fn start(seed: u64, hints: bool, configs: impl Iterator<Item = Config>) -> Stage
     sim
 }
 
+/// Delays each datagram, and runs until the coordinator has announced the new round trip.
+fn add_delay(sim: &mut Stage, delay: Duration) {
+    let (from, to, delay) = (HostSet::ALL, HostSet::ALL, Delay::Constant(delay));
+    sim.inject(FaultKind::Delay { from, to, delay }, secs(60));
+    sim.run_for(secs(2));
+}
+
 fn others(sim: &Stage, leader: NodeIndex) -> Vec<NodeIndex> {
     let nodes = sim.apps().map(|(node, _)| node);
     nodes.filter(|&node| node != leader).collect()
@@ -46,7 +53,6 @@ fn median_failover(hints: bool, count: usize, config: fn(usize) -> Config) -> Du
     };
     let mut times: Vec<_> = SEEDS.map(failover).collect();
     times.sort();
-    println!("{count} replicas, hints {hints}: {times:?}");
     times[times.len() / 2]
 }
 
@@ -67,12 +73,25 @@ fn failover_takes_one_write_more_when_there_is_a_witness() {
 }
 
 #[test]
+fn failover_takes_one_election_when_voters_are_distant() {
+    for (seed, delay) in SEEDS.zip([ms(10), ms(40)].into_iter().cycle()) {
+        let mut sim = start(seed, true, (0..3).map(named));
+        add_delay(&mut sim, delay);
+        let leader = sim.leader().unwrap();
+        let (term, client) = (sim.replica(leader).term(), others(&sim, leader)[0]);
+        sim.crash(leader);
+        let id = sim.request_lock(client, LockRequest::new("next").wait(secs(9)));
+        // Four round trips of probes, two of the election, two of the grant, and the hints.
+        sim.await_grant(client, id.unwrap(), 22 * delay).unwrap();
+        assert_eq!(sim.replica(client).term(), term + 1, "seed {seed}");
+    }
+}
+
+#[test]
 fn coordinator_stays_when_all_seats_get_forged_hints() {
     for (seed, delay) in SEEDS.zip([ms(0), ms(5), ms(40), ms(100)].into_iter().cycle()) {
         let mut sim = start(seed, false, (0..3).map(named));
-        let (from, to, delay) = (HostSet::ALL, HostSet::ALL, Delay::Constant(delay));
-        sim.inject(FaultKind::Delay { from, to, delay }, secs(60));
-        sim.run_for(secs(2));
+        add_delay(&mut sim, delay);
         let leader = sim.leader().unwrap();
         let (term, addr) = (sim.replica(leader).term(), sim.addr(leader));
         for _ in 0..1_000 {
