@@ -23,7 +23,7 @@ use std::ops::ControlFlow;
 /// A schedule in which members send frames of every type. Splits come before restarts, while all processes run:
 /// when a group loses its quorum, the damage in that group ends with it.
 const STORY: &str = "
-    seed 3
+    seed 4
     hosts 3
     max_ttl 2s
     fast true
