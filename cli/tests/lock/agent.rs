@@ -1,6 +1,6 @@
 //! Agents that tests start, and requests to them.
 
-use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTSTP};
 use signal_hook::flag;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -43,7 +43,7 @@ impl Drop for Folder {
 /// Gives all children the default actions for the signals of a terminal. This process ignores them if a script has
 /// started it in the background, and `quorate lock` passes that on to its command.
 fn restore_signals() {
-    for signal in [SIGHUP, SIGINT, SIGQUIT] {
+    for signal in [SIGHUP, SIGINT, SIGQUIT, SIGTSTP] {
         // A handler ends at `exec`. Until then, this one takes the default action.
         flag::register_conditional_default(signal, Arc::new(AtomicBool::new(true))).expect("a handler");
     }

@@ -82,7 +82,8 @@ const CASES: &[(&str, &str, Expected)] = &[
         Differs("exit 143, lock held, survives: sleep timeout", "exit 143")),
     ("SIGKILL to the wrapper", "start $W sh -c 'echo >ready; exec sleep 100'; kill -KILL $job; finish; [[ $W = flock* ]] || settle",
         Differs("exit 137, lock held, survives: sleep", "exit 137")),
-    ("a script suspends the wrapper", r#"start bash -c '$W sh -c "touch ready; until [ -e go ]; do sleep 0.02; done" &
+    // The command is bash, because dash does not stop if the signal comes during `vfork`.
+    ("a script suspends the wrapper", r#"start bash -c '$W bash -c "touch ready; until [ -e go ]; do sleep 0.02; done" &
         until [ -e ready ]; do sleep 0.02; done; kill -TSTP $!; until [[ $(</proc/$!/stat) = *" T "* ]]; do sleep 0.02; done
         touch go; kill -CONT $!; wait $!'; finish"#, Same("exit 0")),
     ("short pause of the wrapper", "start $W sh -c 'touch ready; sleep 1'; kill -STOP $job; sleep 0.3; kill -CONT $job; finish",
