@@ -16,6 +16,8 @@ const SMALL_MESSAGE: usize = 4_096;
 /// Time that the sender of a forged frame continues to run, and time until its host runs a new process.
 const SENDER_RUNS_FOR: Duration = Duration::from_millis(200);
 const DOWNTIME: Duration = Duration::from_secs(1);
+/// Time for the users to wait for their last batch of locks, and to release it. A batch can fill the table of locks.
+const BATCH_ENDS_WITHIN: Duration = Duration::from_secs(4);
 
 /// Maximum number of datagrams that arrive in a second. Correct members send a few hundred.
 const MAX_RATE: u64 = 20_000;
@@ -120,6 +122,7 @@ fn restart(sim: &mut Sim<Users>, faults: &[FaultKind]) -> Duration {
     for &index in &running {
         sim.with_app(index, Users::stop);
     }
+    sim.run_for(BATCH_ENDS_WITHIN);
     check_operations(sim, &config);
     for index in running {
         let usage = sim.node_of(index).usage();
