@@ -477,11 +477,8 @@ impl Participant {
                 .min(),
             self.witness.poll_timeout(view, self.is_closing()),
             self.client.poll_timeout(),
-            self.leases_timeout(),
+            self.leases_timeout(now),
             self.repair.poll_timeout().map(|at| at.max(now)),
-            self.departed_owners
-                .poll_timeout(&self.locks)
-                .map(|at| at.max(now)),
             self.leaving.as_ref().and_then(Leaving::poll_timeout),
         ];
         let is_due = self.wake_now || view.raft.has_unsent();

@@ -274,7 +274,7 @@ mod tests {
         // The leader also ignores keepalives and renewals meanwhile, so no waiter and no lease expires.
         leader.at(at(99), Participant::leases_due);
         assert_eq!(
-            (log_and_locks(&leader), leader.state.leases_timeout()),
+            (log_and_locks(&leader), leader.state.leases_timeout(at(99))),
             (before, None)
         );
     }

@@ -257,13 +257,17 @@ impl Participant {
         self.apply(cx, actions);
     }
 
-    /// Returns when the next lease or waiter may expire. Nothing expires while the leader hands over, because it
-    /// ignores keepalives and renewals. The next leader restarts all leases with their whole length.
-    pub(super) fn leases_timeout(&self) -> Option<Instant> {
+    /// Returns when the next lease or waiter may expire, or a departed owner is due.
+    ///
+    /// Nothing is due while the leader hands over. The leader then ignores keepalives and renewals, and replicas with
+    /// a further entry would not vote for its successor. The next leader restarts all leases with their whole length.
+    pub(super) fn leases_timeout(&self, now: Instant) -> Option<Instant> {
         if self.is_handing_over() {
             return None;
         }
-        self.locks.poll_timeout()
+        let departed = self.departed_owners.poll_timeout(&self.locks);
+        let deadlines = [self.locks.poll_timeout(), departed.map(|at| at.max(now))];
+        deadlines.into_iter().flatten().min()
     }
 
     /// Emits lock events and counts them.
@@ -319,12 +323,12 @@ impl Participant {
             self.departed_owners.insert_absent(now, &self.locks, is_present);
         }
         let mut actions = Actions::default();
-        if self.leases_timeout().is_some_and(|at| at <= now) {
+        if self.leases_timeout(now).is_some_and(|at| at <= now) {
             self.locks.handle_timeout(now, &mut actions);
+            let has_session = |node| self.peers.has_session(node);
+            self.departed_owners
+                .handle_timeout(now, &mut self.locks, has_session, &mut actions);
         }
-        let has_session = |node| self.peers.has_session(node);
-        self.departed_owners
-            .handle_timeout(now, &mut self.locks, has_session, &mut actions);
         self.apply(cx, actions);
     }
 }

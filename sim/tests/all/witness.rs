@@ -180,6 +180,29 @@ fn staying_replica_keeps_lock_when_service_is_scaled() {
     }
 }
 
+/// The leader must not append an entry about a departed owner after it has chosen its successor. Replicas with that
+/// entry would not vote for the successor.
+#[test]
+fn handover_succeeds_when_other_replicas_leave_meanwhile() {
+    for seed in SEEDS {
+        for head_start in (0..2000).step_by(250).map(Duration::from_micros) {
+            let mut sim = start(seed, 8);
+            let (all, seated) = (sim.voters(), seats(&sim));
+            time_until_locks(&mut sim, &all);
+            let (leader, stays) = (seated[0], seated[1]);
+            let others: Vec<_> = all
+                .into_iter()
+                .filter(|&node| node != leader && node != stays)
+                .collect();
+            leave(&mut sim, &others);
+            sim.run_for(head_start);
+            leave(&mut sim, &[leader]);
+            let pause = longest_pause(&mut sim, stays);
+            assert!(pause < PAUSE_BOUND, "seed {seed}, {head_start:?}: {pause:?}");
+        }
+    }
+}
+
 /// Each old replica leaves after a new one has started. All replicas hold a lock while they stay.
 #[test]
 fn staying_replicas_keep_locks_when_rollout_changes_max_ttl() {
