@@ -136,7 +136,7 @@ async fn members(view: &View) -> anyhow::Result<()> {
         return view.print_json(Method::GET, "/v1/members").await;
     }
     let members: Vec<Member> = view.client.get("/v1/members").await?;
-    let mut table = Table::with_header(&["node", "name", "address", "role", "state", "group"]);
+    let mut table = Table::with_header(&["node", "name", "address", "role", "state", "version", "group"]);
     for member in members {
         let addr = member.addr.map(|addr| addr.to_string());
         let group = match (member.leader, member.seat) {
@@ -150,6 +150,7 @@ async fn members(view: &View) -> anyhow::Result<()> {
             addr.unwrap_or_default(),
             member.role,
             member.state,
+            member.version.to_string(),
             group.into(),
         ]);
     }

@@ -43,6 +43,8 @@ struct Row {
     addr: Option<SocketAddr>,
     role: Role,
     state: MemberState,
+    /// The release of quorate; empty if it is not known.
+    version: String,
     /// Whether the member has a seat in the group, as this node knows it.
     seat: bool,
     leader: bool,
@@ -61,6 +63,7 @@ impl Nodes {
                 .or_else(|| Some(cluster.local_addr()).filter(|addr| !addr.ip().is_unspecified())),
             role: status.role,
             state: MemberState::Alive,
+            version: env!("CARGO_PKG_VERSION").into(),
             seat: false,
             leader: false,
             this: true,
@@ -88,6 +91,7 @@ impl Nodes {
             addr: Some(member.addr),
             role: member.role,
             state: member.state,
+            version: member.release,
             this: false,
             ..self.this.clone()
         });

@@ -124,6 +124,8 @@ pub(crate) struct Member {
     pub(crate) addr: Option<SocketAddr>,
     pub(crate) role: String,
     pub(crate) state: String,
+    #[serde(default)]
+    pub(crate) version: Text,
     pub(crate) seat: bool,
     pub(crate) leader: bool,
     /// Whether this is the node of the agent.

@@ -9,6 +9,8 @@ use std::process::{Child, Command, Output, Stdio};
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 
+const VERSION: &str = env!("CARGO_PKG_VERSION");
+
 /// Runs a command and returns its exit code and standard output.
 fn run(command: &mut Command) -> (Option<i32>, String) {
     let Output {
@@ -111,7 +113,8 @@ fn state_of_node_is_shown() {
 
     let members = output(&agent, &["members"]);
     assert!(
-        members.starts_with("node ") && members.contains("  voter  alive  coordinator\n"),
+        members.starts_with("node ")
+            && members.contains(&format!("  voter  alive  {VERSION:7}  coordinator\n")),
         "{members}"
     );
     let members = json(&output(&agent, &["members", "--json"]));
@@ -231,6 +234,12 @@ fn check_reports_each_severity() {
             .all(|name| members.contains(&format!("  {name}  "))),
         "{members}"
     );
+    wait_until("each member shows its version", || {
+        output(&third, &["members"])
+            .matches(&format!("  {VERSION}  "))
+            .count()
+            == 3
+    });
     drop(second);
     check(&first, (1, "WARNING: "));
     drop(third);

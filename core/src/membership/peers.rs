@@ -10,6 +10,16 @@ use crate::wire::{Reader, Wire, kind};
 use alloc::vec::Vec;
 use core::net::SocketAddr;
 
+/// The release that this node names in its JOIN. The test vector must not change with each release.
+const RELEASE: &str = if cfg!(test) {
+    "1.2.3"
+} else {
+    env!("CARGO_PKG_VERSION")
+};
+/// Maximum length of a release, in bytes.
+const MAX_RELEASE_BYTES: usize = 32;
+const _: () = assert!(RELEASE.len() <= MAX_RELEASE_BYTES);
+
 const RETRY: Duration = Duration::from_millis(250);
 const TRIES: u32 = 5;
 /// Number of tries of a JOIN that reports a move: about two minutes. A peer that misses this JOIN may keep announcing
@@ -40,6 +50,8 @@ struct Pending {
 pub(super) struct Join<'a> {
     pub(super) record: Record,
     pub(super) details: Details<'a>,
+    /// The release of quorate that the peer runs; empty if the peer names none.
+    pub(super) release: &'a str,
     /// Address of this node as the peer sees it.
     pub(super) observed: SocketAddr,
     /// Whether the peer reports that this address is new.
@@ -236,6 +248,8 @@ impl Peers {
             (own.incarnation, own.role, own.version, details.version).put(buf);
             (claimed, peer.addr).put(buf);
             details.put(buf);
+            buf.push(RELEASE.len() as u8);
+            buf.extend_from_slice(RELEASE.as_bytes());
         });
     }
 
@@ -274,6 +288,7 @@ impl Peers {
                 age: 0,
             },
             details: Details::read(&mut reader, details).ok_or(BadFrame)?,
+            release: read_release(&mut reader).unwrap_or_default(),
             observed,
             moved: flags & Purpose::ReportMove as u8 != 0,
             solicited: flags & Purpose::Solicit as u8 != 0 && peer.join.is_none(),
@@ -291,6 +306,13 @@ impl Peers {
         }
         Ok(Some(join))
     }
+}
+
+/// Reads the release at the end of a JOIN. `None` if it is missing, too long, or not safe to print.
+fn read_release<'a>(reader: &mut Reader<'a>) -> Option<&'a str> {
+    let release = core::str::from_utf8(reader.short_bytes()?).ok()?;
+    let is_valid = release.len() <= MAX_RELEASE_BYTES && release.bytes().all(|byte| byte.is_ascii_graphic());
+    is_valid.then_some(release)
 }
 
 #[cfg(test)]

@@ -41,6 +41,7 @@ impl Entry {
                 metadata: Bytes::new(),
                 role: record.role,
                 version: record.version,
+                release: String::new(),
                 state: member_state(record.state),
                 incarnation: record.incarnation.0,
             },
@@ -114,6 +115,13 @@ impl Entry {
             member.name = String::from(details.name);
             member.metadata = Bytes::copy_from_slice(details.metadata);
         }
+        changed
+    }
+
+    /// Stores the release that the member has named. Returns whether it changed.
+    pub(super) fn set_release(&mut self, release: &str) -> bool {
+        let changed = self.member.release != release;
+        self.member.release = String::from(release);
         changed
     }
 }

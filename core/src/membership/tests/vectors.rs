@@ -181,3 +181,21 @@ fn membership_frames_match_vectors() {
     vectors.push(("membership.leave", leave.1.clone()));
     check("membership", &vectors);
 }
+
+#[test]
+fn member_shows_release_when_its_join_names_a_valid_one() {
+    let too_long = [&[33][..], &[b'1'; 33]].concat();
+    let cases: [(&[u8], _); 5] = [
+        (b"\x050.2.1", "0.2.1"),
+        (b"\x050.2.1 and a later field", "0.2.1"),
+        (b"", ""),
+        (b"\x03\x1b[m", ""),
+        (&too_long, ""),
+    ];
+    for (end, expected) in cases {
+        let mut a = LoneNode::new();
+        a.open_session(B, 2);
+        a.receive(B, kind::JOIN, &[&join(2), end].concat());
+        a.with(|membership, _| assert_eq!(membership.get(B).unwrap().release, expected));
+    }
+}
