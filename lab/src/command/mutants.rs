@@ -59,7 +59,7 @@ pub(crate) struct Mutant {
     pub(crate) hostile: Option<String>,
     /// The unit test of the core that fails with it, if no simulation is made for it.
     pub(crate) test: Option<String>,
-    /// The test in `sim/tests/all/stories` that fails with it.
+    /// The test in `sim/tests/all` that fails with it.
     pub(crate) story: Option<String>,
     #[serde(default, rename = "edit")]
     edits: Vec<Edit>,

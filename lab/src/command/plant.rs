@@ -230,3 +230,26 @@ fn print(row: &Row, out: &mut dyn Write) -> anyhow::Result<()> {
     )?;
     Ok(out.flush()?)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// After a change of the protocol, a scenario may no longer reach the situation that it was written for.
+    #[test]
+    #[ignore = "needs deliberate bugs: lab/README.md"]
+    fn scenarios_detect_the_bugs_that_name_them() {
+        let aimed: Vec<_> = mutants::all()
+            .iter()
+            .filter(|bug| bug.scenario.is_some())
+            .collect();
+        assert!(!aimed.is_empty());
+        for bug in aimed {
+            assert!(
+                aimed_search(bug).unwrap().is_some(),
+                "{} is not detected",
+                bug.name
+            );
+        }
+    }
+}

@@ -76,7 +76,6 @@ const TEXTS: &[(&str, &str)] = texts![
     "long-delay",
     "answers-come-late",
     "observers",
-    "quarantine-by-hearsay",
     "stranger-starts-first",
     "leader-hands-over-slowly",
     "paused-then-clock-jumps",

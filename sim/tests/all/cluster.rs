@@ -217,6 +217,26 @@ fn quorum_counts_only_voters() {
     assert!(sim.node_of(alone).has_quorum());
 }
 
+/// An observer without a setting for locks accepts both voters, and tells each about the other.
+#[test]
+fn voter_with_other_settings_is_no_member_when_observer_reports_it() {
+    for seed in 0..5 {
+        let mut sim = Sim::new(seed);
+        let observer = sim.start(config().role(Role::Observer));
+        let config = config().seed(sim.addr(observer).to_string());
+        let voters = [3, 5].map(|size| sim.start(config.clone().cluster_size(size)));
+        sim.run_for(secs(10));
+        for _ in 0..60 {
+            assert!(has_member_count(&sim, observer, 2), "seed {seed}");
+            for voter in voters {
+                assert_eq!(sim.node_of(voter).status(sim.now()).quarantined.len(), 1);
+                assert!(has_member_count(&sim, voter, 1), "seed {seed}");
+            }
+            sim.run_for(secs(1));
+        }
+    }
+}
+
 #[test]
 fn nodes_with_other_settings_are_quarantined() {
     let mut sim = Sim::new(10);
