@@ -9,6 +9,7 @@ mod histogram;
 mod id;
 mod id_map;
 mod path;
+mod rising;
 mod rtt;
 #[cfg(feature = "serde")]
 #[doc(hidden)]
@@ -26,6 +27,9 @@ pub use error::*;
 pub use histogram::Histogram;
 pub use id::*;
 pub use path::Path;
+// The driver needs them for the same keys.
+#[doc(hidden)]
+pub use rising::{RisingMap, RisingSet};
 pub use stats::{DropReason, Metric, MetricValue, Stats};
 pub use status::*;
 pub use time::{Duration, Instant, WallTime};

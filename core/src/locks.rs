@@ -48,6 +48,7 @@ pub use table::{Holder, Lock, Place, Record, Table, Waiter};
 pub(crate) use tokens::{FLOOR_AHEAD, MAX_NEW_TOKENS};
 pub(crate) use tokens::{MAX_CLOCK_BASE, is_plausible_token};
 
+use crate::base::RaftId;
 use crate::raft::Envelope;
 use alloc::vec::Vec;
 
@@ -64,4 +65,22 @@ pub struct Actions {
     pub events: Vec<LockEvent>,
     /// Changes that the service appends before it returns.
     changes: Vec<Change>,
+}
+
+impl Actions {
+    /// Replies that a token is free. Successive tokens of one client share a reply, because a frame costs more than a
+    /// token.
+    fn confirm_release(&mut self, to: RaftId, token: Token) {
+        match self.replies.last_mut() {
+            Some((last, LockReply::Released { tokens })) if *last == to && tokens.len() < codec::MAX_LIST => {
+                tokens.push(token);
+            }
+            _ => self.replies.push((
+                to,
+                LockReply::Released {
+                    tokens: [token].into(),
+                },
+            )),
+        }
+    }
 }

@@ -1,22 +1,21 @@
 //! Deadlines by their purpose.
 
-use crate::base::Instant;
-use alloc::collections::{BTreeMap, BTreeSet};
+use crate::base::{Instant, RisingMap, RisingSet};
 
 /// At most one deadline for each key. Each change costs O(log n).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Timers<K> {
-    order: BTreeSet<(Instant, K)>,
-    at: BTreeMap<K, Instant>,
+pub(crate) struct Timers<K: Copy + Ord> {
+    order: RisingSet<(Instant, K)>,
+    at: RisingMap<K, Instant>,
     /// The first instant of `order`. It is needed after every datagram.
     next: Option<Instant>,
 }
 
-impl<K> Default for Timers<K> {
+impl<K: Copy + Ord> Default for Timers<K> {
     fn default() -> Self {
         Self {
-            order: BTreeSet::new(),
-            at: BTreeMap::new(),
+            order: RisingSet::default(),
+            at: RisingMap::default(),
             next: None,
         }
     }
@@ -72,13 +71,14 @@ impl<K: Copy + Ord> Timers<K> {
     }
 
     fn update_next(&mut self) {
-        self.next = self.order.first().map(|&(at, _)| at);
+        self.next = self.order.first().map(|(at, _)| at);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use alloc::collections::BTreeMap;
     use alloc::vec::Vec;
     use quickcheck::quickcheck;
 

@@ -7,9 +7,8 @@ use super::view::{View, view};
 use super::{Participant, Phase, plausible, relay, runs};
 use crate::base::{Config, DropReason, GroupId, Instant, LockMode, NodeId, RaftId};
 use crate::event::{AbandonReason, Event};
-use crate::locks::codec::MAX_LIST;
 use crate::locks::{
-    Actions, Client, LockCall, LockError, LockEvent, LockMessage, LockReply, LostReason, Reply, RunCall,
+    Actions, Client, LockCall, LockError, LockEvent, LockMessage, LockReply, LostReason, RunCall,
 };
 use crate::outbox::{BadFrame, Context};
 use crate::raft::{Envelope, codec};
@@ -161,7 +160,7 @@ impl Participant {
             }
         }
         if let Some(group) = self.locks.raft().group() {
-            for (to, reply) in merge_releases(actions.replies) {
+            for (to, reply) in actions.replies {
                 self.send_lock_message(cx, group, to, LockMessage::Reply(reply));
             }
         }
@@ -374,18 +373,4 @@ pub(super) fn send(cx: &mut Context<'_>, envelope: &Envelope<impl Tagged>) {
     cx.send(envelope.to.node, envelope.message.tag(), |buf| {
         codec::put_envelope(buf, envelope)
     });
-}
-
-/// Joins successive `Released` replies to one client, because a frame costs more than a token.
-fn merge_releases(mut replies: Vec<Reply>) -> Vec<Reply> {
-    replies.dedup_by(|next, first| match (first, next) {
-        ((to, LockReply::Released { tokens }), (also_to, LockReply::Released { tokens: more }))
-            if to == also_to && tokens.len() + more.len() <= MAX_LIST =>
-        {
-            tokens.append(more);
-            true
-        }
-        _ => false,
-    });
-    replies
 }

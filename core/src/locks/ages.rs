@@ -3,7 +3,7 @@
 use super::change::Effect;
 use super::numbers::{RequestNumber, Token};
 use super::table::Table;
-use crate::base::{Instant, RaftId};
+use crate::base::{Instant, RaftId, RisingMap};
 use alloc::collections::BTreeMap;
 use core::hash::{Hash, Hasher};
 
@@ -13,7 +13,7 @@ use core::hash::{Hash, Hasher};
 /// steady clocks of two processes cannot be compared.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Ages {
-    holders: BTreeMap<Token, Instant>,
+    holders: RisingMap<Token, Instant>,
     waiters: BTreeMap<(RaftId, RequestNumber), Instant>,
 }
 
@@ -77,7 +77,6 @@ mod tests {
     use super::*;
     use crate::base::NodeId;
     use crate::locks::{Change, Key, LockSpec};
-    use alloc::sync::Arc;
     use bytes::Bytes;
 
     const OWNER: RaftId = RaftId::first(NodeId::from_bytes([1; 16]));
@@ -96,7 +95,7 @@ mod tests {
             owner: OWNER,
             request: RequestNumber(request),
             lowest_open: RequestNumber(0),
-            spec: Arc::new(spec),
+            spec,
         }
     }
 

@@ -8,7 +8,6 @@ use super::table::Table;
 use crate::base::{NodeId, RaftId};
 use crate::raft::{Command, Message};
 use crate::wire::{Wire as _, wire};
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 /// Log entry that changes the lock table. Applying an entry a second time has no effect.
@@ -22,8 +21,8 @@ pub enum Change {
         request: RequestNumber,
         /// Every lower request number of the owner has ended or is queued.
         lowest_open: RequestNumber,
-        /// Parameters of the request. Shared, because the entry is copied for each follower.
-        spec: Arc<LockSpec>,
+        /// Parameters of the request.
+        spec: LockSpec,
     },
     /// Grants a lock to this waiter, if it is the first one and its units are free.
     Grant {

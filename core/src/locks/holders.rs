@@ -1,18 +1,16 @@
 //! Holders of one lock.
 
 use super::numbers::Token;
-use super::table::Holder;
-use alloc::collections::BTreeMap;
+use alloc::collections::BTreeSet;
 
-/// Holders of one lock by token, in the order of their grants.
+/// The tokens that hold one lock, in the order of their grants, and the sum of their units.
 ///
 /// No operation may visit all holders: one process can hold a read lock ten thousand times and then fail.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct Holders {
-    /// Nearly all locks have one holder. Without a tree, it takes a tenth of the memory.
-    first: Option<(Token, Holder)>,
-    rest: BTreeMap<Token, Holder>,
-    /// Sum of the units of all holders.
+    /// Nearly all locks have one holder, which then needs no allocation.
+    first: Option<Token>,
+    rest: BTreeSet<Token>,
     units: u64,
 }
 
@@ -23,68 +21,44 @@ std::thread_local! {
 }
 
 impl Holders {
-    pub(super) fn get(&self, token: Token) -> Option<&Holder> {
-        match &self.first {
-            Some((first, holder)) if *first == token => Some(holder),
-            _ => self.rest.get(&token),
-        }
+    pub(super) const fn first(&self) -> Option<Token> {
+        self.first
     }
 
-    /// Changes a holder.
-    pub(super) fn change(&mut self, token: Token, change: impl FnOnce(&mut Holder)) {
-        let holder = match &mut self.first {
-            Some((first, holder)) if *first == token => Some(holder),
-            _ => self.rest.get_mut(&token),
-        };
-        if let Some(holder) = holder {
-            self.units -= u64::from(holder.units);
-            change(holder);
-            self.units += u64::from(holder.units);
-        }
+    pub(super) fn last(&self) -> Option<Token> {
+        self.rest.last().copied().or(self.first)
     }
 
-    pub(super) fn first(&self) -> Option<(Token, &Holder)> {
-        self.iter().next()
-    }
-
-    pub(super) fn last_token(&self) -> Option<Token> {
-        let last = self.rest.last_key_value().map(|(&token, _)| token);
-        last.or(self.first.as_ref().map(|&(token, _)| token))
-    }
-
-    pub(super) fn iter(&self) -> impl Iterator<Item = (Token, &Holder)> + Clone {
-        let first = self.first.iter().map(|(token, holder)| (*token, holder));
-        let all = first.chain(self.rest.iter().map(|(&token, holder)| (token, holder)));
+    pub(super) fn iter(&self) -> impl Iterator<Item = Token> {
+        let all = self.first.iter().chain(&self.rest).copied();
         #[cfg(test)]
         let all = all.inspect(|_| VISITS.set(VISITS.get() + 1));
         all
     }
 
     /// Adds a holder. Its token has to be higher than all others.
-    pub(super) fn push(&mut self, token: Token, holder: Holder) {
-        self.units += u64::from(holder.units);
+    pub(super) fn push(&mut self, token: Token, units: u32) {
+        self.units += u64::from(units);
         if self.first.is_none() {
-            self.first = Some((token, holder));
+            self.first = Some(token);
         } else {
-            self.rest.insert(token, holder);
+            self.rest.insert(token);
         }
     }
 
-    pub(super) fn remove(&mut self, token: Token) -> Option<Holder> {
-        let removed = match self.first.take_if(|(first, _)| *first == token) {
-            Some((_, holder)) => {
-                self.first = self.rest.pop_first();
-                holder
-            }
-            None => self.rest.remove(&token)?,
-        };
-        if self.rest.is_empty() {
-            // An empty tree keeps the memory of its last entries.
-            self.rest = BTreeMap::new();
+    /// Removes a holder that has this many units.
+    pub(super) fn remove(&mut self, token: Token, units: u32) {
+        if self.first == Some(token) {
+            self.first = self.rest.pop_first();
+        } else {
+            self.rest.remove(&token);
         }
-        self.units -= u64::from(removed.units);
-        debug_assert!(self.first.is_some() || self.rest.is_empty());
-        Some(removed)
+        self.return_units(units);
+    }
+
+    /// Subtracts units that a holder no longer has.
+    pub(super) fn return_units(&mut self, units: u32) {
+        self.units -= u64::from(units);
     }
 
     pub(super) const fn units(&self) -> u64 {

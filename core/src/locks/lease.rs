@@ -18,10 +18,9 @@ use super::list::{LockCursor, LockFilter, page};
 use super::numbers::{RequestNumber, SentAt, Token};
 use super::table::{Holder, Table};
 use super::tokens::FLOOR_AHEAD;
-use crate::base::{Config, Duration, Instant, RaftId};
+use crate::base::{Config, Duration, Instant, RaftId, RisingMap, RisingSet};
 use crate::raft::Round;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 use watches::Watches;
 
@@ -192,15 +191,15 @@ pub(super) struct LogState {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Leases {
     /// Latest end of each lease at its holder, by token.
-    deadlines: BTreeMap<Token, Instant>,
-    due: BTreeSet<(Instant, Token)>,
+    deadlines: RisingMap<Token, Instant>,
+    due: RisingSet<(Instant, Token)>,
     /// **SAFETY (ended)** Tokens whose end is appended, with their units. Their leases are never renewed again,
     /// although they are still in the table.
-    ended: BTreeMap<Token, u32>,
+    ended: RisingMap<Token, u32>,
     /// Sum of the units in `ended`, by lock.
     ended_units: BTreeMap<Key, u64>,
     /// Acquires that are appended and not applied yet. The lease counts from the receipt.
-    appended: BTreeMap<(RaftId, RequestNumber), (Receipt, Arc<LockSpec>)>,
+    appended: BTreeMap<(RaftId, RequestNumber), (Receipt, LockSpec)>,
     waiting: BTreeMap<(RaftId, RequestNumber), Waiting>,
     /// Waiters by the time at which they are dropped.
     waiters_due: BTreeSet<(Instant, (RaftId, RequestNumber))>,
@@ -377,10 +376,11 @@ impl Leases {
                 let held = revoked || cx.table.was_revoked(token);
                 actions.replies.push((to, LockReply::Revoked { request, held }));
             }
-            Query::Release { mut tokens } => {
-                tokens.retain(|&token| cx.holder(token).is_none_or(|holder| holder.owner != to));
-                if !tokens.is_empty() {
-                    actions.replies.push((to, LockReply::Released { tokens }));
+            Query::Release { tokens } => {
+                for token in tokens {
+                    if cx.holder(token).is_none_or(|holder| holder.owner != to) {
+                        actions.confirm_release(to, token);
+                    }
                 }
             }
         }
@@ -434,7 +434,7 @@ impl Leases {
     pub(crate) fn handle_timeout(&mut self, cx: &LeaseContext<'_>, actions: &mut Actions) {
         // Collected first, so that each lock is granted again only once, even if many of its holders end.
         let mut freed = BTreeSet::new();
-        while let Some(&(until, token)) = self.due.first()
+        while let Some((until, token)) = self.due.first()
             && until <= cx.now
         {
             self.due.pop_first();
@@ -484,7 +484,7 @@ impl Leases {
 
     /// Returns when [`handle_timeout`](Self::handle_timeout) has to be called next.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        let times = self.due.first().map(|&(at, _)| at).into_iter();
+        let times = self.due.first().map(|(at, _)| at).into_iter();
         let times = times
             .chain(self.waiters_due.first().map(|&(at, _)| at))
             .chain(self.revoked.values().copied());

@@ -253,7 +253,7 @@ pub(super) fn page(
         };
         let waiter_row = row.clone();
         let (deadline, age_ms) = (&deadline, &age_ms);
-        let holders = lock.holders().map(move |(token, holder)| {
+        let holders = table.holders_of(lock).map(move |(token, holder)| {
             let left = deadline(token).map_or(Duration::ZERO, |until| until - now);
             let row = LockRow {
                 owner: holder.owner,

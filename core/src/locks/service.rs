@@ -271,10 +271,13 @@ impl Service {
     fn apply_committed(&mut self, now: Instant, actions: &mut Actions) {
         let (term, limits) = (self.raft.term(), self.limits);
         let mandate = self.mandate(now);
+        let mut effects = Vec::new();
         while let Some(entry) = self.raft.poll_committed() {
+            effects.clear();
             // `is_readable` keeps unknown changes out of the log.
-            let change = entry.data.and_then(Change::from_entry);
-            let effects = change.map_or_else(Vec::new, |change| self.table.apply(&change));
+            if let Some(change) = entry.data.and_then(Change::from_entry) {
+                self.table.apply_into(&change, &mut effects);
+            }
             for effect in &effects {
                 self.ages.record(now, effect);
             }

@@ -13,11 +13,10 @@ use super::holders::Holders;
 use super::key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
 use super::numbers::{RequestNumber, Token};
 use super::runs::Runs;
-use crate::base::{NodeId, RaftId};
+use crate::base::{NodeId, RaftId, RisingMap};
 use crate::wire::Wire as _;
 use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, VecDeque};
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 use bytes::Bytes;
 use core::cmp::Reverse;
@@ -52,7 +51,7 @@ pub struct Waiter {
     /// Request number.
     pub request: RequestNumber,
     /// Parameters of the request.
-    pub spec: Arc<LockSpec>,
+    pub spec: LockSpec,
 }
 
 /// Place in a queue. Higher priorities come first, then earlier arrivals.
@@ -85,13 +84,21 @@ pub struct Lock {
 }
 
 impl Lock {
+    fn new(capacity: u32) -> Self {
+        Self {
+            capacity,
+            holders: Holders::default(),
+            queue: BTreeMap::new(),
+        }
+    }
+
     /// Returns the total units.
     pub const fn capacity(&self) -> u32 {
         self.capacity
     }
 
-    /// Returns the holders with their tokens, in the order of their grants.
-    pub fn holders(&self) -> impl Iterator<Item = (Token, &Holder)> {
+    /// Returns the tokens of the holders, in the order of their grants.
+    pub fn tokens(&self) -> impl Iterator<Item = Token> {
         self.holders.iter()
     }
 
@@ -103,6 +110,16 @@ impl Lock {
     /// Returns the waiters with their places, the next waiter first.
     pub(super) fn places(&self) -> impl Iterator<Item = (&Place, &Waiter)> {
         self.queue.iter()
+    }
+
+    /// Gives free units to the token after `last_token`, and returns that token.
+    fn take_units(&mut self, units: u32, last_token: &mut u64) -> Token {
+        debug_assert!(units <= self.free(), "held units stay within the capacity");
+        // Never saturates: a group's tokens begin at most at 2^63 - 2^48.
+        *last_token = last_token.saturating_add(1);
+        let token = Token(*last_token);
+        self.holders.push(token, units);
+        token
     }
 
     fn is_idle(&self) -> bool {
@@ -144,7 +161,7 @@ enum Request {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 struct Owner {
     lowest_open: RequestNumber,
-    requests: BTreeMap<RequestNumber, Request>,
+    requests: RisingMap<RequestNumber, Request>,
 }
 
 impl Owner {
@@ -152,8 +169,9 @@ impl Owner {
     fn raise_lowest_open(&mut self, lowest_open: RequestNumber) {
         if lowest_open > self.lowest_open {
             // There are no ended requests below the old value.
-            let passed = self.requests.range(self.lowest_open..lowest_open);
-            let ended = passed.filter(|(_, request)| **request == Request::Ended);
+            let later = self.requests.iter_from(self.lowest_open);
+            let passed = later.take_while(|&(&id, _)| id < lowest_open);
+            let ended = passed.filter(|(_, request)| matches!(request, Request::Ended));
             let ended: Vec<_> = ended.map(|(&id, _)| id).collect();
             for id in ended {
                 self.requests.remove(&id);
@@ -191,8 +209,8 @@ pub struct Record {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub struct Table {
     locks: BTreeMap<Key, Lock>,
-    /// Name of the lock of each held token.
-    tokens: BTreeMap<Token, Key>,
+    /// The holder of each token in `locks`, and the name of its lock.
+    holders: RisingMap<Token, (Key, Holder)>,
     owners: BTreeMap<RaftId, Owner>,
     records: VecDeque<Record>,
     runs: Runs,
@@ -228,6 +246,13 @@ impl Table {
     /// Applies a change, and returns its effects.
     pub fn apply(&mut self, change: &Change) -> Vec<Effect> {
         let mut effects = Vec::new();
+        self.apply_into(change, &mut effects);
+        effects
+    }
+
+    /// Applies a change, and writes its effects into an empty vector.
+    pub(super) fn apply_into(&mut self, change: &Change, effects: &mut Vec<Effect>) {
+        debug_assert!(effects.is_empty());
         match change {
             &Change::Acquire {
                 owner,
@@ -259,11 +284,10 @@ impl Table {
             Change::HandedOver => self.is_handed_over = true,
             &Change::LiftTokens { floor } => self.last_token = self.last_token.max(floor),
             &Change::Raise { owner, token, ttl } => {
-                if self
-                    .holder(token)
-                    .is_some_and(|(_, holder)| holder.owner == owner)
+                if let Some((_, holder)) = self.holders.get_mut(&token)
+                    && holder.owner == owner
                 {
-                    self.change_holder(token, |holder| holder.ttl = holder.ttl.max(ttl));
+                    holder.ttl = holder.ttl.max(ttl);
                     effects.push(Effect::Raised { owner, token });
                 }
             }
@@ -271,21 +295,23 @@ impl Table {
                 owner,
                 request,
                 lowest_open,
-            } => self.cancel(owner, request, lowest_open, &mut effects),
+            } => self.cancel(owner, request, lowest_open, effects),
             &Change::Downgrade { owner, token } => {
-                if self
-                    .holder(token)
-                    .is_some_and(|(_, holder)| holder.owner == owner)
+                if let Some((key, holder)) = self.holders.get_mut(&token)
+                    && holder.owner == owner
+                    && let Some(lock) = self.locks.get_mut(key)
                 {
-                    self.change_holder(token, |holder| holder.units = 1);
+                    let kept = holder.units.min(1);
+                    lock.holders.return_units(holder.units - kept);
+                    holder.units = kept;
                 }
                 // The client waits for this answer even if the lock has become free meanwhile.
                 effects.push(Effect::Downgraded { owner, token });
             }
             &Change::Expire { token } => effects.extend(self.free(token, |_| true)),
-            &Change::Revoke { by, token, at_once } => self.revoke(by, token, at_once, &mut effects),
+            &Change::Revoke { by, token, at_once } => self.revoke(by, token, at_once, effects),
             &Change::DropWaiter { owner, request } => effects.extend(self.end_waiting(owner, request)),
-            &Change::DropOwner { node } => self.drop_owner(node, &mut effects),
+            &Change::DropOwner { node } => self.drop_owner(node, effects),
             &Change::ForgetOwner { node } => {
                 if self.is_idle(node) {
                     self.owners.retain(|raft_id, _| raft_id.node != node);
@@ -293,24 +319,29 @@ impl Table {
             }
         }
         debug_assert!(effects.iter().all(|effect| self.shows(effect)), "{effects:?}");
-        effects
     }
 
-    /// Returns whether the locks, the index of tokens and the requests of the owners all show an effect.
+    /// Returns whether the locks, the holders and the requests of the owners all show an effect.
     fn shows(&self, effect: &Effect) -> bool {
         match *effect {
             Effect::Granted {
                 owner,
                 request,
                 token,
+                ref key,
                 ..
-            } => self.granted(owner, request) == Some(token) && self.holder(token).is_some(),
+            } => {
+                let is_last = self
+                    .lock(key)
+                    .is_some_and(|lock| lock.holders.last() == Some(token));
+                is_last && self.granted(owner, request) == Some(token) && self.holder(token).is_some()
+            }
             Effect::Queued {
                 owner,
                 request,
                 ref key,
             } => self.waits_for(owner, request) == Some(key),
-            Effect::Freed { token, .. } => !self.tokens.contains_key(&token),
+            Effect::Freed { token, .. } => !self.holders.contains_key(&token),
             Effect::Ended { owner, request, .. } => self.waits_for(owner, request).is_none(),
             _ => true,
         }
@@ -321,7 +352,7 @@ impl Table {
         owner: RaftId,
         request: RequestNumber,
         lowest_open: RequestNumber,
-        spec: &Arc<LockSpec>,
+        spec: &LockSpec,
     ) -> Option<Effect> {
         let entry = self.owners.entry(owner).or_default();
         entry.raise_lowest_open(lowest_open);
@@ -345,10 +376,12 @@ impl Table {
                 reason,
             })
         };
-        let lock = self.locks.get(&spec.key);
-        let capacity = lock.map_or(spec.capacity, Lock::capacity);
+        let lock = self.locks.entry(spec.key.clone());
+        let lock = lock.or_insert_with(|| Lock::new(spec.capacity));
+        let capacity = lock.capacity;
         if capacity != spec.capacity || spec.units == 0 || spec.units > capacity {
             entry.requests.insert(request, Request::Ended);
+            self.remove_if_idle(&spec.key);
             let differs = capacity != spec.capacity;
             return denied(if differs {
                 Denial::OtherCapacity(capacity)
@@ -356,26 +389,23 @@ impl Table {
                 Denial::Invalid
             });
         }
-        let fits = lock.is_none_or(|lock| lock.queue.is_empty() && lock.free() >= spec.units);
+        let fits = lock.queue.is_empty() && lock.free() >= spec.units;
         if !fits && !spec.wait {
             entry.requests.insert(request, Request::Ended);
-            let holder = lock.and_then(|lock| lock.holders.first());
-            let first = lock.and_then(|lock| lock.queue.first_key_value());
-            let first_waiter = first.map(|(_, waiter)| (Token::NONE, waiter.owner.node));
-            let (token, owner) = holder
-                .map(|(token, holder)| (token, holder.owner.node))
-                .or(first_waiter)
-                .unwrap_or((Token::NONE, owner.node));
+            let token = lock.holders.first().unwrap_or(Token::NONE);
+            let holder = self.holders.get(&token).map(|(_, holder)| holder.owner);
+            let first_waiter = lock.queue().next().map(|waiter| waiter.owner);
             return denied(Denial::Held {
                 token,
-                owner,
+                owner: holder.or(first_waiter).unwrap_or(owner).node,
                 // The leader adds the remaining time, because the table has no clock.
                 left: 0,
-                waiting: lock.map_or(0, |lock| u32::try_from(lock.queue.len()).unwrap_or(u32::MAX)),
+                waiting: u32::try_from(lock.queue.len()).unwrap_or(u32::MAX),
             });
         }
         if fits {
-            return Some(self.add_holder(owner, request, spec, false));
+            let token = lock.take_units(spec.units, &mut self.last_token);
+            return Some(self.add_holder(token, owner, request, spec, false));
         }
         self.arrivals = self.arrivals.saturating_add(1);
         let place = Place::new(spec.priority, self.arrivals);
@@ -388,7 +418,6 @@ impl Table {
             request,
             spec: spec.clone(),
         };
-        let lock = self.locks.get_mut(&spec.key)?;
         lock.queue.insert(place, waiter);
         Some(Effect::Queued {
             owner,
@@ -397,10 +426,15 @@ impl Table {
         })
     }
 
-    fn add_holder(&mut self, owner: RaftId, request: RequestNumber, spec: &LockSpec, queued: bool) -> Effect {
-        // Never saturates: a group's tokens begin at most at 2^63 - 2^48.
-        self.last_token = self.last_token.saturating_add(1);
-        let token = Token(self.last_token);
+    /// Records the holder of a token that has just taken its units.
+    fn add_holder(
+        &mut self,
+        token: Token,
+        owner: RaftId,
+        request: RequestNumber,
+        spec: &LockSpec,
+        queued: bool,
+    ) -> Effect {
         let holder = Holder {
             owner,
             request,
@@ -410,15 +444,8 @@ impl Table {
             revoked: false,
             metadata: spec.metadata.clone(),
         };
-        let lock = self.locks.entry(spec.key.clone()).or_insert_with(|| Lock {
-            capacity: spec.capacity,
-            holders: Holders::default(),
-            queue: BTreeMap::new(),
-        });
-        debug_assert!(holder.units <= lock.free(), "held units stay within the capacity");
-        lock.holders.push(token, holder);
         self.bytes += cost(&spec.key, &spec.metadata);
-        self.tokens.insert(token, spec.key.clone());
+        self.holders.insert(token, (spec.key.clone(), holder));
         let entry = self.owners.entry(owner).or_default();
         entry.requests.insert(request, Request::Granted(token));
         Effect::Granted {
@@ -443,25 +470,23 @@ impl Table {
         }
         lock.queue.pop_first();
         self.bytes = self.bytes.saturating_sub(cost(&spec.key, &spec.metadata));
-        Some(self.add_holder(owner, request, &spec, true))
+        let token = lock.take_units(spec.units, &mut self.last_token);
+        Some(self.add_holder(token, owner, request, &spec, true))
     }
 
     fn free(&mut self, token: Token, may_free: impl FnOnce(&Holder) -> bool) -> Option<Effect> {
-        let key = self.tokens.get(&token)?.clone();
-        let Entry::Occupied(mut place) = self.locks.entry(key.clone()) else {
-            return None;
-        };
-        let lock = place.get_mut();
-        let holder = lock.holders.get(token).filter(|&holder| may_free(holder))?;
+        self.holder(token).filter(|&(_, holder)| may_free(holder))?;
+        let (key, holder) = self.holders.remove(&token)?;
         let owner = holder.owner;
         self.bytes = self.bytes.saturating_sub(cost(&key, &holder.metadata));
         if let Some(entry) = self.owners.get_mut(&owner) {
             entry.end(holder.request);
         }
-        lock.holders.remove(token);
-        self.tokens.remove(&token);
-        if lock.is_idle() {
-            place.remove();
+        if let Entry::Occupied(mut lock) = self.locks.entry(key.clone()) {
+            lock.get_mut().holders.remove(token, holder.units);
+            if lock.get().is_idle() {
+                lock.remove();
+            }
         }
         Some(Effect::Freed { owner, key, token })
     }
@@ -513,11 +538,11 @@ impl Table {
     }
 
     fn revoke(&mut self, by: NodeId, token: Token, at_once: bool, effects: &mut Vec<Effect>) {
-        let Some((key, holder)) = self.holder(token) else {
+        let Some((key, holder)) = self.holders.get_mut(&token) else {
             return;
         };
         let (key, owner, was_revoked) = (key.clone(), holder.owner, holder.revoked);
-        self.change_holder(token, |holder| holder.revoked = true);
+        holder.revoked = true;
         if !was_revoked || at_once {
             let record = Record {
                 by,
@@ -562,13 +587,6 @@ impl Table {
         range
             .map(|(&raft_id, _)| raft_id)
             .take_while(move |raft_id| raft_id.node == node)
-    }
-
-    fn change_holder(&mut self, token: Token, change: impl FnOnce(&mut Holder)) {
-        let key = self.tokens.get(&token);
-        if let Some(lock) = key.and_then(|key| self.locks.get_mut(key)) {
-            lock.holders.change(token, change);
-        }
     }
 }
 

@@ -55,7 +55,12 @@ mod entries {
     }
 
     pub(super) fn read(reader: &mut Reader<'_>) -> Option<Vec<Entry>> {
-        (0..reader.u8()?).map(|_| Entry::read(reader)).collect()
+        let count = usize::from(reader.u8()?);
+        let mut entries = Vec::with_capacity(count.min(MAX_ENTRY_BYTES / ENTRY_HEADER_LEN));
+        for _ in 0..count {
+            entries.push(Entry::read(reader)?);
+        }
+        Some(entries)
     }
 }
 

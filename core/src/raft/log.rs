@@ -179,7 +179,9 @@ impl Log {
             room = left.unwrap_or(0);
             left.is_some()
         };
-        let entries = self.entries.iter().skip(skip).take(limit);
-        entries.take_while(fits).cloned().collect()
+        let entries = self.entries.iter().skip(skip);
+        // With a known length, the vector is allocated once.
+        let count = entries.clone().take(limit).take_while(fits).count();
+        entries.take(count).cloned().collect()
     }
 }

@@ -433,7 +433,7 @@ impl GroupState {
             Command::Seat(change) => Some(change),
             _ => None,
         };
-        self.is_open |= entry.command == Command::Open;
+        self.is_open |= matches!(entry.command, Command::Open);
         let index = self.log.append(entry);
         if let Some(change) = change {
             self.seats.apply(change);
@@ -513,6 +513,7 @@ impl GroupState {
     fn recompute_open(&mut self) {
         let mut unapplied =
             (self.applied + 1..=self.log.last().index).filter_map(|index| self.log.get(index));
-        self.is_open = self.decisions.is_open || unapplied.any(|entry| entry.command == Command::Open);
+        self.is_open =
+            self.decisions.is_open || unapplied.any(|entry| matches!(entry.command, Command::Open));
     }
 }

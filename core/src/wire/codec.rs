@@ -3,7 +3,6 @@
 use super::Reader;
 use crate::base::{NodeId, RaftId, Role, WallTime, canonical};
 use crate::outbox::BadFrame;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
 
@@ -286,13 +285,3 @@ macro_rules! tuples {
 }
 
 tuples!((A 0 B 1) (A 0 B 1 C 2) (A 0 B 1 C 2 D 3));
-
-impl<T: Wire> Wire for Arc<T> {
-    fn put(&self, out: &mut impl Output) {
-        (**self).put(out);
-    }
-
-    fn read(reader: &mut Reader<'_>) -> Option<Self> {
-        T::read(reader).map(Self::new)
-    }
-}

@@ -3,12 +3,12 @@
 use super::Node;
 use crate::cluster::{Hold, Lease, OpKey, Shared, SlotWriter};
 use crate::log;
-use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use quorate_core::{
     ClusterEvent, Duration, FinishedRun, Histogram, Instant, LockCursor, LockError, LockEvent, LockFilter,
-    LockId, LockKey, LockPage, LockRequest, LostReason, NodeId, RunState, Stats, WallTime,
+    LockId, LockKey, LockPage, LockRequest, LostReason, NodeId, RisingMap, RisingSet, RunState, Stats,
+    WallTime,
 };
 use tracing::Span;
 
@@ -71,11 +71,11 @@ pub(super) struct Locks {
     node_id: NodeId,
     shared: Arc<Shared>,
     /// Operations that the node runs for handles. The node's own limits bound their number.
-    entries: BTreeMap<LockId, Entry>,
+    entries: RisingMap<LockId, Entry>,
     /// Callers that wait for the confirmation of a release, each for at most `message_timeout`.
-    releases: BTreeMap<LockId, SlotWriter<bool>>,
+    releases: RisingMap<LockId, SlotWriter<bool>>,
     /// When to wake the tasks that work under each lock.
-    alarms: BTreeSet<(Instant, LockId)>,
+    alarms: RisingSet<(Instant, LockId)>,
     waits: Histogram,
     holds: Histogram,
 }
@@ -85,9 +85,9 @@ impl Locks {
         Self {
             node_id,
             shared,
-            entries: BTreeMap::new(),
-            releases: BTreeMap::new(),
-            alarms: BTreeSet::new(),
+            entries: RisingMap::default(),
+            releases: RisingMap::default(),
+            alarms: RisingSet::default(),
             waits: Histogram::default(),
             holds: Histogram::default(),
         }
@@ -298,7 +298,7 @@ impl Locks {
         self.shared.publish(&event);
     }
 
-    fn move_alarm(alarms: &mut BTreeSet<(Instant, LockId)>, id: LockId, stop_at: &mut Instant, to: Instant) {
+    fn move_alarm(alarms: &mut RisingSet<(Instant, LockId)>, id: LockId, stop_at: &mut Instant, to: Instant) {
         alarms.remove(&(*stop_at, id));
         alarms.insert((to, id));
         *stop_at = to;
@@ -427,7 +427,7 @@ impl Locks {
 
     /// Wakes the tasks whose work has to stop now.
     pub(super) fn handle_timeout(&mut self, now: Instant) {
-        while let Some((_, id)) = self.alarms.first().copied().filter(|&(at, _)| at <= now) {
+        while let Some((_, id)) = self.alarms.first().filter(|&(at, _)| at <= now) {
             self.alarms.pop_first();
             debug_assert!(
                 matches!(self.entries.get(&id), Some(Entry::Held { .. })),
@@ -440,7 +440,7 @@ impl Locks {
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.alarms.first().map(|&(at, _)| at)
+        self.alarms.first().map(|(at, _)| at)
     }
 
     /// Returns the number of entries, awaited releases and alarms.
@@ -452,12 +452,12 @@ impl Locks {
     /// Returns the id of the latest operation.
     #[cfg(test)]
     pub(super) fn newest(&self) -> Option<LockId> {
-        self.entries.keys().next_back().copied()
+        self.entries.keys().last().copied()
     }
 
     #[cfg(test)]
     pub(super) fn first_alarm(&self) -> Option<Instant> {
-        self.alarms.first().map(|&(at, _)| at)
+        self.alarms.first().map(|(at, _)| at)
     }
 }
 

@@ -3,14 +3,13 @@
 use super::backlog::Backlog;
 use super::link::Link;
 use super::{Actions, MAX_RESEND_AFTER, RESEND_AFTER};
-use crate::base::{Duration, Instant};
+use crate::base::{Duration, Instant, RisingMap};
 use crate::locks::call::{Denial, LockCall, LockReply, LockSpec};
 use crate::locks::codec::MAX_LIST;
 use crate::locks::key::Key;
 use crate::locks::lease::MAX_OPEN;
 use crate::locks::numbers::{RequestNumber, SentAt};
 use crate::locks::outcome::{LockError, LockEvent, LockId};
-use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 /// The first retransmission of a new request waits one more timeout for each `BURST` requests that are open.
@@ -79,7 +78,7 @@ impl Acquire {
 /// The requests that the group may still grant.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct Acquires {
-    open: BTreeMap<RequestNumber, Acquire>,
+    open: RisingMap<RequestNumber, Acquire>,
     cancels: Backlog<RequestNumber>,
 }
 
@@ -219,10 +218,9 @@ impl Acquires {
         out: &mut Actions,
     ) -> Result<(), LockError> {
         // A request begins with the number of its id, and most requests keep that number.
-        let mut later = self.open.range(RequestNumber(id.0)..);
-        let (&request, _) = later
-            .find(|(_, acquire)| acquire.id == id)
-            .ok_or(LockError::UnknownId)?;
+        let has_id = |(_, acquire): &(_, &Acquire)| acquire.id == id;
+        let found = self.open.iter_from(RequestNumber(id.0)).find(has_id);
+        let (&request, _) = found.ok_or(LockError::UnknownId)?;
         self.fail(now, request, LockError::Cancelled, link, out);
         Ok(())
     }
@@ -280,7 +278,7 @@ impl Acquires {
 
     /// Sends all requests and cancels again, to a new leader. The requests are spread over 16 ms.
     pub(super) fn resend(&mut self, now: Instant) {
-        for (request, acquire) in &mut self.open {
+        for (request, acquire) in self.open.iter_mut() {
             acquire.send_at = acquire.send_at.min(now + Duration::from_millis(request.0 % 16));
             acquire.backoff = RESEND_AFTER;
         }
@@ -317,7 +315,7 @@ impl Acquires {
         }
         // Keepalives go first, because a burst of acquires can fill the outbox.
         self.send_keepalives(now, out);
-        for (&request, acquire) in &mut self.open {
+        for (&request, acquire) in self.open.iter_mut() {
             if acquire.send_at <= now && request >= lowest_open.after(MAX_OPEN) {
                 // The leader would refuse this number until it has acknowledged earlier requests.
                 acquire.send_at = now + RESEND_AFTER;
@@ -339,7 +337,7 @@ impl Acquires {
     /// Sends the keepalives that are due, and with them those that would be due soon.
     fn send_keepalives(&mut self, now: Instant, out: &mut Actions) {
         let mut waiting = Vec::new();
-        for (&request, acquire) in &mut self.open {
+        for (&request, acquire) in self.open.iter_mut() {
             if acquire.queued && acquire.send_at <= now + Duration::from_millis(100) {
                 acquire.send_at = now + acquire.keepalive_interval();
                 waiting.push(request);

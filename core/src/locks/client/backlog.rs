@@ -1,10 +1,10 @@
 //! Releases and cancels that the leader has not acknowledged yet.
 
 use super::{MAX_RESEND_AFTER, RESEND_AFTER};
-use crate::base::{Duration, Instant, Timers};
+use crate::base::{Duration, Instant, RisingMap, RisingSet, Timers};
 use crate::locks::codec::MAX_LIST;
 use crate::locks::key::Key;
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 /// Maximum length of a backlog: the highest possible number of locks in a cluster. A lock that finds no room is free
@@ -25,10 +25,10 @@ struct Release {
 /// Each is retransmitted until it is acknowledged, without a limit: after a change of leader the lock would otherwise
 /// stay taken for a whole lease.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
-pub(super) struct Backlog<N> {
-    releases: BTreeMap<N, Release>,
+pub(super) struct Backlog<N: Copy + Ord> {
+    releases: RisingMap<N, Release>,
     /// Not sent to the current leader yet.
-    unsent: BTreeSet<N>,
+    unsent: RisingSet<N>,
     /// When the pending releases last changed.
     changed_at: Option<Instant>,
     retransmissions: Timers<N>,
@@ -73,7 +73,7 @@ impl<N: Copy + Ord + Default> Backlog<N> {
     }
 
     pub(super) fn first(&self) -> Option<N> {
-        self.releases.keys().next().copied()
+        self.releases.first_key()
     }
 
     #[cfg(test)]
@@ -85,7 +85,7 @@ impl<N: Copy + Ord + Default> Backlog<N> {
     pub(super) fn resend(&mut self, now: Instant) {
         self.changed_at = Some(now);
         self.retransmissions = Timers::default();
-        for (&id, release) in &mut self.releases {
+        for (&id, release) in self.releases.iter_mut() {
             release.backoff = RESEND_AFTER;
             self.unsent.insert(id);
         }

@@ -2,13 +2,13 @@
 
 use super::Actions;
 use super::acquires::OpenRequest;
-use crate::base::{Duration, GroupId, Instant};
+use crate::base::{Duration, GroupId, Instant, RisingMap, RisingSet};
 use crate::locks::call::{Grant, LockCall};
 use crate::locks::codec::MAX_LIST;
 use crate::locks::key::Key;
 use crate::locks::numbers::{SentAt, Token};
 use crate::locks::outcome::{LockError, LockEvent, LockId, LostReason};
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 /// Minimum interval between two renewals of a lease.
@@ -101,11 +101,11 @@ impl Held {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]
 pub(super) struct LocalLeases {
     drift_permille: u16,
-    held: BTreeMap<Token, Held>,
+    held: RisingMap<Token, Held>,
     /// The token of each lock in `held`.
-    tokens: BTreeMap<LockId, Token>,
+    tokens: RisingMap<LockId, Token>,
     /// The locks in `held`, by [`Held::due_at`].
-    due: BTreeSet<(Instant, Token)>,
+    due: RisingSet<(Instant, Token)>,
     /// Held locks whose runs have finished. Each is released when the group has committed its record.
     finishing: BTreeSet<LockId>,
 }
@@ -389,7 +389,7 @@ impl LocalLeases {
     }
 
     pub(super) fn next_timeout(&self) -> Option<Instant> {
-        self.due.first().map(|&(at, _)| at)
+        self.due.first().map(|(at, _)| at)
     }
 
     pub(super) fn contains(&self, token: Token) -> bool {

@@ -9,7 +9,6 @@ use crate::locks::{Grant, RequestNumber, RunCall, SentAt, Token};
 use crate::raft::{Envelope, codec::put_envelope};
 use crate::wire::{Tagged as _, put_frame, vectors};
 use alloc::string::String;
-use alloc::sync::Arc;
 use alloc::{format, vec};
 use quickcheck::{Arbitrary, Gen, quickcheck};
 
@@ -73,7 +72,7 @@ fn change(g: &mut Gen) -> Change {
             owner,
             request: RequestNumber(request.0),
             lowest_open,
-            spec: Arc::new(spec(g)),
+            spec: spec(g),
         },
         4 => Change::Grant {
             key: key(g),
@@ -335,7 +334,7 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
             owner,
             request,
             lowest_open,
-            spec: Arc::new(sample_spec()),
+            spec: sample_spec(),
         },
         Change::Grant { key, owner, request },
         Change::Release { owner, token },
@@ -498,10 +497,10 @@ fn history(owner: RaftId) -> Vec<Change> {
         owner,
         request,
         lowest_open: RequestNumber(1),
-        spec: Arc::new(LockSpec {
+        spec: LockSpec {
             units,
             ..sample_spec()
-        }),
+        },
     };
     let revoke = Change::Revoke {
         by: owner.node,
@@ -581,15 +580,18 @@ impl Arbitrary for RandomChanges {
 fn fault(table: &Table) -> Option<String> {
     let mut bytes = 0;
     for (key, lock) in table.locks() {
-        let held: u64 = lock.holders().map(|(_, holder)| u64::from(holder.units)).sum();
+        let held: u64 = table
+            .holders_of(lock)
+            .map(|(_, holder)| u64::from(holder.units))
+            .sum();
         if held > u64::from(lock.capacity()) {
             return Some(format!("{key}: {held} units of {}", lock.capacity()));
         }
-        if lock.holders().next().is_none() && lock.waiting() == 0 {
+        if lock.tokens().next().is_none() && lock.waiting() == 0 {
             return Some(format!("{key} is stored without a holder or waiter"));
         }
-        bytes += lock
-            .holders()
+        bytes += table
+            .holders_of(lock)
             .map(|(_, holder)| 64 + key.len() + holder.metadata.len())
             .sum::<usize>();
         for waiter in lock.queue() {
@@ -598,7 +600,7 @@ fn fault(table: &Table) -> Option<String> {
                 return Some(format!("{key}: a waiter is missing from the waiting requests"));
             }
         }
-        for (token, _) in lock.holders() {
+        for token in lock.tokens() {
             if table.holder(token).is_none() {
                 return Some(format!("{key}: token {token} is not found"));
             }

@@ -11,7 +11,6 @@ use crate::locks::numbers::{RequestNumber, SentAt, Token};
 use crate::locks::table::{Holder, Lock, MAX_COST, Table, cost};
 use crate::raft::Round;
 use alloc::collections::BTreeSet;
-use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 /// Maximum number of calls that wait for the revocation of one token. Further calls get their reply when their clients
@@ -156,11 +155,11 @@ impl Leases {
                 .replies
                 .push((from, LockReply::Denied { request, reason }));
         }
-        let spec = Arc::new(LockSpec {
+        let spec = LockSpec {
             // The client may have a higher `max_ttl` than this leader.
             ttl: spec.ttl.min(cx.limits.max_ttl),
             ..spec.clone()
-        });
+        };
         // The lease counts from the first copy of the acquire, so it is no longer than its client expects.
         self.appended.insert((from, request), (receipt, spec.clone()));
         actions.changes.push(Change::Acquire {
@@ -212,7 +211,7 @@ impl Leases {
         // waiters do not count.
         let lock = lock.filter(|lock| lock.capacity() == spec.capacity);
         let waiting = lock.map_or(0, Lock::waiting);
-        let same = |other: &&Arc<LockSpec>| (&other.key, other.capacity) == (&spec.key, spec.capacity);
+        let same = |other: &&LockSpec| (&other.key, other.capacity) == (&spec.key, spec.capacity);
         let others = self.appended.values().map(|(_, other)| other).filter(same);
         let (mut units, mut without_wait) = (alloc::vec![spec.units], 0);
         for other in others {
@@ -245,7 +244,7 @@ impl Leases {
 
     /// Returns the maximum size of the table after all appended requests and this one are applied, in bytes.
     fn projected_bytes(&self, table: &Table, spec: &LockSpec) -> usize {
-        let specs = self.appended.values().map(|(_, other)| &**other).chain([spec]);
+        let specs = self.appended.values().map(|(_, other)| other).chain([spec]);
         let bytes = specs.map(|spec| cost(&spec.key, &spec.metadata));
         table.bytes() + bytes.sum::<usize>()
     }
@@ -359,7 +358,7 @@ impl Leases {
         round: Round,
         actions: &mut Actions,
     ) {
-        let (mut released, mut unknown) = (Vec::new(), Vec::new());
+        let mut unknown = Vec::new();
         for &token in tokens {
             match cx.holder(token) {
                 Some(holder) if holder.owner == from => {
@@ -370,16 +369,11 @@ impl Leases {
                 }
                 // A later leader may have granted this token. A quorum round shows that no such leader exists.
                 None if token.0 > cx.table.last_token() => unknown.push(token),
-                _ => released.push(token),
+                _ => actions.confirm_release(from, token),
             }
         }
         if !unknown.is_empty() {
             self.defer_reply(round, from, Query::Release { tokens: unknown });
-        }
-        if !released.is_empty() {
-            actions
-                .replies
-                .push((from, LockReply::Released { tokens: released }));
         }
     }
 

@@ -166,8 +166,7 @@ impl Leases {
                 ref key,
                 token,
             } => {
-                let tokens = [token].into();
-                actions.replies.push((owner, LockReply::Released { tokens }));
+                actions.confirm_release(owner, token);
                 for (to, request, _) in self.revokers.remove(&token).unwrap_or_default() {
                     let held = cx.table.was_revoked(token);
                     actions.replies.push((to, LockReply::Revoked { request, held }));

@@ -5,7 +5,6 @@ use crate::locks::change::Change;
 use crate::locks::{LockRequest, LockSpec};
 use alloc::format;
 use alloc::string::{String, ToString as _};
-use alloc::sync::Arc;
 
 fn raft_id(name: u8) -> RaftId {
     RaftId::first(NodeId::from_bytes([name; 16]))
@@ -28,7 +27,7 @@ fn acquire(table: &mut Table, node: u8, request: u64, key: &str, priority: u8, p
         owner: raft_id(node),
         request: RequestNumber(request),
         lowest_open: RequestNumber(0),
-        spec: Arc::new(spec),
+        spec,
     };
     let floor = 100 + table.tokens().max().map_or(0, |token| token.0);
     table.apply(&Change::LiftTokens { floor });

@@ -127,7 +127,7 @@ fn lease_ends_with_mandate_that_counts_from_sending() {
             .service
             .table()
             .locks()
-            .flat_map(|(_, lock)| lock.holders())
+            .flat_map(|(_, lock)| leader.service.table().holders_of(lock))
             .next()
             .unwrap()
             .1

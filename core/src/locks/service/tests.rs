@@ -278,8 +278,9 @@ fn downgrade_admits_readers_up_to_first_writer() {
         );
         step(&mut leader, Replica::flush);
         let lock = leader.table.lock("a").unwrap();
-        let holders: Vec<_> = lock
-            .holders()
+        let holders: Vec<_> = leader
+            .table
+            .holders_of(lock)
             .map(|(token, holder)| (token.0, holder.request.0, holder.units))
             .collect();
         assert_eq!(

@@ -3,12 +3,10 @@
 use super::{Holder, Lock, Owner, Place, Record, Request, Table, Waiter, cost};
 use crate::base::RaftId;
 use crate::locks::codec::metadata;
-use crate::locks::holders::Holders;
 use crate::locks::key::Key;
 use crate::locks::numbers::{RequestNumber, Token};
 use crate::locks::runs::{RunBatch, Runs};
 use crate::wire::{Output, Reader, Wire, put_flags, read_flags, wire};
-use alloc::collections::BTreeMap;
 
 wire! { struct Record { by, key, token, owner, at_once } }
 wire! { struct Waiter { owner, request, spec } }
@@ -80,7 +78,7 @@ impl Wire for Table {
             key.put(out);
             lock.capacity.put(out);
             put_count(lock.holders.len(), out);
-            for (token, holder) in lock.holders.iter() {
+            for (token, holder) in self.holders_of(lock) {
                 token.put(out);
                 holder.put(out);
             }
@@ -157,19 +155,18 @@ impl Wire for Table {
 
 /// Reads the holders and the queue of a lock, and adds them to the other indexes of the table.
 fn read_lock(reader: &mut Reader<'_>, key: &Key, table: &mut Table) -> Option<Lock> {
-    let mut lock = Lock {
-        capacity: reader.u32()?,
-        holders: Holders::default(),
-        queue: BTreeMap::new(),
-    };
+    let mut lock = Lock::new(reader.u32()?);
     for _ in 0..reader.u32()? {
         let (token, holder) = <(Token, Holder)>::read(reader)?;
         table.bytes += cost(key, &holder.metadata);
-        let previous = table.tokens.insert(token, key.clone());
-        if previous.is_some() || lock.holders.last_token().is_some_and(|last| last >= token) {
+        if token.0 > table.last_token
+            || table.holders.contains_key(&token)
+            || lock.holders.last() >= Some(token)
+        {
             return None;
         }
-        lock.holders.push(token, holder);
+        lock.holders.push(token, holder.units);
+        table.holders.insert(token, (key.clone(), holder));
     }
     for _ in 0..reader.u32()? {
         let (arrival, waiter) = <(u64, Waiter)>::read(reader)?;

@@ -4,7 +4,6 @@ use super::{Change, Effect, MAX_RECORDS, Table};
 use crate::base::{NodeId, RaftId};
 use crate::locks::{Denial, Key, LockSpec, RequestNumber, Token};
 use crate::wire::{Reader, Wire as _};
-use alloc::sync::Arc;
 use alloc::vec;
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -52,7 +51,7 @@ impl World {
             owner: raft_id(node),
             request: RequestNumber(request),
             lowest_open: RequestNumber(0),
-            spec: Arc::new(spec),
+            spec,
         })
     }
 
@@ -82,9 +81,7 @@ impl World {
 
     fn holders(&self, key: &str) -> Vec<u64> {
         let lock = self.table.lock(key);
-        lock.map_or_else(Vec::new, |lock| {
-            lock.holders().map(|(token, _)| token.0).collect()
-        })
+        lock.map_or_else(Vec::new, |lock| lock.tokens().map(|token| token.0).collect())
     }
 
     fn queue(&self, key: &str) -> Vec<(RaftId, u64)> {
@@ -299,7 +296,7 @@ fn late_acquire_is_not_granted_when_request_has_ended() {
         owner: raft_id(1),
         request: RequestNumber(9),
         lowest_open: RequestNumber(9),
-        spec: Arc::new(spec("b")),
+        spec: spec("b"),
     });
     assert_eq!(world.acquire(1, 8, spec("a")), [ended(RequestNumber(8))]);
     assert_eq!(world.holders("a"), []);
@@ -318,7 +315,7 @@ fn ended_requests_below_lowest_open_are_not_stored() {
             owner: raft_id(1),
             request: RequestNumber(request),
             lowest_open: RequestNumber(lowest_open),
-            spec: Arc::new(spec("a")),
+            spec: spec("a"),
         });
         world.release(1, 100 + request);
     }
@@ -447,7 +444,7 @@ fn open_requests_below_lowest_open_are_kept() {
             owner: raft_id(node),
             request: RequestNumber(9),
             lowest_open: RequestNumber(9),
-            spec: Arc::new(spec("b")),
+            spec: spec("b"),
         });
     }
     assert_eq!(
@@ -494,7 +491,7 @@ fn replicas_of_process_are_distinct_and_leave_together() {
         owner,
         request,
         lowest_open,
-        spec: Arc::new(spec("b")),
+        spec: spec("b"),
     });
     // A later replica cannot release the locks of an earlier one.
     assert_eq!(

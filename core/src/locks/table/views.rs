@@ -22,8 +22,13 @@ impl Table {
 
     /// Returns the holder of a token, and the name of its lock.
     pub fn holder(&self, token: Token) -> Option<(&Key, &Holder)> {
-        let key = self.tokens.get(&token)?;
-        Some((key, self.locks.get(key)?.holders.get(token)?))
+        self.holders.get(&token).map(|(key, holder)| (key, holder))
+    }
+
+    /// Returns the holders of a lock with their tokens, in the order of their grants.
+    pub fn holders_of<'a>(&'a self, lock: &'a Lock) -> impl Iterator<Item = (Token, &'a Holder)> {
+        lock.tokens()
+            .filter_map(|token| Some((token, self.holder(token)?.1)))
     }
 
     /// Returns a lock that is held or waited for.
@@ -74,7 +79,7 @@ impl Table {
 
     /// Returns all held tokens.
     pub fn tokens(&self) -> impl Iterator<Item = Token> {
-        self.tokens.keys().copied()
+        self.holders.keys().copied()
     }
 
     /// Returns all waiters, with the names of their locks.

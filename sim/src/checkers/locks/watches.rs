@@ -23,8 +23,8 @@ impl LockState {
             return Self::default();
         };
         Self {
-            holders: lock
-                .holders()
+            holders: table
+                .holders_of(lock)
                 .map(|(token, holder)| (token, holder.units, holder.revoked))
                 .collect(),
             waiters: lock

@@ -175,7 +175,7 @@ impl Lessor {
     /// Checks that a new leader counts each lease of an earlier leader in full.
     fn check_restart(&mut self, now: &Now<'_>, ledger: &Ledger) -> Result<(), String> {
         for (_, lock) in now.service.table().locks() {
-            for (token, holder) in lock.holders() {
+            for (token, holder) in now.service.table().holders_of(lock) {
                 if ledger
                     .lease(token.0)
                     .is_some_and(|lease| lease.term < now.replica.term())

@@ -115,7 +115,7 @@ fn directly_granted_requests_do_not_count_as_waiters() {
         leader.commit(0);
         let lock = leader.table.lock("a").unwrap();
         assert_eq!(
-            lock.holders().count() + lock.waiting(),
+            lock.tokens().count() + lock.waiting(),
             7 - expected.len(),
             "of {capacity}"
         );

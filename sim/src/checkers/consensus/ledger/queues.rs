@@ -96,7 +96,6 @@ mod tests {
     use quorate_core::NodeId;
     use quorate_core::locks::LockSpec;
     use quorate_core::locks::Token;
-    use std::sync::Arc;
 
     fn owner(n: u8) -> RaftId {
         RaftId::first(NodeId::from_bytes([n; 16]))
@@ -121,7 +120,7 @@ mod tests {
             owner,
             request,
             lowest_open: RequestNumber(0),
-            spec: Arc::new(spec),
+            spec,
         };
         let effect = Effect::Queued { owner, request, key };
         assert_eq!(queues.apply(&change, &effect), Ok(()));

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use quorate_core::locks::{Key as LockKey, LockSpec, RequestNumber, Table};
 use quorate_core::raft::{Decisions, Entry, Position};
 use quorate_core::{Duration, NodeId};
-use std::sync::Arc;
 
 /// Returns the id of a fake replica. No node runs it: a test sets its state.
 pub(in crate::checkers::consensus) fn raft_id(number: u8) -> RaftId {
@@ -238,7 +237,7 @@ pub(in crate::checkers) fn acquire(owner: RaftId) -> Command {
         owner,
         request: RequestNumber(1),
         lowest_open: RequestNumber(0),
-        spec: Arc::new(spec),
+        spec,
     };
     Command::Data(change.to_entry().into())
 }

@@ -1,0 +1,246 @@
+//! An ordered map and an ordered set for keys that mostly rise, such as tokens, request numbers and deadlines.
+#![expect(missing_docs, reason = "the methods are those of the standard collections")]
+
+use alloc::collections::{BTreeMap, VecDeque};
+use core::fmt;
+use core::hash::{Hash, Hasher};
+
+/// Maximum number of entries outside the tree. It bounds the bytes that one change moves.
+const MAX_RECENT: usize = 128;
+
+/// An ordered map that is fast if new keys are the highest, and if the lowest keys are removed first.
+///
+/// Each lock adds and removes an entry in about twenty maps. In that order, a B-tree moves and rebalances its entries
+/// all the time. So the highest keys stay in a sorted queue, and only the others go into a tree. In any order, an
+/// operation costs O(log n). The methods have the same results as those of [`BTreeMap`].
+#[derive(Clone)]
+pub struct RisingMap<K, V> {
+    /// All its keys are below those in `recent`.
+    older: BTreeMap<K, V>,
+    /// Sorted by key.
+    recent: VecDeque<(K, V)>,
+}
+
+impl<K, V> Default for RisingMap<K, V> {
+    fn default() -> Self {
+        Self {
+            older: BTreeMap::new(),
+            recent: VecDeque::new(),
+        }
+    }
+}
+
+// `position` returns only positions within `recent`, so indexing does not fail.
+impl<K: Copy + Ord, V> RisingMap<K, V> {
+    /// Returns the position of a key in `recent`, or the position where it belongs.
+    fn position(&self, key: &K) -> Result<usize, usize> {
+        match (self.recent.front(), self.recent.back()) {
+            (Some((first, _)), _) if first == key => Ok(0),
+            (_, Some((last, _))) if last == key => Ok(self.recent.len() - 1),
+            (_, Some((last, _))) if last < key => Err(self.recent.len()),
+            _ => self.recent.binary_search_by_key(key, |&(key, _)| key),
+        }
+    }
+
+    pub fn get(&self, key: &K) -> Option<&V> {
+        match self.position(key) {
+            Ok(position) => Some(&self.recent[position].1),
+            Err(0) => self.older.get(key),
+            Err(_) => None,
+        }
+    }
+
+    pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
+        match self.position(key) {
+            Ok(position) => Some(&mut self.recent[position].1),
+            Err(0) => self.older.get_mut(key),
+            Err(_) => None,
+        }
+    }
+
+    pub fn contains_key(&self, key: &K) -> bool {
+        self.get(key).is_some()
+    }
+
+    pub fn insert(&mut self, key: K, value: V) -> Option<V> {
+        match self.position(&key) {
+            Ok(position) => return Some(core::mem::replace(&mut self.recent[position].1, value)),
+            Err(0) if self.older.last_key_value().is_some_and(|(&last, _)| key <= last) => {
+                return self.older.insert(key, value);
+            }
+            Err(position) if position == self.recent.len() => self.recent.push_back((key, value)),
+            Err(position) => self.recent.insert(position, (key, value)),
+        }
+        if self.recent.len() > MAX_RECENT {
+            self.older.extend(self.recent.pop_front());
+        }
+        None
+    }
+
+    pub fn remove(&mut self, key: &K) -> Option<V> {
+        match self.position(key) {
+            Ok(0) => self.recent.pop_front().map(|(_, value)| value),
+            Ok(position) => self.recent.remove(position).map(|(_, value)| value),
+            Err(0) if !self.older.is_empty() => self.older.remove(key),
+            Err(_) => None,
+        }
+    }
+
+    pub fn first_key(&self) -> Option<K> {
+        let older = self.older.first_key_value().map(|(&key, _)| key);
+        older.or_else(|| self.recent.front().map(|&(key, _)| key))
+    }
+
+    pub fn len(&self) -> usize {
+        self.older.len() + self.recent.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> + Clone {
+        let recent = self.recent.iter().map(|(key, value)| (key, value));
+        self.older.iter().chain(recent)
+    }
+
+    /// Returns the entries whose keys are `first` or higher.
+    pub fn iter_from(&self, first: K) -> impl Iterator<Item = (&K, &V)> {
+        let (Ok(start) | Err(start)) = self.position(&first);
+        let recent = self.recent.range(start..).map(|(key, value)| (key, value));
+        self.older.range(first..).chain(recent)
+    }
+
+    pub fn iter_mut(&mut self) -> impl Iterator<Item = (&K, &mut V)> {
+        let recent = self.recent.iter_mut().map(|(key, value)| (&*key, value));
+        self.older.iter_mut().chain(recent)
+    }
+
+    pub fn keys(&self) -> impl Iterator<Item = &K> {
+        self.iter().map(|(key, _)| key)
+    }
+
+    pub fn values(&self) -> impl Iterator<Item = &V> {
+        self.iter().map(|(_, value)| value)
+    }
+
+    pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
+        self.iter_mut().map(|(_, value)| value)
+    }
+}
+
+impl<K: Copy + Ord, V> FromIterator<(K, V)> for RisingMap<K, V> {
+    fn from_iter<I: IntoIterator<Item = (K, V)>>(entries: I) -> Self {
+        Self {
+            older: entries.into_iter().collect(),
+            recent: VecDeque::new(),
+        }
+    }
+}
+
+// Equal entries make equal maps, whichever part has them. The exhaustive search relies on that.
+impl<K: Copy + Ord, V: PartialEq> PartialEq for RisingMap<K, V> {
+    fn eq(&self, other: &Self) -> bool {
+        self.iter().eq(other.iter())
+    }
+}
+
+impl<K: Copy + Ord, V: Eq> Eq for RisingMap<K, V> {}
+
+impl<K: Copy + Ord + Hash, V: Hash> Hash for RisingMap<K, V> {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.len().hash(state);
+        self.iter().for_each(|entry| entry.hash(state));
+    }
+}
+
+impl<K: Copy + Ord + fmt::Debug, V: fmt::Debug> fmt::Debug for RisingMap<K, V> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_map().entries(self.iter()).finish()
+    }
+}
+
+/// The keys of a [`RisingMap`], without values.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct RisingSet<K: Copy + Ord>(RisingMap<K, ()>);
+
+impl<K: Copy + Ord> Default for RisingSet<K> {
+    fn default() -> Self {
+        Self(RisingMap::default())
+    }
+}
+
+impl<K: Copy + Ord> RisingSet<K> {
+    pub fn insert(&mut self, key: K) {
+        self.0.insert(key, ());
+    }
+
+    pub fn remove(&mut self, key: &K) {
+        self.0.remove(key);
+    }
+
+    pub fn first(&self) -> Option<K> {
+        self.0.first_key()
+    }
+
+    pub fn pop_first(&mut self) -> Option<K> {
+        self.first().inspect(|first| self.remove(first))
+    }
+
+    pub fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    pub fn iter(&self) -> impl Iterator<Item = &K> {
+        self.0.keys()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::vec::Vec;
+    use std::hash::{BuildHasher as _, RandomState};
+
+    /// The map begins with more keys than `recent` can have, so the steps change both parts and empty each of them.
+    fn agrees_with_tree(steps: Vec<(u8, u16, u8)>) -> bool {
+        let (mut map, mut tree) = (RisingMap::default(), BTreeMap::new());
+        let start = (0, 0, MAX_RECENT as u8 + 50);
+        for (number, (step, first, count)) in [start].into_iter().chain(steps).enumerate() {
+            let first = first % 300;
+            for key in (first..).step_by(usize::from(step % 3) + 1).take(count.into()) {
+                match step % 4 {
+                    0 | 1 => assert_eq!(map.insert(key, number), tree.insert(key, number)),
+                    2 => assert_eq!(map.remove(&key), tree.remove(&key)),
+                    _ => assert_eq!(map.get_mut(&key), tree.get_mut(&key)),
+                }
+                assert_eq!(map.get(&(key + 1)), tree.get(&(key + 1)));
+            }
+            assert!(map.iter().eq(&tree) && map.iter_from(first).eq(tree.range(first..)));
+            assert_eq!(
+                (map.len(), map.first_key()),
+                (tree.len(), tree.keys().next().copied())
+            );
+            assert!(map.recent.len() <= MAX_RECENT);
+        }
+        assert!(map.iter_mut().eq(&mut tree));
+        let (collected, hasher): (RisingMap<_, _>, _) = (tree.into_iter().collect(), RandomState::new());
+        map == collected && hasher.hash_one(&map) == hasher.hash_one(&collected)
+    }
+
+    #[test]
+    fn map_agrees_with_tree_in_any_order() {
+        quickcheck::quickcheck(agrees_with_tree as fn(_) -> _);
+    }
+
+    #[test]
+    fn set_pops_lowest_key_first() {
+        let mut set = RisingSet::default();
+        (0..400).for_each(|key| set.insert(key * 7 % 400));
+        assert!(core::iter::from_fn(|| set.pop_first()).eq(0..400) && set.is_empty());
+    }
+}
