@@ -55,7 +55,7 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
         }
         ClusterEvent::MemberUpdated(member) => {
             let (id, addr, name) = (member.id, member.addr, member.name.as_str());
-            log!(debug, member = %id, %addr, name, "a member changed its name, metadata or address");
+            log!(debug, member = %id, %addr, name, "the details of a member were updated");
         }
         ClusterEvent::MemberLeft { member, reason } => {
             let (id, addr, name) = (member.id, member.addr, member.name.as_str());

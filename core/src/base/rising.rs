@@ -5,8 +5,9 @@ use alloc::collections::{BTreeMap, VecDeque};
 use core::fmt;
 use core::hash::{Hash, Hasher};
 
-/// Maximum number of entries outside the tree. It bounds the bytes that one change moves.
-const MAX_RECENT: usize = 128;
+/// Maximum number of entries outside the tree. It bounds the bytes that one change moves. With the entry
+/// that is being added, the queue needs a capacity of 128.
+const MAX_RECENT: usize = 127;
 
 /// An ordered map that is fast if new keys are the highest, and if the lowest keys are removed first.
 ///

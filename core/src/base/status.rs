@@ -47,8 +47,8 @@ pub struct Member {
     pub role: Role,
     /// Newest protocol version that the member supports.
     pub version: u8,
-    /// The release of quorate that the member runs, such as `0.1.0`. Empty until the member has had a session with this
-    /// node. In a cluster of more than 24 members, not all have one.
+    /// The release of quorate that the member runs, such as `0.1.0`. Empty until the member has sent it to this node.
+    /// In a cluster of more than 24 members, only members that connect to this node do that.
     pub release: String,
     /// Whether the member answers.
     pub state: MemberState,

@@ -20,7 +20,7 @@ use core::net::SocketAddr;
 pub enum ClusterEvent {
     /// A process became a member. For each id, `MemberJoined` and `MemberLeft` strictly alternate.
     MemberJoined(Member),
-    /// The name, metadata or address of a member changed.
+    /// The address of a member changed, or this node has learned its name, metadata or release.
     MemberUpdated(Member),
     /// A process is no longer a member.
     MemberLeft {
@@ -216,7 +216,7 @@ impl fmt::Display for ClusterEvent {
             Self::MemberUpdated(member) => {
                 write!(
                     f,
-                    "{} changed its name, metadata or address; it is at {}",
+                    "the details of {} were updated; it is at {}",
                     member.id, member.addr
                 )
             }

@@ -235,7 +235,8 @@ impl Table {
 
     /// Decodes the table in a snapshot of the group with this token base. `None` if it is malformed.
     pub fn restore(token_base: u64, data: &[u8]) -> Option<Self> {
-        Self::decode(data).filter(|table| table.last_token >= token_base)
+        // Tokens are below 2^63. Near the end of `u64`, two grants could get the same token.
+        Self::decode(data).filter(|table| (token_base..1 << 63).contains(&table.last_token))
     }
 
     /// Returns the last token that was granted, or the token base before the first grant.

@@ -694,6 +694,36 @@ quickcheck! {
 }
 
 #[test]
+fn snapshot_is_refused_when_its_tokens_or_keys_contradict_each_other() {
+    let mut table = Table::new(100);
+    let spec = LockSpec {
+        key: Key::new("KEY").unwrap(),
+        units: 1,
+        capacity: 1,
+        wait: true,
+        ..sample_spec()
+    };
+    for request in [1, 2] {
+        table.apply(&Change::Acquire {
+            owner: RaftId::first(NodeId::MIN),
+            request: RequestNumber(request),
+            lowest_open: RequestNumber(1),
+            spec: spec.clone(),
+        });
+    }
+    let valid = table.encode();
+    let with_last_token = |token: u64| [&token.to_be_bytes(), &valid[8..]].concat();
+    assert_eq!(Table::restore(100, &with_last_token(101)), Some(table));
+    for last_token in [100, 1 << 63] {
+        assert_eq!(Table::restore(100, &with_last_token(last_token)), None);
+    }
+    let key_of_waiter = valid.windows(3).rposition(|bytes| bytes == b"KEY").unwrap();
+    let mut other_key = valid;
+    other_key[key_of_waiter] = b'X';
+    assert_eq!(Table::restore(100, &other_key), None);
+}
+
+#[test]
 fn frames_match_the_documented_vectors() {
     let [from, to, owner] = [(0xa1, 0), (0xb2, 1), (0xc3, 2)].map(|(byte, generation)| RaftId {
         node: NodeId::from_bytes([byte; 16]),

@@ -175,7 +175,7 @@ fn read_lock(reader: &mut Reader<'_>, key: &Key, table: &mut Table) -> Option<Lo
         let requests = &mut table.owners.entry(waiter.owner).or_default().requests;
         let previous = requests.insert(waiter.request, Request::Waits(key.clone(), place));
         let last = lock.queue.last_key_value();
-        if previous.is_some() || last.is_some_and(|(&last, _)| last >= place) {
+        if waiter.spec.key != *key || previous.is_some() || last.is_some_and(|(&last, _)| last >= place) {
             return None;
         }
         lock.queue.insert(place, waiter);
