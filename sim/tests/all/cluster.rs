@@ -222,10 +222,14 @@ fn quorum_counts_only_voters() {
 fn voter_with_other_settings_is_no_member_when_observer_reports_it() {
     for seed in 0..5 {
         let mut sim = Sim::new(seed);
-        let observer = sim.start(config().role(Role::Observer));
-        let config = config().seed(sim.addr(observer).to_string());
-        let voters = [3, 5].map(|size| sim.start(config.clone().cluster_size(size)));
-        sim.run_for(secs(10));
+        let first = sim.start(config().cluster_size(3));
+        let second = sim.start(config().cluster_size(5).seed(sim.addr(first).to_string()));
+        sim.run_for(secs(2));
+        let voters = [first, second];
+        let mut without_locks = config().best_effort_locks(false).role(Role::Observer);
+        without_locks.seeds = voters.map(|voter| sim.addr(voter).to_string()).into();
+        let observer = sim.start(without_locks);
+        sim.run_for(secs(2));
         for _ in 0..60 {
             assert!(has_member_count(&sim, observer, 2), "seed {seed}");
             for voter in voters {
