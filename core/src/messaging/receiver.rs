@@ -533,6 +533,7 @@ impl Receiver {
             }
             stats.drop(DropReason::ExpiredRequest);
         }
+        debug_assert_eq!(self.queue_bytes, 0, "an empty queue takes no room");
         None
     }
 

@@ -47,6 +47,24 @@ fn voter_joins_no_bootstrap_while_leader_is_known() {
 }
 
 #[test]
+fn voter_of_lost_group_needs_no_group_while_another_leader_is_known() {
+    let mut former = Tested::leader(1);
+    former
+        .state
+        .locks
+        .drive(NOW, &mut Actions::default(), |raft, _| raft.step_down());
+    let later = NOW + 2 * max_age(&former.config);
+    let needs_group = |node: &Tested| bootstrap::needs_group(view!(node.state, later, &node.config));
+    assert!(needs_group(&former));
+    let announcement = Announcement {
+        sighting: Some((testing::sighting(testing::group_of(2), 1), Duration::ZERO)),
+        ..testing::announcement(2)
+    };
+    former.hear(later, announcement);
+    assert!(!needs_group(&former));
+}
+
+#[test]
 fn learner_stops_calling_when_leader_is_silent() {
     let (mut leader, mut learner) = (Tested::leader(1), Tested::new(2, 1));
     learner.hear(NOW, announcement_of(&leader, NOW));
