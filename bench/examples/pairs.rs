@@ -14,7 +14,7 @@ async fn main() -> anyhow::Result<()> {
     let pairs = std::env::args().nth(1).context("usage: pairs COUNT")?;
     let pairs: usize = pairs.parse().context("COUNT is not a number")?;
     anyhow::ensure!(
-        pairs % CLIENTS == 0,
+        pairs.is_multiple_of(CLIENTS),
         "COUNT must be a multiple of {CLIENTS}, not {pairs}"
     );
     let nodes = start().await?;

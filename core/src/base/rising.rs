@@ -205,7 +205,8 @@ impl<K: Copy + Ord> RisingSet<K> {
 mod tests {
     use super::*;
     use alloc::vec::Vec;
-    use std::hash::{BuildHasher as _, RandomState};
+    use core::hash::BuildHasher as _;
+    use std::hash::RandomState;
 
     /// The map begins with more keys than `recent` can have, so the steps change both parts and empty each of them.
     fn agrees_with_tree(steps: Vec<(u8, u16, u8)>) -> bool {
