@@ -519,6 +519,7 @@ impl Receiver {
             }
             let Queued { payload, request } = self.queue.pop_front()?;
             self.queue_bytes -= payload.len();
+            debug_assert!(!self.queue.is_empty() || self.queue_bytes == 0);
             let Some((epoch, sequence)) = request else {
                 return Some(self.message(payload, None, None));
             };
@@ -533,7 +534,6 @@ impl Receiver {
             }
             stats.drop(DropReason::ExpiredRequest);
         }
-        debug_assert_eq!(self.queue_bytes, 0, "an empty queue takes no room");
         None
     }
 
