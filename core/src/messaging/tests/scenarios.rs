@@ -502,6 +502,7 @@ fn request_is_dropped_when_read_after_deadline() {
     net.pump();
     assert_eq!(net.payloads(1), [named(2)]);
     assert_eq!(net.peers[1].stats.dropped(DropReason::ExpiredRequest), 1);
+    assert_eq!(net.peers[1].messaging.receive_bytes(id(0)), 0);
 }
 
 #[test]
