@@ -28,6 +28,7 @@ pub use crate::coverage::Coverage;
 use crate::coverage::Tally;
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World};
+pub(crate) use locks::filters::KEY_PATTERNS;
 use quorate_core::{Duration, Instant, NodeId};
 use std::cell::RefCell;
 use std::rc::Rc;

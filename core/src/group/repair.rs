@@ -168,6 +168,7 @@ mod tests {
     use super::super::testing::{NOW, Tested, append, group_of, replica};
     use super::*;
     use crate::locks::LockReply;
+    use crate::raft::Position;
 
     #[test]
     fn append_behind_gap_is_kept_until_gap_is_closed() {
@@ -194,6 +195,32 @@ mod tests {
             state.locks.end_handover();
             assert_eq!(repair.take_early(state.locks.raft()), Some(early));
         });
+    }
+
+    #[test]
+    fn snapshot_piece_is_reported_only_when_behind_gap() {
+        let (term, last, round) = (1, Position { term: 1, index: 9 }, 1);
+        let message = Message::Snapshot {
+            term,
+            last,
+            offset: 100,
+            total: 1_000,
+            data: alloc::vec![0; 100].into(),
+            round,
+        };
+        let piece = Envelope { message, ..append(1) };
+        for (received, reported_to) in [(0, Some(piece.from.node)), (200, None)] {
+            let reply = Message::SnapshotReply {
+                term,
+                last,
+                received,
+                round,
+            };
+            Tested::new(2, 3).at(NOW, |state, cx| {
+                Repair::default().keep_if_early(cx, state.locks.raft(), &piece, &reply);
+                assert_eq!(cx.outbox.next_peer(), reported_to);
+            });
+        }
     }
 
     #[test]

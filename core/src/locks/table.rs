@@ -239,6 +239,12 @@ impl Table {
         Self::decode(data).filter(|table| (token_base..1 << 63).contains(&table.last_token))
     }
 
+    /// Returns the table as it is written into a snapshot.
+    #[cfg(feature = "simulation")]
+    pub fn save(&self) -> Vec<u8> {
+        self.encode()
+    }
+
     /// Returns the last token that was granted, or the token base before the first grant.
     pub const fn last_token(&self) -> u64 {
         self.last_token

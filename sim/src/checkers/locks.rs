@@ -7,6 +7,7 @@
 //! [`requests`] and [`grants`] have the rules for single events, [`local_leases`] those between local leases, and
 //! [`waits`] those for deadlines.
 
+pub(super) mod filters;
 mod grants;
 mod local_leases;
 mod merges;

@@ -49,6 +49,20 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
         _ => ConsensusRole::Learner,
     };
     let table = node.locks().table();
+    // Only a leader may keep more entries, for peers that catch up.
+    let (replica, limit) = (
+        node.replica(),
+        process.config.tuning.log_entries.max(table.locks().len()),
+    );
+    let applied = replica
+        .log()
+        .map_or(0, |log| replica.applied() - log.base().index);
+    if process.id != leader && applied > limit as u64 {
+        return Some(format!(
+            "keeps {applied} applied entries in its log; the limit is {limit}"
+        ));
+    }
+
     let is_true_peer = |peer: &Replication| {
         let is_running = world
             .find(peer.raft_id.node)

@@ -3,6 +3,7 @@
 
 use super::RETRY_AFTER;
 use crate::app::Cx;
+use crate::checkers::KEY_PATTERNS;
 use crate::random::Random;
 use quorate_core::{
     Duration, Instant, LockCursor, LockError, LockEvent, LockFilter, LockId, LockPage, LockRequest,
@@ -290,7 +291,7 @@ impl Locks {
         let filter = match self.random.below(7) {
             0 => filter.held(),
             1 => filter.contested(),
-            2 => filter.key("lock ?"),
+            2 => filter.key(self.random.choose(KEY_PATTERNS).pattern),
             3 => filter.owner(cx.id()),
             4 => filter.metadata("user", "some*"),
             _ => filter,

@@ -510,14 +510,18 @@ impl Ledger {
         let step = 8 + self.table.locks().len() as Index;
         let is_due = before
             .is_none_or(|before| before.base != view.summary.base || before.applied / step < applied / step);
+        if !is_due || applied as usize != self.committed.len() {
+            return Ok(());
+        }
+        let raft_id = view.summary.raft_id;
+        ensure(*view.table == self.table, || {
+            format!("the locks of {raft_id} after entry {applied} do not follow from the log")
+        })?;
+        // A leader rarely sends a snapshot, so most states of a table would otherwise never be encoded.
+        let is_restorable = || Table::restore(0, &view.table.save()).as_ref() == Some(view.table);
         ensure(
-            !is_due || applied as usize != self.committed.len() || *view.table == self.table,
-            || {
-                format!(
-                    "the locks of {} after entry {applied} do not follow from the log",
-                    view.summary.raft_id
-                )
-            },
+            view.summary.role != ReplicaRole::Leader || is_restorable(),
+            || format!("a snapshot does not restore the locks of {raft_id} after entry {applied}"),
         )
     }
 

@@ -1,7 +1,7 @@
 //! Rules for listings, downgrades, confirmed releases and revocations of locks.
 
 use super::local_leases::Judge;
-use super::{Client, Locks, SLACK, UNDISTURBED, is_barred};
+use super::{Client, Locks, SLACK, UNDISTURBED, filters, is_barred};
 use crate::checkers::{ago, describe, ensure};
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
@@ -55,18 +55,21 @@ impl std::fmt::Debug for Listing {
 
 impl Listing {
     /// **Complete listings** A holder or waiter that exists during the whole listing, and that the filter selects, is
-    /// on one of the pages. No holder is on two pages.
+    /// on one of the pages. No holder is on two pages, and no page has a row that the filter excludes.
     fn check(&self, after: &Table) -> Result<(), String> {
-        let selects = |owner: RaftId, is_holder: bool| {
-            let all = LockFilter::new();
-            self.filter == all
-                || self.filter == all.clone().owner(owner.node)
-                || (is_holder && self.filter == all.held())
-        };
+        let selects =
+            |key: &str, owner: RaftId, is_holder| filters::selects(&self.filter, key, owner.node, is_holder);
+        let is_excluded = |row: &&LockRow| selects(&row.key, row.owner, row.token.is_some()) == Some(false);
+        if let Some(row) = self.rows.iter().find(is_excluded) {
+            return Err(format!(
+                "a list with {:?} has {row:?}, which the filter excludes",
+                self.filter
+            ));
+        }
         let holders = self.before.tokens().filter_map(|token| {
             let (key, holder) = after.holder(token)?;
             let count = self.rows.iter().filter(|row| row.token == Some(token.0)).count();
-            (selects(holder.owner, true) && count != 1).then_some((key, holder.owner, count))
+            (selects(key, holder.owner, true)? && count != 1).then_some((key, holder.owner, count))
         });
         // Rows do not have the number of the request, so a process can have several equal ones.
         let waiters = self.before.waiters().filter_map(|(key, waiter)| {
@@ -79,7 +82,7 @@ impl Listing {
             let expected = waits(&self.before).intersection(&waits(after)).count();
             let is_listed = |row: &&LockRow| (&row.key, row.owner, row.token) == (key, waiter.owner, None);
             let count = self.rows.iter().filter(is_listed).count();
-            (selects(waiter.owner, false) && count < expected).then_some((key, waiter.owner, count))
+            (selects(key, waiter.owner, false)? && count < expected).then_some((key, waiter.owner, count))
         });
         let wrong = holders.chain(waiters).next();
         ensure(wrong.is_none(), || {

@@ -809,10 +809,8 @@ fn reply_is_reported_when_wrong_or_missing() {
     cluster.expect_violation("has no answer in its time");
 }
 
-#[test]
-fn listing_is_reported_when_lease_had_ended() {
-    let mut cluster = TestCluster::new();
-    let (held, ..) = cluster.acquire(A, request_a());
+/// Lists the locks of a cluster in which one lock is held.
+fn only_page(cluster: &mut TestCluster) -> LockPage {
     let id = cluster
         .0
         .with(A, |cx| cx.list_locks(LockFilter::new(), None))
@@ -824,6 +822,27 @@ fn listing_is_reported_when_lease_had_ended() {
     });
     let page = page.expect("the query is answered");
     assert_eq!(page.rows.len(), 1);
+    page
+}
+
+#[test]
+fn listing_is_reported_when_filter_excludes_a_row() {
+    let stranger = quorate_core::NodeId::from_bytes([7; 16]);
+    for filter in [LockFilter::new().key("*3"), LockFilter::new().owner(stranger)] {
+        let mut cluster = TestCluster::new();
+        cluster.acquire(A, request_a());
+        let page = only_page(&mut cluster);
+        let [.., id] = foreign_ids(&mut cluster);
+        cluster.show_command(A, &list_command(filter, None, id));
+        cluster.expect_event_violation(A, LockEvent::Listed { id, page }, "which the filter excludes");
+    }
+}
+
+#[test]
+fn listing_is_reported_when_lease_had_ended() {
+    let mut cluster = TestCluster::new();
+    let (held, ..) = cluster.acquire(A, request_a());
+    let page = only_page(&mut cluster);
     cluster.release(A, held);
     let [id, ..] = foreign_ids(&mut cluster);
     cluster.show_command(A, &list_command(LockFilter::new(), None, id));

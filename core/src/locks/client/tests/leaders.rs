@@ -13,6 +13,16 @@ fn is_renewal(calls: &[LockCall]) -> bool {
     matches!(calls, [LockCall::Renew { .. }])
 }
 
+/// Without this answer, a best-effort node would search all its leases in each pass for those of other groups.
+#[test]
+fn client_names_the_group_of_its_present_leader() {
+    let mut client = client();
+    for group in [Some(next_group()), None] {
+        client.set_leader(at(1), group.map(|group| (group, raft_id(2))));
+        assert_eq!(client.group(), group);
+    }
+}
+
 #[test]
 fn renewals_follow_the_lease_in_the_reply() {
     let (mut client, _) = holder();
