@@ -10,7 +10,7 @@ mod tests;
 
 use super::announcement::Announcement;
 use super::view::View;
-use crate::base::GroupId;
+use crate::base::{GroupId, LockMode};
 use crate::locks::{self, LockCall, LockMessage, LockReply, MAX_CLOCK_BASE, RunCall, RunRecord};
 use crate::raft::{Envelope, Index, Message, Replica, Term};
 
@@ -87,7 +87,14 @@ pub(super) fn is_plausible_lock_message(view: &View<'_>, group: GroupId, message
 
 /// Returns an upper bound for the first token of a group, unless this node's floor is higher.
 fn token_base_bound(view: &View<'_>, group: GroupId) -> u64 {
-    match view.sightings.get(group) {
+    let sighting = view.sightings.get(group);
+    if view.mode() == LockMode::BestEffort {
+        // Such a group lifts its tokens above those of other groups, so their base is any floor that a node accepts.
+        return sighting
+            .map_or(0, |sighting| sighting.token_base)
+            .max(MAX_CLOCK_BASE);
+    }
+    match sighting {
         Some(sighting) => sighting.token_base,
         None if view.raft.group() == Some(group) => 0,
         // A late grant can arrive after the sighting of its leader has expired.

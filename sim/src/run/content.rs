@@ -50,10 +50,8 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
     };
     let table = node.locks().table();
     // Only a leader may keep more entries, for peers that catch up.
-    let (replica, limit) = (
-        node.replica(),
-        process.config.tuning.log_entries.max(table.locks().len()),
-    );
+    let limit = process.config.tuning.log_entries.max(table.locks().len());
+    let replica = node.replica();
     let applied = replica
         .log()
         .map_or(0, |log| replica.applied() - log.base().index);

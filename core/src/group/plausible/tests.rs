@@ -97,6 +97,17 @@ fn tokens_are_accepted_near_known_ones() {
     assert!(accepts(&leader, next, 2 * known + 1));
 }
 
+/// A grant can arrive before the entries with which the group has lifted its tokens.
+#[test]
+fn lifted_tokens_are_accepted_when_locks_are_best_effort() {
+    let leader = Tested::leader(0);
+    let (ours, known) = (leader.raft().group().unwrap(), leader.raft().floor());
+    let accepts =
+        |token| is_plausible_lock_message(view!(leader.state, NOW, &leader.config), ours, &granted(token));
+    assert!(accepts(known + 2 * MAX_NEW_TOKENS));
+    assert!(!accepts(MAX_CLOCK_BASE + MAX_NEW_TOKENS + 1));
+}
+
 #[test]
 fn vote_floors_are_accepted_for_any_wall_clock() {
     let leader = Tested::leader(1);
