@@ -133,6 +133,9 @@ pub(crate) struct Participant {
     wake_at: Instant,
     /// When `handle_timeout` last ran.
     handled_at: Instant,
+    /// The lock service just before it last abandoned a group.
+    #[cfg(feature = "simulation")]
+    abandoned: Option<alloc::boxed::Box<Service>>,
 }
 
 /// Draws an election timeout, one to two times `base`.
@@ -177,6 +180,8 @@ impl Participant {
             // The first announcement is due.
             wake_at: now,
             handled_at: now,
+            #[cfg(feature = "simulation")]
+            abandoned: None,
         };
         participant.update_pristine(config);
         participant
@@ -502,6 +507,11 @@ impl Participant {
 
     pub(crate) const fn locks(&self) -> &Service {
         &self.locks
+    }
+
+    #[cfg(feature = "simulation")]
+    pub(crate) fn abandoned_locks(&self) -> Option<&Service> {
+        self.abandoned.as_deref()
     }
 
     /// Returns the next call to the witness.

@@ -274,6 +274,8 @@ impl Participant {
         self.client.keep_runs(&self.locks.known_runs());
         cx.emit(ClusterEvent::GroupAbandoned { group, reason });
         cx.stats.groups_abandoned += 1;
+        #[cfg(feature = "simulation")]
+        self.abandoned.replace(self.locks.clone().into());
         self.drive(cx, |raft, _| raft.abandon());
         self.restart_election_timer(cx);
         self.handle_changes(cx);

@@ -119,6 +119,12 @@ impl Node {
         self.participant.locks()
     }
 
+    /// Returns the lock service as it was when this node last abandoned a group, for the checkers of a simulator.
+    #[cfg(feature = "simulation")]
+    pub fn abandoned_locks(&self) -> Option<&crate::locks::Service> {
+        self.participant.abandoned_locks()
+    }
+
     /// Returns the state of the node at `now`.
     pub fn status(&self, now: Instant) -> Status {
         let alive = self

@@ -250,20 +250,13 @@ impl Consensus {
         }
         let summary = ReplicaSummary::of(replica);
         let before = observed.summary;
-        if summary != before {
-            observed.summary = summary;
-            let vote_changed = (summary.term, summary.vote) != (before.term, before.vote);
-            if vote_changed && summary.vote == Some(summary.raft_id) {
-                observed.campaign = (summary.term, summary.last);
-            }
-            if summary.leads() && !(before.leads() && before.term == summary.term) {
-                observed.leads_since = world.now();
-                observed.learners = Learners::default();
-                (observed.rounds, observed.newest_round) = (VecDeque::new(), None);
-            }
-            let result = self.check_change(world, node, &before, summary, locks);
-            result.map_err(|message| format!("{message}; seen at {}", describe(world, node)))?;
+        // A leader without followers can commit, answer and abandon its group within one input.
+        if summary.raft_id != before.raft_id
+            && let Some(abandoned) = running.abandoned_locks()
+        {
+            self.update(world, node, ReplicaSummary::of(abandoned.raft()), abandoned)?;
         }
+        self.update(world, node, summary, locks)?;
         if summary.leads() && self.groups.len() > 1 {
             self.track_rounds(world, node, summary, replica)?;
         }
@@ -289,6 +282,33 @@ impl Consensus {
             observed.must_not_bootstrap = forbidden;
         }
         Ok(())
+    }
+
+    /// Records the next state of the replica of a process, and checks it if it has changed.
+    fn update(
+        &mut self,
+        world: &World,
+        node: NodeIndex,
+        summary: ReplicaSummary,
+        locks: &Service,
+    ) -> Result<(), String> {
+        let observed = self.observed[node.0].as_mut();
+        let Some(observed) = observed.filter(|observed| observed.summary != summary) else {
+            return Ok(());
+        };
+        let before = mem::replace(&mut observed.summary, summary);
+        let vote_changed = (summary.term, summary.vote) != (before.term, before.vote);
+        if vote_changed && summary.vote == Some(summary.raft_id) {
+            observed.campaign = (summary.term, summary.last);
+        }
+        if summary.leads() && !(before.leads() && before.term == summary.term) {
+            observed.leads_since = world.now();
+            observed.learners = Learners::default();
+            observed.rounds.clear();
+            observed.newest_round = None;
+        }
+        self.check_change(world, node, &before, summary, locks)
+            .map_err(|message| format!("{message}; seen at {}", describe(world, node)))
     }
 
     fn check_contact(

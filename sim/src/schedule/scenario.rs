@@ -46,6 +46,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "split-brain-attempt",
     "scaling",
     "takeover-while-invited",
+    "grant-before-yielding",
     "witness-in-all-its-moods",
     "stranger-of-each-kind",
     "rotation-under-loss",
