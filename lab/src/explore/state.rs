@@ -376,7 +376,11 @@ impl Space {
                     _ => {}
                 }
                 let sends = self.outcomes[number as usize].sends;
-                self.send(&mut next, sends);
+                if sends == NO_MESSAGES {
+                    next.hosts[host].inbox = self.receive(next.hosts[host], NO_MESSAGES);
+                } else {
+                    self.send(&mut next, sends);
+                }
                 if matches!(action, Action::StartBootstrap | Action::Abandon) {
                     self.repeat_bootstrap_requests(&mut next);
                 }
@@ -542,7 +546,7 @@ impl Space {
         let now = self.histories.get(state.history).now;
         while let Some(host) = (0..self.hosts()).find(|&host| state.hosts[host] != answered.hosts[host]) {
             let mut sends = self.replies(state.hosts[host], now);
-            if answered.hosts[host].process == state.hosts[host].process {
+            if sends != NO_MESSAGES && answered.hosts[host].process == state.hosts[host].process {
                 // Send only new replies. Otherwise two processes would answer each other without end with messages
                 // that both drop.
                 let old = self.replies(answered.hosts[host], now);
@@ -552,7 +556,9 @@ impl Space {
             }
             state.hosts[host].inbox = self.drop_answered(state.hosts[host], now);
             answered.hosts[host] = state.hosts[host];
-            self.send(state, sends);
+            if sends != NO_MESSAGES {
+                self.send(state, sends);
+            }
         }
     }
 
