@@ -271,9 +271,11 @@ mod tests {
         search.on_vote_sent(NOW, replica(3));
         assert!(search.would_vote_for(view, replica(3)) && !search.would_vote_for(view, replica(2)));
         assert_eq!(search.handle_timeout(view, NOW, &mut node.state.rng), []);
-        let steps = Search::default().handle_timeout(view, Instant::FAR_FUTURE, &mut node.state.rng);
+        let mut candidate = Search::default();
+        let steps = candidate.handle_timeout(view, Instant::FAR_FUTURE, &mut node.state.rng);
         let [second, third] = [2, 3].map(|name| Step::RequestVote(replica(name)));
         assert_eq!(steps, [Step::BecomeCandidate, second, third]);
+        assert!(candidate.is_candidate() && !search.is_candidate());
     }
 
     #[test]

@@ -207,8 +207,18 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{NOW, announcement, node, with_context};
+    use super::super::testing::{NOW, Tested, announcement, node, with_context};
     use super::*;
+
+    #[test]
+    fn observer_may_use_locks_only_without_cluster_size() {
+        for (cluster_size, may) in [(3, false), (0, true)] {
+            let mut voter = Tested::new(1, cluster_size);
+            voter.state.peers.session_opened(node(2), Role::Observer);
+            assert_eq!(voter.state.peers.may_use_locks(voter.raft(), node(2)), may);
+            assert!(voter.state.peers.may_use_locks(voter.raft(), node(1)));
+        }
+    }
 
     #[test]
     fn newest_announcement_outlasts_session_until_it_expires() {

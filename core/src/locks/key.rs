@@ -48,3 +48,14 @@ impl fmt::Display for Key {
         f.write_str(self)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn key_is_printed_like_a_string() {
+        let key = Key::new("a b").unwrap();
+        assert_eq!(alloc::format!("{key} {key:?}"), "a b \"a b\"");
+    }
+}

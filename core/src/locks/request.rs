@@ -102,10 +102,6 @@ impl LockRequest {
         max_ttl: u32,
     ) -> Result<(LockSpec, Option<Deadline>), LockError> {
         let key = Key::new(&self.key).ok_or(LockError::Key { len: self.key.len() })?;
-        if self.units == 0 || self.units > self.capacity {
-            let Self { units, capacity, .. } = self;
-            return Err(LockError::Units { units, capacity });
-        }
         let longest = Duration::from_millis(max_ttl.into());
         let default = || DEFAULT_LOCK_TTL.min(longest);
         let ttl = self.ttl.or(config.lock_ttl).unwrap_or_else(default);
@@ -125,7 +121,7 @@ impl LockRequest {
             capacity: self.capacity,
             priority: self.priority,
             wait: wait.is_some(),
-            // The client checks whether it is in range, with the settings of the cluster.
+            // The client checks whether the units and the ttl are in range.
             ttl: millis,
             metadata: encode(&self.metadata)?.into(),
         };

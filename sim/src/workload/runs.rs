@@ -140,6 +140,9 @@ impl Runs {
             return self.cancel(cx);
         };
         match state.check(due, Duration::MAX) {
+            Err(LockError::RunFinished) if state.finished < Some(due) => {
+                return cx.fail(format!("the run of {due:?} counts as finished with {state:?}"));
+            }
             // One run in ten fails.
             Ok(()) if !self.random.one_in(10) => {}
             Err(LockError::RunInFuture { .. }) if self.random.one_in(3) => run.due = None,

@@ -136,3 +136,17 @@ fn many_observers_take_turns_for_news() {
         assert_eq!(observers().filter(is_informed).count(), informed);
     }
 }
+
+#[test]
+fn later_voter_answers_leader_once_in_each_interval() {
+    let mut voter = Tested::new(200, 0);
+    for name in 1..=SMALL_CLUSTER as u8 {
+        voter.state.peers.member_joined(node(name), Role::Voter);
+    }
+    let leader = node(1);
+    voter.state.peers.session_opened(leader, Role::Voter);
+    voter.at(NOW, |state, cx| state.announce_to(cx, [leader]));
+    let answers = |now| is_unknown_to_leader(view!(voter.state, now, &voter.config), leader);
+    assert!(!answers(NOW));
+    assert!(answers(NOW + voter.config.tuning.heartbeat_interval));
+}

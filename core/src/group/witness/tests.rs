@@ -1,4 +1,4 @@
-use super::super::testing::Tested;
+use super::super::testing::{self, Tested};
 use super::super::view::view;
 use super::*;
 use crate::event::WitnessAnswer;
@@ -138,4 +138,30 @@ fn last_leader_releases_record_before_it_leaves() {
     assert!(!alone.node.state.can_leave());
     alone.run(50, Alone::answer);
     assert!(alone.node.state.can_leave() && alone.record.unwrap().contains("hold_ms=0 "));
+}
+
+#[test]
+fn record_counts_as_rewritten_only_when_two_close_reads_differ() {
+    for (pause, has_changed, is_rewritten) in [(1, true, true), (1, false, false), (3, true, false)] {
+        let mut calls = WitnessCalls::default();
+        calls.on_read(Instant::ZERO, false, false);
+        calls.on_read(Instant::ZERO + READ_INTERVAL * pause, has_changed, false);
+        assert_eq!(calls.changed_at.is_some(), is_rewritten, "{pause} {has_changed}");
+    }
+}
+
+#[test]
+fn invalid_record_is_read_rarely_when_another_node_leads() {
+    let mut alone = Alone::new();
+    alone.record = Some("not a record".into());
+    alone.run(100, Alone::answer);
+    let mut sighting = testing::sighting(testing::group_of(2), 0);
+    sighting.confirmed = alone.now;
+    alone.node.at(alone.now, |state, cx| {
+        state.on_sighting(cx, sighting, Duration::ZERO)
+    });
+    let view = view!(alone.node.state, alone.now, &alone.node.config);
+    assert!(!needs_record(view));
+    let read_at = view.witness.known_at.unwrap() + Duration::from_secs(1);
+    assert_eq!(view.witness.plan(view, false), Some((read_at, Step::Read)));
 }

@@ -4,6 +4,7 @@ use super::{Locks, PendingRequest, is_barred};
 use crate::checkers::{describe, ensure};
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
+use quorate_core::locks::MAX_KEY_BYTES;
 use quorate_core::{Config, Duration, LockError, LockId, LockRequest, Role};
 
 impl Locks {
@@ -16,10 +17,21 @@ impl Locks {
     ) -> Result<(), String> {
         let process = world.process(node);
         let config = &process.config;
+        let has_valid_units = (1..=request.capacity).contains(&request.units);
+        let allowed = Duration::from_secs(1)..=config.max_ttl;
+        let ttl = request.ttl.or(config.lock_ttl).unwrap_or(config.max_ttl);
+        // An observer adopts the `max_ttl` of the cluster.
+        let is_observer = config.role == Role::Observer;
         let id = match result {
             Ok(id) => id,
             Err(error) => {
-                let is_correct = error != LockError::Observer || is_barred(process);
+                let is_correct = match error {
+                    LockError::Observer => is_barred(process),
+                    LockError::Units { .. } => !has_valid_units,
+                    LockError::Ttl { .. } => is_observer || !allowed.contains(&ttl),
+                    LockError::Key { .. } => !(1..=MAX_KEY_BYTES).contains(&request.key.len()),
+                    _ => true,
+                };
                 return ensure(is_correct, || {
                     format!(
                         "{} may request {request:?}, but is refused: {error}",
@@ -28,18 +40,12 @@ impl Locks {
                 });
             }
         };
-        let ttl = request.ttl.or(config.lock_ttl).unwrap_or(config.max_ttl);
-        let allowed = Duration::from_secs(1)..=config.max_ttl;
-        let is_correct = config.role == Role::Observer || allowed.contains(&ttl);
-        ensure(
-            is_correct && (1..=request.capacity).contains(&request.units),
-            || {
-                format!(
-                    "{} may request {request:?}, which is invalid",
-                    describe(world, node)
-                )
-            },
-        )?;
+        ensure(has_valid_units && (is_observer || allowed.contains(&ttl)), || {
+            format!(
+                "{} may request {request:?}, which is invalid",
+                describe(world, node)
+            )
+        })?;
         let pending = PendingRequest {
             request: request.clone(),
             at: world.now(),

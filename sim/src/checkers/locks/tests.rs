@@ -956,3 +956,27 @@ fn lock_revoked_at_once_may_have_two_holders() {
     let locks = |cluster: &TestCluster| cluster.with_judge(|_, locks| locks.clients[&A].held.len());
     assert!(granted && locks(&cluster) == 1, "both have a local lease");
 }
+
+#[test]
+fn refusal_is_reported_when_request_is_valid() {
+    let errors = [
+        LockError::Observer,
+        LockError::Key { len: 1 },
+        LockError::Units {
+            units: 1,
+            capacity: 1,
+        },
+        LockError::Ttl { ttl_ms: 1, max_ms: 1 },
+    ];
+    for error in errors {
+        let mut cluster = TestCluster::new();
+        cluster.show_command(
+            A,
+            &Command::Lock {
+                request: request_a(),
+                result: Err(error),
+            },
+        );
+        cluster.expect_violation("but is refused");
+    }
+}

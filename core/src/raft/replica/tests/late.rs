@@ -214,3 +214,29 @@ fn snapshot_pieces_are_dropped_when_obsolete() {
     alone.create_group(NOW, 0, &mut Vec::new()).unwrap();
     assert!(alone.incoming.is_none());
 }
+
+#[test]
+fn reply_is_ignored_when_it_confirms_more_than_the_log_has() {
+    let mut leader = follower(2);
+    deliver(&mut leader, 1, Message::TimeoutNow { term: 1 });
+    deliver(
+        &mut leader,
+        3,
+        Message::Vote {
+            term: 2,
+            granted: true,
+        },
+    );
+    let last = leader.last().index;
+    for (index, commit) in [(last + 1, 0), (last, last)] {
+        let reply = Message::AppendReply {
+            term: 2,
+            index,
+            matched: true,
+            round: 1,
+            pristine: false,
+        };
+        deliver(&mut leader, 3, reply);
+        assert_eq!(leader.commit(), commit);
+    }
+}
