@@ -94,7 +94,7 @@ impl LockRequest {
     }
 
     /// Checks the request. Returns its parameters, and the deadline after which it fails. `max_ttl` is the limit of
-    /// the cluster, in milliseconds.
+    /// this node, in milliseconds.
     pub(crate) fn check(
         self,
         now: Instant,

@@ -5,7 +5,7 @@ use crate::checkers::{describe, ensure};
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
 use quorate_core::locks::MAX_KEY_BYTES;
-use quorate_core::{Config, Duration, LockError, LockId, LockRequest, Role};
+use quorate_core::{Config, LockError, LockId, LockRequest};
 
 impl Locks {
     pub(super) fn on_request(
@@ -18,17 +18,15 @@ impl Locks {
         let process = world.process(node);
         let config = &process.config;
         let has_valid_units = (1..=request.capacity).contains(&request.units);
-        let allowed = Duration::from_secs(1)..=config.max_ttl;
         let ttl = request.ttl.or(config.lock_ttl).unwrap_or(config.max_ttl);
-        // An observer adopts the `max_ttl` of the cluster.
-        let is_observer = config.role == Role::Observer;
+        let has_valid_ttl = (1_000..=config.max_ttl.as_millis()).contains(&ttl.as_millis());
         let id = match result {
             Ok(id) => id,
             Err(error) => {
                 let is_correct = match error {
                     LockError::Observer => is_barred(process),
                     LockError::Units { .. } => !has_valid_units,
-                    LockError::Ttl { .. } => is_observer || !allowed.contains(&ttl),
+                    LockError::Ttl { .. } => !has_valid_ttl,
                     LockError::Key { .. } => !(1..=MAX_KEY_BYTES).contains(&request.key.len()),
                     _ => true,
                 };
@@ -40,7 +38,7 @@ impl Locks {
                 });
             }
         };
-        ensure(has_valid_units && (is_observer || allowed.contains(&ttl)), || {
+        ensure(has_valid_units && has_valid_ttl, || {
             format!(
                 "{} may request {request:?}, which is invalid",
                 describe(world, node)
@@ -97,11 +95,6 @@ impl Locks {
                 return self.confirm_release(world, node, id);
             }
             LockError::Leaving => process.leaving.is_some(),
-            // Before an observer has adopted the settings of the cluster, it does not know the maximum.
-            LockError::Ttl { ttl_ms, max_ms } => {
-                let same_ttl = request.ttl.is_none_or(|ttl| ttl.as_millis() == ttl_ms);
-                process.config.role == Role::Observer && same_ttl && ttl_ms > max_ms.into()
-            }
             LockError::TableFull => {
                 self.tally.count(Situation::LockTableFull);
                 // A table of the default size has room for thousands of locks.
