@@ -1,4 +1,4 @@
-//! The built-in program: async code that uses the whole API through the real driver.
+//! The built-in program: async code that uses locks, planned runs and elections through the real driver.
 //!
 //! The checkers see what the node does. This program checks what the driver makes of it: the promises of guards,
 //! leases, watches and elections.
