@@ -203,7 +203,13 @@ impl Runs {
                 }
                 Ok(())
             }
-            Command::FinishRun { id, ref run, .. } => self.on_finished(world, node, id, run),
+            Command::FinishRun { id, ref run, result } => {
+                // After an error, the lease had expired first, although `Lost` may still wait in the queue of events.
+                if let Some(held) = self.held.get_mut(&(node, id)).filter(|_| result.is_ok()) {
+                    held.finished = run.due;
+                }
+                self.on_finished(world, node, id, run)
+            }
             _ => Ok(()),
         }
     }
@@ -303,8 +309,7 @@ impl Runs {
         if run.token > job.removed {
             learn(&mut job.processes, node, due, world.now());
         }
-        if let Some(held) = self.held.get_mut(&(node, id)) {
-            held.finished = Some(due);
+        if let Some(held) = self.held.get(&(node, id)) {
             ensure(held.protected < Some(due), || {
                 format!(
                     "{} repeats the run of {} for {due}, although it is known that this run or a later one has finished",

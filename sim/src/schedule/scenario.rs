@@ -47,6 +47,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "scaling",
     "takeover-while-invited",
     "grant-before-yielding",
+    "run-ends-after-its-lease",
     "witness-in-all-its-moods",
     "stranger-of-each-kind",
     "rotation-under-loss",
