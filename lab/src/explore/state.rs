@@ -377,6 +377,7 @@ impl Space {
                 }
                 let sends = self.outcomes[number as usize].sends;
                 if sends == NO_MESSAGES {
+                    // Only the changed process can drop more messages. Visiting the other inboxes would cost time.
                     next.hosts[host].inbox = self.receive(next.hosts[host], NO_MESSAGES);
                 } else {
                     self.send(&mut next, sends);

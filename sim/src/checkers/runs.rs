@@ -3,7 +3,8 @@
 //! - **Not repeated.** A run is not done again in a group that has confirmed its record. It is not done in a new group
 //!   either, if a process knew of it before that group was created, is still alive, and was a member for its leader.
 //!   The exception is a handover that has reached the leader's time limit while there were faults.
-//! - **Recorded before the release.** A run is not done again because its holder has released the lock.
+//! - **Recorded before the release.** A run is not done again because its holder has released the lock. This applies
+//!   only to a run that has finished before the end of its lease.
 //! - **Not invented.** A holder reads only runs that have finished.
 //! - **Not early.** A run begins early only if most clocks that a leader can hear are ahead.
 
