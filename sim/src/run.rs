@@ -223,8 +223,7 @@ fn run_phases<A: App>(
         .next()
         .map(|(_, process)| process.config.clone())?;
     let recovered = await_recovery(sim, &config)?;
-    // Silence from before the end of the faults can still remove a member, and then fail a message to it.
-    sim.run_for(config.tuning.heartbeat_timeout);
+    sim.run_for(detection_bound(&config));
     await_recovery(sim, &config)?;
     check_operations(sim, &config);
     let group = groups::current_group(sim);
@@ -253,6 +252,18 @@ fn run_phases<A: App>(
         sim.finish();
     }
     Some(recovered)
+}
+
+/// Returns the maximum time from the end of a fault until the nodes notice that fault. Until then, earlier silence can
+/// still remove a member, and an earlier call to the witness can still time out.
+fn detection_bound(config: &Config) -> Duration {
+    let silence = config.tuning.heartbeat_timeout;
+    if !config.witness.is_set() {
+        return silence;
+    }
+    // docs/safety.md gives this timeout. The slowest allowed clock needs a ninth more.
+    let call = (config.max_ttl / 10).max(Duration::from_secs(1));
+    silence.max(call + call / 9)
 }
 
 /// Returns the maximum time from the end of the last fault until every member lists all others.
