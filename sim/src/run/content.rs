@@ -4,7 +4,10 @@ use super::groups;
 use crate::sim::Sim;
 use crate::workload::{Known, Users};
 use crate::world::NodeIndex;
-use quorate_core::{ConsensusRole, Replication, Role};
+use quorate_core::{ConsensusRole, Duration, Replication, Role};
+
+/// How long a new process may wait for the member list of a seed: see [`quorate_core::ClusterEvent::Ready`].
+const READY_LIMIT: Duration = Duration::from_secs(10);
 
 /// Checks the last events and the status of each member, if there must be a working group.
 pub(super) fn check(sim: &mut Sim<Users>) {
@@ -67,6 +70,7 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
             .is_some_and(|other| sim.is_running(other));
         peer.seated == seats.contains(peer.raft_id) && (peer.seated || is_running)
     };
+    let may_await_seed = !status.ready && world.clock(process.host) < process.started_local + READY_LIMIT;
     let facts = [
         ("role", own.role == role),
         (
@@ -79,7 +83,10 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
             "problem",
             own.problem.is_none() && !own.group_lost && own.surplus_voters == 0,
         ),
-        ("readiness", status.not_ready.is_none() && node.is_settled()),
+        (
+            "readiness",
+            (status.not_ready.is_none() || may_await_seed) && node.is_settled(),
+        ),
         (
             "count of locks",
             own.locks.held == table.tokens().count() && own.locks.own_unanswered == 0,

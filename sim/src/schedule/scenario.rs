@@ -48,6 +48,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "takeover-while-invited",
     "grant-before-yielding",
     "run-ends-after-its-lease",
+    "seed-ends-before-its-list",
     "witness-times-out-after-healing",
     "witness-in-all-its-moods",
     "stranger-of-each-kind",
