@@ -223,7 +223,9 @@ fn run_phases<A: App>(
         .next()
         .map(|(_, process)| process.config.clone())?;
     let recovered = await_recovery(sim, &config)?;
-    sim.run_for(detection_bound(&config));
+    // A fault may have given later processes another `max_ttl`.
+    let configs = sim.world().processes().map(|(_, process)| &process.config);
+    sim.run_for(configs.map(detection_bound).max()?);
     await_recovery(sim, &config)?;
     check_operations(sim, &config);
     let group = groups::current_group(sim);
