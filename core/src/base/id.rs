@@ -18,7 +18,7 @@ impl NodeId {
         self.0.to_be_bytes()
     }
 
-    /// Returns the first 32 bits. They are for display only, because two nodes can have the same ones.
+    /// Returns the first 32 bits. They do not identify a node, because two nodes can have the same ones.
     pub const fn short(self) -> u32 {
         (self.0 >> 96) as u32
     }

@@ -174,7 +174,7 @@ impl Leader {
     /// Keeps the tokens of a best-effort group above those of all other groups that its nodes have heard of. The holders
     /// and the resources of those groups move to this group.
     pub(super) fn lift_tokens(&mut self, view: &View<'_>) -> Option<Step> {
-        let floor = view.locks.foreign_floor()?;
+        let floor = view.locks.lifted_base()?;
         if view.mode() != LockMode::BestEffort || view.locks.leases().is_none() || floor <= self.lifted {
             return None;
         }

@@ -192,18 +192,17 @@ impl Service {
         actions: &mut Actions,
     ) -> Result<(), BootstrapError> {
         debug_assert_eq!(self.raft.rules().mode, LockMode::BestEffort);
-        // Two nodes may create groups at the same instant, from the same floors. The node id separates their tokens.
-        let offset = u64::from(self.raft.id().node.short());
-        let base = self.token_base(self.wall(now), 0)? + offset;
+        let base = tokens::separate_base(self.token_base(self.wall(now), 0)?, self.raft.id().node);
         let group = self.raft.next_group(1);
         let created = self.drive(now, actions, |raft, out| raft.create_alone(now, group, base, out));
         created.then_some(()).ok_or(BootstrapError::TokensExhausted)
     }
 
-    /// Returns the floor of this node if it comes from another group, whose tokens may be above those of this group.
-    pub(crate) fn foreign_floor(&self) -> Option<u64> {
+    /// Returns a new base for the tokens of this group, if the floor of this node comes from another group.
+    pub(crate) fn lifted_base(&self) -> Option<u64> {
         let is_foreign = self.raft.floor() > tokens::floor_of_token(self.table.last_token());
-        self.raft.token_base(0).ok().filter(|_| is_foreign)
+        let base = tokens::separate_base(self.raft.floor(), self.raft.id().node);
+        self.raft.token_base(base).ok().filter(|_| is_foreign)
     }
 
     /// Appends that all further tokens are above `floor`.

@@ -1,6 +1,6 @@
 //! Where the tokens of a new group begin (docs/safety.md, "Tokens").
 
-use crate::base::WallTime;
+use crate::base::{NodeId, WallTime};
 
 /// Distance between the highest token that a node knows and its floor. The group may have granted this many tokens in
 /// entries that the node has not applied.
@@ -23,6 +23,15 @@ pub(super) const fn floor_of_token(token: u64) -> u64 {
     }
 }
 
+/// Rounds a floor up to the next number that ends with 32 bits of a node's id. The leaders of two best-effort groups can
+/// have the same floor, and would otherwise grant the same tokens.
+///
+/// Adding the bits would not be enough: two leaders that then exchange their floors would both reach the same sum.
+pub(super) fn separate_base(floor: u64, node: NodeId) -> u64 {
+    let distance = u64::from(node.short()).wrapping_sub(floor) % (1 << 32);
+    floor.saturating_add(distance)
+}
+
 /// Returns whether an honest process can send this token to a node with this floor. `announced` is an upper bound for
 /// the first token of its group.
 pub(crate) fn is_plausible_token(token: u64, floor: u64, announced: u64) -> bool {
@@ -35,4 +44,23 @@ pub(super) fn floor_of_clock(wall: WallTime) -> Option<u64> {
     micros
         .checked_mul(1 << 12)
         .filter(|&floor| floor <= MAX_CLOCK_BASE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn separate_base_is_next_number_that_ends_with_the_id() {
+        let node = NodeId::from_bytes([0x11; 16]);
+        for (floor, base) in [
+            (0, 0x1111_1111),
+            (0x5_1111_1110, 0x5_1111_1111),
+            (0x5_1111_1111, 0x5_1111_1111),
+            (0x5_1111_1112, 0x6_1111_1111),
+            (u64::MAX - 1, u64::MAX),
+        ] {
+            assert_eq!(separate_base(floor, node), base, "{floor:#x}");
+        }
+    }
 }

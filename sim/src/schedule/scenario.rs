@@ -47,6 +47,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "scaling",
     "takeover-while-invited",
     "grant-before-yielding",
+    "groups-with-the-same-floor",
     "run-ends-after-its-lease",
     "seed-ends-before-its-list",
     "witness-times-out-after-healing",
