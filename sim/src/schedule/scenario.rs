@@ -48,6 +48,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "takeover-while-invited",
     "grant-before-yielding",
     "groups-with-the-same-floor",
+    "grant-ends-before-it-arrives",
     "run-ends-after-its-lease",
     "seed-ends-before-its-list",
     "witness-times-out-after-healing",

@@ -4,7 +4,7 @@ use super::backlog::Backlog;
 use super::link::Link;
 use super::{Actions, MAX_RESEND_AFTER, RESEND_AFTER};
 use crate::base::{Duration, Instant, RisingMap};
-use crate::locks::call::{Denial, LockCall, LockReply, LockSpec};
+use crate::locks::call::{Denial, Grant, LockCall, LockReply, LockSpec};
 use crate::locks::codec::MAX_LIST;
 use crate::locks::key::Key;
 use crate::locks::lease::MAX_OPEN;
@@ -130,6 +130,15 @@ impl Acquires {
         if let Some(acquire) = self.open.get_mut(&request).filter(|acquire| !acquire.queued) {
             acquire.queued = true;
             acquire.send_at = now + acquire.keepalive_interval();
+        }
+    }
+
+    /// Brings the next keepalive of a waiter forward, because only a new call gets a new lease, and the lock is idle
+    /// until then. The pause after the answered call keeps very short leases from making the client spin.
+    pub(super) fn on_unusable_grant(&mut self, now: Instant, grant: Grant) {
+        if let Some(acquire) = self.open.get_mut(&grant.request).filter(|acquire| acquire.queued) {
+            let earliest = now.max(grant.sent_at.instant() + RESEND_AFTER);
+            acquire.send_at = acquire.send_at.min(earliest);
         }
     }
 

@@ -100,6 +100,8 @@ impl Client {
             self.acquires.renumber(now, request, &mut self.last_number);
         } else if self.leases.begin(now, group, grant, open, out) {
             self.acquires.remove(request);
+        } else {
+            self.acquires.on_unusable_grant(now, grant);
         }
     }
 

@@ -179,6 +179,20 @@ fn grant_is_ignored_when_its_lease_has_ended() {
 }
 
 #[test]
+fn waiter_asks_again_soon_when_its_grant_has_ended() {
+    let mut client = client();
+    client.acquire(at(0), spec(10_000), None).unwrap();
+    timeout(&mut client, 0);
+    let request = RequestNumber(1);
+    handle_reply(&mut client, 1, &LockReply::Queued { request });
+    assert_eq!(handle_reply(&mut client, 600, &granted(0, 500)), []);
+    assert_eq!(timeout(&mut client, 600).calls.len(), 1);
+    assert_eq!(handle_reply(&mut client, 601, &granted(600, 1)), []);
+    assert_eq!(timeout(&mut client, 799).calls, []);
+    assert_eq!(timeout(&mut client, 800).calls.len(), 1);
+}
+
+#[test]
 fn lock_is_released_when_request_has_timed_out() {
     let mut client = client();
     let id = client.acquire(at(0), spec(10_000), deadline(500)).unwrap();
