@@ -320,7 +320,8 @@ pub enum FaultKind {
         /// Whether the datagrams have their original source address, and not one outside of the cluster.
         spoofed: bool,
     },
-    /// Changes the address of a host's process, as a NAT does after a restart. The fault has no duration.
+    /// Changes the address of a host's process, as a NAT does after a restart. A program keeps its port. The fault has
+    /// no duration.
     Rebind {
         /// The host.
         host: Host,

@@ -49,6 +49,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "grant-before-yielding",
     "groups-with-the-same-floor",
     "grant-ends-before-it-arrives",
+    "programs-move-while-apart",
     "run-ends-after-its-lease",
     "seed-ends-before-its-list",
     "witness-times-out-after-healing",

@@ -147,7 +147,12 @@ impl<A: App> Sim<A> {
 
     /// Gives a process an address that no process has had.
     pub(super) fn assign_new_addr(&mut self, index: NodeIndex) {
-        let addr = self.unused_addr();
+        let mut addr = self.unused_addr();
+        let process = self.world.process(index);
+        if process.is_driven() {
+            // The resolver of a program returns no ports, so no seed would lead to another port.
+            addr.set_port(process.addr.port());
+        }
         self.rebind(index, addr);
     }
 
