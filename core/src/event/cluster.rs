@@ -340,7 +340,7 @@ pub enum LeaveReason {
     Left,
     /// It stopped answering.
     Failed,
-    /// Another process answers at its address.
+    /// Another process answers at its address, or at an earlier address under which a member still listed it.
     Replaced,
     /// It became a member because other members had reported it, but its settings or protocol versions do not match.
     /// [`ClusterEvent::Quarantined`] has the details. It can become a member again when they match.

@@ -12,7 +12,7 @@ use super::{Interval, ago, describe, describe_id, ensure, slot};
 use crate::dns;
 use crate::fault::{DnsFault, FaultKind};
 use crate::observe::{Command, Observer, SimEvent};
-use crate::world::{NodeIndex, Process, World, home_of};
+use crate::world::{NodeIndex, Process, World};
 use evidence::{check_failure, check_goodbye, check_source};
 use leaving::Leaving;
 use quorate_core::{
@@ -366,9 +366,9 @@ impl Membership {
                 )
             })?,
             LeaveReason::Replaced => {
-                // Another member may have seen it at the address that it had before it moved, and found another
+                // Another member may have seen it at an address that it had before it moved, and found another
                 // process there.
-                let mut addrs = [member.addr, home_of(peer.host)].into_iter();
+                let mut addrs = truth.addresses_of(subject).chain([member.addr]);
                 let is_other_owner = |addr| truth.owners(addr).iter().any(|&other| other != subject);
                 ensure(addrs.any(is_other_owner), || {
                     format!(

@@ -462,6 +462,12 @@ impl Truth {
         self.owners.get(&addr).map_or(&[], Vec::as_slice)
     }
 
+    /// Returns all addresses that a process ever had.
+    pub(super) fn addresses_of(&self, process: NodeIndex) -> impl Iterator<Item = SocketAddr> {
+        let addrs = self.owners.keys().copied();
+        addrs.filter(move |&addr| self.owners(addr).contains(&process))
+    }
+
     /// Returns the number of addresses that any process ever had.
     pub(super) fn addresses(&self) -> usize {
         self.owners.len()

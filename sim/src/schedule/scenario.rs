@@ -50,6 +50,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "groups-with-the-same-floor",
     "grant-ends-before-it-arrives",
     "programs-move-while-apart",
+    "replaced-at-an-earlier-address",
     "run-ends-after-its-lease",
     "seed-ends-before-its-list",
     "witness-times-out-after-healing",
