@@ -66,15 +66,15 @@ pub mod guide {
 mod documents {
     #[doc = include_str!("../README.md")]
     struct Readme;
-    #[doc = include_str!("../docs/from-raftlock.md")]
+    #[doc = include_str!("../docs/guide/from-raftlock.md")]
     struct FromRaftlock;
-    #[doc = include_str!("../docs/operations.md")]
+    #[doc = include_str!("../docs/guide/operations.md")]
     struct Operations;
-    #[doc = include_str!("../docs/runtimes.md")]
+    #[doc = include_str!("../docs/guide/runtimes.md")]
     struct Runtimes;
-    #[doc = include_str!("../docs/scaling.md")]
+    #[doc = include_str!("../docs/guide/scaling.md")]
     struct Scaling;
     #[cfg(feature = "serde")]
-    #[doc = include_str!("../docs/services.md")]
+    #[doc = include_str!("../docs/guide/services.md")]
     struct Services;
 }

@@ -5,7 +5,7 @@
 //! The [`Table`] has the holders and waiters of each key, but no clock. The leader's [`Leases`] have the deadlines. A
 //! client counts a lease from when it *sent* its call, the leader from when it *received* the call, and both allow
 //! for clocks that drift. So the client always stops using a lock before the leader grants it again (Gray and
-//! Cheriton, "Leases", 1989). `docs/safety.md` has the proof.
+//! Cheriton, "Leases", 1989). `docs/design/safety.md` has the proof.
 
 mod ages;
 mod call;

@@ -3,7 +3,7 @@
 //! A small Raft (Ongaro 2014) with pre-vote, check-quorum, changes of one seat at a time, snapshots, leadership
 //! transfer and numbered quorum rounds. Further rules make it safe without a disk: a seat belongs to a replica, which
 //! ends when its memory is lost, and only replicas with empty logs bootstrap a group. Without a fixed number of seats,
-//! one replica creates a group alone, and the application keeps groups apart. `docs/safety.md` has the proof.
+//! one replica creates a group alone, and the application keeps groups apart. `docs/design/safety.md` has the proof.
 //! The code marks each rule that the proof needs with **SAFETY**.
 //!
 //! The entries and the state of the application are bytes. An application

@@ -2,7 +2,7 @@
 //!
 //! A session begins with the handshake HELLO, CHALLENGE, M1 and M2 (`message`). The responder stores no session before
 //! the initiator has proved that it has a shared key and receives at its address. A later handshake inside the
-//! session renews the keys (`rekey`). `docs/wire.md` describes all layouts.
+//! session renews the keys (`rekey`). `docs/design/wire.md` describes all layouts.
 //!
 //! [`Sessions`] owns the parts, and lends each of them a [`Scope`]. The acceptor and the dialer produce sessions, and
 //! `admit.rs` decides whether they enter the table.

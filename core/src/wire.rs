@@ -1,6 +1,6 @@
 //! Shared parts of the wire format: the datagram header, frames, a bounds-checked reader and a writer.
 //!
-//! All numbers are big-endian. `docs/wire.md` lists every frame. The body of a frame is encoded and decoded in the
+//! All numbers are big-endian. `docs/design/wire.md` lists every frame. The body of a frame is encoded and decoded in the
 //! module that owns it.
 
 mod codec;

@@ -1,4 +1,4 @@
-//! The format of the requests and replies of topics (docs/wire.md). The core carries them as ordinary payloads.
+//! The format of the requests and replies of topics (docs/design/wire.md). The core carries them as ordinary payloads.
 
 use crate::error::TopicError;
 use alloc::string::String;

@@ -27,7 +27,7 @@
 //! # Logs
 //!
 //! The driver writes events with the crate `tracing`, from its own task. So a subscriber must never block for long: it
-//! would delay the heartbeats and the renewal of locks. `docs/operations.md` in the repository lists targets, levels and
+//! would delay the heartbeats and the renewal of locks. `docs/guide/operations.md` in the repository lists targets, levels and
 //! fields.
 //!
 //! # Features

@@ -13,7 +13,7 @@ use quorate_core::{
 };
 use tracing::{Span, debug, info, warn};
 
-// `docs/operations.md` has a table of these targets.
+// `docs/guide/operations.md` has a table of these targets.
 const CLUSTER: &str = "quorate::cluster";
 const JOBS: &str = "quorate::jobs";
 const LOCKS: &str = "quorate::locks";

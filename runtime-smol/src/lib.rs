@@ -1,5 +1,5 @@
 //! quorate for smol. Nodes run on smol's global executor, which has its own thread, or `SMOL_THREADS` of
-//! them. So the crate also works inside any other executor. `docs/runtimes.md` in the
+//! them. So the crate also works inside any other executor. `docs/guide/runtimes.md` in the
 //! repository compares the runtimes.
 #![forbid(unsafe_code)]
 

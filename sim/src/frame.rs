@@ -6,7 +6,7 @@ use quorate_core::tap::{self, Content};
 use quorate_core::{FRAME_KINDS, NodeId};
 use std::fmt;
 
-/// A type of frame, such as `gossip` or `vote`, or a type of lock call or reply, such as `renew`. `docs/wire.md`
+/// A type of frame, such as `gossip` or `vote`, or a type of lock call or reply, such as `renew`. `docs/design/wire.md`
 /// describes them.
 ///
 /// Frames are readable only with [`Crypto::Simulated`](crate::Crypto::Simulated). Otherwise no frame has any type.

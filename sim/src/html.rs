@@ -197,7 +197,7 @@ const fn time(time: Duration) -> u64 {
     time.as_nanos() as u64
 }
 
-/// Names of datagram kinds by their second byte, see `docs/wire.md`. The last name is for all other bytes.
+/// Names of datagram kinds by their second byte, see `docs/design/wire.md`. The last name is for all other bytes.
 const KINDS: [&str; 6] = ["HELLO", "CHALLENGE", "M1", "M2", "sealed", "other"];
 const FATES: [&str; 5] = [
     "arrives",

@@ -7,7 +7,7 @@
 //! - [`Sim`] gives a test control over every step, and [`check`] runs such a test for many seeds.
 //! - [`run`] tests quorate itself: it runs a whole schedule with the built-in [`Users`] and all [`checkers`].
 //!
-//! See `docs/simulator.md`.
+//! See `docs/guide/simulator.md`.
 //!
 //! ```
 //! use quorate_sim::{Duration, Sim, config};
@@ -20,9 +20,9 @@
 //! ```
 #![forbid(unsafe_code)]
 
-/// Tests the examples of `docs/simulator.md`.
+/// Tests the examples of `docs/guide/simulator.md`.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/simulator.md")]
+#[doc = include_str!("../../docs/guide/simulator.md")]
 struct Page;
 
 mod app;

@@ -60,7 +60,7 @@ pub struct Datagram {
     pub to: SocketAddr,
     /// Length in bytes.
     pub len: usize,
-    /// The first two bytes: version or flavor, and kind. See `docs/wire.md`.
+    /// The first two bytes: version or flavor, and kind. See `docs/design/wire.md`.
     pub head: [u8; 2],
     /// Origin of this datagram.
     pub provenance: Provenance,

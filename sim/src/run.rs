@@ -263,7 +263,7 @@ fn detection_bound(config: &Config) -> Duration {
     if !config.witness.is_set() {
         return silence;
     }
-    // docs/safety.md gives this timeout. The slowest allowed clock needs a ninth more.
+    // docs/design/safety.md gives this timeout. The slowest allowed clock needs a ninth more.
     let call = (config.max_ttl / 10).max(Duration::from_secs(1));
     silence.max(call + call / 9)
 }

@@ -23,7 +23,7 @@ const MAX_WAIT: Duration = Duration::from_secs(86_400);
 ///
 /// Each run has two phases. During the *chaos*, faults strike, and a platform scales and replaces the replicas. Then all
 /// faults end, the cluster recovers, and a *calm* follows. The faults are only those under which quorate keeps its
-/// guarantees. `docs/simulator.md` lists them.
+/// guarantees. `docs/guide/simulator.md` lists them.
 ///
 /// All replicas use `config`, except that the simulator sets their `seeds` and `name`, and removes `advertise`. Without a
 /// key, they get one. The URL of a witness is not opened: it stands for a simulated witness.

@@ -108,7 +108,7 @@ fn cipher_matches_rfc_test_vector() {
     assert_eq!(<[u8; 16]>::from(tag), expected);
 }
 
-/// The vectors of `docs/wire.md`. Other implementations have computed them, among them Python's hashlib.
+/// The vectors of `docs/design/wire.md`. Other implementations have computed them, among them Python's hashlib.
 #[test]
 fn documented_vectors_match_crypto_code() {
     let key = [1; 32];

@@ -2,7 +2,7 @@
 //!
 //! Terms, log indexes and tokens only rise, and each member keeps the highest value that it has received. One absurd
 //! value would leave no room above it, even after its sender has departed. So a message with a value far above the
-//! known ones is dropped, as if the network had lost it. `docs/security.md` explains why honest messages arrive
+//! known ones is dropped, as if the network had lost it. `docs/guide/security.md` explains why honest messages arrive
 //! eventually.
 
 #[cfg(test)]

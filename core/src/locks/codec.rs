@@ -1,4 +1,4 @@
-//! Encoding of keys, lists and pages (docs/wire.md).
+//! Encoding of keys, lists and pages (docs/design/wire.md).
 //!
 //! Decoding checks all bounds. It allocates no more memory than the received bytes can fill.
 

@@ -2,7 +2,7 @@
 //!
 //! The record names the only group that may give leases, and a time `hold` within which they end. A leader gives no
 //! lease that outlasts its last write. Another group begins only when the record has not changed for `hold`.
-//! `docs/safety.md` has the rules and their proof.
+//! `docs/design/safety.md` has the rules and their proof.
 
 mod record;
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The last finished run of each planned job (docs/safety.md, "Planned runs").
+//! The last finished run of each planned job (docs/design/safety.md, "Planned runs").
 //!
 //! A job is known by the key of its lock, and a run by the time for which it is planned, its `due`. The lock table has
 //! a set of records, and so has each process. Two sets can be merged any number of times, so a process can hand its

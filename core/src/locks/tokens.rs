@@ -1,4 +1,4 @@
-//! Where the tokens of a new group begin (docs/safety.md, "Tokens").
+//! Where the tokens of a new group begin (docs/design/safety.md, "Tokens").
 
 use crate::base::{NodeId, WallTime};
 

@@ -1,4 +1,4 @@
-//! Encoding of consensus messages, and of Raft's decisions in snapshots (docs/wire.md).
+//! Encoding of consensus messages, and of Raft's decisions in snapshots (docs/design/wire.md).
 //!
 //! Reading checks all bounds and accepts only one encoding of each value: replicas in order, at most [`MAX_SEATS`] of
 //! them, and numbers below 2^62. It allocates no more than the frame holds: at most 15 replicas in a list, at

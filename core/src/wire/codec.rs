@@ -6,7 +6,7 @@ use crate::outbox::BadFrame;
 use alloc::vec::Vec;
 use core::net::{IpAddr, SocketAddr};
 
-/// A value with exactly one encoding. `docs/wire.md` describes the bytes.
+/// A value with exactly one encoding. `docs/design/wire.md` describes the bytes.
 pub(crate) trait Wire: Sized {
     fn put(&self, out: &mut impl Output);
 

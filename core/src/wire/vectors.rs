@@ -1,4 +1,4 @@
-//! The test vectors of `docs/wire.md`. They are read from the document itself, so that it always matches the code.
+//! The test vectors of `docs/design/wire.md`. They are read from the document itself, so that it always matches the code.
 //!
 //! This module is compiled only for tests: the published package has no `docs/`, and must build without it.
 
@@ -7,7 +7,7 @@ use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt::Write as _;
 
-const DOCUMENT: &str = include_str!("../../../docs/wire.md");
+const DOCUMENT: &str = include_str!("../../../docs/design/wire.md");
 /// For each version: its vectors, and a record of its witness.
 const RELEASED: [&str; 1] = [include_str!("released/0.1.md")];
 /// The first parts of the names of the vectors. Each family has one test that checks all of its vectors.
@@ -59,7 +59,7 @@ pub(crate) fn check(family: &str, computed: &[(&str, Vec<u8>)]) {
     let computed: BTreeMap<_, _> = computed.iter().cloned().collect();
     if computed != documented {
         panic!(
-            "docs/wire.md differs from the code, which gives:\n{}",
+            "docs/design/wire.md differs from the code, which gives:\n{}",
             show(&computed)
         );
     }
@@ -69,7 +69,7 @@ pub(crate) fn check(family: &str, computed: &[(&str, Vec<u8>)]) {
 pub(crate) fn vector(name: &str) -> Vec<u8> {
     parse(DOCUMENT)
         .remove(name)
-        .unwrap_or_else(|| panic!("{name} is not in docs/wire.md"))
+        .unwrap_or_else(|| panic!("{name} is not in docs/design/wire.md"))
 }
 
 /// Formats vectors as the document does.

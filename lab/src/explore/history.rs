@@ -168,7 +168,7 @@ impl History {
         }
     }
 
-    /// Checks the theorem in docs/safety.md. After a group has committed its `Bootstrap`, an older group
+    /// Checks the theorem in docs/design/safety.md. After a group has committed its `Bootstrap`, an older group
     /// commits no entry that was appended after the creation of that `Bootstrap`. It also completes no round that
     /// began later.
     fn check_older_groups(&self) -> Result<(), String> {

@@ -95,7 +95,7 @@ impl Witness {
             .retain(|write| write.old.is_none() || write.old == *content);
     }
 
-    /// Checks Lemma 2 of docs/safety.md: each local lease is of the group in the record, and ends within its `hold`.
+    /// Checks Lemma 2 of docs/design/safety.md: each local lease is of the group in the record, and ends within its `hold`.
     ///
     /// # Errors
     /// A description of the violated rule.

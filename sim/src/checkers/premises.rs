@@ -1,4 +1,4 @@
-//! The premises of the proof in `docs/safety.md`, checked against the frames that each process has sent and received.
+//! The premises of the proof in `docs/design/safety.md`, checked against the frames that each process has sent and received.
 //!
 //! A broken rule gives a lock two holders only after a coincidence, but its premise is false in almost every run. For
 //! example, a leader that counts an answer which it never received is reported at once, whether or not another leader

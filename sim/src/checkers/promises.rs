@@ -4,7 +4,7 @@
 //! holders were told and what they did, the faults, and the true time. It ignores the news that a lock is lost: the
 //! holder may be in a step of its work that it began earlier.
 //!
-//! Its exceptions are those of `docs/safety.md`: `revoke_unsafely`, a clock outside the bound on drift, too many
+//! Its exceptions are those of `docs/design/safety.md`: `revoke_unsafely`, a clock outside the bound on drift, too many
 //! voters, a deleted record of a witness while `max_ttl` changes, and best-effort locks.
 
 #[cfg(test)]

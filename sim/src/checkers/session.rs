@@ -32,7 +32,7 @@ const HANDSHAKES: u64 = 60;
 const HANDSHAKES_EACH: u64 = 40;
 /// Time within which a session in use is re-keyed: 150 s until the responder begins, and three attempts of 7 s.
 const MAX_SESSION_AGE: Duration = Duration::from_secs(171);
-/// Minimum time between two events about an unknown key at the same address, as in `docs/wire.md`.
+/// Minimum time between two events about an unknown key at the same address, as in `docs/design/wire.md`.
 const UNKNOWN_KEY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// A set of the newest datagrams, by number.

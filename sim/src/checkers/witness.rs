@@ -1,4 +1,4 @@
-//! The rules of the witness (docs/safety.md), checked against the true history of calls and answers.
+//! The rules of the witness (docs/design/safety.md), checked against the true history of calls and answers.
 
 #[cfg(test)]
 mod tests;

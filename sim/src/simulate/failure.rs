@@ -10,7 +10,7 @@ use std::{env, fmt, fs, io};
 
 /// The remedy for runs that differ.
 pub(super) const SEED_TOKIO: &str = if cfg!(tokio_unstable) {
-    "The section \"Determinism\" of docs/simulator.md lists the causes"
+    "The section \"Determinism\" of docs/guide/simulator.md lists the causes"
 } else {
     "tokio's `select!` and `watch` are random too, unless you build with RUSTFLAGS=\"--cfg tokio_unstable\""
 };

@@ -318,7 +318,7 @@ fn sample_spec() -> LockSpec {
     }
 }
 
-/// Returns the changes, calls and replies that docs/wire.md shows as examples.
+/// Returns the changes, calls and replies that docs/design/wire.md shows as examples.
 fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
     let key = Key::new("jobs").unwrap();
     let (request, lowest_open, token, sent_at, ttl) = (

@@ -1,4 +1,4 @@
-//! The record of a witness, as one line of text (docs/wire.md).
+//! The record of a witness, as one line of text (docs/design/wire.md).
 
 use crate::base::{Duration, GroupId, MAX_NAME, MAX_TTL, RaftId};
 use crate::raft::Term;

@@ -1,4 +1,4 @@
-//! Test vectors for the membership frames in `docs/wire.md`. A process sends them in answer to frames from others.
+//! Test vectors for the membership frames in `docs/design/wire.md`. A process sends them in answer to frames from others.
 
 use super::*;
 use crate::base::Stats;

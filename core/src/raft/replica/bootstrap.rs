@@ -1,4 +1,4 @@
-//! The beginning of a group (docs/safety.md): votes of replicas with empty logs, and the first entry of the new log.
+//! The beginning of a group (docs/design/safety.md): votes of replicas with empty logs, and the first entry of the new log.
 
 use super::{GroupState, Leadership, Observations, RaftRole, Replica};
 use crate::base::{GroupId, Instant, RaftId};

@@ -1,4 +1,4 @@
-//! Test vectors of the handshake and of a sealed datagram. They are in `docs/wire.md`: a different result means that
+//! Test vectors of the handshake and of a sealed datagram. They are in `docs/design/wire.md`: a different result means that
 //! the wire format has changed.
 
 use super::*;

@@ -142,7 +142,7 @@ impl Lease {
     ///
     /// This is a promise that stays valid if other nodes restart, and if the lock is reported as lost in the meantime.
     /// It does not hold after [`revoke_unsafely`](crate::Cluster::revoke_unsafely), for best-effort locks, or if the
-    /// assumptions of `docs/safety.md` are broken. If the work can outlive this node, all voters need
+    /// assumptions of `docs/design/safety.md` are broken. If the work can outlive this node, all voters need
     /// [`external_holders`](crate::Config#structfield.external_holders).
     ///
     /// A lock is renewed automatically after each third of its [`ttl`](Lease::ttl). If it was revoked or the node is

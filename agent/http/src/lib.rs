@@ -1,0 +1,321 @@
+//! The HTTP interface of quorate, for programs in other languages, shell scripts, probes and operators.
+//!
+//! [`health`] serves the probes and metrics of a node, and may stand on the public port of an application. [`api`] serves
+//! everything, and needs an [`Access`]. Both return a tower service over the types of the crate `http`, which axum, hyper
+//! and tonic can mount:
+//!
+//! ```no_run
+//! # async fn example(cluster: quorate_driver::Cluster) {
+//! let probes = quorate_http::health(&cluster);
+//! // To hold locks for clients with `cluster_size`, all voters need `Config::external_holders(true)`.
+//! let api = quorate_http::api(&cluster, quorate_http::Access::unix_socket());
+//! // With axum: Router::new().fallback_service(api)
+//! # drop((probes, api));
+//! # }
+//! ```
+//!
+//! | request | answer |
+//! |---|---|
+//! | `POST /v1/locks/{key}` | takes a lock, and holds it as long as the connection is open |
+//! | `GET /v1/leases/{token}` | the state of such a lock |
+//! | `DELETE /v1/leases/{token}?secret=`, `POST /v1/leases/{token}?secret=` | its release; a further connection that holds it |
+//! | `GET /v1/locks`, `GET /v1/locks/{key}` | holders and waiters |
+//! | `GET /v1/locks/{key}?watch` | the same for one lock, now and after each change |
+//! | `DELETE /v1/locks/{key}?token=` | revokes a lock |
+//! | `POST /v1/locks/{key}` with `due_ms` or `within_ms` | takes the lock for a run of a planned job; a release with `finished=true` records the run |
+//! | `GET /v1/jobs`, `DELETE /v1/jobs/{key}` | the last finished run of each job; the removal of such a record |
+//! | `GET /v1/status`, `/v1/members`, `/v1/events` | the state of the node, the members, a stream of events |
+//! | `GET /livez`, `/readyz`, `/metrics` | probes, and metrics in the text format of Prometheus |
+//! | `GET /` | a page for people; with `#token=..` at the end of the URL if the server needs a token |
+//!
+//! `docs/guide/http.md` in the repository describes all fields, with a `curl` line for each request.
+#![forbid(unsafe_code)]
+
+mod access;
+mod body;
+mod caller;
+mod drain;
+mod jobs;
+mod leases;
+mod locks;
+mod node;
+mod problem;
+mod status;
+
+pub use access::Access;
+pub use body::Body;
+pub use caller::Caller;
+
+use async_lock::OnceCell;
+use core::convert::Infallible;
+use core::fmt;
+use core::pin::Pin;
+use core::task::{Context, Poll};
+use http::header::{ALLOW, CONTENT_SECURITY_POLICY};
+use http::{HeaderValue, Method, Request, Response, StatusCode};
+use http_body_util::{BodyExt as _, Limited};
+use leases::{ClientClock, Leases};
+use percent_encoding::percent_decode_str;
+use problem::Problem;
+use quorate_driver::config::LockMode;
+use quorate_driver::{Cluster, Instant};
+use std::sync::Arc;
+use tower_service::Service;
+
+/// Maximum length of a request body, in bytes.
+const MAX_BODY: usize = 16 << 10;
+
+/// Returns a service with the probes `/livez` and `/readyz`, and with `/metrics`. It changes nothing and names no lock.
+/// It answers every client, whereas the probes of [`api`] follow the rules of its [`Access`].
+pub fn health(cluster: &Cluster) -> Api {
+    api(cluster, Access::probes())
+}
+
+/// Returns a service with the whole interface.
+///
+/// Its `/readyz` answers with 200 only while locks work at this node. An application that is of use without locks
+/// serves [`health`] for its probes.
+///
+/// With `cluster_size`, it holds locks only if the node has the setting `external_holders`, because its clients can
+/// outlive the node. All voters of the cluster need that setting. Without it, a request for a lock fails with the
+/// status 503. The other settings for locks do not need `external_holders`.
+pub fn api(cluster: &Cluster, access: Access) -> Api {
+    let config = cluster.config();
+    Api {
+        cluster: cluster.clone(),
+        access,
+        warning: None,
+        may_hold_locks: config.external_holders || config.lock_mode() != LockMode::ClusterSize,
+        leases: Arc::default(),
+        draining: Arc::default(),
+        ping: Arc::default(),
+    }
+}
+
+/// The HTTP interface of one node, from [`api`] or [`health`]. Clones share their locks.
+///
+/// It is a [handle](Cluster) that keeps the node running. Streams of events end when the node begins to leave the
+/// cluster. Streams of locks end when their locks are released, or when the leases have ended.
+#[derive(Clone)]
+pub struct Api {
+    cluster: Cluster,
+    access: Access,
+    warning: Option<Arc<str>>,
+    may_hold_locks: bool,
+    leases: Arc<Leases>,
+    /// Set by [`Api::drain`].
+    draining: Arc<OnceCell<()>>,
+    ping: Arc<status::Ping>,
+}
+
+impl Api {
+    /// Serves a node that is alone on its machine, as `quorate agent --dev` does. Each lock comes with this `warning`,
+    /// which `quorate lock` prints.
+    ///
+    /// The service then holds locks without `external_holders`. **The caller has to set `external_holders` whenever a
+    /// client of an earlier process may still hold a lock.** Otherwise that client and the next one work side by side.
+    #[must_use]
+    pub fn on_one_machine(mut self, warning: &str) -> Self {
+        self.warning = Some(warning.into());
+        self.may_hold_locks = true;
+        self
+    }
+
+    /// Returns the same interface for another listener. A lock that was taken at one can be released at the other.
+    #[must_use]
+    pub fn with_access(&self, access: Access) -> Self {
+        Self {
+            access,
+            ..self.clone()
+        }
+    }
+
+    async fn answer<B: http_body::Body>(
+        self,
+        arrived: Instant,
+        request: Request<B>,
+    ) -> Result<Response<Body>, Problem>
+    where
+        B::Error: Into<Box<dyn core::error::Error + Send + Sync>>,
+    {
+        let (head, body) = request.into_parts();
+        let path = head.uri.path();
+        let is_get = matches!(head.method, Method::GET | Method::HEAD);
+        // The page contains no data. It reads them with requests of its own, which have the token.
+        let is_page = is_get && path == "/";
+        self.access.check_site(&head.headers)?;
+        if !is_page {
+            self.access.check_rights(&head.method, &head.headers)?;
+        }
+        match path {
+            "/livez" if is_get => return node::live(&self.cluster).await,
+            "/readyz" if is_get => return status::ready(&self).await,
+            "/metrics" if is_get => return node::metrics(&self.cluster).await,
+            _ if self.access.has_only_probes() => {
+                return Err(Problem::not_found("there are only probes here"));
+            }
+            _ if is_page => return Ok(page()),
+            _ => {}
+        }
+        let query = Query(head.uri.query().unwrap_or(""));
+        if let Some(key) = path.strip_prefix("/v1/locks/") {
+            let key = decode(key)?;
+            return match head.method {
+                Method::GET if query.text("watch")?.is_some() => locks::watch(&self.cluster, key).await,
+                Method::GET => locks::info(&self.cluster, &key).await,
+                Method::POST => {
+                    let body = Limited::new(body, MAX_BODY).collect().await;
+                    let body = body.map_err(|error| {
+                        Problem::bad_request(format!("the body is not readable: {error}"))
+                    })?;
+                    let body = body.to_bytes();
+                    let request = locks::acquire(&self, arrived, &key, &body);
+                    self.unless_sent_away(query.text("holding")?, request).await
+                }
+                Method::DELETE => {
+                    locks::revoke(&self.cluster, &key, query.number("token")?, head.extensions.get()).await
+                }
+                _ => Err(Problem::method("GET, POST, DELETE")),
+            };
+        }
+        if let Some(token) = path.strip_prefix("/v1/leases/") {
+            let token = number("token", token)?;
+            let secret = query.text("secret")?;
+            return match head.method {
+                Method::GET => {
+                    let now_ms = query.number("now_ms")?;
+                    self.leases.state(token, ClientClock { arrived, now_ms })
+                }
+                Method::POST => self.leases.share(token, secret.as_deref(), &self),
+                Method::DELETE => {
+                    let is_finished = query.flag("finished")?;
+                    self.leases.release(token, secret.as_deref(), is_finished).await
+                }
+                _ => Err(Problem::method("GET, POST, DELETE")),
+            };
+        }
+        if let Some(key) = path.strip_prefix("/v1/jobs/") {
+            return match head.method {
+                Method::DELETE => jobs::remove(&self.cluster, decode(key)?).await,
+                _ => Err(Problem::method("DELETE")),
+            };
+        }
+        match path {
+            "/v1/locks" | "/v1/jobs" | "/v1/status" | "/v1/members" | "/v1/events" if !is_get => {
+                Err(Problem::method("GET"))
+            }
+            "/v1/locks" => {
+                let [prefix, after] =
+                    [query.text("prefix")?, query.text("after")?].map(Option::unwrap_or_default);
+                locks::list(&self.cluster, locks::Keys { prefix, after }).await
+            }
+            "/v1/status" => status::status(&self).await,
+            "/v1/jobs" => jobs::list(&self.cluster, query.text("prefix")?.unwrap_or_default()).await,
+            "/v1/members" => node::members(&self.cluster).await,
+            "/v1/events" if query.text("recent")?.is_some() => Ok(node::recent_events(&self.cluster)),
+            "/v1/events" => Ok(node::events(&self.cluster)),
+            _ => Err(Problem::not_found(format!("there is no {path:?} here"))),
+        }
+    }
+}
+
+impl fmt::Debug for Api {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Api")
+            .field("node", &self.cluster.id())
+            .field("access", &self.access)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<B> Service<Request<B>> for Api
+where
+    B: http_body::Body + Send + 'static,
+    B::Data: Send,
+    B::Error: Into<Box<dyn core::error::Error + Send + Sync>>,
+{
+    type Response = Response<Body>;
+    type Error = Infallible;
+    type Future = Pin<Box<dyn Future<Output = Result<Response<Body>, Infallible>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
+        Poll::Ready(Ok(()))
+    }
+
+    /// Answers a request. Dropping the future cancels the request: a lock that it waits for is not taken.
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        // The deadlines of leases count from here, so that a slow request makes them earlier.
+        let arrived = self.cluster.now();
+        let answer = self.clone().answer(arrived, request);
+        Box::pin(async move { Ok(answer.await.unwrap_or_else(Problem::into_response)) })
+    }
+}
+
+fn page() -> Response<Body> {
+    let mut response = body::text(
+        StatusCode::OK,
+        "text/html; charset=utf-8",
+        include_str!("page.html"),
+    );
+    let policy =
+        "default-src 'none'; style-src 'unsafe-inline'; script-src 'unsafe-inline'; connect-src 'self'";
+    response
+        .headers_mut()
+        .insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(policy));
+    response
+}
+
+impl Problem {
+    fn method(allowed: &'static str) -> Self {
+        Self::new(
+            StatusCode::METHOD_NOT_ALLOWED,
+            "method",
+            format!("the methods here are {allowed}"),
+        )
+        .with_header(ALLOW, HeaderValue::from_static(allowed))
+    }
+}
+
+/// Decodes a part of a URL, once.
+fn decode(text: &str) -> Result<String, Problem> {
+    let text = percent_decode_str(text).decode_utf8();
+    let text = text.map_err(|_| Problem::bad_request("the URL is not UTF-8 after it was decoded"))?;
+    Ok(text.into_owned())
+}
+
+fn number(name: &str, text: &str) -> Result<u64, Problem> {
+    let number = text.parse();
+    number.map_err(|_| {
+        Problem::bad_request(format!(
+            "{name} is {text:?}; it must be a number from 0 to 2^64 - 1"
+        ))
+    })
+}
+
+/// The part of a URL after `?`.
+struct Query<'a>(&'a str);
+
+impl Query<'_> {
+    fn text(&self, name: &str) -> Result<Option<String>, Problem> {
+        let pairs = self
+            .0
+            .split('&')
+            .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        let mut values = pairs.filter(|&(key, _)| key == name);
+        values.next().map(|(_, value)| decode(value)).transpose()
+    }
+
+    fn flag(&self, name: &str) -> Result<bool, Problem> {
+        match self.text(name)?.as_deref() {
+            None | Some("false") => Ok(false),
+            Some("true") => Ok(true),
+            Some(text) => Err(Problem::bad_request(format!(
+                "{name} is {text:?}; it must be true or false"
+            ))),
+        }
+    }
+
+    fn number(&self, name: &str) -> Result<Option<u64>, Problem> {
+        self.text(name)?.map(|text| number(name, &text)).transpose()
+    }
+}

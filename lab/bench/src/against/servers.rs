@@ -1,0 +1,328 @@
+//! Finds, configures and starts the servers of other systems.
+
+use super::clients::Target;
+use super::sandbox::Sandbox;
+use super::{Product, agent, etcd, redis, zookeeper};
+use anyhow::{Context as _, bail};
+use core::net::SocketAddr;
+use core::time::Duration;
+use socket2::{Domain, Socket, Type};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{self, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Instant;
+use std::{env, fs};
+
+const START_TIMEOUT: Duration = Duration::from_secs(90);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Number of lines of a server's log in an error.
+const LOG_LINES: usize = 20;
+/// The file with the shared key of the agents, in the folder of the sandbox.
+const KEY_FILE: &str = "key";
+const DEBIAN_ZOOKEEPER: &str = "/usr/share/java/zookeeper.jar";
+/// Without this library, Debian's ZooKeeper logs no errors.
+const DEBIAN_LOGGER: &str = "/usr/share/java/slf4j-simple.jar";
+
+/// An installed server.
+#[derive(Clone)]
+pub(super) enum Program {
+    Agent(PathBuf),
+    Etcd(PathBuf),
+    Redis(PathBuf),
+    Zookeeper { java: PathBuf, classes: Vec<PathBuf> },
+}
+
+impl Program {
+    /// Returns the server, or a sentence that says how to install it.
+    pub(super) fn find(product: Product) -> Result<Self, String> {
+        Ok(match product {
+            Product::Agent => {
+                Self::Agent(in_path("quorate").ok_or("`quorate` is not in PATH: see docs/guide/install.md")?)
+            }
+            Product::Etcd => Self::Etcd(executable("etcd", "etcd-server")?),
+            Product::Redis => Self::Redis(executable("redis-server", "redis-server")?),
+            Product::Zookeeper => Self::Zookeeper {
+                classes: zookeeper_classes()?,
+                java: executable("java", "default-jre-headless")?,
+            },
+        })
+    }
+}
+
+fn in_path(name: &str) -> Option<PathBuf> {
+    env::split_paths(&env::var_os("PATH").unwrap_or_default())
+        .filter_map(|folder| path::absolute(folder.join(name)).ok())
+        .find(|path| {
+            path.metadata()
+                .is_ok_and(|file| file.is_file() && file.permissions().mode() & 0o111 != 0)
+        })
+}
+
+fn executable(name: &str, package: &str) -> Result<PathBuf, String> {
+    in_path(name).ok_or_else(|| {
+        format!("`{name}` is not in PATH: install it, on Debian with `apt-get install {package}`")
+    })
+}
+
+fn zookeeper_classes() -> Result<Vec<PathBuf>, String> {
+    let (needed, classes) = match env::var_os("ZOOKEEPER_HOME").and_then(|home| path::absolute(home).ok()) {
+        Some(home) => (home.join("lib"), vec![home.join("lib/*")]),
+        None => (
+            DEBIAN_ZOOKEEPER.into(),
+            vec![DEBIAN_ZOOKEEPER.into(), DEBIAN_LOGGER.into()],
+        ),
+    };
+    if needed.exists() {
+        return Ok(classes);
+    }
+    Err(format!(
+        "{} does not exist: set ZOOKEEPER_HOME to an unpacked release, \
+         or leave it unset and run `apt-get install zookeeper`",
+        needed.display()
+    ))
+}
+
+/// The state of a server that accepts clients.
+pub(super) struct Status {
+    pub(super) version: String,
+    pub(super) leads: bool,
+}
+
+struct Server {
+    client: SocketAddr,
+    peer: SocketAddr,
+    election: SocketAddr,
+    folder: PathBuf,
+    process: Option<Child>,
+}
+
+impl Server {
+    /// Returns the socket of an agent.
+    fn socket(&self) -> PathBuf {
+        self.folder.join("agent.sock")
+    }
+
+    fn describe(&self) -> String {
+        let log = fs::read(self.folder.join("log")).unwrap_or_default();
+        let log = String::from_utf8_lossy(&log);
+        let lines: Vec<_> = log.lines().collect();
+        let tail = lines[lines.len().saturating_sub(LOG_LINES)..].join("\n");
+        format!("the log of {} ends with:\n{tail}", self.client)
+    }
+}
+
+pub(super) struct Servers<'a> {
+    program: Program,
+    servers: Vec<Server>,
+    sandbox: &'a Sandbox,
+    /// Bound sockets that do not listen. Linux lets the servers use their ports, but does not hand them out again.
+    _reservations: Vec<Socket>,
+}
+
+impl<'a> Servers<'a> {
+    pub(super) fn start(program: Program, count: u8, sandbox: &'a Sandbox) -> anyhow::Result<Self> {
+        let (mut servers, mut reservations) = (Vec::new(), Vec::new());
+        let mut reserve = || {
+            let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+            socket.bind(&SocketAddr::from(([127, 0, 0, 1], 0)).into())?;
+            socket.set_reuse_address(true)?;
+            let addr = socket.local_addr()?.as_socket();
+            reservations.push(socket);
+            addr.context("a bound socket has no port")
+        };
+        for _ in 0..count {
+            let (client, peer, election) = (reserve()?, reserve()?, reserve()?);
+            let folder = sandbox.folder.join(client.port().to_string());
+            fs::create_dir(&folder)?;
+            servers.push(Server {
+                client,
+                peer,
+                election,
+                folder,
+                process: None,
+            });
+        }
+        if matches!(program, Program::Agent(_)) {
+            fs::write(sandbox.folder.join(KEY_FILE), quorate::Key::generate()?.to_text())?;
+        }
+        if !cfg!(target_os = "linux") {
+            reservations.clear();
+        }
+        let mut servers = Self {
+            program,
+            servers,
+            sandbox,
+            _reservations: reservations,
+        };
+        (0..count.into()).try_for_each(|index| servers.spawn(index))?;
+        Ok(servers)
+    }
+
+    /// Starts a server, with its old data after a crash.
+    pub(super) fn spawn(&mut self, index: usize) -> anyhow::Result<()> {
+        let (Program::Agent(path)
+        | Program::Etcd(path)
+        | Program::Redis(path)
+        | Program::Zookeeper { java: path, .. }) = &self.program;
+        let (server, mut command) = (&self.servers[index], Command::new(path));
+        match &self.program {
+            Program::Agent(_) => self.configure_agent(index, &mut command),
+            Program::Etcd(_) => self.configure_etcd(index, &mut command),
+            Program::Redis(_) => {
+                let port = server.client.port().to_string();
+                command.args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]);
+            }
+            Program::Zookeeper { classes, .. } => {
+                self.configure_zookeeper(index)?;
+                // Without the first option, a killed Java process leaves a file outside of the sandbox.
+                command.args(["-XX:-UsePerfData", "-Xmx1000m"]);
+                command.args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp"]);
+                // The current folder contains the settings for the log.
+                command.arg(env::join_paths(classes.iter().chain([&server.folder]))?);
+                command.args(["org.apache.zookeeper.server.quorum.QuorumPeerMain", "./zoo.cfg"]);
+            }
+        }
+        let log = fs::File::create(server.folder.join("log"))?;
+        command
+            .current_dir(&server.folder)
+            .stdin(Stdio::null())
+            .stdout(log.try_clone()?)
+            .stderr(log);
+        let process = self
+            .sandbox
+            .spawn(&mut command)
+            .with_context(|| format!("cannot run {}", path.display()))?;
+        self.servers[index].process = Some(process);
+        Ok(())
+    }
+
+    fn configure_agent(&self, index: usize, command: &mut Command) {
+        let server = &self.servers[index];
+        command
+            .env_clear()
+            .args(["agent", "--voter", "--socket"])
+            .arg(server.socket());
+        command.args([
+            format!("--bind={}", server.peer),
+            format!("--cluster-size={}", self.servers.len()),
+        ]);
+        command.args(
+            self.servers
+                .iter()
+                .map(|server| format!("--seed={}", server.peer)),
+        );
+        // Agents wait for `max_ttl` after their start.
+        command
+            .env("QUORATE_KEY_FILE", self.sandbox.folder.join(KEY_FILE))
+            .env("QUORATE_MAX_TTL", "15s");
+    }
+
+    fn configure_etcd(&self, index: usize, command: &mut Command) {
+        // These variables could point to the data of a real server.
+        for (name, _) in env::vars_os() {
+            if name.to_string_lossy().starts_with("ETCD_") && name != "ETCD_UNSUPPORTED_ARCH" {
+                command.env_remove(name);
+            }
+        }
+        let Server { client, peer, .. } = &self.servers[index];
+        let member = |(index, server): (usize, &Server)| format!("{index}=http://{}", server.peer);
+        let members: Vec<_> = self.servers.iter().enumerate().map(member).collect();
+        command.args(["--data-dir=data", "--auto-compaction-retention=10m"]);
+        command.args([
+            format!("--name={index}"),
+            format!("--listen-client-urls=http://{client}"),
+            format!("--advertise-client-urls=http://{client}"),
+            format!("--listen-peer-urls=http://{peer}"),
+            format!("--initial-advertise-peer-urls=http://{peer}"),
+            format!("--initial-cluster={}", members.join(",")),
+        ]);
+    }
+
+    fn configure_zookeeper(&self, index: usize) -> std::io::Result<()> {
+        // The times are those of `zoo_sample.cfg`.
+        let mut config = String::from(
+            "tickTime=2000\ninitLimit=10\nsyncLimit=5\ndataDir=./data\nmaxClientCnxns=0\nadmin.enableServer=false\n",
+        );
+        for (id, server) in (1..).zip(&self.servers) {
+            let election = server.election.port();
+            config += &format!("server.{id}={}:{election};{}\n", server.peer, server.client);
+        }
+        // Without this file, a release logs each request.
+        let logging = "<configuration><appender name='out' class='ch.qos.logback.core.ConsoleAppender'>\
+            <encoder><pattern>%msg%n</pattern></encoder></appender>\
+            <root level='WARN'><appender-ref ref='out'/></root></configuration>";
+        let folder = &self.servers[index].folder;
+        fs::write(folder.join("logback.xml"), logging)?;
+        fs::create_dir_all(folder.join("data"))?;
+        fs::write(folder.join("data/myid"), (index + 1).to_string())?;
+        fs::write(folder.join("zoo.cfg"), config)
+    }
+
+    pub(super) fn kill(&mut self, index: usize) {
+        if let Some(mut process) = self.servers[index].process.take() {
+            // An error means that the process has ended already.
+            let _ = process.kill().and_then(|()| process.wait());
+        }
+    }
+
+    pub(super) fn target(&self, node: usize) -> Target {
+        match self.program {
+            Program::Agent(_) => Target::Agent(self.servers[node].socket()),
+            Program::Etcd(_) => Target::Etcd(self.servers[node].client),
+            Program::Redis(_) => Target::Redis(self.servers.iter().map(|server| server.client).collect()),
+            Program::Zookeeper { .. } => Target::Zookeeper(self.servers[node].client),
+        }
+    }
+
+    /// Waits until all servers accept clients. Returns the index and the version of the leader.
+    pub(super) fn await_leader(&mut self) -> anyhow::Result<(usize, String)> {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let deadline = Instant::now() + START_TIMEOUT;
+        loop {
+            for server in &mut self.servers {
+                if let Some(process) = &mut server.process
+                    && let Some(status) = process.try_wait()?
+                {
+                    bail!("a server has ended ({status}); {}", server.describe());
+                }
+            }
+            match runtime.block_on(self.leader()) {
+                Ok(leader) => return Ok(leader),
+                Err(_) if Instant::now() < deadline => std::thread::sleep(POLL_INTERVAL),
+                Err(error) => bail!("the servers were not ready within {START_TIMEOUT:?}: {error:#}"),
+            }
+        }
+    }
+
+    async fn leader(&self) -> anyhow::Result<(usize, String)> {
+        let mut leader = None;
+        for (index, server) in self.servers.iter().enumerate() {
+            let status = tokio::time::timeout(STATUS_TIMEOUT, self.status(server)).await;
+            match status.unwrap_or_else(|_| bail!("no answer")) {
+                Ok(status) if status.leads => leader = Some((index, status.version)),
+                Ok(_) => {}
+                Err(error) => bail!("{error:#}; {}", server.describe()),
+            }
+        }
+        leader.context("no server leads")
+    }
+
+    async fn status(&self, server: &Server) -> anyhow::Result<Status> {
+        let addr = server.client;
+        match self.program {
+            Program::Agent(_) => agent::status(&server.socket()).await,
+            Program::Etcd(_) => etcd::status(addr).await,
+            Program::Redis(_) => redis::status(addr).await,
+            Program::Zookeeper { .. } => zookeeper::status(addr).await,
+        }
+    }
+}
+
+impl Drop for Servers<'_> {
+    fn drop(&mut self) {
+        (0..self.servers.len()).for_each(|index| self.kill(index));
+    }
+}
