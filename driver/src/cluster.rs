@@ -26,6 +26,7 @@ use core::net::SocketAddr;
 use core::pin::pin;
 use core::task::Poll;
 pub use events::Events;
+use futures_util::future::{Either, select};
 pub use health::Health;
 pub use locks::{
     Election, Job, Leader, Leaders, Leadership, Lease, LeaseState, LockAllBuilder, LockBuilder, LockGuard,
@@ -685,5 +686,13 @@ impl Call<Outcome> {
 impl<T> Drop for Call<T> {
     fn drop(&mut self) {
         self.handle.shared.abandon(&mut self.reader);
+    }
+}
+
+/// Returns the output of `future`, or `None` if `stop` ends first. `stop` is polled first.
+async fn unless<T>(stop: impl Future, future: impl Future<Output = T>) -> Option<T> {
+    match select(pin!(stop), pin!(future)).await {
+        Either::Left(_) => None,
+        Either::Right((output, _)) => Some(output),
     }
 }

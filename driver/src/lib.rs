@@ -61,7 +61,6 @@ mod os;
 mod payload;
 pub mod runtime;
 mod schedule;
-mod tasks;
 #[cfg(feature = "testing")]
 mod testing;
 

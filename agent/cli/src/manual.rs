@@ -1,6 +1,7 @@
 //! `quorate man`: the man page, made from the same texts as `--help`.
 
-use clap::{Arg, Command};
+use clap::Command;
+use clap_mangen::Man;
 use std::io::{self, Write};
 
 /// The sections that `--help` does not have.
@@ -53,86 +54,36 @@ and docs/guide/agent.md in the repository of quorate.
 pub(crate) fn write(out: &mut impl Write, command: Command) -> io::Result<()> {
     let mut command = command.disable_help_subcommand(true);
     command.build();
-    let (name, version) = (command.get_name(), command.get_version().unwrap_or_default());
-    writeln!(out, r#".TH QUORATE 1 "" "{name} {version}" "User Commands""#)?;
+    let page = Man::new(command.clone()).title("QUORATE").manual("User Commands");
+    page.render_title(out)?;
     // Hyphenation would break flags and paths.
     writeln!(out, ".nh\n.ad l")?;
-    let about = escape(command.get_about().cloned().unwrap_or_default());
-    writeln!(out, ".SH NAME\n{name} \\- {about}")?;
-    writeln!(out, ".SH SYNOPSIS\n.B {name}\n.I COMMAND\n.RI [ OPTIONS ]")?;
+    page.render_name_section(out)?;
+    page.render_synopsis_section(out)?;
     writeln!(out, ".SH COMMANDS")?;
-    write_subcommands(out, &mut command)?;
+    write_subcommands(out, &command)?;
     out.write_all(END.as_bytes())
 }
 
-fn write_subcommands(out: &mut impl Write, parent: &mut Command) -> io::Result<()> {
-    for command in parent
-        .get_subcommands_mut()
-        .filter(|command| !command.is_hide_set())
-    {
-        let usage = command.render_usage().to_string();
-        writeln!(out, ".SS {}", escape(usage.trim_start_matches("Usage: ")))?;
-        if let Some(about) = command.get_long_about().or(command.get_about()) {
-            writeln!(out, "{}", escape(about))?;
-        }
-        let is_shown = |arg: &&Arg| !arg.is_hide_set() && arg.get_id() != "help";
-        for arg in command.get_arguments().filter(is_shown) {
-            write_argument(out, arg)?;
-        }
-        if let Some(text) = command.get_after_help() {
-            write_paragraphs(out, &text.to_string())?;
+/// Writes a subsection for each subcommand.
+fn write_subcommands(out: &mut impl Write, parent: &Command) -> io::Result<()> {
+    for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
+        let page = Man::new(command.clone());
+        let mut sections = Vec::new();
+        page.render_synopsis_section(&mut sections)?;
+        page.render_description_section(&mut sections)?;
+        page.render_options_section(&mut sections)?;
+        // This section has tables, whose lines must not be joined.
+        writeln!(sections, ".nf")?;
+        page.render_extra_section(&mut sections)?;
+        writeln!(sections, ".fi")?;
+
+        writeln!(out, ".SS {}", command.get_bin_name().unwrap_or_default())?;
+        // `Man` is made for one page per subcommand. Here, each of its sections becomes a paragraph.
+        for line in String::from_utf8_lossy(&sections).lines() {
+            writeln!(out, "{}", if line.starts_with(".SH") { ".PP" } else { line })?;
         }
         write_subcommands(out, command)?;
     }
     Ok(())
-}
-
-fn write_argument(out: &mut impl Write, arg: &Arg) -> io::Result<()> {
-    let short = arg.get_short().map(|short| format!("-{short}, "));
-    let title = format!("{}{arg}", short.unwrap_or_default());
-    writeln!(out, ".TP\n\\fB{}\\fR", escape(title))?;
-    if let Some(help) = arg.get_long_help().or(arg.get_help()) {
-        writeln!(out, "{}.", escape(help.to_string().trim_end_matches('.')))?;
-    }
-    if arg.get_action().takes_values() {
-        let values = arg.get_possible_values();
-        let values: Vec<_> = values.iter().map(|value| value.get_name()).collect();
-        if !values.is_empty() {
-            writeln!(out, "Values: {}.", escape(values.join(", ")))?;
-        }
-        for default in arg.get_default_values().iter().filter(|value| !value.is_empty()) {
-            writeln!(out, "Default: {}.", escape(default.display()))?;
-        }
-    }
-    match arg.get_env() {
-        Some(variable) => writeln!(out, "Variable: {}.", escape(variable.display())),
-        None => Ok(()),
-    }
-}
-
-/// Writes text whose indented lines are the rows of a table.
-fn write_paragraphs(out: &mut impl Write, text: &str) -> io::Result<()> {
-    for paragraph in text.split("\n\n") {
-        writeln!(out, ".PP")?;
-        for line in paragraph.lines() {
-            match line.strip_prefix("  ").and_then(|row| row.split_once("  ")) {
-                Some((term, text)) => {
-                    writeln!(out, ".TP\n\\fB{}\\fR\n{}", escape(term), escape(text.trim()))?
-                }
-                None => writeln!(out, "{}", escape(line))?,
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Returns text as one line in which roff finds no request.
-fn escape(text: impl ToString) -> String {
-    let words = text.to_string().replace('\\', r"\e").replace('-', r"\-");
-    let line = words.split_whitespace().collect::<Vec<_>>().join(" ");
-    if line.starts_with(['.', '\'']) {
-        format!(r"\&{line}")
-    } else {
-        line
-    }
 }

@@ -5,21 +5,21 @@
 //! an outdated plan does no harm.
 
 mod plan;
-
 use super::roles::Role;
 use super::work::Work;
-use super::{Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockWatch, Topic, lock};
+use super::{Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockWatch, Topic, lock, unless};
 use crate::error::{AcquireError, ShardError, TopicError};
-use crate::tasks::{Tasks, Turns, unless};
 use alloc::format;
 use alloc::string::{String, ToString as _};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use async_lock::Semaphore;
 use core::convert::Infallible;
-use core::future::{pending, poll_fn};
+use core::future::pending;
 use core::pin::pin;
-use core::task::Poll;
 use event_listener::Event;
+use futures_util::future::{Either, select};
+use futures_util::stream::{FuturesUnordered, TryStreamExt as _};
 use quorate_core::{Duration, LockError, LockRow, NodeId};
 use std::sync::Mutex;
 
@@ -58,7 +58,7 @@ impl Cluster {
             ttl: None,
             finish_within: Duration::ZERO,
             directory: Arc::new(Directory {
-                turns: Turns::new(1),
+                turn: Semaphore::new(1),
                 known: Mutex::default(),
             }),
         }
@@ -85,7 +85,9 @@ pub struct Shards {
 #[derive(Debug)]
 struct Directory {
     /// Lets one caller query the replicas while the other callers wait for the result.
-    turns: Turns,
+    ///
+    /// It is not an async `Mutex`, because that reads the real clock, and simulations would not repeat.
+    turn: Semaphore,
     known: Mutex<Known>,
 }
 
@@ -136,25 +138,15 @@ impl Shards {
         work: impl Fn(usize, Lease) -> F,
     ) -> Result<(), ShardError> {
         self.check(0)?;
-        let (assigned, requests) = (Assigned::default(), Turns::new(MAX_REQUESTS));
-        let mut shards = Tasks::new();
-        for shard in 0..self.count {
-            // The first step of a shard only waits for the plan, or ends because the node shuts down.
-            let _ = shards.start(self.run_shard(shard, &assigned, &requests, &work));
+        let assigned = Assigned::default();
+        let requests = Semaphore::new(MAX_REQUESTS);
+        let shards: FuturesUnordered<_> = (0..self.count)
+            .map(|shard| self.run_shard(shard, &assigned, &requests, &work))
+            .collect();
+        match select(pin!(self.take_part(&assigned)), shards.try_collect()).await {
+            Either::Left((error, _)) => Err(error),
+            Either::Right((result, _)) => result.map_err(|error| LockError::from(error).into()),
         }
-        let mut taking_part = pin!(self.take_part(&assigned));
-        poll_fn(|cx| {
-            if let Poll::Ready(error) = taking_part.as_mut().poll(cx) {
-                return Poll::Ready(Err(error));
-            }
-            let mut result = Ok(());
-            shards.poll(cx, |ended| result = result.and(ended));
-            match result.is_err() || shards.len() == 0 {
-                true => Poll::Ready(result.map_err(|error| LockError::from(error).into())),
-                false => Poll::Pending,
-            }
-        })
-        .await
     }
 
     /// Holds the lock of the replicas, and keeps `assigned` up to date. Returns only after an error.
@@ -200,7 +192,7 @@ impl Shards {
         &self,
         shard: usize,
         assigned: &Assigned,
-        requests: &Turns,
+        requests: &Semaphore,
         work: &impl Fn(usize, Lease) -> F,
     ) -> Result<(), AcquireError> {
         let (cluster, shared) = (&self.cluster, &self.cluster.handle.shared);
@@ -212,7 +204,11 @@ impl Shards {
                 }
                 assigned.wait(shard, true).await;
                 let request = || self.with_ttl(cluster.lock(self.key(shard))).acquire();
-                unless(assigned.wait(shard, false), requests.run(cluster.retry(request))).await
+                let acquire_in_turn = async {
+                    let _turn = requests.acquire().await;
+                    cluster.retry(request).await
+                };
+                unless(assigned.wait(shard, false), acquire_in_turn).await
             };
             let (_work, guard) = match Work::begin(shared, acquire).await {
                 Err(_) | Ok((_, Some(Err(AcquireError::Closed(_))))) => return Ok(()),
@@ -257,6 +253,7 @@ impl Shards {
         self.check(shard)?;
         let known = &self.directory.known;
         let look_up = async {
+            let _turn = self.directory.turn.acquire().await;
             let has_watch = {
                 let mut known = lock(known);
                 while known.watch.as_mut().is_some_and(LockWatch::take_change) {
@@ -275,10 +272,7 @@ impl Shards {
             Ok(lock(known).owners.insert(owners).get(shard).copied())
         };
         let limit = self.cluster.config().message_timeout;
-        let found = self
-            .cluster
-            .within(limit, self.directory.turns.run(look_up))
-            .await;
+        let found = self.cluster.within(limit, look_up).await;
         found.unwrap_or(Err(LockError::Timeout.into()))
     }
 

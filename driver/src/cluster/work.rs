@@ -2,8 +2,8 @@
 
 use super::shared::Shared;
 use super::slot::lock;
+use crate::cluster::unless;
 use crate::error::Closed;
-use crate::tasks::unless;
 use alloc::boxed::Box;
 use alloc::sync::Arc;
 use alloc::vec::Vec;

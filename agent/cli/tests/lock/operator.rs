@@ -201,8 +201,8 @@ fn man_page_has_commands_flags_and_exit_codes() {
     for part in [
         ".TH QUORATE 1",
         ".SS quorate locks revoke",
-        r"\-\-drain <TIME>",
-        ".TP\n\\fB75\\fR\n",
+        r"\fB\-\-drain\fR \fI<TIME>\fR",
+        "\n  75   the lock was lost\n",
     ] {
         assert!(page.contains(part), "{part}: {page}");
     }

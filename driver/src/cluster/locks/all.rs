@@ -2,8 +2,8 @@
 
 use super::LockGuard;
 use crate::cluster::Cluster;
+use crate::cluster::unless;
 use crate::error::AcquireError;
-use crate::tasks::unless;
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::string::String;

@@ -2,9 +2,9 @@
 
 use crate::cluster::shared::Shared;
 use crate::cluster::slot::{OpKey, lock};
+use crate::cluster::unless;
 use crate::cluster::work::Work;
 use crate::error::NotHeld;
-use crate::tasks::unless;
 use alloc::sync::Arc;
 use core::fmt;
 use core::future::poll_fn;

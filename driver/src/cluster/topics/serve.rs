@@ -4,11 +4,10 @@ use super::queues::{Queued, Reader};
 use super::{Format, Topic};
 use crate::cluster::shared::Shared;
 use crate::cluster::work::{Accepted, Work};
-use crate::cluster::{Lease, ReplyPath};
+use crate::cluster::{Lease, ReplyPath, unless};
 use crate::envelope::encode_reply;
 use crate::error::TopicError;
 use crate::log;
-use crate::tasks::{Tasks, unless};
 use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::{String, ToString as _};
@@ -18,6 +17,7 @@ use core::future::poll_fn;
 use core::panic::AssertUnwindSafe;
 use core::pin::pin;
 use core::task::{Poll, ready};
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quorate_core::NodeId;
 
 /// The error of a handler. `?` converts any error into it, and `.into()` a text. The caller gets its text.
@@ -73,17 +73,18 @@ impl<Q, R> Topic<Q, R> {
         let topic = self.clone();
         async move {
             let reader = reader?;
-            let mut handlers = Tasks::new();
+            // The set polls its futures in the order in which they were added or woken.
+            let mut handlers = FuturesUnordered::new();
             let serving = poll_fn(|cx| {
-                handlers.poll(cx, drop);
                 // The limit lets other tasks run during a flood of messages.
                 for _ in 0..super::CONCURRENCY {
+                    while handlers.poll_next_unpin(cx) == Poll::Ready(Some(())) {}
                     if handlers.len() >= topic.concurrency {
                         return Poll::<()>::Pending;
                     }
                     let message = ready!(reader.poll_next(cx));
                     if let Some(handling) = topic.begin(message, &mut handler) {
-                        let _ = handlers.start(handling);
+                        handlers.push(handling);
                     }
                 }
                 cx.waker().wake_by_ref();
