@@ -93,7 +93,7 @@ fn check_seeds<R: Outcome>(seeds: RangeInclusive<u64>, test: impl Fn(u64) -> R) 
     for seed in seeds {
         let run = || match catch_unwind(AssertUnwindSafe(|| test(seed).failure())) {
             Ok(failure) => failure,
-            Err(payload) => Some(crate::run::panic_message(&*payload)),
+            Err(payload) => Some(crate::report::panic_message(&*payload)),
         };
         let (failure, difference) = twice::run(seed, run);
         let failure = difference.map(|text| format!("determinism: {text}")).or(failure);

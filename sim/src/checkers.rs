@@ -27,6 +27,7 @@ mod witness;
 pub use crate::coverage::Coverage;
 use crate::coverage::Tally;
 use crate::observe::{Observer, SimEvent};
+use crate::recovery::fixed_voters;
 use crate::world::{NodeIndex, World};
 pub(crate) use locks::filters::KEY_PATTERNS;
 use quorate_core::{Duration, Instant, NodeId};
@@ -130,9 +131,4 @@ fn slot<T: Default>(list: &mut Vec<T>, index: usize) -> &mut T {
         list.resize_with(index + 1, T::default);
     }
     &mut list[index]
-}
-
-/// Returns the fixed number of voters: `cluster_size`, or the length of `voters`. 0 without both.
-pub(crate) fn fixed_voters(config: &quorate_core::Config) -> usize {
-    config.voters.len().max(config.cluster_size.into())
 }

@@ -5,7 +5,8 @@
 //!
 //! - [`simulate`] tests your service: tokio code that uses a [`Cluster`], with your config, for many seeds.
 //! - [`Sim`] gives a test control over every step, and [`check`] runs such a test for many seeds.
-//! - [`run`] tests quorate itself: it runs a whole schedule with the built-in [`Users`] and all [`checkers`].
+//! - With the feature `checkers`, `run` tests quorate itself: it runs a whole schedule with the built-in `Users` and
+//!   all checkers.
 //!
 //! See `docs/guide/simulator.md`.
 //!
@@ -19,6 +20,7 @@
 //! assert_eq!(sim.node_of(b).members().next().map(|member| member.id), Some(sim.id(a)));
 //! ```
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 /// Tests the examples of `docs/guide/simulator.md`.
 #[cfg(doctest)]
@@ -27,8 +29,10 @@ struct Page;
 
 mod app;
 mod check;
+#[cfg(feature = "checkers")]
 pub mod checkers;
 mod clock;
+#[cfg(feature = "checkers")]
 mod coverage;
 mod dns;
 mod fault;
@@ -42,17 +46,22 @@ mod observe;
 mod program;
 mod random;
 mod recording;
+mod recovery;
+mod report;
+#[cfg(feature = "checkers")]
 mod run;
 mod schedule;
 mod sim;
 mod simulate;
 mod trace;
 mod twice;
+#[cfg(feature = "checkers")]
 mod workload;
 mod world;
 
 pub use app::{App, Cx, Idle, Recorder};
 pub use check::{Outcome, check};
+#[cfg(feature = "checkers")]
 pub use coverage::only_beyond;
 pub use fault::{Corruption, Delay, Difference, DnsFault, Fault, FaultKind, Host, HostSet, WitnessFault};
 pub use frame::FrameType;
@@ -67,19 +76,27 @@ pub use quorate_core::{
 #[doc(no_inline)]
 pub use quorate_driver::{self as quorate, Cluster, Filter, StartError};
 pub use recording::Recording;
-pub use run::{Report, group_bound, recovery_bound, run, run_observed};
+pub use recovery::{group_bound, recovery_bound};
+pub use report::Report;
 /// Parts of a run, for `quorate-sim hostile` and the tests of quorate.
 #[doc(hidden)]
+#[cfg(feature = "checkers")]
 pub use run::{await_recovery, build_with_users, check_operations, run_program};
+#[cfg(feature = "checkers")]
+pub use run::{run, run_observed};
+#[cfg(feature = "checkers")]
+pub use schedule::scenario;
 pub use schedule::{
     Crypto, Draw, Invalid, Kinds, MAX_CHAOS, MAX_FAULTS, MAX_HOSTS, ParseError, Schedule, Shrunk, Workload,
-    scenario, shrink,
+    shrink,
 };
 pub use sim::{Builder, Sim, WITNESS, block_on};
 /// Shared by the tests and the trials of `quorate-sim liveness`.
 #[doc(hidden)]
+#[cfg(feature = "checkers")]
 pub use sim::{Grant, SOON, Stage, StepResult, takeover_bound};
 pub use simulate::{Failure, Simulation, Summary, Test, simulate};
+#[cfg(feature = "checkers")]
 pub use workload::Users;
 pub use world::{NodeIndex, Process, World};
 

@@ -170,6 +170,7 @@ impl Network {
     }
 
     /// Returns when the last datagram in flight arrives.
+    #[cfg(feature = "checkers")]
     pub(crate) fn last_at(&self) -> Option<Instant> {
         self.in_flight.iter().map(|datagram| datagram.at).max()
     }

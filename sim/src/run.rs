@@ -7,53 +7,25 @@ mod single;
 mod tests;
 
 use crate::app::{App, Idle};
-use crate::checkers::Coverage;
 use crate::fault::Host;
 use crate::observe::{Observer, Violation};
 use crate::program::Env;
+use crate::recovery::{
+    CHECK_INTERVAL, current_group, list_errors, lock_bound, recovery_bound, unmet_requirement,
+};
+use crate::report::{Report, drive, observed};
 use crate::schedule::{Schedule, Workload};
 use crate::sim::{Builder, Sim};
 use crate::twice;
 use crate::workload::program::Program;
 use crate::workload::{MAX_USERS, TRIAL_SIZE, Users};
-use crate::world::{NodeIndex, Process, START};
-use quorate_core::{Config, Duration, LockMode};
+use crate::world::{NodeIndex, START};
+use quorate_core::{Config, Duration};
 use quorate_driver::Cluster;
-use std::any::Any;
-use std::collections::{BTreeMap, BTreeSet};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
-
-pub use groups::group_bound;
-pub(crate) use groups::lock_bound;
-
-/// Interval between two checks in the calm phase.
-const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Minimum time at the end in which nothing may change.
 const QUIET: Duration = Duration::from_secs(60);
-
-/// Result of a run.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
-    /// The seed of the schedule.
-    pub seed: u64,
-    /// The first violation.
-    pub violation: Option<Violation>,
-    /// Hash of everything that was sent, delivered and reported. Equal runs have equal hashes.
-    pub trace_hash: u64,
-    /// Number of datagrams that were delivered and of timers that fired.
-    pub events: u64,
-    /// Duration of the run, in true time.
-    pub simulated: Duration,
-    /// Number of faults that have begun, by the name of their kind.
-    pub faults: BTreeMap<&'static str, u64>,
-    /// Number of occurrences of each rare situation, by name. With checkers, situations that never occurred are
-    /// included, with 0.
-    pub coverage: BTreeMap<&'static str, u64>,
-    /// Time from the end of all faults until every member listed all others. `None` if this did not happen.
-    pub recovered_after: Option<Duration>,
-}
 
 /// Runs a schedule with the built-in users or the built-in [program](Schedule::program), and with all checkers if
 /// `checkers` is true. A panic counts as a violation.
@@ -78,8 +50,8 @@ fn drive_built_in(
     observers: Vec<Box<dyn Observer>>,
 ) -> (Report, Vec<Box<dyn Observer>>) {
     if !schedule.program {
-        let build = |builder: Builder| build_with_users(schedule, builder);
-        return drive(schedule, checkers, observers, build, |sim| {
+        let build = |builder: Builder| build_with_users(schedule, builder.checkers(checkers));
+        return drive(schedule, observers, build, |sim| {
             run_phases(sim, schedule, |sim, config| check_users(sim, config, schedule))
         });
     }
@@ -87,10 +59,11 @@ fn drive_built_in(
     let build = |builder: Builder| {
         let program = Rc::clone(&program);
         builder
+            .checkers(checkers)
             .program(move |cluster, env| Rc::clone(&program).run(cluster, env))
             .build_with(|_| Idle)
     };
-    drive(schedule, checkers, observers, build, |sim| {
+    drive(schedule, observers, build, |sim| {
         run_phases(sim, schedule, |sim, config| check_program(sim, config, &program))
     })
 }
@@ -110,8 +83,8 @@ where
 {
     let run = || {
         let program = make();
-        let build = |builder: Builder| builder.program(program).build_with(|_| Idle);
-        drive(schedule, true, Vec::new(), build, |sim| {
+        let build = |builder: Builder| builder.checkers(true).program(program).build_with(|_| Idle);
+        drive(schedule, Vec::new(), build, |sim| {
             run_phases(sim, schedule, |_, _| {})
         })
         .0
@@ -125,14 +98,6 @@ where
     report
 }
 
-/// Returns the report and the additional observer.
-pub(crate) fn observed<O: Observer>((report, observers): (Report, Vec<Box<dyn Observer>>)) -> (Report, O) {
-    let found = observers
-        .into_iter()
-        .find_map(|observer| (observer as Box<dyn Any>).downcast().ok());
-    (report, *found.expect("the observer is in the list"))
-}
-
 /// Builds a simulation with the built-in users.
 pub fn build_with_users(schedule: &Schedule, builder: Builder) -> Sim<Users> {
     let (workload, until) = (schedule.workload, START + schedule.chaos);
@@ -144,65 +109,6 @@ pub fn build_with_users(schedule: &Schedule, builder: Builder) -> Sim<Users> {
         }
     };
     builder.build_with(move |host| Users::new(load(host), until))
-}
-
-/// Builds a simulation and calls `phases`, which returns the duration of the recovery. A panic counts as a violation.
-pub(crate) fn drive<A: App>(
-    schedule: &Schedule,
-    checkers: bool,
-    observers: Vec<Box<dyn Observer>>,
-    build: impl FnOnce(Builder) -> Sim<A>,
-    phases: impl FnOnce(&mut Sim<A>) -> Option<Duration>,
-) -> (Report, Vec<Box<dyn Observer>>) {
-    schedule.expect_valid();
-    let mut builder = Sim::builder()
-        .schedule(schedule.clone())
-        .checkers(checkers)
-        .collect_violations();
-    for observer in observers {
-        builder = builder.boxed_observer(observer);
-    }
-    let mut sim = build(builder);
-    let mut recovered_after = None;
-    let result = catch_unwind(AssertUnwindSafe(|| {
-        recovered_after = phases(&mut sim);
-    }));
-    let panicked = result.err().map(|payload| Violation {
-        message: panic_message(&*payload),
-        source: "panic",
-        at: sim.world().elapsed(),
-    });
-    let violation = panicked.or_else(|| sim.violations().first().cloned());
-    let report = Report {
-        recovered_after,
-        ..report(&sim, schedule.seed, violation)
-    };
-    (report, sim.into_observers())
-}
-
-/// Returns the report of a run.
-fn report<A: App>(sim: &Sim<A>, seed: u64, violation: Option<Violation>) -> Report {
-    let mut coverage = sim.coverage().clone();
-    if let Some(counter) = sim.observer::<Coverage>() {
-        coverage.extend(counter.counts());
-    }
-    Report {
-        seed,
-        violation,
-        trace_hash: sim.trace_hash(),
-        events: sim.handled(),
-        simulated: sim.world().elapsed(),
-        faults: sim.faults().clone(),
-        coverage,
-        recovered_after: None,
-    }
-}
-
-/// Returns the message of a panic.
-pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> String {
-    let text = payload.downcast_ref::<String>().map(String::as_str);
-    let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
-    text.unwrap_or("something panicked").to_owned()
 }
 
 /// Runs the chaos and the calm phase. Returns the duration of the recovery.
@@ -228,7 +134,7 @@ fn run_phases<A: App>(
     sim.run_for(configs.map(detection_bound).max()?);
     await_recovery(sim, &config)?;
     check_operations(sim, &config);
-    let group = groups::current_group(sim);
+    let group = current_group(sim);
     let commit = groups::leader_commit(sim);
     // The recovered state must last. In this time, the nodes also remove the remains of the chaos.
     let end = sim.world().now()
@@ -240,9 +146,8 @@ fn run_phases<A: App>(
         let wrong = list_errors(sim)
             .into_iter()
             .next()
-            .or_else(|| groups::unmet_requirement(sim));
-        let changed =
-            || (groups::current_group(sim) != group).then(|| "the group or its leader changed".to_owned());
+            .or_else(|| unmet_requirement(sim));
+        let changed = || (current_group(sim) != group).then(|| "the group or its leader changed".to_owned());
         if let Some(message) = wrong.or_else(changed) {
             sim.violate("calm", format!("after the cluster had recovered, {message}"));
         }
@@ -268,34 +173,11 @@ fn detection_bound(config: &Config) -> Duration {
     silence.max(call + call / 9)
 }
 
-/// Returns the maximum time from the end of the last fault until every member lists all others.
-///
-/// Failed addresses are dialled again every `heal_interval`, and names are resolved again every `refresh_interval`.
-/// Each attempt can reach a host that has not noticed the failure itself yet (`heartbeat_timeout`). Up to four hosts in
-/// a row must find their missing members.
-pub fn recovery_bound(config: &Config) -> Duration {
-    let refresh = config.tuning.refresh_interval.unwrap_or(Duration::ZERO);
-    refresh + 4 * config.tuning.heal_interval + 4 * config.tuning.heartbeat_timeout
-}
-
 /// Runs until every member lists all others, and until a group is open. Returns the time until the lists were correct.
 pub fn await_recovery<A: App>(sim: &mut Sim<A>, config: &Config) -> Option<Duration> {
     let recovered = recover(sim, recovery_bound(config))?;
     groups::recover(sim, config);
     Some(recovered)
-}
-
-/// Runs until no process is being replaced, every member lists all others, and a group is open if there are locks.
-/// Unlike [`await_recovery`], it only gives up after its bound, because a program can prevent the recovery.
-pub(crate) fn run_until_recovered<A: App>(sim: &mut Sim<A>, config: &Config, stop_timeout: Duration) {
-    let end = sim.now() + stop_timeout + group_bound(config);
-    while sim.violations().is_empty() && sim.now() < end {
-        let has_group = config.lock_mode() == LockMode::Off || groups::unmet_requirement(sim).is_none();
-        if has_group && !sim.is_replacing() && list_errors(sim).is_empty() {
-            return;
-        }
-        sim.run_for(CHECK_INTERVAL);
-    }
 }
 
 fn recover<A: App>(sim: &mut Sim<A>, bound: Duration) -> Option<Duration> {
@@ -313,43 +195,6 @@ fn recover<A: App>(sim: &mut Sim<A>, bound: Duration) -> Option<Duration> {
         sim.run_for(CHECK_INTERVAL);
     }
     None
-}
-
-/// Returns all differences between the member lists and the running members.
-fn list_errors<A: App>(sim: &Sim<A>) -> Vec<String> {
-    let world = sim.world();
-    let is_live = |process: &Process| process.is_live() && process.member;
-    let members: Vec<_> = world
-        .processes()
-        .filter(|(_, process)| is_live(process))
-        .collect();
-    let mut errors = Vec::new();
-    for &(index, process) in &members {
-        let Some(node) = process.node() else {
-            continue;
-        };
-        let mut missing: BTreeSet<_> = members.iter().map(|&(other, _)| other).collect();
-        missing.remove(&index);
-        for member in node.members() {
-            match world.find(member.id) {
-                Some(other) if missing.remove(&other) => {
-                    // After a change of its address, a member stays listed until the others send to the old address.
-                    let addr = world.process(other).addr;
-                    if member.addr != addr {
-                        errors.push(format!("{index} lists {other} at {}, not at {addr}", member.addr));
-                    }
-                }
-                Some(other) => errors.push(format!("{index} lists {other}, which is not a live member")),
-                None => errors.push(format!("{index} lists {}, which never existed", member.id)),
-            }
-        }
-        errors.extend(
-            missing
-                .into_iter()
-                .map(|other| format!("{index} does not list {other}")),
-        );
-    }
-    errors
 }
 
 fn check_users(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {

@@ -3,6 +3,7 @@
 mod fields;
 mod generate;
 mod kinds;
+#[cfg(feature = "checkers")]
 pub mod scenario;
 mod shrink;
 mod text;
@@ -29,7 +30,7 @@ pub enum Crypto {
     Real,
 }
 
-/// Load by the built-in [`Users`](crate::Users) of each member. By default there is none.
+/// Load by the built-in `Users` of each member. By default there is none.
 ///
 /// One message or request in 32 comes with a burst: 50 short messages, or 3 requests of the maximum size. The numbers
 /// here do not include these.
@@ -81,7 +82,7 @@ pub struct Schedule {
     /// Whether the sender of a datagram to a dead process gets an ICMP error. During the chaos, some of these errors are
     /// lost or late, and others are forged.
     pub hints: bool,
-    /// Whether [`run`](crate::run) gives each host the built-in async program instead of the built-in users. The
+    /// Whether `run` gives each host the built-in async program instead of the built-in users. The
     /// program uses the driver, as real applications do.
     pub program: bool,
     /// Number of single faults that the built-in users meet after the recovery, 0 to 100. The seed chooses them.

@@ -9,6 +9,7 @@ mod hints;
 mod processes;
 mod programs;
 mod signals;
+#[cfg(feature = "checkers")]
 mod stage;
 #[cfg(test)]
 mod tests;
@@ -18,6 +19,7 @@ mod witness;
 pub use builder::Builder;
 pub use external::block_on;
 pub(crate) use signals::STOP_TIMEOUT;
+#[cfg(feature = "checkers")]
 pub use stage::{Grant, SOON, Stage, StepResult, takeover_bound};
 pub use witness::WITNESS;
 
@@ -151,7 +153,7 @@ pub struct Sim<A: App = Recorder> {
 }
 
 impl Sim<Recorder> {
-    /// Creates a simulation without hosts, with all checkers. A test starts the nodes that it needs. All random choices
+    /// Creates a simulation without hosts, as [`Builder`] does. A test starts the nodes that it needs. All random choices
     /// are drawn from `seed`.
     pub fn new(seed: u64) -> Self {
         Self::builder().seed(seed).build()

@@ -4,8 +4,8 @@ mod failure;
 mod runs;
 
 use crate::check::{self, Outcome};
-use crate::checkers::fixed_voters;
 use crate::program::{self, Env, Program};
+use crate::recovery::fixed_voters;
 use crate::schedule::{Draw, Invalid, MAX_HOSTS, Schedule};
 use crate::sim::STOP_TIMEOUT;
 pub use failure::Failure;

@@ -104,6 +104,7 @@ impl Process {
     }
 
     /// Returns whether the program's queue of received messages is full, so that it gets no more.
+    #[cfg(feature = "checkers")]
     pub(crate) fn is_full(&self) -> bool {
         matches!(&self.engine, Some(Engine::Driven(driver)) if driver.is_full())
     }

@@ -94,6 +94,10 @@ pub struct Env(Arc<Inner>);
 struct Inner {
     /// `None` outside of all processes.
     process: Option<(NodeIndex, Host)>,
+    #[cfg_attr(
+        not(feature = "checkers"),
+        expect(dead_code, reason = "only the built-in program reads it")
+    )]
     is_member: bool,
     attempt: u32,
     clock: HostClock,
@@ -139,6 +143,7 @@ impl Env {
     }
 
     /// Returns whether the process belongs to the cluster of the run. A stranger, which has other settings, does not.
+    #[cfg(feature = "checkers")]
     pub(crate) fn is_member(&self) -> bool {
         self.0.is_member
     }

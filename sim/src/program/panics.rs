@@ -1,7 +1,7 @@
 //! Reports the panics of tokio's tasks. tokio catches them, and the simulator would not see them without a panic hook.
 
 use super::env::Env;
-use crate::run::panic_message;
+use crate::report::panic_message;
 use std::cell::Cell;
 use std::panic;
 use std::sync::Once;

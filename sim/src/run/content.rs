@@ -1,6 +1,6 @@
 //! Compares what the applications know with the truth, when the network has been quiet for a while.
 
-use super::groups;
+use crate::recovery::current_group;
 use crate::sim::Sim;
 use crate::workload::{Known, Users};
 use crate::world::NodeIndex;
@@ -23,7 +23,7 @@ pub(super) fn check(sim: &mut Sim<Users>) {
 fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
     let (world, node) = (sim.world(), sim.node_of(index));
     let process = world.process(index);
-    let (leader, group) = groups::current_group(sim).ok()?;
+    let (leader, group) = current_group(sim).ok()?;
     let leading = sim.node_of(world.find(leader)?).locks();
     let has_log = process.config.role == Role::Voter && node.replica().group().is_some();
     let others = sim

@@ -6,10 +6,10 @@
 mod throughput;
 
 use super::{await_recovery, content, groups};
-use crate::checkers::fixed_voters;
 use crate::fault::{FaultKind, Host, HostSet, WitnessFault};
 use crate::frame::FrameType;
 use crate::random::Random;
+use crate::recovery::{current_group, fixed_voters, unmet_requirement};
 use crate::schedule::Schedule;
 use crate::sim::Sim;
 use crate::workload::Users;
@@ -134,7 +134,7 @@ pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule, number: u8) {
 
 impl Cluster {
     fn find(sim: &Sim<Users>, schedule: &Schedule, random: &mut Random) -> Option<Self> {
-        let leader = sim.world().find(groups::current_group(sim).ok()?.0)?;
+        let leader = sim.world().find(current_group(sim).ok()?.0)?;
         let is_seated = |&index: &NodeIndex| sim.node_of(index).replica().is_seated();
         let voters: Vec<_> = sim.apps().map(|(index, _)| index).filter(is_seated).collect();
         let config = sim.config_of(leader).clone();
@@ -380,13 +380,13 @@ fn measure(sim: &mut Sim<Users>, cluster: &Cluster, case: &Case) {
         case.faults[..],
         [FaultKind::Leave { .. } | FaultKind::Crash { .. }]
     );
-    if restarts && !sim.run_until(limit, |sim| groups::unmet_requirement(sim).is_none()) {
+    if restarts && !sim.run_until(limit, |sim| unmet_requirement(sim).is_none()) {
         sim.violate(
             "calm",
             format!(
                 "{limit:?} after the only fault {:?}, {:?}",
                 case.faults,
-                groups::unmet_requirement(sim)
+                unmet_requirement(sim)
             ),
         );
     }

@@ -1,6 +1,8 @@
 use super::*;
 use crate::fault::{Fault, FaultKind, Host, HostSet};
+use crate::report::panic_message;
 use crate::schedule::Workload;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 const fn secs(n: u64) -> Duration {
     Duration::from_secs(n)

@@ -27,14 +27,15 @@ const SMALL_MESSAGE: usize = 64 << 10;
 
 type Adjust = Box<dyn Fn(Host, Config) -> Config>;
 
-/// Settings of a [`Sim`]. By default: seed 0, no hosts, a quiet network, no faults, all checkers, and a violation
-/// panics.
+/// Settings of a [`Sim`]. By default: seed 0, no hosts, a quiet network, no faults, and a violation panics.
+/// With the feature `checkers`, all checkers are on.
 #[must_use]
 pub struct Builder {
     schedule: Schedule,
     link: Link,
     adjust: Adjust,
     observers: Vec<Box<dyn Observer>>,
+    #[cfg(feature = "checkers")]
     checkers: bool,
     collect: bool,
     program: Option<Program>,
@@ -49,6 +50,7 @@ impl Default for Builder {
             link: Link::default(),
             adjust: Box::new(|_, config| config),
             observers: Vec::new(),
+            #[cfg(feature = "checkers")]
             checkers: true,
             collect: false,
             program: None,
@@ -59,6 +61,14 @@ impl Default for Builder {
 }
 
 impl Builder {
+    pub(crate) fn without_checkers() -> Self {
+        Self {
+            #[cfg(feature = "checkers")]
+            checkers: false,
+            ..Self::default()
+        }
+    }
+
     /// Sets the seed of all random choices.
     pub fn seed(mut self, seed: u64) -> Self {
         self.schedule.seed = seed;
@@ -71,7 +81,7 @@ impl Builder {
         self
     }
 
-    /// Runs this schedule: its seed, hosts and faults. Its load runs only with the application [`Users`](crate::Users).
+    /// Runs this schedule: its seed, hosts and faults. Its load runs only with the application `Users`.
     ///
     /// A schedule without hosts (`hosts` is 0) is allowed here. The test then starts the nodes that it needs, and
     /// faults can name no host other than 0.
@@ -103,6 +113,7 @@ impl Builder {
     }
 
     /// Turns the built-in checkers on or off. By default they are on.
+    #[cfg(feature = "checkers")]
     pub const fn checkers(mut self, checkers: bool) -> Self {
         self.checkers = checkers;
         self
@@ -155,7 +166,8 @@ impl Builder {
             mut schedule,
             link,
             adjust,
-            mut observers,
+            observers,
+            #[cfg(feature = "checkers")]
             checkers,
             collect,
             program,
@@ -167,9 +179,11 @@ impl Builder {
         schedule.hosts = hosts.max(1);
         schedule.expect_valid();
         schedule.hosts = hosts;
-        if checkers {
-            observers.extend(crate::checkers::all());
-        }
+        #[cfg(feature = "checkers")]
+        let observers = match checkers {
+            true => observers.into_iter().chain(crate::checkers::all()).collect(),
+            false => observers,
+        };
         let seed = schedule.seed;
         let mut network = Network::new(RandomStreams::new(seed));
         network.link = link;

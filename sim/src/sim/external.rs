@@ -3,7 +3,7 @@
 use super::{Purpose, Sim, stream};
 use crate::app::{App, Idle};
 use crate::program::{self, Env, Tasks};
-use crate::run::panic_message;
+use crate::report::panic_message;
 use crate::schedule::{Crypto, Schedule};
 use quorate_core::{Duration, Instant};
 use std::panic::resume_unwind;

@@ -193,6 +193,7 @@ impl<A: App> Sim<A> {
     }
 
     /// Returns the time until all datagrams in flight have arrived. Healing does not shorten their delays.
+    #[cfg(feature = "checkers")]
     pub(crate) fn longest_flight(&self) -> Duration {
         self.network
             .last_at()

@@ -61,6 +61,7 @@ impl<A: App> Sim<A> {
     }
 
     /// Returns the config, with its keys, of the next process on the host of this one.
+    #[cfg(feature = "checkers")]
     pub(crate) fn config_of(&self, index: NodeIndex) -> &Config {
         &self.configs[self.world.process(index).host.0]
     }

@@ -9,7 +9,7 @@ use crate::observe::SimEvent;
 use crate::program::{
     self, DRIVER, Env, NodeStart, Program, Request, SimIo, Spawned, TOKIO, TURNS, Tasks, Turn, Wakeup,
 };
-use crate::run::panic_message;
+use crate::report::panic_message;
 use crate::schedule::Crypto;
 use crate::trace::TraceHash;
 use crate::twice;

@@ -7,7 +7,8 @@ use crate::dns::CLUSTER;
 use crate::observe::{Observer, Violation};
 use crate::program::{Env, Program, quietly};
 use crate::recording::Recording;
-use crate::run::{self, Report};
+use crate::recovery::{lock_bound, run_until_recovered};
+use crate::report::{Report, drive, observed};
 use crate::schedule::{Schedule, min_hosts, shrink};
 use crate::sim::{Builder, Sim};
 use crate::twice;
@@ -100,8 +101,8 @@ impl Service<'_> {
                 .platform(self.settings.stop_timeout)
                 .build_with(|_| Idle)
         };
-        // The checkers test quorate itself, and their bounds are made for the configs of drawn schedules.
-        run::drive(schedule, false, observers, build, |sim| {
+        // The checkers stay off: they test quorate itself, and their bounds are made for the configs of drawn schedules.
+        drive(schedule, observers, build, |sim| {
             self.run_phases(sim, schedule);
             None
         })
@@ -119,8 +120,8 @@ impl Service<'_> {
             return;
         }
         sim.heal();
-        run::run_until_recovered(sim, config, *stop_timeout);
-        sim.run_for(calm.unwrap_or_else(|| run::lock_bound(config) + SETTLING));
+        run_until_recovered(sim, config, *stop_timeout);
+        sim.run_for(calm.unwrap_or_else(|| lock_bound(config) + SETTLING));
         if sim.violations().is_empty()
             && let Some(message) = sim.check_outside(self.check)
         {
@@ -134,7 +135,7 @@ impl Service<'_> {
         let mut last_failed = None;
         let mut fails = |schedule: &Schedule| {
             let observers: Vec<Box<dyn Observer>> = vec![Box::new(Recording::new(RECORDED))];
-            let (report, recording) = run::observed::<Recording>(quietly(|| self.run(schedule, observers)));
+            let (report, recording) = observed::<Recording>(quietly(|| self.run(schedule, observers)));
             let found = report.violation.filter(|found| is_alike(found, &violation));
             let is_failure = found.is_some();
             if let Some(found) = found {

@@ -2,10 +2,10 @@
 //! its guarantees, and a platform that scales and replaces the replicas.
 
 use super::{Draw, excludes};
-use crate::checkers::fixed_voters;
 use crate::fault::{Fault, FaultKind, Host, HostSet};
 use crate::frame::FrameType;
 use crate::random::Random;
+use crate::recovery::fixed_voters;
 use crate::schedule::Schedule;
 use quorate_core::{Config, DEFAULT_LOCK_TTL, Duration, LockMode};
 use std::ops::RangeInclusive;

@@ -1,0 +1,101 @@
+//! Runs one schedule, and reports the result.
+
+use crate::app::App;
+use crate::observe::{Observer, Violation};
+use crate::schedule::Schedule;
+use crate::sim::{Builder, Sim};
+use quorate_core::Duration;
+use std::any::Any;
+use std::collections::BTreeMap;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+/// Result of a run.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Report {
+    /// The seed of the schedule.
+    pub seed: u64,
+    /// The first violation.
+    pub violation: Option<Violation>,
+    /// Hash of everything that was sent, delivered and reported. Equal runs have equal hashes.
+    pub trace_hash: u64,
+    /// Number of datagrams that were delivered and of timers that fired.
+    pub events: u64,
+    /// Duration of the run, in true time.
+    pub simulated: Duration,
+    /// Number of faults that have begun, by the name of their kind.
+    pub faults: BTreeMap<&'static str, u64>,
+    /// Number of occurrences of each rare situation, by name. With checkers, situations that never occurred are
+    /// included, with 0.
+    pub coverage: BTreeMap<&'static str, u64>,
+    /// Time from the end of all faults until every member listed all others. `None` if this did not happen.
+    pub recovered_after: Option<Duration>,
+}
+
+/// Returns the report and the additional observer.
+pub(crate) fn observed<O: Observer>((report, observers): (Report, Vec<Box<dyn Observer>>)) -> (Report, O) {
+    let found = observers
+        .into_iter()
+        .find_map(|observer| (observer as Box<dyn Any>).downcast().ok());
+    (report, *found.expect("the observer is in the list"))
+}
+
+/// Builds a simulation and calls `phases`, which returns the duration of the recovery. A panic counts as a violation.
+/// The checkers are off, unless `build` turns them on.
+pub(crate) fn drive<A: App>(
+    schedule: &Schedule,
+    observers: Vec<Box<dyn Observer>>,
+    build: impl FnOnce(Builder) -> Sim<A>,
+    phases: impl FnOnce(&mut Sim<A>) -> Option<Duration>,
+) -> (Report, Vec<Box<dyn Observer>>) {
+    schedule.expect_valid();
+    let mut builder = Builder::without_checkers()
+        .schedule(schedule.clone())
+        .collect_violations();
+    for observer in observers {
+        builder = builder.boxed_observer(observer);
+    }
+    let mut sim = build(builder);
+    let mut recovered_after = None;
+    let result = catch_unwind(AssertUnwindSafe(|| {
+        recovered_after = phases(&mut sim);
+    }));
+    let panicked = result.err().map(|payload| Violation {
+        message: panic_message(&*payload),
+        source: "panic",
+        at: sim.world().elapsed(),
+    });
+    let violation = panicked.or_else(|| sim.violations().first().cloned());
+    let report = Report {
+        recovered_after,
+        ..report(&sim, schedule.seed, violation)
+    };
+    (report, sim.into_observers())
+}
+
+/// Returns the report of a run.
+fn report<A: App>(sim: &Sim<A>, seed: u64, violation: Option<Violation>) -> Report {
+    let coverage = sim.coverage().clone().into_iter();
+    #[cfg(feature = "checkers")]
+    let coverage = coverage.chain(
+        sim.observer::<crate::checkers::Coverage>()
+            .into_iter()
+            .flat_map(|counter| counter.counts()),
+    );
+    Report {
+        seed,
+        violation,
+        trace_hash: sim.trace_hash(),
+        events: sim.handled(),
+        simulated: sim.world().elapsed(),
+        faults: sim.faults().clone(),
+        coverage: coverage.collect(),
+        recovered_after: None,
+    }
+}
+
+/// Returns the message of a panic.
+pub(crate) fn panic_message(payload: &(dyn Any + Send)) -> String {
+    let text = payload.downcast_ref::<String>().map(String::as_str);
+    let text = text.or_else(|| payload.downcast_ref::<&str>().copied());
+    text.unwrap_or("something panicked").to_owned()
+}
