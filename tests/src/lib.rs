@@ -1,67 +1,48 @@
-//! Test scenarios that run on every runtime.
+//! Tests of the public API: scenarios on real sockets and in the simulator, and random runs with faults.
 //!
-//! A scenario is an `async fn name<R: Runtime>()`. It uses only `quorate` and [`Runtime`], so that it also runs in
-//! the simulator. Scenarios that need an operating system (processes, threads, sockets, or a check for leaks) are in
-//! [`os`]. [`scenarios`] and [`scenarios_os`] list them all, and [`run`] runs them as tests.
+//! A scenario is an `async fn name(rt: Runtime)`, listed with [`scenarios!`] at the top of its file. It uses only
+//! `quorate` and [`Runtime`], so that it also runs in the simulator. Scenarios that need an operating system (processes,
+//! threads, sockets, or a check for leaks) are in [`os`].
 //!
 //! Scenarios use the addresses that the runtime chooses, and generous time limits.
+#![cfg(test)]
 
-pub mod locks;
-pub mod membership;
-pub mod messages;
-pub mod os;
-pub mod outcomes;
-pub mod pending;
-mod runtime;
-pub mod security;
-#[cfg(feature = "simulated")]
-mod simulated;
+#[macro_use]
 mod suite;
-#[cfg(test)]
-mod tests;
-pub mod topics;
 
-use core::cell::Cell;
+mod links;
+mod locks;
+mod membership;
+mod messages;
+mod mixed;
+mod os;
+mod outcomes;
+mod pending;
+#[cfg(feature = "simulated")]
+mod random_runs;
+mod runtime;
+mod security;
+mod topics;
+
 use core::future::poll_fn;
 use core::pin::{Pin, pin};
 use core::sync::atomic::{AtomicBool, Ordering};
 use core::task::Poll;
 use core::time::Duration;
-use quorate::{Cluster, Config, Filter, Key, NodeId, StartError};
-pub use runtime::{AsyncStd, Runtime, Smol, Tokio};
-#[cfg(feature = "simulated")]
-pub use simulated::Simulated;
+use quorate::{Cluster, Config, Filter, NodeId, StartError};
+use runtime::Runtime;
 use std::sync::Arc;
-pub use suite::{Scenario, run, scenarios, scenarios_os, scenarios_timed};
+use suite::key;
 
 /// Time limit for steps that normally take a moment.
-pub const TIMEOUT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Interval between two checks of a condition.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-thread_local! {
-    /// Number of the scenario that runs on this thread. Its clusters have a key of their own, which
-    /// contains this number.
-    static SCENARIO: Cell<u128> = const { Cell::new(0) };
-}
-
-/// Returns the key for the clusters of the current scenario. Each scenario has its own key, also in
-/// different processes. Otherwise nodes of two scenarios could meet, because the system reuses ports
-/// that other nodes still dial.
-pub fn key() -> Key {
-    let scenario = match SCENARIO.get() {
-        0 => u128::from(std::process::id()) << 64,
-        own => own,
-    };
-    let mut bytes = [7; 32];
-    bytes[..16].copy_from_slice(&scenario.to_be_bytes());
-    Key::from_bytes(bytes)
-}
-
 /// Returns settings with the key of the scenario and a `message_timeout` of [`TIMEOUT`]. The runtime chooses the
 /// address: a free loopback port, except in the simulator.
-pub fn config() -> Config {
+fn config() -> Config {
     Config::default()
         .bind("127.0.0.1:0")
         .key(key())
@@ -70,7 +51,7 @@ pub fn config() -> Config {
 
 /// Returns settings for one machine ([`Config::local`]), but with a longer `heartbeat_timeout`. Otherwise a member
 /// would count as failed if its thread is delayed for a moment.
-pub fn local_config() -> Config {
+fn local_config() -> Config {
     config()
         .local()
         .tune(|tuning| tuning.heartbeat_timeout(Duration::from_secs(3)))
@@ -79,10 +60,10 @@ pub fn local_config() -> Config {
 /// Waits until the condition is true.
 ///
 /// Panics if that takes longer than [`TIMEOUT`]. The message contains `step`.
-pub async fn wait_until<R: Runtime>(step: &str, mut condition: impl FnMut() -> bool) {
-    finish::<R, _>(step, async {
+async fn wait_until(rt: Runtime, step: &str, mut condition: impl FnMut() -> bool) {
+    finish(rt, step, async {
         while !condition() {
-            R::sleep(POLL_INTERVAL).await;
+            rt.sleep(POLL_INTERVAL).await;
         }
     })
     .await;
@@ -91,10 +72,10 @@ pub async fn wait_until<R: Runtime>(step: &str, mut condition: impl FnMut() -> b
 /// Waits until the asynchronous condition is true.
 ///
 /// Panics if that takes longer than [`TIMEOUT`]. The message contains `step`.
-pub async fn wait_until_async<R: Runtime>(step: &str, mut condition: impl AsyncFnMut() -> bool) {
-    finish::<R, _>(step, async {
+async fn wait_until_async(rt: Runtime, step: &str, mut condition: impl AsyncFnMut() -> bool) {
+    finish(rt, step, async {
         while !condition().await {
-            R::sleep(POLL_INTERVAL).await;
+            rt.sleep(POLL_INTERVAL).await;
         }
     })
     .await;
@@ -103,14 +84,14 @@ pub async fn wait_until_async<R: Runtime>(step: &str, mut condition: impl AsyncF
 /// Returns the output of a future.
 ///
 /// Panics if the future takes longer than [`TIMEOUT`]. The message contains `step`.
-pub async fn finish<R: Runtime, T>(step: &str, future: impl Future<Output = T>) -> T {
-    let ended = within::<R, _>(TIMEOUT, future).await;
+async fn finish<T>(rt: Runtime, step: &str, future: impl Future<Output = T>) -> T {
+    let ended = within(rt, TIMEOUT, future).await;
     ended.unwrap_or_else(|| panic!("not within {TIMEOUT:?}: {step}"))
 }
 
 /// Returns the output of a future. After `limit`, drops it and returns `None`.
-pub async fn within<R: Runtime, T>(limit: Duration, future: impl Future<Output = T>) -> Option<T> {
-    let (mut future, mut timer) = (pin!(future), pin!(R::sleep(limit)));
+async fn within<T>(rt: Runtime, limit: Duration, future: impl Future<Output = T>) -> Option<T> {
+    let (mut future, mut timer) = (pin!(future), pin!(rt.sleep(limit)));
     poll_fn(|cx| match future.as_mut().poll(cx) {
         Poll::Ready(value) => Poll::Ready(Some(value)),
         Poll::Pending => timer.as_mut().poll(cx).map(|()| None),
@@ -119,16 +100,16 @@ pub async fn within<R: Runtime, T>(limit: Duration, future: impl Future<Output =
 }
 
 /// Runs a future as a task of its own, until the returned value is dropped.
-pub fn spawn_until_dropped<R: Runtime>(future: impl Future + Send + 'static) -> async_channel::Sender<()> {
+fn spawn_until_dropped(rt: Runtime, future: impl Future + Send + 'static) -> async_channel::Sender<()> {
     let (sender, dropped) = async_channel::bounded(1);
-    R::spawn(smol::future::or(async move { _ = dropped.recv().await }, async {
+    rt.spawn(smol::future::or(async move { _ = dropped.recv().await }, async {
         _ = future.await
     }));
     sender
 }
 
 /// Polls a future once.
-pub async fn poll_once<F: Future>(mut future: Pin<&mut F>) -> Poll<F::Output> {
+async fn poll_once<F: Future>(mut future: Pin<&mut F>) -> Poll<F::Output> {
     poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx))).await
 }
 
@@ -136,15 +117,15 @@ pub async fn poll_once<F: Future>(mut future: Pin<&mut F>) -> Poll<F::Output> {
 /// of an earlier node again, because the system may have given it to another process.
 ///
 /// Panics if the node cannot be started.
-pub async fn start<R: Runtime>(config: Config) -> Cluster {
-    start_with::<R>(async || R::start(config.clone()).await).await
+async fn start(rt: Runtime, config: Config) -> Cluster {
+    start_with(rt, async || rt.start(config.clone()).await).await
 }
 
-async fn start_with<R: Runtime>(mut start: impl AsyncFnMut() -> Result<Cluster, StartError>) -> Cluster {
-    let began = R::now();
+async fn start_with(rt: Runtime, mut start: impl AsyncFnMut() -> Result<Cluster, StartError>) -> Cluster {
+    let began = rt.now();
     loop {
         match start().await {
-            Err(StartError::Bind { .. }) if R::now() - began < TIMEOUT => R::sleep(POLL_INTERVAL).await,
+            Err(StartError::Bind { .. }) if rt.now() - began < TIMEOUT => rt.sleep(POLL_INTERVAL).await,
             started => return started.expect("the node starts"),
         }
     }
@@ -153,29 +134,29 @@ async fn start_with<R: Runtime>(mut start: impl AsyncFnMut() -> Result<Cluster, 
 /// Starts `count` nodes with the first one as their seed, and waits until each lists all others.
 ///
 /// Panics if that takes longer than [`TIMEOUT`].
-pub async fn cluster<R: Runtime>(count: usize, config: impl Fn() -> Config) -> Vec<Cluster> {
-    let first = start::<R>(config()).await;
+async fn cluster(rt: Runtime, count: usize, config: impl Fn() -> Config) -> Vec<Cluster> {
+    let first = start(rt, config()).await;
     let seed = first.local_addr().to_string();
     let mut nodes = vec![first];
     for _ in 1..count {
-        nodes.push(start::<R>(config().seed(seed.clone())).await);
+        nodes.push(start(rt, config().seed(seed.clone())).await);
     }
-    wait_for_members::<R>(&nodes).await;
+    wait_for_members(rt, &nodes).await;
     nodes
 }
 
 /// Waits until each node lists exactly the others.
 ///
 /// Panics if that takes longer than [`TIMEOUT`].
-pub async fn wait_for_members<R: Runtime>(nodes: &[Cluster]) {
-    wait_until::<R>("all list each other", || {
+async fn wait_for_members(rt: Runtime, nodes: &[Cluster]) {
+    wait_until(rt, "all list each other", || {
         nodes.iter().all(|node| lists(node, nodes))
     })
     .await;
 }
 
 /// Returns whether a node lists exactly the others.
-pub fn lists(node: &Cluster, nodes: &[Cluster]) -> bool {
+fn lists(node: &Cluster, nodes: &[Cluster]) -> bool {
     let mut expected: Vec<NodeId> = nodes
         .iter()
         .map(Cluster::id)
@@ -188,18 +169,18 @@ pub fn lists(node: &Cluster, nodes: &[Cluster]) -> bool {
 /// Shuts down all nodes, one after the other.
 ///
 /// Panics if a shutdown takes longer than [`TIMEOUT`], or if a driver has stopped for another reason.
-pub async fn shutdown<R: Runtime>(nodes: Vec<Cluster>) {
+async fn shutdown(rt: Runtime, nodes: Vec<Cluster>) {
     for node in nodes {
-        finish::<R, _>("a shutdown", node.shutdown()).await;
-        let closed = finish::<R, _>("the end of the node", node.closed()).await;
+        finish(rt, "a shutdown", node.shutdown()).await;
+        let closed = finish(rt, "the end of the node", node.closed()).await;
         closed.expect("the node stopped after a shutdown request");
     }
 }
 
 /// A node that can be cut off, and can fail like a crashed process.
-pub struct FaultyNode {
+struct FaultyNode {
     /// The node.
-    pub cluster: Cluster,
+    cluster: Cluster,
     is_cut_off: Arc<AtomicBool>,
 }
 
@@ -207,24 +188,24 @@ impl FaultyNode {
     /// Starts a node that can be cut off.
     ///
     /// Panics if the node cannot be started.
-    pub async fn start<R: Runtime>(config: Config) -> Self {
+    async fn start(rt: Runtime, config: Config) -> Self {
         let is_cut_off = Arc::new(AtomicBool::new(false));
         let filter = || {
             let flag = is_cut_off.clone();
             Filter::new(move |_, _| !flag.load(Ordering::Relaxed))
         };
-        let cluster = start_with::<R>(async || R::start_filtered(config.clone(), filter()).await).await;
+        let cluster = start_with(rt, async || rt.start_filtered(config.clone(), filter()).await).await;
         Self { cluster, is_cut_off }
     }
 
     /// Drops all datagrams that the node sends from now on. It still receives those of others.
-    pub fn cut_off(&self) {
+    fn cut_off(&self) {
         self.is_cut_off.store(true, Ordering::Relaxed);
     }
 
     /// Stops the node and frees its port. Other members receive no leave message, as after a crash.
-    pub async fn crash<R: Runtime>(self) {
+    async fn crash(self, rt: Runtime) {
         self.cut_off();
-        finish::<R, _>("a shutdown", self.cluster.shutdown()).await;
+        finish(rt, "a shutdown", self.cluster.shutdown()).await;
     }
 }

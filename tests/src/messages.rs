@@ -5,10 +5,23 @@ use core::time::Duration;
 use quorate::messages::{DeliveryError, SendRefusal};
 use quorate::{Bytes, Cluster, Filter, SendError};
 
+scenarios! {
+    requests_return_replies,
+    too_large_message_is_refused,
+    request_fails_when_peer_leaves_or_crashes,
+    slow_reader_delays_only_its_senders,
+}
+
+scenarios! {
+    on [tokio, smol, async_std, simulated]:
+    messages_arrive_in_order,
+    large_message_arrives_despite_loss,
+}
+
 /// Answers every request with its own payload.
-pub(crate) fn echo<R: Runtime>(node: &Cluster) {
+pub(crate) fn echo(rt: Runtime, node: &Cluster) {
     let mut messages = node.messages();
-    R::spawn(async move {
+    rt.spawn(async move {
         while let Some(message) = messages.next().await {
             let payload = message.payload.clone();
             let _ = message.reply(payload).await;
@@ -17,11 +30,11 @@ pub(crate) fn echo<R: Runtime>(node: &Cluster) {
 }
 
 /// A thousand messages arrive in the order in which they were sent.
-pub async fn messages_arrive_in_order<R: Runtime>() {
-    let nodes = cluster::<R>(2, config).await;
+async fn messages_arrive_in_order(rt: Runtime) {
+    let nodes = cluster(rt, 2, config).await;
     let (sender, to) = (nodes[0].clone(), nodes[1].id());
     let (done, sent) = std::sync::mpsc::sync_channel(1);
-    R::spawn(async move {
+    rt.spawn(async move {
         for n in 0..1000_u32 {
             sender.send_to(to, n.to_be_bytes()).await.expect("delivered");
         }
@@ -29,21 +42,21 @@ pub async fn messages_arrive_in_order<R: Runtime>() {
     });
     let mut messages = nodes[1].messages();
     for n in 0..1000_u32 {
-        let message = finish::<R, _>("the next message", messages.next())
+        let message = finish(rt, "the next message", messages.next())
             .await
             .expect("open");
         assert_eq!(message.payload, n.to_be_bytes()[..]);
     }
-    wait_until::<R>("the last delivery", || sent.try_recv().is_ok()).await;
+    wait_until(rt, "the last delivery", || sent.try_recv().is_ok()).await;
     drop(messages);
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// `request` and `request_all` return the replies.
-pub async fn requests_return_replies<R: Runtime>() {
-    let nodes = cluster::<R>(3, config).await;
-    echo::<R>(&nodes[1]);
-    echo::<R>(&nodes[2]);
+async fn requests_return_replies(rt: Runtime) {
+    let nodes = cluster(rt, 3, config).await;
+    echo(rt, &nodes[1]);
+    echo(rt, &nodes[2]);
     let second = Duration::from_secs(20);
     let reply = nodes[0]
         .request(nodes[1].id(), "one", second)
@@ -62,37 +75,36 @@ pub async fn requests_return_replies<R: Runtime>() {
         .request(nodes[0].id(), "anybody?", Duration::from_millis(300))
         .await;
     assert_eq!(unread, Err(SendError::Undelivered(DeliveryError::Timeout)));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A message of 1 MiB arrives complete, although 5 % of the datagrams are lost.
-pub async fn large_message_arrives_despite_loss<R: Runtime>() {
-    let lossy = |seed| R::start_filtered(config(), Filter::loss(50, seed));
+async fn large_message_arrives_despite_loss(rt: Runtime) {
+    let lossy = |seed| rt.start_filtered(config(), Filter::loss(50, seed));
     let a = lossy(1).await.expect("started");
-    let b = R::start_filtered(config().seed(a.local_addr().to_string()), Filter::loss(50, 2))
+    let b = rt
+        .start_filtered(config().seed(a.local_addr().to_string()), Filter::loss(50, 2))
         .await
         .expect("started");
     let nodes = vec![a, b];
-    wait_for_members::<R>(&nodes).await;
+    wait_for_members(rt, &nodes).await;
     let payload: Vec<u8> = (0..1_u32 << 20)
         .map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8)
         .collect();
     let payload = Bytes::from(payload);
     let mut messages = nodes[1].messages();
-    finish::<R, _>("delivery", nodes[0].send_to(nodes[1].id(), &payload))
+    finish(rt, "delivery", nodes[0].send_to(nodes[1].id(), &payload))
         .await
         .expect("delivered");
-    let message = finish::<R, _>("the message", messages.next())
-        .await
-        .expect("open");
+    let message = finish(rt, "the message", messages.next()).await.expect("open");
     assert!(message.payload == payload, "altered on the way");
     drop((message, messages));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A message above `max_message_size` is refused with an error that contains the limit.
-pub async fn too_large_message_is_refused<R: Runtime>() {
-    let nodes = cluster::<R>(2, || config().max_message_size(1000_usize)).await;
+async fn too_large_message_is_refused(rt: Runtime) {
+    let nodes = cluster(rt, 2, || config().max_message_size(1000_usize)).await;
     let sent = nodes[0].send_to(nodes[1].id(), vec![0; 1001]).await;
     assert_eq!(
         sent,
@@ -104,31 +116,31 @@ pub async fn too_large_message_is_refused<R: Runtime>() {
     assert!(nodes[0].send_to(nodes[1].id(), vec![0; 1000]).await.is_ok());
     let to_self = nodes[0].send_to(nodes[0].id(), vec![0; 1001]).await;
     assert_eq!(to_self, sent);
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A request ends before its timeout if the peer leaves or fails.
-pub async fn request_fails_when_peer_leaves_or_crashes<R: Runtime>() {
-    let a = crate::start::<R>(config()).await;
+async fn request_fails_when_peer_leaves_or_crashes(rt: Runtime) {
+    let a = crate::start(rt, config()).await;
     let seed = a.local_addr().to_string();
     for graceful in [true, false] {
-        let faulty = FaultyNode::start::<R>(config().seed(seed.clone())).await;
-        wait_for_members::<R>(&[a.clone(), faulty.cluster.clone()]).await;
+        let faulty = FaultyNode::start(rt, config().seed(seed.clone())).await;
+        wait_for_members(rt, &[a.clone(), faulty.cluster.clone()]).await;
         let id = faulty.cluster.id();
         let mut inbox = faulty.cluster.messages();
         let caller = a.clone();
         let (done, outcome) = std::sync::mpsc::sync_channel(1);
-        R::spawn(async move {
+        rt.spawn(async move {
             let _ = done.send(caller.request(id, "still there?", Duration::from_secs(600)).await);
         });
-        let request = finish::<R, _>("the request", inbox.next()).await.expect("open");
+        let request = finish(rt, "the request", inbox.next()).await.expect("open");
         if graceful {
             faulty.cluster.shutdown().await;
         } else {
-            faulty.crash::<R>().await;
+            faulty.crash(rt).await;
         }
         let mut result = None;
-        wait_until::<R>("an outcome", || {
+        wait_until(rt, "an outcome", || {
             result = outcome.try_recv().ok();
             result.is_some()
         })
@@ -139,39 +151,39 @@ pub async fn request_fails_when_peer_leaves_or_crashes<R: Runtime>() {
         );
         drop((request, inbox));
     }
-    shutdown::<R>(vec![a]).await;
+    shutdown(rt, vec![a]).await;
 }
 
 /// A node that does not read its messages delays only their senders.
-pub async fn slow_reader_delays_only_its_senders<R: Runtime>() {
-    let nodes = cluster::<R>(3, || {
+async fn slow_reader_delays_only_its_senders(rt: Runtime) {
+    let nodes = cluster(rt, 3, || {
         config()
             .tune(|tuning| tuning.message_queue_size(16_usize).send_queue_size(64_usize))
             .message_timeout(Duration::from_secs(5))
     })
     .await;
-    echo::<R>(&nodes[2]);
+    echo(rt, &nodes[2]);
     let (sender, slow) = (nodes[0].clone(), nodes[1].id());
     let (report, outcomes) = std::sync::mpsc::sync_channel(2000);
     for n in 0..2000_u32 {
         let (sender, report) = (sender.clone(), report.clone());
-        R::spawn(async move {
+        rt.spawn(async move {
             let _ = report.send(sender.send_to(slow, n.to_be_bytes()).await);
         });
     }
     drop(report);
     // Meanwhile, the other peer answers, and no member counts as failed.
-    let began = R::now();
-    while R::now() - began < Duration::from_secs(5) {
+    let began = rt.now();
+    while rt.now() - began < Duration::from_secs(5) {
         let reply = nodes[0]
             .request(nodes[2].id(), "and you?", Duration::from_secs(20))
             .await;
         assert_eq!(reply.expect("answered"), "and you?");
-        R::sleep(Duration::from_millis(50)).await;
+        rt.sleep(Duration::from_millis(50)).await;
     }
     assert!(nodes.iter().all(|node| crate::lists(node, &nodes)));
     let mut results = Vec::new();
-    wait_until::<R>("2,000 outcomes", || {
+    wait_until(rt, "2,000 outcomes", || {
         results.extend(outcomes.try_iter());
         results.len() == 2000
     })
@@ -189,12 +201,12 @@ pub async fn slow_reader_delays_only_its_senders<R: Runtime>() {
     );
     let mut messages = nodes[1].messages();
     for _ in 0..delivered {
-        finish::<R, _>("a message that was delivered", messages.next())
+        finish(rt, "a message that was delivered", messages.next())
             .await
             .expect("open");
     }
-    let after = finish::<R, _>("a message after the jam", nodes[0].send_to(slow, "again")).await;
+    let after = finish(rt, "a message after the jam", nodes[0].send_to(slow, "again")).await;
     assert_eq!(after, Ok(()));
     drop(messages);
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }

@@ -1,12 +1,10 @@
 //! Clusters in one process whose nodes run on different runtimes.
 
+use crate::{Runtime, TIMEOUT, finish, lists, local_config, shutdown, start, wait_for_members, wait_until};
 use core::sync::atomic::{AtomicUsize, Ordering};
 use core::time::Duration;
 use quorate::status::LeaveReason;
 use quorate::{Bytes, Cluster, ClusterEvent, Config, LostReason, NotHeld};
-use quorate_tests::{
-    Runtime, Smol, TIMEOUT, Tokio, finish, lists, local_config, shutdown, start, wait_for_members, wait_until,
-};
 use smol::future::zip;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
@@ -44,15 +42,15 @@ struct Replica {
 
 impl Replica {
     /// Starts a node that answers every request with the name of its runtime.
-    fn start<R: Runtime>(name: &'static str, config: Config) -> Self {
+    fn start(rt: Runtime, name: &'static str, config: Config) -> Self {
         let (started, cluster) = channel();
         let (sender, received) = channel();
         let (stop, stopped) = async_channel::bounded::<()>(1);
         let thread = std::thread::spawn(move || {
-            R::block_on(async move {
-                let cluster = start::<R>(config.name(name)).await;
+            rt.block_on(async move {
+                let cluster = start(rt, config.name(name)).await;
                 let mut messages = cluster.messages();
-                R::spawn(async move {
+                rt.spawn(async move {
                     while let Some(message) = messages.next().await {
                         if message.is_request() {
                             let _ = message.reply(name).await;
@@ -83,14 +81,14 @@ impl Replica {
 
 /// Starts three nodes with three runtimes, in the order of [`NAMES`].
 async fn replicas() -> Vec<Replica> {
-    let first = Replica::start::<Tokio>(NAMES[0], group_config());
+    let first = Replica::start(Runtime::Tokio, NAMES[0], group_config());
     let seed = first.cluster.local_addr().to_string();
-    let second = Replica::start::<Smol>(NAMES[1], group_config().seed(seed.clone()));
-    let third = Replica::start::<Tokio>(NAMES[2], group_config().seed(seed));
+    let second = Replica::start(Runtime::Smol, NAMES[1], group_config().seed(seed.clone()));
+    let third = Replica::start(Runtime::Tokio, NAMES[2], group_config().seed(seed));
     let replicas = vec![first, second, third];
-    wait_for_members::<Smol>(&clusters(&replicas)).await;
+    wait_for_members(Runtime::Smol, &clusters(&replicas)).await;
     for replica in &replicas {
-        let ready = finish::<Smol, _>("readiness", replica.cluster.ready()).await;
+        let ready = finish(Runtime::Smol, "readiness", replica.cluster.ready()).await;
         ready.expect("ready");
     }
     replicas
@@ -101,21 +99,21 @@ fn clusters(replicas: &[Replica]) -> Vec<Cluster> {
 }
 
 async fn end(replicas: Vec<Replica>) {
-    shutdown::<Smol>(clusters(&replicas)).await;
+    shutdown(Runtime::Smol, clusters(&replicas)).await;
     replicas.into_iter().for_each(Replica::end);
 }
 
 /// Each node gets an answer from every other one, and messages arrive in order.
 #[test]
 fn nodes_communicate_across_runtimes() {
-    Smol::block_on(async {
+    Runtime::Smol.block_on(async {
         let replicas = replicas().await;
         for (i, replica) in replicas.iter().enumerate() {
             let answers = replica
                 .cluster
                 .request_all("who are you?", Duration::from_secs(20));
             let mut names = Vec::new();
-            for answer in finish::<Smol, _>("answers", answers).await.expect("asked") {
+            for answer in finish(Runtime::Smol, "answers", answers).await.expect("asked") {
                 let member = replica.cluster.member(answer.from).expect("a member");
                 assert_eq!(answer.result, Ok(Bytes::from(member.name.clone())));
                 names.push(member.name);
@@ -137,7 +135,7 @@ fn nodes_communicate_across_runtimes() {
                     .expect("the node runs");
             }
             let mut received: Vec<Bytes> = Vec::new();
-            wait_until::<Smol>("300 messages", || {
+            wait_until(Runtime::Smol, "300 messages", || {
                 received.extend(to.received.try_iter());
                 received.len() == sent.len()
             })
@@ -152,7 +150,8 @@ fn nodes_communicate_across_runtimes() {
 type Grants = Arc<Mutex<Vec<(u64, usize)>>>;
 
 /// Takes a lock five times.
-async fn client<R: Runtime>(
+async fn client(
+    rt: Runtime,
     id: usize,
     cluster: Cluster,
     holders: Arc<AtomicUsize>,
@@ -167,7 +166,7 @@ async fn client<R: Runtime>(
             "another owner holds the lock, too"
         );
         grants.lock().unwrap().push((guard.token(), id));
-        R::sleep(Duration::from_millis(1)).await;
+        rt.sleep(Duration::from_millis(1)).await;
         holders.fetch_sub(1, Ordering::SeqCst);
         guard.release().await.expect("held");
     }
@@ -177,7 +176,7 @@ async fn client<R: Runtime>(
 /// The clients run on different runtimes, and compete for one lock.
 #[test]
 fn clients_take_turns_with_rising_tokens() {
-    Smol::block_on(async {
+    Runtime::Smol.block_on(async {
         let replicas = replicas().await;
         let (holders, seen) = (Arc::new(AtomicUsize::new(0)), Grants::default());
         let (done, ends) = channel();
@@ -191,14 +190,15 @@ fn clients_take_turns_with_rising_tokens() {
             )
         };
         let (id, cluster, busy, list, ended) = task(0);
-        let on_tokio =
-            std::thread::spawn(move || Tokio::block_on(client::<Tokio>(id, cluster, busy, list, ended)));
+        let on_tokio = std::thread::spawn(move || {
+            Runtime::Tokio.block_on(client(Runtime::Tokio, id, cluster, busy, list, ended))
+        });
         let (id, cluster, busy, list, ended) = task(1);
-        Smol::spawn(client::<Smol>(id, cluster, busy, list, ended));
+        Runtime::Smol.spawn(client(Runtime::Smol, id, cluster, busy, list, ended));
         let (id, cluster, busy, list, ended) = task(2);
-        Smol::spawn(client::<Smol>(id, cluster, busy, list, ended));
+        Runtime::Smol.spawn(client(Runtime::Smol, id, cluster, busy, list, ended));
         let mut ended = Vec::new();
-        wait_until::<Smol>("15 turns", || {
+        wait_until(Runtime::Smol, "15 turns", || {
             ended.extend(ends.try_iter());
             ended.len() == 3
         })
@@ -217,11 +217,16 @@ fn clients_take_turns_with_rising_tokens() {
 #[test]
 fn lock_is_free_when_any_holder_leaves() {
     for (leaving, name) in NAMES.into_iter().enumerate() {
-        Smol::block_on(async move {
+        Runtime::Smol.block_on(async move {
             let mut replicas = replicas().await;
             let holder_node = replicas.remove(leaving);
             let mut events = replicas[0].cluster.events();
-            let guard = finish::<Smol, _>("a lock", holder_node.cluster.lock("k").ttl(LONG).acquire()).await;
+            let guard = finish(
+                Runtime::Smol,
+                "a lock",
+                holder_node.cluster.lock("k").ttl(LONG).acquire(),
+            )
+            .await;
             let guard = guard.expect("granted");
             let mut token = guard.token();
             let holder = async {
@@ -229,9 +234,14 @@ fn lock_is_free_when_any_holder_leaves() {
                 drop(guard);
             };
             let leaving = zip(holder_node.cluster.shutdown(), holder);
-            finish::<Smol, _>("a shutdown", leaving).await;
+            finish(Runtime::Smol, "a shutdown", leaving).await;
             for replica in &replicas {
-                let next = finish::<Smol, _>("a lock", replica.cluster.lock("k").ttl(LONG).acquire()).await;
+                let next = finish(
+                    Runtime::Smol,
+                    "a lock",
+                    replica.cluster.lock("k").ttl(LONG).acquire(),
+                )
+                .await;
                 let next = next.expect("granted");
                 assert!(next.token() > token, "{name}");
                 token = next.token();
@@ -246,7 +256,7 @@ fn lock_is_free_when_any_holder_leaves() {
                     }
                 }
             };
-            assert_eq!(finish::<Smol, _>("a departure", left).await, name);
+            assert_eq!(finish(Runtime::Smol, "a departure", left).await, name);
             holder_node.end();
             end(replicas).await;
         });
@@ -256,12 +266,12 @@ fn lock_is_free_when_any_holder_leaves() {
 /// The other nodes report the failure, and get the lock when its lease ends.
 #[test]
 fn lock_expires_when_runtime_of_holder_ends() {
-    Smol::block_on(async {
+    Runtime::Smol.block_on(async {
         let mut replicas = replicas().await;
         let stopped = replicas.remove(0);
         let mut events = replicas[0].cluster.events();
         let short = stopped.cluster.lock("k").ttl(Duration::from_secs(4));
-        let guard = finish::<Smol, _>("a lock", short.acquire())
+        let guard = finish(Runtime::Smol, "a lock", short.acquire())
             .await
             .expect("granted");
         let (cluster, token) = (stopped.cluster.clone(), guard.token());
@@ -271,9 +281,9 @@ fn lock_expires_when_runtime_of_holder_ends() {
             "the node stopped without a shutdown request"
         );
         assert_eq!(guard.check(), Err(NotHeld::Lost(LostReason::Leaving)));
-        let next = finish::<Smol, _>("a lock", replicas[1].cluster.lock("k").acquire()).await;
+        let next = finish(Runtime::Smol, "a lock", replicas[1].cluster.lock("k").acquire()).await;
         assert!(next.expect("granted").token() > token);
-        let reason = finish::<Smol, _>("the failure of the process", async {
+        let reason = finish(Runtime::Smol, "the failure of the process", async {
             loop {
                 if let Some(ClusterEvent::MemberLeft { reason, .. }) = events.next().await {
                     return reason;
@@ -284,7 +294,10 @@ fn lock_expires_when_runtime_of_holder_ends() {
         assert_eq!(reason, LeaveReason::Failed);
         drop((guard, cluster, events));
         let rest = clusters(&replicas);
-        wait_until::<Smol>("two are left", || rest.iter().all(|node| lists(node, &rest))).await;
+        wait_until(Runtime::Smol, "two are left", || {
+            rest.iter().all(|node| lists(node, &rest))
+        })
+        .await;
         drop(rest);
         end(replicas).await;
     });
@@ -293,24 +306,24 @@ fn lock_expires_when_runtime_of_holder_ends() {
 /// A lock of the tokio node is acquired on a thread without tokio, and released in a task of smol.
 #[test]
 fn handles_work_on_other_runtimes() {
-    Smol::block_on(async {
+    Runtime::Smol.block_on(async {
         let replicas = replicas().await;
         let (sender, guards) = async_channel::bounded(1);
         let (done, ends) = channel();
         let cluster = replicas[0].cluster.clone();
         let caller = std::thread::spawn(move || {
-            Smol::block_on(async move {
+            Runtime::Smol.block_on(async move {
                 let guard = cluster.lock("k").ttl(LONG).acquire().await.expect("granted");
                 sender.send(guard).await.expect("the receiver exists");
             });
         });
-        Smol::spawn(async move {
+        Runtime::Smol.spawn(async move {
             let guard = guards.recv().await.expect("a guard");
             assert!(guard.is_held());
             let _ = done.send(guard.release().await);
         });
         caller.join().expect("no panic");
-        let next = finish::<Smol, _>("a lock", replicas[2].cluster.lock("k").acquire()).await;
+        let next = finish(Runtime::Smol, "a lock", replicas[2].cluster.lock("k").acquire()).await;
         drop(next.expect("granted"));
         assert_eq!(ends.recv(), Ok(Ok(())));
         end(replicas).await;

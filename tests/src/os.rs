@@ -1,7 +1,7 @@
 //! Scenarios that need an operating system: processes, threads, sockets, files, and checks for leaks.
 
-pub mod children;
-pub mod leaks;
-pub mod replicas;
-pub mod sockets;
-pub mod threads;
+mod children;
+mod leaks;
+mod replicas;
+mod sockets;
+mod threads;

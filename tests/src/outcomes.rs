@@ -10,47 +10,53 @@ use core::time::Duration;
 use quorate::messages::{DeliveryError, ReplyRefusal, SendRefusal};
 use quorate::{Bytes, Closed, Cluster, Incoming, ReplyError, SendError};
 
+scenarios! {
+    broadcasts_fail_without_quorum,
+    readers_share_casts_in_order,
+    invalid_replies_are_refused,
+    answers_arrive_one_by_one,
+    undeliverable_messages_are_refused,
+}
+
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// Without a quorum, broadcasts and requests to all members end with `NoQuorum` after their timeout. Messages of
 /// `cast_all` are sent when a quorum is present.
-pub async fn broadcasts_fail_without_quorum<R: Runtime>() {
+async fn broadcasts_fail_without_quorum(rt: Runtime) {
     let group_config = || config().cluster_size(3).message_timeout(Duration::from_secs(20));
-    let impatient = start::<R>(group_config().message_timeout(SHORT_TIMEOUT)).await;
-    let sent = finish::<R, _>("an outcome", impatient.broadcast("anybody?")).await;
+    let impatient = start(rt, group_config().message_timeout(SHORT_TIMEOUT)).await;
+    let sent = finish(rt, "an outcome", impatient.broadcast("anybody?")).await;
     assert_eq!(sent, Err(SendError::Undelivered(DeliveryError::NoQuorum)));
-    let requested = finish::<R, _>("an outcome", impatient.request_all("anybody?", SHORT_TIMEOUT)).await;
+    let requested = finish(rt, "an outcome", impatient.request_all("anybody?", SHORT_TIMEOUT)).await;
     assert_eq!(requested, Err(SendError::Undelivered(DeliveryError::NoQuorum)));
     let mut answers = impatient
         .request_each("anybody?", SHORT_TIMEOUT)
         .await
         .expect("the node runs");
-    let first = finish::<R, _>("an outcome", answers.next()).await;
+    let first = finish(rt, "an outcome", answers.next()).await;
     assert_eq!(first, Some(Err(SendError::Undelivered(DeliveryError::NoQuorum))));
     assert_eq!(answers.next().await, None);
 
-    let a = start::<R>(group_config()).await;
+    let a = start(rt, group_config()).await;
     for n in 0..3_u32 {
         a.cast_all(n.to_be_bytes()).await.expect("the node runs");
     }
-    let b = start::<R>(group_config().seed(a.local_addr().to_string())).await;
+    let b = start(rt, group_config().seed(a.local_addr().to_string())).await;
     let mut messages = b.messages();
     for n in 0..3_u32 {
-        let message = finish::<R, _>("the message", messages.next())
-            .await
-            .expect("open");
+        let message = finish(rt, "the message", messages.next()).await.expect("open");
         assert_eq!(
             (message.from, &message.payload[..]),
             (a.id(), &n.to_be_bytes()[..])
         );
     }
     drop((answers, messages));
-    shutdown::<R>(vec![impatient, a, b]).await;
+    shutdown(rt, vec![impatient, a, b]).await;
 }
 
 /// Messages of `cast` arrive in order, and all readers of a node share one queue.
-pub async fn readers_share_casts_in_order<R: Runtime>() {
-    let nodes = cluster::<R>(2, config).await;
+async fn readers_share_casts_in_order(rt: Runtime) {
+    let nodes = cluster(rt, 2, config).await;
     let (sender, to) = (&nodes[0], nodes[1].id());
     let mut readers = [nodes[1].messages(), nodes[1].messages()];
     assert!(readers[0].try_next().is_none());
@@ -61,9 +67,7 @@ pub async fn readers_share_casts_in_order<R: Runtime>() {
     let mut seen = Vec::new();
     loop {
         let reader = &mut readers[seen.len() % 2];
-        let message = finish::<R, _>("the next message", reader.next())
-            .await
-            .expect("open");
+        let message = finish(rt, "the next message", reader.next()).await.expect("open");
         if message.payload == "the last" {
             break;
         }
@@ -74,29 +78,27 @@ pub async fn readers_share_casts_in_order<R: Runtime>() {
         .collect();
     assert_eq!(seen, expected);
     drop(readers);
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Sends a request from the first node to the second one. Returns the received request, and the pending call.
-async fn send_request<R: Runtime>(nodes: &[Cluster], timeout: Duration) -> (Incoming, PendingCall) {
+async fn send_request(rt: Runtime, nodes: &[Cluster], timeout: Duration) -> (Incoming, PendingCall) {
     let (caller, to) = (nodes[0].clone(), nodes[1].id());
     let (done, outcome) = std::sync::mpsc::sync_channel(1);
-    R::spawn(async move {
+    rt.spawn(async move {
         let _ = done.send(caller.request(to, "?", timeout).await);
     });
     let mut messages = nodes[1].messages();
-    let request = finish::<R, _>("the request", messages.next())
-        .await
-        .expect("open");
+    let request = finish(rt, "the request", messages.next()).await.expect("open");
     (request, PendingCall(outcome))
 }
 
 struct PendingCall(std::sync::mpsc::Receiver<Result<Bytes, SendError>>);
 
 impl PendingCall {
-    async fn result<R: Runtime>(self) -> Result<Bytes, SendError> {
+    async fn result(self, rt: Runtime) -> Result<Bytes, SendError> {
         let mut end = None;
-        wait_until::<R>("the end of a request", || {
+        wait_until(rt, "the end of a request", || {
             end = self.0.try_recv().ok();
             end.is_some()
         })
@@ -106,14 +108,14 @@ impl PendingCall {
 }
 
 /// A reply fails if it is too large or too late, if the message is not a request, or if the node has shut down.
-pub async fn invalid_replies_are_refused<R: Runtime>() {
-    let nodes = cluster::<R>(2, || config().max_message_size(1000_usize)).await;
-    let (request, call) = send_request::<R>(&nodes, TIMEOUT).await;
+async fn invalid_replies_are_refused(rt: Runtime) {
+    let nodes = cluster(rt, 2, || config().max_message_size(1000_usize)).await;
+    let (request, call) = send_request(rt, &nodes, TIMEOUT).await;
     assert!(request.is_request() && request.remaining.is_some_and(|left| left <= TIMEOUT));
     assert_eq!(request.reply_now("at once"), Ok(()));
-    assert_eq!(call.result::<R>().await, Ok("at once".into()));
+    assert_eq!(call.result(rt).await, Ok("at once".into()));
 
-    let (request, call) = send_request::<R>(&nodes, Duration::from_secs(5)).await;
+    let (request, call) = send_request(rt, &nodes, Duration::from_secs(5)).await;
     let large = request.reply(vec![0; 1001]).await;
     let (size, max) = (1001, 1000);
     assert_eq!(
@@ -121,20 +123,20 @@ pub async fn invalid_replies_are_refused<R: Runtime>() {
         Err(ReplyError::Refused(ReplyRefusal::TooLarge { size, max }))
     );
     assert_eq!(
-        call.result::<R>().await,
+        call.result(rt).await,
         Err(SendError::Undelivered(DeliveryError::Timeout))
     );
 
     // Long enough for a busy machine to read the request in time.
     let limit = Duration::from_secs(2);
-    let (request, call) = send_request::<R>(&nodes, limit).await;
+    let (request, call) = send_request(rt, &nodes, limit).await;
     assert_eq!(
-        call.result::<R>().await,
+        call.result(rt).await,
         Err(SendError::Undelivered(DeliveryError::Timeout))
     );
     // The receiver counts the timeout from the arrival of the request.
-    R::sleep(2 * limit).await;
-    let late = finish::<R, _>("a refusal", request.reply("too late")).await;
+    rt.sleep(2 * limit).await;
+    let late = finish(rt, "a refusal", request.reply("too late")).await;
     assert_eq!(late, Err(ReplyError::Refused(ReplyRefusal::NotOpen)));
 
     let mut messages = nodes[1].messages();
@@ -142,24 +144,22 @@ pub async fn invalid_replies_are_refused<R: Runtime>() {
         .send_to(nodes[1].id(), "a message")
         .await
         .expect("delivered");
-    let message = finish::<R, _>("the message", messages.next())
-        .await
-        .expect("open");
+    let message = finish(rt, "the message", messages.next()).await.expect("open");
     assert!(!message.is_request() && message.remaining.is_none());
     assert_eq!(message.reply("why?").await, Err(ReplyError::NotARequest));
 
-    let (request, _) = send_request::<R>(&nodes, TIMEOUT).await;
+    let (request, _) = send_request(rt, &nodes, TIMEOUT).await;
     drop(messages);
-    finish::<R, _>("a shutdown", nodes[1].shutdown()).await;
+    finish(rt, "a shutdown", nodes[1].shutdown()).await;
     assert_eq!(request.reply_now("too late"), Err(ReplyError::Closed(Closed)));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// `request_each` returns each answer when it arrives. Dropping it does not wait for the others.
-pub async fn answers_arrive_one_by_one<R: Runtime>() {
-    let nodes = cluster::<R>(4, config).await;
+async fn answers_arrive_one_by_one(rt: Runtime) {
+    let nodes = cluster(rt, 4, config).await;
     for node in &nodes[1..3] {
-        echo::<R>(node);
+        echo(rt, node);
     }
     let mut silent = nodes[3].messages();
     let mut answers = nodes[0]
@@ -168,7 +168,7 @@ pub async fn answers_arrive_one_by_one<R: Runtime>() {
         .expect("the node runs");
     let mut from = Vec::new();
     for _ in 0..2 {
-        let answer = finish::<R, _>("an answer", answers.next()).await;
+        let answer = finish(rt, "an answer", answers.next()).await;
         let answer = answer.expect("two members reply").expect("no error");
         assert_eq!(answer.result, Ok("all".into()));
         from.push(answer.from);
@@ -178,36 +178,37 @@ pub async fn answers_arrive_one_by_one<R: Runtime>() {
     expected.sort();
     assert_eq!(from, expected);
     assert!(poll_once(pin!(answers.next())).await.is_pending());
-    let request = finish::<R, _>("the request", silent.next()).await.expect("open");
+    let request = finish(rt, "the request", silent.next()).await.expect("open");
     drop(answers);
     // The request was cancelled. Its late reply must not delay other messages.
     let _ = request.reply("too late").await;
-    let sent = finish::<R, _>("a delivery", nodes[0].send_to(nodes[3].id(), "on with it")).await;
+    let sent = finish(rt, "a delivery", nodes[0].send_to(nodes[3].id(), "on with it")).await;
     assert_eq!(sent, Ok(()));
     drop(silent);
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Messages and requests fail if a queue is full, if they are too large for the receiver, or if the
 /// member is unknown.
-pub async fn undeliverable_messages_are_refused<R: Runtime>() {
+async fn undeliverable_messages_are_refused(rt: Runtime) {
     let limit = 8;
-    let a = start::<R>(config().tune(|tuning| tuning.send_queue_size(limit))).await;
-    let b = start::<R>(
+    let a = start(rt, config().tune(|tuning| tuning.send_queue_size(limit))).await;
+    let b = start(
+        rt,
         config()
             .max_message_size(1000_usize)
             .seed(a.local_addr().to_string()),
     )
     .await;
     let nodes = vec![a, b];
-    wait_for_members::<R>(&nodes).await;
+    wait_for_members(rt, &nodes).await;
     let (node, to) = (&nodes[0], nodes[1].id());
-    let large = finish::<R, _>("an outcome", node.send_to(to, vec![0; 1001])).await;
+    let large = finish(rt, "an outcome", node.send_to(to, vec![0; 1001])).await;
     assert_eq!(large, Err(SendError::Undelivered(DeliveryError::TooLarge)));
-    let large = finish::<R, _>("an outcome", node.request(to, vec![0; 1001], TIMEOUT)).await;
+    let large = finish(rt, "an outcome", node.request(to, vec![0; 1001], TIMEOUT)).await;
     assert_eq!(large, Err(SendError::Undelivered(DeliveryError::TooLarge)));
     let stranger = quorate::NodeId::from_bytes([1; 16]);
-    let unknown = finish::<R, _>("an outcome", node.request(stranger, "who?", TIMEOUT)).await;
+    let unknown = finish(rt, "an outcome", node.request(stranger, "who?", TIMEOUT)).await;
     assert_eq!(
         unknown,
         Err(SendError::Refused(SendRefusal::UnknownPeer(stranger)))
@@ -232,9 +233,9 @@ pub async fn undeliverable_messages_are_refused<R: Runtime>() {
     assert_eq!(full, Err(SendError::Refused(SendRefusal::QueueFull { limit })));
     assert!(waiting.len() >= limit);
     drop(waiting);
-    wait_for_members::<R>(&nodes).await;
-    echo::<R>(&nodes[1]);
-    let retry = finish::<R, _>("an answer", node.request(to, "again", TIMEOUT)).await;
+    wait_for_members(rt, &nodes).await;
+    echo(rt, &nodes[1]);
+    let retry = finish(rt, "an answer", node.request(to, "again", TIMEOUT)).await;
     assert_eq!(retry, Ok("again".into()));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }

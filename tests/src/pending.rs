@@ -5,8 +5,13 @@ use core::time::Duration;
 use quorate::messages::DeliveryError;
 use quorate::{Bytes, Closed, SendError};
 
+scenarios! {
+    on [tokio, smol, async_std, simulated]:
+    shutdown_ends_pending_calls,
+}
+
 /// At a shutdown, a thousand pending calls of all kinds end with the documented results. So do later calls.
-pub async fn shutdown_ends_pending_calls<R: Runtime>() {
+async fn shutdown_ends_pending_calls(rt: Runtime) {
     #[derive(Debug, PartialEq)]
     enum End {
         Request(Result<Bytes, SendError>),
@@ -17,14 +22,14 @@ pub async fn shutdown_ends_pending_calls<R: Runtime>() {
 
     // The other two nodes read no messages, so that no call ends before the shutdown.
     let long = || config().message_timeout(Duration::from_secs(600));
-    let mut nodes = cluster::<R>(3, long).await;
+    let mut nodes = cluster(rt, 3, long).await;
     let node = nodes.remove(0);
     let peers = [nodes[0].id(), nodes[1].id()];
     let (ended, ends) = std::sync::mpsc::channel();
     let timeout = Duration::from_secs(600);
     for n in 0..1000_usize {
         let (node, ended, to) = (node.clone(), ended.clone(), peers[n % 2]);
-        R::spawn(async move {
+        rt.spawn(async move {
             let end = match n % 10 {
                 0..6 => End::Request(node.request(to, "anybody?", timeout).await),
                 // These fill the queues of the peers. Then the next message has to wait.
@@ -52,12 +57,12 @@ pub async fn shutdown_ends_pending_calls<R: Runtime>() {
             let _ = ended.send((n, end));
         });
     }
-    R::sleep(Duration::from_secs(1)).await;
+    rt.sleep(Duration::from_secs(1)).await;
     assert_eq!(ends.try_recv().ok(), None, "a call ended too early");
     // Further calls start while the node leaves, and race with its end.
     for _ in 0..8 {
         let (node, ended, to) = (node.clone(), ended.clone(), peers[0]);
-        R::spawn(async move {
+        rt.spawn(async move {
             for n in 1000.. {
                 let end = node.request(to, "still there?", timeout).await;
                 let is_closed = end == Err(SendError::Closed(Closed)) && node.status().await.is_err();
@@ -65,17 +70,17 @@ pub async fn shutdown_ends_pending_calls<R: Runtime>() {
                 if is_closed {
                     break;
                 }
-                R::sleep(Duration::from_millis(1)).await;
+                rt.sleep(Duration::from_millis(1)).await;
             }
         });
     }
     drop(ended);
-    finish::<R, _>("the shutdown", node.shutdown()).await;
+    finish(rt, "the shutdown", node.shutdown()).await;
     assert!(node.closed().await.is_ok());
 
     let mut count = [0; 3];
     let mut all_ended = false;
-    wait_until::<R>("the end of every call", || {
+    wait_until(rt, "the end of every call", || {
         loop {
             match ends.try_recv() {
                 Ok((_, End::Request(end))) => {
@@ -103,8 +108,8 @@ pub async fn shutdown_ends_pending_calls<R: Runtime>() {
     // If a `request_all` was not submitted in time, it ends with the error of a single request.
     assert!(all_ended && count[1] == 200 && count[2] <= 200, "{count:?}");
     assert!(count[0] + count[2] >= 808, "{count:?}");
-    let events = finish::<R, _>("the end of events", node.events().next()).await;
+    let events = finish(rt, "the end of events", node.events().next()).await;
     assert!(events.is_none());
     assert_eq!(node.cast(peers[0], "too late").await, Err(Closed));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }

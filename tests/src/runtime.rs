@@ -1,128 +1,123 @@
-//! The interface between scenarios and runtimes, and its implementations.
+//! The interface between scenarios and runtimes.
 
 use core::net::SocketAddr;
 use core::time::Duration;
 use quorate::runtime::Clock;
 use quorate::{Cluster, Config, Filter, Instant, StartError};
+#[cfg(feature = "simulated")]
+use quorate_sim::Env;
 
 /// A runtime under test. Scenarios use it for everything that `quorate` does not provide.
 ///
-/// The default methods are for runtimes on an operating system. The simulator has its own clock and host names.
-pub trait Runtime: 'static {
+/// It is a value, not a type parameter, so that each scenario is compiled only once.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Runtime {
+    /// tokio with two worker threads.
+    Tokio,
+    Smol,
+    /// The nodes are those of the feature `smol`, and the application runs in the tasks of async-std.
+    AsyncStd,
+    /// The simulator, with virtual time, real encryption and all checkers. The network has only the faults that a
+    /// scenario causes.
+    #[cfg(feature = "simulated")]
+    Simulated,
+}
+
+impl Runtime {
+    /// Returns the name of the runtime in the names of tests.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Tokio => "tokio",
+            Self::Smol => "smol",
+            Self::AsyncStd => "async_std",
+            #[cfg(feature = "simulated")]
+            Self::Simulated => "simulated",
+        }
+    }
+
+    /// Returns the runtime on real sockets that has this name.
+    pub(crate) fn named(name: &str) -> Self {
+        let mut all = [Self::Tokio, Self::Smol, Self::AsyncStd].into_iter();
+        all.find(|rt| rt.name() == name).expect("the name of a runtime")
+    }
+
     /// Runs a future until it completes.
-    fn block_on<F: Future>(future: F) -> F::Output;
+    pub(crate) fn block_on(self, future: impl Future<Output = ()>) {
+        // Without optimisation, async-std copies a future on the stack dozens of times.
+        let future = Box::pin(future);
+        match self {
+            Self::Tokio => {
+                let mut builder = tokio::runtime::Builder::new_multi_thread();
+                let runtime = builder.worker_threads(2).enable_all().build();
+                runtime.expect("a runtime").block_on(future);
+            }
+            Self::Smol => smol::block_on(future),
+            Self::AsyncStd => async_std::task::block_on(future),
+            #[cfg(feature = "simulated")]
+            Self::Simulated => quorate_sim::block_on(0, future),
+        }
+    }
 
     /// Starts a node.
-    fn start(config: Config) -> impl Future<Output = Result<Cluster, StartError>> + Send;
+    pub(crate) async fn start(self, config: Config) -> Result<Cluster, StartError> {
+        match self {
+            Self::Tokio => quorate::start(config).await,
+            Self::Smol | Self::AsyncStd => quorate::smol::start(config).await,
+            #[cfg(feature = "simulated")]
+            Self::Simulated => Env::current().start(config).await,
+        }
+    }
 
     /// Starts a node whose outgoing datagrams pass through a filter.
-    fn start_filtered(
-        config: Config,
-        filter: Filter,
-    ) -> impl Future<Output = Result<Cluster, StartError>> + Send;
+    pub(crate) async fn start_filtered(self, config: Config, filter: Filter) -> Result<Cluster, StartError> {
+        match self {
+            Self::Tokio => quorate::start_filtered(config, filter).await,
+            Self::Smol | Self::AsyncStd => quorate::smol::start_filtered(config, filter).await,
+            #[cfg(feature = "simulated")]
+            Self::Simulated => Env::current().start_filtered(config, filter).await,
+        }
+    }
 
     /// Waits for this duration.
-    fn sleep(duration: Duration) -> impl Future<Output = ()> + Send;
+    pub(crate) async fn sleep(self, duration: Duration) {
+        match self {
+            Self::Tokio => tokio::time::sleep(duration).await,
+            Self::Smol => _ = smol::Timer::after(duration).await,
+            Self::AsyncStd => async_std::task::sleep(duration).await,
+            #[cfg(feature = "simulated")]
+            Self::Simulated => Env::current().sleep(duration).await,
+        }
+    }
 
     /// Runs a future as a task of its own.
-    fn spawn(future: impl Future<Output = ()> + Send + 'static);
+    pub(crate) fn spawn(self, future: impl Future<Output = ()> + Send + 'static) {
+        // The box lets all futures share the code of each runtime.
+        let future: smol::future::Boxed<()> = Box::pin(future);
+        match self {
+            Self::Tokio => drop(tokio::spawn(future)),
+            Self::Smol => smol::spawn(future).detach(),
+            Self::AsyncStd => drop(async_std::task::spawn(future)),
+            #[cfg(feature = "simulated")]
+            Self::Simulated => drop(Env::current().spawn(future)),
+        }
+    }
 
     /// Returns the time of a monotonic clock.
-    fn now() -> Instant {
-        Clock::new().now()
+    pub(crate) fn now(self) -> Instant {
+        match self {
+            Self::Tokio | Self::Smol | Self::AsyncStd => Clock::new().now(),
+            #[cfg(feature = "simulated")]
+            Self::Simulated => Env::current().now(),
+        }
     }
 
     /// Returns a seed for this address that contains a host name instead of the IP address.
-    fn seed_by_name(addr: SocketAddr) -> String {
-        format!("localhost:{}", addr.port())
-    }
-
-    /// Runs a scenario as a test. The default is a single run. The simulator uses several seeds.
-    fn test<F: Future<Output = ()>>(scenario: impl Fn() -> F) {
-        Self::block_on(scenario());
-    }
-}
-
-/// tokio with two worker threads.
-#[derive(Debug)]
-pub struct Tokio;
-
-impl Runtime for Tokio {
-    fn block_on<F: Future>(future: F) -> F::Output {
-        let runtime = tokio::runtime::Builder::new_multi_thread()
-            .worker_threads(2)
-            .enable_all()
-            .build();
-        runtime.expect("a runtime").block_on(future)
-    }
-
-    async fn start(config: Config) -> Result<Cluster, StartError> {
-        quorate::start(config).await
-    }
-
-    async fn start_filtered(config: Config, filter: Filter) -> Result<Cluster, StartError> {
-        quorate::start_filtered(config, filter).await
-    }
-
-    async fn sleep(duration: Duration) {
-        tokio::time::sleep(duration).await;
-    }
-
-    fn spawn(future: impl Future<Output = ()> + Send + 'static) {
-        tokio::spawn(future);
-    }
-}
-
-/// smol.
-#[derive(Debug)]
-pub struct Smol;
-
-impl Runtime for Smol {
-    fn block_on<F: Future>(future: F) -> F::Output {
-        smol::block_on(future)
-    }
-
-    async fn start(config: Config) -> Result<Cluster, StartError> {
-        quorate::smol::start(config).await
-    }
-
-    async fn start_filtered(config: Config, filter: Filter) -> Result<Cluster, StartError> {
-        quorate::smol::start_filtered(config, filter).await
-    }
-
-    async fn sleep(duration: Duration) {
-        smol::Timer::after(duration).await;
-    }
-
-    fn spawn(future: impl Future<Output = ()> + Send + 'static) {
-        smol::spawn(future).detach();
-    }
-}
-
-/// async-std. The nodes are those of the feature `smol`, and the application runs in the tasks of async-std.
-#[derive(Debug)]
-pub struct AsyncStd;
-
-impl Runtime for AsyncStd {
-    fn block_on<F: Future>(future: F) -> F::Output {
-        // Without optimisation, async-std copies the future on the stack dozens of times.
-        async_std::task::block_on(Box::pin(future))
-    }
-
-    async fn start(config: Config) -> Result<Cluster, StartError> {
-        quorate::smol::start(config).await
-    }
-
-    async fn start_filtered(config: Config, filter: Filter) -> Result<Cluster, StartError> {
-        quorate::smol::start_filtered(config, filter).await
-    }
-
-    async fn sleep(duration: Duration) {
-        async_std::task::sleep(duration).await;
-    }
-
-    fn spawn(future: impl Future<Output = ()> + Send + 'static) {
-        // The task continues without its handle.
-        drop(async_std::task::spawn(future));
+    pub(crate) fn seed_by_name(self, addr: SocketAddr) -> String {
+        let name = match self {
+            Self::Tokio | Self::Smol | Self::AsyncStd => "localhost".to_owned(),
+            #[cfg(feature = "simulated")]
+            Self::Simulated => Env::current().name_of(addr).expect("a host has the address"),
+        };
+        format!("{name}:{}", addr.port())
     }
 }

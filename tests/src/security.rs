@@ -8,28 +8,35 @@ use core::time::Duration;
 use quorate::status::{DropReason, NotReady};
 use quorate::{Config, Key, KeyRing, ReadyError};
 
+scenarios! {
+    nodes_with_other_keys_do_not_join,
+    key_rotation_keeps_all_members,
+    ready_fails_after_missed_rotation,
+    node_with_other_settings_is_quarantined,
+}
+
 /// Nodes with another key, or without one, do not join. Only counters show their attempts.
-pub async fn nodes_with_other_keys_do_not_join<R: Runtime>() {
-    let nodes = cluster::<R>(2, config).await;
+async fn nodes_with_other_keys_do_not_join(rt: Runtime) {
+    let nodes = cluster(rt, 2, config).await;
     let seed = nodes[0].local_addr().to_string();
     let base = || Config::new(seed.clone()).bind("127.0.0.1:0");
-    let wrong = start::<R>(base().key(Key::from_bytes([8; 32]))).await;
-    let open = start::<R>(base().insecure()).await;
-    finish::<R, _>("readiness", open.ready()).await.expect("alone");
-    wait_until_async::<R>("datagrams of both nodes are counted", async || {
+    let wrong = start(rt, base().key(Key::from_bytes([8; 32]))).await;
+    let open = start(rt, base().insecure()).await;
+    finish(rt, "readiness", open.ready()).await.expect("alone");
+    wait_until_async(rt, "datagrams of both nodes are counted", async || {
         let stats = nodes[0].stats().await.expect("running");
         stats.dropped(DropReason::UnknownKey) > 0 && stats.dropped(DropReason::OtherFlavor) > 0
     })
     .await;
     assert!(!open.is_secure() && !open.status().await.expect("running").secured && nodes[0].is_secure());
     assert!(lists(&nodes[0], &nodes) && wrong.members().is_empty() && open.members().is_empty());
-    shutdown::<R>(nodes).await;
-    shutdown::<R>(vec![wrong, open]).await;
+    shutdown(rt, nodes).await;
+    shutdown(rt, vec![wrong, open]).await;
 }
 
 /// The keys of a running cluster are rotated without losing a member. `unknown_keys` reports a node with the old key.
-pub async fn key_rotation_keeps_all_members<R: Runtime>() {
-    let nodes = cluster::<R>(3, config).await;
+async fn key_rotation_keeps_all_members(rt: Runtime) {
+    let nodes = cluster(rt, 3, config).await;
     let (old, new) = (key(), Key::from_bytes([8; 32]));
     for ring in [vec![old.clone(), new.clone()], vec![new.clone(), old.clone()]] {
         for node in &nodes {
@@ -39,7 +46,7 @@ pub async fn key_rotation_keeps_all_members<R: Runtime>() {
         }
     }
     // Sessions change to the new key within 30 s.
-    let began = R::now();
+    let began = rt.now();
     for node in &nodes {
         loop {
             let usage = node.status().await.expect("running").key_usage;
@@ -49,18 +56,18 @@ pub async fn key_rotation_keeps_all_members<R: Runtime>() {
             {
                 break;
             }
-            assert!(R::now() - began < 2 * TIMEOUT, "{usage:?}");
-            R::sleep(POLL_INTERVAL).await;
+            assert!(rt.now() - began < 2 * TIMEOUT, "{usage:?}");
+            rt.sleep(POLL_INTERVAL).await;
         }
     }
     for node in &nodes {
         node.set_keys(KeyRing::new(new.clone())).await.expect("running");
     }
-    R::sleep(Duration::from_secs(1)).await;
+    rt.sleep(Duration::from_secs(1)).await;
     assert!(nodes.iter().all(|node| lists(node, &nodes)));
     // This node missed the rotation: it has only the old key, and its seed has only the new one.
-    let late = start::<R>(config().seed(nodes[0].local_addr().to_string())).await;
-    wait_until_async::<R>("the missing key is reported", async || {
+    let late = start(rt, config().seed(nodes[0].local_addr().to_string())).await;
+    wait_until_async(rt, "the missing key is reported", async || {
         let unknown = nodes[0].status().await.expect("running").unknown_keys;
         unknown
             .iter()
@@ -68,23 +75,23 @@ pub async fn key_rotation_keeps_all_members<R: Runtime>() {
     })
     .await;
     assert!(late.members().is_empty());
-    shutdown::<R>(vec![late]).await;
-    shutdown::<R>(nodes).await;
+    shutdown(rt, vec![late]).await;
+    shutdown(rt, nodes).await;
 }
 
 /// If a node has missed a rotation, its `ready` returns an error. With the right keys, it joins.
-pub async fn ready_fails_after_missed_rotation<R: Runtime>() {
+async fn ready_fails_after_missed_rotation(rt: Runtime) {
     // Each node has the other one as a seed, like the replicas of a service. So the first port must be known
     // before the second node starts.
-    let first = start::<R>(config()).await;
+    let first = start(rt, config()).await;
     let addr = first.local_addr();
-    let behind = start::<R>(config().seed(addr.to_string())).await;
-    shutdown::<R>(vec![first]).await;
+    let behind = start(rt, config().seed(addr.to_string())).await;
+    shutdown(rt, vec![first]).await;
     let (old, new) = (key(), Key::from_bytes([8; 32]));
     let seed = behind.local_addr().to_string();
-    let other = start::<R>(config().bind(addr.to_string()).key(new.clone()).seed(seed)).await;
+    let other = start(rt, config().bind(addr.to_string()).key(new.clone()).seed(seed)).await;
     // The node was ready with the first node. This remains so until the second one has dialled it.
-    wait_until_async::<R>("readiness fails", async || match behind.ready().await {
+    wait_until_async(rt, "readiness fails", async || match behind.ready().await {
         Err(ReadyError::Misconfigured(NotReady::UnknownKey { addr: named, key })) => {
             assert_eq!((named, key), (addr, new.id()));
             true
@@ -100,19 +107,21 @@ pub async fn ready_fails_after_missed_rotation<R: Runtime>() {
         .await
         .expect("running");
     let nodes = vec![behind, other];
-    wait_for_members::<R>(&nodes).await;
-    finish::<R, _>("readiness", nodes[0].ready())
-        .await
-        .expect("ready");
-    shutdown::<R>(nodes).await;
+    wait_for_members(rt, &nodes).await;
+    finish(rt, "readiness", nodes[0].ready()).await.expect("ready");
+    shutdown(rt, nodes).await;
 }
 
 /// A node with another `cluster_size` is quarantined. Both sides report this, and it does not become a member.
-pub async fn node_with_other_settings_is_quarantined<R: Runtime>() {
-    let nodes = cluster::<R>(2, || config().cluster_size(3)).await;
-    let other = start::<R>(config().cluster_size(5).seed(nodes[0].local_addr().to_string())).await;
+async fn node_with_other_settings_is_quarantined(rt: Runtime) {
+    let nodes = cluster(rt, 2, || config().cluster_size(3)).await;
+    let other = start(
+        rt,
+        config().cluster_size(5).seed(nodes[0].local_addr().to_string()),
+    )
+    .await;
     for (node, theirs) in [(&nodes[0], other.id()), (&other, nodes[0].id())] {
-        wait_until_async::<R>("the other is quarantined", async || {
+        wait_until_async(rt, "the other is quarantined", async || {
             let quarantined = node.status().await.expect("running").quarantined;
             let Some(found) = quarantined.iter().find(|q| q.id == theirs) else {
                 return false;
@@ -125,10 +134,14 @@ pub async fn node_with_other_settings_is_quarantined<R: Runtime>() {
     }
     assert!(lists(&nodes[0], &nodes) && other.members().is_empty());
     // With the same settings as the others, it joins.
-    shutdown::<R>(vec![other]).await;
-    let fixed = start::<R>(config().cluster_size(3).seed(nodes[0].local_addr().to_string())).await;
+    shutdown(rt, vec![other]).await;
+    let fixed = start(
+        rt,
+        config().cluster_size(3).seed(nodes[0].local_addr().to_string()),
+    )
+    .await;
     let mut all = nodes;
     all.push(fixed);
-    wait_for_members::<R>(&all).await;
-    shutdown::<R>(all).await;
+    wait_for_members(rt, &all).await;
+    shutdown(rt, all).await;
 }

@@ -8,22 +8,40 @@ use quorate::{Bytes, Closed, SendError, Topic, TopicError};
 use serde::{Deserialize, Serialize};
 use smol::future::zip;
 
+scenarios! {
+    request_fails_with_reason_when_handler_does_not_reply,
+    sender_gets_error_when_queue_of_topic_is_full,
+    unread_messages_hold_up_only_their_sender,
+    request_is_read_when_fields_are_added,
+    node_addresses_itself,
+    large_replies_arrive_when_they_exceed_window,
+    slow_topic_leaves_room_for_requests_of_others,
+    accepted_messages_are_handled_when_node_stops,
+    error_admits_own_handler_when_quorum_is_missing,
+}
+
+scenarios! {
+    on [tokio, smol, async_std, simulated]:
+    topics_keep_their_messages_apart,
+}
+
 /// Two modules and a reader of plain messages each get their own messages, in order, from all nodes.
-pub async fn topics_keep_their_messages_apart<R: Runtime>() {
-    let nodes = cluster::<R>(3, local_config).await;
+async fn topics_keep_their_messages_apart(rt: Runtime) {
+    let nodes = cluster(rt, 3, local_config).await;
     let (sender, seen) = async_channel::unbounded();
     let mut tasks = Vec::new();
     for node in &nodes[..2] {
         let (id, sender) = (node.id(), sender.clone());
         let double = node.topic::<u32, u32>("double");
-        tasks.push(spawn_until_dropped::<R>(
+        tasks.push(spawn_until_dropped(
+            rt,
             double.serve(|n, _| async move { Ok(2 * n) }),
         ));
         let notes = node.topic::<u32, ()>("notes").serve(move |n, caller| {
             sender.try_send((id, caller.from, n)).expect("open");
             async { Ok(()) }
         });
-        tasks.push(spawn_until_dropped::<R>(notes));
+        tasks.push(spawn_until_dropped(rt, notes));
     }
     let (node, id) = (&nodes[0], nodes[0].id());
     let (double, notes) = (node.topic::<u32, u32>("double"), node.topic::<u32, ()>("notes"));
@@ -33,7 +51,7 @@ pub async fn topics_keep_their_messages_apart<R: Runtime>() {
             assert_eq!(double.request(to, &n).await, Ok(2 * n));
         }
         for n in 0..20 {
-            assert_eq!(finish::<R, _>("a note", seen.recv()).await, Ok((to, id, n)));
+            assert_eq!(finish(rt, "a note", seen.recv()).await, Ok((to, id, n)));
         }
     }
     let answers = double.request_all(&4).await.expect("sent");
@@ -60,38 +78,41 @@ pub async fn topics_keep_their_messages_apart<R: Runtime>() {
     };
     let asked = zip(node.request(nodes[1].id(), disguised, TIMEOUT), echo);
     assert_eq!(
-        finish::<R, _>("an echo", asked).await.0,
+        finish(rt, "an echo", asked).await.0,
         Ok(Bytes::from_static(disguised))
     );
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Each failure reaches the caller before the timeout, and the topic still works afterwards.
-pub async fn request_fails_with_reason_when_handler_does_not_reply<R: Runtime>() {
-    let nodes = cluster::<R>(2, || local_config().max_message_size(1000_usize)).await;
+async fn request_fails_with_reason_when_handler_does_not_reply(rt: Runtime) {
+    let nodes = cluster(rt, 2, || local_config().max_message_size(1000_usize)).await;
     let to = nodes[1].id();
     for node in &nodes {
         let (begin, begun) = async_channel::bounded(1);
         let served = nodes[1].topic::<String, String>("t").concurrency(1);
-        let serving = spawn_until_dropped::<R>(served.serve(move |text, _| {
-            let begin = begin.clone();
-            async move {
-                match &*text {
-                    "fail" => Err(HandlerError::from("no disk")),
-                    // This function does not print the panic.
-                    "panic" => std::panic::resume_unwind(Box::new("a bug")),
-                    "large" => Ok("x".repeat(1000)),
-                    "hang" => zip(begin.send(()), pending()).await.1,
-                    _ => Ok(text),
+        let serving = spawn_until_dropped(
+            rt,
+            served.serve(move |text, _| {
+                let begin = begin.clone();
+                async move {
+                    match &*text {
+                        "fail" => Err(HandlerError::from("no disk")),
+                        // This function does not print the panic.
+                        "panic" => std::panic::resume_unwind(Box::new("a bug")),
+                        "large" => Ok("x".repeat(1000)),
+                        "hang" => zip(begin.send(()), pending()).await.1,
+                        _ => Ok(text),
+                    }
                 }
-            }
-        }));
+            }),
+        );
         assert_eq!(
             served.serve(|_, _| pending()).await,
             Err(TopicError::AlreadyServed)
         );
         let topic = node.topic::<String, String>("t").timeout(10 * TIMEOUT);
-        let ask = async |text: &str| finish::<R, _>(text, topic.request(to, &text.into())).await;
+        let ask = async |text: &str| finish(rt, text, topic.request(to, &text.into())).await;
         assert_eq!(ask("fail").await, Err(TopicError::Failed("no disk".into())));
         assert_eq!(ask("panic").await, Err(TopicError::Panicked("a bug".into())));
         assert!(matches!(ask("large").await, Err(TopicError::BadReply(text)) if text.contains("1000")));
@@ -126,16 +147,18 @@ pub async fn request_fails_with_reason_when_handler_does_not_reply<R: Runtime>()
     }
     let nameless = nodes[0].byte_topic("").send(to, &Bytes::new()).await;
     assert_eq!(nameless, Err(TopicError::Name { len: 0 }));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A topic whose handler hangs refuses further messages, and does not hold up another topic.
-pub async fn sender_gets_error_when_queue_of_topic_is_full<R: Runtime>() {
-    let nodes = cluster::<R>(2, local_config).await;
+async fn sender_gets_error_when_queue_of_topic_is_full(rt: Runtime) {
+    let nodes = cluster(rt, 2, local_config).await;
     let (to, empty) = (nodes[1].id(), Bytes::new());
     let unpolled = nodes[1].byte_topic("stuck").serve(|_, _| pending());
-    let _serving =
-        spawn_until_dropped::<R>(nodes[1].byte_topic("echo").serve(|bytes, _| async { Ok(bytes) }));
+    let _serving = spawn_until_dropped(
+        rt,
+        nodes[1].byte_topic("echo").serve(|bytes, _| async { Ok(bytes) }),
+    );
     let stuck = nodes[0].byte_topic("stuck");
     for _ in 0..1024 {
         assert_eq!(stuck.send(to, &empty).await, Ok(()));
@@ -143,15 +166,17 @@ pub async fn sender_gets_error_when_queue_of_topic_is_full<R: Runtime>() {
     assert_eq!(stuck.send(to, &empty).await, Err(TopicError::QueueFull));
     assert_eq!(nodes[0].byte_topic("echo").request(to, &empty).await, Ok(empty));
     drop(unpolled);
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Plain messages that the receiver does not read delay the topics of their sender, and of no other node.
-pub async fn unread_messages_hold_up_only_their_sender<R: Runtime>() {
-    let nodes = cluster::<R>(3, local_config).await;
+async fn unread_messages_hold_up_only_their_sender(rt: Runtime) {
+    let nodes = cluster(rt, 3, local_config).await;
     let (to, empty) = (nodes[0].id(), Bytes::new());
-    let _serving =
-        spawn_until_dropped::<R>(nodes[0].byte_topic("echo").serve(|bytes, _| async { Ok(bytes) }));
+    let _serving = spawn_until_dropped(
+        rt,
+        nodes[0].byte_topic("echo").serve(|bytes, _| async { Ok(bytes) }),
+    );
     // The queue of `messages` has room for 256 of them.
     for _ in 0..300 {
         nodes[1].send_to(to, "unread").await.expect("queued");
@@ -164,20 +189,17 @@ pub async fn unread_messages_hold_up_only_their_sender<R: Runtime>() {
     }
     let topic = nodes[1].byte_topic("echo");
     let mut held_up = Box::pin(topic.request(to, &empty));
-    assert_eq!(
-        within::<R, _>(Duration::from_millis(300), &mut held_up).await,
-        None
-    );
+    assert_eq!(within(rt, Duration::from_millis(300), &mut held_up).await, None);
     let mut messages = nodes[0].messages();
     for _ in 0..300 {
-        finish::<R, _>("a message", messages.next()).await.expect("open");
+        finish(rt, "a message", messages.next()).await.expect("open");
     }
     assert_eq!(held_up.await, Ok(empty));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Two versions of a service understand each other during a rolling update.
-pub async fn request_is_read_when_fields_are_added<R: Runtime>() {
+async fn request_is_read_when_fields_are_added(rt: Runtime) {
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct Old {
         amount: u64,
@@ -187,20 +209,20 @@ pub async fn request_is_read_when_fields_are_added<R: Runtime>() {
         note: Option<String>,
         amount: u64,
     }
-    let nodes = cluster::<R>(2, local_config).await;
-    let _serving = spawn_until_dropped::<R>(nodes[1].topic("t").serve(|old: Old, _| async { Ok(old) }));
+    let nodes = cluster(rt, 2, local_config).await;
+    let _serving = spawn_until_dropped(rt, nodes[1].topic("t").serve(|old: Old, _| async { Ok(old) }));
     let (note, amount) = (Some("new".into()), u64::MAX);
     let reply = nodes[0]
         .topic("t")
         .request(nodes[1].id(), &New { note, amount })
         .await;
     assert_eq!(reply, Ok(New { note: None, amount }));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Plain messages and requests to the own node keep their order, time out, and end when the node leaves.
-pub async fn node_addresses_itself<R: Runtime>() {
-    let node = crate::start::<R>(config()).await;
+async fn node_addresses_itself(rt: Runtime) {
+    let node = crate::start(rt, config()).await;
     let (id, mut messages) = (node.id(), node.messages());
     node.cast(id, "first").await.expect("the node runs");
     assert_eq!(node.send_to(id, "second").await, Ok(()));
@@ -211,19 +233,25 @@ pub async fn node_addresses_itself<R: Runtime>() {
             assert_eq!(message.reply("reply").await.is_ok(), expected == "third");
         }
     };
-    let (reply, ()) = finish::<R, _>("a reply", zip(node.request(id, "third", TIMEOUT), read)).await;
+    let (reply, ()) = finish(rt, "a reply", zip(node.request(id, "third", TIMEOUT), read)).await;
     assert_eq!(reply, Ok("reply".into()));
-    let late = finish::<R, _>("a timeout", node.request(id, "late", Duration::from_millis(50))).await;
+    let late = finish(
+        rt,
+        "a timeout",
+        node.request(id, "late", Duration::from_millis(50)),
+    )
+    .await;
     assert_eq!(late, Err(SendError::Undelivered(DeliveryError::Timeout)));
     let open = zip(node.request(id, "open", 10 * TIMEOUT), node.shutdown());
     assert_eq!(
-        finish::<R, _>("the end", open).await.0,
+        finish(rt, "the end", open).await.0,
         Err(SendError::Closed(Closed))
     );
 }
 
 /// Sends this number of requests at once, and returns a queue with their results.
-fn request_many<R: Runtime>(
+fn request_many(
+    rt: Runtime,
     topic: &Topic<Bytes, Bytes>,
     to: quorate::NodeId,
     count: usize,
@@ -231,36 +259,36 @@ fn request_many<R: Runtime>(
     let (sender, results) = async_channel::bounded(count);
     for _ in 0..count {
         let (topic, sender) = (topic.clone(), sender.clone());
-        R::spawn(async move { _ = sender.try_send(topic.request(to, &Bytes::new()).await) });
+        rt.spawn(async move { _ = sender.try_send(topic.request(to, &Bytes::new()).await) });
     }
     results
 }
 
 /// Only 1 MiB of replies can be in flight to one peer.
-pub async fn large_replies_arrive_when_they_exceed_window<R: Runtime>() {
-    let nodes = cluster::<R>(2, local_config).await;
+async fn large_replies_arrive_when_they_exceed_window(rt: Runtime) {
+    let nodes = cluster(rt, 2, local_config).await;
     let large = |_, _| async { Ok(Bytes::from(vec![7; 50_000])) };
-    let _serving = spawn_until_dropped::<R>(nodes[1].byte_topic("t").serve(large));
-    let results = request_many::<R>(&nodes[0].byte_topic("t"), nodes[1].id(), 50);
+    let _serving = spawn_until_dropped(rt, nodes[1].byte_topic("t").serve(large));
+    let results = request_many(rt, &nodes[0].byte_topic("t"), nodes[1].id(), 50);
     for _ in 0..50 {
         assert_eq!(
             results.recv().await.expect("a result").map(|reply| reply.len()),
             Ok(50_000)
         );
     }
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// The requests of one topic do not use up the open requests of their lane.
-pub async fn slow_topic_leaves_room_for_requests_of_others<R: Runtime>() {
-    let nodes = cluster::<R>(2, local_config).await;
+async fn slow_topic_leaves_room_for_requests_of_others(rt: Runtime) {
+    let nodes = cluster(rt, 2, local_config).await;
     for node in &nodes {
         let to = node.id();
-        let _slow = spawn_until_dropped::<R>(node.byte_topic("slow").serve(|_, _| pending()));
-        let _echo = spawn_until_dropped::<R>(node.byte_topic("echo").serve(|bytes, _| async { Ok(bytes) }));
-        let results = request_many::<R>(&nodes[0].byte_topic("slow").timeout(10 * TIMEOUT), to, 1400);
+        let _slow = spawn_until_dropped(rt, node.byte_topic("slow").serve(|_, _| pending()));
+        let _echo = spawn_until_dropped(rt, node.byte_topic("echo").serve(|bytes, _| async { Ok(bytes) }));
+        let results = request_many(rt, &nodes[0].byte_topic("slow").timeout(10 * TIMEOUT), to, 1400);
         for _ in 0..1400 - 512 - 256 {
-            let error = finish::<R, _>("a refusal", results.recv())
+            let error = finish(rt, "a refusal", results.recv())
                 .await
                 .expect("a result")
                 .expect_err("no reply");
@@ -271,12 +299,12 @@ pub async fn slow_topic_leaves_room_for_requests_of_others<R: Runtime>() {
             Ok(Bytes::new())
         );
     }
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A shutdown waits for queued messages and for the last reply. Handlers may still take locks.
-pub async fn accepted_messages_are_handled_when_node_stops<R: Runtime>() {
-    let (nodes, guard) = crate::locks::group_with_holder::<R>().await;
+async fn accepted_messages_are_handled_when_node_stops(rt: Runtime) {
+    let (nodes, guard) = crate::locks::group_with_holder(rt).await;
     drop(guard);
     let (node, to) = (nodes[1].clone(), nodes[1].id());
     let (sender, handled) = async_channel::unbounded();
@@ -284,13 +312,13 @@ pub async fn accepted_messages_are_handled_when_node_stops<R: Runtime>() {
         let (node, sender) = (node.clone(), sender.clone());
         async move {
             node.leaving().await;
-            node.with_lock("k", |_| R::sleep(Duration::from_millis(10)))
+            node.with_lock("k", |_| rt.sleep(Duration::from_millis(10)))
                 .await?;
             sender.try_send(n)?;
             Ok(n)
         }
     };
-    let _serving = spawn_until_dropped::<R>(nodes[1].topic::<u32, u32>("t").concurrency(1).serve(handler));
+    let _serving = spawn_until_dropped(rt, nodes[1].topic::<u32, u32>("t").concurrency(1).serve(handler));
     let topic = nodes[0].topic::<u32, u32>("t");
     let stop = async {
         for n in 1..10 {
@@ -299,22 +327,20 @@ pub async fn accepted_messages_are_handled_when_node_stops<R: Runtime>() {
         nodes[1].shutdown_within(10 * TIMEOUT).await;
     };
     assert_eq!(
-        finish::<R, _>("the end", zip(topic.request(to, &0), stop))
-            .await
-            .0,
+        finish(rt, "the end", zip(topic.request(to, &0), stop)).await.0,
         Ok(0)
     );
     assert!((0..10).all(|n| handled.try_recv() == Ok(n)));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A request for all nodes has run on the own node, even if it fails.
-pub async fn error_admits_own_handler_when_quorum_is_missing<R: Runtime>() {
-    let node = crate::start::<R>(config().cluster_size(3)).await;
+async fn error_admits_own_handler_when_quorum_is_missing(rt: Runtime) {
+    let node = crate::start(rt, config().cluster_size(3)).await;
     let topic = node.topic::<(), ()>("t").timeout(Duration::from_millis(200));
-    let _serving = spawn_until_dropped::<R>(topic.serve(|(), _| async { Ok(()) }));
+    let _serving = spawn_until_dropped(rt, topic.serve(|(), _| async { Ok(()) }));
     let error = topic.request_all(&()).await.expect_err("no quorum");
     assert_eq!(error, TopicError::OnlyThisNode(DeliveryError::NoQuorum.into()));
     assert!(error.may_have_run());
-    shutdown::<R>(vec![node]).await;
+    shutdown(rt, vec![node]).await;
 }

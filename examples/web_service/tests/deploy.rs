@@ -1,6 +1,10 @@
 //! Runs `web_service` with the commands, environments, probes and signals from the files in `deploy/`.
+#![cfg(unix)]
 
-use super::{PROGRAMS, mask, wait};
+#[path = "../../tests/programs.rs"]
+mod programs;
+
+use programs::{LIMIT, mask, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use saphyr::{LoadableYamlNode, Yaml};
 use std::collections::BTreeMap;
@@ -109,8 +113,9 @@ struct Replica {
 impl Replica {
     /// Starts a replica. Only its addresses, `max_ttl` and the directory of its key differ from the deployment.
     fn start(deployment: &Deployment, index: i64, secrets: &Path, seed: Option<&str>) -> Self {
-        let program = Path::new(&deployment.command).file_name().unwrap();
-        let mut command = Command::new(PROGRAMS.join(program));
+        let program = Path::new(env!("CARGO_BIN_EXE_web_service"));
+        assert_eq!(Path::new(&deployment.command).file_name(), program.file_name());
+        let mut command = Command::new(program);
         command.envs(&deployment.env);
         assert!(deployment.env.contains_key("QUORATE_NAME"));
         command.env("QUORATE_NAME", name(index));
@@ -159,7 +164,7 @@ impl Drop for Replica {
 /// Sends a request, and returns the open connection.
 fn send(http: &str, request: &str) -> TcpStream {
     let mut stream = TcpStream::connect(http).unwrap();
-    stream.set_read_timeout(Some(super::LIMIT)).unwrap();
+    stream.set_read_timeout(Some(LIMIT)).unwrap();
     write!(
         stream,
         "{request} HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\n\r\n"
@@ -183,7 +188,7 @@ fn until_ok(http: &str, request: &str) -> String {
         if response.starts_with("HTTP/1.1 200") {
             return response;
         }
-        assert!(start.elapsed() < super::LIMIT, "{request}: {response}");
+        assert!(start.elapsed() < LIMIT, "{request}: {response}");
         sleep(Duration::from_millis(50));
     }
 }

@@ -6,9 +6,15 @@ use core::time::Duration;
 use quorate::{AcquireError, ClusterEvent, LockError};
 use smol::future::zip;
 
+scenarios! {
+    lock_all_has_no_deadlock_when_orders_differ,
+    lock_all_holds_no_lock_when_it_fails,
+    lock_all_begins_again_when_lock_is_lost_during_wait,
+}
+
 /// Two nodes name the same keys in opposite orders. Each key is locked once, and the guards are sorted.
-pub async fn lock_all_has_no_deadlock_when_orders_differ<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn lock_all_has_no_deadlock_when_orders_differ(rt: Runtime) {
+    let nodes = group(rt).await;
     let rounds = async |node: usize, keys: [&str; 4]| {
         for _ in 0..10 {
             let guards = nodes[node].lock_all(keys).ttl(LONG).await.expect("granted");
@@ -17,44 +23,44 @@ pub async fn lock_all_has_no_deadlock_when_orders_differ<R: Runtime>() {
         }
     };
     let both = zip(rounds(0, ["a", "b", "c", "a"]), rounds(1, ["c", "c", "b", "a"]));
-    finish::<R, _>("all rounds", both).await;
+    finish(rt, "all rounds", both).await;
     assert!(nodes[0].lock_all([""; 0]).await.expect("no keys").is_empty());
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A request that fails releases the locks that it has taken. An invalid key fails before any wait.
-pub async fn lock_all_holds_no_lock_when_it_fails<R: Runtime>() {
-    let (nodes, held) = group_with_holder::<R>().await;
+async fn lock_all_holds_no_lock_when_it_fails(rt: Runtime) {
+    let (nodes, held) = group_with_holder(rt).await;
     for wait in [Duration::ZERO, Duration::from_millis(200)] {
         let request = nodes[1].lock_all(["a", "k"]).ttl(LONG).wait(wait);
-        let result = finish::<R, _>("a refusal", request.acquire()).await;
+        let result = finish(rt, "a refusal", request.acquire()).await;
         let is_refused = matches!(
             result,
             Err(AcquireError::Refused(LockError::Held { .. } | LockError::Timeout))
         );
         assert!(is_refused, "{result:?}");
-        wait_for_counts::<R>(&nodes[2], "a", (0, 0)).await;
+        wait_for_counts(rt, &nodes[2], "a", (0, 0)).await;
     }
     let invalid = nodes[1].lock_all(["k".to_owned(), "z".repeat(256)]);
-    let error = finish::<R, _>("a refusal", invalid.acquire()).await.err();
+    let error = finish(rt, "a refusal", invalid.acquire()).await.err();
     assert_eq!(error, Some(AcquireError::Refused(LockError::Key { len: 256 })));
     drop(held);
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// The first lock is revoked while the request waits for the second lock.
-pub async fn lock_all_begins_again_when_lock_is_lost_during_wait<R: Runtime>() {
-    let nodes = group::<R>().await;
-    let held = acquire::<R>(&nodes[0], "k").await;
+async fn lock_all_begins_again_when_lock_is_lost_during_wait(rt: Runtime) {
+    let nodes = group(rt).await;
+    let held = acquire(rt, &nodes[0], "k").await;
     let revoke = async {
-        wait_for_counts::<R>(&nodes[1], "k", (1, 1)).await;
+        wait_for_counts(rt, &nodes[1], "k", (1, 1)).await;
         let info = nodes[1].lock_info("a").await.expect("an answer");
         let token = info.holders[0].token.expect("a holder has a token");
         let mut events = nodes[1].events();
         assert_eq!(nodes[1].revoke(token).await, Ok(true));
         while !matches!(events.next().await, Some(ClusterEvent::LockLost { .. }) | None) {}
         // The lost lock is released although the call still waits for the other lock.
-        wait_until_async::<R>("the lock is granted again", async || {
+        wait_until_async(rt, "the lock is granted again", async || {
             let info = nodes[1].lock_info("a").await.expect("an answer");
             info.holders.iter().any(|holder| holder.token > Some(token))
         })
@@ -63,9 +69,9 @@ pub async fn lock_all_begins_again_when_lock_is_lost_during_wait<R: Runtime>() {
         token
     };
     let request = nodes[1].lock_all(["a", "k"]).ttl(LONG).acquire();
-    let (guards, revoked) = finish::<R, _>("both locks", zip(request, revoke)).await;
+    let (guards, revoked) = finish(rt, "both locks", zip(request, revoke)).await;
     for guard in guards.expect("granted") {
         assert!(guard.is_held() && guard.token() > revoked, "{guard:?}");
     }
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }

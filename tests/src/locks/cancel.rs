@@ -11,24 +11,35 @@ use quorate::locks::LockFilter;
 use quorate::{AcquireError, LockError, LostReason};
 use std::sync::Arc;
 
+scenarios! {
+    cancelled_acquire_leaves_no_waiter,
+    work_can_be_cancelled_at_any_poll,
+    queries_can_be_cancelled_at_any_poll,
+}
+
+scenarios! {
+    on [tokio, smol, async_std, simulated]:
+    acquire_can_be_cancelled_at_any_poll,
+}
+
 /// A cancelled request does not keep the lock, no matter when it is dropped.
-pub async fn cancelled_acquire_leaves_no_waiter<R: Runtime>() {
-    let nodes = group::<R>().await;
-    let held = acquire::<R>(&nodes[0], "k").await;
+async fn cancelled_acquire_leaves_no_waiter(rt: Runtime) {
+    let nodes = group(rt).await;
+    let held = acquire(rt, &nodes[0], "k").await;
     for (i, node) in nodes.iter().cycle().take(9).enumerate() {
         let limit = Duration::from_millis(3 * i as u64);
-        let granted = within::<R, _>(limit, node.lock("k").acquire()).await;
+        let granted = within(rt, limit, node.lock("k").acquire()).await;
         assert!(granted.is_none(), "the lock is held");
     }
-    wait_for_counts::<R>(&nodes[1], "k", (1, 0)).await;
+    wait_for_counts(rt, &nodes[1], "k", (1, 0)).await;
     assert_eq!(held.release().await, Ok(()));
     // The lock is free now. A request is dropped before the grant, after it, or while the grant is in flight.
     for (i, node) in nodes.iter().cycle().take(30).enumerate() {
         let limit = Duration::from_micros(100 * i as u64);
-        drop(within::<R, _>(limit, node.lock("k").acquire()).await);
+        drop(within(rt, limit, node.lock("k").acquire()).await);
     }
-    wait_for_counts::<R>(&nodes[2], "k", (0, 0)).await;
-    shutdown::<R>(nodes).await;
+    wait_for_counts(rt, &nodes[2], "k", (0, 0)).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Polls a future when it is woken, and drops it after `polls` polls. Returns its output if it has completed by then.
@@ -46,20 +57,24 @@ async fn poll_up_to<F: Future>(polls: usize, future: F) -> Option<F::Output> {
 }
 
 /// A request for a free lock that is dropped after any number of polls leaves no holder and no waiter behind.
-pub async fn acquire_can_be_cancelled_at_any_poll<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn acquire_can_be_cancelled_at_any_poll(rt: Runtime) {
+    let nodes = group(rt).await;
     for node in &nodes {
         for lock in [node.lock("k"), node.lock("k").wait(TIMEOUT)] {
             let mut ended = false;
             for polls in 1..100 {
-                let granted =
-                    finish::<R, _>("some polls", poll_up_to(polls, lock.clone().ttl(LONG).acquire())).await;
+                let granted = finish(
+                    rt,
+                    "some polls",
+                    poll_up_to(polls, lock.clone().ttl(LONG).acquire()),
+                )
+                .await;
                 ended = granted.is_some();
                 // Releases the lock if it was granted.
                 drop(granted);
-                wait_for_counts::<R>(node, "k", (0, 0)).await;
+                wait_for_counts(rt, node, "k", (0, 0)).await;
                 let next = nodes[0].lock("k").ttl(LONG).acquire();
-                drop(finish::<R, _>("the next one", next).await.expect("granted"));
+                drop(finish(rt, "the next one", next).await.expect("granted"));
                 if ended {
                     break;
                 }
@@ -67,11 +82,11 @@ pub async fn acquire_can_be_cancelled_at_any_poll<R: Runtime>() {
             assert!(ended, "the lock is granted after enough polls");
         }
     }
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// If `run` is dropped after any number of polls, its work is dropped before the lock is released.
-pub async fn work_can_be_cancelled_at_any_poll<R: Runtime>() {
+async fn work_can_be_cancelled_at_any_poll(rt: Runtime) {
     /// Clears the flag when the work is dropped.
     struct ClearOnDrop(Arc<AtomicBool>);
     impl Drop for ClearOnDrop {
@@ -79,7 +94,7 @@ pub async fn work_can_be_cancelled_at_any_poll<R: Runtime>() {
             self.0.store(false, Ordering::SeqCst);
         }
     }
-    let nodes = group::<R>().await;
+    let nodes = group(rt).await;
     let mut ended = false;
     for polls in 1..100 {
         let running = Arc::new(AtomicBool::new(false));
@@ -87,14 +102,14 @@ pub async fn work_can_be_cancelled_at_any_poll<R: Runtime>() {
         let work = nodes[1].lock("k").ttl(LONG).run(|lease| async move {
             flag.store(true, Ordering::SeqCst);
             let _on_drop = ClearOnDrop(flag);
-            R::sleep(Duration::from_millis(1)).await;
-            R::sleep(Duration::from_millis(1)).await;
+            rt.sleep(Duration::from_millis(1)).await;
+            rt.sleep(Duration::from_millis(1)).await;
             lease.token()
         });
-        let output = finish::<R, _>("some polls", poll_up_to(polls, work)).await;
+        let output = finish(rt, "some polls", poll_up_to(polls, work)).await;
         assert!(!running.load(Ordering::SeqCst), "dropped after {polls} polls");
         let next = nodes[0].lock("k").ttl(LONG).acquire();
-        let next = finish::<R, _>("the next one", next).await.expect("granted");
+        let next = finish(rt, "the next one", next).await.expect("granted");
         if let Some(token) = output {
             ended = true;
             assert!(token.expect("done") < next.token());
@@ -103,54 +118,56 @@ pub async fn work_can_be_cancelled_at_any_poll<R: Runtime>() {
         drop(next);
     }
     assert!(ended, "the work completes after enough polls");
-    wait_for_counts::<R>(&nodes[2], "k", (0, 0)).await;
-    shutdown::<R>(nodes).await;
+    wait_for_counts(rt, &nodes[2], "k", (0, 0)).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Queries about a held lock can be cancelled after any number of polls, and the lock remains held. After a cancelled
 /// revocation, it may be held or revoked.
-pub async fn queries_can_be_cancelled_at_any_poll<R: Runtime>() {
-    let (nodes, guard) = group_with_holder::<R>().await;
+async fn queries_can_be_cancelled_at_any_poll(rt: Runtime) {
+    let (nodes, guard) = group_with_holder(rt).await;
     for polls in 1..8 {
         let longer = poll_up_to(polls, guard.set_ttl(LONG));
         assert!(matches!(
-            finish::<R, _>("a longer lease", longer).await,
+            finish(rt, "a longer lease", longer).await,
             None | Some(Ok(()))
         ));
-        let refused = finish::<R, _>("a `try_lock` call", poll_up_to(polls, nodes[1].try_lock("k"))).await;
+        let refused = finish(rt, "a `try_lock` call", poll_up_to(polls, nodes[1].try_lock("k"))).await;
         assert!(matches!(
             refused,
             None | Some(Err(AcquireError::Refused(LockError::Held { .. })))
         ));
-        let info = finish::<R, _>(
+        let info = finish(
+            rt,
             "the state of the lock",
             poll_up_to(polls, nodes[2].lock_info("k")),
         )
         .await;
         assert!(info.is_none_or(|info| info.is_ok_and(|info| !info.is_free())));
-        let rows = finish::<R, _>(
+        let rows = finish(
+            rt,
             "a list",
             poll_up_to(polls, nodes[2].locks(LockFilter::new()).all()),
         )
         .await;
         assert!(rows.is_none_or(|rows| rows.is_ok_and(|rows| rows.len() == 1)));
-        let watch = finish::<R, _>("a watch", poll_up_to(polls, nodes[0].watch("k"))).await;
+        let watch = finish(rt, "a watch", poll_up_to(polls, nodes[0].watch("k"))).await;
         assert!(watch.is_none_or(|watch| watch.is_ok()));
         assert_eq!(guard.check(), Ok(guard.token()), "after {polls} polls");
     }
     let token = guard.token();
     for polls in 1..100 {
-        let revoked = finish::<R, _>("some polls", poll_up_to(polls, nodes[2].revoke(token))).await;
+        let revoked = finish(rt, "some polls", poll_up_to(polls, nodes[2].revoke(token))).await;
         if let Some(revoked) = revoked {
             assert_eq!(
-                finish::<R, _>("the loss of the lock", guard.lost()).await,
+                finish(rt, "the loss of the lock", guard.lost()).await,
                 LostReason::Revoked
             );
             // An earlier, cancelled attempt may have revoked the lock. Then this one finds no lock with the token.
             let revoked = revoked.expect("an answer");
             assert!(revoked || polls > 1);
             drop(guard);
-            shutdown::<R>(nodes).await;
+            shutdown(rt, nodes).await;
             return;
         }
     }

@@ -7,21 +7,29 @@ use core::time::Duration;
 use quorate::{LostReason, WithLockError};
 use smol::future::zip;
 
+scenarios! {
+    all_nodes_see_elected_leader,
+    candidate_leads_again_after_loss,
+    candidates_lead_by_priority,
+    disconnected_leader_stops_before_next_election,
+    requests_reach_leader_when_it_changes,
+}
+
 /// All nodes see the elected leader, and its successor after it has stepped down.
-pub async fn all_nodes_see_elected_leader<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn all_nodes_see_elected_leader(rt: Runtime) {
+    let nodes = group(rt).await;
     let election = |i: usize| nodes[i].elect("boss").value(format!("node-{i}"));
-    let mut leaders = finish::<R, _>("an observer", election(2).observe())
+    let mut leaders = finish(rt, "an observer", election(2).observe())
         .await
         .expect("observes");
     assert_eq!(
-        finish::<R, _>("the first observation", leaders.next()).await,
+        finish(rt, "the first observation", leaders.next()).await,
         Some(None)
     );
-    let first = finish::<R, _>("an election", election(0).campaign())
+    let first = finish(rt, "an election", election(0).campaign())
         .await
         .expect("elected");
-    let seen = finish::<R, _>("a leader", leaders.next())
+    let seen = finish(rt, "a leader", leaders.next())
         .await
         .flatten()
         .expect("a leader");
@@ -29,10 +37,10 @@ pub async fn all_nodes_see_elected_leader<R: Runtime>() {
         (&*seen.value, seen.node, seen.token),
         ("node-0", nodes[0].id(), first.token())
     );
-    let current = finish::<R, _>("an answer", election(1).leader()).await;
+    let current = finish(rt, "an answer", election(1).leader()).await;
     assert_eq!(current, Ok(Some(seen)));
     first.step_down().await.expect("the node was the leader");
-    let second = finish::<R, _>("an election", election(1).campaign())
+    let second = finish(rt, "an election", election(1).campaign())
         .await
         .expect("elected");
     let next_leader = async {
@@ -43,15 +51,15 @@ pub async fn all_nodes_see_elected_leader<R: Runtime>() {
             }
         }
     };
-    let seen = finish::<R, _>("the next leader", next_leader).await;
+    let seen = finish(rt, "the next leader", next_leader).await;
     assert_eq!((&*seen.value, seen.token), ("node-1", second.token()));
     drop((second, leaders));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A candidate that loses the leadership campaigns again, until its work returns.
-pub async fn candidate_leads_again_after_loss<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn candidate_leads_again_after_loss(rt: Runtime) {
+    let nodes = group(rt).await;
     let (sender, tokens) = async_channel::unbounded();
     let lead = nodes[0].elect("boss").lead(|lease| {
         let sender = sender.clone();
@@ -65,43 +73,43 @@ pub async fn candidate_leads_again_after_loss<R: Runtime>() {
     });
     let revoke = async {
         while tokens.is_empty() {
-            R::sleep(Duration::from_millis(10)).await;
+            rt.sleep(Duration::from_millis(10)).await;
         }
         let leader = nodes[1].elect("boss").leader().await;
         let leader = leader.expect("an answer").expect("a leader");
         nodes[1].revoke(leader.token).await
     };
-    let (last, revoked) = finish::<R, _>("two terms", zip(lead, revoke)).await;
+    let (last, revoked) = finish(rt, "two terms", zip(lead, revoke)).await;
     let terms = [tokens.try_recv(), tokens.try_recv()].map(|token| token.expect("a term"));
     assert!(revoked.is_ok() && terms[0] < terms[1]);
     assert_eq!(last, Ok(terms[1]));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Candidates lead in the order of their priority. A cancelled campaign leaves the queue.
-pub async fn candidates_lead_by_priority<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn candidates_lead_by_priority(rt: Runtime) {
+    let nodes = group(rt).await;
     let election = |i: usize| nodes[i].elect("boss").value(format!("node-{i}")).ttl(LONG);
-    let first = finish::<R, _>("an election", election(0).campaign())
+    let first = finish(rt, "an election", election(0).campaign())
         .await
         .expect("elected");
     assert_eq!((first.value(), first.check()), ("node-0", Ok(first.token())));
     let (ended, ends) = std::sync::mpsc::channel();
     for (i, priority) in [(1, 0), (2, 7)] {
         let (candidate, ended) = (election(i).priority(priority), ended.clone());
-        R::spawn(async move {
+        rt.spawn(async move {
             let work = candidate.run(|lease| async move { (i, lease.token()) }).await;
             let _ = ended.send(work);
         });
-        wait_for_counts::<R>(&nodes[0], "boss", (1, i)).await;
+        wait_for_counts(rt, &nodes[0], "boss", (1, i)).await;
     }
     {
         let mut cancelled = pin!(election(1).priority(9).campaign());
         assert!(poll_once(cancelled.as_mut()).await.is_pending());
-        wait_for_counts::<R>(&nodes[0], "boss", (1, 3)).await;
+        wait_for_counts(rt, &nodes[0], "boss", (1, 3)).await;
     }
-    wait_for_counts::<R>(&nodes[0], "boss", (1, 2)).await;
-    let leader = finish::<R, _>("an answer", election(2).leader()).await;
+    wait_for_counts(rt, &nodes[0], "boss", (1, 2)).await;
+    let leader = finish(rt, "an answer", election(2).leader()).await;
     assert_eq!(
         leader.map(|leader| leader.map(|leader| leader.value)),
         Ok(Some("node-0".into()))
@@ -109,7 +117,7 @@ pub async fn candidates_lead_by_priority<R: Runtime>() {
     let token = first.token();
     drop(first);
     let mut done: Vec<(usize, u64)> = Vec::new();
-    wait_until::<R>("both have led", || {
+    wait_until(rt, "both have led", || {
         done.extend(ends.try_iter().map(|end| end.expect("the node was the leader")));
         done.len() == 2
     })
@@ -118,15 +126,15 @@ pub async fn candidates_lead_by_priority<R: Runtime>() {
     done.sort_by_key(|&(_, token)| token);
     assert_eq!(done.iter().map(|done| done.0).collect::<Vec<_>>(), [2, 1]);
     assert!(token < done[0].1 && done[0].1 < done[1].1, "{token}, {done:?}");
-    wait_for_counts::<R>(&nodes[0], "boss", (0, 0)).await;
+    wait_for_counts(rt, &nodes[0], "boss", (0, 0)).await;
     assert_eq!(election(0).leader().await, Ok(None));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A leader that is cut off stops its work before another one is elected. The other nodes see the new leader.
-pub async fn disconnected_leader_stops_before_next_election<R: Runtime>() {
-    let (nodes, third) = group_with_faulty_node::<R>().await;
-    let mut leaders = finish::<R, _>("an observer", nodes[0].elect("boss").observe())
+async fn disconnected_leader_stops_before_next_election(rt: Runtime) {
+    let (nodes, third) = group_with_faulty_node(rt).await;
+    let mut leaders = finish(rt, "an observer", nodes[0].elect("boss").observe())
         .await
         .expect("observes");
     let holder = &third;
@@ -139,10 +147,10 @@ pub async fn disconnected_leader_stops_before_next_election<R: Runtime>() {
             core::future::pending::<()>().await;
             lease.token()
         });
-    let lost = finish::<R, _>("the end of its work", work).await;
+    let lost = finish(rt, "the end of its work", work).await;
     assert_eq!(lost, Err(WithLockError::Lost(LostReason::Expired)));
     let second = nodes[1].elect("boss").value("second").ttl(LONG).campaign();
-    let second = finish::<R, _>("an election", second).await.expect("elected");
+    let second = finish(rt, "an election", second).await.expect("elected");
     let seen = async {
         loop {
             if let Some(leader) = leaders.next().await.expect("the node runs")
@@ -152,16 +160,16 @@ pub async fn disconnected_leader_stops_before_next_election<R: Runtime>() {
             }
         }
     };
-    assert_eq!(finish::<R, _>("the new leader", seen).await, second.token());
+    assert_eq!(finish(rt, "the new leader", seen).await, second.token());
     second.step_down().await.expect("the node was the leader");
-    third.crash::<R>().await;
+    third.crash(rt).await;
     drop(leaders);
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Each node sends requests to the leader while the leadership moves twice. Each request runs once, under a valid lease.
-pub async fn requests_reach_leader_when_it_changes<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn requests_reach_leader_when_it_changes(rt: Runtime) {
+    let nodes = group(rt).await;
     let topic = |i: usize| nodes[i].topic::<u32, u64>("token");
     let elections = [0, 1, 2].map(|i| nodes[i].elect("boss").ttl(LONG));
     let nobody = topic(0).timeout(Duration::from_millis(100));
@@ -171,16 +179,19 @@ pub async fn requests_reach_leader_when_it_changes<R: Runtime>() {
     let (sender, handled) = async_channel::unbounded();
     let _serving = [0, 1, 2].map(|i| {
         let sender = sender.clone();
-        crate::spawn_until_dropped::<R>(topic(i).serve(move |n, caller| {
-            sender.try_send(n).expect("open");
-            async move { Ok(caller.lease.ok_or("no lease")?.check()?) }
-        }))
+        crate::spawn_until_dropped(
+            rt,
+            topic(i).serve(move |n, caller| {
+                sender.try_send(n).expect("open");
+                async move { Ok(caller.lease.ok_or("no lease")?.check()?) }
+            }),
+        )
     });
     for (n, leader) in (0..).zip(&elections) {
         for (i, election) in elections.iter().enumerate() {
             // The request begins while the last leader has stepped down, and its successor is not elected.
             let campaign = async {
-                R::sleep(Duration::from_millis(20)).await;
+                rt.sleep(Duration::from_millis(20)).await;
                 leader.clone().campaign().await.expect("elected")
             };
             let (token, leadership) = zip(election.request(&topic(i), &n), campaign).await;
@@ -188,5 +199,5 @@ pub async fn requests_reach_leader_when_it_changes<R: Runtime>() {
             assert_eq!((handled.try_recv(), handled.len()), (Ok(n), 0));
         }
     }
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }

@@ -10,6 +10,18 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+scenarios! {
+    run_is_tried_again_after_backoff_when_it_fails,
+    late_run_does_not_begin_when_max_delay_has_passed,
+    job_returns_error_when_settings_are_invalid,
+    all_nodes_list_last_runs,
+}
+
+scenarios! {
+    on [tokio, smol, async_std, simulated]:
+    scheduled_runs_are_done_once_when_all_replicas_take_part,
+}
+
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Returns a period whose latest run was planned for `ago`, and whose next run is decades away.
@@ -23,10 +35,10 @@ async fn while_running<T>(job: impl Future<Output: core::fmt::Debug>, check: imp
     or(check, async { panic!("the job has ended: {:?}", job.await) }).await
 }
 
-async fn next_outcome<R: Runtime>(events: &mut Events) -> ClusterEvent {
+async fn next_outcome(rt: Runtime, events: &mut Events) -> ClusterEvent {
     use ClusterEvent::{RunFailed, RunFinished, RunsMissed};
     loop {
-        let event = finish::<R, _>("an event", events.next())
+        let event = finish(rt, "an event", events.next())
             .await
             .expect("the node runs");
         if matches!(event, RunFinished { .. } | RunFailed { .. } | RunsMissed { .. }) {
@@ -41,14 +53,14 @@ async fn counts(node: &Cluster) -> [u64; 3] {
     [stats.runs_finished, stats.runs_failed, stats.runs_missed]
 }
 
-async fn record<R: Runtime>(node: &Cluster, key: &str, due: SystemTime) {
+async fn record(rt: Runtime, node: &Cluster, key: &str, due: SystemTime) {
     let once = node.once(key, due, |_| async { Ok::<_, ()>(()) });
-    assert_eq!(finish::<R, _>("a run", once).await, Ok(Some(())));
+    assert_eq!(finish(rt, "a run", once).await, Ok(Some(())));
 }
 
 /// Three replicas run one job, with a period and with a cron expression. No run is repeated.
-pub async fn scheduled_runs_are_done_once_when_all_replicas_take_part<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn scheduled_runs_are_done_once_when_all_replicas_take_part(rt: Runtime) {
+    let nodes = group(rt).await;
     let cron = Schedule::cron("* * * * * *", "Europe/Berlin").expect("valid");
     for (key, schedule, period_ms) in [
         ("period", Duration::from_millis(200).into(), 200),
@@ -63,18 +75,18 @@ pub async fn scheduled_runs_are_done_once_when_all_replicas_take_part<R: Runtime
                 Ok::<_, Box<dyn Error>>(())
             })
         });
-        let four_runs = wait_until::<R>("four runs", || done.borrow().len() >= 4);
+        let four_runs = wait_until(rt, "four runs", || done.borrow().len() >= 4);
         while_running(zip(zip(a, b), c), four_runs).await;
         let done = done.borrow();
         assert!(done.is_sorted_by(|a, b| a < b), "{done:?}");
         assert!(done.iter().all(|due| due % (period_ms * 1000) == 0), "{done:?}");
     }
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A run fails three times. The waits between the attempts double, and each outcome is reported.
-pub async fn run_is_tried_again_after_backoff_when_it_fails<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn run_is_tried_again_after_backoff_when_it_fails(rt: Runtime) {
+    let nodes = group(rt).await;
     let (node, first) = (&nodes[0], Duration::from_millis(100));
     let mut events = node.events();
     let attempts = RefCell::new(Vec::new());
@@ -90,13 +102,13 @@ pub async fn run_is_tried_again_after_backoff_when_it_fails<R: Runtime>() {
     });
     while_running(job, async {
         for expected in 1..=3 {
-            let event = next_outcome::<R>(&mut events).await;
+            let event = next_outcome(rt, &mut events).await;
             let ClusterEvent::RunFailed { attempt, error, .. } = event else {
                 panic!("{event:?}");
             };
             assert_eq!((attempt, error.as_str()), (expected, "the work failed: no disk"));
         }
-        let event = next_outcome::<R>(&mut events).await;
+        let event = next_outcome(rt, &mut events).await;
         assert!(
             matches!(&event, ClusterEvent::RunFinished { key, .. } if &**key == "job"),
             "{event:?}"
@@ -107,12 +119,12 @@ pub async fn run_is_tried_again_after_backoff_when_it_fails<R: Runtime>() {
         assert!(pair[1] - pair[0] >= first * factor, "{pair:?}");
     }
     assert_eq!(counts(node).await, [1, 3, 0]);
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Last night's run does not begin, unless `max_delay` allows it. It counts as missed only if the job has run before.
-pub async fn late_run_does_not_begin_when_max_delay_has_passed<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn late_run_does_not_begin_when_max_delay_has_passed(rt: Runtime) {
+    let nodes = group(rt).await;
     let node = &nodes[0];
     let mut events = node.events();
     let job = node.every("job", one_run(node, 120 * MINUTE));
@@ -121,14 +133,14 @@ pub async fn late_run_does_not_begin_when_max_delay_has_passed<R: Runtime>() {
         runs.set(runs.get() + 1);
         async { Ok::<_, &str>(()) }
     };
-    let first_turn = wait_until_async::<R>("the job releases its lock", async || {
+    let first_turn = wait_until_async(rt, "the job releases its lock", async || {
         node.stats().await.expect("the node runs").locks_released > 0
     });
     while_running(job.clone().run(work), first_turn).await;
     assert_eq!(counts(node).await, [0, 0, 0]);
 
-    record::<R>(node, "job", UNIX_EPOCH + MINUTE).await;
-    let event = while_running(job.clone().run(work), next_outcome::<R>(&mut events)).await;
+    record(rt, node, "job", UNIX_EPOCH + MINUTE).await;
+    let event = while_running(job.clone().run(work), next_outcome(rt, &mut events)).await;
     assert!(
         matches!(event, ClusterEvent::RunsMissed { count: 1, .. }),
         "{event:?}"
@@ -136,22 +148,22 @@ pub async fn late_run_does_not_begin_when_max_delay_has_passed<R: Runtime>() {
     assert_eq!(runs.get(), 0);
 
     let job = job.max_delay(Duration::MAX);
-    while_running(job.run(work), next_outcome::<R>(&mut events)).await;
+    while_running(job.run(work), next_outcome(rt, &mut events)).await;
     assert_eq!((runs.get(), counts(node).await), (1, [1, 0, 1]));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Settings that can never work end the loop at once.
-pub async fn job_returns_error_when_settings_are_invalid<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn job_returns_error_when_settings_are_invalid(rt: Runtime) {
+    let nodes = group(rt).await;
     let error_of = async |job: Job| {
         // A task of its own needs a future that is `Send`, although the error of this work is not.
         let (sender, result) = async_channel::bounded(1);
-        R::spawn(async move {
+        rt.spawn(async move {
             let ended = job.run(|_, _| async { Ok::<_, Box<dyn Error>>(()) }).await;
             sender.try_send(ended).expect("room");
         });
-        finish::<R, _>("an error", result.recv())
+        finish(rt, "an error", result.recv())
             .await
             .expect("a result")
             .expect_err("an error")
@@ -173,37 +185,37 @@ pub async fn job_returns_error_when_settings_are_invalid<R: Runtime>() {
         let error = error_of(job).await.to_string();
         assert!(error.contains(text), "{error}");
     }
-    let without_locks = start::<R>(config().cluster_name("without locks")).await;
+    let without_locks = start(rt, config().cluster_name("without locks")).await;
     let error = error_of(without_locks.every("job", MINUTE)).await;
     assert_eq!(error, ScheduleError::Refused(LockError::NotConfigured));
     assert_eq!(without_locks.last_runs().await, Err(LockError::NotConfigured));
-    shutdown::<R>(vec![without_locks]).await;
-    shutdown::<R>(nodes).await;
+    shutdown(rt, vec![without_locks]).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Each node lists the last run of each job, also if the list has several pages.
-pub async fn all_nodes_list_last_runs<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn all_nodes_list_last_runs(rt: Runtime) {
+    let nodes = group(rt).await;
     let mut expected = BTreeMap::new();
     assert_eq!(
-        finish::<R, _>("a list", nodes[1].last_runs()).await,
+        finish(rt, "a list", nodes[1].last_runs()).await,
         Ok(expected.clone())
     );
     for number in 0..20 {
         let (key, due) = (format!("{:0255}", number % 10), UNIX_EPOCH + number * MINUTE);
-        record::<R>(&nodes[0], &key, due).await;
+        record(rt, &nodes[0], &key, due).await;
         expected.insert(key, due);
     }
     let (key, due) = expected.pop_first().expect("a job");
     assert_eq!(
-        finish::<R, _>("a removal", nodes[0].remove_run(key)).await,
+        finish(rt, "a removal", nodes[0].remove_run(key)).await,
         Ok(Some(due))
     );
     for node in &nodes {
         assert_eq!(
-            finish::<R, _>("a list", node.last_runs()).await.as_ref(),
+            finish(rt, "a list", node.last_runs()).await.as_ref(),
             Ok(&expected)
         );
     }
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }

@@ -20,16 +20,37 @@ use quorate::{
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
+scenarios! {
+    leaving_node_releases_lock_at_once,
+    panic_releases_lock,
+    leases_are_renewed,
+    lease_can_be_shortened_and_extended,
+    lock_is_at_risk_before_it_is_lost,
+    revoke_waits_for_lease_of_crashed_holder,
+    lock_of_crashed_holder_expires,
+    guard_keeps_node_running,
+    many_locks_are_released_at_once,
+    guards_and_requests_end_when_all_nodes_leave,
+    downgrade_admits_readers_and_no_writer,
+}
+
+scenarios! {
+    on [tokio, smol, async_std, simulated]:
+    disconnected_holder_loses_lock_before_next_grant,
+    work_is_dropped_when_lock_is_lost,
+    panic_in_work_releases_lock,
+}
+
 /// A holder that is cut off loses its lock by its own clock, before the next holder gets it.
-pub async fn disconnected_holder_loses_lock_before_next_grant<R: Runtime>() {
-    let (nodes, third) = group_with_faulty_node::<R>().await;
+async fn disconnected_holder_loses_lock_before_next_grant(rt: Runtime) {
+    let (nodes, third) = group_with_faulty_node(rt).await;
     let mut events = third.cluster.events();
-    let guard = acquire::<R>(&third.cluster, "k").await;
+    let guard = acquire(rt, &third.cluster, "k").await;
     third.cut_off();
-    let next = acquire::<R>(&nodes[0], "k").await;
+    let next = acquire(rt, &nodes[0], "k").await;
     assert_eq!(guard.check(), Err(NotHeld::Lost(LostReason::Expired)));
     assert!(next.token() > guard.token());
-    let lost = finish::<R, _>("the loss of the lock", guard.lost()).await;
+    let lost = finish(rt, "the loss of the lock", guard.lost()).await;
     assert_eq!(lost, LostReason::Expired);
     let lost_event = async {
         while let Some(event) = events.next().await {
@@ -39,26 +60,27 @@ pub async fn disconnected_holder_loses_lock_before_next_grant<R: Runtime>() {
         }
         panic!("the node has stopped");
     };
-    assert_eq!(finish::<R, _>("the event", lost_event).await, guard.token());
+    assert_eq!(finish(rt, "the event", lost_event).await, guard.token());
     assert_eq!(
         guard.release().await,
         Err(ReleaseError::Lost(LostReason::Expired))
     );
     drop((next, events));
-    third.crash::<R>().await;
-    shutdown::<R>(nodes).await;
+    third.crash(rt).await;
+    shutdown(rt, nodes).await;
 }
 
 /// If the lock is lost, `with_lock` drops the work and returns an error.
-pub async fn work_is_dropped_when_lock_is_lost<R: Runtime>() {
+async fn work_is_dropped_when_lock_is_lost(rt: Runtime) {
     struct SetOnDrop(Arc<AtomicBool>);
     impl Drop for SetOnDrop {
         fn drop(&mut self) {
             self.0.store(true, Ordering::SeqCst);
         }
     }
-    let (nodes, third) = group_with_faulty_node::<R>().await;
-    let done = finish::<R, _>(
+    let (nodes, third) = group_with_faulty_node(rt).await;
+    let done = finish(
+        rt,
         "work",
         third
             .cluster
@@ -76,65 +98,68 @@ pub async fn work_is_dropped_when_lock_is_lost<R: Runtime>() {
         holder.cut_off();
         core::future::pending::<()>().await;
     });
-    let stopped = finish::<R, _>("the end of the work", work).await;
+    let stopped = finish(rt, "the end of the work", work).await;
     assert_eq!(stopped, Err(WithLockError::Lost(LostReason::Expired)));
     assert!(
         dropped.load(Ordering::SeqCst),
         "the work is dropped before the loss is reported"
     );
-    drop(acquire::<R>(&nodes[0], "k").await);
-    third.crash::<R>().await;
-    shutdown::<R>(nodes).await;
+    drop(acquire(rt, &nodes[0], "k").await);
+    third.crash(rt).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A leaving node waits until its guard is dropped. Then the next holder gets the lock, long before the
 /// lease would end.
-pub async fn leaving_node_releases_lock_at_once<R: Runtime>() {
+async fn leaving_node_releases_lock_at_once(rt: Runtime) {
     // A leaving node waits for the confirmation of a release for at most `leave_wait`.
-    let nodes = group_of::<R>(|| group_config().tune(|tuning| tuning.leave_wait(TIMEOUT / 3))).await;
-    let guard = finish::<R, _>("a lock", nodes[0].lock("k").ttl(LONG).acquire()).await;
+    let nodes = group_of(rt, || {
+        group_config().tune(|tuning| tuning.leave_wait(TIMEOUT / 3))
+    })
+    .await;
+    let guard = finish(rt, "a lock", nodes[0].lock("k").ttl(LONG).acquire()).await;
     let guard = guard.expect("granted");
     let waiter = nodes[0].lock("k").acquire();
     let pending = async {
-        let ended = finish::<R, _>("an outcome", waiter).await;
+        let ended = finish(rt, "an outcome", waiter).await;
         assert!(matches!(ended, Err(AcquireError::Closed(_))), "{ended:?}");
     };
     let mut pending = pin!(pending);
     assert!(poll_once(pending.as_mut()).await.is_pending());
     let leaving = nodes[0].clone();
-    R::spawn(async move { leaving.shutdown().await });
+    rt.spawn(async move { leaving.shutdown().await });
     assert_eq!(
-        finish::<R, _>("the loss of the lock", guard.lost()).await,
+        finish(rt, "the loss of the lock", guard.lost()).await,
         LostReason::Leaving
     );
     assert_eq!(guard.check(), Err(NotHeld::Lost(LostReason::Leaving)));
-    let early = within::<R, _>(Duration::from_millis(500), nodes[1].lock("k").acquire()).await;
+    let early = within(rt, Duration::from_millis(500), nodes[1].lock("k").acquire()).await;
     assert!(early.is_none(), "its holder has not stopped");
     let token = guard.token();
     assert_eq!(guard.release().await, Ok(()), "the guard still held the lock");
-    assert!(finish::<R, _>("a shutdown", nodes[0].closed()).await.is_ok());
+    assert!(finish(rt, "a shutdown", nodes[0].closed()).await.is_ok());
     pending.await;
-    let next = acquire::<R>(&nodes[1], "k").await;
+    let next = acquire(rt, &nodes[1], "k").await;
     assert!(next.token() > token);
     drop(next);
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A panic drops the guard, which releases the lock.
-pub async fn panic_releases_lock<R: Runtime>() {
-    let (nodes, guard) = group_with_holder::<R>().await;
+async fn panic_releases_lock(rt: Runtime) {
+    let (nodes, guard) = group_with_holder(rt).await;
     let panicked = catch_unwind(AssertUnwindSafe(move || {
         let _guard = guard;
         resume_unwind(Box::new("on purpose"));
     }));
     assert!(panicked.is_err());
-    drop(acquire::<R>(&nodes[1], "k").await);
-    shutdown::<R>(nodes).await;
+    drop(acquire(rt, &nodes[1], "k").await);
+    shutdown(rt, nodes).await;
 }
 
 /// A panic in the work of `run` releases the lock.
-pub async fn panic_in_work_releases_lock<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn panic_in_work_releases_lock(rt: Runtime) {
+    let nodes = group(rt).await;
     {
         let work = nodes[0]
             .lock("k")
@@ -145,37 +170,37 @@ pub async fn panic_in_work_releases_lock<R: Runtime>() {
             let polled = catch_unwind(AssertUnwindSafe(|| work.as_mut().poll(cx)));
             polled.map_or(Poll::Ready(true), |poll| poll.map(|_: Result<(), _>| false))
         });
-        assert!(finish::<R, _>("a panic", panicked).await);
+        assert!(finish(rt, "a panic", panicked).await);
     }
-    drop(acquire::<R>(&nodes[1], "k").await);
-    shutdown::<R>(nodes).await;
+    drop(acquire(rt, &nodes[1], "k").await);
+    shutdown(rt, nodes).await;
 }
 
 /// A lease is renewed while its guard exists, and each renewal is counted.
-pub async fn leases_are_renewed<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn leases_are_renewed(rt: Runtime) {
+    let nodes = group(rt).await;
     let lock = nodes[1].lock("k").ttl(Duration::from_secs(9));
-    let guard = finish::<R, _>("a lock", lock.acquire()).await.expect("granted");
-    let end = || R::now() + guard.remaining();
+    let guard = finish(rt, "a lock", lock.acquire()).await.expect("granted");
+    let end = || rt.now() + guard.remaining();
     let first = end();
     assert!(guard.remaining() <= Duration::from_secs(9));
-    wait_until::<R>("a renewal", || end() > first + Duration::from_secs(2)).await;
+    wait_until(rt, "a renewal", || end() > first + Duration::from_secs(2)).await;
     assert_eq!(guard.check(), Ok(guard.token()));
     let stats = nodes[1].stats().await.expect("the node runs");
     assert!(stats.locks_renewed >= 1 && stats.locks_lost == 0, "{stats:?}");
     assert_eq!(guard.release().await, Ok(()));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A shorter lease applies at once, a longer one after the next renewal.
-pub async fn lease_can_be_shortened_and_extended<R: Runtime>() {
-    let (nodes, guard) = group_with_holder::<R>().await;
+async fn lease_can_be_shortened_and_extended(rt: Runtime) {
+    let (nodes, guard) = group_with_holder(rt).await;
     let (short, max_ms) = (Duration::from_secs(60), 300_000);
     assert!(guard.remaining() > short);
     assert_eq!(guard.set_ttl(short).await, Ok(()));
     assert!(guard.remaining() <= short);
     assert_eq!(guard.set_ttl(LONG).await, Ok(()));
-    wait_until::<R>("the longer lease", || guard.remaining() > short).await;
+    wait_until(rt, "the longer lease", || guard.remaining() > short).await;
     for invalid in [Duration::from_millis(999), 2 * LONG] {
         let ttl_ms = invalid.as_millis();
         assert_eq!(
@@ -185,37 +210,37 @@ pub async fn lease_can_be_shortened_and_extended<R: Runtime>() {
     }
     assert!(guard.is_held() && guard.remaining() > short);
 
-    let revoked = finish::<R, _>("an answer", nodes[2].revoke(guard.token())).await;
+    let revoked = finish(rt, "an answer", nodes[2].revoke(guard.token())).await;
     assert_eq!(revoked, Ok(true));
     assert_eq!(
-        finish::<R, _>("the loss of the lock", guard.lost()).await,
+        finish(rt, "the loss of the lock", guard.lost()).await,
         LostReason::Revoked
     );
     assert!(!guard.is_held() && guard.remaining() > Duration::ZERO);
     assert_eq!(guard.set_ttl(short).await, Err(LockError::UnknownId));
-    let revoked = finish::<R, _>("an answer", nodes[2].revoke_unsafely(guard.token())).await;
+    let revoked = finish(rt, "an answer", nodes[2].revoke_unsafely(guard.token())).await;
     assert_eq!(revoked, Ok(true));
-    wait_until::<R>("the end of the lease", || guard.remaining().is_zero()).await;
-    finish::<R, _>("a shutdown", nodes[0].shutdown()).await;
+    wait_until(rt, "the end of the lease", || guard.remaining().is_zero()).await;
+    finish(rt, "a shutdown", nodes[0].shutdown()).await;
     assert_eq!(guard.set_ttl(short).await, Err(LockError::Leaving));
     assert_eq!(
         guard.release().await,
         Err(ReleaseError::Lost(LostReason::Revoked))
     );
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A lock without successful renewals is first at risk, then lost. Events report both.
-pub async fn lock_is_at_risk_before_it_is_lost<R: Runtime>() {
-    let (nodes, third) = group_with_faulty_node::<R>().await;
+async fn lock_is_at_risk_before_it_is_lost(rt: Runtime) {
+    let (nodes, third) = group_with_faulty_node(rt).await;
     let mut events = third.cluster.events();
     let ttl = Duration::from_secs(3);
     let lock = third.cluster.lock("k").ttl(ttl);
-    let guard = finish::<R, _>("a lock", lock.acquire()).await.expect("granted");
+    let guard = finish(rt, "a lock", lock.acquire()).await.expect("granted");
     third.cut_off();
-    let left = finish::<R, _>("the warning that the lock is at risk", guard.at_risk()).await;
+    let left = finish(rt, "the warning that the lock is at risk", guard.at_risk()).await;
     assert!(left <= ttl / 3, "{left:?}");
-    let ended = finish::<R, _>("the end of the lease", guard.lease().ended()).await;
+    let ended = finish(rt, "the end of the lease", guard.lease().ended()).await;
     assert_eq!(ended, NotHeld::Lost(LostReason::Expired));
     let was_at_risk = async {
         let mut at_risk = false;
@@ -227,75 +252,75 @@ pub async fn lock_is_at_risk_before_it_is_lost<R: Runtime>() {
             }
         }
     };
-    let at_risk = finish::<R, _>("the event that the lock is at risk", was_at_risk).await;
+    let at_risk = finish(rt, "the event that the lock is at risk", was_at_risk).await;
     // After a long pause of the process, the lease may have ended at once, without a time at risk.
     assert!(at_risk || left.is_zero());
     drop((guard, events));
-    third.crash::<R>().await;
-    shutdown::<R>(nodes).await;
+    third.crash(rt).await;
+    shutdown(rt, nodes).await;
 }
 
 /// After `revoke`, the lock of a dead holder is not free until its lease ends. After `revoke_unsafely`,
 /// it is free at once.
-pub async fn revoke_waits_for_lease_of_crashed_holder<R: Runtime>() {
-    let (mut nodes, third) = group_with_faulty_node::<R>().await;
+async fn revoke_waits_for_lease_of_crashed_holder(rt: Runtime) {
+    let (mut nodes, third) = group_with_faulty_node(rt).await;
     let long = third.cluster.lock("k").ttl(LONG).acquire();
-    let guard = finish::<R, _>("a lock", long).await.expect("granted");
+    let guard = finish(rt, "a lock", long).await.expect("granted");
     let token = guard.token();
     third.cut_off();
-    let revoked = finish::<R, _>("an answer", nodes[0].revoke(token)).await;
+    let revoked = finish(rt, "an answer", nodes[0].revoke(token)).await;
     assert_eq!(revoked, Ok(true));
-    let granted = within::<R, _>(Duration::from_secs(1), nodes[1].lock("k").acquire()).await;
+    let granted = within(rt, Duration::from_secs(1), nodes[1].lock("k").acquire()).await;
     assert!(granted.is_none(), "{granted:?}");
-    let revoked = finish::<R, _>("an answer", nodes[0].revoke_unsafely(token)).await;
+    let revoked = finish(rt, "an answer", nodes[0].revoke_unsafely(token)).await;
     assert_eq!(revoked, Ok(true));
-    assert!(acquire::<R>(&nodes[1], "k").await.token() > token);
+    assert!(acquire(rt, &nodes[1], "k").await.token() > token);
     nodes.pop();
     drop(guard);
-    third.crash::<R>().await;
-    shutdown::<R>(nodes).await;
+    third.crash(rt).await;
+    shutdown(rt, nodes).await;
 }
 
 /// The lock of a dead process is granted again when its lease ends, and not earlier. A new process at the
 /// same address is another owner.
-pub async fn lock_of_crashed_holder_expires<R: Runtime>() {
-    let (mut nodes, third) = group_with_faulty_node::<R>().await;
-    let guard = acquire::<R>(&third.cluster, "k").await;
+async fn lock_of_crashed_holder_expires(rt: Runtime) {
+    let (mut nodes, third) = group_with_faulty_node(rt).await;
+    let guard = acquire(rt, &third.cluster, "k").await;
     let (addr, token) = (third.cluster.local_addr(), guard.token());
-    let (now, left) = (R::now(), guard.remaining());
+    let (now, left) = (rt.now(), guard.remaining());
     third.cut_off();
     let waiting = nodes[0].lock("k").ttl(LONG).acquire();
-    let next = finish::<R, _>("the next grant", waiting).await.expect("granted");
+    let next = finish(rt, "the next grant", waiting).await.expect("granted");
     // The nodes may have different clocks, which differ a little.
-    assert!(R::now() + left / 20 >= now + left, "granted too early");
+    assert!(rt.now() + left / 20 >= now + left, "granted too early");
     assert!(next.token() > token);
     nodes.pop();
     drop(guard);
-    third.crash::<R>().await;
+    third.crash(rt).await;
 
     let seed = nodes[0].local_addr().to_string();
-    nodes.push(crate::start::<R>(short_lease_config().bind(addr.to_string()).seed(seed)).await);
-    wait_for_members::<R>(&nodes).await;
-    let refused = finish::<R, _>("an answer", nodes[2].try_lock("k")).await;
+    nodes.push(crate::start(rt, short_lease_config().bind(addr.to_string()).seed(seed)).await);
+    wait_for_members(rt, &nodes).await;
+    let refused = finish(rt, "an answer", nodes[2].try_lock("k")).await;
     let Err(AcquireError::Refused(LockError::Held { token, owner, .. })) = refused else {
         panic!("{refused:?}");
     };
     assert_eq!((token, owner), (next.token(), nodes[0].id()));
     next.release().await.expect("held");
-    assert!(acquire::<R>(&nodes[2], "k").await.token() > token);
-    shutdown::<R>(nodes).await;
+    assert!(acquire(rt, &nodes[2], "k").await.token() > token);
+    shutdown(rt, nodes).await;
 }
 
 /// A guard keeps its node running after all other handles are dropped. When the guard is dropped too, the lock is
 /// free at once and the node leaves.
-pub async fn guard_keeps_node_running<R: Runtime>() {
-    let (mut nodes, guard) = group_with_holder::<R>().await;
+async fn guard_keeps_node_running(rt: Runtime) {
+    let (mut nodes, guard) = group_with_holder(rt).await;
     let mut events = nodes[1].events();
     let first = nodes.remove(0).id();
-    R::sleep(Duration::from_millis(500)).await;
+    rt.sleep(Duration::from_millis(500)).await;
     assert!(guard.is_held());
     drop(guard);
-    drop(acquire::<R>(&nodes[0], "k").await);
+    drop(acquire(rt, &nodes[0], "k").await);
     let departure = async {
         loop {
             let event = events.next().await.expect("the node runs");
@@ -306,63 +331,63 @@ pub async fn guard_keeps_node_running<R: Runtime>() {
             }
         }
     };
-    assert_eq!(finish::<R, _>("a departure", departure).await, first);
-    shutdown::<R>(nodes).await;
+    assert_eq!(finish(rt, "a departure", departure).await, first);
+    shutdown(rt, nodes).await;
 }
 
 /// Many locks that a node releases at the same time are all free at once.
-pub async fn many_locks_are_released_at_once<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn many_locks_are_released_at_once(rt: Runtime) {
+    let nodes = group(rt).await;
     let mut guards = Vec::new();
     for number in 0..1_500 {
         let lock = nodes[0].lock(format!("k{number}")).ttl(LONG);
-        guards.push(finish::<R, _>("a lock", lock.acquire()).await.expect("granted"));
+        guards.push(finish(rt, "a lock", lock.acquire()).await.expect("granted"));
     }
     let released = guards.split_off(700);
     drop(guards);
     for guard in released {
         guard.release().await.expect("held");
     }
-    wait_until_async::<R>("no lock is held", async || {
+    wait_until_async(rt, "no lock is held", async || {
         let held = nodes[1].locks(LockFilter::new().held()).all();
         held.await.expect("a quorum is present").is_empty()
     })
     .await;
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// If all nodes leave at the same time, all guards are lost and all pending requests end with an error.
-pub async fn guards_and_requests_end_when_all_nodes_leave<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn guards_and_requests_end_when_all_nodes_leave(rt: Runtime) {
+    let nodes = group(rt).await;
     let mut guards = Vec::new();
     for (i, node) in nodes.iter().enumerate() {
         let lock = node.lock(format!("{i}")).ttl(LONG);
-        guards.push(finish::<R, _>("a lock", lock.acquire()).await.expect("granted"));
+        guards.push(finish(rt, "a lock", lock.acquire()).await.expect("granted"));
     }
     let (ended, ends) = std::sync::mpsc::channel();
     for (i, node) in nodes.iter().enumerate() {
         let (node, ended) = (node.clone(), ended.clone());
-        R::spawn(async move {
+        rt.spawn(async move {
             let lock = node.lock(format!("{}", (i + 1) % 3)).acquire().await;
             let work = node.with_lock(format!("{}", (i + 2) % 3), |_| async {}).await;
             let _ = ended.send((lock.map(drop), work));
         });
-        wait_for_counts::<R>(&nodes[i], &format!("{}", (i + 1) % 3), (1, 1)).await;
+        wait_for_counts(rt, &nodes[i], &format!("{}", (i + 1) % 3), (1, 1)).await;
     }
     for node in nodes.clone() {
-        R::spawn(async move { node.shutdown().await });
+        rt.spawn(async move { node.shutdown().await });
     }
     let mut tokens = Vec::new();
     for guard in guards {
         assert_eq!(
-            finish::<R, _>("the loss of the lock", guard.lost()).await,
+            finish(rt, "the loss of the lock", guard.lost()).await,
             LostReason::Leaving
         );
         assert_eq!(guard.check(), Err(NotHeld::Lost(LostReason::Leaving)));
         tokens.push(guard.token());
     }
     for (i, node) in nodes.iter().enumerate() {
-        assert!(finish::<R, _>("a shutdown", node.closed()).await.is_ok());
+        assert!(finish(rt, "a shutdown", node.closed()).await.is_ok());
         let end = AcquireError::Closed(Closed);
         assert_eq!(node.try_lock("later").await.map(drop), Err(end));
         assert_eq!(node.lock_info("0").await, Err(LockError::Leaving));
@@ -371,7 +396,7 @@ pub async fn guards_and_requests_end_when_all_nodes_leave<R: Runtime>() {
     }
     let closed = AcquireError::Closed(Closed);
     let (mut count, mut refused) = (0, 0);
-    wait_until::<R>("the end of every call", || {
+    wait_until(rt, "the end of every call", || {
         for (lock, work) in ends.try_iter() {
             // A node that does not leave yet may still get a lock that another node releases.
             let late = Err(WithLockError::NotAcquired(closed));
@@ -391,21 +416,21 @@ pub async fn guards_and_requests_end_when_all_nodes_leave<R: Runtime>() {
 }
 
 /// A writer becomes a reader under the same token. Other readers join it, and a writer waits for all of them.
-pub async fn downgrade_admits_readers_and_no_writer<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn downgrade_admits_readers_and_no_writer(rt: Runtime) {
+    let nodes = group(rt).await;
     let is_held = |result| matches!(result, Err(AcquireError::Refused(LockError::Held { .. })));
-    let guard = finish::<R, _>("the writer", nodes[0].lock("k").acquire())
+    let guard = finish(rt, "the writer", nodes[0].lock("k").acquire())
         .await
         .expect("a free lock");
     assert!(is_held(nodes[1].read("k").try_acquire().await));
     for _ in 0..2 {
-        assert_eq!(finish::<R, _>("the downgrade", guard.downgrade()).await, Ok(()));
+        assert_eq!(finish(rt, "the downgrade", guard.downgrade()).await, Ok(()));
     }
     assert!(is_held(nodes[2].try_lock("k").await));
     let reader = nodes[1].read("k").try_acquire().await.expect("a shared lock");
     assert!(reader.token() > guard.token());
     assert_eq!((guard.release().await, reader.release().await), (Ok(()), Ok(())));
-    let writer = finish::<R, _>("the next writer", nodes[2].lock("k").acquire()).await;
+    let writer = finish(rt, "the next writer", nodes[2].lock("k").acquire()).await;
     drop(writer.expect("a free lock"));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }

@@ -7,22 +7,27 @@ use quorate::{AcquireError, Cluster, LockError, OnceError};
 use smol::future::zip;
 use std::time::SystemTime;
 
+scenarios! {
+    each_planned_run_is_done_once,
+}
+
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
-async fn once<R: Runtime>(
+async fn once(
+    rt: Runtime,
     node: &Cluster,
     due: SystemTime,
     result: Result<u32, &'static str>,
 ) -> Result<Option<u32>, OnceError<&'static str>> {
-    finish::<R, _>("a run", node.once("job", due, |_| async move { result })).await
+    finish(rt, "a run", node.once("job", due, |_| async move { result })).await
 }
 
 /// Three replicas begin each run at the same time, and one of them does it. If its work fails, another one does the run.
-pub async fn each_planned_run_is_done_once<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn each_planned_run_is_done_once(rt: Runtime) {
+    let nodes = group(rt).await;
     // The error shows the time of the cluster, which a simulator invents.
     let in_2100 = SystemTime::UNIX_EPOCH + Duration::from_secs(4_102_444_800);
-    let refused = once::<R>(&nodes[0], in_2100, Ok(0)).await;
+    let refused = once(rt, &nodes[0], in_2100, Ok(0)).await;
     let Err(OnceError::NotAcquired(AcquireError::Refused(LockError::RunTooEarly { now, .. }))) = refused
     else {
         panic!("{refused:?}");
@@ -30,22 +35,22 @@ pub async fn each_planned_run_is_done_once<R: Runtime>() {
     let last_month = SystemTime::UNIX_EPOCH + Duration::from_micros(now.as_unix_micros()) - 30 * DAY;
     let due = |run| last_month + Duration::from_secs(run);
     for run in 1..=5 {
-        let [a, b, c] = [0, 1, 2].map(|node| once::<R>(&nodes[node], due(run), Ok(node as u32)));
+        let [a, b, c] = [0, 1, 2].map(|node| once(rt, &nodes[node], due(run), Ok(node as u32)));
         let ((a, b), c) = zip(zip(a, b), c).await;
         let done = [a, b, c].map(|result| result.expect("a decision"));
         assert_eq!(done.iter().flatten().count(), 1, "run {run}: {done:?}");
     }
     // An earlier run is not done after a later one.
-    assert_eq!(once::<R>(&nodes[1], due(4), Ok(1)).await, Ok(None));
-    let failed = once::<R>(&nodes[0], due(6), Err("no disk")).await;
+    assert_eq!(once(rt, &nodes[1], due(4), Ok(1)).await, Ok(None));
+    let failed = once(rt, &nodes[0], due(6), Err("no disk")).await;
     assert_eq!(failed, Err(OnceError::Failed("no disk")));
-    assert_eq!(once::<R>(&nodes[1], due(6), Ok(1)).await, Ok(Some(1)));
-    assert_eq!(once::<R>(&nodes[0], due(6), Ok(0)).await, Ok(None));
+    assert_eq!(once(rt, &nodes[1], due(6), Ok(1)).await, Ok(Some(1)));
+    assert_eq!(once(rt, &nodes[0], due(6), Ok(0)).await, Ok(None));
 
     // The caller decides how late a run may begin. A finished run is not late.
     let within_a_day = |run| nodes[2].once_within("job", due(run), DAY, |_| async { Ok::<_, ()>(()) });
-    assert_eq!(finish::<R, _>("a finished run", within_a_day(6)).await, Ok(None));
-    let late = finish::<R, _>("a late run", within_a_day(7)).await;
+    assert_eq!(finish(rt, "a finished run", within_a_day(6)).await, Ok(None));
+    let late = finish(rt, "a late run", within_a_day(7)).await;
     assert!(
         matches!(
             late,
@@ -58,10 +63,10 @@ pub async fn each_planned_run_is_done_once<R: Runtime>() {
 
     for removed in [Some(due(6)), None] {
         assert_eq!(
-            finish::<R, _>("a removal", nodes[2].remove_run("job")).await,
+            finish(rt, "a removal", nodes[2].remove_run("job")).await,
             Ok(removed)
         );
     }
-    assert_eq!(once::<R>(&nodes[0], due(1), Ok(0)).await, Ok(Some(0)));
-    shutdown::<R>(nodes).await;
+    assert_eq!(once(rt, &nodes[0], due(1), Ok(0)).await, Ok(Some(0)));
+    shutdown(rt, nodes).await;
 }

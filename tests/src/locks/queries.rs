@@ -8,15 +8,23 @@ use quorate::locks::{LockFilter, LockRow};
 use quorate::status::LockCounts;
 use quorate::{LockError, LostReason};
 
+scenarios! {
+    all_nodes_list_and_revoke_locks,
+    long_list_has_several_pages,
+    filters_return_matching_rows,
+    watch_reports_each_change,
+    status_counts_locks_and_requests,
+}
+
 /// Each node can list all locks, and revoke them.
-pub async fn all_nodes_list_and_revoke_locks<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn all_nodes_list_and_revoke_locks(rt: Runtime) {
+    let nodes = group(rt).await;
     let named = nodes[0].lock("jobs/a").metadata("who", "zero");
-    let guard = finish::<R, _>("a lock", named.acquire()).await.expect("granted");
-    let other = acquire::<R>(&nodes[1], "jobs/b").await;
-    let _third = acquire::<R>(&nodes[1], "other").await;
+    let guard = finish(rt, "a lock", named.acquire()).await.expect("granted");
+    let other = acquire(rt, &nodes[1], "jobs/b").await;
+    let _third = acquire(rt, &nodes[1], "other").await;
     for node in &nodes {
-        let rows = finish::<R, _>("a list", node.locks(LockFilter::new().key("jobs/*")).all()).await;
+        let rows = finish(rt, "a list", node.locks(LockFilter::new().key("jobs/*")).all()).await;
         let rows = rows.expect("a list");
         let seen: Vec<_> = rows
             .iter()
@@ -27,52 +35,52 @@ pub async fn all_nodes_list_and_revoke_locks<R: Runtime>() {
         assert!(rows[0].metadata().eq([("who", "zero")]));
     }
     for unsafely in [false, true] {
-        let guard = acquire::<R>(&nodes[0], "stuck").await;
+        let guard = acquire(rt, &nodes[0], "stuck").await;
         let token = guard.token();
         let revoked = if unsafely {
-            finish::<R, _>("an answer", nodes[2].revoke_unsafely(token)).await
+            finish(rt, "an answer", nodes[2].revoke_unsafely(token)).await
         } else {
-            finish::<R, _>("an answer", nodes[2].revoke(token)).await
+            finish(rt, "an answer", nodes[2].revoke(token)).await
         };
         assert_eq!(revoked, Ok(true));
         let mut guard = Some(guard);
         if !unsafely {
             let guard = guard.take().expect("the guard exists");
             assert_eq!(
-                finish::<R, _>("the loss of the lock", guard.lost()).await,
+                finish(rt, "the loss of the lock", guard.lost()).await,
                 LostReason::Revoked
             );
         }
-        let next = acquire::<R>(&nodes[1], "stuck").await;
+        let next = acquire(rt, &nodes[1], "stuck").await;
         if let Some(guard) = &guard {
-            finish::<R, _>("the loss of the lock", guard.lost()).await;
+            finish(rt, "the loss of the lock", guard.lost()).await;
         }
         assert!(next.token() > token);
-        let none = finish::<R, _>("an answer", nodes[0].revoke(u64::MAX >> 1)).await;
+        let none = finish(rt, "an answer", nodes[0].revoke(u64::MAX >> 1)).await;
         assert_eq!(none, Ok(false));
         drop((guard, next));
     }
     drop((guard, other));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A long list has several pages, ordered by key. It contains each lock that is held all the time exactly once,
 /// although other locks change meanwhile.
-pub async fn long_list_has_several_pages<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn long_list_has_several_pages(rt: Runtime) {
+    let nodes = group(rt).await;
     let mut guards = Vec::new();
     for i in 0..40 {
         let lock = nodes[i % 3].lock(format!("jobs/{i:02}")).ttl(LONG);
         let lock = lock.metadata("what", "x".repeat(100));
-        guards.push(finish::<R, _>("a lock", lock.acquire()).await.expect("granted"));
+        guards.push(finish(rt, "a lock", lock.acquire()).await.expect("granted"));
     }
     let mut pages = nodes[0].locks(LockFilter::new().key("jobs/*"));
     let (mut rows, mut count) = (Vec::new(), 0);
-    while let Some(page) = finish::<R, _>("a page", pages.next()).await {
+    while let Some(page) = finish(rt, "a page", pages.next()).await {
         rows.extend(page.expect("a page"));
         count += 1;
         // This lock would be on a later page, and is held only for a moment.
-        drop(acquire::<R>(&nodes[count % 3], "jobs/99").await);
+        drop(acquire(rt, &nodes[count % 3], "jobs/99").await);
     }
     assert!(count >= 4, "{count} pages");
     let listed: Vec<_> = rows
@@ -87,33 +95,33 @@ pub async fn long_list_has_several_pages<R: Runtime>() {
         .collect();
     assert_eq!(listed, expected);
     drop(guards);
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Each filter returns only the matching rows.
-pub async fn filters_return_matching_rows<R: Runtime>() {
+async fn filters_return_matching_rows(rt: Runtime) {
     let named = core::cell::Cell::new(0);
-    let nodes = group_of::<R>(|| {
+    let nodes = group_of(rt, || {
         named.set(named.get() + 1);
         group_config().name(format!("replica-{}", named.get() - 1))
     })
     .await;
     let take = async |i: usize, key: &str, ttl, metadata: &str| {
         let lock = nodes[i].lock(key).ttl(ttl).metadata("who", metadata);
-        finish::<R, _>("a lock", lock.acquire()).await.expect("granted")
+        finish(rt, "a lock", lock.acquire()).await.expect("granted")
     };
     let a = take(0, "jobs/a", LONG, "zero").await;
     let b = take(1, "jobs/b", Duration::from_secs(60), "one").await;
     let c = take(2, "other", LONG, "two").await;
     let mut waiter = pin!(nodes[2].lock("jobs/b").metadata("who", "waits").acquire());
     assert!(poll_once(waiter.as_mut()).await.is_pending());
-    wait_for_counts::<R>(&nodes[0], "jobs/b", (1, 1)).await;
+    wait_for_counts(rt, &nodes[0], "jobs/b", (1, 1)).await;
     let list = async |filter: LockFilter, owner: Option<&str>| {
         let mut pages = nodes[1].locks(filter);
         if let Some(owner) = owner {
             pages = pages.owner_name(owner);
         }
-        let rows = finish::<R, _>("a list", pages.all()).await.expect("a list");
+        let rows = finish(rt, "a list", pages.all()).await.expect("a list");
         let held = |row: &LockRow| if row.token.is_some() { "" } else { "?" };
         let keys: Vec<_> = rows
             .iter()
@@ -148,24 +156,20 @@ pub async fn filters_return_matching_rows<R: Runtime>() {
     let too_long = nodes[0]
         .locks(new().metadata("who", "x".repeat(256).as_str()))
         .all();
-    let error = finish::<R, _>("an answer", too_long)
+    let error = finish(rt, "an answer", too_long)
         .await
         .expect_err("the metadata filter is too long");
     assert!(matches!(error, LockError::Pattern { len: 256, .. }));
     drop(b);
-    let b = finish::<R, _>("the waiter's grant", waiter)
-        .await
-        .expect("granted");
+    let b = finish(rt, "the waiter's grant", waiter).await.expect("granted");
     drop((a, b, c));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A watch returns the state of a lock after each change, and ends when its node leaves.
-pub async fn watch_reports_each_change<R: Runtime>() {
-    let (nodes, guard) = group_with_holder::<R>().await;
-    let mut watch = finish::<R, _>("a watch", nodes[1].watch("k"))
-        .await
-        .expect("watches");
+async fn watch_reports_each_change(rt: Runtime) {
+    let (nodes, guard) = group_with_holder(rt).await;
+    let mut watch = finish(rt, "a watch", nodes[1].watch("k")).await.expect("watches");
     let mut wait_for_state = async |expected: (Option<u64>, usize)| {
         let matching = async {
             loop {
@@ -176,39 +180,37 @@ pub async fn watch_reports_each_change<R: Runtime>() {
                 }
             }
         };
-        finish::<R, _>("a notification about the lock", matching).await;
+        finish(rt, "a notification about the lock", matching).await;
     };
     wait_for_state((Some(guard.token()), 0)).await;
     let mut waiter = pin!(nodes[2].lock("k").ttl(LONG).acquire());
     assert!(poll_once(waiter.as_mut()).await.is_pending());
     wait_for_state((Some(guard.token()), 1)).await;
     drop(guard);
-    let next = finish::<R, _>("the waiter's grant", waiter)
-        .await
-        .expect("granted");
+    let next = finish(rt, "the waiter's grant", waiter).await.expect("granted");
     wait_for_state((Some(next.token()), 0)).await;
     drop(next);
     wait_for_state((None, 0)).await;
     // There is no further change. The watch may repeat the last state, but not without end.
     let mut reports = 0;
-    while let Some(info) = within::<R, _>(Duration::from_millis(300), watch.next()).await {
+    while let Some(info) = within(rt, Duration::from_millis(300), watch.next()).await {
         assert!(info.is_some_and(|info| info.is_free()));
         reports += 1;
         assert!(reports < 3, "the watch repeats the same state");
     }
-    finish::<R, _>("a shutdown", nodes[1].shutdown()).await;
-    let end = finish::<R, _>("the end of the watch", watch.next()).await;
+    finish(rt, "a shutdown", nodes[1].shutdown()).await;
+    let end = finish(rt, "the end of the watch", watch.next()).await;
     assert_eq!(end, None);
     assert!(LockError::Key { len: 0 } == nodes[0].watch("").await.map(drop).unwrap_err());
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// `status` and `stats` count locks and requests correctly.
-pub async fn status_counts_locks_and_requests<R: Runtime>() {
-    let (nodes, held) = group_with_holder::<R>().await;
+async fn status_counts_locks_and_requests(rt: Runtime) {
+    let (nodes, held) = group_with_holder(rt).await;
     let mut waiter = pin!(nodes[1].lock("k").acquire());
     assert!(poll_once(waiter.as_mut()).await.is_pending());
-    wait_for_counts::<R>(&nodes[1], "k", (1, 1)).await;
+    wait_for_counts(rt, &nodes[1], "k", (1, 1)).await;
     let local_counts = async |i: usize| {
         let group = nodes[i].status().await.expect("the node runs").consensus;
         assert!(group.open && group.seats.len() == 3, "{group:?}");
@@ -216,7 +218,7 @@ pub async fn status_counts_locks_and_requests<R: Runtime>() {
         group.problem.is_none().then_some(group.locks)
     };
     // Followers apply committed entries a little later than the leader.
-    wait_until_async::<R>("all nodes have applied the entry", async || {
+    wait_until_async(rt, "all nodes have applied the entry", async || {
         let mut all = true;
         for i in 0..3 {
             let Some(counts) = local_counts(i).await else {
@@ -232,18 +234,14 @@ pub async fn status_counts_locks_and_requests<R: Runtime>() {
     })
     .await;
     for _ in 0..3 {
-        drop(acquire::<R>(&nodes[2], "other").await);
-        let _ = finish::<R, _>("an answer", nodes[2].try_lock("k"))
+        drop(acquire(rt, &nodes[2], "other").await);
+        let _ = finish(rt, "an answer", nodes[2].try_lock("k"))
             .await
             .expect_err("taken");
     }
     drop(held);
-    drop(
-        finish::<R, _>("the waiter's grant", waiter)
-            .await
-            .expect("granted"),
-    );
-    wait_until_async::<R>("all nodes have applied the entry", async || {
+    drop(finish(rt, "the waiter's grant", waiter).await.expect("granted"));
+    wait_until_async(rt, "all nodes have applied the entry", async || {
         local_counts(0).await == Some(LockCounts::default())
             && local_counts(1).await == Some(LockCounts::default())
     })
@@ -259,5 +257,5 @@ pub async fn status_counts_locks_and_requests<R: Runtime>() {
         assert_eq!(stats.locks_lost, 0);
     }
     assert_eq!(sums, [(1, 1, 0), (1, 1, 0), (3, 3, 3)]);
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }

@@ -5,21 +5,27 @@ use crate::{FaultyNode, Runtime, finish, shutdown, start, wait_for_members};
 use core::time::Duration;
 use quorate::{Cluster, Config, Filter, ReleaseError};
 
+scenarios! {
+    try_lock_succeeds_on_any_node_when_release_has_returned,
+    release_is_unconfirmed_and_work_is_finished_when_quorum_is_lost,
+    ages_continue_when_leader_leaves,
+}
+
 /// After `release`, `run`, `step_down` and `lead`, the lock is free on the next node, although datagrams are lost.
-pub async fn try_lock_succeeds_on_any_node_when_release_has_returned<R: Runtime>() {
+async fn try_lock_succeeds_on_any_node_when_release_has_returned(rt: Runtime) {
     let mut nodes: Vec<Cluster> = Vec::new();
     for number in 0..3 {
         let config = seeded(group_config(), nodes.first());
-        let node = R::start_filtered(config, Filter::loss(100, number)).await;
+        let node = rt.start_filtered(config, Filter::loss(100, number)).await;
         nodes.push(node.expect("the node starts"));
     }
-    wait_for_members::<R>(&nodes).await;
-    wait_for_locks::<R>(&nodes).await;
+    wait_for_members(rt, &nodes).await;
+    wait_for_locks(rt, &nodes).await;
     for round in 0..48 {
         let (first, next) = (&nodes[round % 3], &nodes[(round + 1 + round / 24) % 3]);
         let key = &format!("k{round}");
         let election = first.elect(key).ttl(LONG);
-        finish::<R, _>("a release", async {
+        finish(rt, "a release", async {
             match round % 4 {
                 0 => {
                     let guard = first.lock(key).ttl(LONG).await.expect("granted");
@@ -34,10 +40,10 @@ pub async fn try_lock_succeeds_on_any_node_when_release_has_returned<R: Runtime>
             }
         })
         .await;
-        let taken = finish::<R, _>("an answer", next.try_lock(key)).await;
+        let taken = finish(rt, "an answer", next.try_lock(key)).await;
         assert!(taken.is_ok(), "round {round}: {taken:?}");
     }
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 fn seeded(config: Config, seed: Option<&Cluster>) -> Config {
@@ -48,56 +54,56 @@ fn seeded(config: Config, seed: Option<&Cluster>) -> Config {
 }
 
 /// Without a quorum, `release` fails long before the lease ends, and `run` and `lead` return the output of their work.
-pub async fn release_is_unconfirmed_and_work_is_finished_when_quorum_is_lost<R: Runtime>() {
+async fn release_is_unconfirmed_and_work_is_finished_when_quorum_is_lost(rt: Runtime) {
     let config = || {
         group_config()
             .lock_ttl(LONG)
             .message_timeout(Duration::from_secs(2))
     };
-    let node = FaultyNode::start::<R>(config()).await;
+    let node = FaultyNode::start(rt, config()).await;
     let cluster = &node.cluster;
     let mut nodes = vec![cluster.clone()];
     for _ in 0..2 {
-        nodes.push(start::<R>(seeded(config(), Some(cluster))).await);
+        nodes.push(start(rt, seeded(config(), Some(cluster))).await);
     }
-    wait_for_members::<R>(&nodes).await;
-    wait_for_locks::<R>(&nodes).await;
-    let guard = acquire::<R>(cluster, "guard").await;
+    wait_for_members(rt, &nodes).await;
+    wait_for_locks(rt, &nodes).await;
+    let guard = acquire(rt, cluster, "guard").await;
     let lead = |_| {
         cluster.elect("lead").lead(|_| async {
             node.cut_off();
             7
         })
     };
-    let output = finish::<R, _>("the end of the work", cluster.with_lock("run", lead)).await;
+    let output = finish(rt, "the end of the work", cluster.with_lock("run", lead)).await;
     assert_eq!(output, Ok(Ok(7)));
-    let released = finish::<R, _>("the end of the release", guard.release()).await;
+    let released = finish(rt, "the end of the release", guard.release()).await;
     assert_eq!(released, Err(ReleaseError::Unconfirmed));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// The ages of a holder and of a waiter do not begin again at a new leader.
-pub async fn ages_continue_when_leader_leaves<R: Runtime>() {
+async fn ages_continue_when_leader_leaves(rt: Runtime) {
     const AGE_MS: u32 = 2000;
-    let mut nodes = group::<R>().await;
+    let mut nodes = group(rt).await;
     let status = nodes[0].status().await.expect("the node runs");
     let position = nodes
         .iter()
         .position(|node| Some(node.id()) == status.consensus.coordinator);
     let leader = nodes.remove(position.unwrap_or(0));
-    let guard = finish::<R, _>("a lock", nodes[0].lock("k").ttl(LONG).acquire()).await;
+    let guard = finish(rt, "a lock", nodes[0].lock("k").ttl(LONG).acquire()).await;
     let waiter = nodes[1].lock("k");
-    R::spawn(async move { drop(waiter.await) });
-    wait_for_counts::<R>(&nodes[0], "k", (1, 1)).await;
+    rt.spawn(async move { drop(waiter.await) });
+    wait_for_counts(rt, &nodes[0], "k", (1, 1)).await;
     // Followers apply an entry later than the leader, so their ages are lower.
-    R::sleep(2 * Duration::from_millis(AGE_MS.into())).await;
-    shutdown::<R>(vec![leader]).await;
-    let info = finish::<R, _>("an answer", nodes[0].lock_info("k")).await;
+    rt.sleep(2 * Duration::from_millis(AGE_MS.into())).await;
+    shutdown(rt, vec![leader]).await;
+    let info = finish(rt, "an answer", nodes[0].lock_info("k")).await;
     let info = info.expect("an answer");
     assert!(
         info.holders[0].age_ms >= AGE_MS && info.waiters[0].age_ms >= AGE_MS,
         "{info:?}"
     );
     drop(guard.expect("granted"));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }

@@ -9,6 +9,22 @@ use smol::future::zip;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
+scenarios! {
+    shards_are_balanced_when_replicas_join_and_leave,
+    shards_move_when_replica_is_cut_off,
+    shard_finishes_before_it_moves,
+    shard_waits_for_its_handlers_when_it_moves,
+    finishing_replica_gets_requests_and_keeps_its_number,
+    one_replica_runs_more_shards_than_it_may_request,
+    shards_report_wrong_numbers,
+}
+
+// This scenario measures time, so it needs a simulated clock.
+scenarios! {
+    on [simulated]:
+    shards_pause_briefly_when_replicas_are_replaced,
+}
+
 /// Records where the shards run.
 #[derive(Clone, Default)]
 struct Board(Arc<Mutex<Record>>);
@@ -24,13 +40,13 @@ struct Record {
 }
 
 /// The work of a shard, which ends when it is dropped.
-struct Running(Board, usize, u64, fn() -> Instant);
+struct Running(Board, usize, u64, Runtime);
 
 impl Drop for Running {
     fn drop(&mut self) {
         let mut record = self.0.record();
         record.running.remove(&self.1);
-        record.last.insert(self.1, (self.2, self.3()));
+        record.last.insert(self.1, (self.2, self.3.now()));
     }
 }
 
@@ -39,32 +55,35 @@ impl Board {
         self.0.lock().expect("no panic")
     }
 
-    fn begin<R: Runtime>(&self, node: NodeId, shard: usize, lease: &Lease) -> Running {
+    fn begin(&self, rt: Runtime, node: NodeId, shard: usize, lease: &Lease) -> Running {
         let mut record = self.record();
-        let (token, ended) = record.last.get(&shard).copied().unwrap_or((0, R::now()));
+        let (token, ended) = record.last.get(&shard).copied().unwrap_or((0, rt.now()));
         let overlaps = record.running.insert(shard, node).is_some() || lease.token() <= token;
         record.overlaps += usize::from(overlaps);
         record.starts += 1;
-        record.longest_pause = record.longest_pause.max(R::now() - ended);
-        Running(self.clone(), shard, lease.token(), R::now)
+        record.longest_pause = record.longest_pause.max(rt.now() - ended);
+        Running(self.clone(), shard, lease.token(), rt)
     }
 
     /// Lets a node take part until the result is dropped. Its work never returns.
-    fn join<R: Runtime>(&self, node: &Cluster, count: usize, ttl: Duration) -> async_channel::Sender<()> {
+    fn join(&self, rt: Runtime, node: &Cluster, count: usize, ttl: Duration) -> async_channel::Sender<()> {
         let (board, id) = (self.clone(), node.id());
-        spawn_until_dropped::<R>(node.shards("s", count).ttl(ttl).run(move |shard, lease| {
-            let running = board.begin::<R>(id, shard, &lease);
-            async move {
-                let _running = running;
-                pending().await
-            }
-        }))
+        spawn_until_dropped(
+            rt,
+            node.shards("s", count).ttl(ttl).run(move |shard, lease| {
+                let running = board.begin(rt, id, shard, &lease);
+                async move {
+                    let _running = running;
+                    pending().await
+                }
+            }),
+        )
     }
 
     /// Waits until all shards run on these nodes, evenly divided. Returns the number of starts since the last call.
-    async fn settle<R: Runtime>(&self, nodes: &[Cluster], count: usize) -> usize {
+    async fn settle(&self, rt: Runtime, nodes: &[Cluster], count: usize) -> usize {
         let shards = nodes[0].shards("s", count);
-        wait_until_async::<R>("the shards are divided", async || {
+        wait_until_async(rt, "the shards are divided", async || {
             let running = self.record().running.clone();
             let load = |node: &Cluster| running.values().filter(|&&id| id == node.id()).count();
             let loads = nodes.iter().map(load);
@@ -84,14 +103,14 @@ impl Board {
 }
 
 /// Only nodes that call `run` get shards. Any node finds their owners, and reaches them with requests.
-pub async fn shards_are_balanced_when_replicas_join_and_leave<R: Runtime>() {
-    let (nodes, board) = (group::<R>().await, Board::default());
+async fn shards_are_balanced_when_replicas_join_and_leave(rt: Runtime) {
+    let (nodes, board) = (group(rt).await, Board::default());
     let (shards, topic) = (nodes[2].shards("s", 16), nodes[2].topic::<(), String>("key"));
     assert_eq!(shards.owner(0).await, Ok(None));
     let serve = |node: &Cluster| {
         let key =
             |(), caller: quorate::Caller| async { Ok(caller.lease.ok_or("no lease")?.key().to_owned()) };
-        spawn_until_dropped::<R>(node.topic("key").serve(key))
+        spawn_until_dropped(rt, node.topic("key").serve(key))
     };
     let _serving: Vec<_> = nodes.iter().map(serve).collect();
     let request_each = async || {
@@ -101,62 +120,62 @@ pub async fn shards_are_balanced_when_replicas_join_and_leave<R: Runtime>() {
     };
     let mut replicas = Vec::new();
     for joined in 1..=3 {
-        replicas.push(board.join::<R>(&nodes[joined - 1], 16, LONG));
+        replicas.push(board.join(rt, &nodes[joined - 1], 16, LONG));
         request_each().await;
-        let starts = board.settle::<R>(&nodes[..joined], 16).await;
+        let starts = board.settle(rt, &nodes[..joined], 16).await;
         assert!(joined == 3 || starts == 16 / joined, "{starts}");
     }
     replicas.remove(0);
     request_each().await;
-    board.settle::<R>(&nodes[1..], 16).await;
-    finish::<R, _>("a shutdown", nodes[1].shutdown()).await;
-    board.settle::<R>(&nodes[2..], 16).await;
-    shutdown::<R>(nodes).await;
+    board.settle(rt, &nodes[1..], 16).await;
+    finish(rt, "a shutdown", nodes[1].shutdown()).await;
+    board.settle(rt, &nodes[2..], 16).await;
+    shutdown(rt, nodes).await;
 }
 
 /// The work on a replica that is cut off ends before the other replicas begin.
-pub async fn shards_move_when_replica_is_cut_off<R: Runtime>() {
-    let ((nodes, third), board) = (group_with_faulty_node::<R>().await, Board::default());
-    let _replicas: Vec<_> = nodes.iter().map(|node| board.join::<R>(node, 7, SHORT)).collect();
-    board.settle::<R>(&nodes, 7).await;
+async fn shards_move_when_replica_is_cut_off(rt: Runtime) {
+    let ((nodes, third), board) = (group_with_faulty_node(rt).await, Board::default());
+    let _replicas: Vec<_> = nodes.iter().map(|node| board.join(rt, node, 7, SHORT)).collect();
+    board.settle(rt, &nodes, 7).await;
     third.cut_off();
-    board.settle::<R>(&nodes[..2], 7).await;
-    third.crash::<R>().await;
-    shutdown::<R>(nodes).await;
+    board.settle(rt, &nodes[..2], 7).await;
+    third.crash(rt).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Work learns that its shard moves or its node stops, and keeps its lock until it has finished.
-pub async fn shard_finishes_before_it_moves<R: Runtime>() {
-    let (nodes, board) = (group::<R>().await, Board::default());
+async fn shard_finishes_before_it_moves(rt: Runtime) {
+    let (nodes, board) = (group(rt).await, Board::default());
     let (sender, finished) = async_channel::unbounded();
     let (id, first_board, last) = (nodes[0].id(), board.clone(), sender.clone());
     let shards = nodes[0].shards("s", 4).ttl(LONG).finish_within(TIMEOUT);
     let run = shards.run(move |shard, lease| {
-        let (running, sender) = (first_board.begin::<R>(id, shard, &lease), sender.clone());
+        let (running, sender) = (first_board.begin(rt, id, shard, &lease), sender.clone());
         async move {
             lease.finish_requested().await;
-            R::sleep(Duration::from_millis(200)).await;
+            rt.sleep(Duration::from_millis(200)).await;
             sender.try_send(lease.is_held()).expect("open");
             drop(running);
         }
     });
-    R::spawn(async move { _ = last.try_send(run.await.is_ok()) });
-    board.settle::<R>(&nodes[..1], 4).await;
-    let _second = board.join::<R>(&nodes[1], 4, LONG);
-    board.settle::<R>(&nodes[..2], 4).await;
+    rt.spawn(async move { _ = last.try_send(run.await.is_ok()) });
+    board.settle(rt, &nodes[..1], 4).await;
+    let _second = board.join(rt, &nodes[1], 4, LONG);
+    board.settle(rt, &nodes[..2], 4).await;
     assert_eq!(finished.len(), 2);
-    finish::<R, _>("a shutdown", nodes[0].shutdown_within(10 * TIMEOUT)).await;
-    board.settle::<R>(&nodes[1..2], 4).await;
-    wait_until::<R>("four shards and `run` have ended", || finished.len() == 5).await;
+    finish(rt, "a shutdown", nodes[0].shutdown_within(10 * TIMEOUT)).await;
+    board.settle(rt, &nodes[1..2], 4).await;
+    wait_until(rt, "four shards and `run` have ended", || finished.len() == 5).await;
     assert!((0..5).all(|_| finished.try_recv() == Ok(true)));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// The handler of a request for a shard is a part of the old work, which ends before the new work begins.
-pub async fn shard_waits_for_its_handlers_when_it_moves<R: Runtime>() {
-    let (nodes, board) = (group::<R>().await, Board::default());
-    let first = board.join::<R>(&nodes[0], 2, LONG);
-    board.settle::<R>(&nodes[..1], 2).await;
+async fn shard_waits_for_its_handlers_when_it_moves(rt: Runtime) {
+    let (nodes, board) = (group(rt).await, Board::default());
+    let first = board.join(rt, &nodes[0], 2, LONG);
+    board.settle(rt, &nodes[..1], 2).await;
     let (begin, begun) = async_channel::bounded(2);
     let handler = move |(), caller: quorate::Caller| {
         let begin = begin.clone();
@@ -164,19 +183,19 @@ pub async fn shard_waits_for_its_handlers_when_it_moves<R: Runtime>() {
             let lease = caller.lease.ok_or("no lease")?;
             begin.send(()).await?;
             // Only one of the two shards moves.
-            crate::within::<R, _>(Duration::from_secs(2), lease.finish_requested()).await;
-            R::sleep(Duration::from_millis(200)).await;
+            crate::within(rt, Duration::from_secs(2), lease.finish_requested()).await;
+            rt.sleep(Duration::from_millis(200)).await;
             Ok(lease.is_held())
         }
     };
-    let _serving = spawn_until_dropped::<R>(nodes[0].topic("t").serve(handler));
+    let _serving = spawn_until_dropped(rt, nodes[0].topic("t").serve(handler));
     let (shards, topic) = (nodes[2].shards("s", 2), nodes[2].topic::<(), bool>("t"));
     let join = async {
         zip(begun.recv(), begun.recv())
             .await
             .0
             .expect("both handlers have begun");
-        board.join::<R>(&nodes[1], 2, LONG)
+        board.join(rt, &nodes[1], 2, LONG)
     };
     let (held, second) = zip(
         zip(shards.request(0, &topic, &()), shards.request(1, &topic, &())),
@@ -184,21 +203,21 @@ pub async fn shard_waits_for_its_handlers_when_it_moves<R: Runtime>() {
     )
     .await;
     assert_eq!(held, (Ok(true), Ok(true)));
-    board.settle::<R>(&nodes[..2], 2).await;
+    board.settle(rt, &nodes[..2], 2).await;
     drop((first, second));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A replica that finishes its work is no longer in the plan. It still gets the requests for its shards, and still keeps
 /// replicas with another number of shards out.
-pub async fn finishing_replica_gets_requests_and_keeps_its_number<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn finishing_replica_gets_requests_and_keeps_its_number(rt: Runtime) {
+    let nodes = group(rt).await;
     let (shards, topic) = (nodes[1].shards("s", 1), nodes[1].topic::<(), ()>("t"));
-    let _serving = spawn_until_dropped::<R>(nodes[0].topic::<(), ()>("t").serve(|(), _| async { Ok(()) }));
-    let running = spawn_until_dropped::<R>(nodes[0].shards("s", 1).ttl(LONG).run(|_, _| pending()));
+    let _serving = spawn_until_dropped(rt, nodes[0].topic::<(), ()>("t").serve(|(), _| async { Ok(()) }));
+    let running = spawn_until_dropped(rt, nodes[0].shards("s", 1).ttl(LONG).run(|_, _| pending()));
     assert_eq!(shards.request(0, &topic, &()).await, Ok(()));
     let meanwhile = async {
-        wait_until_async::<R>("the replica has left the plan", async || {
+        wait_until_async(rt, "the replica has left the plan", async || {
             shards.owner(0).await == Ok(None)
         })
         .await;
@@ -207,15 +226,20 @@ pub async fn finishing_replica_gets_requests_and_keeps_its_number<R: Runtime>() 
         assert_eq!(other, Err(ShardError::OtherCount { own: 2, others: 1 }));
         drop(running);
     };
-    finish::<R, _>("the end", zip(nodes[0].shutdown_within(10 * TIMEOUT), meanwhile)).await;
-    shutdown::<R>(nodes).await;
+    finish(
+        rt,
+        "the end",
+        zip(nodes[0].shutdown_within(10 * TIMEOUT), meanwhile),
+    )
+    .await;
+    shutdown(rt, nodes).await;
 }
 
 /// A node may have 1,024 open requests.
-pub async fn one_replica_runs_more_shards_than_it_may_request<R: Runtime>() {
-    let (nodes, board) = (group::<R>().await, Board::default());
-    let _replica = board.join::<R>(&nodes[0], 1500, LONG);
-    assert_eq!(board.settle::<R>(&nodes[..1], 1500).await, 1500);
+async fn one_replica_runs_more_shards_than_it_may_request(rt: Runtime) {
+    let (nodes, board) = (group(rt).await, Board::default());
+    let _replica = board.join(rt, &nodes[0], 1500, LONG);
+    assert_eq!(board.settle(rt, &nodes[..1], 1500).await, 1500);
     assert_eq!(
         nodes[0]
             .stats()
@@ -224,14 +248,14 @@ pub async fn one_replica_runs_more_shards_than_it_may_request<R: Runtime>() {
             .lock_requests_failed,
         0
     );
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Numbers out of range, and a number that differs from that of the earlier replicas, are errors.
-pub async fn shards_report_wrong_numbers<R: Runtime>() {
-    let (nodes, board) = (group::<R>().await, Board::default());
-    let _replica = board.join::<R>(&nodes[0], 4, LONG);
-    board.settle::<R>(&nodes[..1], 4).await;
+async fn shards_report_wrong_numbers(rt: Runtime) {
+    let (nodes, board) = (group(rt).await, Board::default());
+    let _replica = board.join(rt, &nodes[0], 4, LONG);
+    board.settle(rt, &nodes[..1], 4).await;
     let other = ShardError::OtherCount { own: 5, others: 4 };
     for (count, error) in [
         (0, ShardError::Count(0)),
@@ -241,7 +265,7 @@ pub async fn shards_report_wrong_numbers<R: Runtime>() {
         let shards = nodes[1].shards("s", count);
         assert_eq!(shards.owner(0).await, Err(error));
         assert_eq!(
-            finish::<R, _>("an error", shards.run(|_, _| pending())).await,
+            finish(rt, "an error", shards.run(|_, _| pending())).await,
             Err(error)
         );
     }
@@ -253,39 +277,36 @@ pub async fn shards_report_wrong_numbers<R: Runtime>() {
         beyond,
         Err(TopicError::Shard(ShardError::NoSuchShard { shard: 4, count: 4 }))
     );
-    assert_eq!(board.settle::<R>(&nodes[..1], 4).await, 0);
-    shutdown::<R>(nodes).await;
+    assert_eq!(board.settle(rt, &nodes[..1], 4).await, 0);
+    shutdown(rt, nodes).await;
 }
 
 /// Ten replicas with 1,000 shards are replaced one by one. This measures time, so it is only for the simulator.
-pub async fn shards_pause_briefly_when_replicas_are_replaced<R: Runtime>() {
+async fn shards_pause_briefly_when_replicas_are_replaced(rt: Runtime) {
     let config = || -> Config { crate::config().best_effort_locks(true) };
-    let (mut nodes, board) = (crate::cluster::<R>(10, config).await, Board::default());
+    let (mut nodes, board) = (crate::cluster(rt, 10, config).await, Board::default());
     let ttl = config().max_ttl;
-    super::wait_for_locks::<R>(&nodes).await;
-    let mut replicas: Vec<_> = nodes
-        .iter()
-        .map(|node| board.join::<R>(node, 1000, ttl))
-        .collect();
-    board.settle::<R>(&nodes, 1000).await;
+    super::wait_for_locks(rt, &nodes).await;
+    let mut replicas: Vec<_> = nodes.iter().map(|node| board.join(rt, node, 1000, ttl)).collect();
+    board.settle(rt, &nodes, 1000).await;
     let take_pause = || core::mem::take(&mut board.record().longest_pause);
     take_pause();
     for _ in 0..10 {
-        let node = crate::start::<R>(config().seed(nodes[9].local_addr().to_string())).await;
-        replicas.push(board.join::<R>(&node, 1000, ttl));
+        let node = crate::start(rt, config().seed(nodes[9].local_addr().to_string())).await;
+        replicas.push(board.join(rt, &node, 1000, ttl));
         nodes.push(node);
-        let (starts, pause) = (board.settle::<R>(&nodes, 1000).await, take_pause());
+        let (starts, pause) = (board.settle(rt, &nodes, 1000).await, take_pause());
         assert!(
             starts < 150 && pause < Duration::from_millis(100),
             "{starts}, {pause:?}"
         );
 
         nodes.remove(0).shutdown().await;
-        let (starts, pause) = (board.settle::<R>(&nodes, 1000).await, take_pause());
+        let (starts, pause) = (board.settle(rt, &nodes, 1000).await, take_pause());
         assert!(
             starts < 150 && pause < Duration::from_millis(100),
             "{starts}, {pause:?}"
         );
     }
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }

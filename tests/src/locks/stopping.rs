@@ -10,32 +10,47 @@ use quorate::{AcquireError, Closed, Cluster, Lease, LostReason, OnceError, WithL
 use smol::future::zip;
 use std::time::UNIX_EPOCH;
 
+scenarios! {
+    lead_finishes_when_node_stops,
+    once_is_recorded_when_node_stops,
+    schedule_ends_after_its_run_when_node_stops,
+    lease_is_renewed_while_node_stops,
+    work_is_dropped_when_limit_of_shutdown_passes,
+    guard_is_lost_at_once_when_no_work_runs,
+    waiting_calls_end_when_node_stops,
+    nested_calls_continue_when_node_stops,
+}
+
+scenarios! {
+    on [tokio, smol, async_std, simulated]:
+    run_finishes_when_node_stops,
+}
+
 /// Long enough for a node to leave if it does not wait for its work.
 const MOMENT: Duration = Duration::from_millis(300);
 const CLOSED: AcquireError = AcquireError::Closed(Closed);
 
 /// Runs `call`, and shuts the node down as soon as `has_begun` is set. The limit is longer than any test.
-async fn stop_during<R: Runtime, T>(
+async fn stop_during<T>(
+    rt: Runtime,
     node: &Cluster,
     has_begun: &Cell<bool>,
     call: impl Future<Output = T>,
 ) -> T {
     let stop = async {
-        wait_until::<R>("the work begins", || has_begun.get()).await;
+        wait_until(rt, "the work begins", || has_begun.get()).await;
         node.shutdown_within(LONG).await;
     };
-    finish::<R, _>("the call and the shutdown", zip(call, stop))
-        .await
-        .0
+    finish(rt, "the call and the shutdown", zip(call, stop)).await.0
 }
 
 /// Work that needs a moment after it is asked to finish.
-async fn finish_slowly<R: Runtime>(lease: Lease, has_begun: &Cell<bool>) -> Result<(), &'static str> {
+async fn finish_slowly(rt: Runtime, lease: Lease, has_begun: &Cell<bool>) -> Result<(), &'static str> {
     assert!(!lease.should_finish());
     has_begun.set(true);
     lease.finish_requested().await;
     assert!(lease.should_finish());
-    R::sleep(MOMENT).await;
+    rt.sleep(MOMENT).await;
     assert!(lease.is_held());
     Ok(())
 }
@@ -46,53 +61,50 @@ async fn forbidden(lease: Lease) -> Result<(), &'static str> {
 }
 
 /// Work under `run` finishes, and still uses messages and locks. Then its lock is free.
-pub async fn run_finishes_when_node_stops<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn run_finishes_when_node_stops(rt: Runtime) {
+    let nodes = group(rt).await;
     let (node, has_begun) = (&nodes[0], &Cell::new(false));
     let run = node.lock("k").ttl(LONG).run(async |lease| {
-        finish_slowly::<R>(lease, has_begun).await.expect("finished");
+        finish_slowly(rt, lease, has_begun).await.expect("finished");
         assert!(node.status().await.expect("the node runs").leaving);
-        drop(acquire::<R>(node, "other").await);
+        drop(acquire(rt, node, "other").await);
         node.send_to(nodes[1].id(), "last words").await
     });
-    assert_eq!(stop_during::<R, _>(node, has_begun, run).await, Ok(Ok(())));
-    drop(acquire::<R>(&nodes[1], "k").await);
-    shutdown::<R>(nodes).await;
+    assert_eq!(stop_during(rt, node, has_begun, run).await, Ok(Ok(())));
+    drop(acquire(rt, &nodes[1], "k").await);
+    shutdown(rt, nodes).await;
 }
 
 /// The work of a leader finishes.
-pub async fn lead_finishes_when_node_stops<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn lead_finishes_when_node_stops(rt: Runtime) {
+    let nodes = group(rt).await;
     let has_begun = &Cell::new(false);
     let lead = nodes[0]
         .elect("boss")
-        .lead(|lease| finish_slowly::<R>(lease, has_begun));
-    assert_eq!(stop_during::<R, _>(&nodes[0], has_begun, lead).await, Ok(Ok(())));
-    shutdown::<R>(nodes).await;
+        .lead(|lease| finish_slowly(rt, lease, has_begun));
+    assert_eq!(stop_during(rt, &nodes[0], has_begun, lead).await, Ok(Ok(())));
+    shutdown(rt, nodes).await;
 }
 
 /// The run of `once` finishes, and is recorded before the node leaves.
-pub async fn once_is_recorded_when_node_stops<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn once_is_recorded_when_node_stops(rt: Runtime) {
+    let nodes = group(rt).await;
     let has_begun = &Cell::new(false);
-    let once = nodes[0].once("job", UNIX_EPOCH, |lease| finish_slowly::<R>(lease, has_begun));
-    assert_eq!(
-        stop_during::<R, _>(&nodes[0], has_begun, once).await,
-        Ok(Some(()))
-    );
+    let once = nodes[0].once("job", UNIX_EPOCH, |lease| finish_slowly(rt, lease, has_begun));
+    assert_eq!(stop_during(rt, &nodes[0], has_begun, once).await, Ok(Some(())));
     let again = nodes[1].once("job", UNIX_EPOCH, forbidden);
-    assert_eq!(finish::<R, _>("a finished run", again).await, Ok(None));
-    shutdown::<R>(nodes).await;
+    assert_eq!(finish(rt, "a finished run", again).await, Ok(None));
+    shutdown(rt, nodes).await;
 }
 
 /// The run of a schedule finishes and is recorded. The next run is due by then, but does not begin.
-pub async fn schedule_ends_after_its_run_when_node_stops<R: Runtime>() {
+async fn schedule_ends_after_its_run_when_node_stops(rt: Runtime) {
     for is_nested in [false, true] {
-        let nodes = group::<R>().await;
+        let nodes = group(rt).await;
         let (node, has_begun, planned) = (&nodes[0], &Cell::new(false), &Cell::new(None));
         let job = node.every("job", MOMENT / 10).run(|due, lease| {
             assert_eq!(planned.replace(Some(due)), None, "a second run has begun");
-            finish_slowly::<R>(lease, has_begun)
+            finish_slowly(rt, lease, has_begun)
         });
         let call = async {
             match is_nested {
@@ -100,32 +112,30 @@ pub async fn schedule_ends_after_its_run_when_node_stops<R: Runtime>() {
                 false => job.await,
             }
         };
-        assert_eq!(stop_during::<R, _>(node, has_begun, call).await, Ok(()));
-        let runs = finish::<R, _>("a list", nodes[1].last_runs())
-            .await
-            .expect("a list");
+        assert_eq!(stop_during(rt, node, has_begun, call).await, Ok(()));
+        let runs = finish(rt, "a list", nodes[1].last_runs()).await.expect("a list");
         assert_eq!(runs.get("job").copied(), planned.get());
-        shutdown::<R>(nodes).await;
+        shutdown(rt, nodes).await;
     }
 }
 
 /// Work that takes longer than its lease keeps the lock.
-pub async fn lease_is_renewed_while_node_stops<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn lease_is_renewed_while_node_stops(rt: Runtime) {
+    let nodes = group(rt).await;
     let (has_begun, ttl) = (&Cell::new(false), Duration::from_secs(6));
     let run = nodes[0].lock("k").ttl(ttl).run(async |lease| {
         has_begun.set(true);
         lease.finish_requested().await;
-        R::sleep(ttl + MOMENT).await;
+        rt.sleep(ttl + MOMENT).await;
         assert!(nodes[1].try_lock("k").await.is_err());
     });
-    assert_eq!(stop_during::<R, _>(&nodes[0], has_begun, run).await, Ok(()));
-    shutdown::<R>(nodes).await;
+    assert_eq!(stop_during(rt, &nodes[0], has_begun, run).await, Ok(()));
+    shutdown(rt, nodes).await;
 }
 
 /// Work that ignores the request is dropped at the earliest limit of all calls.
-pub async fn work_is_dropped_when_limit_of_shutdown_passes<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn work_is_dropped_when_limit_of_shutdown_passes(rt: Runtime) {
+    let nodes = group(rt).await;
     let (node, has_begun) = (&nodes[0], &Cell::new(false));
     let run = async {
         let endless = node.lock("k").ttl(LONG).run(async |_| {
@@ -140,30 +150,30 @@ pub async fn work_is_dropped_when_limit_of_shutdown_passes<R: Runtime>() {
         zip(node.shutdown_within(MOMENT), node.shutdown_within(Duration::MAX)).await;
         limit
     };
-    let ((result, dropped_at), limit) = stop_during::<R, _>(node, has_begun, zip(run, shorten)).await;
+    let ((result, dropped_at), limit) = stop_during(rt, node, has_begun, zip(run, shorten)).await;
     assert_eq!(result, Err(WithLockError::Lost(LostReason::Leaving)));
     assert!(dropped_at >= limit, "{dropped_at:?} is before {limit:?}");
-    drop(acquire::<R>(&nodes[1], "k").await);
-    shutdown::<R>(nodes).await;
+    drop(acquire(rt, &nodes[1], "k").await);
+    shutdown(rt, nodes).await;
 }
 
 /// A guard that belongs to no work does not delay the shutdown until its limit.
-pub async fn guard_is_lost_at_once_when_no_work_runs<R: Runtime>() {
-    let nodes = group::<R>().await;
-    let guard = acquire::<R>(&nodes[0], "k").await;
+async fn guard_is_lost_at_once_when_no_work_runs(rt: Runtime) {
+    let nodes = group(rt).await;
+    let guard = acquire(rt, &nodes[0], "k").await;
     let lost = async move { guard.lost().await };
     assert_eq!(
-        stop_during::<R, _>(&nodes[0], &Cell::new(true), lost).await,
+        stop_during(rt, &nodes[0], &Cell::new(true), lost).await,
         LostReason::Leaving
     );
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Calls that wait for a lock or for their next run end while other work still runs. So do later calls.
-pub async fn waiting_calls_end_when_node_stops<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn waiting_calls_end_when_node_stops(rt: Runtime) {
+    let nodes = group(rt).await;
     let (node, all_wait, have_ended) = (&nodes[0], &Cell::new(false), &Cell::new(false));
-    let guard = acquire::<R>(&nodes[1], "k").await;
+    let guard = acquire(rt, &nodes[1], "k").await;
     let calls = async |key| {
         let run = node.with_lock(key, forbidden);
         let lead = node.elect(key).lead(forbidden);
@@ -181,27 +191,25 @@ pub async fn waiting_calls_end_when_node_stops<R: Runtime>() {
             .run(|_, lease| forbidden(lease));
         assert_eq!(zip(idle, calls("k")).await.0, Ok(()));
         calls("free").await;
-        wait_for_counts::<R>(&nodes[1], "k", (1, 0)).await;
+        wait_for_counts(rt, &nodes[1], "k", (1, 0)).await;
         have_ended.set(true);
     };
     let other_work = node.with_lock("other", async |_| {
-        wait_for_counts::<R>(node, "k", (1, 4)).await;
+        wait_for_counts(rt, node, "k", (1, 4)).await;
         all_wait.set(true);
-        wait_until::<R>("the calls end", || have_ended.get()).await;
+        wait_until(rt, "the calls end", || have_ended.get()).await;
     });
     assert_eq!(
-        stop_during::<R, _>(node, all_wait, zip(other_work, waiting))
-            .await
-            .0,
+        stop_during(rt, node, all_wait, zip(other_work, waiting)).await.0,
         Ok(())
     );
     drop(guard);
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Running work may call `run` and `once`. It cannot begin a loop, and work of another node has no such right.
-pub async fn nested_calls_continue_when_node_stops<R: Runtime>() {
-    let nodes = group::<R>().await;
+async fn nested_calls_continue_when_node_stops(rt: Runtime) {
+    let nodes = group(rt).await;
     let (node, has_begun, was_refused) = (&nodes[0], &Cell::new(false), &Cell::new(false));
     let outer = node.with_lock("outer", async |lease| {
         has_begun.set(true);
@@ -215,7 +223,7 @@ pub async fn nested_calls_continue_when_node_stops<R: Runtime>() {
             node.every("job", MOMENT).run(|_, lease| forbidden(lease)).await,
             Ok(())
         );
-        wait_until::<R>("the call of the other node", || was_refused.get()).await;
+        wait_until(rt, "the call of the other node", || was_refused.get()).await;
     });
     let foreign = nodes[1].with_lock("foreign", async |_| {
         node.leaving().await;
@@ -223,7 +231,7 @@ pub async fn nested_calls_continue_when_node_stops<R: Runtime>() {
         assert_eq!(run, Err(WithLockError::NotAcquired(CLOSED)));
         was_refused.set(true);
     });
-    let results = stop_during::<R, _>(node, has_begun, zip(outer, foreign)).await;
+    let results = stop_during(rt, node, has_begun, zip(outer, foreign)).await;
     assert_eq!(results, (Ok(()), Ok(())));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }

@@ -1,27 +1,36 @@
 //! Nodes in child processes, which are stopped and killed.
 
-use crate::{Runtime, SCENARIO, config, start, wait_until};
+use crate::suite::{SCENARIO, test_command};
+use crate::{Runtime, config, start, wait_until};
 use core::time::Duration;
 use quorate::ClusterEvent;
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::sync::mpsc::{Receiver, sync_channel};
+
+scenarios! {
+    on [tokio, smol, async_std]:
+    child,
+    resumed_process_reports_no_failure,
+    killed_process_can_be_replaced,
+}
 
 /// Environment variables of a child process: its seed, and the scenario whose key it uses.
 const SEED_ENV: &str = "QUORATE_TEST_CHILD_SEED";
 const SCENARIO_ENV: &str = "QUORATE_TEST_CHILD_SCENARIO";
 
 /// The child process: a node that prints its membership events until it is killed. Does nothing in a normal test run.
-pub async fn child<R: Runtime>() {
+async fn child(rt: Runtime) {
     let Ok(seed) = std::env::var(SEED_ENV) else { return };
     let scenario = std::env::var(SCENARIO_ENV).expect("both variables are set");
     SCENARIO.set(scenario.parse().expect("a number"));
     // The child is stopped for longer than this. The timeout is long because the parent can be delayed
     // too, and must not count as failed.
     let timeout = Duration::from_secs(6);
-    let node = start::<R>(
+    let node = start(
+        rt,
         config()
             .tune(|tuning| tuning.heartbeat_timeout(timeout))
             .seed(seed),
@@ -50,15 +59,12 @@ struct Process {
 
 impl Process {
     /// Starts this test program again, with only the scenario `child`.
-    fn start(seed: &str) -> Self {
-        let program = std::env::current_exe().expect("this program");
-        let mut child = Command::new(program)
-            .args(["--exact", "child", "--nocapture", "--test-threads=1"])
+    fn start(rt: Runtime, seed: &str) -> Self {
+        let mut child = test_command("os::children::child", rt)
             .env(SEED_ENV, seed)
             .env(SCENARIO_ENV, SCENARIO.get().to_string())
             .stdout(Stdio::piped())
             .stderr(Stdio::null())
-            .stdin(Stdio::null())
             .spawn()
             .expect("a child");
         let output = BufReader::new(child.stdout.take().expect("piped"));
@@ -88,48 +94,54 @@ impl Drop for Process {
 }
 
 /// A process that continues after a stop of about 10 s reports no member as failed, and becomes a member again.
-pub async fn resumed_process_reports_no_failure<R: Runtime>() {
-    let nodes = crate::cluster::<R>(3, config).await;
-    let process = Process::start(&nodes[0].local_addr().to_string());
-    wait_until::<R>("the child", || nodes.iter().all(|node| node.member_count() == 3)).await;
+async fn resumed_process_reports_no_failure(rt: Runtime) {
+    let nodes = crate::cluster(rt, 3, config).await;
+    let process = Process::start(rt, &nodes[0].local_addr().to_string());
+    wait_until(rt, "the child", || {
+        nodes.iter().all(|node| node.member_count() == 3)
+    })
+    .await;
     let mut joined = BTreeSet::new();
-    wait_until::<R>("the child lists all members", || {
+    wait_until(rt, "the child lists all members", || {
         let lines = process.lines.try_iter();
         joined.extend(lines.filter(|line| line.starts_with("joined")));
         joined.len() == 3
     })
     .await;
     process.signal(Signal::STOP);
-    wait_until::<R>("the silence is noticed", || {
+    wait_until(rt, "the silence is noticed", || {
         nodes.iter().all(|node| node.member_count() == 2)
     })
     .await;
-    R::sleep(Duration::from_secs(5)).await;
+    rt.sleep(Duration::from_secs(5)).await;
     process.signal(Signal::CONT);
-    wait_until::<R>("the child's return", || {
+    wait_until(rt, "the child's return", || {
         nodes.iter().all(|node| node.member_count() == 3)
     })
     .await;
-    R::sleep(Duration::from_secs(4)).await;
+    rt.sleep(Duration::from_secs(4)).await;
     let after: Vec<String> = process.lines.try_iter().collect();
     assert!(
         !after.iter().any(|line| line.starts_with("left")),
         "the stopped process reported that other members left: {after:?}"
     );
-    crate::shutdown::<R>(nodes).await;
+    crate::shutdown(rt, nodes).await;
 }
 
 /// All nodes detect that a process was killed, and accept its successor.
-pub async fn killed_process_can_be_replaced<R: Runtime>() {
-    let nodes = crate::cluster::<R>(2, config).await;
+async fn killed_process_can_be_replaced(rt: Runtime) {
+    let nodes = crate::cluster(rt, 2, config).await;
     for _ in 0..2 {
-        let process = Process::start(&nodes[0].local_addr().to_string());
-        wait_until::<R>("the child", || nodes.iter().all(|node| node.member_count() == 2)).await;
+        let process = Process::start(rt, &nodes[0].local_addr().to_string());
+        wait_until(rt, "the child", || {
+            nodes.iter().all(|node| node.member_count() == 2)
+        })
+        .await;
         drop(process);
-        wait_until::<R>("the failure of the process", || {
+        wait_until(rt, "the failure of the process", || {
             nodes.iter().all(|node| node.member_count() == 1)
         })
         .await;
     }
-    crate::shutdown::<R>(nodes).await;
+    crate::shutdown(rt, nodes).await;
 }

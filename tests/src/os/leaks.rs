@@ -1,5 +1,6 @@
 //! Checks for resource leaks after shutdowns, cancelled requests and failures.
 
+use crate::suite::test_command;
 use crate::{
     Runtime, TIMEOUT, cluster, finish, lists, local_config, poll_once, shutdown, wait_for_members, wait_until,
 };
@@ -7,9 +8,16 @@ use core::pin::pin;
 use core::sync::atomic::{AtomicUsize, Ordering};
 use core::time::Duration;
 use quorate::{Cluster, Config, Filter};
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Instant;
+
+scenarios! {
+    on [tokio, smol, async_std]:
+    hundreds_of_clusters,
+    requests_that_are_given_up,
+    dead_seeds,
+}
 
 /// Environment variable of a process that runs a single scenario.
 const CHILD_ENV: &str = "QUORATE_TEST_ALONE";
@@ -18,21 +26,22 @@ const GROWTH_KIB: u64 = 24 << 10;
 
 /// Returns whether this process runs only the given scenario, so that it can count its files, threads and memory.
 /// Otherwise runs the scenario in such a process, and returns `false` at its end.
-async fn is_own_process<R: Runtime>(scenario: &str) -> bool {
+async fn is_own_process(rt: Runtime, scenario: &str) -> bool {
     if std::env::var_os(CHILD_ENV).is_some() {
         return true;
     }
-    let mut child = Command::new(std::env::current_exe().expect("this program"))
-        .args(["--exact", scenario, "--nocapture", "--test-threads=1"])
+    let mut child = test_command(&format!("os::leaks::{scenario}"), rt)
         .env(CHILD_ENV, "1")
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
+        .stdout(Stdio::piped())
         .spawn()
         .expect("a child");
     let began = Instant::now();
     loop {
         if let Some(status) = child.try_wait().expect("a child") {
             assert!(status.success(), "{scenario} failed in its process: {status}");
+            // A program that finds no test with this name succeeds too.
+            let output = std::io::read_to_string(child.stdout.take().expect("piped")).expect("text");
+            assert!(output.contains(" 1 passed"), "{output}");
             return false;
         }
         if began.elapsed() > 10 * TIMEOUT {
@@ -40,7 +49,7 @@ async fn is_own_process<R: Runtime>(scenario: &str) -> bool {
             let _ = child.wait();
             panic!("{scenario} hangs in its process");
         }
-        R::sleep(Duration::from_millis(20)).await;
+        rt.sleep(Duration::from_millis(20)).await;
     }
 }
 
@@ -76,54 +85,54 @@ fn cpu_ticks() -> u64 {
 type Live = Arc<AtomicUsize>;
 
 /// Starts a node whose driver owns a clone of `live`, in its filter.
-async fn start_counted<R: Runtime>(config: Config, live: &Live) -> Cluster {
+async fn start_counted(rt: Runtime, config: Config, live: &Live) -> Cluster {
     let live = live.clone();
     let filter = Filter::new(move |_, _| Arc::strong_count(&live) > 0);
-    R::start_filtered(config, filter).await.expect("the node starts")
+    rt.start_filtered(config, filter).await.expect("the node starts")
 }
 
 /// Two nodes meet and exchange a request. Then one is dropped, and the other one is shut down.
-async fn run_pair<R: Runtime>(live: Live) {
-    let first = start_counted::<R>(local_config(), &live).await;
-    let second = start_counted::<R>(local_config().seed(first.local_addr().to_string()), &live).await;
+async fn run_pair(rt: Runtime, live: Live) {
+    let first = start_counted(rt, local_config(), &live).await;
+    let second = start_counted(rt, local_config().seed(first.local_addr().to_string()), &live).await;
     let nodes = [first, second];
-    wait_for_members::<R>(&nodes).await;
+    wait_for_members(rt, &nodes).await;
     let [first, second] = nodes;
     let (mut messages, task) = (second.messages(), live.clone());
-    R::spawn(async move {
+    rt.spawn(async move {
         while let Some(message) = messages.next().await {
             let _ = message.reply("yes").await;
         }
         drop(task);
     });
-    let answer = finish::<R, _>("an answer", first.request(second.id(), "you?", TIMEOUT)).await;
+    let answer = finish(rt, "an answer", first.request(second.id(), "you?", TIMEOUT)).await;
     assert_eq!(answer.expect("answered"), "yes");
     // These are handles too. The node ends when all of them are dropped.
     let (events, messages) = (first.events(), first.messages());
     drop((first, events, messages));
-    finish::<R, _>("a shutdown", second.shutdown()).await;
+    finish(rt, "a shutdown", second.shutdown()).await;
     live.fetch_add(1, Ordering::SeqCst);
 }
 
 /// A single node ends while one lock is held and another request waits for it. If `graceful`, it is shut
 /// down, otherwise dropped.
-async fn run_holder<R: Runtime>(live: Live, graceful: bool) {
-    let node = start_counted::<R>(local_config().cluster_size(1), &live).await;
-    let guard = finish::<R, _>("a lock", node.lock("k").acquire())
+async fn run_holder(rt: Runtime, live: Live, graceful: bool) {
+    let node = start_counted(rt, local_config().cluster_size(1), &live).await;
+    let guard = finish(rt, "a lock", node.lock("k").acquire())
         .await
         .expect("granted");
     let (waiter, task) = (node.lock("k").acquire(), live.clone());
     if graceful {
-        R::spawn(async move {
+        rt.spawn(async move {
             assert!(waiter.await.is_err(), "the lock is held until the end");
             drop(task);
         });
         let lease = guard.lease();
-        R::spawn(async move {
+        rt.spawn(async move {
             // The shutdown waits until this guard is dropped.
             guard.lost().await;
         });
-        finish::<R, _>("a shutdown", node.shutdown()).await;
+        finish(rt, "a shutdown", node.shutdown()).await;
         assert!(!lease.is_held());
     } else {
         drop((node, waiter));
@@ -133,8 +142,8 @@ async fn run_holder<R: Runtime>(live: Live, graceful: bool) {
 }
 
 /// After hundreds of clusters have started and ended, no driver, task, thread or file is left, and no memory is lost.
-pub async fn hundreds_of_clusters<R: Runtime>() {
-    if !is_own_process::<R>("hundreds_of_clusters").await {
+async fn hundreds_of_clusters(rt: Runtime) {
+    if !is_own_process(rt, "hundreds_of_clusters").await {
         return;
     }
     let live = Live::default();
@@ -143,33 +152,36 @@ pub async fn hundreds_of_clusters<R: Runtime>() {
         for n in 0..10 {
             let live = live.clone();
             match n {
-                0..4 => R::spawn(run_pair::<R>(live)),
-                _ => R::spawn(run_holder::<R>(live, n % 2 == 0)),
+                0..4 => rt.spawn(run_pair(rt, live)),
+                _ => rt.spawn(run_holder(rt, live, n % 2 == 0)),
             }
         }
-        wait_until::<R>("all drivers and tasks are gone", || Arc::strong_count(&live) == 1).await;
+        wait_until(rt, "all drivers and tasks are gone", || {
+            Arc::strong_count(&live) == 1
+        })
+        .await;
         if round == 1 {
             before = Some((open_files(), read_status("Threads:"), read_status("VmData:")));
         }
     }
     assert_eq!(live.load(Ordering::SeqCst), 220, "a task has panicked");
     let (files, threads, memory) = before.expect("two warm-up rounds have run");
-    wait_until::<R>("all files are closed", || open_files() <= files).await;
-    wait_until::<R>("all threads are gone", || read_status("Threads:") <= threads).await;
+    wait_until(rt, "all files are closed", || open_files() <= files).await;
+    wait_until(rt, "all threads are gone", || read_status("Threads:") <= threads).await;
     let after = read_status("VmData:");
     assert!(after <= memory + GROWTH_KIB, "{memory}, then {after} KiB");
 }
 
 /// Cancelled requests leave no memory behind, neither at the sender nor at the receiver.
-pub async fn requests_that_are_given_up<R: Runtime>() {
-    if !is_own_process::<R>("requests_that_are_given_up").await {
+async fn requests_that_are_given_up(rt: Runtime) {
+    if !is_own_process(rt, "requests_that_are_given_up").await {
         return;
     }
-    let nodes = cluster::<R>(2, || local_config().max_message_size(4000_usize)).await;
+    let nodes = cluster(rt, 2, || local_config().max_message_size(4000_usize)).await;
     let (caller, to) = (&nodes[0], nodes[1].id());
     // The receiver answers `please` correctly and `much` with a reply that is too large. It drops all other requests.
     let mut messages = nodes[1].messages();
-    R::spawn(async move {
+    rt.spawn(async move {
         while let Some(message) = messages.next().await {
             if message.payload.starts_with(b"please") {
                 let payload = message.payload.clone();
@@ -193,21 +205,21 @@ pub async fn requests_that_are_given_up<R: Runtime>() {
             caller.status().await.expect("the node runs");
         }
         if n % 256 == 0 {
-            R::sleep(Duration::from_millis(20)).await;
+            rt.sleep(Duration::from_millis(20)).await;
         }
     }
-    let answer = finish::<R, _>("an answer", caller.request(to, "please", long)).await;
+    let answer = finish(rt, "an answer", caller.request(to, "please", long)).await;
     assert_eq!(answer.expect("answered"), "please");
-    let sent = finish::<R, _>("a delivery", caller.send_to(to, "a message")).await;
+    let sent = finish(rt, "a delivery", caller.send_to(to, "a message")).await;
     assert_eq!(sent, Ok(()));
     let after = read_status("VmData:");
     assert!(after <= before + GROWTH_KIB, "{before}, then {after} KiB");
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Unreachable seeds cost little CPU time and traffic, and do not prevent the nodes from meeting.
-pub async fn dead_seeds<R: Runtime>() {
-    if !is_own_process::<R>("dead_seeds").await {
+async fn dead_seeds(rt: Runtime) {
+    if !is_own_process(rt, "dead_seeds").await {
         return;
     }
     let closed: Vec<String> = (0..8)
@@ -223,7 +235,7 @@ pub async fn dead_seeds<R: Runtime>() {
                 config.seed(seed.clone())
             })
     };
-    let nodes = cluster::<R>(2, config).await;
+    let nodes = cluster(rt, 2, config).await;
     let count = async |nodes: &[Cluster]| {
         let mut sum = 0;
         for node in nodes {
@@ -232,7 +244,7 @@ pub async fn dead_seeds<R: Runtime>() {
         sum
     };
     let (began, used, datagrams) = (Instant::now(), cpu_ticks(), count(&nodes).await);
-    R::sleep(Duration::from_secs(3)).await;
+    rt.sleep(Duration::from_secs(3)).await;
     let (used, datagrams) = (cpu_ticks() - used, count(&nodes).await - datagrams);
     let passed = began.elapsed().as_millis();
     assert!(
@@ -241,5 +253,5 @@ pub async fn dead_seeds<R: Runtime>() {
     );
     assert!(datagrams < 1000, "{datagrams} datagrams in {passed} ms");
     assert!(nodes.iter().all(|node| lists(node, &nodes)));
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }

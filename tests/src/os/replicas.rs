@@ -10,6 +10,13 @@ use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 
+scenarios! {
+    on [tokio, smol, async_std]:
+    staying_replica_keeps_lock_when_service_is_scaled,
+    health_reports_witness_when_it_hangs,
+    replica_takes_locks_when_it_is_not_in_voters,
+}
+
 /// The first start of a service waits this long. It is much longer than a write takes on a busy machine.
 const MAX_TTL: Duration = Duration::from_secs(10);
 
@@ -37,13 +44,13 @@ impl Drop for Directory {
     }
 }
 
-async fn health<R: Runtime>(node: &Cluster) -> Health {
-    let health = finish::<R, _>("an answer", node.health()).await;
+async fn health(rt: Runtime, node: &Cluster) -> Health {
+    let health = finish(rt, "an answer", node.health()).await;
     health.expect("the node runs")
 }
 
-async fn wait_for_seats<R: Runtime>(node: &Cluster, count: usize) {
-    wait_until_async::<R>(&format!("the group has {count} seats"), async || {
+async fn wait_for_seats(rt: Runtime, node: &Cluster, count: usize) {
+    wait_until_async(rt, &format!("the group has {count} seats"), async || {
         let status = node.status().await.expect("the node runs");
         status.consensus.seats.len() == count
     })
@@ -51,28 +58,28 @@ async fn wait_for_seats<R: Runtime>(node: &Cluster, count: usize) {
 }
 
 /// Adds replicas to a single replica, until the service has `count` replicas and as many seats.
-async fn grow<R: Runtime>(first: Cluster, count: usize, config: &Config) -> Vec<Cluster> {
+async fn grow(rt: Runtime, first: Cluster, count: usize, config: &Config) -> Vec<Cluster> {
     let config = config.clone().seed(first.local_addr().to_string());
     let mut nodes = vec![first];
     while nodes.len() < count {
-        nodes.push(start::<R>(config.clone()).await);
+        nodes.push(start(rt, config.clone()).await);
     }
-    wait_for_members::<R>(&nodes).await;
-    wait_for_seats::<R>(&nodes[0], count).await;
+    wait_for_members(rt, &nodes).await;
+    wait_for_seats(rt, &nodes[0], count).await;
     nodes
 }
 
 /// Shuts down these replicas at the same time, as a platform does.
-async fn stop_together<R: Runtime>(nodes: Vec<Cluster>) {
+async fn stop_together(rt: Runtime, nodes: Vec<Cluster>) {
     for node in nodes.clone() {
-        R::spawn(async move { node.shutdown().await });
+        rt.spawn(async move { node.shutdown().await });
     }
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Checks that the holder still has the lock, and that the group refuses the lock to this node.
-async fn assert_held<R: Runtime>(node: &Cluster, guard: &LockGuard) {
-    let result = finish::<R, _>("an answer", node.try_lock("kept")).await;
+async fn assert_held(rt: Runtime, node: &Cluster, guard: &LockGuard) {
+    let result = finish(rt, "an answer", node.try_lock("kept")).await;
     assert!(
         matches!(result, Err(AcquireError::Refused(LockError::Held { token, .. })) if token == guard.token()),
         "{result:?}"
@@ -82,102 +89,102 @@ async fn assert_held<R: Runtime>(node: &Cluster, guard: &LockGuard) {
 
 /// A service goes from 1 to 5 to 1 replicas, once around its leader and once around another replica. After a clean
 /// stop of all replicas, the next start does not wait for earlier leases.
-pub async fn staying_replica_keeps_lock_when_service_is_scaled<R: Runtime>() {
+async fn staying_replica_keeps_lock_when_service_is_scaled(rt: Runtime) {
     let directory = Directory::new();
     let config = directory.config();
-    let first = start::<R>(config.clone()).await;
-    let guard = acquire::<R>(&first, "kept").await;
-    let mut nodes = grow::<R>(first, 5, &config).await;
-    assert_held::<R>(&nodes[4], &guard).await;
+    let first = start(rt, config.clone()).await;
+    let guard = acquire(rt, &first, "kept").await;
+    let mut nodes = grow(rt, first, 5, &config).await;
+    assert_held(rt, &nodes[4], &guard).await;
     let first = nodes.remove(0);
-    stop_together::<R>(nodes).await;
-    wait_for_seats::<R>(&first, 1).await;
-    assert_held::<R>(&first, &guard).await;
+    stop_together(rt, nodes).await;
+    wait_for_seats(rt, &first, 1).await;
+    assert_held(rt, &first, &guard).await;
     guard.release().await.expect("held");
 
-    let mut nodes = grow::<R>(first, 5, &config).await;
+    let mut nodes = grow(rt, first, 5, &config).await;
     let last = nodes.remove(4);
-    let guard = acquire::<R>(&last, "kept").await;
-    stop_together::<R>(nodes).await;
-    wait_for_seats::<R>(&last, 1).await;
-    assert_held::<R>(&last, &guard).await;
+    let guard = acquire(rt, &last, "kept").await;
+    stop_together(rt, nodes).await;
+    wait_for_seats(rt, &last, 1).await;
+    assert_held(rt, &last, &guard).await;
     let token = guard.token();
     guard.release().await.expect("held");
 
-    stop_together::<R>(grow::<R>(last, 3, &config).await).await;
-    let began = R::now();
-    let node = start::<R>(config).await;
-    let guard = acquire::<R>(&node, "kept").await;
-    let waited = R::now() - began;
+    stop_together(rt, grow(rt, last, 3, &config).await).await;
+    let began = rt.now();
+    let node = start(rt, config).await;
+    let guard = acquire(rt, &node, "kept").await;
+    let waited = rt.now() - began;
     assert!(waited < MAX_TTL, "the restart took {waited:?}");
     assert!(guard.token() > token);
     drop(guard);
-    shutdown::<R>(vec![node]).await;
+    shutdown(rt, vec![node]).await;
 }
 
 /// While the witness hangs, messages work and `health` counts down to the loss of all locks.
-pub async fn health_reports_witness_when_it_hangs<R: Runtime>() {
+async fn health_reports_witness_when_it_hangs(rt: Runtime) {
     let directory = Directory::new();
-    let first = start::<R>(directory.config()).await;
-    let guard = acquire::<R>(&first, "kept").await;
-    let nodes = grow::<R>(first, 3, &directory.config()).await;
+    let first = start(rt, directory.config()).await;
+    let guard = acquire(rt, &first, "kept").await;
+    let nodes = grow(rt, first, 3, &directory.config()).await;
 
     // Each write to the witness waits for this file lock.
     let blocker = fs::File::open(directory.0.join("record.lock")).expect("the leader has written");
     blocker.lock().expect("a file lock");
     for node in &nodes {
-        wait_until_async::<R>("the time until locks are lost", async || {
+        wait_until_async(rt, "the time until locks are lost", async || {
             matches!(
-                health::<R>(node).await.problem,
+                health(rt, node).await.problem,
                 Some(ConsensusProblem::WitnessFails { locks_lost_in: Some(left), .. })
                     if !left.is_zero() && left <= MAX_TTL
             )
         })
         .await;
     }
-    finish::<R, _>("the loss of the lock", guard.lost()).await;
+    finish(rt, "the loss of the lock", guard.lost()).await;
     drop(guard);
-    wait_until_async::<R>("no locks are granted", async || {
-        !health::<R>(&nodes[0]).await.can_lock()
+    wait_until_async(rt, "no locks are granted", async || {
+        !health(rt, &nodes[0]).await.can_lock()
     })
     .await;
-    let seen = health::<R>(&nodes[0]).await;
+    let seen = health(rt, &nodes[0]).await;
     assert!(
         seen.is_serving() && seen.lock_mode == LockMode::Witness,
         "{seen:?}"
     );
-    let sent = finish::<R, _>("a message", nodes[0].send_to(nodes[1].id(), "there?")).await;
+    let sent = finish(rt, "a message", nodes[0].send_to(nodes[1].id(), "there?")).await;
     sent.expect("delivered");
 
     blocker.unlock().expect("it is locked");
-    drop(acquire::<R>(&nodes[1], "kept").await);
-    wait_until_async::<R>("the problem ends", async || {
-        health::<R>(&nodes[0]).await.problem.is_none()
+    drop(acquire(rt, &nodes[1], "kept").await);
+    wait_until_async(rt, "the problem ends", async || {
+        health(rt, &nodes[0]).await.problem.is_none()
     })
     .await;
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A replica whose name is not in `voters` is an observer. It takes locks, and keeps them when a voter leaves.
-pub async fn replica_takes_locks_when_it_is_not_in_voters<R: Runtime>() {
+async fn replica_takes_locks_when_it_is_not_in_voters(rt: Runtime) {
     let config = || local_config().voters(["a", "b", "c"]).max_ttl(MAX_TTL);
-    let mut nodes = vec![start::<R>(config().name("a")).await];
+    let mut nodes = vec![start(rt, config().name("a")).await];
     let seed = nodes[0].local_addr().to_string();
     for name in ["b", "c", "d"] {
-        nodes.push(start::<R>(config().name(name).seed(seed.clone())).await);
+        nodes.push(start(rt, config().name(name).seed(seed.clone())).await);
     }
-    wait_for_members::<R>(&nodes).await;
+    wait_for_members(rt, &nodes).await;
     assert_eq!(nodes[3].config().role, Role::Observer);
-    let seen = health::<R>(&nodes[3]).await;
+    let seen = health(rt, &nodes[3]).await;
     assert!(seen.may_lock && seen.lock_mode == LockMode::Voters, "{seen:?}");
 
-    let guard = acquire::<R>(&nodes[3], "kept").await;
-    wait_for_seats::<R>(&nodes[0], 3).await;
-    assert_held::<R>(&nodes[0], &guard).await;
-    shutdown::<R>(vec![nodes.remove(0)]).await;
-    assert_held::<R>(&nodes[0], &guard).await;
+    let guard = acquire(rt, &nodes[3], "kept").await;
+    wait_for_seats(rt, &nodes[0], 3).await;
+    assert_held(rt, &nodes[0], &guard).await;
+    shutdown(rt, vec![nodes.remove(0)]).await;
+    assert_held(rt, &nodes[0], &guard).await;
     let token = guard.token();
     guard.release().await.expect("held");
-    assert!(acquire::<R>(&nodes[0], "kept").await.token() > token);
-    shutdown::<R>(nodes).await;
+    assert!(acquire(rt, &nodes[0], "kept").await.token() > token);
+    shutdown(rt, nodes).await;
 }

@@ -5,55 +5,64 @@ use quorate::status::NotReady;
 use quorate::{ClusterEvent, Config, ReadyError, StartError};
 use std::net::UdpSocket;
 
+scenarios! {
+    on [tokio, smol, async_std]:
+    nodes_join_over_ipv6,
+    nodes_join_over_both_families_by_default,
+    nodes_join_when_seeds_are_second_addresses,
+    node_reports_why_it_is_not_ready,
+    bind_error_contains_address,
+}
+
 /// Nodes meet over IPv6, if the machine has it.
-pub async fn nodes_join_over_ipv6<R: Runtime>() {
+async fn nodes_join_over_ipv6(rt: Runtime) {
     if UdpSocket::bind("[::1]:0").is_err() {
         eprintln!("no IPv6 on this machine; skipped");
         return;
     }
-    let nodes = cluster::<R>(2, || config().bind("[::1]:0")).await;
+    let nodes = cluster(rt, 2, || config().bind("[::1]:0")).await;
     assert!(nodes[0].members()[0].addr.is_ipv6());
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// Nodes with the default `bind` are reachable over IPv4 and IPv6.
-pub async fn nodes_join_over_both_families_by_default<R: Runtime>() {
+async fn nodes_join_over_both_families_by_default(rt: Runtime) {
     if UdpSocket::bind("[::1]:0").is_err() {
         eprintln!("no IPv6 on this machine; skipped");
         return;
     }
     // The default, except for the port, which may be in use.
     let config = || config().bind(Config::default().bind.replace("5000", "0"));
-    let mut nodes = vec![start::<R>(config()).await];
+    let mut nodes = vec![start(rt, config()).await];
     let port = nodes[0].local_addr().port();
     for seed in ["127.0.0.1", "[::1]"] {
-        nodes.push(start::<R>(config().seed(format!("{seed}:{port}"))).await);
+        nodes.push(start(rt, config().seed(format!("{seed}:{port}"))).await);
     }
-    wait_for_members::<R>(&nodes).await;
-    shutdown::<R>(nodes).await;
+    wait_for_members(rt, &nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// A seed can be any address of a host, for example 127.0.1.1, which Debian assigns to the host name.
-pub async fn nodes_join_when_seeds_are_second_addresses<R: Runtime>() {
+async fn nodes_join_when_seeds_are_second_addresses(rt: Runtime) {
     if UdpSocket::bind("127.0.1.1:0").is_err() {
         eprintln!("127.0.1.1 is not an address of this machine; skipped");
         return;
     }
     let config = || config().bind("0.0.0.0:0").cluster_size(3);
-    let mut nodes = vec![start::<R>(config()).await];
+    let mut nodes = vec![start(rt, config()).await];
     let seed = format!("127.0.1.1:{}", nodes[0].local_addr().port());
     for _ in 0..2 {
-        nodes.push(start::<R>(config().seed(seed.clone())).await);
+        nodes.push(start(rt, config().seed(seed.clone())).await);
     }
-    wait_for_members::<R>(&nodes).await;
+    wait_for_members(rt, &nodes).await;
     for node in &nodes {
-        finish::<R, _>("readiness", node.ready()).await.expect("ready");
+        finish(rt, "readiness", node.ready()).await.expect("ready");
     }
-    shutdown::<R>(nodes).await;
+    shutdown(rt, nodes).await;
 }
 
 /// `health` and an event report the reason. `ready` returns it as an error if only another setting can help.
-pub async fn node_reports_why_it_is_not_ready<R: Runtime>() {
+async fn node_reports_why_it_is_not_ready(rt: Runtime) {
     let addr_of = |socket: &UdpSocket| socket.local_addr().expect("the socket is bound");
     let silent = UdpSocket::bind("127.0.0.1:0").expect("a port");
     // This port is free again at once. It is for a node that has only itself as a seed.
@@ -76,40 +85,41 @@ pub async fn node_reports_why_it_is_not_ready<R: Runtime>() {
     ];
     let mut nodes = Vec::new();
     for (config, reason) in cases {
-        let node = start::<R>(config.cluster_size(3)).await;
+        let node = start(rt, config.cluster_size(3)).await;
         let events = node.events();
         nodes.push((node, events, reason));
     }
     for (node, _, reason) in &nodes {
-        wait_until_async::<R>(&reason.to_string(), async || {
+        wait_until_async(rt, &reason.to_string(), async || {
             node.health().await.expect("running").not_ready.as_ref() == Some(reason)
         })
         .await;
     }
     let (_, events, reason) = &mut nodes[0];
-    finish::<R, _>("the event", async {
+    finish(rt, "the event", async {
         while events.next().await != Some(ClusterEvent::NotReady(reason.clone())) {}
     })
     .await;
-    let ready = finish::<R, _>("readiness fails", nodes[3].0.ready()).await;
+    let ready = finish(rt, "readiness fails", nodes[3].0.ready()).await;
     assert_eq!(ready, Err(ReadyError::Misconfigured(other_family)));
-    shutdown::<R>(nodes.into_iter().map(|(node, ..)| node).collect()).await;
+    shutdown(rt, nodes.into_iter().map(|(node, ..)| node).collect()).await;
 }
 
 /// If an address cannot be bound, the error contains it.
-pub async fn bind_error_contains_address<R: Runtime>() {
-    let first = start::<R>(config()).await;
+async fn bind_error_contains_address(rt: Runtime) {
+    let first = start(rt, config()).await;
     let addr = first.local_addr();
-    match R::start(config().bind(addr.to_string())).await {
+    match rt.start(config().bind(addr.to_string())).await {
         Err(StartError::Bind { addr: named, .. }) => assert_eq!(named, addr),
         other => panic!("{other:?}"),
     }
-    let foreign = R::start(config().bind("203.0.113.1:5000"))
+    let foreign = rt
+        .start(config().bind("203.0.113.1:5000"))
         .await
         .expect_err("not of this machine");
     assert!(
         foreign.to_string().starts_with("bind = 203.0.113.1:5000"),
         "{foreign}"
     );
-    shutdown::<R>(vec![first]).await;
+    shutdown(rt, vec![first]).await;
 }

@@ -1,0 +1,10 @@
+//! The test `output` of each example package whose program ends by itself.
+
+mod programs;
+
+#[test]
+fn program_prints_its_documentation() {
+    let program = env!(concat!("CARGO_BIN_EXE_", env!("CARGO_PKG_NAME")));
+    let source = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/src/main.rs"));
+    programs::assert_prints_documentation(program.as_ref(), source);
+}

@@ -1,0 +1,39 @@
+//! Random runs of the simulator, with all kinds of faults and all checkers. `cargo sim run` does many more.
+
+use crate::suite::with_low_priority;
+use quorate_sim::{Draw, Duration, Schedule};
+
+/// Runs one simulated minute of faults, and the recovery from them.
+fn run(seed: u64) {
+    with_low_priority(|| {
+        let draw = Draw {
+            chaos: Duration::from_secs(60),
+            ..Draw::default()
+        };
+        let report = quorate_sim::run(&Schedule::draw(seed, &draw), true);
+        assert_eq!(report.violation, None, "cargo sim repro {seed} --minutes 1");
+        assert!(!report.faults.is_empty(), "seed {seed} has no faults");
+    });
+}
+
+macro_rules! seeds {
+    ($($test:ident = $seed:literal),+) => {
+        mod run_has_no_violation {
+            $(
+                #[test]
+                fn $test() {
+                    super::run($seed);
+                }
+            )+
+        }
+    };
+}
+
+seeds!(
+    seed_1 = 1,
+    seed_2 = 2,
+    seed_3 = 3,
+    seed_4 = 4,
+    seed_5 = 5,
+    seed_6 = 6
+);
