@@ -2,7 +2,6 @@
 
 mod args;
 mod batch;
-mod bench;
 mod explore;
 mod hostile;
 mod liveness;
@@ -68,7 +67,6 @@ fn run(command: &Command) -> anyhow::Result<ExitCode> {
         Command::Show(args) => single::show(args, &mut out),
         Command::Scenario(args) => scenario::run(args, &mut out),
         Command::Plant(args) => plant::run(args, &mut out),
-        Command::Bench(args) => bench::measure(args, &mut out),
         Command::Explore(args) => explore::run(args, &mut out),
         Command::Hostile(args) => hostile::run(args, &mut out),
         Command::Liveness(args) => liveness::run(args, &mut out),

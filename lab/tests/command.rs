@@ -206,31 +206,6 @@ fn coverage_lists_counters() {
 }
 
 #[test]
-fn bench_row_has_documented_fields() {
-    let report = json(
-        "bench --case growth --max-nodes 10 --windows 1 --window-ms 1 --json",
-        0,
-    );
-    assert_eq!(report["event"], "bench");
-    let rows = report["rows"].as_array().expect("rows");
-    assert_eq!(rows.len(), 1);
-    let row = rows[0].as_object().expect("the row is an object");
-    assert_eq!(
-        (&row["name"], &row["nodes"], &row["checkers"]),
-        (&"growth".into(), &10.into(), &false.into())
-    );
-    for number in [
-        "events_per_second",
-        "real_time_factor",
-        "datagrams_per_node_second",
-        "bytes_per_node_second",
-    ] {
-        assert!(row[number].as_f64().is_some_and(|n| n > 0.0), "{number}: {row:?}");
-    }
-    assert_eq!(row.len(), 7);
-}
-
-#[test]
 fn liveness_row_has_documented_fields() {
     let report = json("liveness --seeds 3 --row whole --row rejoin --json", 0);
     assert_eq!(report["event"], "liveness");

@@ -4,7 +4,7 @@
 mod tests;
 
 use super::mutants::{self, Mutant};
-use clap::{Args, Parser, Subcommand, ValueEnum};
+use clap::{Args, Parser, Subcommand};
 use quorate_sim::{Draw, Duration, Kinds, MAX_HOSTS};
 use std::fmt;
 use std::path::PathBuf;
@@ -65,12 +65,6 @@ pub(crate) enum Command {
         allow_negative_numbers = true
     )]
     Plant(Plant),
-    /// Measure the speed of the simulator, and the traffic per member as the cluster grows.
-    #[command(
-        after_help = "Example:\n  quorate-sim bench --case idle --case busy",
-        allow_negative_numbers = true
-    )]
-    Bench(Bench),
     /// Measure detection and recovery times over many seeds.
     #[command(
         after_help = "Example:\n  quorate-sim liveness --seeds 1000",
@@ -98,7 +92,7 @@ impl Command {
             Self::Show(args) => args.single.plant.is_some(),
             Self::Explore(args) => args.rules.is_some(),
             Self::Scenario(args) => args.plant.is_some(),
-            Self::Bench(_) | Self::Liveness(_) => false,
+            Self::Liveness(_) => false,
         }
     }
 }
@@ -280,48 +274,6 @@ pub(crate) struct Plant {
     /// Print one line of JSON only.
     #[arg(long)]
     pub(crate) json: bool,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Bench {
-    /// Measure only this case. Repeat the option for several cases.
-    #[arg(long = "case", value_enum, value_name = "CASE")]
-    cases: Vec<BenchCase>,
-    /// Skip clusters with more than N nodes (3 to 1000).
-    #[arg(long, value_name = "N", default_value = "1000", value_parser = ranged::<u16>(3, 1000))]
-    pub(crate) max_nodes: u16,
-    /// Measure each case N times and report the median (1 to 100).
-    #[arg(long, value_name = "N", default_value = "5", value_parser = ranged::<u8>(1, 100))]
-    pub(crate) windows: u8,
-    /// Measure for at least MS milliseconds of wall time each time (1 to 60,000).
-    #[arg(long, value_name = "MS", default_value = "500", value_parser = ranged::<u16>(1, 60_000))]
-    pub(crate) window_ms: u16,
-    /// Print one line of JSON only.
-    #[arg(long)]
-    pub(crate) json: bool,
-}
-
-impl Bench {
-    pub(crate) fn selects(&self, case: BenchCase) -> bool {
-        self.cases.is_empty() || self.cases.contains(&case)
-    }
-}
-
-/// Groups of cases that `--case` selects.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum BenchCase {
-    /// 5 idle nodes, with and without checkers.
-    Idle,
-    /// 5 nodes with users and all kinds of faults, with and without checkers.
-    Busy,
-    /// Membership of 100 and of 1,000 nodes.
-    Membership,
-    /// Load, joins and failures in clusters of 5 voters and up to 995 observers.
-    Growth,
-    /// Locks per second of three voters with lost and reordered datagrams, in virtual time.
-    Locks,
-    /// Messages and snapshots on links with a limited rate, in virtual time.
-    Links,
 }
 
 #[derive(Debug, Args)]

@@ -1,14 +1,17 @@
 //! Tests of whole clusters in virtual time. They are one program, because each further program would compile the
 //! generic parts of the simulator again.
 
+mod bandwidth;
 mod cancel;
 mod cluster;
 mod consensus;
 mod every;
 mod failover;
+mod growth;
 mod handover;
 mod hostile;
 mod links;
+mod lock_rate;
 mod locks;
 mod logs;
 mod messages;
