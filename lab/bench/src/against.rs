@@ -1,30 +1,24 @@
 //! `quorate-bench locks --against` gives quorate and other systems the same work, in turns.
-//!
-//! A [`deployment`] is one running system: its [`servers`], and the processes of its [`clients`].
 
-mod agent;
-mod clients;
-mod deployment;
-mod etcd;
-mod redis;
+pub(crate) mod agent;
+pub(crate) mod etcd;
+pub(crate) mod redis;
 mod results;
-mod sandbox;
-mod servers;
-mod zookeeper;
+pub(crate) mod sandbox;
+pub(crate) mod servers;
+pub(crate) mod zookeeper;
 
-use crate::args::{LockCase, Locks};
-use crate::locks::rates::{self, SLICES, Spec, Sum};
-use crate::output::note;
+use crate::args::{LockCase, Locks, SLICES, slice_millis};
+use crate::locks::deployment::Deployment;
+use crate::locks::rates::{self, Spec, Sum};
+use crate::output::progress;
 use crate::report::Setup;
 use anyhow::Context as _;
 use clap::ValueEnum;
-pub(crate) use clients::{Clients, Step};
-use deployment::Deployment;
 use results::{Figures, Results};
 use sandbox::Sandbox;
 use serde::Serialize;
 use servers::Program;
-use std::io::{self, IsTerminal as _};
 
 /// Factor for the warm-up of ZooKeeper. Java compiles its code while it runs.
 const JAVA_WARM_UP: u32 = 12;
@@ -52,10 +46,10 @@ impl Product {
     }
 }
 
-/// A column of the table.
+/// A measured system, and a column of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
-enum System {
+pub(crate) enum System {
     Quorate,
     /// quorate with clients that drop their guards, and so do not wait for the confirmation of a release.
     DroppedGuard,
@@ -67,7 +61,7 @@ enum System {
 }
 
 impl System {
-    const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Quorate => "quorate",
             Self::DroppedGuard => "quorate, dropped guard",
@@ -88,7 +82,7 @@ impl System {
 pub(crate) fn run(args: &Locks) -> anyhow::Result<()> {
     let cases = cases(args)?;
     let sandbox = Sandbox::create(args.nodes)?;
-    let setup = Setup::new("against", args.runtime.name(), args.nodes.into(), args.seconds);
+    let setup = Setup::new("against", args.settings.runtime, args.nodes, args.seconds);
     let mut results = Results::new(setup, sandbox.in_memory, args.json);
     let mut deployments = vec![
         Deployment::quorate(args, System::Quorate)?,
@@ -144,16 +138,6 @@ fn cases(args: &Locks) -> anyhow::Result<Vec<LockCase>> {
     Ok(known.into_iter().filter(|&case| args.includes(case)).collect())
 }
 
-fn progress(action: &str, subject: &str) {
-    if io::stderr().is_terminal() {
-        note(format_args!("{action} {subject} ..."));
-    }
-}
-
-fn slice_millis(args: &Locks) -> u64 {
-    u64::from(args.seconds) * 1000 / u64::from(SLICES)
-}
-
 fn warm_up(args: &Locks, deployment: &mut Deployment<'_>) -> anyhow::Result<()> {
     progress("warming up", deployment.system.name());
     let factor = if deployment.system == System::Zookeeper {
@@ -164,7 +148,7 @@ fn warm_up(args: &Locks, deployment: &mut Deployment<'_>) -> anyhow::Result<()> 
     let cases = LockCase::value_variants().iter().copied();
     let specs = cases.filter_map(rates::spec);
     for spec in specs.cycle().take((SLICES * factor) as usize) {
-        deployment.pairs(spec, slice_millis(args).min(MAX_WARM_UP_MILLIS))?;
+        deployment.pairs(spec, slice_millis(args.seconds).min(MAX_WARM_UP_MILLIS))?;
     }
     deployment.retries = 0;
     Ok(())
@@ -180,22 +164,16 @@ fn measure_rates(
         let checked = (!spec.distinct)
             .then(|| deployment.check_exclusion(spec))
             .transpose()?;
-        totals.push((Sum::default(), Vec::new(), checked));
+        totals.push((Sum::default(), checked));
     }
-    let millis = slice_millis(args);
+    let millis = slice_millis(args.seconds);
     for _ in 0..SLICES {
-        for (deployment, (sum, shares, _)) in deployments.iter_mut().zip(&mut totals) {
-            let done = deployment.pairs(spec, millis)?;
-            sum.add(&done, millis)?;
-            if !spec.distinct {
-                shares.push(results::max_share(&done));
-            }
+        for (deployment, (sum, _)) in deployments.iter_mut().zip(&mut totals) {
+            sum.add(spec, &deployment.pairs(spec, millis)?, millis)?;
         }
     }
     let totals = totals.into_iter();
-    Ok(totals
-        .map(|(sum, shares, checked)| Figures::rate(&sum.slices, shares, checked))
-        .collect())
+    Ok(totals.map(|(sum, checked)| Figures::rate(sum, checked)).collect())
 }
 
 fn measure_failovers(

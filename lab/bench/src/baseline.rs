@@ -3,12 +3,12 @@
 //! It uses tokio's `UdpSocket`, with as many worker threads as the measured processes. There is no encryption,
 //! no acknowledgement and no order.
 
-use crate::args::Runtime;
-use crate::child::{Child, ORDER_TIMEOUT, ProcessSettings};
+use crate::args::ProcessSettings;
+use crate::child::Child;
 use crate::load::{Tally, Window};
 use crate::protocol::{Load, Order, Report, Slice};
+use crate::runtime::Runtime;
 use core::net::SocketAddr;
-use core::time::Duration;
 use std::io;
 use std::time::Instant;
 use tokio::net::UdpSocket;
@@ -29,7 +29,7 @@ impl Baseline {
         let runtime = Runtime::Tokio;
         let settings = ProcessSettings { runtime, ..settings };
         let mut echo = Child::spawn("baseline-echo", settings)?;
-        let addr = match echo.call(&Order::Echo, ORDER_TIMEOUT)? {
+        let addr = match echo.call(&Order::Echo)? {
             Report::Echo { addr } => addr,
             other => return echo.unexpected(&other),
         };
@@ -40,8 +40,8 @@ impl Baseline {
         })
     }
 
-    pub(crate) fn measure(&mut self, load: Load, timeout: Duration) -> anyhow::Result<Slice> {
-        self.pinger.slice(&Order::Ping { to: self.addr, load }, timeout)
+    pub(crate) fn measure(&mut self, load: Load) -> anyhow::Result<Slice> {
+        self.pinger.slice(&Order::Ping { to: self.addr, load })
     }
 }
 

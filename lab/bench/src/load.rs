@@ -5,7 +5,8 @@ use crate::protocol::{Broadcasts, Load, Slice};
 use crate::runtime::Runtime;
 use core::sync::atomic::{AtomicU64, Ordering};
 use core::time::Duration;
-use quorate::{Bytes, Cluster, NodeId, SendError, Topic, TopicError};
+use futures_util::future::join_all;
+use quorate::{Bytes, Cluster, NodeId, SendError};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -34,7 +35,7 @@ impl Window {
         }
     }
 
-    pub(crate) fn has_ended(&self, now: Instant) -> bool {
+    fn has_ended(&self, now: Instant) -> bool {
         now >= self.end
     }
 
@@ -52,7 +53,7 @@ pub(crate) struct Tally {
     pub(crate) times: Latencies,
     /// Number of operations that ended in the window.
     pub(crate) finished: u64,
-    pub(crate) errors: u64,
+    errors: u64,
 }
 
 impl Tally {
@@ -81,10 +82,14 @@ impl Tally {
         self.window.has_ended(now) && (!self.times.is_empty() || self.errors > 0)
     }
 
-    pub(crate) fn merge(&mut self, other: &Self) {
-        self.times.merge(&other.times);
-        self.finished += other.finished;
-        self.errors += other.errors;
+    pub(crate) fn sum(window: Window, tallies: &[Self]) -> Self {
+        let mut sum = Self::new(window);
+        for tally in tallies {
+            sum.times.merge(&tally.times);
+            sum.finished += tally.finished;
+            sum.errors += tally.errors;
+        }
+        sum
     }
 
     fn per_second(&self) -> f64 {
@@ -111,15 +116,6 @@ impl Tally {
     }
 }
 
-/// One operation of a task.
-#[derive(Clone)]
-pub(crate) enum Exchange {
-    Request,
-    TopicRequest(Topic<Bytes, Bytes>),
-    /// A message without a reply. Its answer is the acknowledgement.
-    Message,
-}
-
 /// Sends requests to one member from `in_flight` tasks. Each task waits for the answer before it sends
 /// the next request.
 pub(crate) async fn requests(
@@ -127,58 +123,24 @@ pub(crate) async fn requests(
     cluster: &Cluster,
     to: NodeId,
     load: Load,
-    exchange: Exchange,
 ) -> anyhow::Result<Slice> {
     let window = Window::start(load.millis);
     let payload = Bytes::from(vec![0x5a; load.size]);
-    let tasks: Vec<_> = (0..load.in_flight)
-        .map(|_| {
-            runtime.spawn(request_loop(
-                cluster.clone(),
-                exchange.clone(),
-                to,
-                payload.clone(),
-                window,
-            ))
-        })
-        .collect();
-    let mut total = Tally::new(window);
-    for task in tasks {
-        total.merge(&task.recv().await?);
-    }
-    total.slice()
+    let tasks = (0..load.in_flight)
+        .map(|_| runtime.spawn(request_loop(cluster.clone(), to, payload.clone(), window)));
+    Tally::sum(window, &join_all(tasks).await).slice()
 }
 
-async fn request_loop(
-    cluster: Cluster,
-    exchange: Exchange,
-    to: NodeId,
-    payload: Bytes,
-    window: Window,
-) -> Tally {
+async fn request_loop(cluster: Cluster, to: NodeId, payload: Bytes, window: Window) -> Tally {
     let mut tally = Tally::new(window);
     let mut began = Instant::now();
     while !tally.is_complete(began) {
-        let reply = match &exchange {
-            Exchange::Request => {
-                let reply = cluster.request(to, payload.clone(), REQUEST_TIMEOUT).await;
-                reply.map(drop).map_err(TopicError::Send)
-            }
-            Exchange::TopicRequest(topic) => topic.request(to, &payload).await.map(drop),
-            Exchange::Message => cluster
-                .send_to(to, payload.clone())
-                .await
-                .map_err(TopicError::Send),
-        };
-        match reply {
-            Ok(()) => tally.record(began, Instant::now()),
+        match cluster.request(to, payload.clone(), REQUEST_TIMEOUT).await {
+            Ok(_) => tally.record(began, Instant::now()),
             Err(error) => {
                 tally.errors += 1;
                 // These errors are returned at once. Further attempts would be a busy loop.
-                if matches!(
-                    error,
-                    TopicError::Send(SendError::Closed(_) | SendError::Refused(_))
-                ) {
+                if matches!(error, SendError::Closed(_) | SendError::Refused(_)) {
                     break;
                 }
             }
@@ -207,16 +169,13 @@ pub(crate) async fn broadcasts(
     let payload = Bytes::from(vec![0x5a; size]);
     let counts = Arc::new(Counts::default());
     let total = match rate {
-        0 => broadcast_at_full_speed(runtime, cluster, &payload, window, &counts).await?,
+        0 => broadcast_at_full_speed(runtime, cluster, &payload, window, &counts).await,
         rate => broadcast_at_rate(runtime, cluster, &payload, window, &counts, rate).await?,
     };
-    let slice = total.slice()?;
     Ok(Broadcasts {
         sent: counts.sent.load(Ordering::Relaxed),
         delivered: counts.delivered.load(Ordering::Relaxed),
-        per_second: slice.per_second,
-        median_us: slice.median_us,
-        p99_us: slice.p99_us,
+        slice: total.slice()?,
     })
 }
 
@@ -226,27 +185,20 @@ async fn broadcast_at_full_speed(
     payload: &Bytes,
     window: Window,
     counts: &Arc<Counts>,
-) -> anyhow::Result<Tally> {
-    let tasks: Vec<_> = (0..BROADCAST_TASKS)
-        .map(|_| {
-            let (cluster, payload, counts) = (cluster.clone(), payload.clone(), Arc::clone(counts));
-            runtime.spawn(async move {
-                let mut tally = Tally::new(window);
-                let mut began = Instant::now();
-                while !window.has_ended(began)
-                    && broadcast(&cluster, &payload, &counts, began, &mut tally).await
-                {
-                    began = Instant::now();
-                }
-                tally
-            })
+) -> Tally {
+    let tasks = (0..BROADCAST_TASKS).map(|_| {
+        let (cluster, payload, counts) = (cluster.clone(), payload.clone(), Arc::clone(counts));
+        runtime.spawn(async move {
+            let mut tally = Tally::new(window);
+            let mut began = Instant::now();
+            while !window.has_ended(began) && broadcast(&cluster, &payload, &counts, began, &mut tally).await
+            {
+                began = Instant::now();
+            }
+            tally
         })
-        .collect();
-    let mut total = Tally::new(window);
-    for task in tasks {
-        total.merge(&task.recv().await?);
-    }
-    Ok(total)
+    });
+    Tally::sum(window, &join_all(tasks).await)
 }
 
 /// Broadcasts at a steady pace without waiting for earlier broadcasts, like a service whose work arrives
@@ -259,7 +211,7 @@ async fn broadcast_at_rate(
     counts: &Arc<Counts>,
     rate: u32,
 ) -> anyhow::Result<Tally> {
-    let (permits, available) = async_channel::bounded(MAX_OUTSTANDING);
+    let (permits, available) = smol::channel::bounded(MAX_OUTSTANDING);
     for _ in 0..MAX_OUTSTANDING {
         permits.try_send(())?;
     }
@@ -277,14 +229,16 @@ async fn broadcast_at_rate(
             started += 1;
             let (cluster, payload, counts) = (cluster.clone(), payload.clone(), Arc::clone(counts));
             let (permits, total) = (permits.clone(), Arc::clone(&total));
-            drop(runtime.spawn(async move {
-                let began = Instant::now();
-                let delivered = deliver(&cluster, &payload, &counts).await;
-                if delivered.is_some_and(|all| all) {
-                    lock(&total).record(began, Instant::now());
-                }
-                permits.send(()).await
-            }));
+            runtime
+                .spawn(async move {
+                    let began = Instant::now();
+                    let delivered = deliver(&cluster, &payload, &counts).await;
+                    if delivered.is_some_and(|all| all) {
+                        lock(&total).record(began, Instant::now());
+                    }
+                    permits.send(()).await
+                })
+                .forget();
         }
         runtime.sleep(TICK).await;
     }

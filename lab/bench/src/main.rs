@@ -4,26 +4,19 @@
 //! ([`worker`]). Its parent controls it over standard input and output ([`child`], [`protocol`]).
 #![forbid(unsafe_code)]
 
-#[cfg(unix)]
 mod against;
 mod args;
 mod baseline;
 mod child;
-mod idle;
-mod join;
 mod latencies;
-mod links;
 mod load;
 mod locks;
-mod members;
 mod messages;
 mod output;
 mod protocol;
 mod report;
 mod runtime;
 mod spread;
-mod task;
-mod usage;
 mod worker;
 
 use args::Command;
@@ -42,13 +35,9 @@ fn main() -> ExitCode {
     });
     let result = match command {
         Command::Messages(args) => messages::run(&args),
-        #[cfg(unix)]
         Command::Locks(args) if !args.against.is_empty() => against::run(&args),
         Command::Locks(args) => locks::run(&args),
-        Command::Idle(args) => idle::run(&args),
-        Command::Members(args) => members::run(&args),
-        Command::Links(args) => links::run(&args),
-        Command::Worker(args) => worker::run(&args),
+        Command::Worker(settings) => worker::run(settings),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

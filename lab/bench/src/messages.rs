@@ -1,19 +1,16 @@
 //! The parent's side of `quorate-bench messages`.
 
-use crate::args::{MessageCase, Messages};
+use crate::args::{MessageCase, Messages, SLICES, slice_millis};
 use crate::baseline::Baseline;
-use crate::child::{ORDER_TIMEOUT, Peers, ProcessSettings};
-use crate::join;
-use crate::output::round;
-use crate::protocol::{Broadcasts, Load, Order, Report};
-use crate::report::{Broadcast, Case, Reporter, Request, Setup};
+use crate::child::Peers;
+use crate::output::progress;
+use crate::protocol::{Broadcasts, Load, Order, Report, Slice};
+use crate::report::{Broadcast, Case, Rate, Reporter, Request, Setup};
+use crate::spread::Spread;
 use anyhow::Context as _;
 use core::time::Duration;
 use std::io;
 use std::time::Instant;
-
-/// Number of slices of a case. Compared slices alternate, because the speed of a machine varies.
-const SLICES: u32 = 5;
 
 /// Parameters of a case of requests.
 struct Spec {
@@ -45,56 +42,30 @@ const PACES: [u32; 2] = [0, 10_000];
 
 pub(crate) fn run(args: &Messages) -> anyhow::Result<()> {
     let mut out = io::stdout();
-    let setup = Setup::new("messages", args.runtime.name(), args.nodes.into(), args.seconds);
+    let setup = Setup::new("messages", args.settings.runtime, args.nodes, args.seconds);
     let mut reporter = Reporter::new(setup, args.json, &mut out);
-    if args.includes(MessageCase::Request) || args.includes(MessageCase::Broadcast) {
-        let mut peers = Peers::start(args.nodes, args.nodes, settings(args))?;
-        if args.includes(MessageCase::Request) {
-            requests(args, &mut peers, &mut reporter)?;
-        }
-        if args.includes(MessageCase::Broadcast) {
-            for pace in PACES {
-                reporter.progress(&match pace {
-                    0 => "broadcasts, flat out".into(),
-                    pace => format!("broadcasts, {pace} a second"),
-                });
-                reporter.add(Case::Broadcast(broadcast(args, &mut peers, pace)?))?;
-            }
-        }
+    let mut peers = Peers::start(args.nodes, args.settings)?;
+    if args.includes(MessageCase::Request) {
+        requests(args, &mut peers, &mut reporter)?;
     }
-    if args.includes(MessageCase::Join) {
-        reporter.progress("joining");
-        reporter.add(Case::Join(join::measure(args)?))?;
+    if args.includes(MessageCase::Broadcast) {
+        for pace in PACES {
+            progress("measuring", "broadcasts");
+            reporter.add(Case::Broadcast(broadcast(args, &mut peers, pace)?))?;
+        }
     }
     reporter.finish()
 }
 
-pub(crate) const fn settings(args: &Messages) -> ProcessSettings {
-    ProcessSettings {
-        runtime: args.runtime,
-        workers: args.workers,
-        in_process: false,
-    }
-}
-
-fn slice_millis(args: &Messages) -> u64 {
-    u64::from(args.seconds) * 1000 / u64::from(SLICES)
-}
-
-/// Returns the time limit for one slice.
-fn slice_timeout(args: &Messages) -> Duration {
-    ORDER_TIMEOUT + 2 * Duration::from_millis(slice_millis(args))
-}
-
 fn requests(args: &Messages, peers: &mut Peers, reporter: &mut Reporter<'_>) -> anyhow::Result<()> {
-    let mut baseline = Baseline::start(settings(args))?;
+    let mut baseline = Baseline::start(args.settings)?;
     for spec in &REQUESTS {
         let percent = f64::from(spec.loss_permille) / 10.0;
         let what = format!(
             "requests of {} B, {} in flight, {percent} % loss",
             spec.size, spec.in_flight
         );
-        reporter.progress(&what);
+        progress("measuring", &what);
         let case = request(args, peers, &mut baseline, spec).with_context(|| what)?;
         reporter.add(Case::Request(case))?;
     }
@@ -102,7 +73,7 @@ fn requests(args: &Messages, peers: &mut Peers, reporter: &mut Reporter<'_>) -> 
 }
 
 /// Measures a case. Each slice has the baseline and the requests. A case with loss also has requests
-/// without loss in between, and the other cases have requests through a topic.
+/// without loss in between.
 fn request(
     args: &Messages,
     peers: &mut Peers,
@@ -112,51 +83,32 @@ fn request(
     let load = Load {
         size: spec.size,
         in_flight: spec.in_flight,
-        millis: slice_millis(args),
+        millis: slice_millis(args.seconds),
     };
     // There is a second node, because `--nodes` is at least 2.
     let order = Order::Request {
         to: peers.peers[1].id.clone(),
         load,
     };
-    let through_topic = Order::TopicRequest {
-        to: peers.peers[1].id.clone(),
-        load,
-    };
-    let mut topic_ratios = Vec::new();
     let (mut baselines, mut loss_free, mut slices) = (Vec::new(), Vec::new(), Vec::new());
     for _ in 0..SLICES {
-        baselines.push(baseline.measure(load, slice_timeout(args))?);
+        baselines.push(baseline.measure(load)?);
         if spec.loss_permille > 0 {
-            loss_free.push(peers.peers[0].child.slice(&order, slice_timeout(args))?);
+            loss_free.push(peers.peers[0].child.slice(&order)?);
             set_loss(peers, spec.loss_permille)?;
         }
-        let plain = peers.peers[0].child.slice(&order, slice_timeout(args))?;
-        slices.push(plain);
-        if spec.loss_permille > 0 {
-            set_loss(peers, 0)?;
-        } else {
-            let topic = peers.peers[0].child.slice(&through_topic, slice_timeout(args))?;
-            topic_ratios.push(topic.per_second / plain.per_second);
-        }
+        slices.push(peers.peers[0].child.slice(&order)?);
+        set_loss(peers, 0)?;
     }
+    let rate = Rate::new(&slices, &baselines).context("nothing was measured")?;
     let percent = f64::from(spec.loss_permille) / 10.0;
-    let request = Request::new(
-        (spec.size, spec.in_flight, percent),
-        &slices,
-        &baselines,
-        &loss_free,
-    );
-    Ok(Request {
-        topic_ratio: crate::spread::Spread::of(topic_ratios, 2).map(|ratio| ratio.median),
-        ..request.context("nothing was measured")?
-    })
+    Ok(Request::new(spec.size, spec.in_flight, percent, rate, &loss_free))
 }
 
 /// Sets the packet loss of all nodes.
 fn set_loss(peers: &mut Peers, permille: u32) -> anyhow::Result<()> {
     for peer in &mut peers.peers {
-        peer.child.order(&Order::Loss { permille }, ORDER_TIMEOUT)?;
+        peer.child.order(&Order::Loss { permille })?;
     }
     Ok(())
 }
@@ -165,14 +117,14 @@ fn broadcast(args: &Messages, peers: &mut Peers, paced: u32) -> anyhow::Result<B
     let order = Order::Broadcast {
         size: BROADCAST_SIZE,
         paced,
-        millis: slice_millis(args),
+        millis: slice_millis(args.seconds),
     };
     let received_before = received(peers)?;
-    let resent_before = peers.peers[0].child.usage()?.retransmits;
+    let resent_before = peers.peers[0].child.counters()?.retransmits;
     let mut slices: Vec<Broadcasts> = Vec::new();
     for _ in 0..SLICES {
         let child = &mut peers.peers[0].child;
-        match child.call(&order, slice_timeout(args))? {
+        match child.call(&order)? {
             Report::Broadcasts(slice) => slices.push(slice),
             other => return child.unexpected(&other),
         }
@@ -180,9 +132,10 @@ fn broadcast(args: &Messages, peers: &mut Peers, paced: u32) -> anyhow::Result<B
     let sum = |field: fn(&Broadcasts) -> u64| slices.iter().map(field).sum::<u64>();
     let (sent, delivered) = (sum(|slice| slice.sent), sum(|slice| slice.delivered));
     let received = await_received(peers, received_before + delivered)? - received_before;
-    let resent = peers.peers[0].child.usage()?.retransmits - resent_before;
-    let spread = |field: fn(&Broadcasts) -> f64, digits| {
-        crate::spread::Spread::of(slices.iter().map(field), digits).context("nothing was measured")
+    let resent = peers.peers[0].child.counters()?.retransmits - resent_before;
+    let spread = |field: fn(&Slice) -> f64, digits| {
+        Spread::of(slices.iter().map(|broadcasts| field(&broadcasts.slice)), digits)
+            .context("nothing was measured")
     };
     let rate = spread(|slice| slice.per_second, 0)?;
     Ok(Broadcast {
@@ -196,8 +149,8 @@ fn broadcast(args: &Messages, peers: &mut Peers, paced: u32) -> anyhow::Result<B
         per_second: rate.median,
         per_second_min: rate.min,
         per_second_max: rate.max,
-        median_us: round(spread(|slice| slice.median_us, 1)?.median, 1),
-        p99_us: round(spread(|slice| slice.p99_us, 1)?.median, 1),
+        median_us: spread(|slice| slice.median_us, 1)?.median,
+        p99_us: spread(|slice| slice.p99_us, 1)?.median,
     })
 }
 
@@ -205,7 +158,7 @@ fn broadcast(args: &Messages, peers: &mut Peers, paced: u32) -> anyhow::Result<B
 fn received(peers: &mut Peers) -> anyhow::Result<u64> {
     let mut sum = 0;
     for peer in &mut peers.peers {
-        sum += peer.child.usage()?.messages;
+        sum += peer.child.counters()?.messages;
     }
     Ok(sum)
 }

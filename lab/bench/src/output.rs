@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use serde::Serialize;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal as _, Write};
 
 /// Writes a JSON object as one line, and flushes it, so that a reader gets each line at once.
 pub(crate) fn json_line(out: &mut dyn Write, value: &impl Serialize) -> anyhow::Result<()> {
@@ -14,6 +14,13 @@ pub(crate) fn json_line(out: &mut dyn Write, value: &impl Serialize) -> anyhow::
 /// Writes a line to standard error. Unlike `eprintln!`, it does not panic after the reader has ended.
 pub(crate) fn note(line: impl core::fmt::Display) {
     let _ = writeln!(io::stderr(), "{line}");
+}
+
+/// Shows the current step on a terminal. This is not part of the report.
+pub(crate) fn progress(action: &str, subject: &str) {
+    if io::stderr().is_terminal() {
+        note(format_args!("{action} {subject} ..."));
+    }
 }
 
 /// Writes rows with aligned columns: the first column to the left, the others to the right.

@@ -1,84 +1,60 @@
 //! Results of the benchmarks, and their output as JSON or as tables.
 
-use crate::locks;
 use crate::output::{json_line, round, table};
 use crate::protocol::Slice;
+use crate::runtime::Runtime;
 use crate::spread::Spread;
+use core::mem::discriminant;
+use core::time::Duration;
 use serde::Serialize;
-use std::io::{self, IsTerminal, Write};
+use std::io::Write;
 
-/// The result of a case. The field names are part of the command's interface. `docs/guide/benchmarks.md` explains them.
+/// The result of a case. The field names are part of the command's interface. `README.md` explains them.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 #[serde(tag = "case", rename_all = "snake_case")]
 pub(crate) enum Case {
     Request(Request),
     Broadcast(Broadcast),
-    Join(Join),
-    Skipped(Skipped),
-    Idle(Idle),
-    Changes(crate::members::Changes),
-    Link(crate::links::Link),
-    /// Contains the field `case` itself.
     #[serde(untagged)]
-    Locks(locks::LockResult),
+    Pairs(Pairs),
+    #[serde(untagged)]
+    Failover(Failover),
 }
 
-/// Requests to one member, compared with plain sockets.
+/// The medians over the slices of a case, and those of its baseline.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub(crate) struct Request {
-    pub(crate) size: usize,
-    pub(crate) in_flight: usize,
-    /// Simulated loss of the outgoing datagrams of each node, in percent.
-    pub(crate) loss: f64,
-    pub(crate) median_us: f64,
-    pub(crate) median_us_min: f64,
-    pub(crate) median_us_max: f64,
-    pub(crate) p99_us: f64,
-    pub(crate) per_second: f64,
-    pub(crate) per_second_min: f64,
-    pub(crate) per_second_max: f64,
+pub(crate) struct Rate {
+    median_us: f64,
+    median_us_min: f64,
+    median_us_max: f64,
+    p99_us: f64,
+    per_second: f64,
+    per_second_min: f64,
+    per_second_max: f64,
     pub(crate) errors: u64,
-    pub(crate) baseline_median_us: f64,
-    pub(crate) baseline_median_us_min: f64,
-    pub(crate) baseline_median_us_max: f64,
-    pub(crate) baseline_p99_us: f64,
-    pub(crate) baseline_per_second: f64,
-    pub(crate) baseline_per_second_min: f64,
-    pub(crate) baseline_per_second_max: f64,
+    baseline_median_us: f64,
+    baseline_median_us_min: f64,
+    baseline_median_us_max: f64,
+    baseline_p99_us: f64,
+    baseline_per_second: f64,
+    baseline_per_second_min: f64,
+    baseline_per_second_max: f64,
     /// `median_us / baseline_median_us`.
-    pub(crate) ratio: f64,
+    ratio: f64,
     /// `baseline_per_second / per_second`.
-    pub(crate) rate_ratio: f64,
-    /// Rate of the same requests without loss, measured alternately.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) loss_free_per_second: Option<f64>,
-    /// `per_second / loss_free_per_second`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) of_loss_free: Option<f64>,
-    /// Rate of the same requests through a topic, divided by `per_second`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) topic_ratio: Option<f64>,
+    rate_ratio: f64,
 }
 
-impl Request {
-    /// Summarises the slices. `loss_free` is empty in a case without loss. `None` without slices.
-    pub(crate) fn new(
-        (size, in_flight, loss): (usize, usize, f64),
-        slices: &[Slice],
-        baseline: &[Slice],
-        loss_free: &[Slice],
-    ) -> Option<Self> {
+impl Rate {
+    /// Summarises the slices. `None` without slices.
+    pub(crate) fn new(slices: &[Slice], baseline: &[Slice]) -> Option<Self> {
         let spread =
             |slices: &[Slice], field: fn(&Slice) -> f64, digits| Spread::of(slices.iter().map(field), digits);
         let median = spread(slices, |slice| slice.median_us, 1)?;
         let rate = spread(slices, |slice| slice.per_second, 0)?;
         let baseline_median = spread(baseline, |slice| slice.median_us, 1)?;
         let baseline_rate = spread(baseline, |slice| slice.per_second, 0)?;
-        let loss_free = spread(loss_free, |slice| slice.per_second, 0).map(|rate| rate.median);
         Some(Self {
-            size,
-            in_flight,
-            loss,
             median_us: median.median,
             median_us_min: median.min,
             median_us_max: median.max,
@@ -96,10 +72,52 @@ impl Request {
             baseline_per_second_max: baseline_rate.max,
             ratio: round(median.median / baseline_median.median, 2),
             rate_ratio: round(baseline_rate.median / rate.median, 2),
-            loss_free_per_second: loss_free,
-            of_loss_free: loss_free.map(|free| round(rate.median / free, 2)),
-            topic_ratio: None,
         })
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            ("median µs", self.median_us.to_string()),
+            ("p99 µs", self.p99_us.to_string()),
+            ("per second", self.per_second.to_string()),
+            ("errors", self.errors.to_string()),
+            ("baseline µs", self.baseline_median_us.to_string()),
+            ("baseline per second", self.baseline_per_second.to_string()),
+            ("times baseline", self.ratio.to_string()),
+            ("baseline rate / rate", self.rate_ratio.to_string()),
+        ]
+    }
+}
+
+/// Requests to one member.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub(crate) struct Request {
+    size: usize,
+    in_flight: usize,
+    /// Simulated loss of the outgoing datagrams of each node, in percent.
+    loss: f64,
+    #[serde(flatten)]
+    rate: Rate,
+    /// Rate of the same requests without loss, measured alternately.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    loss_free_per_second: Option<f64>,
+    /// `per_second / loss_free_per_second`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    of_loss_free: Option<f64>,
+}
+
+impl Request {
+    /// Compares the rate with the slices in `loss_free`, which is empty in a case without loss.
+    pub(crate) fn new(size: usize, in_flight: usize, loss: f64, rate: Rate, loss_free: &[Slice]) -> Self {
+        let loss_free = Spread::of(loss_free.iter().map(|slice| slice.per_second), 0).map(|rate| rate.median);
+        Self {
+            size,
+            in_flight,
+            loss,
+            loss_free_per_second: loss_free,
+            of_loss_free: loss_free.map(|free| round(rate.per_second / free, 2)),
+            rate,
+        }
     }
 }
 
@@ -128,49 +146,101 @@ pub(crate) struct Broadcast {
     pub(crate) p99_us: f64,
 }
 
-/// A new node that joins a cluster.
+/// Clients that acquire and release locks.
 #[derive(Clone, Debug, PartialEq, Serialize)]
-pub(crate) struct Join {
-    pub(crate) nodes: u8,
-    pub(crate) repeats: usize,
-    /// Time from the start of the node until all nodes list each other.
-    pub(crate) median_ms: f64,
-    pub(crate) min_ms: f64,
-    pub(crate) max_ms: f64,
-}
-
-/// A case that cannot be measured with these arguments.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub(crate) struct Skipped {
-    pub(crate) what: String,
-    pub(crate) reason: &'static str,
-}
-
-/// Idle nodes with real sockets. Each value is the mean of all nodes, or with `_max` the highest.
-#[derive(Clone, Debug, PartialEq, Serialize)]
-pub(crate) struct Idle {
-    pub(crate) nodes: u16,
-    pub(crate) seconds: f64,
+pub(crate) struct Pairs {
+    pub(crate) case: &'static str,
+    pub(crate) clients: usize,
     #[serde(flatten)]
-    pub(crate) memory: Option<Memory>,
-    /// CPU time, in percent of one core.
-    pub(crate) cpu_percent: Option<f64>,
-    pub(crate) cpu_percent_max: Option<f64>,
-    pub(crate) datagrams_per_second: f64,
-    pub(crate) datagrams_per_second_max: f64,
-    /// Bytes of UDP payload sent.
-    pub(crate) bytes_per_second: f64,
-    pub(crate) bytes_per_second_max: f64,
+    pub(crate) rate: Rate,
+    /// Pairs of the busiest client, relative to an even share. Only if all clients use one lock.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) max_share: Option<f64>,
 }
 
-/// Memory of a whole process, and of the same process before it has started a node.
-#[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub(crate) struct Memory {
-    pub(crate) rss_kib: u64,
-    pub(crate) rss_kib_max: u64,
-    pub(crate) pss_kib: Option<u64>,
-    pub(crate) pss_kib_max: Option<u64>,
-    pub(crate) rss_without_node_kib: u64,
+/// Time from a failure of the leader until the next grant.
+#[derive(Clone, Debug, PartialEq, Serialize)]
+pub(crate) struct Failover {
+    case: &'static str,
+    repeats: usize,
+    median_us: f64,
+    p99_us: f64,
+    median_ms: f64,
+    min_ms: f64,
+    max_ms: f64,
+}
+
+impl Failover {
+    /// Summarises the times. `None` without times.
+    pub(crate) fn new(case: &'static str, times: &[Duration]) -> Option<Self> {
+        let mut sorted: Vec<f64> = times.iter().map(|time| time.as_secs_f64() * 1e6).collect();
+        sorted.sort_by(f64::total_cmp);
+        // By nearest rank.
+        let p99_us = *sorted.get((sorted.len() * 99).div_ceil(100).checked_sub(1)?)?;
+        let spread = Spread::of(sorted, 0)?;
+        let millis = |micros: f64| round(micros / 1000.0, 2);
+        Some(Self {
+            case,
+            repeats: times.len(),
+            median_us: spread.median,
+            p99_us: round(p99_us, 0),
+            median_ms: millis(spread.median),
+            min_ms: millis(spread.min),
+            max_ms: millis(spread.max),
+        })
+    }
+}
+
+/// The header of a column, and its cell in one row.
+type Column = (&'static str, String);
+
+impl Case {
+    fn columns(&self) -> Vec<Column> {
+        let or_dash = |value: Option<f64>| value.map_or("-".into(), |value| value.to_string());
+        match self {
+            Self::Request(request) => {
+                let case = vec![
+                    ("request", format!("{} B", request.size)),
+                    ("in flight", request.in_flight.to_string()),
+                    ("loss %", request.loss.to_string()),
+                    ("of loss-free", or_dash(request.of_loss_free)),
+                ];
+                [case, request.rate.columns()].concat()
+            }
+            Self::Broadcast(broadcast) => vec![
+                ("broadcast", format!("{} B", broadcast.size)),
+                (
+                    "paced",
+                    match broadcast.paced {
+                        0 => "no".into(),
+                        rate => format!("{rate}/s"),
+                    },
+                ),
+                ("sent", broadcast.sent.to_string()),
+                ("delivered", broadcast.delivered.to_string()),
+                ("lost", broadcast.lost.to_string()),
+                ("resent", broadcast.retransmits.to_string()),
+                ("median µs", broadcast.median_us.to_string()),
+                ("p99 µs", broadcast.p99_us.to_string()),
+                ("per second", broadcast.per_second.to_string()),
+            ],
+            Self::Pairs(pairs) => {
+                let case = vec![
+                    ("locks", pairs.case.into()),
+                    ("clients", pairs.clients.to_string()),
+                    ("max share", or_dash(pairs.max_share)),
+                ];
+                [case, pairs.rate.columns()].concat()
+            }
+            Self::Failover(failover) => vec![
+                ("next grant", failover.case.into()),
+                ("repeats", failover.repeats.to_string()),
+                ("median ms", failover.median_ms.to_string()),
+                ("min ms", failover.min_ms.to_string()),
+                ("max ms", failover.max_ms.to_string()),
+            ],
+        }
+    }
 }
 
 /// Arguments and environment of a run.
@@ -179,23 +249,19 @@ pub(crate) struct Setup {
     pub(crate) bench: &'static str,
     pub(crate) version: &'static str,
     pub(crate) runtime: &'static str,
-    pub(crate) nodes: u16,
+    pub(crate) nodes: u8,
     pub(crate) seconds: u32,
-    /// Whether all nodes share one process.
-    #[serde(skip_serializing_if = "core::ops::Not::not")]
-    pub(crate) in_process: bool,
     pub(crate) cpus: usize,
 }
 
 impl Setup {
-    pub(crate) fn new(bench: &'static str, runtime: &'static str, nodes: u16, seconds: u32) -> Self {
+    pub(crate) fn new(bench: &'static str, runtime: Runtime, nodes: u8, seconds: u32) -> Self {
         Self {
             bench,
             version: env!("CARGO_PKG_VERSION"),
-            runtime,
+            runtime: runtime.name(),
             nodes,
             seconds,
-            in_process: false,
             cpus: std::thread::available_parallelism().map_or(1, Into::into),
         }
     }
@@ -234,13 +300,6 @@ impl<'a> Reporter<'a> {
         }
     }
 
-    /// Shows on a terminal which case is measured. This is not part of the report.
-    pub(crate) fn progress(&self, case: &str) {
-        if !self.json && io::stderr().is_terminal() {
-            eprintln!("measuring {case} ...");
-        }
-    }
-
     pub(crate) fn add(&mut self, case: Case) -> anyhow::Result<()> {
         if self.json {
             let line = CaseLine {
@@ -274,176 +333,19 @@ impl<'a> Reporter<'a> {
             runtime,
             nodes,
             seconds,
-            in_process,
             cpus,
         } = &self.setup;
-        let location = if *in_process { " in one process" } else { "" };
         writeln!(
             self.out,
-            "quorate {version}, bench {bench}: {nodes} nodes{location}, {runtime}, {seconds} s a case, {cpus} processors"
+            "quorate {version}, bench {bench}: {nodes} nodes, {runtime}, {seconds} s a case, {cpus} processors"
         )?;
-        for family in Family::ALL {
-            let rows: Vec<_> = self.cases.iter().filter_map(|case| family.row(case)).collect();
-            if rows.is_empty() {
-                continue;
-            }
+        for cases in self.cases.chunk_by(|a, b| discriminant(a) == discriminant(b)) {
+            let header: Vec<_> = cases[0].columns().into_iter().map(|(name, _)| name).collect();
+            let row = |case: &Case| case.columns().into_iter().map(|(_, cell)| cell).collect();
             writeln!(self.out)?;
-            table(self.out, family.header(), &rows)?;
-        }
-        for case in &self.cases {
-            if let Case::Skipped(Skipped { what, reason }) = case {
-                writeln!(self.out, "\nnot measured: {what} ({reason})")?;
-            }
+            table(self.out, &header, &cases.iter().map(row).collect::<Vec<_>>())?;
         }
         Ok(self.out.flush()?)
-    }
-}
-
-/// Cases that are shown in the same table.
-#[derive(Clone, Copy)]
-enum Family {
-    Request,
-    Broadcast,
-    Join,
-    Locks(locks::Family),
-    Idle,
-    Changes,
-    Link,
-}
-
-impl Family {
-    const ALL: [Self; 9] = [
-        Self::Request,
-        Self::Broadcast,
-        Self::Join,
-        Self::Locks(locks::Family::Rate),
-        Self::Locks(locks::Family::Recovery),
-        Self::Locks(locks::Family::Held),
-        Self::Idle,
-        Self::Changes,
-        Self::Link,
-    ];
-
-    const fn header(self) -> &'static [&'static str] {
-        match self {
-            Self::Request => &[
-                "request",
-                "in flight",
-                "loss %",
-                "median µs",
-                "p99 µs",
-                "per second",
-                "baseline µs",
-                "baseline per second",
-                "times baseline",
-                "baseline rate / rate",
-                "of loss-free",
-                "topic rate / rate",
-            ],
-            Self::Broadcast => &[
-                "broadcast",
-                "paced",
-                "sent",
-                "delivered",
-                "lost",
-                "resent",
-                "median µs",
-                "p99 µs",
-                "per second",
-            ],
-            Self::Join => &["join", "repeats", "median ms", "min ms", "max ms"],
-            Self::Changes => &["known to all", "join ms", "failure ms"],
-            Self::Link => &[
-                "Mbit/s",
-                "round trip ms",
-                "queue ms",
-                "loss %",
-                "used %",
-                "resent %",
-                "errors",
-            ],
-            Self::Locks(family) => family.header(),
-            Self::Idle => &[
-                "idle",
-                "RSS KiB",
-                "PSS KiB",
-                "RSS without node",
-                "CPU %",
-                "datagrams/s",
-                "most",
-                "bytes/s",
-                "most",
-            ],
-        }
-    }
-
-    fn row(self, case: &Case) -> Option<Vec<String>> {
-        let or_dash = |value: Option<f64>| value.map_or("-".into(), |value| value.to_string());
-        let kib = |value: Option<u64>| value.map_or("-".into(), |value| value.to_string());
-        Some(match (self, case) {
-            (Self::Request, Case::Request(r)) => vec![
-                format!("{} B", r.size),
-                r.in_flight.to_string(),
-                r.loss.to_string(),
-                r.median_us.to_string(),
-                r.p99_us.to_string(),
-                r.per_second.to_string(),
-                r.baseline_median_us.to_string(),
-                r.baseline_per_second.to_string(),
-                r.ratio.to_string(),
-                r.rate_ratio.to_string(),
-                or_dash(r.of_loss_free),
-                or_dash(r.topic_ratio),
-            ],
-            (Self::Broadcast, Case::Broadcast(b)) => vec![
-                format!("{} B", b.size),
-                match b.paced {
-                    0 => "no".into(),
-                    rate => format!("{rate}/s"),
-                },
-                b.sent.to_string(),
-                b.delivered.to_string(),
-                b.lost.to_string(),
-                b.retransmits.to_string(),
-                b.median_us.to_string(),
-                b.p99_us.to_string(),
-                b.per_second.to_string(),
-            ],
-            (Self::Join, Case::Join(j)) => vec![
-                format!("node {}", j.nodes),
-                j.repeats.to_string(),
-                j.median_ms.to_string(),
-                j.min_ms.to_string(),
-                j.max_ms.to_string(),
-            ],
-            (Self::Locks(family), Case::Locks(result)) => return family.row(result),
-            (Self::Idle, Case::Idle(i)) => vec![
-                format!("{} nodes", i.nodes),
-                kib(i.memory.map(|memory| memory.rss_kib)),
-                kib(i.memory.and_then(|memory| memory.pss_kib)),
-                kib(i.memory.map(|memory| memory.rss_without_node_kib)),
-                or_dash(i.cpu_percent),
-                i.datagrams_per_second.to_string(),
-                i.datagrams_per_second_max.to_string(),
-                i.bytes_per_second.to_string(),
-                i.bytes_per_second_max.to_string(),
-            ],
-            (Self::Changes, Case::Changes(c)) => vec![
-                "1 observer".into(),
-                c.join_ms.to_string(),
-                c.failure_ms.to_string(),
-            ],
-            (Self::Link, Case::Link(l)) => vec![
-                l.limits.mbit_per_second.to_string(),
-                l.limits.round_trip_ms.to_string(),
-                l.limits.queue_ms.to_string(),
-                l.limits.loss_percent.to_string(),
-                l.used_percent.to_string(),
-                l.retransmitted_percent.to_string(),
-                l.errors.to_string(),
-            ],
-            _ => return None,
-        })
     }
 }
 

@@ -1,59 +1,68 @@
 //! The functions that a process of a benchmark needs from its runtime.
 
-use crate::args;
-use crate::task::{self, Task};
+use clap::ValueEnum;
 use core::sync::atomic::{AtomicU32, Ordering};
 use core::time::Duration;
+use futures_util::FutureExt as _;
+use futures_util::future::RemoteHandle;
 use quorate::{Cluster, Config, StartError};
 use std::sync::Arc;
 
-/// The runtime of this process.
-#[derive(Clone, Copy, Debug)]
+/// The runtime of a process.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Runtime {
+    #[default]
     Tokio,
     Smol,
 }
 
 impl Runtime {
+    /// Returns the name that the command line and the reports use.
+    pub(crate) const fn name(self) -> &'static str {
+        match self {
+            Self::Tokio => "tokio",
+            Self::Smol => "smol",
+        }
+    }
+
     /// Runs a future on a new runtime until it completes.
     ///
     /// Without workers, tokio uses its current-thread runtime: the socket, the node and all tasks share one thread,
     /// so nothing is passed between threads. For a service that mostly waits for its peers, this is the fastest
     /// choice. The difference is large if the peers run on the same machine, as here.
-    pub(crate) fn block_on<F, T>(
-        chosen: args::Runtime,
+    pub(crate) fn block_on(
+        self,
         workers: u8,
-        main: impl FnOnce(Self) -> F,
-    ) -> anyhow::Result<T>
-    where
-        F: Future<Output = anyhow::Result<T>> + Send + 'static,
-        T: Send + 'static,
-    {
-        match (chosen, workers) {
-            (args::Runtime::Smol, _) => {
+        main: impl Future<Output = anyhow::Result<()>> + Send + 'static,
+    ) -> anyhow::Result<()> {
+        match (self, workers) {
+            (Self::Smol, _) => {
                 // Runs on a thread of the executor, like the node, and not on this one.
-                smol::block_on(smol::spawn(main(Self::Smol)))
+                smol::block_on(smol::spawn(main))
             }
-            (args::Runtime::Tokio, 0) => {
+            (Self::Tokio, 0) => {
                 let runtime = tokio::runtime::Builder::new_current_thread()
                     .enable_all()
                     .build()?;
-                runtime.block_on(main(Self::Tokio))
+                runtime.block_on(main)
             }
-            (args::Runtime::Tokio, workers) => {
+            (Self::Tokio, workers) => {
                 let runtime = tokio::runtime::Builder::new_multi_thread()
                     .worker_threads(workers.into())
                     .enable_all()
                     .build()?;
                 // Runs on a worker thread, like the node. `block_on` alone would keep it on this thread.
-                runtime.block_on(async { tokio::spawn(main(Self::Tokio)).await? })
+                runtime.block_on(async { tokio::spawn(main).await? })
             }
         }
     }
 
-    /// Starts a task and returns the receiver of its result.
-    pub(crate) fn spawn<T: Send + 'static>(self, task: impl Future<Output = T> + Send + 'static) -> Task<T> {
-        let (task, result) = task::task(task);
+    /// Starts a task and returns its result as a future. Dropping that future cancels the task.
+    pub(crate) fn spawn<T: Send + 'static>(
+        self,
+        task: impl Future<Output = T> + Send + 'static,
+    ) -> RemoteHandle<T> {
+        let (task, result) = task.remote_handle();
         match self {
             Self::Tokio => drop(tokio::spawn(task)),
             Self::Smol => smol::spawn(task).detach(),

@@ -19,101 +19,70 @@ fn lines(args: &[&str]) -> Vec<Value> {
         .collect()
 }
 
-/// Checks the form of a report and returns its only case.
-fn only_case(lines: &[Value]) -> &Value {
-    let [case, summary] = lines else {
-        panic!("{lines:?}");
-    };
-    assert_eq!(summary["event"], "summary");
-    assert_eq!(summary["cases"], Value::from(vec![case.clone()]));
-    case
-}
-
-#[test]
-fn joins_are_measured_on_both_runtimes() {
-    for runtime in ["tokio", "smol"] {
-        let args = [
-            "messages",
-            "--seconds",
-            "1",
-            "--case",
-            "join",
-            "--runtime",
-            runtime,
-            "--json",
-        ];
-        let lines = lines(&args);
-        let case = only_case(&lines);
-        assert_eq!(
-            (&case["bench"], &case["case"]),
-            (&"messages".into(), &"join".into())
-        );
-        let number = |field: &str| case[field].as_f64().expect(field);
-        assert!(number("repeats") >= 5.0, "{case}");
-        assert!(
-            0.0 < number("min_ms") && number("min_ms") <= number("median_ms"),
-            "{case}"
-        );
-        assert!(number("median_ms") <= number("max_ms"), "{case}");
-    }
-}
-
 fn number(case: &Value, field: &str) -> f64 {
     case[field]
         .as_f64()
         .unwrap_or_else(|| panic!("no {field}: {case}"))
 }
 
-/// Checks the form of a report on locks and returns its cases.
-fn lock_cases(lines: &[Value]) -> &[Value] {
+/// Checks the form of a report and returns its cases.
+fn cases<'a>(lines: &'a [Value], bench: &str) -> &'a [Value] {
     let (summary, cases) = lines.split_last().expect("a summary");
     assert_eq!(
         (&summary["event"], &summary["bench"]),
-        (&"summary".into(), &"locks".into())
+        (&"summary".into(), &bench.into())
     );
     assert_eq!(summary["cases"], Value::from(cases.to_vec()));
-    assert!(cases.iter().all(|case| case["bench"] == "locks"), "{cases:?}");
+    assert!(cases.iter().all(|case| case["bench"] == bench), "{cases:?}");
     cases
 }
 
 #[test]
-fn locks_are_measured_within_one_process() {
-    let all = [
-        "pair_follower",
-        "distinct_64",
-        "contended_8_spread",
-        "holder_leaves",
-        "cold_start",
-    ];
+fn messages_are_measured_on_both_runtimes() {
+    for (runtime, name, count) in [("tokio", "request", 6), ("smol", "broadcast", 2)] {
+        let lines = lines(&[
+            "messages",
+            "--seconds",
+            "1",
+            "--json",
+            "--runtime",
+            runtime,
+            "--case",
+            name,
+        ]);
+        let cases = cases(&lines, "messages");
+        assert_eq!(cases.len(), count, "{cases:?}");
+        for case in cases {
+            assert!(case["case"] == name && number(case, "median_us") > 0.0, "{case}");
+        }
+    }
+}
+
+#[test]
+fn locks_are_measured_on_both_runtimes() {
+    let all = ["pair_follower", "distinct_64", "contended_8_spread"];
     // The cases are the same code on both runtimes, so a single one is enough for smol.
     for (runtime, names) in [("tokio", &all[..]), ("smol", &all[..1])] {
-        let mut args = vec!["locks", "--in-process", "--json", "--runtime", runtime];
         // Long enough for some answers in each slice, also on a busy machine.
-        args.extend(["--seconds", "4", "--repeats", "1", "--case", "leader_killed"]);
+        let mut args = vec!["locks", "--seconds", "4", "--json", "--runtime", runtime];
         args.extend(names.iter().flat_map(|&name| ["--case", name]));
         let lines = lines(&args);
-        assert_eq!(lines.last().expect("a summary")["in_process"], true);
-        let cases = lock_cases(&lines);
-        let (skipped, measured): (Vec<_>, Vec<_>) = cases.iter().partition(|case| case["case"] == "skipped");
-        assert_eq!(skipped.len(), 1, "{runtime}: {cases:?}");
-        assert_eq!(skipped[0]["what"], "leader_killed");
-        let found: Vec<_> = measured.iter().map(|case| &case["case"]).collect();
+        let cases = cases(&lines, "locks");
+        let found: Vec<_> = cases.iter().map(|case| &case["case"]).collect();
         assert_eq!(found, names, "{runtime}");
-        for case in &measured {
+        for case in cases {
             assert!(number(case, "p99_us") >= number(case, "median_us"), "{case}");
-            assert!(number(case, "median_us") > 0.0, "{case}");
+            for field in [
+                "median_us",
+                "per_second",
+                "baseline_median_us",
+                "ratio",
+                "rate_ratio",
+            ] {
+                assert!(number(case, field) > 0.0, "{field}: {case}");
+            }
         }
-        for case in measured.iter().take(3) {
-            assert!(
-                number(case, "per_second") > 0.0 && number(case, "baseline_median_us") > 0.0,
-                "{case}"
-            );
-            assert!(
-                number(case, "ratio") > 0.0 && number(case, "rate_ratio") > 0.0,
-                "{case}"
-            );
-        }
-        if let Some(contended) = measured.get(2) {
+        if let Some(contended) = cases.get(2) {
             let share = number(contended, "max_share");
             assert!((1.0..=8.0).contains(&share), "{contended}");
         }
@@ -122,41 +91,28 @@ fn locks_are_measured_within_one_process() {
 
 #[test]
 fn recovery_is_measured_on_both_runtimes() {
-    let names = ["leader_killed", "leader_stopped", "holder_killed"];
+    let names = ["leader_killed", "leader_stopped"];
     let measure = |runtime: &str| {
         let mut args = vec!["locks", "--repeats", "2", "--json", "--runtime", runtime];
         args.extend(names.iter().flat_map(|&name| ["--case", name]));
         let lines = lines(&args);
         assert_eq!(lines.last().expect("a summary")["runtime"], runtime);
-        let cases = lock_cases(&lines);
+        let cases = cases(&lines, "locks");
         let found: Vec<_> = cases.iter().map(|case| &case["case"]).collect();
         assert_eq!(found, names, "{runtime}");
-        for (case, repeats) in cases.iter().zip([2.0, 1.0, 1.0]) {
-            assert_eq!(number(case, "repeats"), repeats, "{case}");
+        for case in cases {
+            assert_eq!(number(case, "repeats"), 2.0, "{case}");
             assert!(
                 number(case, "min_ms") > 0.0 && number(case, "max_ms") >= number(case, "min_ms"),
                 "{case}"
             );
         }
-        assert_eq!(number(&cases[2], "ttl_ms"), 1000.0);
     };
     // Both mostly wait.
     std::thread::scope(|scope| {
         scope.spawn(|| measure("tokio"));
         measure("smol");
     });
-}
-
-#[test]
-fn idle_nodes_report_their_traffic() {
-    let lines = lines(&["idle", "--seconds", "2", "--json"]);
-    let case = only_case(&lines);
-    assert_eq!((&case["case"], &case["nodes"]), (&"idle".into(), &3.into()));
-    assert!(number(case, "datagrams_per_second") > 0.0, "{case}");
-    assert!(
-        number(case, "bytes_per_second_max") >= number(case, "bytes_per_second"),
-        "{case}"
-    );
 }
 
 #[test]
@@ -235,30 +191,4 @@ fn no_process_outlives_killed_command() {
     }
     let pids: Vec<_> = seen.iter().map(|(pid, _)| pid).collect();
     panic!("these live on: {pids:?}");
-}
-
-#[test]
-fn links_stay_within_their_rates() {
-    let lines = lines(&["links", "--seconds", "1", "--json"]);
-    assert_eq!(lines.len(), 5, "{lines:?}");
-    for link in &lines[..4] {
-        // Without the limit of the relay, loopback would carry many times as much.
-        assert!(
-            link["used_percent"].as_f64().is_some_and(|used| used < 200.0),
-            "{link}"
-        );
-    }
-}
-
-#[test]
-fn members_report_load_join_and_failure() {
-    let lines = lines(&["members", "--nodes", "7", "--seconds", "1", "--json"]);
-    let [idle, changes, _] = &lines[..] else {
-        panic!("{lines:?}")
-    };
-    assert_eq!(idle["nodes"], 7);
-    assert!(
-        changes["join_ms"].is_u64() && changes["failure_ms"].as_u64() > Some(0),
-        "{changes}"
-    );
 }

@@ -38,7 +38,7 @@ pub(super) async fn status(socket: &Path) -> anyhow::Result<Status> {
     })
 }
 
-pub(super) struct Lock {
+pub(crate) struct Lock {
     socket: PathBuf,
     path: String,
     /// The path of the lease, and the connection that holds it.
@@ -46,7 +46,7 @@ pub(super) struct Lock {
 }
 
 impl Lock {
-    pub(super) fn new(socket: &Path, key: &str) -> Self {
+    pub(crate) fn new(socket: &Path, key: &str) -> Self {
         Self {
             socket: socket.into(),
             path: format!("/v1/locks/{key}"),
@@ -54,7 +54,7 @@ impl Lock {
         }
     }
 
-    pub(super) async fn acquire(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn acquire(&mut self) -> anyhow::Result<()> {
         let (granted, connection) = request(&self.socket, "POST", &self.path).await?;
         let fields = granted["token"].as_str().zip(granted["secret"].as_str());
         let (token, secret) = fields.context("the grant has no token or no secret")?;
@@ -62,7 +62,7 @@ impl Lock {
         Ok(())
     }
 
-    pub(super) async fn release(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn release(&mut self) -> anyhow::Result<()> {
         let (lease, _connection) = self.held.take().context("the lock was not held")?;
         request(&self.socket, "DELETE", &lease).await.map(drop)
     }

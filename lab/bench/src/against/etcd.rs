@@ -22,7 +22,7 @@ pub(super) async fn status(addr: SocketAddr) -> anyhow::Result<Status> {
     })
 }
 
-pub(super) async fn locks(addr: SocketAddr, keys: &[String]) -> anyhow::Result<Vec<Lock>> {
+pub(crate) async fn locks(addr: SocketAddr, keys: &[String]) -> anyhow::Result<Vec<Lock>> {
     let mut client = connect(addr).await?;
     let mut locks = Vec::new();
     for key in keys {
@@ -38,7 +38,7 @@ pub(super) async fn locks(addr: SocketAddr, keys: &[String]) -> anyhow::Result<V
     Ok(locks)
 }
 
-pub(super) struct Lock {
+pub(crate) struct Lock {
     client: Box<Client>,
     name: String,
     lease: i64,
@@ -47,14 +47,14 @@ pub(super) struct Lock {
 }
 
 impl Lock {
-    pub(super) async fn acquire(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn acquire(&mut self) -> anyhow::Result<()> {
         let options = LockOptions::new().with_lease(self.lease);
         let granted = self.client.lock(self.name.as_str(), Some(options)).await?;
         self.held_key = Some(granted.key().into());
         Ok(())
     }
 
-    pub(super) async fn release(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn release(&mut self) -> anyhow::Result<()> {
         let key = self.held_key.take().context("the lock was not held")?;
         // `unlock` also deletes the key, but it does not report whether the key existed.
         let reply = self.client.delete(key, None).await?;

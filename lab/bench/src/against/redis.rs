@@ -42,7 +42,7 @@ pub(super) async fn status(addr: SocketAddr) -> anyhow::Result<Status> {
     })
 }
 
-pub(super) async fn locks(addrs: &[SocketAddr], keys: &[String]) -> anyhow::Result<Vec<Lock>> {
+pub(crate) async fn locks(addrs: &[SocketAddr], keys: &[String]) -> anyhow::Result<Vec<Lock>> {
     let mut servers = Vec::new();
     let mut script_hash = String::new();
     for &addr in addrs {
@@ -63,7 +63,7 @@ pub(super) async fn locks(addrs: &[SocketAddr], keys: &[String]) -> anyhow::Resu
     Ok(keys.iter().map(lock).collect())
 }
 
-pub(super) struct Lock {
+pub(crate) struct Lock {
     servers: Vec<MultiplexedConnection>,
     script_hash: String,
     key: String,
@@ -72,7 +72,7 @@ pub(super) struct Lock {
 }
 
 impl Lock {
-    pub(super) async fn acquire(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn acquire(&mut self) -> anyhow::Result<()> {
         loop {
             self.value = fastrand::u64(..);
             let mut set = cmd("SET");
@@ -88,7 +88,7 @@ impl Lock {
         }
     }
 
-    pub(super) async fn release(&self) -> anyhow::Result<()> {
+    pub(crate) async fn release(&self) -> anyhow::Result<()> {
         ensure!(self.delete().await?, "the lock was lost before its release");
         Ok(())
     }

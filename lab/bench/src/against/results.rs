@@ -1,9 +1,9 @@
-//! Results of a comparison, as JSON or Markdown. `docs/guide/benchmarks.md` explains the fields.
+//! Results of a comparison, as JSON or Markdown. `README.md` explains the fields.
 
 use super::{Product, System};
 use crate::args::LockCase;
+use crate::locks::rates::Sum;
 use crate::output::{json_line, note};
-use crate::protocol::{PairsDone, Slice};
 use crate::report::Setup;
 use crate::spread::Spread;
 use core::time::Duration;
@@ -46,12 +46,12 @@ pub(super) enum Figures {
 }
 
 impl Figures {
-    pub(super) fn rate(slices: &[Slice], shares: Vec<f64>, checked_holds: Option<usize>) -> Option<Self> {
+    pub(super) fn rate(Sum { slices, max_shares }: Sum, checked_holds: Option<usize>) -> Option<Self> {
         Some(Self::Rate {
             per_second: Spread::of(slices.iter().map(|slice| slice.per_second), 0)?,
             median_us: Spread::of(slices.iter().map(|slice| slice.median_us), 1)?,
             p99_us: Spread::of(slices.iter().map(|slice| slice.p99_us), 1)?,
-            max_share: Spread::of(shares, 2),
+            max_share: Spread::of(max_shares, 2),
             checked_holds,
         })
     }
@@ -71,16 +71,6 @@ impl Figures {
         let [median, min, max] = [spread.median, spread.min, spread.max].map(with_commas);
         format!("{median} ({min} to {max})")
     }
-}
-
-/// Returns the pairs of the busiest client, relative to an even share.
-pub(super) fn max_share(done: &[PairsDone]) -> f64 {
-    let pairs = || {
-        done.iter()
-            .flat_map(|node| &node.finished)
-            .map(|&pairs| pairs as f64)
-    };
-    pairs().fold(0.0, f64::max) * pairs().count() as f64 / pairs().sum::<f64>()
 }
 
 fn with_commas(value: f64) -> String {
@@ -244,10 +234,11 @@ impl Results {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::runtime::Runtime;
 
     #[test]
     fn table_shows_versions_ranges_and_retries() -> anyhow::Result<()> {
-        let mut results = Results::new(Setup::new("against", "tokio", 3, 5), true, false);
+        let mut results = Results::new(Setup::new("against", Runtime::Tokio, 3, 5), true, false);
         results.versions = [(System::Redis, "7".into()), (System::Etcd, "3".into())].into();
         let figures = Figures::failover(&[1_234_567, 999, 1000].map(Duration::from_millis));
         results.add(

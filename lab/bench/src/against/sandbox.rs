@@ -20,7 +20,7 @@ const CLEANER: &str = r#"
     command -p rm -rf -- "$2" || { command -p sleep 1; command -p rm -rf -- "$2"; }
 "#;
 
-pub(super) struct Sandbox {
+pub(crate) struct Sandbox {
     pub(super) folder: PathBuf,
     pub(super) in_memory: bool,
     /// An idle process that keeps the id of the group in use.

@@ -1,8 +1,8 @@
 //! Finds, configures and starts the servers of other systems.
 
-use super::clients::Target;
 use super::sandbox::Sandbox;
 use super::{Product, agent, etcd, redis, zookeeper};
+use crate::locks::clients::Target;
 use anyhow::{Context as _, bail};
 use core::net::SocketAddr;
 use core::time::Duration;
@@ -26,7 +26,7 @@ const DEBIAN_LOGGER: &str = "/usr/share/java/slf4j-simple.jar";
 
 /// An installed server.
 #[derive(Clone)]
-pub(super) enum Program {
+pub(crate) enum Program {
     Agent(PathBuf),
     Etcd(PathBuf),
     Redis(PathBuf),
@@ -112,7 +112,7 @@ impl Server {
     }
 }
 
-pub(super) struct Servers<'a> {
+pub(crate) struct Servers<'a> {
     program: Program,
     servers: Vec<Server>,
     sandbox: &'a Sandbox,
@@ -121,7 +121,7 @@ pub(super) struct Servers<'a> {
 }
 
 impl<'a> Servers<'a> {
-    pub(super) fn start(program: Program, count: u8, sandbox: &'a Sandbox) -> anyhow::Result<Self> {
+    pub(crate) fn start(program: Program, count: u8, sandbox: &'a Sandbox) -> anyhow::Result<Self> {
         let (mut servers, mut reservations) = (Vec::new(), Vec::new());
         let mut reserve = || {
             let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
@@ -160,7 +160,7 @@ impl<'a> Servers<'a> {
     }
 
     /// Starts a server, with its old data after a crash.
-    pub(super) fn spawn(&mut self, index: usize) -> anyhow::Result<()> {
+    pub(crate) fn spawn(&mut self, index: usize) -> anyhow::Result<()> {
         let (Program::Agent(path)
         | Program::Etcd(path)
         | Program::Redis(path)
@@ -259,14 +259,14 @@ impl<'a> Servers<'a> {
         fs::write(folder.join("zoo.cfg"), config)
     }
 
-    pub(super) fn kill(&mut self, index: usize) {
+    pub(crate) fn kill(&mut self, index: usize) {
         if let Some(mut process) = self.servers[index].process.take() {
             // An error means that the process has ended already.
             let _ = process.kill().and_then(|()| process.wait());
         }
     }
 
-    pub(super) fn target(&self, node: usize) -> Target {
+    pub(crate) fn target(&self, node: usize) -> Target {
         match self.program {
             Program::Agent(_) => Target::Agent(self.servers[node].socket()),
             Program::Etcd(_) => Target::Etcd(self.servers[node].client),
@@ -276,7 +276,7 @@ impl<'a> Servers<'a> {
     }
 
     /// Waits until all servers accept clients. Returns the index and the version of the leader.
-    pub(super) fn await_leader(&mut self) -> anyhow::Result<(usize, String)> {
+    pub(crate) fn await_leader(&mut self) -> anyhow::Result<(usize, String)> {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()?;

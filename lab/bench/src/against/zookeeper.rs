@@ -28,7 +28,7 @@ pub(super) async fn status(addr: SocketAddr) -> anyhow::Result<Status> {
     })
 }
 
-pub(super) async fn locks(addr: SocketAddr, keys: &[String]) -> anyhow::Result<Vec<Lock>> {
+pub(crate) async fn locks(addr: SocketAddr, keys: &[String]) -> anyhow::Result<Vec<Lock>> {
     // The caller tries again with a new client. The client's own retries would add their delay to a failover.
     let connector = Client::connector()
         .with_session_timeout(SESSION_TIMEOUT)
@@ -49,7 +49,7 @@ pub(super) async fn locks(addr: SocketAddr, keys: &[String]) -> anyhow::Result<V
     Ok(locks)
 }
 
-pub(super) struct Lock {
+pub(crate) struct Lock {
     client: Client,
     parent: String,
     /// The child of `parent` that exists while this client holds the lock.
@@ -57,7 +57,7 @@ pub(super) struct Lock {
 }
 
 impl Lock {
-    pub(super) async fn acquire(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn acquire(&mut self) -> anyhow::Result<()> {
         let prefix = LockPrefix::new_curator(&self.parent, "lock-")?;
         let guard = self.client.lock(prefix, b"", Acls::anyone_all()).await?;
         self.held_path = Some(guard.lock_path().into());
@@ -67,7 +67,7 @@ impl Lock {
         Ok(())
     }
 
-    pub(super) async fn release(&mut self) -> anyhow::Result<()> {
+    pub(crate) async fn release(&mut self) -> anyhow::Result<()> {
         let path = self.held_path.take().context("the lock was not held")?;
         let deleted = self.client.delete(&path, None).await;
         deleted.context("cannot release the lock")

@@ -1,125 +1,236 @@
-//! Lock clients, which run in the process of their node.
+//! The client loops that all systems share. They run in the child processes. Clients of other systems need tokio.
 
+use crate::against::{agent, etcd, redis, zookeeper};
+use crate::child::ORDER_TIMEOUT;
 use crate::load::{Tally, Window};
-use crate::protocol::{Group, Pairs, PairsDone};
+use crate::protocol::{PairsDone, Report};
 use crate::runtime::Runtime;
+use anyhow::Context as _;
+use core::net::SocketAddr;
 use core::time::Duration;
-use quorate::{AcquireError, Cluster, LockBuilder, LockGuard};
+use futures_util::StreamExt as _;
+use futures_util::future::try_join_all;
+use futures_util::stream::FuturesUnordered;
+use quorate::{Cluster, LockBuilder, LockGuard};
+use rustix::time::{ClockId, clock_gettime};
+use serde::{Deserialize, Serialize};
+use std::path::PathBuf;
 use std::time::Instant;
 
-/// Maximum time to wait for a lock. A request without a grant counts as an error.
-const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Pause after an error. Some errors are returned at once, and would cause a busy loop.
-const ERROR_PAUSE: Duration = Duration::from_millis(10);
-/// Number of tasks that acquire locks to hold them.
-const ACQUIRE_TASKS: usize = 64;
+/// Number of holds of each client in the check of exclusion.
+const HOLDS: usize = 20;
+/// Length of such a hold. Without a pause, the holds of a wrong recipe would rarely overlap.
+const HOLD_TIME: Duration = Duration::from_millis(2);
+/// Interval between new clients during a failover.
+const ATTEMPT_INTERVAL: Duration = Duration::from_millis(25);
+/// Time limit for such a client. It bounds the number of open connections.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Returns the group that grants locks, as this node sees it.
-pub(crate) async fn group(cluster: &Cluster) -> anyhow::Result<Group> {
-    let status = cluster.status().await?;
-    let group = status.consensus;
-    Ok(Group {
-        leader: group.coordinator.map(|id| id.to_string()),
-        seats: group
-            .seats
-            .iter()
-            .map(|raft_id| raft_id.node.to_string())
-            .collect(),
-        open: group.open,
-    })
+/// The servers that the clients of a process use.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Target {
+    /// The node in this process. A client that `confirms` waits until the group has confirmed each release.
+    Quorate {
+        confirms: bool,
+    },
+    Agent(PathBuf),
+    Etcd(SocketAddr),
+    Redis(Vec<SocketAddr>),
+    Zookeeper(SocketAddr),
 }
 
-/// Runs clients that acquire and release locks as fast as they can.
-pub(crate) async fn pairs(runtime: Runtime, cluster: &Cluster, pairs: &Pairs) -> anyhow::Result<PairsDone> {
-    let window = Window::start(pairs.millis);
-    let tasks: Vec<_> = (0..pairs.clients)
-        .map(|client| {
-            let key = match pairs.distinct {
-                true => format!("{}/{client}", pairs.key),
-                false => pairs.key.clone(),
-            };
-            runtime.spawn(pair_loop(
-                runtime,
-                cluster.lock(key).wait(ACQUIRE_TIMEOUT),
-                window,
-            ))
-        })
-        .collect();
-    let mut total = Tally::new(window);
-    let (mut finished, mut all) = (Vec::new(), 0);
-    for task in tasks {
-        let (tally, pairs) = task.recv().await?;
-        finished.push(tally.finished);
-        all += pairs;
-        total.merge(&tally);
-    }
-    Ok(PairsDone {
-        times: total.times,
-        finished,
-        pairs: all,
-        errors: total.errors,
-    })
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) enum Step {
+    /// Prepare one client per key for the next step. Answered by `Done`.
+    Connect(Target, Vec<String>),
+    /// Acquire and release without a pause. Answered by `Pairs`.
+    Pairs { millis: u64 },
+    /// Hold the lock several times. Answered by `Holds`, with times of the machine's monotonic clock.
+    Hold,
+    /// Ask for free locks until one is granted. Answered by `Done`.
+    FirstGrant(Target),
 }
 
-async fn pair_loop(runtime: Runtime, lock: LockBuilder, window: Window) -> (Tally, u64) {
-    let (mut tally, mut pairs) = (Tally::new(window), 0);
-    let mut began = Instant::now();
-    while !tally.is_complete(began) {
-        match pair(&lock).await {
-            Ok(()) => {
-                tally.record(began, Instant::now());
-                pairs += 1;
-            }
-            Err(_) => {
-                tally.errors += 1;
-                runtime.sleep(ERROR_PAUSE).await;
-            }
+impl Step {
+    fn timeout(&self) -> Duration {
+        match self {
+            Self::Pairs { millis } => ORDER_TIMEOUT + Duration::from_millis(*millis),
+            _ => ORDER_TIMEOUT,
         }
-        began = Instant::now();
     }
-    (tally, pairs)
 }
 
-async fn pair(lock: &LockBuilder) -> anyhow::Result<()> {
-    let guard = lock.clone().acquire().await?;
-    // The guard is dropped, because a pair does not include the wait for the confirmation of the release.
-    guard.check()?;
-    Ok(())
-}
+/// The prepared clients of a process.
+#[derive(Default)]
+pub(crate) struct Clients(Vec<Lock>);
 
-/// Acquires locks with up to 64 concurrent requests, and returns all guards.
-pub(crate) async fn acquire(
-    runtime: Runtime,
-    cluster: &Cluster,
-    key: &str,
-    count: usize,
-    ttl: Option<Duration>,
-) -> anyhow::Result<Vec<LockGuard>> {
-    let lock = |number: usize| {
-        let lock = match count {
-            1 => cluster.lock(key),
-            _ => cluster.lock(format!("{key}/{number}")),
+impl Clients {
+    pub(crate) async fn execute(
+        &mut self,
+        runtime: Runtime,
+        step: Step,
+        cluster: Option<&Cluster>,
+    ) -> anyhow::Result<Report> {
+        let (locks, timeout) = (core::mem::take(&mut self.0), step.timeout());
+        let work = async {
+            match step {
+                Step::Connect(target, keys) => self.0 = connect(target, cluster, &keys).await?,
+                Step::Pairs { millis } => return pairs(runtime, locks, millis).await,
+                Step::Hold => return hold(runtime, locks).await,
+                Step::FirstGrant(target) => first_grant(runtime, target, cluster).await,
+            }
+            Ok(Report::Done)
         };
-        match ttl {
-            Some(ttl) => lock.ttl(ttl),
-            None => lock,
-        }
-    };
-    let tasks: Vec<_> = (0..ACQUIRE_TASKS.min(count))
-        .map(|first| {
-            let locks: Vec<_> = (first..count).step_by(ACQUIRE_TASKS).map(lock).collect();
-            runtime.spawn(async move {
-                let mut guards = Vec::new();
-                for lock in locks {
-                    guards.push(lock.acquire().await?);
-                }
-                Ok::<_, AcquireError>(guards)
-            })
-        })
-        .collect();
-    let mut guards = Vec::new();
-    for task in tasks {
-        guards.append(&mut task.recv().await??);
+        let result = runtime.timeout(timeout, work).await;
+        result.with_context(|| format!("the clients did not finish within {timeout:?}"))?
     }
-    Ok(guards)
+}
+
+enum Lock {
+    Quorate {
+        lock: LockBuilder,
+        guard: Option<LockGuard>,
+        confirms: bool,
+    },
+    Agent(agent::Lock),
+    Etcd(etcd::Lock),
+    Redis(redis::Lock),
+    Zookeeper(zookeeper::Lock),
+}
+
+impl Lock {
+    async fn acquire(&mut self) -> anyhow::Result<()> {
+        match self {
+            Self::Quorate { lock, guard, .. } => {
+                *guard = Some(lock.clone().acquire().await?);
+                Ok(())
+            }
+            Self::Agent(lock) => lock.acquire().await,
+            Self::Etcd(lock) => lock.acquire().await,
+            Self::Redis(lock) => lock.acquire().await,
+            Self::Zookeeper(lock) => lock.acquire().await,
+        }
+    }
+
+    /// Releases the lock. Fails if it was not held.
+    async fn release(&mut self) -> anyhow::Result<()> {
+        match self {
+            Self::Quorate { guard, confirms, .. } => {
+                let guard = guard.take().context("the lock was not held")?;
+                guard.check()?;
+                if *confirms {
+                    guard.release().await?;
+                }
+                Ok(())
+            }
+            Self::Agent(lock) => lock.release().await,
+            Self::Etcd(lock) => lock.release().await,
+            Self::Redis(lock) => lock.release().await,
+            Self::Zookeeper(lock) => lock.release().await,
+        }
+    }
+}
+
+/// Returns one client per key. They share their connections, as the clients of quorate share a node.
+async fn connect(target: Target, cluster: Option<&Cluster>, keys: &[String]) -> anyhow::Result<Vec<Lock>> {
+    Ok(match target {
+        Target::Quorate { confirms } => {
+            let cluster = cluster.context("no node was started")?;
+            keys.iter()
+                .map(|key| Lock::Quorate {
+                    lock: cluster.lock(key.as_str()),
+                    guard: None,
+                    confirms,
+                })
+                .collect()
+        }
+        Target::Agent(socket) => keys
+            .iter()
+            .map(|key| Lock::Agent(agent::Lock::new(&socket, key)))
+            .collect(),
+        Target::Etcd(addr) => etcd::locks(addr, keys)
+            .await?
+            .into_iter()
+            .map(Lock::Etcd)
+            .collect(),
+        Target::Redis(addrs) => redis::locks(&addrs, keys)
+            .await?
+            .into_iter()
+            .map(Lock::Redis)
+            .collect(),
+        Target::Zookeeper(addr) => zookeeper::locks(addr, keys)
+            .await?
+            .into_iter()
+            .map(Lock::Zookeeper)
+            .collect(),
+    })
+}
+
+async fn pairs(runtime: Runtime, locks: Vec<Lock>, millis: u64) -> anyhow::Result<Report> {
+    let window = Window::start(millis);
+    let client = |mut lock: Lock| async move {
+        let (mut tally, mut began) = (Tally::new(window), Instant::now());
+        while !tally.is_complete(began) {
+            lock.acquire().await?;
+            lock.release().await?;
+            let now = Instant::now();
+            tally.record(began, now);
+            began = now;
+        }
+        anyhow::Ok(tally)
+    };
+    let tallies = try_join_all(locks.into_iter().map(|lock| runtime.spawn(client(lock)))).await?;
+    Ok(Report::Pairs(PairsDone {
+        times: Tally::sum(window, &tallies).times,
+        finished: tallies.iter().map(|tally| tally.finished).collect(),
+    }))
+}
+
+async fn hold(runtime: Runtime, locks: Vec<Lock>) -> anyhow::Result<Report> {
+    // Unlike an `Instant`, this time can be compared between processes.
+    let now = || Duration::try_from(clock_gettime(ClockId::Monotonic));
+    let client = |mut lock: Lock| async move {
+        let mut holds = Vec::new();
+        for _ in 0..HOLDS {
+            lock.acquire().await?;
+            let began = now()?;
+            runtime.sleep(HOLD_TIME).await;
+            holds.push(began..now()?);
+            lock.release().await?;
+        }
+        anyhow::Ok(holds)
+    };
+    let holds = try_join_all(locks.into_iter().map(|lock| runtime.spawn(client(lock)))).await?;
+    Ok(Report::Holds {
+        holds: holds.concat(),
+    })
+}
+
+/// Starts clients until one gets a lock. A single client would measure its own timeout, because a request to a dead
+/// leader can remain without an answer.
+async fn first_grant(runtime: Runtime, target: Target, cluster: Option<&Cluster>) {
+    let mut attempts = FuturesUnordered::new();
+    loop {
+        attempts.push(runtime.timeout(ATTEMPT_TIMEOUT, attempt(target.clone(), cluster)));
+        let granted = async {
+            while let Some(result) = attempts.next().await {
+                if matches!(result, Some(Ok(()))) {
+                    return;
+                }
+            }
+            // All attempts have failed. The next attempt still waits for the end of the interval.
+            core::future::pending().await
+        };
+        if runtime.timeout(ATTEMPT_INTERVAL, granted).await.is_some() {
+            return;
+        }
+    }
+}
+
+async fn attempt(target: Target, cluster: Option<&Cluster>) -> anyhow::Result<()> {
+    let key = format!("{:016x}", fastrand::u64(..));
+    for mut lock in connect(target, cluster, &[key]).await? {
+        lock.acquire().await?;
+    }
+    Ok(())
 }

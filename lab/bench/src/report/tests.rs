@@ -22,12 +22,18 @@ fn request() -> Request {
         slice(9.96, 170_000.0),
     ];
     let loss_free = [slice(25.0, 50_000.0)];
-    Request::new((128, 64, 5.0), &slices, &baseline, &loss_free).expect("there are slices")
+    let rate = Rate::new(&slices, &baseline).expect("there are slices");
+    Request::new(128, 64, 5.0, rate, &loss_free)
+}
+
+fn failover() -> Failover {
+    let times = [900, 1500, 1200].map(Duration::from_millis);
+    Failover::new("leader_killed", &times).expect("there are times")
 }
 
 fn run(json: bool, cases: Vec<Case>) -> String {
     let mut out = Vec::new();
-    let mut reporter = Reporter::new(Setup::new("messages", "tokio", 3, 5), json, &mut out);
+    let mut reporter = Reporter::new(Setup::new("messages", Runtime::Tokio, 3, 5), json, &mut out);
     for case in cases {
         reporter.add(case).expect("writing to a vector succeeds");
     }
@@ -38,32 +44,65 @@ fn run(json: bool, cases: Vec<Case>) -> String {
 #[test]
 fn request_contains_medians_and_ratios() {
     let request = request();
+    let rate = &request.rate;
     assert_eq!(
-        (request.median_us, request.median_us_min, request.median_us_max),
+        (rate.median_us, rate.median_us_min, rate.median_us_max),
         (25.0, 20.0, 30.0)
     );
     assert_eq!(
-        (request.baseline_median_us, request.p99_us, request.errors),
+        (rate.baseline_median_us, rate.p99_us, rate.errors),
         (10.0, 50.0, 3)
     );
-    assert_eq!((request.ratio, request.rate_ratio), (2.5, 4.0));
+    assert_eq!((rate.ratio, rate.rate_ratio), (2.5, 4.0));
     assert_eq!(
         (request.loss_free_per_second, request.of_loss_free),
         (Some(50_000.0), Some(0.8))
     );
-    assert_eq!(Request::new((128, 64, 0.0), &[], &[], &[]), None);
+    assert_eq!(Rate::new(&[], &[]), None);
+}
+
+#[test]
+fn rate_contains_ratios_to_the_baseline() {
+    let slices = [
+        slice(60.0, 15_000.0),
+        slice(50.0, 20_000.0),
+        slice(70.0, 10_000.0),
+    ];
+    let pairs = Pairs {
+        case: "contended_8_spread",
+        clients: 2,
+        rate: Rate::new(&slices, &[slice(20.0, 45_000.0)]).expect("there are slices"),
+        max_share: Some(1.5),
+    };
+    assert_eq!(
+        serde_json::to_value(Case::Pairs(pairs)).expect("JSON"),
+        json!({
+            "case": "contended_8_spread", "clients": 2,
+            "median_us": 60.0, "median_us_min": 50.0, "median_us_max": 70.0, "p99_us": 120.0,
+            "per_second": 15_000.0, "per_second_min": 10_000.0, "per_second_max": 20_000.0,
+            "errors": 3, "max_share": 1.5,
+            "baseline_median_us": 20.0, "baseline_median_us_min": 20.0, "baseline_median_us_max": 20.0,
+            "baseline_p99_us": 40.0, "baseline_per_second": 45_000.0,
+            "baseline_per_second_min": 45_000.0, "baseline_per_second_max": 45_000.0,
+            "ratio": 3.0, "rate_ratio": 3.0,
+        })
+    );
+}
+
+#[test]
+fn failover_contains_median_and_range() {
+    let failover = failover();
+    assert_eq!((failover.median_us, failover.p99_us), (1_200_000.0, 1_500_000.0));
+    assert_eq!(
+        (failover.median_ms, failover.min_ms, failover.max_ms),
+        (1200.0, 900.0, 1500.0)
+    );
+    assert_eq!(Failover::new("leader_killed", &[]), None);
 }
 
 #[test]
 fn json_has_each_case_and_a_summary() {
-    let join = Join {
-        nodes: 3,
-        repeats: 5,
-        median_ms: 2.5,
-        min_ms: 2.0,
-        max_ms: 9.0,
-    };
-    let text = run(true, vec![Case::Request(request()), Case::Join(join)]);
+    let text = run(true, vec![Case::Request(request()), Case::Failover(failover())]);
     let lines: Vec<Value> = text
         .lines()
         .map(|line| serde_json::from_str(line).expect("each line is JSON"))
@@ -85,8 +124,8 @@ fn json_has_each_case_and_a_summary() {
     }
     assert_eq!(
         *second,
-        json!({"bench": "messages", "case": "join", "nodes": 3, "repeats": 5, "median_ms": 2.5, "min_ms": 2.0,
-               "max_ms": 9.0})
+        json!({"bench": "messages", "case": "leader_killed", "repeats": 3, "median_us": 1_200_000.0,
+               "p99_us": 1_500_000.0, "median_ms": 1200.0, "min_ms": 900.0, "max_ms": 1500.0})
     );
     assert_eq!(
         (&summary["event"], &summary["runtime"]),
@@ -104,40 +143,20 @@ fn missing_values_are_omitted_from_json() {
     };
     let text = serde_json::to_string(&Case::Request(request)).expect("JSON");
     assert!(!text.contains("loss_free"), "{text}");
-    let idle = Idle {
-        nodes: 3,
-        seconds: 10.0,
-        memory: None,
-        cpu_percent: None,
-        cpu_percent_max: None,
-        datagrams_per_second: 8.0,
-        datagrams_per_second_max: 9.0,
-        bytes_per_second: 700.0,
-        bytes_per_second_max: 710.5,
-    };
-    let value = serde_json::to_value(Case::Idle(idle)).expect("JSON");
-    assert_eq!(
-        (&value["case"], &value["rss_kib"]),
-        (&json!("idle"), &Value::Null)
-    );
 }
 
 #[test]
 fn tables_have_one_header_per_family() {
-    let skipped = Skipped {
-        what: "requests under loss".into(),
-        reason: "no",
-    };
     let text = run(
         false,
         vec![
             Case::Request(request()),
-            Case::Skipped(skipped),
             Case::Request(request()),
+            Case::Failover(failover()),
         ],
     );
     assert_eq!(text.matches("times baseline").count(), 1, "{text}");
     assert_eq!(text.matches("128 B").count(), 2, "{text}");
-    assert!(text.contains("not measured: requests under loss (no)"), "{text}");
+    assert_eq!(text.matches("next grant").count(), 1, "{text}");
     assert!(!text.contains("broadcast"), "{text}");
 }

@@ -1,5 +1,4 @@
 //! Runs `--against` without real servers. `.ci/against` runs it with them.
-#![cfg(unix)]
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
@@ -51,7 +50,10 @@ fn missing_systems_are_skipped_with_advice() -> anyhow::Result<()> {
 fn invalid_arguments_are_explained() {
     for (args, expected) in [
         ("--against=consul", "etcd, redis, zookeeper"),
-        ("locks --against etcd --case idle", "choose from pair_leader"),
+        (
+            "locks --against etcd --case leader_stopped",
+            "choose from pair_leader",
+        ),
         ("--against etcd --runtime smol", "cannot be used with"),
     ] {
         let error = failure("none", args);

@@ -1,27 +1,28 @@
 //! One running system with its client processes, as the parent sees it.
 
-use super::clients::Target;
-use super::sandbox::Sandbox;
-use super::servers::{Program, Servers};
-use super::{Step, System};
+use super::clients::{Step, Target};
+use super::rates::Spec;
+use crate::against::System;
+use crate::against::sandbox::Sandbox;
+use crate::against::servers::{Program, Servers};
 use crate::args::Locks;
-use crate::child::{Child, ORDER_TIMEOUT, Peers};
-use crate::locks::{rates::Spec, settings};
+use crate::child::{Child, Peers};
 use crate::output::note;
 use crate::protocol::{Order, PairsDone, Report};
 use anyhow::{Context as _, bail};
 use core::ops::Range;
 use core::time::Duration;
+use rustix::process::Signal;
 use std::time::Instant;
 
 /// Maximum number of repeated measurements in a case. On a busy machine, an election can interrupt the clients.
 const MAX_RETRIES: u32 = 2;
 
-pub(super) struct Deployment<'a> {
-    pub(super) system: System,
-    pub(super) version: String,
+pub(crate) struct Deployment<'a> {
+    pub(crate) system: System,
+    pub(crate) version: String,
     /// Number of failed measurements in the current case.
-    pub(super) retries: u32,
+    pub(crate) retries: u32,
     nodes: usize,
     processes: Processes<'a>,
 }
@@ -32,17 +33,17 @@ enum Processes<'a> {
 }
 
 impl<'a> Deployment<'a> {
-    pub(super) fn quorate(args: &Locks, system: System) -> anyhow::Result<Self> {
+    pub(crate) fn quorate(args: &Locks, system: System) -> anyhow::Result<Self> {
         Ok(Self {
             system,
             version: env!("CARGO_PKG_VERSION").into(),
             retries: 0,
             nodes: args.nodes.into(),
-            processes: Processes::Quorate(Peers::start(args.nodes, args.nodes, settings(args))?),
+            processes: Processes::Quorate(Peers::start(args.nodes, args.settings)?),
         })
     }
 
-    pub(super) fn other(
+    pub(crate) fn other(
         args: &Locks,
         system: System,
         program: &Program,
@@ -51,7 +52,7 @@ impl<'a> Deployment<'a> {
         let count = if system == System::Redis { 1 } else { args.nodes };
         let mut servers = Servers::start(program.clone(), count, sandbox)?;
         let (_, version) = servers.await_leader()?;
-        let clients = (1..=args.nodes).map(|number| Child::spawn(format!("client-{number}"), settings(args)));
+        let clients = (1..=args.nodes).map(|number| Child::spawn(format!("client-{number}"), args.settings));
         Ok(Self {
             system,
             version,
@@ -62,7 +63,7 @@ impl<'a> Deployment<'a> {
     }
 
     /// Measures one slice.
-    pub(super) fn pairs(&mut self, spec: Spec, millis: u64) -> anyhow::Result<Vec<PairsDone>> {
+    pub(crate) fn pairs(&mut self, spec: Spec, millis: u64) -> anyhow::Result<Vec<PairsDone>> {
         let pairs = |report| match report {
             Report::Pairs(pairs) => Ok(pairs),
             other => bail!("a client answered with {other:?}"),
@@ -74,7 +75,7 @@ impl<'a> Deployment<'a> {
     }
 
     /// Fails if two clients hold the lock at the same time. Returns the number of checked holds.
-    pub(super) fn check_exclusion(&mut self, spec: Spec) -> anyhow::Result<usize> {
+    pub(crate) fn check_exclusion(&mut self, spec: Spec) -> anyhow::Result<usize> {
         let mut all = Vec::new();
         for report in self.run(spec, &Step::Hold)? {
             match report {
@@ -91,17 +92,14 @@ impl<'a> Deployment<'a> {
     }
 
     /// Kills the leader and starts it again. Returns the time from its end until a grant at another node.
-    pub(super) fn kill_leader(&mut self, repeat: u16) -> anyhow::Result<Duration> {
-        // The grants show that all servers have recovered from the last repeat.
-        self.await_leader()?;
-        (0..self.nodes).try_for_each(|node| self.await_grant(node))?;
-        let leader = self.await_leader()?;
+    pub(crate) fn kill_leader(&mut self, repeat: u16) -> anyhow::Result<Duration> {
+        let leader = self.await_recovery()?;
         let began = Instant::now();
         match &mut self.processes {
             Processes::Quorate(peers) => peers.peers[leader].child.kill()?,
             Processes::Other(_, servers) => servers.kill(leader),
         }
-        self.await_grant((leader + 1 + usize::from(repeat) % (self.nodes - 1)) % self.nodes)?;
+        self.await_grant(self.follower(leader, repeat))?;
         let elapsed = began.elapsed();
         match &mut self.processes {
             Processes::Quorate(peers) => peers.replace(leader)?,
@@ -110,6 +108,30 @@ impl<'a> Deployment<'a> {
         // A starting server would take processor time from the next system.
         self.await_leader()?;
         Ok(elapsed)
+    }
+
+    /// Stops the leader and continues it. Returns the time from its stop until a grant at another node.
+    pub(crate) fn stop_leader(&mut self, repeat: u16) -> anyhow::Result<Duration> {
+        let leader = self.await_recovery()?;
+        let began = Instant::now();
+        // The process of a client contains its node, because only quorate runs this case.
+        self.child(leader).signal(Signal::STOP)?;
+        self.await_grant(self.follower(leader, repeat))?;
+        let elapsed = began.elapsed();
+        self.child(leader).signal(Signal::CONT)?;
+        Ok(elapsed)
+    }
+
+    /// Waits until all nodes grant locks again after the last failure. Returns the index of the leader.
+    fn await_recovery(&mut self) -> anyhow::Result<usize> {
+        self.await_leader()?;
+        (0..self.nodes).try_for_each(|node| self.await_grant(node))?;
+        self.await_leader()
+    }
+
+    /// Returns the index of a node that does not lead. It changes with each repeat.
+    fn follower(&self, leader: usize, repeat: u16) -> usize {
+        (leader + 1 + usize::from(repeat) % (self.nodes - 1)) % self.nodes
     }
 
     fn await_grant(&mut self, node: usize) -> anyhow::Result<()> {
@@ -147,21 +169,20 @@ impl<'a> Deployment<'a> {
                 Step::Connect(self.target(node), (0..clients[node]).map(key).collect()),
             )?;
         }
+        let order = Order::Locks { step: step.clone() };
         for &node in &busy {
-            self.child(node).send(&Order::Against { step: step.clone() })?;
+            self.child(node).send(&order)?;
         }
         // Reads all reports, also after an error. Otherwise the next order would get an old report.
-        let timeout = step.timeout() + ORDER_TIMEOUT;
         let reports: Vec<_> = busy
             .iter()
-            .map(|&node| self.child(node).receive(timeout))
+            .map(|&node| self.child(node).receive(&order))
             .collect();
         reports.into_iter().collect()
     }
 
     fn order(&mut self, node: usize, step: Step) -> anyhow::Result<()> {
-        let timeout = step.timeout() + ORDER_TIMEOUT;
-        self.child(node).order(&Order::Against { step }, timeout)
+        self.child(node).order(&Order::Locks { step })
     }
 
     fn await_leader(&mut self) -> anyhow::Result<usize> {
