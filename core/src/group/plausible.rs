@@ -2,8 +2,8 @@
 //!
 //! Terms, log indexes and tokens only rise, and each member keeps the highest value that it has received. One absurd
 //! value would leave no room above it, even after its sender has departed. So a message with a value far above the
-//! known ones is dropped, as if the network had lost it. `docs/guide/security.md` explains why honest messages arrive
-//! eventually.
+//! known ones is dropped, as if the network had lost it. `docs/design/threat-model.md` explains why honest
+//! messages arrive eventually.
 
 #[cfg(test)]
 mod tests;
