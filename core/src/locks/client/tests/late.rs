@@ -143,10 +143,12 @@ fn releases_and_cancels_are_sent_until_acknowledged() {
 fn number_of_pending_releases_is_bounded() {
     let mut client = client();
     let cancels = usize::try_from(MAX_OPEN).unwrap();
-    for token in 0..MAX_PENDING as u64 + 10 {
+    for _ in 0..cancels + 10 {
         let id = client.acquire(at(0), spec(10_000), None).unwrap();
         timeout(&mut client, 0);
         client.release(at(0), id, &mut Actions::default()).unwrap();
+    }
+    for token in 0..MAX_PENDING as u64 + 10 {
         // The request has ended, so the client releases this lock.
         let stale = LockReply::Granted(Grant {
             request: RequestNumber(1),
