@@ -54,7 +54,7 @@ and docs/guide/agent.md in the repository of quorate.
 pub(crate) fn write(out: &mut impl Write, command: Command) -> io::Result<()> {
     let mut command = command.disable_help_subcommand(true);
     command.build();
-    let page = Man::new(command.clone()).title("QUORATE").manual("User Commands");
+    let page = Man::new(command.clone()).title("QUORATE");
     page.render_title(out)?;
     // Hyphenation would break flags and paths.
     writeln!(out, ".nh\n.ad l")?;
@@ -68,7 +68,9 @@ pub(crate) fn write(out: &mut impl Write, command: Command) -> io::Result<()> {
 /// Writes a subsection for each subcommand.
 fn write_subcommands(out: &mut impl Write, parent: &Command) -> io::Result<()> {
     for command in parent.get_subcommands().filter(|command| !command.is_hide_set()) {
-        let page = Man::new(command.clone());
+        // The synopsis of `Man` would lack the `--` before a command.
+        let usage = command.clone().render_usage().to_string().replace("Usage: ", "");
+        let page = Man::new(command.clone().override_usage(usage));
         let mut sections = Vec::new();
         page.render_synopsis_section(&mut sections)?;
         page.render_description_section(&mut sections)?;

@@ -201,6 +201,7 @@ fn man_page_has_commands_flags_and_exit_codes() {
     for part in [
         ".TH QUORATE 1",
         ".SS quorate locks revoke",
+        r"<KEY> \-\- <COMMAND>",
         r"\fB\-\-drain\fR \fI<TIME>\fR",
         "\n  75   the lock was lost\n",
     ] {
