@@ -32,7 +32,7 @@ jobs:
           - .ci/run tests
           - .ci/run hosts
           - .ci/run bench
-          - .ci/run simulation
+          - .ci/run lab simulation
           - .ci/run fuzz
           - .ci/release minimum-rust
     steps:
@@ -59,7 +59,8 @@ jobs:
       - uses: actions/checkout@v5
       - run: >-
           cargo test --locked -p quorate -p quorate-core -p quorate-driver -p quorate-tokio -p quorate-smol
-          -p quorate-witness -p quorate-sim
+          -p quorate-witness
+      - run: cargo lab
       - run: cargo check --locked -p quorate-cli --all-features
 
   advisories:

@@ -158,10 +158,7 @@ pub(crate) fn test_failure(suite: Suite, test: &str, bug: &str) -> anyhow::Resul
         let mut cargo = cargo(Path::new(env!("CARGO_MANIFEST_DIR")));
         cargo.args(["test", test]).env("QUORATE_MUTANT", bug);
         match suite {
-            Suite::Core => cargo
-                .args(["--package=quorate-core", "--lib", "--all-features"])
-                // Without optimisation, the tests compile several times faster.
-                .arg("--config=profile.dev.package.quorate-core.opt-level=0"),
+            Suite::Core => cargo.args(["--package=quorate-core", "--lib", "--all-features"]),
             // With the same packages as for the ignored tests, cargo can use their build.
             Suite::Simulator => cargo.args([
                 "--profile=sim",

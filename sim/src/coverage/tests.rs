@@ -15,7 +15,6 @@ fn missing_situations_are_counted_as_zero() {
 }
 
 #[test]
-#[ignore = "takes long: .ci/run runs it"]
 fn situations_are_counted_when_they_occur() {
     let cases = [
         (

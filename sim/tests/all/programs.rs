@@ -132,7 +132,6 @@ async fn busy_program(cluster: Cluster, env: Env) {
 }
 
 #[test]
-#[ignore = "takes long: .ci/run runs it"]
 fn runs_of_programs_have_no_violation() {
     let mut held = 0;
     for seed in 0..12 {

@@ -100,7 +100,6 @@ fn paused_node_rejoins_after_sessions_expire() {
 }
 
 #[test]
-#[ignore = "takes long: .ci/run runs it"]
 fn sessions_are_rekeyed_under_loss() {
     for seed in 0..4 {
         let mut sim = Stage::new(seed);
@@ -122,7 +121,6 @@ fn sessions_are_rekeyed_under_loss() {
 }
 
 #[test]
-#[ignore = "takes long: .ci/run runs it"]
 fn unused_sessions_expire_without_departures() {
     let mut sim = Stage::new(7);
     // Observers probe each other at random. With many of them, most sessions are unused for a long time.
@@ -138,7 +136,6 @@ fn unused_sessions_expire_without_departures() {
 }
 
 #[test]
-#[ignore = "takes long: .ci/run runs it"]
 fn small_limits_cause_no_handshake_storm() {
     let cases = [
         (80, config().tune(|tuning| tuning.max_sessions(64_usize))),

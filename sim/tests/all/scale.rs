@@ -49,7 +49,6 @@ fn with_observers(count: usize) -> (Stage, Vec<NodeIndex>) {
 }
 
 #[test]
-#[ignore = "takes long: .ci/run runs it"]
 fn distant_observers_follow_leaders() {
     let (mut sim, observers) = with_observers(150);
     let informed = |sim: &Stage| {

@@ -463,7 +463,6 @@ fn nodes_elect_no_leader_without_setting_for_locks() {
 
 /// All replicas call `once` for the same run, and then campaign in one election. Each leader resigns after a moment.
 #[test]
-#[ignore = "takes long: .ci/run runs it"]
 fn once_and_election_work_with_300_replicas() {
     const REPLICAS: usize = 300;
     let mut sim = Sim::builder()

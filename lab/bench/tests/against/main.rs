@@ -1,4 +1,4 @@
-//! Runs `--against` without real servers. `.ci/against` runs it with them.
+//! Runs `--against` without real servers. `.ci/bench compare` runs it with them.
 
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;

@@ -283,7 +283,6 @@ impl App for Contender {
 /// Three members request one lock again and again for an hour, with 5 % packet loss. Every request has an outcome, no
 /// lock is lost, and no wait is longer than two other members can hold the lock.
 #[test]
-#[ignore = "takes long: .ci/run runs it"]
 fn members_share_lock_for_an_hour_under_loss() {
     run_once(QUORUM, true, |cluster| contention(cluster, secs(3_600)));
 }

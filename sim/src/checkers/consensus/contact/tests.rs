@@ -162,7 +162,6 @@ locks 267
 5s +25s burst-loss from=* to=* permille=650 burst=32";
 
 #[test]
-#[ignore = "takes long: .ci/run runs it"]
 fn best_effort_groups_break_no_rule_under_heavy_loss() {
     for seed in 21..41 {
         let schedule: Schedule = LOSSY.parse().expect("the schedule is valid");
