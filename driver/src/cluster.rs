@@ -1,6 +1,7 @@
 //! [`Cluster`], the handle through which an application uses its node.
 
 mod answers;
+mod concurrent;
 mod events;
 mod health;
 mod locks;
@@ -21,12 +22,12 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 pub use answers::{Answer, Answers, Delivery};
 use bytes::Bytes;
+use concurrent::unless;
 use core::future::poll_fn;
 use core::net::SocketAddr;
 use core::pin::pin;
 use core::task::Poll;
 pub use events::Events;
-use futures_util::future::{Either, select};
 pub use health::Health;
 pub use locks::{
     Election, Job, Leader, Leaders, Leadership, Lease, LeaseState, LockAllBuilder, LockBuilder, LockGuard,
@@ -686,13 +687,5 @@ impl Call<Outcome> {
 impl<T> Drop for Call<T> {
     fn drop(&mut self) {
         self.handle.shared.abandon(&mut self.reader);
-    }
-}
-
-/// Returns the output of `future`, or `None` if `stop` ends first. `stop` is polled first.
-async fn unless<T>(stop: impl Future, future: impl Future<Output = T>) -> Option<T> {
-    match select(pin!(stop), pin!(future)).await {
-        Either::Left(_) => None,
-        Either::Right((output, _)) => Some(output),
     }
 }

@@ -5,10 +5,12 @@
 //! an outdated plan does no harm.
 
 mod plan;
+use super::concurrent::Tasks;
 use super::roles::Role;
 use super::work::Work;
 use super::{Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockWatch, Topic, lock, unless};
 use crate::error::{AcquireError, ShardError, TopicError};
+use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::{String, ToString as _};
 use alloc::sync::Arc;
@@ -19,7 +21,7 @@ use core::future::pending;
 use core::pin::pin;
 use event_listener::Event;
 use futures_util::future::{Either, select};
-use futures_util::stream::{FuturesUnordered, TryStreamExt as _};
+use futures_util::stream::TryStreamExt as _;
 use quorate_core::{Duration, LockError, LockRow, NodeId};
 use std::sync::Mutex;
 
@@ -140,9 +142,8 @@ impl Shards {
         self.check(0)?;
         let assigned = Assigned::default();
         let requests = Semaphore::new(MAX_REQUESTS);
-        let shards: FuturesUnordered<_> = (0..self.count)
-            .map(|shard| self.run_shard(shard, &assigned, &requests, &work))
-            .collect();
+        let run_shard = |shard| Box::pin(self.run_shard(shard, &assigned, &requests, &work));
+        let Tasks(shards) = &mut Tasks((0..self.count).map(run_shard).collect());
         match select(pin!(self.take_part(&assigned)), shards.try_collect()).await {
             Either::Left((error, _)) => Err(error),
             Either::Right((result, _)) => result.map_err(|error| LockError::from(error).into()),

@@ -2,6 +2,7 @@
 
 use super::queues::{Queued, Reader};
 use super::{Format, Topic};
+use crate::cluster::concurrent::Tasks;
 use crate::cluster::shared::Shared;
 use crate::cluster::work::{Accepted, Work};
 use crate::cluster::{Lease, ReplyPath, unless};
@@ -73,8 +74,7 @@ impl<Q, R> Topic<Q, R> {
         let topic = self.clone();
         async move {
             let reader = reader?;
-            // The set polls its futures in the order in which they were added or woken.
-            let mut handlers = FuturesUnordered::new();
+            let Tasks(handlers) = &mut Tasks(FuturesUnordered::new());
             let serving = poll_fn(|cx| {
                 // The limit lets other tasks run during a flood of messages.
                 for _ in 0..super::CONCURRENCY {
@@ -84,7 +84,7 @@ impl<Q, R> Topic<Q, R> {
                     }
                     let message = ready!(reader.poll_next(cx));
                     if let Some(handling) = topic.begin(message, &mut handler) {
-                        handlers.push(handling);
+                        handlers.push(Box::pin(handling));
                     }
                 }
                 cx.waker().wake_by_ref();
