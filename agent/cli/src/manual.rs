@@ -54,7 +54,11 @@ and docs/guide/agent.md in the repository of quorate.
 pub(crate) fn write(out: &mut impl Write, command: Command) -> io::Result<()> {
     let mut command = command.disable_help_subcommand(true);
     command.build();
-    let page = Man::new(command.clone()).title("QUORATE");
+    // Without quotation marks, the empty date would shift the other fields of the title.
+    let page = Man::new(command.clone())
+        .title("QUORATE")
+        .date(r#""""#)
+        .manual("User Commands");
     page.render_title(out)?;
     // Hyphenation would break flags and paths.
     writeln!(out, ".nh\n.ad l")?;

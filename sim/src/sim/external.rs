@@ -14,8 +14,9 @@ use std::task::{Context, Poll, Waker};
 /// Maximum duration of [`Sim::block_on`], in true time.
 const MAX_BLOCK_ON: Duration = Duration::from_secs(2 * 3_600);
 
-/// Runs a future in a simulation of its own, with a healthy network, all checkers and the real cryptography. The future
-/// belongs to no node. It starts the nodes that it needs with [`Env::start`]. All random choices are drawn from `seed`.
+/// Runs a future in a simulation of its own, with a healthy network and the real cryptography. The future belongs to no
+/// node. It starts the nodes that it needs with [`Env::start`]. All random choices are drawn from `seed`. With the feature
+/// `checkers`, all checkers are on.
 ///
 /// ```
 /// use quorate_sim::{Env, block_on, config};

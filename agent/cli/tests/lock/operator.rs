@@ -199,7 +199,7 @@ fn man_page_has_commands_flags_and_exit_codes() {
     let output = quorate().arg("man").output().expect("a command");
     let page = String::from_utf8(output.stdout).expect("UTF-8");
     for part in [
-        ".TH QUORATE 1",
+        r#".TH QUORATE 1 "" "quorate "#,
         ".SS quorate locks revoke",
         r"<KEY> \-\- <COMMAND>",
         r"\fB\-\-drain\fR \fI<TIME>\fR",
