@@ -5,6 +5,7 @@
 //! an outdated plan does no harm.
 
 mod plan;
+
 use super::concurrent::Tasks;
 use super::roles::Role;
 use super::work::Work;

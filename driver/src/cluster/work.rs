@@ -2,7 +2,7 @@
 
 use super::shared::Shared;
 use super::slot::lock;
-use crate::cluster::unless;
+use super::unless;
 use crate::error::Closed;
 use alloc::boxed::Box;
 use alloc::sync::Arc;

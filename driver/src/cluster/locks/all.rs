@@ -1,8 +1,7 @@
 //! Requests for several locks at once.
 
 use super::LockGuard;
-use crate::cluster::Cluster;
-use crate::cluster::unless;
+use crate::cluster::{Cluster, unless};
 use crate::error::AcquireError;
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;

@@ -5,10 +5,9 @@
 
 use super::Lease;
 use super::once::run_job;
-use crate::cluster::Cluster;
 use crate::cluster::slot::lock;
-use crate::cluster::unless;
 use crate::cluster::work::Work;
+use crate::cluster::{Cluster, unless};
 use crate::error::{AcquireError, OnceError};
 use crate::log;
 use crate::schedule::{Schedule, ScheduleError, before, system_time};

@@ -1,10 +1,9 @@
 //! The steps of a planned run, for work that is not a future of this process.
 
 use super::{LockBuilder, LockGuard};
-use crate::cluster::Call;
 use crate::cluster::shared::Command;
 use crate::cluster::slot::Wake;
-use crate::cluster::unless;
+use crate::cluster::{Call, unless};
 use crate::error::{AcquireError, Closed};
 use crate::schedule::{before, system_time, wall_time};
 use core::pin::pin;
