@@ -4,7 +4,8 @@
 #     kubectl create secret generic web-service --from-literal=key="$(openssl rand -hex 32)"
 #     kubectl apply -f deploy/kubernetes-autoscaled.yaml
 #
-# The replicas create the Lease. Never put it into a manifest: resetting it loses all locks.
+# The replicas create the Lease, and find each other through it. Never put it into a manifest:
+# resetting it loses all locks.
 
 # The HTTP service, with all replicas that are ready.
 apiVersion: v1
@@ -18,21 +19,6 @@ spec:
     - name: http
       port: 80
       targetPort: http
----
-# The name by which the replicas find each other, also before they are ready.
-apiVersion: v1
-kind: Service
-metadata:
-  name: web-service-nodes
-spec:
-  clusterIP: None
-  publishNotReadyAddresses: true
-  selector:
-    app: web-service
-  ports:
-    - name: quorate
-      protocol: UDP
-      port: 5000
 ---
 apiVersion: v1
 kind: ServiceAccount
@@ -120,8 +106,6 @@ spec:
               value: "[::]:8080"
             - name: QUORATE_BIND
               value: "[::]:5000"
-            - name: QUORATE_SEEDS
-              value: web-service-nodes:5000
             - name: QUORATE_KEY_FILE
               value: /run/secrets/quorate/key
             - name: QUORATE_WITNESS

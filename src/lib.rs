@@ -42,7 +42,7 @@
 //! - `smol`: the module `smol` with its own `start`. It works inside any executor, also under async-std.
 //! - `ring` (default): encrypts with ring, which needs a C compiler. Without it, a slower implementation in Rust is used.
 //! - `cron`: a [`Schedule`] from a cron expression with a time zone.
-//! - `kubernetes`, `postgres`: these [witnesses](config::WitnessUrl), on tokio. With `kubernetes`, the application also
+//! - `kubernetes`, `postgres`: these [witnesses](config::WitnessUrl). With `kubernetes`, the application also
 //!   chooses a version feature of `k8s-openapi`.
 //! - `serde`: `Cluster::topic` sends serde types. [`Config`] can be deserialized; [`Status`](status::Status), [`Stats`](status::Stats), [`Health`],
 //!   [`Member`] and [`ClusterEvent`] can be serialized. Ids, tokens and durations are text.
@@ -77,4 +77,6 @@ mod documents {
     #[cfg(feature = "serde")]
     #[doc = include_str!("../docs/guide/services.md")]
     struct Services;
+    #[doc = include_str!("../docs/guide/witnesses.md")]
+    struct Witnesses;
 }

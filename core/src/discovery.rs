@@ -6,16 +6,21 @@
 
 #[cfg(test)]
 mod tests;
+mod virtual_seeds;
 
 #[cfg(feature = "simulation")]
 use crate::base::Usage;
-use crate::base::{Config, Duration, Instant, NodeId, NotReady, Seed, canonical, earliest, is_shareable};
+use crate::base::{
+    Config, Duration, GroupId, Instant, NodeId, NotReady, Seed, canonical, earliest, is_shareable,
+};
 use crate::crypto::Rng;
 use crate::event::{ClusterEvent, ResolveId, ResolveRequest};
 use crate::outbox::Context;
+use crate::raft::Term;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::net::SocketAddr;
+use virtual_seeds::VirtualSeeds;
 
 /// Maximum number of addresses used from one answer.
 const MAX_ANSWER: usize = 256;
@@ -44,6 +49,10 @@ struct Source {
     tried: bool,
 }
 
+fn is_named(sources: &[Source], addr: &SocketAddr) -> bool {
+    sources.iter().any(|source| source.addrs.contains(addr))
+}
+
 /// State of an address that a seed names.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Contact {
@@ -62,10 +71,21 @@ enum Contact {
     Own(Instant),
 }
 
+/// The node that has last written the record of the witness. Its address is dialled like a seed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Writer {
+    pub(crate) addr: SocketAddr,
+    /// With another group or term, another process may have the address.
+    pub(crate) group: Option<GroupId>,
+    pub(crate) term: Term,
+}
+
 /// Seeds, their addresses, and when to resolve and dial them.
 #[derive(Debug)]
 pub(crate) struct Discovery {
     sources: Vec<Source>,
+    writer: Option<Writer>,
+    virtual_seeds: VirtualSeeds,
     contacts: BTreeMap<SocketAddr, Contact>,
     requests: VecDeque<ResolveRequest>,
     dials: VecDeque<SocketAddr>,
@@ -104,6 +124,8 @@ impl Discovery {
         };
         let mut this = Self {
             sources: seeds.into_iter().map(source).collect(),
+            writer: None,
+            virtual_seeds: VirtualSeeds::default(),
             contacts: BTreeMap::new(),
             requests: VecDeque::new(),
             dials: VecDeque::new(),
@@ -172,12 +194,28 @@ impl Discovery {
         }
     }
 
+    /// Sets the writer of the record, while this node hears no leader. Each new writer is dialled at once.
+    pub(crate) fn set_writer(&mut self, config: &Config, now: Instant, writer: Option<Writer>) {
+        if core::mem::replace(&mut self.writer, writer) == writer {
+            return;
+        }
+        if let Some(Writer { addr, .. }) = writer
+            && self.contacts.insert(addr, Contact::Dialing) != Some(Contact::Dialing)
+        {
+            self.dials.push_back(addr);
+        }
+        self.dial_new(config, now);
+    }
+
     /// Dials every address of a seed that was not dialled before.
     fn dial_new(&mut self, config: &Config, now: Instant) {
         // Drop addresses that are no longer in an answer. This bounds the map by the size of the answers.
-        let named = |addr: &SocketAddr| self.sources.iter().any(|source| source.addrs.contains(addr));
+        let named = |addr: &SocketAddr| {
+            self.writer.is_some_and(|writer| writer.addr == *addr) || is_named(&self.sources, addr)
+        };
         self.contacts
             .retain(|addr, contact| named(addr) && !matches!(contact, Contact::Own(until) if *until <= now));
+        self.virtual_seeds.retain(|addr| is_named(&self.sources, addr));
         for addr in self.sources.iter().flat_map(|source| &source.addrs) {
             if self.contacts.len() >= config.tuning.max_candidates {
                 break;
@@ -195,6 +233,28 @@ impl Discovery {
             let until = now + ANSWER_TTL;
             *contact = Contact::Reached { peer, until };
         }
+    }
+
+    /// Records that datagrams to this address reach this process, which may be this node itself.
+    pub(crate) fn found_at(&mut self, now: Instant, addr: SocketAddr, node: NodeId) {
+        if is_named(&self.sources, &addr) {
+            self.virtual_seeds.record(now, addr, node);
+        }
+    }
+
+    /// Reports the seed addresses that lead to several living processes.
+    pub(crate) fn report_virtual_seeds(&mut self, cx: &mut Context<'_>, is_alive: impl Fn(NodeId) -> bool) {
+        if self.heal_at > cx.now {
+            return;
+        }
+        let wait = cx.config.tuning.heartbeat_timeout * 2;
+        for addr in self.virtual_seeds.check(cx.now, wait, is_alive) {
+            cx.emit(ClusterEvent::VirtualSeed { addr });
+        }
+    }
+
+    pub(crate) fn virtual_seeds(&self) -> Vec<SocketAddr> {
+        self.virtual_seeds.addrs()
     }
 
     /// Schedules the next dial after a dial to this address led to no session.
@@ -333,8 +393,9 @@ impl Discovery {
 
     /// Returns whether the seeds name an address at which no node answers.
     pub(crate) fn has_silent_seed(&self) -> bool {
-        let mut contacts = self.contacts.values();
-        contacts.any(|contact| matches!(contact, Contact::Silent { .. }))
+        let mut contacts = self.contacts.iter();
+        contacts
+            .any(|(addr, contact)| matches!(contact, Contact::Silent { .. }) && is_named(&self.sources, addr))
     }
 
     /// Returns why the seeds lead to no member, if a reason is known.
@@ -400,7 +461,8 @@ impl Discovery {
         usage.row(
             "seed addresses",
             self.contacts.len(),
-            config.tuning.max_candidates,
+            // The writer of the record always has room.
+            config.tuning.max_candidates + 1,
         );
         usage.row("worst addresses of a seed", answer.unwrap_or(0), MAX_ANSWER);
     }

@@ -41,6 +41,8 @@ pub struct WitnessCallId(pub(crate) u64);
 pub enum WitnessCall {
     /// Reads the record. The result may be stale.
     Read,
+    /// Checks that this node has the right to write, and changes nothing.
+    Check,
     /// Stores `new` only if the record is `old`, in one atomic step. The call must not be repeated.
     Swap {
         /// The expected record. `None` stands for no record.
@@ -55,6 +57,8 @@ pub enum WitnessCall {
 pub enum WitnessAnswer {
     /// The record, or `None` if there is no record.
     Read(Option<String>),
+    /// This node has the right to write.
+    Checked,
     /// Whether the new record was stored for good.
     Swapped(bool),
     /// The call has failed for this reason, which appears in logs. A swap may still take effect.

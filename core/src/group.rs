@@ -36,15 +36,18 @@ mod witness;
 
 use crate::base::{Config, ConsensusStatus, DropReason, Duration, Instant, LockMode, NodeId, Role, WallTime};
 use crate::crypto::{Rng, Stream};
+use crate::discovery::Writer;
 use crate::event::{LeaveReason, WitnessCall, WitnessCallId};
 use crate::locks::{Actions, Client, DepartedOwners, LockLimits, Service, is_readable};
 use crate::outbox::{BadFrame, Context};
 use crate::raft::{Envelope, Message, Observations, Replica, Rules, codec};
 use crate::wire::{Wire as _, kind};
+use alloc::string::String;
 use alloc::vec::Vec;
 use announce::Announcer;
 use announcement::Announcement;
 use bootstrap::Search;
+use core::net::SocketAddr;
 use doubt::Doubt;
 use leader::Leader;
 use leaving::Leaving;
@@ -55,7 +58,7 @@ use repair::Repair;
 use reports::Reports;
 use sightings::{Sighting, Sightings};
 use view::{ReplicaState, View, view};
-use witness::WitnessCalls;
+use witness::{Transfer, WitnessCalls};
 
 /// State of discovery, sessions and membership that consensus depends on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -112,12 +115,15 @@ pub(crate) struct Participant {
     routes: Routes,
     reports: Reports,
     witness: WitnessCalls,
+    /// The address for the record of the witness, unless `advertise` is set.
+    local_addr: Option<SocketAddr>,
     leaving: Option<Leaving>,
-    /// State of the replica at the last call of `handle_changes`. The next three fields belong to that state.
+    /// State of the replica at the last call of `handle_changes`. The next four fields belong to that state.
     last_state: ReplicaState,
     monitor: Monitor,
     phase: Phase,
     repair: Repair,
+    transfer: Transfer,
     /// When this replica campaigns, or becomes a bootstrap candidate.
     election_at: Instant,
     /// The check of the leader that the last hint has begun.
@@ -166,11 +172,13 @@ impl Participant {
             routes: Routes::default(),
             reports: Reports::default(),
             witness: WitnessCalls::default(),
+            local_addr: None,
             leaving: None,
             last_state: ReplicaState::default(),
             monitor: Monitor::without_group(now),
             phase: Phase::Searching(Search::default()),
             repair: Repair::default(),
+            transfer: Transfer::default(),
             election_at: now,
             doubt: None,
             has_probe: false,
@@ -190,6 +198,10 @@ impl Participant {
     /// Sets the wall clock at `now`.
     pub(crate) const fn set_wall(&mut self, now: Instant, wall: WallTime) {
         self.locks.set_wall(now, wall);
+    }
+
+    pub(crate) const fn set_local_addr(&mut self, addr: SocketAddr) {
+        self.local_addr = Some(addr);
     }
 
     /// Handles the opening of a session with a peer.
@@ -293,6 +305,7 @@ impl Participant {
                 self.announce_to(cx, [from.node]);
             }
         }
+        self.wake_now |= announcement.has_outage && self.witness.hear_of_outage();
         self.wake_now |= self.peers.record(cx, self.locks.wall(cx.now), announcement);
     }
 
@@ -309,6 +322,7 @@ impl Participant {
         // The leader has dropped the calls that arrived before its mandate.
         if self.locks.raft().rules().mode == LockMode::Witness && before != Some(newest.leader) {
             self.client.resend(cx.now);
+            self.wake_now = true;
         }
         self.wake_now |= sighting.awaits_runs || sighting.mandate_left.is_some();
         // The lock calls of a node without a seat follow the sightings.
@@ -421,7 +435,9 @@ impl Participant {
         if !state.has_phase_of(&before) {
             self.phase = Phase::begin(view!(self, cx));
             self.repair = Repair::default();
-            if state.leads && !state.has_mandate {
+            self.transfer = Transfer::default();
+            // The creator of a group knows the record, because it has just written it.
+            if state.leads && state.group == before.group {
                 self.witness.read_at_once();
             }
         }
@@ -524,13 +540,36 @@ impl Participant {
         view!(self, now, config).is_served()
     }
 
-    /// Returns whether a voter has fully joined its group: it has a seat, or live members hold all seats.
+    /// Returns whether a voter has fully joined its cluster, see [`Node::is_settled`](crate::Node::is_settled).
     pub(crate) fn is_settled(&self) -> bool {
-        status::is_settled(self.locks.raft(), &self.peers)
+        let raft = self.locks.raft();
+        match raft.rules().mode {
+            LockMode::Witness => self.witness.has_joined() || !raft.is_eligible(),
+            _ => status::is_settled(raft, &self.peers),
+        }
     }
 
-    pub(crate) fn status(&self, now: Instant, config: &Config) -> ConsensusStatus {
-        status::status(view!(self, now, config), &self.phase, &self.client, &self.reports)
+    /// Returns the writer of the record, if this node hears no leader and should dial that writer.
+    pub(crate) fn writer_to_dial(&self, now: Instant, config: &Config) -> Option<Writer> {
+        let record = self.locks.witness().record()?;
+        let addr = record.addr?;
+        let is_own = Some(addr) == config.advertise.or(self.local_addr);
+        (!is_own && !record.hold.is_zero() && !self.is_served(now, config)).then_some(Writer {
+            addr,
+            group: record.group,
+            term: record.term,
+        })
+    }
+
+    /// Returns the status. `describe` returns the name and the address of a member.
+    pub(crate) fn status(
+        &self,
+        now: Instant,
+        config: &Config,
+        describe: impl Fn(NodeId) -> String,
+    ) -> ConsensusStatus {
+        let view = view!(self, now, config);
+        status::status(view, &self.phase, &self.client, &self.reports, describe)
     }
 
     #[cfg(feature = "simulation")]

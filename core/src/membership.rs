@@ -316,6 +316,11 @@ impl Membership {
         self.table.own_addr()
     }
 
+    /// Returns the address at which a peer sees this node.
+    pub(crate) fn observed_by(&self, peer: NodeId) -> Option<SocketAddr> {
+        self.peers.observed_by(peer)
+    }
+
     pub(crate) fn own_incarnation(&self) -> u32 {
         self.table.own_record().incarnation.0
     }

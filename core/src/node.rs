@@ -262,8 +262,15 @@ impl Node {
     fn route_frame(&mut self, now: Instant, peer: NodeId, frame: Frame<'_>) {
         let handled = match frame.kind {
             kind::JOIN..=kind::DETAILS => {
-                self.membership
-                    .handle_frame(context!(self, now), peer, frame.kind, frame.body)
+                let handled = self
+                    .membership
+                    .handle_frame(context!(self, now), peer, frame.kind, frame.body);
+                if frame.kind == kind::JOIN
+                    && let Some(addr) = self.membership.observed_by(peer)
+                {
+                    self.discovery.found_at(now, addr, self.id);
+                }
+                handled
             }
             kind::DATA..=kind::LOST | kind::REQUEST | kind::RESPONSE => {
                 if self.membership.get(peer).is_none() {
@@ -276,7 +283,7 @@ impl Node {
                 self.participant
                     .handle_lock_frame(context!(self, now), peer, frame.kind, frame.body)
             }
-            kind::BOOTSTRAP_REQUEST..=kind::KEPT => {
+            kind::BOOTSTRAP_REQUEST..=kind::MANDATE => {
                 self.participant
                     .handle_frame(context!(self, now), peer, frame.kind, frame.body)
             }
@@ -301,7 +308,10 @@ impl Node {
         self.messaging.handle_timeout(context!(self, now));
         self.participant.handle_timeout(context!(self, now));
         self.waiting.handle_timeout(context!(self, now));
-        let membership = &self.membership;
+        let (membership, me) = (&self.membership, self.id);
+        self.discovery.report_virtual_seeds(context!(self, now), |node| {
+            node == me || membership.get(node).is_some()
+        });
         self.discovery
             .handle_timeout(context!(self, now), self.alone, |peer, addr| {
                 membership.member_at(addr).is_some()
@@ -343,6 +353,12 @@ impl Node {
             self.participant.handle_witness(context!(self, now), id, answer);
             self.settle(now);
         }
+    }
+
+    /// Sets the address of this node's socket, with the IP address at which other machines reach it. The node writes
+    /// the address into the record of the witness unless `advertise` is set, so that nodes without seeds find it.
+    pub const fn set_local_addr(&mut self, addr: SocketAddr) {
+        self.participant.set_local_addr(addr);
     }
 
     /// Records that the operating system refused to send a datagram to this address, and counts it in [`Stats`].

@@ -22,7 +22,7 @@ impl Content {
     /// Decodes a frame that travels between these processes. Returns `None` for all other types of frames.
     pub fn read(from: NodeId, to: NodeId, kind: u8, body: &[u8]) -> Option<Self> {
         match kind {
-            kind::BOOTSTRAP_REQUEST..=kind::TIMEOUT_NOW => {
+            kind::BOOTSTRAP_REQUEST..=kind::TIMEOUT_NOW | kind::MANDATE => {
                 codec::read_envelope(from, to, kind, body).map(Self::Raft)
             }
             kind::LOCK_CALL | kind::LOCK_REPLY => codec::read_envelope(from, to, kind, body).map(Self::Lock),

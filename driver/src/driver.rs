@@ -155,9 +155,10 @@ impl<I: Io> Driver<I> {
     /// All invalid settings.
     pub fn new(setup: Setup, io: I) -> Result<(Cluster, Self), ConfigError> {
         let mut setup = setup;
+        let witness = setup.take_witness()?;
+        let witness = witness.map(|witness| WitnessCaller::new(witness, io.local_addr()));
         // `Cluster` removes the keys from this copy.
         let mut copy = setup.config().clone();
-        let witness = setup.take_witness()?.map(WitnessCaller::new);
         let (now, wall) = (io.now(), io.wall());
         let node = setup.node(now, wall)?;
         copy.role = node.config().role;

@@ -80,6 +80,9 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
         ClusterEvent::ResolveFailed { host } => {
             log!(warn, host = host.as_str(), "the name of a seed was not resolved");
         }
+        ClusterEvent::VirtualSeed { addr } => {
+            log!(warn, %addr, "a seed leads to changing nodes, as a ClusterIP does: use the address of each replica");
+        }
         ClusterEvent::Quarantined { id, addr, reasons } => {
             for reason in reasons {
                 log!(warn, peer = %id, %addr, %reason, "a process is excluded because its settings differ");

@@ -14,10 +14,10 @@ pub use alarm::{Alarm, MAX_SLEEP, Timer};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 pub use clock::Clock;
-use core::net::IpAddr;
+use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use quorate_core::{Config, MAX_NAME};
 use std::io;
-use std::net::ToSocketAddrs as _;
+use std::net::{ToSocketAddrs as _, UdpSocket};
 pub use udp::Udp;
 use zeroize::Zeroizing;
 
@@ -58,4 +58,31 @@ pub fn prepare(mut config: Config) -> Result<(crate::runtime::Setup, Udp), Start
 /// The error of the resolver.
 pub fn resolve_blocking(host: &str) -> io::Result<Vec<IpAddr>> {
     Ok((host, 0).to_socket_addrs()?.map(|addr| addr.ip()).collect())
+}
+
+/// Returns the source address of the route to a witness, for a socket that is bound to `any`. If the witness is unknown
+/// or on loopback, returns that of the default route. Without one, returns loopback. Sends nothing.
+pub(crate) fn source_ip(any: IpAddr, witness: Option<IpAddr>) -> IpAddr {
+    // These addresses are reserved for documentation, so they have no route of their own.
+    let elsewhere = [
+        Ipv4Addr::new(203, 0, 113, 1).into(),
+        Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
+    ];
+    let source_to = |to: IpAddr| {
+        let unspecified: IpAddr = if to.is_ipv4() {
+            Ipv4Addr::UNSPECIFIED.into()
+        } else {
+            Ipv6Addr::UNSPECIFIED.into()
+        };
+        let socket = UdpSocket::bind((unspecified, 0)).ok()?;
+        socket.connect((to, 9)).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    };
+    let is_link_local = |ip: IpAddr| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    let targets = witness.into_iter().chain(elsewhere);
+    targets
+        .filter(|to| any.is_ipv6() || to.is_ipv4())
+        .filter_map(source_to)
+        .find(|&source| !source.is_loopback() && !is_link_local(source))
+        .unwrap_or(Ipv4Addr::LOCALHOST.into())
 }

@@ -146,6 +146,7 @@ situations! {
     RefusedForVoters "bootstrap-refused-too-many-voters",
     TakeoverRepeated "takeover-repeated-after-lost-answer",
     RecordReleased "witness-released",
+    MandateInherited "mandate-inherited",
     AbandonedForConflict "group-abandoned-in-conflict",
 }
 

@@ -151,6 +151,11 @@ pub enum WitnessFault {
     Silent,
     /// Each call and each answer takes up to 2 s.
     Slow,
+    /// Each request takes up to a sixth of the `max_ttl` of its caller, which is 5 s by default. Every second request
+    /// takes that long. This costs no lock.
+    Delayed,
+    /// Reads work, but writes and checks of the rights fail at once.
+    ReadOnly,
     /// Each read returns one of the last eight contents.
     Stale,
     /// Writes take effect, but their answers are lost.

@@ -27,7 +27,7 @@ impl FrameType {
         // Consensus.
         "bootstrap-request", "bootstrap-vote", "pre-vote", "pre-vote-reply", "request-vote", "vote", "append", "round",
         "entries", "seat", "new-term", "append-reply", "snapshot", "snapshot-reply", "timeout-now", "announcement",
-        "kept",
+        "kept", "mandate",
         // Locks.
         "lock-call", "lock-reply", "relay", "relayed",
         "acquire", "wait", "renew", "raise", "release", "cancel", "revoke", "list", "watch", "read-run", "record-run",

@@ -169,7 +169,7 @@ fn detection_bound(config: &Config) -> Duration {
         return silence;
     }
     // docs/design/safety.md gives this timeout. The slowest allowed clock needs a ninth more.
-    let call = (config.max_ttl / 10).max(Duration::from_secs(1));
+    let call = (config.max_ttl / 3).max(Duration::from_secs(1));
     silence.max(call + call / 9)
 }
 

@@ -72,6 +72,10 @@ impl Witness for File {
         let (old, new) = (old.map(str::to_owned), new.to_owned());
         self.run(move |path| swap(path, old.as_deref(), &new)).await
     }
+
+    async fn check(&self) -> Result<(), Error> {
+        self.run(check).await
+    }
 }
 
 fn read(path: &Path) -> io::Result<Option<String>> {
@@ -90,12 +94,28 @@ fn read(path: &Path) -> io::Result<Option<String>> {
     Ok(Some(text.strip_suffix('\n').unwrap_or(&text).to_owned()))
 }
 
-fn swap(path: &Path, old: Option<&str>, new: &str) -> io::Result<bool> {
-    let beside = |ending: &str| {
-        let mut name = path.as_os_str().to_owned();
-        name.push(ending);
-        PathBuf::from(name)
+fn with_ending(path: &Path, ending: &str) -> PathBuf {
+    let mut name = path.as_os_str().to_owned();
+    name.push(ending);
+    name.into()
+}
+
+/// Leaves no file behind: a lock file of the administrator would lock the replicas out.
+fn check(path: &Path) -> io::Result<()> {
+    let unless_missing = |error: io::Error| match error.kind() {
+        io::ErrorKind::NotFound => Ok(()),
+        _ => Err(error),
     };
+    let lock = fs::File::options().append(true).open(with_ending(path, ".lock"));
+    lock.map(drop).or_else(unless_missing)?;
+    let probe = with_ending(path, &format!(".check-{}", std::process::id()));
+    fs::File::create(&probe)?;
+    // Another node of this process may have removed it.
+    fs::remove_file(probe).or_else(unless_missing)
+}
+
+fn swap(path: &Path, old: Option<&str>, new: &str) -> io::Result<bool> {
+    let beside = |ending| with_ending(path, ending);
     let lock = fs::File::options()
         .create(true)
         .append(true)
@@ -140,6 +160,7 @@ mod tests {
         for error in [
             block_on(file.read()).unwrap_err(),
             block_on(file.swap(None, "a")).unwrap_err(),
+            block_on(file.check()).unwrap_err(),
         ] {
             assert!(error.to_string().contains("quorate-missing"), "{error}");
         }

@@ -1,73 +1,100 @@
-//! A witness in a Kubernetes Lease.
+//! A witness in a Kubernetes Lease. `docs/guide/witnesses.md` describes it for users.
 
-use crate::clients::{require_tokio, with_causes};
-use crate::{Error, Witness};
+use crate::pool::{Connection, Connector, Pool, with_causes};
+use crate::{AnyWitness, Error, Witness};
 use k8s_openapi::api::coordination::v1::Lease;
 use kube::api::{Api, PostParams};
 use kube::{Client, Config, ResourceExt as _};
-use std::fmt;
+use std::net::{IpAddr, ToSocketAddrs as _};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::time::Duration;
 use tokio::runtime::Handle;
-use tokio::sync::{Mutex, OnceCell};
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
 
 /// The annotation of the Lease that has the record.
 const ANNOTATION: &str = "quorate/record";
+/// Silence after which the client gives a connection up. It is longer than the time between two writes.
+const MAX_SILENCE: Duration = Duration::from_secs(45);
 
-/// The task that creates the client.
-type Connecting = JoinHandle<Result<Api<Lease>, Error>>;
-
-/// A witness in a Kubernetes Lease. `kubectl get lease` shows the name of the coordinator. It needs tokio.
-///
-/// It uses `KUBECONFIG` or `~/.kube/config`, or else the service account of the pod. The account needs the verbs `get`,
-/// `create` and `update` for `leases` in `coordination.k8s.io`. The first write creates the Lease.
-pub struct Kubernetes {
-    namespace: Option<String>,
-    name: String,
-    api: OnceCell<Api<Lease>>,
-    connecting: Mutex<Option<Connecting>>,
+/// Creates the witness for the Lease `NAME` or `NAMESPACE/NAME`.
+pub(crate) fn open(lease: &str) -> Result<AnyWitness, Error> {
+    let (namespace, name) = match lease.split_once('/') {
+        Some((namespace, name)) => (Some(namespace), name),
+        None => (None, lease),
+    };
+    if !is_name(name) || !namespace.is_none_or(is_name) {
+        return Err(Error::new(
+            "kubernetes:NAME or kubernetes:NAMESPACE/NAME, with names of 1 to 253 characters of a-z, 0-9, - and .",
+        ));
+    }
+    let kubernetes = Kubernetes {
+        namespace: namespace.map(str::to_owned),
+        name: name.to_owned(),
+    };
+    Ok(AnyWitness::named(
+        Pool::start(kubernetes)?,
+        format!("kubernetes:{lease}"),
+        None,
+    ))
 }
 
-impl Kubernetes {
-    /// Creates the witness for the Lease `NAME` or `NAMESPACE/NAME`. The default namespace is that of the pod.
-    ///
-    /// # Errors
-    /// Kubernetes does not allow such a name, or the caller does not run on tokio.
-    pub fn new(lease: &str) -> Result<Self, Error> {
-        let (namespace, name) = match lease.split_once('/') {
-            Some((namespace, name)) => (Some(namespace), name),
-            None => (None, lease),
-        };
-        if !is_name(name) || !namespace.is_none_or(is_name) {
-            return Err(Error::new(
-                "kubernetes:NAME or kubernetes:NAMESPACE/NAME, with names of 1 to 253 characters of a-z, 0-9, - and .",
-            ));
-        }
-        require_tokio()?;
+#[derive(Clone)]
+struct Kubernetes {
+    /// `None` for the namespace of the pod or of the kubeconfig.
+    namespace: Option<String>,
+    name: String,
+}
+
+impl Connector for Kubernetes {
+    type Connection = LeaseClient;
+
+    async fn connect(&self) -> Result<LeaseClient, Error> {
+        let kubernetes = self.clone();
+        let created = spawn_blocking(|| LeaseClient::new(kubernetes)).await;
+        created.map_err(Error::new)?
+    }
+}
+
+/// A client for one Lease. It opens its connection with its first request.
+struct LeaseClient {
+    api: Api<Lease>,
+    name: String,
+    server: Option<IpAddr>,
+    /// The Lease in the last answer, so that a swap is one request. The inner `None` stands for no Lease.
+    last: Mutex<Option<Option<Lease>>>,
+    /// Whether the server has refused the credentials. The next client reads them again.
+    is_refused: AtomicBool,
+}
+
+impl LeaseClient {
+    /// Creates the client. It blocks, because it reads files and may run a program for the credentials.
+    fn new(Kubernetes { namespace, name }: Kubernetes) -> Result<Self, Error> {
+        // The text of that error can quote a line of the kubeconfig.
+        let mut config = Handle::current().block_on(Config::infer()).map_err(|_| {
+            Error::new("this is no pod with the token of a service account, and there is no valid kubeconfig")
+        })?;
+        // A write that is sent twice could bring a deleted record back.
+        config.default_retry = false;
+        config.read_timeout = Some(MAX_SILENCE);
+        let host = config.cluster_url.host().unwrap_or_default();
+        let addrs = (host.trim_matches(['[', ']']), 0).to_socket_addrs();
+        let server = addrs.ok().and_then(|mut addrs| addrs.next());
+        let namespace = namespace.unwrap_or_else(|| config.default_namespace.clone());
         Ok(Self {
-            namespace: namespace.map(str::to_owned),
-            name: name.to_owned(),
-            api: OnceCell::new(),
-            connecting: Mutex::new(None),
+            api: Api::namespaced(Client::try_from(config).map_err(describe)?, &namespace),
+            name,
+            server: server.map(|addr| addr.ip()),
+            last: Mutex::new(None),
+            is_refused: AtomicBool::new(false),
         })
     }
 
-    /// # Cancel safety
-    /// The next call awaits the same task, because a program for the credentials can take longer than one call may.
-    async fn api(&self) -> Result<&Api<Lease>, Error> {
-        let namespace = self.namespace.clone();
-        let create = || async {
-            let mut connecting = self.connecting.lock().await;
-            let result = connecting
-                .get_or_insert_with(|| spawn_blocking(|| connect(namespace)))
-                .await;
-            *connecting = None;
-            result.map_err(Error::new)?
-        };
-        self.api.get_or_try_init(create).await
-    }
-
     async fn get(&self) -> Result<Option<Lease>, Error> {
-        let lease = self.api().await?.get_opt(&self.name).await.map_err(describe)?;
+        let lease = self.api.get_opt(&self.name).await;
+        let is_refused = matches!(&lease, Err(kube::Error::Api(status)) if status.code == 401);
+        self.is_refused.store(is_refused, Relaxed);
+        let lease = lease.map_err(describe)?;
         let is_foreign = |lease: &Lease| {
             let holder = lease.spec.as_ref().and_then(|spec| spec.holder_identity.as_ref());
             record(lease).is_none() && holder.is_some_and(|holder| !holder.is_empty())
@@ -75,18 +102,29 @@ impl Kubernetes {
         if lease.as_ref().is_some_and(is_foreign) {
             return Err(Error::new("another program uses this Lease: choose another name"));
         }
+        *self.last.lock().await = Some(lease.clone());
         Ok(lease)
+    }
+
+    /// Returns the Lease in the last answer if it fits, or else the present Lease.
+    async fn last_or_get(&self, fits: impl Fn(&Option<Lease>) -> bool) -> Result<Option<Lease>, Error> {
+        let last = self.last.lock().await.clone();
+        match last.filter(fits) {
+            Some(lease) => Ok(lease),
+            None => self.get().await,
+        }
     }
 }
 
-impl Witness for Kubernetes {
+impl Witness for LeaseClient {
     async fn read(&self) -> Result<Option<String>, Error> {
         Ok(self.get().await?.as_ref().and_then(record).map(str::to_owned))
     }
 
     async fn swap(&self, old: Option<&str>, new: &str) -> Result<bool, Error> {
-        let present = self.get().await?;
-        if present.as_ref().and_then(record) != old {
+        let has_old = |lease: &Option<Lease>| lease.as_ref().and_then(record) == old;
+        let present = self.last_or_get(has_old).await?;
+        if !has_old(&present) {
             return Ok(false);
         }
         let exists = present.is_some();
@@ -96,11 +134,12 @@ impl Witness for Kubernetes {
         lease.metadata.name = Some(self.name.clone());
         lease.annotations_mut().insert(ANNOTATION.into(), new.into());
         lease.spec.get_or_insert_default().holder_identity = leader(new).map(str::to_owned);
-        let (api, params) = (self.api().await?, PostParams::default());
+        let params = PostParams::default();
         let result = match exists {
-            true => api.replace(&self.name, &params, &lease).await,
-            false => api.create(&params, &lease).await,
+            true => self.api.replace(&self.name, &params, &lease).await,
+            false => self.api.create(&params, &lease).await,
         };
+        *self.last.lock().await = result.as_ref().ok().cloned().map(Some);
         match result {
             Ok(_) => Ok(true),
             Err(kube::Error::Api(status)) if status.code == 409 || (exists && status.code == 404) => {
@@ -109,28 +148,31 @@ impl Witness for Kubernetes {
             Err(error) => Err(describe(error)),
         }
     }
-}
 
-impl fmt::Debug for Kubernetes {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Kubernetes")
-            .field("namespace", &self.namespace)
-            .field("name", &self.name)
-            .finish_non_exhaustive()
+    /// Sends an update as a dry run. For a Lease that does not exist, the server also checks the right to create it.
+    async fn check(&self) -> Result<(), Error> {
+        let mut lease = self.last_or_get(|_| true).await?.unwrap_or_default();
+        lease.metadata.name = Some(self.name.clone());
+        let params = PostParams {
+            dry_run: true,
+            ..PostParams::default()
+        };
+        match self.api.replace(&self.name, &params, &lease).await {
+            // The server checks the rights before it finds that the Lease has changed.
+            Err(kube::Error::Api(status)) if matches!(status.code, 409 | 422) => Ok(()),
+            result => result.map(drop).map_err(describe),
+        }
+    }
+
+    fn server(&self) -> Option<IpAddr> {
+        self.server
     }
 }
 
-/// Creates the client. It blocks, because it reads files and may run a program for the credentials.
-fn connect(namespace: Option<String>) -> Result<Api<Lease>, Error> {
-    // The text of that error can quote a line of the kubeconfig.
-    let mut config = Handle::current().block_on(Config::infer()).map_err(|_| {
-        Error::new("this is no pod with the token of a service account, and there is no valid kubeconfig")
-    })?;
-    // A write that is sent twice could bring a deleted record back.
-    config.default_retry = false;
-    let namespace = namespace.unwrap_or_else(|| config.default_namespace.clone());
-    let client = Client::try_from(config).map_err(describe)?;
-    Ok(Api::namespaced(client, &namespace))
+impl Connection for LeaseClient {
+    fn is_usable(&self) -> bool {
+        !self.is_refused.load(Relaxed)
+    }
 }
 
 fn describe(error: kube::Error) -> Error {
@@ -173,7 +215,7 @@ mod tests {
     #[test]
     fn names_cannot_change_the_path_of_a_request() {
         for lease in ["", "Orders", "../orders", "a/b/c", "shop/", "orders?dryRun=All"] {
-            let error = Kubernetes::new(lease).unwrap_err().to_string();
+            let error = open(lease).unwrap_err().to_string();
             assert!(error.starts_with("kubernetes:NAME"), "{lease}: {error}");
         }
     }

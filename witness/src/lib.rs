@@ -9,17 +9,20 @@
 //!
 //! | URL | feature | needs |
 //! |---|---|---|
-//! | `kubernetes:NAME`, `kubernetes:NAMESPACE/NAME` | `kubernetes` | tokio, and the rights for this Lease |
-//! | `postgres://USER:PASSWORD@HOST/DATABASE` | `postgres` | tokio. The row is that of `cluster_name` |
+//! | `kubernetes:NAME`, `kubernetes:NAMESPACE/NAME` | `kubernetes` | the verbs `get`, `create` and `update` for this Lease |
+//! | `postgres://USER:PASSWORD@HOST/DATABASE?schema=NAME&row=NAME` | `postgres` | `select`, `insert` and `update` on the table `quorate_witness`, or the right to create it |
 //! | `file:PATH` | `file` | a local directory that all replicas share |
+//!
+//! Each of them works on a thread of its own, so it runs on any executor. `docs/guide/witnesses.md` in the repository
+//! describes them.
 #![forbid(unsafe_code)]
 
-#[cfg(any(feature = "kubernetes", feature = "postgres"))]
-mod clients;
 #[cfg(feature = "file")]
 mod file;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
+#[cfg(any(feature = "kubernetes", feature = "postgres"))]
+mod pool;
 #[cfg(feature = "postgres")]
 mod postgres;
 #[cfg(feature = "suite")]
@@ -27,15 +30,15 @@ pub mod suite;
 
 #[cfg(feature = "file")]
 pub use file::File;
-#[cfg(feature = "kubernetes")]
-pub use kubernetes::Kubernetes;
-#[cfg(feature = "postgres")]
-pub use postgres::Postgres;
 use std::fmt;
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 
-/// A record that all replicas of a service can read and replace: one line of ASCII, of less than 300 bytes.
+/// Text that is never a record, because no node writes it.
+const NO_RECORD: &str = "quorate/1 check";
+
+/// A record that all replicas of a service can read and replace: one line of ASCII, of at most 4,096 bytes.
 ///
 /// Locks are exclusive only if `swap` is atomic, and a confirmed write is never undone. Reads may be stale, calls may
 /// fail or hang, and the clock of the witness is not used. The feature `suite` has tests for an implementation.
@@ -43,8 +46,8 @@ use std::sync::Arc;
 /// The node polls the futures in its own task, so they must not block.
 ///
 /// # Cancel safety
-/// The node drops a future that takes longer than a tenth of `max_ttl`, and goes on with the next call. The swap may
-/// still take effect later.
+/// The node drops a future that takes longer than a third of `max_ttl`, and goes on with the next call. The swap may
+/// still take effect later. Make sure that such calls do not pile up in the other system.
 pub trait Witness: Send + Sync + 'static {
     /// Returns the record, or `None` if there is no record.
     fn read(&self) -> impl Future<Output = Result<Option<String>, Error>> + Send;
@@ -54,6 +57,20 @@ pub trait Witness: Send + Sync + 'static {
     /// Returns `Ok(true)` only when the write is durable. Never sends the write a second time: the record may have
     /// been deleted meanwhile. If the outcome is unknown, returns an error.
     fn swap(&self, old: Option<&str>, new: &str) -> impl Future<Output = Result<bool, Error>> + Send;
+
+    /// Returns an error if this client lacks the right to write, and changes nothing. A new replica is not ready before
+    /// this call has succeeded. The default is a swap from a record that never exists.
+    fn check(&self) -> impl Future<Output = Result<(), Error>> + Send {
+        async { self.swap(Some(NO_RECORD), NO_RECORD).await.map(drop) }
+    }
+
+    /// Returns the IP address of the other system, if it is known. It must not block.
+    ///
+    /// A node that is bound to all addresses of its machine tells the other replicas the address with which it reaches
+    /// this one. With the default, `None`, it uses the address of its default route.
+    fn server(&self) -> Option<IpAddr> {
+        None
+    }
 }
 
 /// The reason why a call to a witness has failed. The text appears in logs, so it must not contain credentials.
@@ -74,6 +91,8 @@ type Call<'a, T> = Pin<Box<dyn Future<Output = Result<T, Error>> + Send + 'a>>;
 trait Boxed: Send + Sync {
     fn boxed_read(&self) -> Call<'_, Option<String>>;
     fn boxed_swap<'a>(&'a self, old: Option<&'a str>, new: &'a str) -> Call<'a, bool>;
+    fn boxed_check(&self) -> Call<'_, ()>;
+    fn boxed_server(&self) -> Option<IpAddr>;
 }
 
 impl<W: Witness> Boxed for W {
@@ -84,52 +103,95 @@ impl<W: Witness> Boxed for W {
     fn boxed_swap<'a>(&'a self, old: Option<&'a str>, new: &'a str) -> Call<'a, bool> {
         Box::pin(self.swap(old, new))
     }
+
+    fn boxed_check(&self) -> Call<'_, ()> {
+        Box::pin(self.check())
+    }
+
+    fn boxed_server(&self) -> Option<IpAddr> {
+        self.server()
+    }
 }
 
 /// A witness of any type. Its clones share the witness.
 #[derive(Clone)]
-pub struct AnyWitness(Arc<dyn Boxed>);
+pub struct AnyWitness {
+    witness: Arc<dyn Boxed>,
+    name: String,
+    warning: Option<&'static str>,
+}
 
 impl AnyWitness {
     /// Wraps a witness.
     pub fn new(witness: impl Witness) -> Self {
-        Self(Arc::new(witness))
+        Self::named(witness, String::from("custom:"), None)
     }
 
-    /// Creates the witness that a URL names; the [crate documentation](crate) lists the forms. `cluster_name` names
-    /// the record if the URL does not. Nothing is read or connected before the first call.
+    fn named(witness: impl Witness, name: String, warning: Option<&'static str>) -> Self {
+        let witness = Arc::new(witness);
+        Self {
+            witness,
+            name,
+            warning,
+        }
+    }
+
+    /// Creates the witness that a URL names; the [crate documentation](crate) lists the forms. Nothing is read or
+    /// connected before the first call.
     ///
     /// # Errors
     /// The URL is not valid. The text follows the words "must be", and does not repeat the URL.
-    #[cfg_attr(not(feature = "postgres"), expect(unused_variables))]
-    pub fn open(url: &str, cluster_name: &str) -> Result<Self, Error> {
+    pub fn open(url: &str) -> Result<Self, Error> {
         match url.split_once(':') {
             #[cfg(feature = "file")]
-            Some(("file", path)) => File::new(path.strip_prefix("//").unwrap_or(path)).map(Self::new),
+            Some(("file", path)) => {
+                let path = path.strip_prefix("//").unwrap_or(path);
+                Ok(Self::named(File::new(path)?, format!("file:{path}"), None))
+            }
             #[cfg(feature = "kubernetes")]
-            Some(("kubernetes", lease)) => Kubernetes::new(lease).map(Self::new),
+            Some(("kubernetes", lease)) => kubernetes::open(lease),
             #[cfg(feature = "postgres")]
-            Some(("postgres" | "postgresql", _)) => Postgres::new(url, cluster_name).map(Self::new),
+            Some(("postgres" | "postgresql", _)) => postgres::open(url),
             _ => Err(Error::new(
                 "a URL that begins with file:, or with kubernetes: or postgres: if the program was built with the \
                  feature of that name",
             )),
         }
     }
+
+    /// Returns the URL in its normal form, which nodes compare. It names the record, and has no credentials.
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    /// Returns a sentence for an operator if the URL is valid, but less safe than it could be.
+    pub const fn warning(&self) -> Option<&'static str> {
+        self.warning
+    }
 }
 
 impl Witness for AnyWitness {
     async fn read(&self) -> Result<Option<String>, Error> {
-        self.0.boxed_read().await
+        self.witness.boxed_read().await
     }
 
     async fn swap(&self, old: Option<&str>, new: &str) -> Result<bool, Error> {
-        self.0.boxed_swap(old, new).await
+        self.witness.boxed_swap(old, new).await
+    }
+
+    async fn check(&self) -> Result<(), Error> {
+        self.witness.boxed_check().await
+    }
+
+    fn server(&self) -> Option<IpAddr> {
+        self.witness.boxed_server()
     }
 }
 
 impl fmt::Debug for AnyWitness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AnyWitness").finish_non_exhaustive()
+        f.debug_struct("AnyWitness")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
     }
 }

@@ -1,261 +1,181 @@
-//! A witness in a row of a Postgres table.
+//! A witness in a row of a Postgres table: the statements. `docs/guide/witnesses.md` describes it for users.
+//!
+//! Each request is one message with one transaction. So it takes one round trip, works through a connection pooler, and
+//! leaves no open transaction behind when the network fails.
 
-use crate::clients::{require_tokio, with_causes};
-use crate::{Error, Witness};
-use percent_encoding::percent_decode_str;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::{ClientConfig, RootCertStore};
-use std::fmt;
+mod connect;
+mod passfile;
+mod tls;
+mod url;
+
+use crate::pool::{Connection, Pool, STALLED, with_causes};
+use crate::{AnyWitness, Error, Witness};
+use connect::{Postgres, Session};
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::{Mutex, OnceCell};
-use tokio::task::{AbortHandle, spawn_blocking};
-use tokio::time::{Instant, timeout};
+use tokio_postgres::SimpleQueryMessage;
 use tokio_postgres::error::SqlState;
-use tokio_postgres::types::{ToSql, Type};
-use tokio_postgres::{Client, Config, Row};
-use tokio_postgres_rustls::MakeRustlsConnect;
+use url::Url;
 
-/// Age up to which a connection is used for further calls. It is closed at twice this age, because most replicas read
-/// only at their start, and a database allows few connections.
-const REUSE: Duration = Duration::from_secs(10);
+/// Seconds after which the server ends a wait for a lock, and a statement. Neither limit ends a wait for a standby. But
+/// such a commit keeps the row locked, so only one session waits for the standby.
+const LOCK_TIMEOUT: u64 = 6;
+const STATEMENT_TIMEOUT: u64 = 8;
+const _: () = assert!(STATEMENT_TIMEOUT < STALLED.as_secs());
 
-const CREATE: &str =
-    "create table if not exists quorate_witness (name text primary key, record text not null)";
-const SELECT: &str = "select record from quorate_witness where name = $1";
-const INSERT: &str = "insert into quorate_witness (name, record) values ($1, $2) on conflict do nothing";
-const UPDATE: &str = "update quorate_witness set record = $2 where name = $1 and record = $3";
-/// Returns a row for a successful write, and makes its commit wait for the disk and for synchronous standbys. The
-/// setting is part of the statement, because a connection pooler does not keep the settings of a session.
-const DURABLY: &str = "returning case when current_setting('synchronous_commit') in ('off', 'local') \
-    then set_config('synchronous_commit', 'on', true) end";
+/// Makes the commit wait for the disk and for synchronous standbys, and lets the server report a cancelled wait.
+const DURABLY: &str = "set local client_min_messages = warning; \
+    select set_config('synchronous_commit', 'on', true) where current_setting('synchronous_commit') in ('off', 'local')";
 
-/// A witness in a row of the Postgres table `quorate_witness`. It needs tokio.
-///
-/// The first write creates the table. Each write waits for the disk, also with `synchronous_commit = off`. A failover
-/// to an asynchronous standby, a restore, or `fsync = off` can undo a write. Locks may then have two holders.
-pub struct Postgres {
-    config: Config,
-    /// The file with the trusted certificates; `None` for those of the system.
-    root_certificates: Option<String>,
-    row: String,
-    tls: OnceCell<MakeRustlsConnect>,
-    idle: Mutex<Option<Connection>>,
+pub(crate) fn open(url: &str) -> Result<AnyWitness, Error> {
+    let url = Url::parse(url, |name| std::env::var(name).ok())?;
+    let (name, warning) = (url.normal_form(), url.warning());
+    Ok(AnyWitness::named(Pool::start(Postgres::new(url))?, name, warning))
 }
 
-/// A connection, which is closed when it is dropped.
-struct Connection {
-    client: Client,
-    opened_at: Instant,
-    task: AbortHandle,
+/// The row of a witness, through one session.
+pub(crate) struct Row {
+    session: Session,
+    url: Arc<Url>,
 }
 
-impl Drop for Connection {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+/// The result of the last statement of a transaction.
+#[derive(Default)]
+struct Outcome {
+    /// The first column of its first row.
+    value: Option<String>,
+    rows: u64,
 }
 
-impl Postgres {
-    /// Creates the witness for the row with this name in `postgres://USER:PASSWORD@HOST/DATABASE`.
-    ///
-    /// TLS is used if the server offers it, always with `sslmode=require`, and never with `sslmode=disable`. Unlike in
-    /// `psql`, the certificate and the host name are always verified: with the certificates in `sslrootcert=PATH`, or
-    /// else with those of the system. The other parameters are those of [`tokio_postgres::Config`].
-    ///
-    /// # Errors
-    /// The URL is not valid, or the caller does not run on tokio.
-    pub fn new(url: &str, row: &str) -> Result<Self, Error> {
-        let (config, root_certificates) = parse(url).ok_or_else(|| {
-            Error::new(
-                "postgres://USER:PASSWORD@HOST/DATABASE, with percent-encoding, and only known parameters",
-            )
-        })?;
-        require_tokio()?;
-        Ok(Self {
-            config,
-            root_certificates,
-            row: row.to_owned(),
-            tls: OnceCell::new(),
-            idle: Mutex::new(None),
-        })
+type SqlResult = Result<Outcome, tokio_postgres::Error>;
+
+impl Row {
+    /// Returns the name of the table. It includes the schema, so neither the user nor `search_path` chooses the table.
+    fn table(&self) -> String {
+        format!("{}.quorate_witness", escape_identifier(&self.url.schema))
     }
 
-    async fn connect(&self) -> Result<Connection, Error> {
-        let path = self.root_certificates.clone();
-        let load = || async { spawn_blocking(|| load_tls(path)).await.map_err(Error::new)? };
-        let tls = self.tls.get_or_try_init(load).await?;
-        let connected = self.config.connect(tls.clone()).await;
-        let (client, connection) = connected.map_err(|error| with_causes(&error))?;
-        Ok(Connection {
-            client,
-            opened_at: Instant::now(),
-            task: tokio::spawn(timeout(2 * REUSE, connection)).abort_handle(),
-        })
-    }
-
-    /// Runs statements on one connection.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped or fails, the connection is closed. So a connection that hangs delays no later call.
-    async fn with_client<T>(
-        &self,
-        run: impl AsyncFnOnce(&Client) -> Result<T, tokio_postgres::Error>,
-    ) -> Result<T, Error> {
-        let idle = self.idle.lock().await.take();
-        let connection =
-            match idle.filter(|idle| idle.opened_at.elapsed() < REUSE && !idle.client.is_closed()) {
-                Some(connection) => connection,
-                None => self.connect().await?,
-            };
-        let result = run(&connection.client)
-            .await
-            .map_err(|error| with_causes(&error))?;
-        *self.idle.lock().await = Some(connection);
-        Ok(result)
-    }
-
-    async fn select(&self, client: &Client) -> Result<Option<String>, tokio_postgres::Error> {
-        match query(client, SELECT, &[&self.row]).await {
-            Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Ok(None),
-            rows => rows?.first().map(|row| row.try_get(0)).transpose(),
-        }
-    }
-
-    async fn write(
-        &self,
-        client: &Client,
-        old: Option<&str>,
-        new: &str,
-    ) -> Result<bool, tokio_postgres::Error> {
-        let (statement, values) = match old {
-            Some(old) => (format!("{UPDATE} {DURABLY}"), vec![&self.row, new, old]),
-            None => (format!("{INSERT} {DURABLY}"), vec![&self.row, new]),
-        };
-        let mut result = query(client, &statement, &values).await;
-        if old.is_none() && has_code(&result, &SqlState::UNDEFINED_TABLE) {
-            // If several replicas create the table at once, some get an error although the table then exists.
-            let created = client.batch_execute(CREATE).await;
-            result = query(client, &statement, &values).await;
-            if has_code(&result, &SqlState::UNDEFINED_TABLE) {
-                created?;
+    /// Runs statements as one transaction. Its settings end with it, because a pooler gives the session to other clients.
+    async fn run(&self, statements: &str) -> SqlResult {
+        // With a stricter isolation level, the loser of a race would get an error.
+        let transaction = format!(
+            "set transaction isolation level read committed; set local lock_timeout = '{LOCK_TIMEOUT}s'; \
+             set local statement_timeout = '{STATEMENT_TIMEOUT}s'; {statements}"
+        );
+        let (mut last, mut value) = (Outcome::default(), None);
+        for message in self.session.query(&transaction).await? {
+            match message {
+                SimpleQueryMessage::Row(row) => value = row.try_get(0)?.map(str::to_owned),
+                SimpleQueryMessage::CommandComplete(rows) => {
+                    let value = value.take();
+                    last = Outcome { value, rows };
+                }
+                _ => {}
             }
         }
-        // With a stricter isolation level than the default, the loser of a race gets an error.
-        let has_lost = has_code(&result, &SqlState::T_R_SERIALIZATION_FAILURE);
-        if has_lost || (old.is_some() && has_code(&result, &SqlState::UNDEFINED_TABLE)) {
-            return Ok(false);
+        Ok(last)
+    }
+
+    async fn insert(&self, new: &str) -> SqlResult {
+        let (table, row, new) = (self.table(), escape_literal(&self.url.row), escape_literal(new));
+        let insert =
+            format!("insert into {table} (name, record) values ({row}, {new}) on conflict do nothing");
+        let result = self.run(&format!("{DURABLY}; {insert}")).await;
+        if !lacks_table(&result) {
+            return result;
         }
-        Ok(!result?.is_empty())
+        // If several replicas create the table at once, some get an error although the table then exists.
+        let create =
+            format!("create table if not exists {table} (name text primary key, record text not null)");
+        let created = self.run(&create).await;
+        let result = self.run(&format!("{DURABLY}; {insert}")).await;
+        if lacks_table(&result) {
+            created?;
+        }
+        result
     }
 }
 
-impl Witness for Postgres {
+impl Witness for Row {
     async fn read(&self) -> Result<Option<String>, Error> {
-        self.with_client(async |client| self.select(client).await).await
+        let (table, row) = (self.table(), escape_literal(&self.url.row));
+        match self
+            .run(&format!("select record from {table} where name = {row}"))
+            .await
+        {
+            result if lacks_table(&result) => Ok(None),
+            result => Ok(result.map_err(describe)?.value),
+        }
     }
 
     async fn swap(&self, old: Option<&str>, new: &str) -> Result<bool, Error> {
-        self.with_client(async |client| self.write(client, old, new).await)
-            .await
-    }
-}
-
-impl fmt::Debug for Postgres {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Postgres")
-            .field("row", &self.row)
-            .finish_non_exhaustive()
-    }
-}
-
-/// Runs a statement as a transaction of its own, and returns its rows after the commit. It is not prepared, so it also
-/// works through a connection pooler.
-async fn query(client: &Client, statement: &str, values: &[&str]) -> Result<Vec<Row>, tokio_postgres::Error> {
-    let mut typed: Vec<(&(dyn ToSql + Sync), Type)> = Vec::new();
-    for value in values {
-        typed.push((value, Type::TEXT));
-    }
-    client.query_typed(statement, &typed).await
-}
-
-fn has_code<T>(result: &Result<T, tokio_postgres::Error>, code: &SqlState) -> bool {
-    result.as_ref().is_err_and(|error| error.code() == Some(code))
-}
-
-/// Returns the settings in a URL, and its `sslrootcert`. The client does not know the parameters for certificates.
-fn parse(url: &str) -> Option<(Config, Option<String>)> {
-    let (place, query) = url.split_once('?').unwrap_or((url, ""));
-    let (mut root_certificates, mut others) = (None, Vec::new());
-    for parameter in query.split('&').filter(|parameter| !parameter.is_empty()) {
-        match parameter.split_once('=')? {
-            ("sslrootcert", "system") => {}
-            ("sslrootcert", path) => {
-                root_certificates = Some(percent_decode_str(path).decode_utf8().ok()?.into())
+        let result = match old.map(escape_literal) {
+            None => self.insert(new).await,
+            Some(old) => {
+                let (table, row, new) = (self.table(), escape_literal(&self.url.row), escape_literal(new));
+                let update =
+                    format!("update {table} set record = {new} where name = {row} and record = {old}");
+                match self.run(&format!("{DURABLY}; {update}")).await {
+                    result if lacks_table(&result) => Ok(Outcome::default()),
+                    result => result,
+                }
             }
-            ("sslmode", "verify-ca" | "verify-full") => others.push("sslmode=require"),
-            _ => others.push(parameter),
+        };
+        // The server reports such a commit as a success.
+        if self.session.take_cancelled_wait() {
+            return Err(Error::new(
+                "the wait for a synchronous standby was cancelled, so a failover could undo the write",
+            ));
         }
+        Ok(result.map_err(describe)?.rows > 0)
     }
-    let config: Config = format!("{place}?{}", others.join("&")).parse().ok()?;
-    let has_host = !config.get_hosts().is_empty() || !config.get_hostaddrs().is_empty();
-    has_host.then_some((config, root_certificates))
-}
 
-/// Reads the trusted certificates, which blocks.
-fn load_tls(path: Option<String>) -> Result<MakeRustlsConnect, Error> {
-    let certificates = match path {
-        Some(path) => CertificateDer::pem_file_iter(&path)
-            .and_then(Iterator::collect)
-            .map_err(|error| Error::new(format_args!("sslrootcert {path}: {error}")))?,
-        // A system without certificates can still connect without TLS.
-        None => rustls_native_certs::load_native_certs().certs,
-    };
-    let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(certificates);
-    #[allow(
-        deprecated,
-        reason = "ring has no post-quantum key exchange, but quorate already depends on it"
-    )]
-    let provider = rustls::crypto::ring::default_provider();
-    let config = ClientConfig::builder_with_provider(Arc::new(provider))
-        .with_safe_default_protocol_versions()
-        .map_err(Error::new)?;
-    Ok(MakeRustlsConnect::new(
-        config.with_root_certificates(roots).with_no_client_auth(),
-    ))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use tokio_postgres::config::SslMode;
-
-    #[test]
-    fn parameters_of_psql_are_understood() {
-        let (config, roots) =
-            parse("postgres://me:p%40ss@db/shop?sslmode=verify-full&sslrootcert=/a%20b").unwrap();
-        assert_eq!(
-            (config.get_ssl_mode(), roots.as_deref()),
-            (SslMode::Require, Some("/a b"))
+    /// The server checks the rights for a statement even if it changes no row.
+    async fn check(&self) -> Result<(), Error> {
+        let table = self.table();
+        let writes = format!(
+            "update {table} set record = record where false; \
+             insert into {table} (name, record) select name, record from {table} where false"
         );
-        assert_eq!(config.get_password(), Some(&b"p@ss"[..]));
-        assert_eq!(parse("postgres://db/shop").unwrap().0.get_dbname(), Some("shop"));
+        let result = self.run(&writes).await;
+        if !lacks_table(&result) {
+            return result.map(drop).map_err(describe);
+        }
+        let schema = escape_literal(&self.url.schema);
+        let may_create = format!("select 1 where has_schema_privilege({schema}, 'create')");
+        match self.run(&may_create).await.map_err(describe)?.rows {
+            0 => Err(Error::new(format_args!(
+                "permission denied to create the table {table}: create it, and grant select, insert and update"
+            ))),
+            _ => Ok(()),
+        }
     }
 
-    #[test]
-    fn error_does_not_repeat_url() {
-        for url in [
-            "postgres://me:secret@db/shop?secret=1",
-            "postgres://me:secret@db:secret",
-            "postgres://",
-        ] {
-            let error = Postgres::new(url, "orders").unwrap_err().to_string();
-            assert!(
-                error.starts_with("postgres://USER") && !error.contains("secret"),
-                "{error}"
-            );
-        }
+    fn server(&self) -> Option<IpAddr> {
+        self.session.server()
+    }
+}
+
+impl Connection for Row {
+    fn is_usable(&self) -> bool {
+        self.session.is_usable()
+    }
+}
+
+fn lacks_table(result: &SqlResult) -> bool {
+    result
+        .as_ref()
+        .is_err_and(|error| error.code() == Some(&SqlState::UNDEFINED_TABLE))
+}
+
+fn describe(error: tokio_postgres::Error) -> Error {
+    match error.as_db_error() {
+        Some(error) if *error.code() == SqlState::LOCK_NOT_AVAILABLE => Error::new(format_args!(
+            "the row or its table has been locked for {LOCK_TIMEOUT} s: look for an open transaction, or for a commit \
+             that waits for a synchronous standby"
+        )),
+        Some(error) => Error::new(error.message()),
+        None => with_causes(&error),
     }
 }

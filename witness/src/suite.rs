@@ -15,6 +15,8 @@ use futures_util::future::join_all;
 const CLIENTS: usize = 8;
 /// Number of races for an existing record after each deletion, and number of deletions.
 const RACES: usize = 5;
+/// Maximum length of a record, in bytes.
+const MAX_LEN: usize = 4096;
 
 /// Tests a witness that has no record and no other users: of many concurrent swaps exactly one succeeds, also after a
 /// deletion, and a swap with an outdated record never succeeds.
@@ -32,9 +34,10 @@ pub async fn run<W: Witness>(
     delete: impl AsyncFn() -> Result<(), Error>,
 ) -> Result<(), Error> {
     let clients = (0..CLIENTS).map(|_| connect()).collect::<Result<Vec<W>, _>>()?;
+    clients[0].check().await?;
     ensure(
         clients[0].read().await?.is_none(),
-        "the witness has a record before the test",
+        "the witness has a record before the test, or after a check of the rights",
     )?;
     let mut deleted: Option<String> = None;
     for life in 0..RACES {
@@ -58,12 +61,14 @@ pub async fn run<W: Witness>(
             .await?;
             record = next;
         }
-        // A client that has not read the record can replace it too.
-        let last = format!("quorate/1 last={life} leader='\"\\%");
+        clients[0].check().await?;
+        // A client that has not read the record can replace it too, also with the longest record.
+        let last = format!("{:x<MAX_LEN$}", format!("quorate/1 last={life} leader='\"\\%"));
         ensure(
             connect()?.swap(Some(&record), &last).await?,
             "a new client cannot replace the record",
         )?;
+        await_record(&clients[0], &last).await?;
         for client in &clients {
             client.read().await?;
         }
@@ -93,10 +98,15 @@ async fn race<W: Witness>(clients: &[W], old: Option<&str>, name: &str) -> Resul
             winners.len()
         )));
     };
-    // Reads may be stale, but a witness is of no use if they stay so.
+    await_record(&clients[0], winner).await?;
+    Ok(winner.clone())
+}
+
+/// Reads may be stale, but a witness is of no use if they stay so.
+async fn await_record(client: &impl Witness, record: &str) -> Result<(), Error> {
     for _ in 0..100 {
-        if clients[0].read().await?.as_ref() == Some(winner) {
-            return Ok(winner.clone());
+        if client.read().await?.as_deref() == Some(record) {
+            return Ok(());
         }
     }
     Err(Error::new(
@@ -153,6 +163,10 @@ mod tests {
                 *self.0.lock().unwrap() = Some(new.to_owned());
             }
             Ok(matches)
+        }
+
+        async fn check(&self) -> Result<(), Error> {
+            Ok(())
         }
     }
 

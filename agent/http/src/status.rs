@@ -60,7 +60,9 @@ async fn examine(api: &Api) -> Result<(State, Option<String>), Problem> {
         return Ok((state, reason));
     }
     let reason = why_no_locks(api, &state);
-    if reason.is_some() || api.ping.is_answered(&api.cluster).await {
+    // A coordinator does not answer after its mandate has ended, and the probe would time out.
+    let has_outage = matches!(state.health.problem, Some(ConsensusProblem::WitnessFails { locks_lost_in: Some(left), .. }) if left < PING_LIMIT);
+    if reason.is_some() || has_outage || api.ping.is_answered(&api.cluster).await {
         return Ok((state, reason));
     }
     // The node may have found the cause while it waited.
@@ -124,7 +126,7 @@ fn describe_problem(State { health, status }: &State) -> Option<String> {
             };
             too_few.to_string()
         }
-        // An observer does not read the witness, so it cannot distinguish an election from the other causes.
+        // An observer with seeds does not read the witness, so it cannot distinguish an election from the other causes.
         (ConsensusProblem::InProgress, _)
             if status.role == Role::Observer && health.lock_mode == LockMode::Witness =>
         {
@@ -136,9 +138,21 @@ fn describe_problem(State { health, status }: &State) -> Option<String> {
 
 /// Answers with 200 if the service can be used, otherwise with 503 and the reason.
 pub(crate) async fn ready(api: &Api) -> Result<Response<Body>, Problem> {
-    Ok(match examine(api).await? {
-        (_, None) => body::text(StatusCode::OK, TEXT, "ready\n"),
-        (_, Some(reason)) => body::text(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n")),
+    let (State { health, .. }, reason) = examine(api).await?;
+    // An outage of the witness hits all replicas at once, so a probe would take the whole service out.
+    let rides_out = matches!(
+        health.problem,
+        Some(ConsensusProblem::WitnessFails {
+            locks_lost_in: Some(_),
+            ..
+        })
+    ) && health.is_serving()
+        && !api.is_draining();
+    Ok(match reason {
+        Some(reason) if !rides_out => {
+            body::text(StatusCode::SERVICE_UNAVAILABLE, TEXT, format!("{reason}\n"))
+        }
+        _ => body::text(StatusCode::OK, TEXT, "ready\n"),
     })
 }
 
@@ -148,7 +162,7 @@ pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
     struct Answer {
         /// A sentence for each thing that needs the attention of an operator, the most important first.
         warnings: Vec<String>,
-        /// Whether locks work here, as `/readyz` reports it.
+        /// Whether locks work here.
         ready: bool,
         draining: bool,
         version: &'static str,
@@ -199,6 +213,9 @@ fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -
         warnings.push(format!(
             "members that do not answer at present: {suspects}. Check their machines and the network"
         ));
+    }
+    for &addr in &status.virtual_seeds {
+        warnings.push(ClusterEvent::VirtualSeed { addr }.to_string());
     }
     // Unknown keys are left out, because any host can send a datagram with an unknown key.
     for process in &status.quarantined {

@@ -228,8 +228,9 @@ config! {
     role: Role = Role::Voter,
 
     /// Where the witness is: a small record in another system, which makes locks safe with any number of replicas. The
-    /// coordinator rewrites the record ten times in each `max_ttl`. **All locks are lost** if the witness is away for longer
-    /// than 0.9 times `max_ttl`, or while the coordinator changes. [`WitnessUrl`] lists the forms. Default empty.
+    /// coordinator rewrites the record ten times in each `max_ttl`. The record has the address of the coordinator, so
+    /// `seeds` are optional. **All locks are lost** if the witness is away for longer than 0.9 times `max_ttl`, or while
+    /// the coordinator crashes. [`WitnessUrl`] lists the forms. Default empty.
     witness: WitnessUrl = WitnessUrl::default(),
     /// The names of the voters, 1 to 15 different ones. A process votes if its `name` is in the list. All other
     /// processes are observers, and take locks too. Broadcasts and locks need a majority of the list. Never run two

@@ -244,6 +244,9 @@ pub enum NotReady {
         /// An address of this node.
         addr: SocketAddr,
     },
+    /// The node has not yet checked its right to write to the witness, or has not yet heard the coordinator.
+    #[error("this node waits for an answer of the witness, or of the coordinator that its record names")]
+    AwaitsWitness,
     /// The seeds were reached, but the group is not ready to decide.
     #[error(transparent)]
     Undecided(#[from] ConsensusProblem),
@@ -304,6 +307,8 @@ pub struct Status {
     pub key_usage: Vec<KeyUsage>,
     /// Addresses that used an unknown key in the last minute, with the id of that key.
     pub unknown_keys: Vec<(SocketAddr, KeyId)>,
+    /// Seed addresses that lead to changing nodes, see [`ClusterEvent::VirtualSeed`](crate::ClusterEvent::VirtualSeed).
+    pub virtual_seeds: Vec<SocketAddr>,
     /// Local health of this node (Lifeguard), from 0 (good) to 8 (worst). Its probes wait 1 + `health` times as long.
     pub health: u8,
     /// SWIM incarnation of this node.
@@ -469,7 +474,7 @@ pub enum ConsensusProblem {
     /// The group waits until all leases of another group have ended.
     #[error("leases of an earlier group may still be valid: locks are granted when all of them have ended")]
     Grace,
-    /// The witness does not answer, refuses a call, or has a record that is of no use.
+    /// The witness is very slow, does not answer, refuses a call, or has a record that is of no use.
     #[error("the witness fails ({error}): {}", effect_on_locks(*.locks_lost_in))]
     WitnessFails {
         /// The error of the witness.
@@ -481,10 +486,26 @@ pub enum ConsensusProblem {
     },
     /// A coordinator keeps rewriting the record of the witness, but this node does not hear of that coordinator.
     #[error(
-        "the coordinator {coordinator:?} writes to the witness, but this node cannot reach it: repair the network, or give each service a witness of its own"
+        "the coordinator {coordinator} writes to the witness, but this node cannot reach it: let UDP pass in both directions, and behind NAT set advertise or seeds. If it belongs to another service, give each service a record of its own"
     )]
     CoordinatorUnreachable {
-        /// The `name` of the coordinator, from the record.
+        /// The `name` and the address of the coordinator, from the record.
+        coordinator: String,
+    },
+    /// A coordinator with another `cluster_name` keeps rewriting the record of the witness.
+    #[error(
+        "the cluster {cluster_name:?} uses the record of the witness: give each service a record of its own, such as ?row=NAME in Postgres. To change cluster_name, stop all replicas"
+    )]
+    WitnessShared {
+        /// The `cluster_name` in the record.
+        cluster_name: String,
+    },
+    /// Other members hear the coordinator, but its datagrams do not reach this node.
+    #[error(
+        "this node does not hear the coordinator {coordinator}, although other members do: let UDP pass from there to this node"
+    )]
+    CoordinatorNotHeard {
+        /// The `name` and the address of the coordinator, or its id if it is not a member.
         coordinator: String,
     },
     /// For more than a minute, more voters have been alive than the settings allow: more than `cluster_size`, or two

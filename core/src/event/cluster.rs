@@ -53,6 +53,12 @@ pub enum ClusterEvent {
         /// The host name, without port.
         host: String,
     },
+    /// A seed address leads to changing nodes, as the ClusterIP of a Kubernetes Service does. Each node reaches only one
+    /// other node through it, so the replicas may form several clusters. Reported once for each address.
+    VirtualSeed {
+        /// The address of the seed.
+        addr: SocketAddr,
+    },
     /// A process of this cluster is excluded because its settings or protocol versions differ. It is not a member.
     Quarantined {
         /// The process.
@@ -248,6 +254,10 @@ impl fmt::Display for ClusterEvent {
                     "the seed {host} was not resolved: correct the name, or repair the DNS server"
                 )
             }
+            Self::VirtualSeed { addr } => write!(
+                f,
+                "the seed {addr} leads to changing nodes, as a ClusterIP does: use a name with the address of each replica, such as a headless Service. With a witness, you can also remove the seed"
+            ),
             Self::Quarantined { id, addr, reasons } => {
                 write!(f, "{id} at {addr} cannot be a member")?;
                 for (i, reason) in reasons.iter().enumerate() {

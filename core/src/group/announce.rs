@@ -10,7 +10,7 @@ use super::announcement::{AnnouncedLog, Announcement};
 use super::leader::Leader;
 use super::sightings::{Sighting, Sightings};
 use super::view::View;
-use super::{bootstrap, lost};
+use super::{bootstrap, lost, witness};
 use crate::base::{Config, GroupId, Instant, LockMode, NodeId, Role, SMALL_CLUSTER};
 use crate::outbox::Context;
 use crate::wire::kind;
@@ -144,7 +144,9 @@ impl Announcer {
             fresh,
             lost,
             leaving: view.is_leaving,
-            reaches_witness: view.witness.has_just_read(view.now),
+            reaches_witness: witness::could_lead(view),
+            has_other_record: view.witness.has_other_record(),
+            has_outage: witness::has_outage(view),
             floor: if view.mode() == LockMode::BestEffort {
                 view.raft.floor()
             } else {

@@ -37,8 +37,12 @@ pub(super) struct Announcement {
     /// Whether the sender's group is lost.
     pub(super) lost: bool,
     pub(super) leaving: bool,
-    /// Whether the sender has just read the witness.
+    /// Whether the sender has just read the record of its group, and may write to the witness.
     pub(super) reaches_witness: bool,
+    /// Whether the sender uses another record than its leader, so that it takes no seat.
+    pub(super) has_other_record: bool,
+    /// Whether the witness fails for the sender's leader, and no other replica can take its place.
+    pub(super) has_outage: bool,
     /// The floor of the sender in a best-effort cluster, otherwise 0.
     pub(super) floor: u64,
     pub(super) log: Option<AnnouncedLog>,
@@ -60,8 +64,13 @@ impl Announcement {
 
     /// Returns whether both announcements agree in the fields that other nodes react to at once.
     pub(super) fn has_state_of(&self, other: &Self) -> bool {
-        let state = |it: &Self| (it.raft_id, it.fresh, it.lost, it.leaving, it.log.is_some());
+        let state = |it: &Self| (it.raft_id, it.fresh, it.lost, it.stays(), it.log.is_some());
         state(self) == state(other)
+    }
+
+    /// Returns whether the sender may have a seat in the future.
+    pub(super) const fn stays(&self) -> bool {
+        !self.leaving && !self.has_other_record
     }
 
     pub(super) fn read(node: NodeId, body: &[u8]) -> Option<Self> {
@@ -77,7 +86,7 @@ impl Announcement {
             has_floor,
             has_round_trip,
         ] = known_flags(reader.u8()?);
-        Some(Self {
+        let mut announcement = Self {
             raft_id: RaftId { node, generation },
             wall: WallTime::from_unix_micros(micros),
             fresh,
@@ -90,13 +99,18 @@ impl Announcement {
                 None
             },
             reaches_witness,
+            has_other_record: false,
+            has_outage: false,
             floor: if has_floor { reader.u64()? } else { 0 },
             round_trip: if has_round_trip {
                 Some(Duration::from_micros(reader.u32()?.into()))
             } else {
                 None
             },
-        })
+        };
+        // The last byte is left out if it is 0.
+        [announcement.has_other_record, announcement.has_outage] = known_flags(reader.u8().unwrap_or(0));
+        Some(announcement)
     }
 
     pub(super) fn put(&self, buf: &mut Vec<u8>) {
@@ -140,6 +154,9 @@ impl Announcement {
         }
         if let Some(round_trip) = self.round_trip {
             u32::try_from(round_trip.as_micros()).unwrap_or(u32::MAX).put(buf);
+        }
+        if self.has_other_record || self.has_outage {
+            put_flags([self.has_other_record, self.has_outage], buf);
         }
     }
 }
@@ -186,6 +203,8 @@ mod tests {
             lost: false,
             leaving: false,
             reaches_witness: false,
+            has_other_record: false,
+            has_outage: false,
             floor: 0,
             log: None,
             sighting: None,
@@ -210,17 +229,25 @@ mod tests {
             round_trip: Some(Duration::from_micros(258)),
             ..bare
         };
+        let troubled = Announcement {
+            has_other_record: true,
+            ..bare.clone()
+        };
         let mut vectors = Vec::new();
         for (name, announcement) in [("announcement.full", full), ("announcement.bare", bare)] {
             let mut buf = Vec::new();
             announcement.put(&mut buf);
-            assert!(buf.len() <= 447);
+            assert!(buf.len() <= 448);
             assert_eq!(Announcement::read(sender.node, &buf), Some(announcement));
             for cut in 0..buf.len() {
                 assert_eq!(Announcement::read(sender.node, &buf[..cut]), None, "cut at {cut}");
             }
             vectors.push((name, buf));
         }
+        let mut buf = Vec::new();
+        troubled.put(&mut buf);
+        assert_eq!(Announcement::read(sender.node, &buf), Some(troubled));
+        vectors.push(("announcement.other_record", buf));
         crate::wire::vectors::check("announcement", &vectors);
     }
 }

@@ -299,9 +299,11 @@ impl Participant {
         self.leaving.as_ref().is_some_and(Leaving::is_done)
     }
 
-    /// Returns whether this replica leads, is leaving and refuses new requests.
+    /// Returns whether this replica leads, but refuses new requests because a successor has to catch up with its log.
     pub(super) fn is_handing_over(&self) -> bool {
-        self.leaving.as_ref().is_some_and(Leaving::hands_over) && self.locks.raft().leadership().is_some()
+        let hands_over =
+            self.leaving.as_ref().is_some_and(Leaving::hands_over) || self.transfer.is_under_way();
+        hands_over && self.locks.raft().leadership().is_some()
     }
 
     /// Returns whether this replica leads, is leaving, and knows of no voter that stays.

@@ -6,6 +6,7 @@ use super::rounds::Rounds;
 use super::runs::Handover;
 use super::sightings::{Sighting, max_age};
 use super::view::View;
+use super::witness;
 use crate::base::{Duration, Instant, LockMode, RaftId};
 use crate::raft::{Leadership, Round};
 use alloc::collections::BTreeMap;
@@ -117,7 +118,7 @@ impl Leader {
         let mandate_left = view
             .locks
             .mandate_left(view.now)
-            .filter(|_| view.witness.is_failing());
+            .filter(|_| witness::error(view).is_some());
         (has_committed && is_recent && view.locks.has_mandate(view.now)).then_some(Sighting {
             group: decisions.bootstrap.group,
             leader: view.raft.id(),

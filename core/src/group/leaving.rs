@@ -131,7 +131,7 @@ const fn can_replace_seats(view: &View<'_>) -> bool {
 
 /// Returns the possible successors: seats that stay and answer.
 pub(super) fn successors(view: &View<'_>, leader: &Leader) -> Vec<RaftId> {
-    let staying = view.voters().filter(|voter| !voter.leaving);
+    let staying = view.voters().filter(|voter| voter.stays());
     staying
         .map(|voter| voter.raft_id)
         .filter(|&replica| view.is_seated(replica) && leader.is_responsive(view, replica))

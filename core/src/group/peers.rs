@@ -172,9 +172,9 @@ impl Peers {
         Some(&self.peers.get(&id)?.announcement.as_ref()?.1)
     }
 
-    /// Returns whether a node has announced that it leaves.
+    /// Returns whether a node has announced that it leaves, or that it takes no seat.
     pub(super) fn is_leaving(&self, id: NodeId) -> bool {
-        self.last_announcement(id).is_some_and(|last| last.leaving)
+        self.last_announcement(id).is_some_and(|last| !last.stays())
     }
 
     /// Returns the last announcement of a peer, unless it is older than `heartbeat_timeout`.

@@ -5,14 +5,21 @@ use super::reports::Reports;
 use super::view::View;
 use super::{Phase, bootstrap, lost, witness};
 use crate::base::{
-    ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, GroupId, LockCounts, LockMode, RaftId,
-    Replication,
+    ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, GroupId, LockCounts, LockMode, NodeId,
+    RaftId, Replication,
 };
 use crate::locks::Client;
 use crate::raft::{Leadership, RaftRole, Replica};
+use alloc::string::String;
 use alloc::vec::Vec;
 
-pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &Reports) -> ConsensusStatus {
+pub(super) fn status(
+    view: &View<'_>,
+    phase: &Phase,
+    client: &Client,
+    reports: &Reports,
+    describe: impl Fn(NodeId) -> String,
+) -> ConsensusStatus {
     let (raft, table) = (view.raft, view.locks.table());
     let peers = raft.leadership().into_iter().flat_map(Leadership::peers);
     let peers = peers.map(|(raft_id, progress)| Replication {
@@ -32,6 +39,22 @@ pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &
         Some(_) => None,
         None => view.preferred(view.live_sightings()),
     };
+    let mut problem = most_urgent(witness::failure(view), problem(view, reports));
+    if problem == Some(ConsensusProblem::InProgress)
+        && let Some(leader) = unheard_leader(view)
+    {
+        let coordinator = describe(leader);
+        problem = Some(ConsensusProblem::CoordinatorNotHeard { coordinator });
+    }
+    // The end of the grace would not end these problems.
+    let is_grace_useless = matches!(
+        problem,
+        Some(
+            ConsensusProblem::WitnessFails { .. }
+                | ConsensusProblem::CoordinatorUnreachable { .. }
+                | ConsensusProblem::WitnessShared { .. }
+        )
+    );
     ConsensusStatus {
         raft_id: raft.id(),
         role: role(raft, phase),
@@ -42,7 +65,7 @@ pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &
         commit: raft.commit(),
         applied: raft.applied(),
         open: raft.has_opened(),
-        grace_left: grace_left(view),
+        grace_left: if is_grace_useless { None } else { grace_left(view) },
         mandate_left: view.locks.mandate_left(view.now),
         seats: view.seats().collect(),
         announced_coordinator: announced.map(|sighting| sighting.leader.node),
@@ -59,8 +82,7 @@ pub(super) fn status(view: &View<'_>, phase: &Phase, client: &Client, reports: &
             bytes: table.bytes(),
         },
         surplus_voters: surplus.map_or(0, |(seen, allowed)| seen - allowed),
-        problem: most_urgent(witness::failure(view), problem(view, reports))
-            .or(surplus.map(|(seen, allowed)| ConsensusProblem::SurplusVoters { seen, allowed })),
+        problem: problem.or(surplus.map(|(seen, allowed)| ConsensusProblem::SurplusVoters { seen, allowed })),
     }
 }
 
@@ -69,6 +91,18 @@ fn announced_seats(view: &View<'_>, group: GroupId) -> Vec<RaftId> {
     let logs = view.voters().filter_map(|voter| voter.log_of(group));
     let newest = logs.max_by_key(|log| (log.last.term, log.last.index));
     newest.into_iter().flat_map(|log| log.seats.iter()).collect()
+}
+
+/// Returns the leader of this node's group if other members hear that leader, and this node has not for some time.
+fn unheard_leader(view: &View<'_>) -> Option<NodeId> {
+    let ours = view.raft.group()?;
+    let sighting = view.live_sightings().find(|sighting| sighting.group == ours)?;
+    let contact = view.monitor.leader_contact().unwrap_or_default();
+    // In an election, the last sighting is about as old as the last message of the leader.
+    let has_outlived_contact = sighting.confirmed - contact >= view.config.tuning.election_timeout * 2;
+    let leader = sighting.leader.node;
+    let is_silent = leader != view.raft.id().node && view.announcement_of(leader).is_none();
+    (has_outlived_contact && is_silent).then_some(leader)
 }
 
 /// Returns the failure of the witness, unless locks have another problem and the failure does not block them.

@@ -36,6 +36,8 @@ pub(super) fn announcement(name: u8) -> Announcement {
         lost: false,
         leaving: false,
         reaches_witness: false,
+        has_other_record: false,
+        has_outage: false,
         floor: 0,
         log: None,
         sighting: None,

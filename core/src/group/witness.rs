@@ -1,24 +1,33 @@
-//! Decides when a node reads the witness and writes to it, and reports its failures.
+//! Decides when a node reads the witness and writes to it.
 //!
-//! The lock service decides which writes are allowed. Nothing here has a part in safety.
+//! The lock service decides which writes are allowed. Nothing here has a part in the proof of safety.
 
 mod duties;
+mod problems;
+mod same_record;
 #[cfg(test)]
 mod tests;
+mod transfer;
 
 use super::sightings::max_age;
 use super::view::View;
-use crate::base::{Config, ConsensusProblem, Duration, Instant, LockMode};
+use crate::base::{Config, Duration, Instant, LockMode};
 use crate::event::{WitnessCall, WitnessCallId};
 use crate::locks::Purpose;
 use alloc::string::String;
+pub(super) use problems::{error, failure, has_outage, unreachable_leader};
+use same_record::SameRecord;
+pub(super) use transfer::{Transfer, could_lead, yields};
 
 /// Interval between the reads of a node that knows no leader with a mandate.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum time that a call waits for its answer.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause after the first call without success. It doubles with each further one, up to [`READ_INTERVAL`].
+/// Pause of a leader after its first call without success. It doubles with each further one, up to [`READ_INTERVAL`].
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
+/// Each member adds this time to the interval between routine calls. So all members together make at most ten such
+/// calls a second.
+const PAUSE_PER_MEMBER: Duration = Duration::from_millis(100);
 /// Number of calls in a row without success after which a leader hands over, or counts refused swaps as a failure.
 const MAX_MISSES: u32 = 3;
 /// Maximum length of an error of the witness that is kept, in characters.
@@ -29,10 +38,32 @@ fn write_interval(config: &Config) -> Duration {
     config.max_ttl / 10
 }
 
+/// Returns the time after which a call is given up. A mandate lasts for that call, and for a read and a write after it.
+fn timeout(config: &Config) -> Duration {
+    (config.max_ttl / 3).max(MIN_TIMEOUT)
+}
+
+/// Returns the time after which a call is reported as a failure, although it goes on.
+fn patience(config: &Config) -> Duration {
+    (config.max_ttl / 5).max(MIN_TIMEOUT * 3 / 5)
+}
+
+/// Returns the interval between the calls of a node that does not need the record now.
+fn routine_interval(view: &View<'_>) -> Duration {
+    let members = u32::try_from(view.peers.members().len()).unwrap_or(u32::MAX);
+    spread(view, write_interval(view.config).max(PAUSE_PER_MEMBER * members))
+}
+
+/// Adds up to a quarter to a time, by the id of this node. Nodes with the same failure then call at different times.
+fn spread(view: &View<'_>, time: Duration) -> Duration {
+    time + time * u32::from(view.raft.id().node.to_bytes()[0]) / 1024
+}
+
 /// The next call of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Step {
     Read,
+    Check,
     Write(Purpose),
 }
 
@@ -42,16 +73,19 @@ struct OpenCall {
     id: WitnessCallId,
     step: Step,
     sent_at: Instant,
+    /// Whether the call has taken longer than [`patience`].
+    is_overdue: bool,
 }
 
 #[derive(Debug)]
 struct Failure {
     error: String,
-    /// Whether a write has failed. A successful read then proves nothing, because the node may lack rights.
+    since: Instant,
+    /// Whether a write or a check has failed. A successful read then proves nothing, because the node may lack rights.
     is_of_write: bool,
 }
 
-/// The calls of one node to the witness. At most one call is open.
+/// The calls of one node to the witness, and what the node has learned from them. At most one call is open.
 #[derive(Debug, Default)]
 pub(super) struct WitnessCalls {
     count: u64,
@@ -64,12 +98,18 @@ pub(super) struct WitnessCalls {
     changed_at: Option<Instant>,
     /// When the last confirmed write was sent.
     written_at: Instant,
-    /// Number of calls without success since this node last had nothing to write.
+    /// Whether a check or a write has succeeded since the last failure of a check or a write.
+    may_write: bool,
+    /// When a write last failed, unless a later write has succeeded or a later read has failed.
+    write_failed_at: Option<Instant>,
+    /// Number of calls in a row without success, and the end of the last such call.
     misses: u32,
-    /// End of the pause after a call without success.
-    paused_until: Instant,
+    missed_at: Instant,
     failure: Option<Failure>,
-    has_last_read_failed: bool,
+    /// Whether a leader has reported that the witness fails, and there was no sign of a successful write since.
+    has_leader_failed: bool,
+    same_record: SameRecord,
+    has_joined: bool,
 }
 
 impl WitnessCalls {
@@ -81,68 +121,103 @@ impl WitnessCalls {
     /// Makes a read due, because this node has become the leader and needs the present record.
     pub(super) const fn read_at_once(&mut self) {
         self.known_at = None;
+        self.written_at = Instant::ZERO;
         self.misses = 0;
-        self.paused_until = Instant::ZERO;
     }
 
     pub(super) const fn is_failing(&self) -> bool {
         self.failure.is_some()
     }
 
-    /// Returns whether this node has not reached the witness for several calls. Failed writes alone do not count: a
-    /// witness that is read-only or full refuses the writes of all nodes.
-    fn is_unreachable(&self) -> bool {
-        self.has_last_read_failed && self.misses >= MAX_MISSES
+    pub(super) const fn has_other_record(&self) -> bool {
+        self.same_record.differs()
     }
 
-    /// Returns whether this node could write to the witness if it led, as far as it can tell.
-    pub(super) fn has_just_read(&self, now: Instant) -> bool {
-        !self.is_failing() && self.known_at.is_some_and(|at| now - at < READ_INTERVAL * 2)
+    /// Returns whether this voter has been ready for its application, see [`Node::is_settled`](crate::Node::is_settled).
+    pub(super) const fn has_joined(&self) -> bool {
+        self.has_joined
     }
 
-    /// Returns when the open call is given up, or the next call is due. `closes` is [`Leaving::closes`](super::Leaving).
+    /// Records that the witness fails for all replicas, according to a leader. Returns whether that is news.
+    pub(super) const fn hear_of_outage(&mut self) -> bool {
+        self.has_joined = true;
+        !core::mem::replace(&mut self.has_leader_failed, true)
+    }
+
+    /// Returns when the open call is overdue or given up, or when the next call is due. `closes` is
+    /// [`Leaving::closes`](super::Leaving).
     pub(super) fn poll_timeout(&self, view: &View<'_>, closes: bool) -> Option<Instant> {
-        if let Some(open) = self.open {
-            return Some(open.sent_at + timeout(view.config));
+        match self.open {
+            Some(open) if open.is_overdue => Some(open.sent_at + timeout(view.config)),
+            Some(open) => Some(open.sent_at + patience(view.config)),
+            None => self.plan(view, closes).map(|(at, _)| at.max(view.now)),
         }
-        self.plan(view, closes).map(|(at, _)| at.max(view.now))
     }
 
     /// Returns the next call and its time.
     fn plan(&self, view: &View<'_>, closes: bool) -> Option<(Instant, Step)> {
-        if view.mode() != LockMode::Witness || !view.raft.is_eligible() {
+        let (now, watches) = (view.now, needs_record(view));
+        if view.mode() != LockMode::Witness || !(view.raft.is_eligible() || watches) {
             return None;
         }
-        let (now, interval) = (view.now, write_interval(view.config));
-        let watches = needs_record(view);
-        let (at, step) = match self.known_at {
-            // Hundreds of nodes may have the same failure, so those that do not need the record try less often.
-            None if !watches && self.is_failing() => (self.paused_until + interval, Step::Read),
-            None => (now, Step::Read),
-            Some(_) if closes => {
-                let can_release = !is_released(view) && view.locks.may_release_witness();
-                can_release.then_some((now, Step::Write(Purpose::Release)))?
-            }
-            Some(_) if view.locks.witness().is_empty() => (now, Step::Write(Purpose::Fill)),
-            Some(_) if view.locks.has_own_record() => {
-                let has_mandate = view.locks.has_mandate(now);
-                let at = if has_mandate {
-                    self.written_at + interval
-                } else {
-                    now
-                };
-                (at, Step::Write(Purpose::Renew))
-            }
-            Some(known_at) if watches => {
-                let may_take_over = view.monitor.replace_at().is_some_and(|at| at <= now);
-                match known_at + READ_INTERVAL {
-                    read_at if may_take_over && now < read_at => (now, Step::Write(Purpose::TakeOver)),
-                    read_at => (read_at, Step::Read),
-                }
-            }
-            Some(known_at) => error(view).map(|_| (known_at + interval, Step::Read))?,
+        let Some(known_at) = self.known_at else {
+            return Some((self.missed_at + self.pause(view, watches), Step::Read));
         };
-        Some((at.max(self.paused_until), step))
+        let next_read = known_at + READ_INTERVAL;
+        let may_take_over = watches && view.monitor.replace_at().is_some_and(|at| at <= now);
+        Some(if !view.raft.is_eligible() {
+            (next_read, Step::Read)
+        } else if closes {
+            let can_release = !is_released(view) && view.locks.may_release_witness();
+            can_release.then_some((now, Step::Write(Purpose::Release)))?
+        } else if view.locks.witness().is_empty() {
+            (now, Step::Write(Purpose::Fill))
+        } else if view.locks.has_own_record() && view.locks.has_mandate(now) {
+            (
+                self.written_at + write_interval(view.config),
+                Step::Write(Purpose::Renew),
+            )
+        } else if view.locks.has_own_record() {
+            (now, Step::Write(Purpose::Renew))
+        } else if may_take_over && now < next_read {
+            (now, Step::Write(Purpose::TakeOver))
+        } else if !self.may_write {
+            (now, Step::Check)
+        } else if watches {
+            (next_read, Step::Read)
+        } else if let Some(since) = self.same_record.awaited_since() {
+            // The read for readiness cannot wait for its turn.
+            let is_first = !self.has_joined && known_at < since;
+            let interval = if is_first {
+                Duration::ZERO
+            } else {
+                routine_interval(view)
+            };
+            (known_at.max(since) + interval, Step::Read)
+        } else {
+            error(view).map(|_| (known_at + routine_interval(view), Step::Read))?
+        })
+    }
+
+    /// Returns the pause after the last call without success. A leader tries again soon, and so does a node that has
+    /// only lost a race. The other nodes call the less often, the longer the witness fails.
+    fn pause(&self, view: &View<'_>, watches: bool) -> Duration {
+        let second = READ_INTERVAL.min(write_interval(view.config));
+        match &self.failure {
+            _ if self.misses == 0 => Duration::ZERO,
+            Some(_) if !watches => routine_interval(view),
+            Some(failure) if view.raft.leadership().is_none() => {
+                let longest = match view.raft.is_seated() {
+                    true => write_interval(view.config),
+                    false => timeout(view.config),
+                };
+                spread(
+                    view,
+                    ((self.missed_at - failure.since) / 4).clamp(second, longest),
+                )
+            }
+            _ => (FIRST_PAUSE * (1 << (self.misses - 1).min(5))).min(second),
+        }
     }
 
     fn begin(&mut self, now: Instant, step: Step, call: WitnessCall) {
@@ -152,6 +227,7 @@ impl WitnessCalls {
             id: WitnessCallId(self.count),
             step,
             sent_at: now,
+            is_overdue: false,
         });
         self.unsent = Some(call);
     }
@@ -161,59 +237,92 @@ impl WitnessCalls {
         self.open.take_if(|open| open.id == id)
     }
 
-    /// Records a successful read. `will_write` is whether this node now has a reason to write.
-    fn on_read(&mut self, now: Instant, has_changed: bool, will_write: bool) {
-        if has_changed && self.known_at.is_some_and(|at| now - at < READ_INTERVAL * 2) {
-            self.changed_at = Some(now);
+    /// Records a successful call. A call that was overdue leaves its failure, because the next call may be as slow.
+    fn on_success(&mut self, now: Instant, call: OpenCall) {
+        match call.step {
+            Step::Read => self.known_at = Some(now),
+            Step::Check => self.may_write = true,
+            Step::Write(_) => {
+                self.known_at = Some(now);
+                self.written_at = call.sent_at;
+                self.may_write = true;
+                self.write_failed_at = None;
+            }
         }
-        self.known_at = Some(now);
-        self.has_last_read_failed = false;
-        self.failure
-            .take_if(|failure| !(failure.is_of_write && will_write));
-        if !will_write {
+        if call.step != Step::Read {
             self.misses = 0;
+        }
+        let is_mended = |failure: &mut Failure| call.step != Step::Read || !failure.is_of_write;
+        if !call.is_overdue {
+            self.failure.take_if(is_mended);
+        } else if let Some(failure) = &mut self.failure {
+            failure.is_of_write &= call.step == Step::Read;
         }
     }
 
-    fn on_written(&mut self, now: Instant, sent_at: Instant) {
-        self.known_at = Some(now);
-        self.written_at = sent_at;
-        self.misses = 0;
-        self.failure = None;
+    /// Records a successful read. `will_write` is whether this node now has a reason to write.
+    fn on_read(&mut self, now: Instant, call: OpenCall, has_changed: bool, will_write: bool) {
+        if has_changed
+            && self
+                .known_at
+                .is_some_and(|at| call.sent_at - at < READ_INTERVAL * 2)
+        {
+            self.changed_at = Some(now);
+            self.has_leader_failed = false;
+        }
+        if !will_write && self.may_write {
+            self.misses = 0;
+            if let Some(failure) = &mut self.failure {
+                failure.is_of_write = false;
+            }
+        }
+        self.on_success(now, call);
     }
 
     /// Records a call without success: it has failed with `error`, or the witness had another record.
-    fn on_miss(&mut self, now: Instant, config: &Config, step: Step, error: Option<&str>) {
-        let pause = FIRST_PAUSE * (1 << self.misses.min(5));
-        self.paused_until = now + pause.min(READ_INTERVAL).min(write_interval(config));
+    fn on_miss(&mut self, now: Instant, step: Step, error: Option<&str>) {
         self.misses = self.misses.saturating_add(1);
+        self.missed_at = now;
         self.known_at = None;
-        self.has_last_read_failed |= step == Step::Read;
-        let is_lasting = self.misses >= MAX_MISSES;
-        let refused = is_lasting
+        if error.is_some() {
+            self.may_write &= step == Step::Read;
+            match step {
+                Step::Read => self.write_failed_at = None,
+                Step::Check => {}
+                Step::Write(_) => self.write_failed_at = Some(now),
+            }
+        }
+        let refused = (self.misses >= MAX_MISSES)
             .then_some("each write finds another record: reads are stale, or another program writes");
-        let was_of_write = self.failure.as_ref().is_some_and(|failure| failure.is_of_write);
+        match error.or(refused) {
+            Some(error) => self.fail(now, error, step != Step::Read),
+            None => self.failure = None,
+        }
+    }
+
+    fn fail(&mut self, now: Instant, error: &str, is_of_write: bool) {
         let replace = |char: char| if char.is_control() { ' ' } else { char };
-        self.failure = error.or(refused).map(|error| Failure {
+        let before = self.failure.take();
+        self.failure = Some(Failure {
             error: error.chars().take(MAX_ERROR_LEN).map(replace).collect(),
-            is_of_write: was_of_write || step != Step::Read,
+            since: before.as_ref().map_or(now, |before| before.since),
+            is_of_write: is_of_write || before.is_some_and(|before| before.is_of_write),
         });
     }
 }
 
-fn timeout(config: &Config) -> Duration {
-    write_interval(config).max(MIN_TIMEOUT)
-}
-
-/// Returns whether this node needs the present record: it leads, it may have to take over, or it has a seat and the
-/// witness fails for its leader.
+/// Returns whether this node needs the present record: it leads, it may have to take over, or it has a log and the
+/// witness fails for its leader. An observer needs the record only to find the cluster without seeds.
 fn needs_record(view: &View<'_>) -> bool {
     if view.raft.leadership().is_some() {
         return true;
     }
+    if !view.raft.is_eligible() {
+        return !view.is_leaving && view.config.seeds.is_empty() && !view.is_served();
+    }
     // The wait for a takeover counts from the first read, so the reads begin before the last sighting has expired.
     let is_silent = view.monitor.time_without_sighting(view.now) >= max_age(view.config) / 2;
-    let may_lead = view.raft.is_seated() && leader_mandate_left(view).is_some();
+    let may_lead = view.raft.group().is_some() && leader_mandate_left(view).is_some();
     !view.is_leaving && view.takes_part() && (is_silent || !view.is_served() || may_lead)
 }
 
@@ -223,46 +332,30 @@ fn leader_mandate_left(view: &View<'_>) -> Option<Duration> {
     Some(sighting.confirmed + sighting.mandate_left? - view.now)
 }
 
+/// Returns the time within which a living leader rewrites a record with this `hold`, and this node reads it.
+fn rewritten_within(hold: Duration) -> Duration {
+    hold / 5 + READ_INTERVAL
+}
+
+/// Returns whether a voter is ready for its application, unless it was so before.
+fn may_join(view: &View<'_>) -> bool {
+    let (calls, witness) = (view.witness, view.locks.witness());
+    let unchanged_for = calls
+        .known_at
+        .zip(witness.arrived())
+        .map(|(read, arrived)| read - arrived);
+    // A released record is taken over at once, so the node waits for that leader.
+    let has_no_leader = witness.record().is_some_and(|record| {
+        let is_abandoned = unchanged_for.is_some_and(|time| time >= rewritten_within(record.hold));
+        !record.hold.is_zero() && (record.group.is_none() || is_abandoned)
+    });
+    let is_agreed = calls.same_record.awaited_since().is_none();
+    calls.may_write && is_agreed && (view.is_served() || has_no_leader)
+}
+
 /// Returns whether a leader has nothing left to release.
 pub(super) fn is_released(view: &View<'_>) -> bool {
     let is_held =
         view.locks.has_own_record() && view.locks.witness().record().is_some_and(|it| !it.hold.is_zero());
     view.mode() != LockMode::Witness || (view.witness.known_at.is_some() && !is_held)
-}
-
-/// Returns why this node cannot use the witness.
-fn error<'a>(view: &View<'a>) -> Option<&'a str> {
-    let leads = view.raft.leadership().is_some();
-    if let Some(failure) = &view.witness.failure {
-        Some(&failure.error)
-    } else if view.locks.witness().is_invalid() {
-        Some("its record is not valid: delete the record, unless a later version of quorate has written it")
-    } else if leads && view.witness.known_at.is_some() && !view.locks.has_own_record() {
-        Some("the record of this group was deleted or replaced, or reads are stale")
-    } else {
-        None
-    }
-}
-
-/// Returns the failure of the witness, for this node or for its leader.
-pub(super) fn failure(view: &View<'_>) -> Option<ConsensusProblem> {
-    if view.mode() != LockMode::Witness {
-        return None;
-    }
-    let (error, locks_lost_in) = match (view.locks.mandate_left(view.now), leader_mandate_left(view)) {
-        (Some(own), _) => (error(view)?, Some(own)),
-        (None, Some(left)) => (error(view).unwrap_or("the leader cannot write to it"), Some(left)),
-        (None, None) => (error(view)?, (!view.is_served()).then_some(Duration::ZERO)),
-    };
-    let error = error.into();
-    Some(ConsensusProblem::WitnessFails { error, locks_lost_in })
-}
-
-/// Returns the problem of a node that hears of no leader, if a leader keeps rewriting the record.
-pub(super) fn unreachable_leader(view: &View<'_>) -> Option<ConsensusProblem> {
-    let record = view.locks.witness().record()?;
-    let is_rewritten = view.now - view.witness.changed_at? < record.hold / 5 + READ_INTERVAL;
-    let leader = record.leader.clone();
-    (is_rewritten && record.group.is_some())
-        .then_some(ConsensusProblem::CoordinatorUnreachable { coordinator: leader })
 }

@@ -12,9 +12,10 @@ use super::lease::LockLimits;
 use super::tokens::{MAX_CLOCK_BASE, is_plausible_token};
 use crate::base::{Duration, GroupId, Instant, NodeId, WallTime};
 use crate::event::WitnessCall;
-use crate::raft::{Replica, Term, with_drift};
+use crate::raft::{Message, RaftRole, Replica, Term, with_drift};
 use alloc::boxed::Box;
 use alloc::string::{String, ToString as _};
+use core::net::SocketAddr;
 
 pub use record::WitnessRecord;
 
@@ -41,6 +42,10 @@ pub struct Signature<'a> {
     pub wall: WallTime,
     /// The name of this node, for people.
     pub name: &'a str,
+    /// The `cluster_name` of this node, for people.
+    pub cluster_name: &'a str,
+    /// The address at which other nodes reach this node.
+    pub addr: Option<SocketAddr>,
 }
 
 /// The group and the term that a write names, and the last token or the token base of that group.
@@ -114,12 +119,22 @@ struct Mandate {
     ceiling: u64,
 }
 
+/// An election in which this process is a candidate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Campaign {
+    group: GroupId,
+    term: Term,
+    /// An instant before the requests for votes were sent. `None` once a mandate may no longer be inherited.
+    began: Option<Instant>,
+}
+
 /// The state of the witness in one process. It is a plain value without timers, so the exhaustive search runs it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct WitnessState {
     content: Content,
     write: Option<Box<OpenWrite>>,
     mandate: Option<Mandate>,
+    campaign: Option<Campaign>,
     /// Number of takeovers that this process has sent. Each names a group with this number as its `attempt`.
     attempts: u64,
     /// The `attempt` of the last group that this process has created.
@@ -130,6 +145,11 @@ impl WitnessState {
     /// Returns the last record that this process has read or written.
     pub fn record(&self) -> Option<&WitnessRecord> {
         self.seen().map(|seen| &seen.record)
+    }
+
+    /// Returns when this process first learned of the last [`record`](Self::record).
+    pub(crate) fn arrived(&self) -> Option<Instant> {
+        self.seen().map(|seen| seen.arrived)
     }
 
     /// Returns whether the last read found no record.
@@ -161,8 +181,7 @@ impl WitnessState {
         }
     }
 
-    /// **SAFETY (mandate)** Returns what a replica may promise. A mandate holds only for the group and the term of its
-    /// record.
+    /// **SAFETY (mandate)** Returns what a replica may promise. A mandate holds only for one group and one term.
     pub(super) fn allowance(&self, now: Instant, raft: &Replica) -> Allowance {
         match &self.mandate {
             Some(mandate) if Some(mandate.group) == raft.group() && mandate.term == raft.term() => {
@@ -172,6 +191,66 @@ impl WitnessState {
                 }
             }
             _ => Allowance::default(),
+        }
+    }
+
+    /// Records the start of a campaign of the replica. `now` must be read before its requests for votes are sent.
+    pub(super) fn notice_campaign(&mut self, now: Instant, raft: &Replica) {
+        let (Some(group), Some(RaftRole::Candidate { .. })) = (raft.group(), raft.role()) else {
+            return;
+        };
+        let term = raft.term();
+        if self
+            .campaign
+            .is_none_or(|last| (last.group, last.term) != (group, term))
+        {
+            let began = Some(now);
+            self.campaign = Some(Campaign { group, term, began });
+        }
+    }
+
+    /// **SAFETY (inherit)** Returns the message that passes the mandate of a leader to a candidate of `term`. Only the
+    /// next term gets it, because the leader of a term in between may have released the record.
+    pub(super) fn bequest(&self, now: Instant, raft: &Replica, term: Term) -> Option<Message> {
+        let Allowance { millis, ceiling } = self.allowance(now, raft);
+        let is_successor = raft.leadership().is_some() && term == raft.term() + 1;
+        (is_successor && millis > 0).then_some(Message::Mandate {
+            term,
+            left: millis,
+            ceiling,
+        })
+    }
+
+    /// **SAFETY (inherit)** Takes over the mandate that the leader of the term before has passed on. That leader
+    /// measured `left` after the campaign had begun, so the mandate counts from the start of the campaign.
+    pub(super) fn inherit(
+        &mut self,
+        group: GroupId,
+        term: Term,
+        left: u32,
+        ceiling: u64,
+        limits: LockLimits,
+    ) {
+        let Some(campaign) = &mut self.campaign else {
+            return;
+        };
+        if (campaign.group, campaign.term) == (group, term)
+            && let Some(began) = campaign.began.take()
+        {
+            let length = u64::from(left.min(limits.max_ttl)) * u64::from(1000 - limits.drift_permille);
+            self.mandate = Some(Mandate {
+                group,
+                term,
+                until: began + Duration::from_micros(length),
+                ceiling,
+            });
+        }
+    }
+
+    /// Ignores a mandate that is passed on later.
+    fn refuse_inheritance(&mut self) {
+        if let Some(campaign) = &mut self.campaign {
+            campaign.began = None;
         }
     }
 
@@ -243,7 +322,7 @@ impl WitnessState {
         let mut hold = self.next_hold(now, limits);
         if purpose == Purpose::Release {
             // SAFETY (release): the mandate ends before the release is sent.
-            self.mandate = None;
+            self.end_mandate();
             hold = Duration::ZERO;
         }
         self.attempts += u64::from(purpose == Purpose::TakeOver);
@@ -254,6 +333,8 @@ impl WitnessState {
             hold,
             ceiling: old_ceiling.max(claim.token.saturating_add(limits.tokens_per_write)),
             leader: WitnessRecord::printable(signature.name),
+            cluster_name: WitnessRecord::printable(signature.cluster_name),
+            addr: signature.addr,
         };
         let new = record.to_string();
         // SAFETY (mandate): the mandate counts from before the write is sent, on a clock that may be slow.
@@ -273,6 +354,7 @@ impl WitnessState {
 
     pub(super) fn end_mandate(&mut self) {
         self.mandate = None;
+        self.refuse_inheritance();
         self.write.take_if(|write| write.purpose == Purpose::Renew);
     }
 
@@ -286,6 +368,7 @@ impl WitnessState {
         } = *self.write.take()?;
         let group = record.group;
         if let (Purpose::Renew | Purpose::TakeOver, Some(group)) = (purpose, group) {
+            self.refuse_inheritance();
             self.mandate = Some(Mandate {
                 group,
                 term: record.term,

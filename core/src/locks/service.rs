@@ -108,6 +108,7 @@ impl Service {
         observed: Observations,
         actions: &mut Actions,
     ) {
+        self.pass_mandate_on(now, envelope, actions);
         let restore = |bootstrap: &Bootstrap, data: &[u8]| {
             let Some(table) = Table::restore(bootstrap.token_base, data) else {
                 return false;
@@ -120,6 +121,7 @@ impl Service {
         self.raft
             .receive(now, envelope, observed, restore, &mut actions.sends);
         self.settle(now, actions);
+        self.inherit_mandate(now, envelope, actions);
     }
 
     /// Handles the call of a client, which may be this node's own. Calls for another group are ignored.
@@ -251,6 +253,9 @@ impl Service {
             self.ages = Ages::default();
             self.group = self.raft.group();
             self.leases = None;
+        }
+        if self.raft.rules().mode == LockMode::Witness {
+            self.witness.notice_campaign(now, &self.raft);
         }
         self.leases
             .take_if(|(term, _)| self.raft.leadership().is_none() || *term != self.raft.term());

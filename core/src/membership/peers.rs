@@ -112,6 +112,10 @@ impl Peers {
             .filter_map(|(&id, peer)| Some((id, peer.observed?)))
     }
 
+    pub(super) fn observed_by(&self, id: NodeId) -> Option<SocketAddr> {
+        self.by_id.get(&id)?.observed
+    }
+
     /// Adds a peer, or updates it after a new handshake.
     pub(super) fn insert(&mut self, id: NodeId, addr: SocketAddr, role: Role, is_member: bool) {
         let peer = self.by_id.get_or_insert_with(id, || {

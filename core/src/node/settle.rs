@@ -26,6 +26,8 @@ impl Node {
         while let Some(Dial { addr, expect }) = self.membership.poll_dial() {
             self.sessions.dial(context!(self, now), addr, expect);
         }
+        let writer = self.participant.writer_to_dial(now, &self.config);
+        self.discovery.set_writer(&self.config, now, writer);
         while let Some(addr) = self.discovery.poll_dial() {
             if !self.sessions.dial(context!(self, now), addr, None) {
                 // The dial queue is full. Discovery tries the address again later, as if there had been no answer.
@@ -75,6 +77,7 @@ impl Node {
                 ..
             } => {
                 self.discovery.reached(now, addr, peer);
+                self.discovery.found_at(now, addr, peer);
                 if let Some(reason) = self.refusal(peer) {
                     return self.sessions.reject(context!(self, now), peer, reason);
                 }
@@ -102,6 +105,7 @@ impl Node {
             }
             SessionEvent::DialedSelf { addr } => {
                 self.discovery.dialed_self(now, addr);
+                self.discovery.found_at(now, addr, self.id);
                 self.membership.dialed_self(context!(self, now), addr);
             }
             SessionEvent::Rejected { addr, reason, .. } => {

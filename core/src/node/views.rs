@@ -3,8 +3,10 @@
 use super::{Node, State};
 #[cfg(feature = "simulation")]
 use crate::base::Usage;
-use crate::base::{Config, ConsensusProblem, NodeId};
+use crate::base::{Config, ConsensusProblem, ConsensusStatus, NodeId};
 use crate::base::{Instant, Member, MemberState, NotReady, Quarantined, Stats, Status};
+use alloc::format;
+use alloc::string::ToString as _;
 use core::fmt;
 use core::net::SocketAddr;
 
@@ -70,8 +72,11 @@ impl Node {
         usage
     }
 
-    /// Returns whether this voter has a seat in its group, or is ready to take one while live members have all seats.
-    /// Always true for observers, and without `cluster_size` and `voters`.
+    /// Returns whether this voter has fully joined its cluster. Always true for observers, and without safe locks.
+    ///
+    /// - With `cluster_size` or `voters`: it has a seat, or is ready to take one while live members have all seats.
+    /// - With a witness: it has checked its right to write, and has heard the coordinator of the record if that
+    ///   coordinator lives. Or a coordinator has told it that the witness fails for all. The result then stays true.
     pub fn is_settled(&self) -> bool {
         self.participant.is_settled()
     }
@@ -95,9 +100,15 @@ impl Node {
         {
             return Some(NotReady::OtherSettings { addr: *addr, reason });
         }
+        let has_witness = self.config.witness.is_set() && !self.is_settled();
         let undecided = || {
-            let problem = self.participant.status(now, &self.config).problem;
-            problem.filter(ConsensusProblem::blocks_locks).map(NotReady::from)
+            let problem = self.consensus_status(now).problem;
+            match problem {
+                None | Some(ConsensusProblem::InProgress) if has_witness => Some(NotReady::AwaitsWitness),
+                // A witness that fails only for this node does not block locks.
+                Some(problem) if has_witness || problem.blocks_locks() => Some(problem.into()),
+                _ => None,
+            }
         };
         // A node with a group has found the others before, so its seeds are not the problem.
         let has_group = self.participant.locks().raft().group().is_some();
@@ -151,10 +162,19 @@ impl Node {
             quarantined: self.sessions.quarantined(),
             key_usage: self.sessions.key_usage(),
             unknown_keys: self.sessions.unknown_keys(now),
+            virtual_seeds: self.discovery.virtual_seeds(),
             health: self.membership.health(),
             incarnation: self.membership.own_incarnation(),
-            consensus: self.participant.status(now, &self.config),
+            consensus: self.consensus_status(now),
         }
+    }
+
+    fn consensus_status(&self, now: Instant) -> ConsensusStatus {
+        let describe = |id| match self.membership.get(id) {
+            Some(member) => format!("{:?} at {}", member.name, member.addr),
+            None => id.to_string(),
+        };
+        self.participant.status(now, &self.config, describe)
     }
 }
 

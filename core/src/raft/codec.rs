@@ -97,6 +97,7 @@ APPEND_REPLY = AppendReply { term: number, index: number, round: number; matched
 SNAPSHOT = Snapshot { term: number, last, round: number, offset, total, data: piece },
 SNAPSHOT_REPLY = SnapshotReply { term: number, last, round: number, received },
 TIMEOUT_NOW = TimeoutNow { term: number },
+MANDATE = Mandate { term: number, left, ceiling },
 } }
 
 impl Wire for Command {

@@ -119,6 +119,16 @@ pub enum Message {
         /// The leader's term.
         term: Term,
     },
+    /// Passes the rest of a leader's mandate to a candidate of the next term. It is not a part of Raft: the replica
+    /// only checks its term, and the lock service handles it.
+    Mandate {
+        /// The candidate's term.
+        term: Term,
+        /// The rest of the mandate when the `RequestVote` had arrived, in milliseconds.
+        left: u32,
+        /// The highest token that the mandate allows.
+        ceiling: u64,
+    },
 }
 
 impl Message {
@@ -134,7 +144,8 @@ impl Message {
             | Self::AppendReply { term, .. }
             | Self::Snapshot { term, .. }
             | Self::SnapshotReply { term, .. }
-            | Self::TimeoutNow { term } => Some(term),
+            | Self::TimeoutNow { term }
+            | Self::Mandate { term, .. } => Some(term),
         }
     }
 }

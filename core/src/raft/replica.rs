@@ -164,7 +164,7 @@ impl Replica {
                 self.on_reply(from, &envelope.message, out);
             }
             Message::TimeoutNow { term } => self.on_timeout_now(*term, out),
-            Message::BootstrapRequest | Message::BootstrapVote { .. } => {}
+            Message::BootstrapRequest | Message::BootstrapVote { .. } | Message::Mandate { .. } => {}
         }
     }
 

@@ -55,6 +55,7 @@ kinds! {
     pub(crate) const TIMEOUT_NOW: u8 = 0x4a;
     pub(crate) const ANNOUNCEMENT: u8 = 0x4b;
     pub(crate) const KEPT: u8 = 0x4c;
+    pub(crate) const MANDATE: u8 = 0x4d;
     pub(crate) const LOCK_CALL: u8 = 0x4e;
     pub(crate) const LOCK_REPLY: u8 = 0x4f;
     pub(crate) const RELAY: u8 = 0x50;

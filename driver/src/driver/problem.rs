@@ -45,8 +45,10 @@ impl ProblemLog {
         if problem != self.problem {
             let is_urgent = match problem {
                 Some(ConsensusProblem::InProgress | ConsensusProblem::Grace) => false,
-                Some(ConsensusProblem::Refused(_) | ConsensusProblem::CoordinatorUnreachable { .. }) => true,
-                _ => self.was_able,
+                Some(ConsensusProblem::TooFewVoters { .. } | ConsensusProblem::NoQuorum { .. }) => {
+                    self.was_able
+                }
+                _ => true,
             };
             log::problem_changed(status.id, problem.as_ref(), is_urgent);
             self.problem.clone_from(&problem);

@@ -63,20 +63,17 @@ impl Setup {
         self
     }
 
-    /// Returns the witness that was set, or else opens the witness of the settings.
+    /// Returns the witness that was set, or else opens the witness of the settings. Its URL is then replaced by the
+    /// normal form, which nodes compare, and which has no password.
     pub(super) fn take_witness(&mut self) -> Result<Option<AnyWitness>, ConfigError> {
-        let Config {
-            witness: url,
-            cluster_name,
-            ..
-        } = &self.config;
+        let url = &self.config.witness;
         if self.witness.is_some() || url.kind().is_none() {
             return Ok(self.witness.take());
         }
-        let opened = AnyWitness::open(url.expose(), cluster_name);
-        opened
-            .map(Some)
-            .map_err(|error| ConfigError::one("witness", url, error))
+        let witness =
+            AnyWitness::open(url.expose()).map_err(|error| ConfigError::one("witness", url, error))?;
+        self.config.witness = witness.name().into();
+        Ok(Some(witness))
     }
 
     /// Replaces encryption by a checksum, as [`Node::simulated`](quorate_core::Node::simulated) does. Exists

@@ -3,6 +3,7 @@
 use super::Node;
 use alloc::boxed::Box;
 use alloc::string::ToString as _;
+use core::net::SocketAddr;
 use core::pin::Pin;
 use core::task::{Context, Poll};
 use quorate_core::{Instant, WitnessAnswer, WitnessCall, WitnessCallId};
@@ -13,12 +14,18 @@ type Answer = Pin<Box<dyn Future<Output = WitnessAnswer> + Send>>;
 /// Passes the calls of a node to its witness. The node gives up a call that takes too long.
 pub(super) struct WitnessCaller {
     witness: AnyWitness,
+    /// The address that the socket of the node is bound to.
+    bound: SocketAddr,
     open: Option<(WitnessCallId, Answer)>,
 }
 
 impl WitnessCaller {
-    pub(super) const fn new(witness: AnyWitness) -> Self {
-        Self { witness, open: None }
+    pub(super) const fn new(witness: AnyWitness, bound: SocketAddr) -> Self {
+        Self {
+            witness,
+            bound,
+            open: None,
+        }
     }
 
     /// Begins the call that the node requests, and passes an answer to the node. Returns whether there was an answer.
@@ -32,6 +39,10 @@ impl WitnessCaller {
         let Poll::Ready(answer) = future.as_mut().poll(cx) else {
             return false;
         };
+        // Each write follows an answer, so it has the present address of this machine.
+        if let Some(addr) = reachable_addr(self.bound, &self.witness) {
+            node.set_local_addr(addr);
+        }
         // SAFETY (takeover): the wait for the leases of another group counts from this time. A time from before the
         // poll could be earlier than the record, if the process was stopped in between.
         node.handle_witness(now(), *id, answer);
@@ -40,9 +51,21 @@ impl WitnessCaller {
     }
 }
 
+/// Returns the address at which other machines reach the socket.
+#[cfg_attr(not(feature = "os"), expect(unused_variables))]
+fn reachable_addr(bound: SocketAddr, witness: &AnyWitness) -> Option<SocketAddr> {
+    #[cfg(feature = "os")]
+    if bound.ip().is_unspecified() {
+        let ip = crate::os::source_ip(bound.ip(), witness.server());
+        return Some(SocketAddr::new(ip, bound.port()));
+    }
+    Some(bound).filter(|bound| !bound.ip().is_unspecified())
+}
+
 async fn answer(witness: AnyWitness, call: WitnessCall) -> WitnessAnswer {
     let result = match call {
         WitnessCall::Read => witness.read().await.map(WitnessAnswer::Read),
+        WitnessCall::Check => witness.check().await.map(|()| WitnessAnswer::Checked),
         WitnessCall::Swap { old, new } => witness
             .swap(old.as_deref(), &new)
             .await

@@ -27,6 +27,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use futures_util::StreamExt;
+use quorate::config::LockMode;
 use quorate::{Cluster, Config};
 use std::convert::Infallible;
 use std::env;
@@ -140,10 +141,12 @@ async fn live(State(service): State<Service>) -> StatusCode {
 }
 
 /// Readiness does not depend on locks. All replicas lose their locks together, so the whole service would be taken out,
-/// also for requests that need no lock.
+/// also for requests that need no lock. But a new replica that cannot use the witness has to stop its rollout.
 async fn ready(State(service): State<Service>) -> StatusCode {
     let health = service.cluster.health().await;
-    status(health.is_ok_and(|health| !health.leaving))
+    status(
+        health.is_ok_and(|health| !health.leaving && (health.ready || health.lock_mode != LockMode::Witness)),
+    )
 }
 
 /// Returns the counters of the node, in the text format of Prometheus.

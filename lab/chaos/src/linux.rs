@@ -52,8 +52,8 @@ struct Args {
     /// Only these kinds of faults, separated by commas.
     #[arg(long, value_name = "KINDS", value_delimiter = ',', default_values_t = faults::Kind::value_variants().to_vec(), hide_default_value = true)]
     faults: Vec<faults::Kind>,
-    /// Use a witness in Postgres instead of `cluster_size`, and scale the service. The folder has `initdb` and
-    /// `postgres`. This program and the command need the feature `postgres`.
+    /// Use a witness in Postgres instead of `cluster_size`, and scale the service. The folder has `initdb`, `psql`
+    /// and `postgres`. This program and the command need the feature `postgres`.
     #[arg(long, value_name = "FOLDER")]
     postgres: Option<PathBuf>,
     /// Print the summary as one line of JSON.

@@ -230,6 +230,8 @@ impl Process {
                     nonce: u128::from(number) + 1,
                     wall: wall_time(wall),
                     name: "",
+                    cluster_name: "",
+                    addr: None,
                 };
                 effects.write = self.locks.begin_write(clock, purpose, signature);
             }
@@ -363,6 +365,7 @@ impl Process {
             Message::AppendReply { .. } | Message::SnapshotReply { .. } => {
                 is_old_term || is_current_term && !matches!(role, RaftRole::Leader(_))
             }
+            Message::Mandate { .. } => is_old_term,
             // The replica has already sent its vote.
             Message::RequestVote { .. } => is_current_term && replica.vote() == Some(from),
             _ => false,
@@ -386,7 +389,7 @@ impl Process {
             return false;
         }
         match &envelope.message {
-            Message::RequestVote { .. } => true,
+            Message::RequestVote { .. } | Message::Mandate { .. } => true,
             Message::Append {
                 term, prev, entries, ..
             } => *term < replica.term() || prev.index + entries.len() as u64 <= replica.last().index,

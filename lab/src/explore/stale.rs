@@ -108,7 +108,7 @@ fn stale_messages(replica: &Replica) -> Vec<Envelope> {
 }
 
 /// Returns a message of each type that would change a replica with this log, if it were of its term.
-fn harmful_messages(term: Term, own: Position) -> [Message; 9] {
+fn harmful_messages(term: Term, own: Position) -> [Message; 10] {
     let (last, round) = (
         Position {
             term: own.term,
@@ -158,5 +158,10 @@ fn harmful_messages(term: Term, own: Position) -> [Message; 9] {
             round,
         },
         Message::TimeoutNow { term },
+        Message::Mandate {
+            term,
+            left: u32::MAX,
+            ceiling: u64::MAX,
+        },
     ]
 }

@@ -7,6 +7,7 @@ use super::{consensus, describe, ensure};
 use crate::coverage::{Situation, Tally};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World};
+use quorate_core::raft::Term;
 use quorate_core::{
     Config, Duration, Event, GroupId, Instant, LockEvent, WitnessAnswer, WitnessCall, WitnessRecord,
 };
@@ -40,8 +41,12 @@ pub(super) struct Witness {
     tally: Tally,
     callers: BTreeMap<NodeIndex, Caller>,
     nonces: BTreeSet<u128>,
+    /// The groups and terms whose leaders have sent a release.
+    released: BTreeSet<(Option<GroupId>, Term)>,
     /// For each writer, when its last write that landed was sent, and the end of all leases under it in true time.
     mandates: BTreeMap<NodeIndex, (Instant, Instant)>,
+    /// For each group and term, the write behind the last mandate of its leader, and the writer. A release removes it.
+    sources: BTreeMap<(Option<GroupId>, Term), (Write, NodeIndex)>,
 }
 
 impl Observer for Witness {
@@ -86,7 +91,9 @@ impl Witness {
             tally,
             callers: BTreeMap::new(),
             nonces: BTreeSet::new(),
+            released: BTreeSet::new(),
             mandates: BTreeMap::new(),
+            sources: BTreeMap::new(),
         }
     }
 
@@ -139,6 +146,8 @@ impl Witness {
         if record.hold.is_zero() {
             self.tally.count(Situation::RecordReleased);
             caller.landed = None;
+            self.sources.remove(&(record.group, record.term));
+            self.released.insert((record.group, record.term));
             caller.release = Some(record.clone());
         }
         let write = Write {
@@ -185,8 +194,9 @@ impl Witness {
         Ok(())
     }
 
-    /// Checks that a mandate comes from a write of this group and term that has landed, and counts from its sending.
-    fn check_mandate(&self, world: &World, node: NodeIndex) -> Result<(), String> {
+    /// Checks that a mandate comes from a write that has landed, and counts from its sending. That is a write of this
+    /// group and term, or the write behind the mandate of the term before.
+    fn check_mandate(&mut self, world: &World, node: NodeIndex) -> Result<(), String> {
         let process = world.process(node);
         let (local, Some(locks)) = (world.clock(process.host), process.node().map(|node| node.locks()))
         else {
@@ -196,12 +206,41 @@ impl Witness {
             return Ok(());
         };
         let (raft, config) = (locks.raft(), &process.config);
-        let write = self.callers.get(&node).and_then(|caller| caller.landed.as_ref());
-        let write =
-            write.filter(|write| (write.record.group, write.record.term) == (raft.group(), raft.term()));
-        let write = write.ok_or("has a mandate without a write of its group and term")?;
-        let allowed =
-            write.sent_local + config.max_ttl * u32::from(1000 - config.drift_permille) / 1000 - local;
+        let (group, term) = (raft.group(), raft.term());
+        let own = self.callers.get(&node).and_then(|caller| caller.landed.as_ref());
+        let own = own.filter(|write| (write.record.group, write.record.term) == (group, term));
+        let before = self.sources.get(&(group, term - 1));
+        let (write, writer) = match (own, before) {
+            (Some(own), _) => (own.clone(), node),
+            (None, Some(before)) if !self.released.contains(&(group, term)) => before.clone(),
+            _ => {
+                return Err(
+                    "has a mandate without a write of its group and term, or of the term before".to_owned(),
+                );
+            }
+        };
+        let clocks = self.consensus.borrow();
+        let is_exact = |node| {
+            clocks
+                .clocks()
+                .within_bound_since(world.process(node).host, write.sent)
+        };
+        let length = match writer == node {
+            true => {
+                write.sent_local + config.max_ttl * u32::from(1000 - config.drift_permille) / 1000 - local
+            }
+            // This clock may be fast, and the mandate then ends earlier than it shows.
+            false if is_exact(node) && is_exact(writer) => {
+                let rest = write.sent + world.process(writer).config.max_ttl - world.now();
+                rest * (1000 + u32::from(config.drift_permille)) / 1000
+            }
+            false => config.max_ttl,
+        };
+        let allowed = length.min(config.max_ttl);
+        if own.is_none() && !self.sources.contains_key(&(group, term)) {
+            self.tally.count(Situation::MandateInherited);
+        }
+        self.sources.insert((group, term), (write.clone(), writer));
         ensure(left <= allowed, || {
             format!("has a mandate for {left:?}, but its last write allows {allowed:?}")
         })?;

@@ -7,7 +7,8 @@ const FAMILIES = {
   host: ["rebind", "swap", "crash", "blackout", "pause", "slow", "leave", "rolling-update", "max-ttl", "stranger", "rotate", "unread", "kill", "rolling", "hasty",
     "crowd", "grow", "zero", "surge", "kill-most"],
   clock: ["drift", "jump", "freeze", "wall"],
-  names: ["dns", "dns-silent", "dns-error", "dns-empty", "dns-stale", "witness", "delete-record", "witness-crash", "witness-cut"],
+  names: ["dns", "dns-silent", "dns-error", "dns-empty", "dns-stale", "witness", "delete-record", "witness-crash", "witness-cut",
+    "witness-slow", "witness-freeze", "witness-reset", "witness-refuse", "witness-locked", "witness-standby"],
 };
 const familyOf = (name) => Object.keys(FAMILIES).find((family) => FAMILIES[family].includes(name)) ?? "network";
 

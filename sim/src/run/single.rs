@@ -53,6 +53,8 @@ struct Case {
     brief: Vec<FaultKind>,
     /// The maximum time without locks, apart from elections.
     outage: Duration,
+    /// The minimum time for which the service is checked.
+    lasts: Duration,
     /// Whether the leader may change. Each new term may take this time.
     each_term: Option<Duration>,
     /// The members that the fault strikes, and their maximum time without locks. With `None` they need no service.
@@ -66,6 +68,7 @@ impl Case {
             faults,
             brief: Vec::new(),
             outage: AT_ONCE,
+            lasts: Duration::ZERO,
             each_term: None,
             victims,
             victim_outage: None,
@@ -172,19 +175,30 @@ impl Cluster {
         }
     }
 
-    /// The witness is away for a follower, or for the leader, which then hands over before its mandate ends.
+    /// The witness is slow for one member or for all, or it fails for one member. A leader then hands over before its
+    /// mandate ends.
     fn draw_witness_case(&self, sim: &Sim<Users>, random: &mut Random) -> Case {
-        let can_hand_over = self.config.max_ttl >= Duration::from_secs(10);
-        let victim = if can_hand_over && random.one_in(2) {
-            self.leader
-        } else {
-            self.follower
+        let mut members = sim.apps().map(|(index, _)| sim.config_of(index));
+        let can_hand_over = members.all(|config| config.max_ttl == self.config.max_ttl)
+            && self.config.max_ttl >= Duration::from_secs(10);
+        let how = random.choose(&[
+            WitnessFault::Delayed,
+            WitnessFault::Delayed,
+            WitnessFault::Error,
+            WitnessFault::ReadOnly,
+            WitnessFault::Silent,
+        ]);
+        let is_delayed = how == WitnessFault::Delayed;
+        let hits_leader = (is_delayed || can_hand_over) && random.below(3) > 0;
+        let victim = if hits_leader { self.leader } else { self.follower };
+        let hosts = match is_delayed && random.one_in(2) {
+            true => ALL,
+            false => HostSet::of([sim.world().process(victim).host.0]),
         };
-        let hosts = HostSet::of([sim.world().process(victim).host.0]);
-        let how = WitnessFault::Error;
         Case {
             outage: 2 * AT_ONCE,
-            each_term: (victim == self.leader).then_some(Duration::ZERO),
+            each_term: (hits_leader && !is_delayed).then_some(Duration::ZERO),
+            lasts: self.config.max_ttl * 3 / 2,
             ..Case::new(vec![FaultKind::Witness { hosts, how }], HostSet::NONE)
         }
     }
@@ -316,7 +330,7 @@ fn measure(sim: &mut Sim<Users>, cluster: &Cluster, case: &Case) {
     sim.run_for(AT_ONCE);
     let longest =
         case.outage.max(case.victim_outage.unwrap_or_default()) + case.each_term.unwrap_or_default();
-    let (term, began, duration) = (highest_term(sim), sim.now(), longest + REPEATED);
+    let (term, began, duration) = (highest_term(sim), sim.now(), case.lasts.max(longest + REPEATED));
     for &fault in &case.brief {
         sim.inject(fault, Duration::from_secs(1));
     }

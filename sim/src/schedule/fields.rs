@@ -92,7 +92,8 @@ choices! {
     Crypto { Simulated = "simulated", Real = "real" }
     Corruption { Flip = "flip", Truncate = "truncate", Extend = "extend", Garbage = "garbage" }
     WitnessFault {
-        Error = "error", Silent = "silent", Slow = "slow", Stale = "stale", LostAnswers = "lost-answers", LateWrites = "late-writes"
+        Error = "error", Silent = "silent", Slow = "slow", Delayed = "delayed", ReadOnly = "read-only",
+        Stale = "stale", LostAnswers = "lost-answers", LateWrites = "late-writes"
     }
     DnsFault {
         Error = "error", Timeout = "timeout", Stale = "stale", Partial = "partial", Empty = "empty", Wrong = "wrong"

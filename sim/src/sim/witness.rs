@@ -61,7 +61,8 @@ pub(super) enum Caller {
 /// A call on its way to the witness, or its answer on the way back.
 #[derive(Debug)]
 pub(super) enum InTransit {
-    Call(Caller, WitnessCall),
+    /// The duration is a further delay of the answer.
+    Call(Caller, WitnessCall, Duration),
     Answer(Caller, WitnessAnswer),
 }
 
@@ -115,6 +116,13 @@ impl quorate_driver::witness::Witness for Mailbox {
             answer => Err(Error::new(format_args!("{answer:?}"))),
         }
     }
+
+    async fn check(&self) -> Result<(), Error> {
+        match self.call(WitnessCall::Check).await {
+            WitnessAnswer::Checked => Ok(()),
+            answer => Err(Error::new(format_args!("{answer:?}"))),
+        }
+    }
 }
 
 impl<A: App> Sim<A> {
@@ -137,6 +145,7 @@ impl<A: App> Sim<A> {
             return false;
         }
         let local = self.world.hosts[process.host.0].clock.read(self.world.now);
+        let addr = process.addr;
         let Some(node) = process.node_mut() else {
             return false;
         };
@@ -148,6 +157,7 @@ impl<A: App> Sim<A> {
         let Some((Caller::Node(id), answer)) = answer else {
             return false;
         };
+        node.set_local_addr(addr);
         node.handle_witness(local, id, answer);
         true
     }
@@ -169,13 +179,23 @@ impl<A: App> Sim<A> {
         let next = match fault {
             Some(WitnessFault::Silent) => return,
             Some(WitnessFault::Error) => InTransit::Answer(caller, WitnessAnswer::Failed("away".to_owned())),
-            Some(WitnessFault::LateWrites) if call != WitnessCall::Read => {
+            Some(WitnessFault::ReadOnly) if call != WitnessCall::Read => {
+                InTransit::Answer(caller, WitnessAnswer::Failed("permission denied".to_owned()))
+            }
+            Some(WitnessFault::Delayed) => {
+                let max = (self.world.process(node).config.max_ttl / 6).as_micros() as u64;
+                let total = below(&mut self.witness.rng, 2 * max).min(max);
+                let before = below(&mut self.witness.rng, total + 1);
+                delay += Duration::from_micros(before);
+                InTransit::Call(caller, call, Duration::from_micros(total - before))
+            }
+            Some(WitnessFault::LateWrites) if matches!(call, WitnessCall::Swap { .. }) => {
                 // Each order of magnitude is equally likely, from milliseconds to minutes.
                 let max = 180_000 >> below(&mut self.witness.rng, 12);
                 delay += Duration::from_millis(below(&mut self.witness.rng, max));
-                InTransit::Call(caller, call)
+                InTransit::Call(caller, call, Duration::ZERO)
             }
-            _ => InTransit::Call(caller, call),
+            _ => InTransit::Call(caller, call, Duration::ZERO),
         };
         self.agenda.witness(self.world.now + delay, node, next);
     }
@@ -183,12 +203,13 @@ impl<A: App> Sim<A> {
     /// Handles a call that reaches the witness, or an answer that reaches its process.
     pub(super) fn on_witness_arrival(&mut self, node: NodeIndex, arrival: InTransit) {
         match arrival {
-            InTransit::Call(caller, call) => {
+            InTransit::Call(caller, call, later) => {
                 let fault = self.witness_fault(node);
-                let is_lost = fault == Some(WitnessFault::LostAnswers) && call != WitnessCall::Read;
+                let is_lost =
+                    fault == Some(WitnessFault::LostAnswers) && matches!(call, WitnessCall::Swap { .. });
                 let answer = self.execute(node, call, fault);
                 if !is_lost {
-                    let at = self.world.now + self.witness.delay(fault);
+                    let at = self.world.now + self.witness.delay(fault) + later;
                     self.agenda.witness(at, node, InTransit::Answer(caller, answer));
                 }
             }
@@ -217,6 +238,7 @@ impl<A: App> Sim<A> {
                 WitnessAnswer::Read(contents[below(rng, contents.len() as u64) as usize].clone())
             }
             WitnessCall::Read => WitnessAnswer::Read(contents[0].clone()),
+            WitnessCall::Check => WitnessAnswer::Checked,
             WitnessCall::Swap { old, .. } if old != contents[0] => WitnessAnswer::Swapped(false),
             WitnessCall::Swap { new, .. } => {
                 self.trace.bytes(new.as_bytes());

@@ -22,6 +22,7 @@ mod programs;
 mod repair;
 mod replacement;
 mod restarts;
+mod rollouts;
 mod scale;
 mod services;
 mod stories;

@@ -1,6 +1,9 @@
 //! Stories about any number of replicas with the same settings: with a witness, with `voters`, and without a setting
 //! for locks. All timers have their default values.
 
+mod seedless;
+mod trouble;
+
 use crate::{ms, named, secs};
 use quorate_core::{BootstrapRefusal, ConsensusProblem, LockError, LockEvent, LockRequest, LostReason};
 use quorate_sim::{
@@ -380,12 +383,12 @@ fn locks_are_lost_and_return_when_witness_is_away_for_a_minute() {
                 );
                 assert!(is_reported, "seed {seed}, {how:?}: {problem:?}");
             }
-            // A call without an answer is given up after 3 s, and the next call follows within 1 s.
+            // A call without an answer is given up after 10 s, and the next call follows within 1 s.
             let waited = time_until_locks(&mut sim, &nodes);
-            assert!(waited <= secs(6), "seed {seed}, {how:?}: {waited:?}");
+            assert!(waited <= secs(13), "seed {seed}, {how:?}: {waited:?}");
             let after = hold(&mut sim, nodes[0]);
             assert!(grants.iter().all(|grant| grant.token < after.token));
-            sim.run_for(secs(10));
+            sim.run_for(secs(15));
             assert!(
                 nodes.iter().all(|&node| problem(&sim, node).is_none()),
                 "seed {seed}, {how:?}"

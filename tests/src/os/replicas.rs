@@ -6,6 +6,7 @@ use core::time::Duration;
 use quorate::config::LockMode;
 use quorate::status::ConsensusProblem;
 use quorate::{AcquireError, Cluster, Config, Health, LockError, LockGuard, Role};
+use quorate_witness::File;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,6 +16,8 @@ scenarios! {
     staying_replica_keeps_lock_when_service_is_scaled,
     health_reports_witness_when_it_hangs,
     replica_takes_locks_when_it_is_not_in_voters,
+    replica_takes_nothing_over_when_it_has_another_record,
+    replicas_find_each_other_without_seeds,
 }
 
 /// The first start of a service waits this long. It is much longer than a write takes on a busy machine.
@@ -162,6 +165,75 @@ async fn health_reports_witness_when_it_hangs(rt: Runtime) {
         health(rt, &nodes[0]).await.problem.is_none()
     })
     .await;
+    shutdown(rt, nodes).await;
+}
+
+/// Returns a witness in a file whose record is released, so that its first group begins at once.
+fn released(directory: &Directory) -> File {
+    let path = directory.0.join("record");
+    fs::write(
+        &path,
+        "quorate/1 group=none term=0 write=0 hold_ms=0 ceiling=0 leader=",
+    )
+    .expect("a new file");
+    File::new(path).expect("a valid path")
+}
+
+/// Returns whether a node reports that its record is not that of its coordinator.
+async fn has_other_record(rt: Runtime, node: &Cluster) -> bool {
+    let problem = health(rt, node).await.problem;
+    problem.is_some_and(|problem| problem.to_string().contains("different records"))
+}
+
+/// The same URL leads to two files, as on two machines.
+async fn replica_takes_nothing_over_when_it_has_another_record(rt: Runtime) {
+    let directories = [Directory::new(), Directory::new()];
+    let config = || local_config().witness("file:/same/path").max_ttl(MAX_TTL / 2);
+    let mut nodes: Vec<Cluster> = Vec::new();
+    for directory in &directories {
+        let seed = nodes.first().map(|first| first.local_addr().to_string());
+        let config = seed.into_iter().fold(config(), Config::seed);
+        let started = match rt {
+            Runtime::Tokio => quorate::start_with_witness(config, released(directory)).await,
+            _ => quorate::smol::start_with_witness(config, released(directory)).await,
+        };
+        nodes.push(started.expect("the node starts"));
+        drop(acquire(rt, nodes.last().expect("it was added"), "kept").await);
+    }
+    wait_until_async(rt, "the report", async || has_other_record(rt, &nodes[1]).await).await;
+    let seen = health(rt, &nodes[1]).await;
+    assert!(!seen.ready && seen.can_lock(), "{seen:?}");
+
+    // The coordinator has no successor, so it releases its record.
+    shutdown(rt, vec![nodes.remove(0)]).await;
+    rt.sleep(MAX_TTL).await;
+    let status = nodes[0].status().await.expect("the node runs");
+    assert_eq!(status.consensus.mandate_left, None);
+    assert!(has_other_record(rt, &nodes[0]).await && !health(rt, &nodes[0]).await.can_lock());
+    let records = directories
+        .each_ref()
+        .map(|it| fs::read_to_string(it.0.join("record")).expect("a record"));
+    assert!(
+        records[0].contains("hold_ms=0 ") && records[1].contains("group=none"),
+        "{records:?}"
+    );
+    shutdown(rt, nodes).await;
+}
+
+/// The first node is bound to all addresses, so it has to find the address that it writes into the record.
+async fn replicas_find_each_other_without_seeds(rt: Runtime) {
+    let directory = Directory::new();
+    drop(released(&directory));
+    let mut nodes = vec![start(rt, directory.config().bind("0.0.0.0:0")).await];
+    let guard = acquire(rt, &nodes[0], "kept").await;
+    for _ in 0..2 {
+        let node = start(rt, directory.config().bind("0.0.0.0:0")).await;
+        finish(rt, "readiness", node.ready()).await.expect("ready");
+        assert_held(rt, &node, &guard).await;
+        nodes.push(node);
+    }
+    wait_for_members(rt, &nodes).await;
+    drop(guard);
     shutdown(rt, nodes).await;
 }
 

@@ -22,8 +22,8 @@ use std::{env, fs};
 
 /// Maximum time to resolve a name.
 const DNS_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum time to read the witness.
-const WITNESS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum time to read the witness and to check the rights. It allows for a host in the URL that is switched off.
+const WITNESS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Tokens of locks follow the wall clock, and run out in 2082. In milliseconds since 1970.
 const MAX_CLOCK: u64 = 3_534_451_200_000;
 
@@ -151,34 +151,44 @@ fn examine_lock_mode(report: &mut Report, config: &Config, has_agent: bool) {
     }
 }
 
-/// Reads the witness. It writes nothing, because only the nodes may write the record.
+/// Reads the witness, and checks the right to write. It writes nothing, because only the nodes may write the record.
 async fn examine_witness(report: &mut Report, config: &Config) {
     if config.witness.kind().is_none() {
         // There is no witness, or the settings have reported it.
         return;
     }
-    let name = config.witness.name();
-    let witness = match AnyWitness::open(config.witness.expose(), &config.cluster_name) {
+    let witness = match AnyWitness::open(config.witness.expose()) {
         Ok(witness) => witness,
-        Err(allowed) => return report.wrong("witness", format!("{name}: --witness must be {allowed}")),
+        Err(allowed) => return report.wrong("witness", format!("--witness must be {allowed}")),
     };
-    match tokio::time::timeout(WITNESS_TIMEOUT, witness.read()).await {
+    let name = witness.name();
+    let calls = async {
+        let record = witness.read().await?;
+        witness.check().await.map(|()| record)
+    };
+    match tokio::time::timeout(WITNESS_TIMEOUT, calls).await {
         Ok(Ok(Some(record))) if WitnessRecord::parse(&record).is_none() => report.wrong(
             "witness",
             format!(
                 "{name} has an invalid record: delete it, unless a later version of quorate has written it"
             ),
         ),
-        Ok(Ok(Some(_))) => report.good("witness", format!("{name} can be read")),
-        Ok(Ok(None)) => report.add("-", "witness", format!("{name} has no record yet")),
+        Ok(Ok(Some(_))) => report.good("witness", format!("{name} can be read and written")),
+        Ok(Ok(None)) => report.good(
+            "witness",
+            format!("{name} can be read and written, and has no record yet"),
+        ),
         Ok(Err(error)) => report.wrong(
             "witness",
             format!("{name}: {error}. Repair it, or correct --witness"),
         ),
         Err(_) => report.wrong(
             "witness",
-            format!("{name} has not answered within 5 s: repair it"),
+            format!("{name} has not answered within {WITNESS_TIMEOUT:?}: repair it"),
         ),
+    }
+    if let Some(warning) = witness.warning() {
+        report.add("warn", "witness", warning);
     }
 }
 

@@ -28,6 +28,8 @@ const NO_ANSWER: &str = "the agent has not answered in time: check whether it is
 const RETRY_MS: u64 = 200;
 /// Number of leases in a row that are too short for the command, after which the command is not started.
 const MAX_SHORT_LEASES: u32 = 5;
+/// A renewal that moves the end of a lease by less than this has only moved it by the drift of clocks, in milliseconds.
+const MIN_GAIN_MS: u64 = 100;
 
 /// The error that a signal has ended the wait.
 #[derive(Debug)]
@@ -180,7 +182,8 @@ async fn next_line<T: serde::de::DeserializeOwned>(job: &Job, lines: &mut Lines)
 }
 
 fn lost_before_start() -> anyhow::Error {
-    NoAgent("the lock was lost before the command has started".to_owned()).into()
+    NoAgent("the lock was lost before the command has started: `quorate check` names the cause".to_owned())
+        .into()
 }
 
 /// Opens the connection that the command inherits. It holds the lock, and can do nothing else.
@@ -196,16 +199,19 @@ async fn connect_for_command(job: &Job, lease_path: &str) -> anyhow::Result<Owne
 }
 
 /// Waits for a lease that leaves enough time to stop the command. The first lease after a wait is short, and with a
-/// witness no lease is longer than the `max_ttl` of the coordinator.
+/// witness no lease lasts longer than the mandate of the coordinator.
 async fn await_long_lease(job: &Job, lease: &mut Lease, lines: &mut Lines) -> anyhow::Result<()> {
-    let mut short_leases = 0;
+    let (mut short_leases, mut last_end) = (0, 0);
     loop {
-        let (left, needed) = lease.left_and_needed(now_ms());
+        let now = now_ms();
+        let (left, needed) = lease.left_and_needed(now);
         if left >= needed {
             return Ok(());
         }
-        // Lines whose deadline has passed have piled up while this process was paused.
-        short_leases += u32::from(left > 0);
+        // While the witness fails, all leases end with the mandate, so `max_ttl` is not what keeps them short. Lines whose
+        // deadline has passed have piled up while this process was paused.
+        let gain = (now + left).saturating_sub(core::mem::replace(&mut last_end, now + left));
+        short_leases += u32::from(left > 0 && gain >= MIN_GAIN_MS.max(left / 6));
         ensure!(
             short_leases < MAX_SHORT_LEASES,
             "the cluster gives leases of only {left} ms, and the command needs {needed} ms: lower --kill-after, or raise max_ttl on all replicas"

@@ -10,10 +10,10 @@ use zeroize::Zeroizing;
 /// | form | witness |
 /// |---|---|
 /// | `kubernetes:NAME`, `kubernetes:NAMESPACE/NAME` | a Lease, by default in the namespace of the pod |
-/// | `postgres://USER:PASSWORD@HOST/DATABASE` | the row of `cluster_name` in the table `quorate_witness` |
+/// | `postgres://USER:PASSWORD@HOST/DATABASE` | a row of the table `quorate_witness`. Add `?schema=NAME&row=NAME` for others than `public` and `quorate` |
 /// | `file:PATH` | a file, for replicas on one machine |
 ///
-/// The first two need tokio, and the feature of their name. The core accepts any `KIND:PLACE`, because it only compares
+/// The first two need the feature of their name. The core accepts any `KIND:PLACE`, because it only compares
 /// the [`name`](Self::name) with that of other nodes.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct WitnessUrl(Zeroizing<String>);
@@ -39,8 +39,10 @@ impl WitnessUrl {
         is_scheme.then_some(kind)
     }
 
-    /// Returns the URL without user, password and parameters. Nodes with different names quarantine each other, so a
-    /// password can change in a rolling update, but the host cannot.
+    /// Returns the URL without user and password, and without parameters except `schema` and `row`. Nodes with
+    /// different names quarantine each other, so a password can change in a rolling update, but the host cannot.
+    ///
+    /// A runtime first replaces the URL by its normal form, so that two spellings of one record have the same name.
     pub fn name(&self) -> String {
         let Some(kind) = self.kind() else {
             return String::from(if self.is_set() { "(hidden)" } else { "" });
@@ -53,7 +55,8 @@ impl WitnessUrl {
             Some((_, place)) => place,
             None => rest,
         };
-        let place = place.split(['?', ' ']).next().unwrap_or_default();
+        let (place, parameters) = place.split_once('?').unwrap_or((place, ""));
+        let place = place.split(' ').next().unwrap_or_default();
         // In a mistyped URL, a password can look like a part of the path, or like a port.
         let hosts = place.split('/').next().filter(|_| !slashes.is_empty());
         let has_wrong_port = |host: &str| {
@@ -62,7 +65,18 @@ impl WitnessUrl {
         };
         let is_suspect =
             place.contains("password=") || hosts.is_some_and(|hosts| hosts.split(',').any(has_wrong_port));
-        format!("{kind}:{slashes}{}", if is_suspect { "" } else { place })
+        let mut name = format!("{kind}:{slashes}");
+        if !is_suspect {
+            name.push_str(place);
+            // Text after a password may be a part of that password.
+            let parameters = parameters.split("password=").next().unwrap_or_default();
+            let chooses_record = |it: &&str| it.starts_with("schema=") || it.starts_with("row=");
+            for (index, parameter) in parameters.split('&').filter(chooses_record).enumerate() {
+                name.push(if index == 0 { '?' } else { '&' });
+                name.push_str(parameter);
+            }
+        }
+        name
     }
 }
 
@@ -107,6 +121,12 @@ mod tests {
             ),
             ("postgres://db/shop?password=secret", "postgres://db/shop"),
             ("postgres://db/shop?password=s@ecret", "postgres://"),
+            ("postgres://db/shop?password=s&row=ecret", "postgres://db/shop"),
+            ("postgres://db/shop?password=s?row=ecret", "postgres://db/shop"),
+            (
+                "postgres://db/shop?schema=a&sslmode=require&row=b",
+                "postgres://db/shop?schema=a&row=b",
+            ),
             ("postgres://db/shop&password=secret", "postgres://"),
             ("postgres://me:secret%40db/shop", "postgres://"),
             ("postgres:password=secret host=db", "postgres:"),

@@ -3,6 +3,7 @@
 use super::{Leader, MAX_LEARNERS, Step};
 use crate::base::{Instant, RaftId};
 use crate::group::view::View;
+use crate::group::witness;
 use crate::raft::{Leadership, Progress, Round};
 use alloc::collections::btree_map::Entry;
 use alloc::vec::Vec;
@@ -42,7 +43,7 @@ impl Leader {
         let mut desired: Vec<RaftId> = view
             .connected_voters()
             .filter(|voter| voter.log.is_none() || voter.group() == view.raft.group())
-            .filter(|voter| !voter.leaving && !view.is_seated(voter.raft_id))
+            .filter(|voter| voter.stays() && !view.is_seated(voter.raft_id))
             .map(|voter| voter.raft_id)
             .collect();
         let mut limit = MAX_LEARNERS;
@@ -122,7 +123,7 @@ impl Leader {
             + self.learners.keys().filter(|learner| is_spare(learner)).count();
         let target = largest_odd(staying.min(view.config.max_seats.into()));
         // A leaving leader keeps its seat until its successor empties it.
-        let filled = view.seats().count() - usize::from(view.is_leaving);
+        let filled = view.seats().count() - usize::from(is_leaving(view, me));
         let least_useful = view
             .seats()
             .filter(|&seat| seat != me && filled > target && self.can_spare(view, seat, 0))
@@ -138,7 +139,9 @@ impl Leader {
             (_, Some((_, learner))) if lacks_seats => Some(Step::FillSeat(learner)),
             // A useful seat goes only after all others, which may have to answer a round first. A leaving leader keeps
             // it, because its successor would otherwise depend on the leader's vote.
-            (Some(seat), _) if !view.is_leaving && count(&is_useful) == filled => Some(Step::EmptySeat(seat)),
+            (Some(seat), _) if !is_leaving(view, me) && count(&is_useful) == filled => {
+                Some(Step::EmptySeat(seat))
+            }
             _ => None,
         };
         self.awaits_seat_change = filled != target || (lacks_seats && !self.learners.is_empty());
@@ -187,9 +190,10 @@ fn progress<'a>(view: &View<'a>, peer: RaftId) -> Option<&'a Progress> {
     view.raft.leadership()?.peer(peer)
 }
 
+/// Returns whether a seat has to be replaced. That includes a leader that yields to a replica which reaches the witness.
 fn is_leaving(view: &View<'_>, seat: RaftId) -> bool {
     if seat == view.raft.id() {
-        return view.is_leaving;
+        return view.is_leaving || witness::yields(view);
     }
     view.peers.is_leaving(seat.node)
 }

@@ -1,10 +1,10 @@
 //! The steps of a participant with a witness: it sends the calls that are due, and handles their answers.
 
-use super::{OpenCall, Step, timeout};
-use crate::base::{Duration, LockMode};
+use super::{OpenCall, Step, Transfer, may_join, patience, timeout};
+use crate::base::{Duration, GroupId, LockMode};
 use crate::event::{AbandonReason, WitnessAnswer, WitnessCall, WitnessCallId};
-use crate::group::view::view;
-use crate::group::{Participant, bootstrap, leaving};
+use crate::group::view::{View, view};
+use crate::group::{Participant, Phase, bootstrap};
 use crate::locks::{Actions, Purpose, Signature};
 use crate::outbox::Context;
 use alloc::format;
@@ -13,27 +13,36 @@ use alloc::format;
 /// that reach each other are the better group.
 const CUT_OFF_WAIT: Duration = Duration::from_secs(2);
 
+/// Returns the group of the newest leader that this node hears of, and whether that leader renews its mandate.
+fn newest_leader(view: &View<'_>) -> Option<(GroupId, bool)> {
+    let own = view.raft.bootstrap().map(|own| (own.token_base, own.group));
+    let newest = view.live_sightings().max_by_key(|it| (it.token_base, it.group));
+    let newest = newest.filter(|it| Some((it.token_base, it.group)) >= own);
+    // A leader has no sighting of itself.
+    let leads = view.raft.leadership().is_some() && view.locks.has_own_record();
+    let itself = own.filter(|_| leads).map(|(_, group)| (group, false));
+    newest.map(|it| (it.group, it.mandate_left.is_none())).or(itself)
+}
+
 impl Participant {
     /// Gives up a call without an answer, and begins the call that is due.
     pub(in crate::group) fn witness_due(&mut self, cx: &mut Context<'_>) {
         if self.locks.raft().rules().mode != LockMode::Witness {
             return;
         }
-        let limit = timeout(cx.config);
-        if let Some(open) = self.witness.open.take_if(|open| open.sent_at + limit <= cx.now) {
-            self.on_witness_miss(
-                cx,
-                open,
-                Some(&format!("no answer within {} ms", limit.as_millis())),
-            );
-        }
+        self.check_open_call(cx);
+        self.follow_leader(cx);
         if self.is_closing() {
             // Without a mandate the leader grants and renews nothing, so the table becomes empty.
             self.locks.end_mandate();
         }
         let view = view!(self, cx);
-        let may_take_over =
-            bootstrap::is_fresh(view) && view.locks.takeover_at().is_some_and(|at| at <= cx.now);
+        let may_take_over = bootstrap::is_fresh(view)
+            && view.locks.takeover_at().is_some_and(|at| at <= cx.now)
+            && self
+                .witness
+                .same_record
+                .allows_takeover(cx.now, cx.config.max_ttl);
         let wait = if self.cluster.is_cut_off {
             CUT_OFF_WAIT
         } else {
@@ -47,18 +56,72 @@ impl Participant {
             self.call_witness(cx, step);
         }
         self.hand_over_if_witness_fails(cx);
+        self.witness.has_joined |= may_join(view!(self, cx));
         self.reports.report_witness(cx, view!(self, cx));
+    }
+
+    /// Reports the open call when it is overdue, and gives it up after its timeout.
+    fn check_open_call(&mut self, cx: &mut Context<'_>) {
+        let no_answer = |limit: Duration| format!("no answer within {} ms", limit.as_millis());
+        let (patience, timeout) = (patience(cx.config), timeout(cx.config));
+        if let Some(open) = self.witness.open.take_if(|open| open.sent_at + timeout <= cx.now) {
+            self.on_witness_miss(cx, open, Some(&no_answer(timeout)));
+        } else if let Some(open) = &mut self.witness.open
+            && !open.is_overdue
+            && open.sent_at + patience <= cx.now
+        {
+            open.is_overdue = true;
+            // An earlier error says more than the delay.
+            if !self.witness.is_failing() {
+                self.witness.fail(cx.now, &no_answer(patience), false);
+                self.announce_failure(cx);
+            }
+            cx.stats.witness_failures += 1;
+        }
+    }
+
+    /// Tells the other replicas that the witness has begun to fail for their leader, so that they try to reach it.
+    fn announce_failure(&mut self, cx: &Context<'_>) {
+        if self.phase.leader().is_some() {
+            self.announcer.announce_news(cx.now);
+        }
+    }
+
+    /// Compares the record with the leader that this node hears of.
+    fn follow_leader(&mut self, cx: &mut Context<'_>) {
+        let leader = newest_leader(view!(self, cx));
+        if let Some((_, renews)) = leader {
+            self.witness.has_leader_failed = !renews && self.phase.leader().is_none();
+        }
+        if !self.locks.raft().is_eligible() {
+            return;
+        }
+        let in_record = self.locks.witness().record().and_then(|record| record.group);
+        self.witness.same_record.hear(cx.now, leader, in_record);
+        // With two records, two groups can have a mandate. The older group yields.
+        if self.witness.has_other_record()
+            && leader.is_some_and(|(group, _)| Some(group) != self.locks.raft().group())
+        {
+            self.abandon(cx, AbandonReason::Conflict);
+        }
     }
 
     fn call_witness(&mut self, cx: &mut Context<'_>, step: Step) {
         let Step::Write(purpose) = step else {
             cx.stats.witness_reads += 1;
-            return self.witness.begin(cx.now, step, WitnessCall::Read);
+            let call = if step == Step::Check {
+                WitnessCall::Check
+            } else {
+                WitnessCall::Read
+            };
+            return self.witness.begin(cx.now, step, call);
         };
         let signature = Signature {
             nonce: u128::from_be_bytes(self.rng.bytes()),
             wall: self.locks.wall(cx.now),
             name: &cx.config.name,
+            cluster_name: &cx.config.cluster_name,
+            addr: cx.config.advertise.or(self.local_addr),
         };
         if let Some(call) = self.locks.begin_write(cx.now, purpose, signature) {
             cx.stats.witness_writes += 1;
@@ -70,29 +133,22 @@ impl Participant {
             "only the token base can forbid a planned write"
         );
         self.reports.report_exhausted_tokens(cx);
-        self.witness.on_miss(
-            cx.now,
-            cx.config,
-            step,
-            Some("the tokens of a new group would be too high"),
-        );
+        self.witness
+            .on_miss(cx.now, step, Some("the tokens of a new group would be too high"));
     }
 
-    /// Transfers the leadership to a seat that reaches the witness, if this leader does not. The mandate is lost with
-    /// it, so all leases end early unless the successor can write.
+    /// Transfers the leadership to a seat that reaches the witness, if this leader cannot keep its mandate.
     fn hand_over_if_witness_fails(&mut self, cx: &mut Context<'_>) {
-        let (view, Some(leader)) = (view!(self, cx), self.phase.leader()) else {
+        // A leaving leader has a transfer of its own.
+        let (Phase::Leading(leader), None) = (&self.phase, &self.leaving) else {
+            self.transfer = Transfer::default();
             return;
         };
-        if !self.witness.is_unreachable() {
-            return;
+        let successors = self.transfer.successors(view!(self, cx), leader);
+        if !successors.is_empty() {
+            let successor = self.drive(cx, |raft, out| raft.transfer(&successors, out));
+            self.transfer.on_sent(successor);
         }
-        let mut successors = leaving::successors(view, leader);
-        successors.retain(|seat| {
-            view.announcement_of(seat.node)
-                .is_some_and(|last| last.reaches_witness)
-        });
-        self.drive(cx, |raft, out| raft.transfer(&successors, out));
     }
 
     /// Handles the answer to a call. `cx.now` was read after the answer had arrived.
@@ -101,7 +157,8 @@ impl Participant {
             return;
         };
         match (open.step, answer) {
-            (Step::Read, WitnessAnswer::Read(text)) => self.on_witness_read(cx, text.as_deref()),
+            (Step::Read, WitnessAnswer::Read(text)) => self.on_witness_read(cx, open, text.as_deref()),
+            (Step::Check, WitnessAnswer::Checked) => self.witness.on_success(cx.now, open),
             (Step::Write(_), WitnessAnswer::Swapped(true)) => self.on_write_confirmed(cx, open),
             (Step::Write(_), WitnessAnswer::Swapped(false)) => self.on_witness_miss(cx, open, None),
             (_, WitnessAnswer::Failed(error)) => self.on_witness_miss(cx, open, Some(&error)),
@@ -111,7 +168,7 @@ impl Participant {
         self.wake_now = true;
     }
 
-    fn on_witness_read(&mut self, cx: &mut Context<'_>, text: Option<&str>) {
+    fn on_witness_read(&mut self, cx: &mut Context<'_>, open: OpenCall, text: Option<&str>) {
         let before = self.locks.witness().record().map(|record| record.nonce);
         let mut actions = Actions::default();
         let is_replaced = self.locks.on_witness_read(cx.now, text, &mut actions);
@@ -123,7 +180,11 @@ impl Participant {
         let has_changed = view.locks.witness().record().map(|record| record.nonce) != before;
         let may_take_over = !view.is_served() && view.locks.takeover_at().is_some_and(|at| at <= cx.now);
         let will_write = view.locks.has_own_record() || view.locks.witness().is_empty() || may_take_over;
-        self.witness.on_read(cx.now, has_changed, will_write);
+        let in_record = view.locks.witness().record().and_then(|record| record.group);
+        self.witness.on_read(cx.now, open, has_changed, will_write);
+        self.witness
+            .same_record
+            .on_read(cx.now, in_record, cx.config.max_ttl);
         // The wait for a takeover belongs to the record before.
         if has_changed {
             self.monitor.record_replaceable(cx.now, Duration::ZERO, false);
@@ -141,7 +202,7 @@ impl Participant {
         self.locks.confirm_write(cx.now, &mut actions);
         self.apply(cx, actions);
         cx.stats.groups_bootstrapped += u64::from(takes_over && self.locks.raft().group().is_some());
-        self.witness.on_written(cx.now, open.sent_at);
+        self.witness.on_success(cx.now, open);
         if !is_known {
             self.witness.read_at_once();
         }
@@ -150,10 +211,10 @@ impl Participant {
     fn on_witness_miss(&mut self, cx: &mut Context<'_>, open: OpenCall, error: Option<&str>) {
         let was_failing = self.witness.is_failing();
         self.locks.give_up_write();
-        self.witness.on_miss(cx.now, cx.config, open.step, error);
-        cx.stats.witness_failures += u64::from(self.witness.is_failing());
-        if self.phase.leader().is_some() && self.witness.is_failing() && !was_failing {
-            self.announcer.announce_news(cx.now);
+        self.witness.on_miss(cx.now, open.step, error);
+        cx.stats.witness_failures += u64::from(self.witness.is_failing() && !open.is_overdue);
+        if self.witness.is_failing() && !was_failing {
+            self.announce_failure(cx);
         }
     }
 }

@@ -39,6 +39,7 @@ impl Alone {
     fn answer(&mut self, call: WitnessCall) -> Option<WitnessAnswer> {
         Some(match call {
             WitnessCall::Read => WitnessAnswer::Read(self.record.clone()),
+            WitnessCall::Check => WitnessAnswer::Checked,
             WitnessCall::Swap { old, .. } if old != self.record => WitnessAnswer::Swapped(false),
             WitnessCall::Swap { new, .. } => {
                 self.record = Some(new);
@@ -90,16 +91,16 @@ fn first_start_waits_once_and_leader_then_only_writes() {
 #[test]
 fn silent_witness_is_reported_with_rest_of_mandate() {
     let mut alone = Alone::leading();
-    alone.run(2000, |_, _| None);
+    alone.run(3000, |_, _| None);
     let failure = alone.failure().unwrap();
     assert!(
-        failure.contains("no answer within 1000 ms") && failure.contains("lost in 7"),
+        failure.contains("no answer within 2000 ms") && failure.contains("lost in 6"),
         "{failure}"
     );
     alone.run(8000, |_, _| None);
     assert!(alone.failure().unwrap().contains("no locks are granted"));
     let group = alone.node.raft().group();
-    alone.run(2100, Alone::answer);
+    alone.run(4400, Alone::answer);
     assert!(alone.has_mandate() && alone.failure().is_none() && alone.node.raft().group() == group);
 }
 
@@ -108,7 +109,9 @@ fn refused_writes_stay_reported_while_reads_work() {
     let mut alone = Alone::leading();
     let read_only = |alone: &mut Alone, call| match call {
         WitnessCall::Read => alone.answer(call),
-        WitnessCall::Swap { .. } => Some(WitnessAnswer::Failed("forbidden\nby a rule".into())),
+        WitnessCall::Check | WitnessCall::Swap { .. } => {
+            Some(WitnessAnswer::Failed("forbidden\nby a rule".into()))
+        }
     };
     alone.run(1000, read_only);
     let mut calls = 0;
@@ -144,8 +147,16 @@ fn last_leader_releases_record_before_it_leaves() {
 fn record_counts_as_rewritten_only_when_two_close_reads_differ() {
     for (pause, has_changed, is_rewritten) in [(1, true, true), (1, false, false), (3, true, false)] {
         let mut calls = WitnessCalls::default();
-        calls.on_read(Instant::ZERO, false, false);
-        calls.on_read(Instant::ZERO + READ_INTERVAL * pause, has_changed, false);
+        let read = |sent_at| OpenCall {
+            id: WitnessCallId(0),
+            step: Step::Read,
+            sent_at,
+            is_overdue: false,
+        };
+        calls.on_read(Instant::ZERO, read(Instant::ZERO), false, false);
+        // A slow answer does not count as a pause.
+        let sent_at = Instant::ZERO + READ_INTERVAL * pause;
+        calls.on_read(sent_at + READ_INTERVAL * 5, read(sent_at), has_changed, false);
         assert_eq!(calls.changed_at.is_some(), is_rewritten, "{pause} {has_changed}");
     }
 }
@@ -162,6 +173,6 @@ fn invalid_record_is_read_rarely_when_another_node_leads() {
     });
     let view = view!(alone.node.state, alone.now, &alone.node.config);
     assert!(!needs_record(view));
-    let read_at = view.witness.known_at.unwrap() + Duration::from_secs(1);
+    let read_at = view.witness.known_at.unwrap() + spread(view, Duration::from_secs(1));
     assert_eq!(view.witness.plan(view, false), Some((read_at, Step::Read)));
 }

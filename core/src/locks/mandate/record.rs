@@ -1,13 +1,14 @@
 //! The record of a witness, as one line of text (docs/design/wire.md).
 
-use crate::base::{Duration, GroupId, MAX_NAME, MAX_TTL, RaftId};
+use crate::base::{Duration, GroupId, MAX_NAME, MAX_TTL, RaftId, canonical, is_shareable};
 use crate::raft::Term;
 use alloc::string::String;
 use core::fmt;
+use core::net::SocketAddr;
 
 /// The first word of a record. Later versions keep it, and only add fields at the end.
 const FORMAT: &str = "quorate/1";
-/// Maximum length of a record that is read, in bytes. A record of this version has less than 300.
+/// Maximum length of a record that is read, in bytes. A record of this version has less than 500.
 const MAX_LEN: usize = 4096;
 
 /// The record that a witness stores.
@@ -26,6 +27,10 @@ pub struct WitnessRecord {
     pub ceiling: u64,
     /// The name of the node that wrote the record, for people.
     pub leader: String,
+    /// The `cluster_name` of that node, for people. Empty if the record has none.
+    pub cluster_name: String,
+    /// The address of that node, if the record has a usable one.
+    pub addr: Option<SocketAddr>,
 }
 
 impl WitnessRecord {
@@ -36,6 +41,8 @@ impl WitnessRecord {
         if text.len() > MAX_LEN || words.next() != Some(FORMAT) {
             return None;
         }
+        let optional = |name: &str| text.split(' ').find_map(|word| word.strip_prefix(name));
+        let is_usable = |addr: &SocketAddr| addr.port() != 0 && is_shareable(addr.ip());
         let mut field = |name: &str| words.next()?.strip_prefix(name)?.strip_prefix('=');
         Some(Self {
             group: match field("group")? {
@@ -47,11 +54,16 @@ impl WitnessRecord {
             hold: Duration::from_millis(field("hold_ms")?.parse().ok()?).min(*MAX_TTL.end()),
             ceiling: field("ceiling")?.parse().ok()?,
             leader: Self::printable(field("leader")?),
+            cluster_name: Self::printable(optional("cluster=").unwrap_or_default()),
+            addr: optional("addr=")
+                .and_then(|addr| addr.parse().ok())
+                .map(canonical)
+                .filter(is_usable),
         })
     }
 
     /// Returns a name as one word of ASCII that is safe in a log.
-    pub(super) fn printable(name: &str) -> String {
+    pub(crate) fn printable(name: &str) -> String {
         let replace = |char: char| if char.is_ascii_graphic() { char } else { '_' };
         name.chars().take(MAX_NAME).map(replace).collect()
     }
@@ -83,7 +95,11 @@ impl fmt::Display for WitnessRecord {
             self.hold.as_millis(),
             self.ceiling,
             self.leader
-        )
+        )?;
+        if !self.cluster_name.is_empty() {
+            write!(f, " cluster={}", self.cluster_name)?;
+        }
+        self.addr.map_or(Ok(()), |addr| write!(f, " addr={addr}"))
     }
 }
 
@@ -102,6 +118,19 @@ mod tests {
         assert_eq!(record.to_string(), TEXT);
         assert_eq!((record.term, record.nonce, record.ceiling), (4, 255, 5000));
         assert_eq!(WitnessRecord::parse(&format!("{TEXT} later=1")), Some(record));
+    }
+
+    #[test]
+    fn address_is_read_among_unknown_fields_and_dropped_when_unusable() {
+        let known = format!("{TEXT} cluster=orders addr=[2001:db8::1]:5000");
+        let record = WitnessRecord::parse(&known).unwrap();
+        assert_eq!(record.to_string(), known);
+        let padded = known.replace(" addr", &format!(" later={} addr", "x".repeat(3800)));
+        assert_eq!(WitnessRecord::parse(&padded), Some(record));
+        for addr in ["", "db:5000", "0.0.0.0:5000", "224.0.0.1:5000", "10.0.0.1:0"] {
+            let record = WitnessRecord::parse(&format!("{TEXT} addr={addr}")).unwrap();
+            assert_eq!(record.addr, None, "{addr}");
+        }
     }
 
     #[test]

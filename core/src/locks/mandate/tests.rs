@@ -43,10 +43,12 @@ impl Process {
             nonce: self.writes,
             wall: WallTime::default(),
             name: "a",
+            cluster_name: "",
+            addr: None,
         };
         match self.service.begin_write(at(millis), purpose, signature)? {
             WitnessCall::Swap { new, .. } => Some(new),
-            WitnessCall::Read => None,
+            WitnessCall::Read | WitnessCall::Check => None,
         }
     }
 

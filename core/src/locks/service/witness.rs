@@ -5,6 +5,7 @@ use crate::base::{Duration, Instant, LockMode};
 use crate::event::WitnessCall;
 use crate::locks::mandate::{Allowance, Claim, Purpose, Signature, WitnessState};
 use crate::locks::{Actions, Leases};
+use crate::raft::{Envelope, Message};
 
 impl Service {
     /// Returns what this process knows about the witness.
@@ -131,6 +132,45 @@ impl Service {
         {
             self.witness.on_group_created(group);
         }
+        self.resume(now, had_mandate, actions);
+    }
+
+    /// Passes the mandate to the sender of a request for a vote. The request then ends the leadership of this replica.
+    pub(super) fn pass_mandate_on(&self, now: Instant, request: &Envelope, actions: &mut Actions) {
+        if let Message::RequestVote { term, .. } = request.message
+            && self.is_addressee(request)
+            && let Some(message) = self.witness.bequest(now, &self.raft, term)
+        {
+            actions.sends.push(Envelope {
+                group: request.group,
+                from: request.to,
+                to: request.from,
+                message,
+            });
+        }
+    }
+
+    /// Handles a message that passes a mandate to this replica.
+    pub(super) fn inherit_mandate(&mut self, now: Instant, envelope: &Envelope, actions: &mut Actions) {
+        if let Message::Mandate { term, left, ceiling } = envelope.message
+            && self.is_addressee(envelope)
+            && term == self.raft.term()
+        {
+            let had_mandate = self.has_mandate(now);
+            self.witness
+                .inherit(envelope.group, term, left, ceiling, self.limits);
+            self.resume(now, had_mandate, actions);
+        }
+    }
+
+    fn is_addressee(&self, envelope: &Envelope) -> bool {
+        envelope.to == self.raft.id()
+            && envelope.from.node != envelope.to.node
+            && Some(envelope.group) == self.raft.group()
+    }
+
+    /// Sends the replies and makes the grants that have waited for a mandate.
+    fn resume(&mut self, now: Instant, had_mandate: bool, actions: &mut Actions) {
         self.settle(now, actions);
         if !had_mandate {
             self.with_leases(now, actions, Leases::grant_all);

@@ -83,7 +83,7 @@ impl Arbitrary for Decisions {
 }
 
 fn message(g: &mut Gen) -> Message {
-    let kind = *g.choose(&KINDS.collect::<Vec<_>>()).unwrap();
+    let kind = *g.choose(&KINDS.chain([MANDATE]).collect::<Vec<_>>()).unwrap();
     let (term, last, round) = (number(g), position(g), number(g));
     match kind {
         BOOTSTRAP_REQUEST => Message::BootstrapRequest,
@@ -127,6 +127,11 @@ fn message(g: &mut Gen) -> Message {
             last,
             received: u32::arbitrary(g),
             round,
+        },
+        MANDATE => Message::Mandate {
+            term,
+            left: u32::arbitrary(g),
+            ceiling: u64::arbitrary(g),
         },
         _ => Message::TimeoutNow { term },
     }
@@ -508,6 +513,14 @@ fn frames_match_the_documented_vectors() {
                 }),
             ),
             ("consensus.timeout_now", frame(Message::TimeoutNow { term })),
+            (
+                "consensus.mandate",
+                frame(Message::Mandate {
+                    term,
+                    left: 20_000,
+                    ceiling: 1 << 40,
+                }),
+            ),
             ("consensus.decisions", decisions.to_vec()),
         ],
     );

@@ -6,6 +6,7 @@ use super::hosts::Hosts;
 use super::network::{self, Link};
 use super::{HOSTS, note};
 use clap::ValueEnum;
+use quorate_proxy::Admission;
 use std::fmt;
 use std::thread::sleep;
 use std::time::Duration;
@@ -29,8 +30,15 @@ pub(super) enum Kind {
     DnsError,
     DnsEmpty,
     DnsStale,
+    // All further kinds need a witness.
     WitnessCrash,
     WitnessCut,
+    WitnessSlow,
+    WitnessFreeze,
+    WitnessReset,
+    WitnessRefuse,
+    WitnessLocked,
+    WitnessStandby,
     Grow,
     Zero,
     Surge,
@@ -78,6 +86,9 @@ pub(super) fn draw(seed: u64, kinds: &[Kind]) -> impl Iterator<Item = Fault> {
         let length_ms = match kind {
             Kind::Kill => 100..5_000,
             Kind::Pause | Kind::WitnessCrash | Kind::WitnessCut => 1_000..15_000,
+            Kind::WitnessSlow | Kind::WitnessRefuse | Kind::WitnessLocked | Kind::WitnessStandby => {
+                5_000..20_000
+            }
             Kind::Loss | Kind::Grow => 5_000..10_000,
             Kind::Replace => 10_000..30_000,
             Kind::DnsSilent | Kind::DnsError | Kind::DnsEmpty | Kind::DnsStale => 3_000..6_000,
@@ -105,11 +116,7 @@ pub(super) fn describe(kind: &str, hosts: &[usize]) -> String {
 
 impl Kind {
     pub(super) const fn needs_witness(self) -> bool {
-        use Kind::{Grow, KillMost, Replace, Surge, WitnessCrash, WitnessCut, Zero};
-        matches!(
-            self,
-            WitnessCrash | WitnessCut | Grow | Zero | Surge | Replace | KillMost
-        )
+        self as u8 >= Self::WitnessCrash as u8
     }
 
     /// Returns the links that this fault cuts if it hits these hosts.
@@ -137,8 +144,9 @@ impl Fault {
         self.order.sort_by_key(|&host| Some(host) != target);
         let hit = match self.kind {
             Kind::Loss | Kind::Rolling | Kind::Hasty => &self.order[..],
-            Kind::WitnessCrash | Kind::Grow | Kind::Zero | Kind::Surge => &self.order[..],
+            Kind::WitnessCut => &self.order[..1],
             Kind::Replace | Kind::KillMost => &self.order[..3],
+            kind if kind.needs_witness() => &self.order[..],
             Kind::Split | Kind::OneLink => &self.order[..2],
             _ => &self.order[..1],
         };
@@ -178,6 +186,48 @@ impl Fault {
                 network::cut_witness(hit)?;
                 sleep(self.length);
                 network::cut_witness(&[])?;
+            }
+            Kind::WitnessSlow => {
+                // The delay is 1.25 to 5 s. The leader restarts in the middle of it.
+                hosts.witness()?.proxy().delay(self.length / 4);
+                sleep(self.length / 2);
+                if self.target == Target::Leader {
+                    hosts.stop([hit[0]])?;
+                    hosts.start(hit[0], self.new_address)?;
+                }
+                sleep(self.length / 2);
+                hosts.witness()?.proxy().delay(Duration::ZERO);
+            }
+            Kind::WitnessFreeze => {
+                hosts.witness()?.proxy().freeze();
+                sleep(self.length);
+                hosts.witness()?.proxy().reset();
+            }
+            Kind::WitnessReset => hosts.witness()?.proxy().reset(),
+            Kind::WitnessRefuse => {
+                let admission = if self.new_address {
+                    Admission::Refuse
+                } else {
+                    Admission::Ignore
+                };
+                hosts.witness()?.proxy().admit_new(admission);
+                sleep(self.length);
+                hosts.witness()?.proxy().admit_new(Admission::Pass);
+            }
+            Kind::WitnessLocked => {
+                let mut client = hosts.witness()?.lock_table(self.length.as_secs_f64())?;
+                sleep(self.length * 9 / 10);
+                hosts.count_sessions()?;
+                anyhow::ensure!(
+                    client.wait()?.success(),
+                    "the table of the witness was not locked"
+                );
+            }
+            Kind::WitnessStandby => {
+                hosts.witness()?.require_standby(true)?;
+                sleep(self.length);
+                hosts.count_sessions()?;
+                hosts.witness()?.require_standby(false)?;
             }
             Kind::Grow => {
                 hosts.start_extras(hit, MAX_REPLICAS - HOSTS)?;

@@ -167,7 +167,7 @@ impl<'a> Hosts<'a> {
         Ok(command)
     }
 
-    /// Starts further agents on these hosts in turn.
+    /// Starts further agents on these hosts in turn. They find the others through the witness.
     pub(super) fn start_extras(&mut self, hosts: &[usize], count: usize) -> anyhow::Result<()> {
         for &host in hosts.iter().cycle().take(count) {
             let (ip, number) = (self.addresses[&host], self.extras.len());
@@ -175,6 +175,7 @@ impl<'a> Hosts<'a> {
             command
                 .env("QUORATE_NAME", format!("extra-{number}"))
                 .env("QUORATE_BIND", format!("{ip}:0"))
+                .env_remove("QUORATE_SEEDS")
                 .args([
                     AGENTS[number % 2],
                     "agent",
@@ -219,6 +220,22 @@ impl<'a> Hosts<'a> {
         postgres.crash()?;
         thread::sleep(length);
         postgres.start()
+    }
+
+    pub(super) fn witness(&self) -> anyhow::Result<&Postgres> {
+        self.postgres.as_ref().context("there is no witness")
+    }
+
+    /// Fails if sessions have piled up in the witness.
+    pub(super) fn count_sessions(&mut self) -> anyhow::Result<()> {
+        let sessions = self.witness()?.waiting_sessions()?;
+        if sessions > 2 * HOSTS {
+            self.fail(
+                0,
+                &format!("and the others have {sessions} waiting sessions in the witness"),
+            );
+        }
+        Ok(())
     }
 
     pub(super) fn pause(&self, host: usize, length: Duration) -> anyhow::Result<()> {

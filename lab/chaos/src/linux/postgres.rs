@@ -1,15 +1,22 @@
-//! A real Postgres as the witness. It runs on the router, so that each host can be cut off from it.
+//! A real Postgres as the witness. It runs on the router, so that each host can be cut off from it, and behind
+//! a proxy.
 
 use super::network::NAME_SERVER;
 use super::sandbox::{execute, tool};
-use super::write;
+use super::{PATIENCE, write};
 use anyhow::Context as _;
+use quorate_proxy::Proxy;
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::File;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
+use std::thread;
+use std::time::{Duration, Instant};
 
+/// The ports of the proxy and of the server.
 pub(super) const PORT: u16 = 5432;
+const SERVER_PORT: u16 = 5433;
 const DATA: &str = "/run/postgres";
 
 pub(super) fn url() -> String {
@@ -20,6 +27,7 @@ pub(super) struct Postgres {
     programs: PathBuf,
     log: File,
     server: Option<Child>,
+    proxy: Proxy,
 }
 
 impl Postgres {
@@ -29,6 +37,10 @@ impl Postgres {
             programs: programs.to_owned(),
             log: File::create(log).with_context(|| format!("cannot write {}", log.display()))?,
             server: None,
+            proxy: Proxy::start(
+                (Ipv4Addr::UNSPECIFIED, PORT).into(),
+                (Ipv4Addr::LOCALHOST, SERVER_PORT).into(),
+            )?,
         };
         execute(
             postgres
@@ -45,7 +57,13 @@ impl Postgres {
     pub(super) fn start(&mut self) -> anyhow::Result<()> {
         let mut command = self.command("postgres");
         command.args(["-D", DATA, "-h", "*", "-k", "", "-c", "synchronous_commit=off"]);
+        command.args(["-p", &SERVER_PORT.to_string()]);
         self.server = Some(command.stderr(self.log.try_clone()?).spawn()?);
+        let end = Instant::now() + PATIENCE;
+        while let Err(error) = self.query("") {
+            anyhow::ensure!(Instant::now() < end, "Postgres does not start: {error}");
+            thread::sleep(Duration::from_millis(100));
+        }
         Ok(())
     }
 
@@ -56,6 +74,51 @@ impl Postgres {
             server.wait()?;
         }
         Ok(())
+    }
+
+    pub(super) const fn proxy(&self) -> &Proxy {
+        &self.proxy
+    }
+
+    /// Makes all commits wait for a synchronous standby that does not exist, or ends that.
+    pub(super) fn require_standby(&self, is_required: bool) -> anyhow::Result<()> {
+        let names = if is_required { "standby" } else { "" };
+        self.query(&format!("alter system set synchronous_standby_names = '{names}'"))?;
+        self.query("select pg_reload_conf()").map(drop)
+    }
+
+    /// Starts a client that locks the table of the witness for this many seconds.
+    pub(super) fn lock_table(&self, seconds: f64) -> anyhow::Result<Child> {
+        let script = format!("lock table quorate_witness; select pg_sleep({seconds})");
+        Ok(self.psql(&script).stdout(Stdio::null()).spawn()?)
+    }
+
+    /// Returns the number of sessions of the replicas that wait for a lock or for a standby.
+    pub(super) fn waiting_sessions(&self) -> anyhow::Result<usize> {
+        let waits = "wait_event_type = 'Lock' or wait_event = 'SyncRep'";
+        let count = self.query(&format!("select count(*) from pg_stat_activity where {waits}"))?;
+        Ok(count.trim().parse()?)
+    }
+
+    fn query(&self, sql: &str) -> anyhow::Result<String> {
+        let output = self.psql(sql).output()?;
+        anyhow::ensure!(
+            output.status.success(),
+            "{sql}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
+    fn psql(&self, sql: &str) -> Command {
+        let mut command = self.command("psql");
+        command.args([
+            "-XAt",
+            &format!("postgres://chaos@127.0.0.1:{SERVER_PORT}/postgres"),
+            "-c",
+            sql,
+        ]);
+        command
     }
 
     /// Postgres does not run as root, so its programs get a user namespace.

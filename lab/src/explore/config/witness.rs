@@ -3,7 +3,7 @@
 use super::ScriptStep::{Between, Campaign, Fill, Heartbeat, Learn, Lock, Settle, Write};
 use super::{Config, NO_STEPS, Wall};
 use quorate_core::LockMode;
-use quorate_core::locks::Purpose::{Renew, TakeOver};
+use quorate_core::locks::Purpose::{Release, Renew, TakeOver};
 
 /// Common bounds: two hosts, and a `max_ttl` of two ticks. Host 0 has created a group.
 const WITNESS: Config = Config {
@@ -130,6 +130,35 @@ pub(super) const ALL: &[Config] = &[
         owners: &[0, 1],
         rounds: 2,
         steps: 13,
+        ..WITNESS
+    },
+    Config {
+        name: "witness-inherited",
+        about: "three seats: a candidate with a slow clock inherits the mandate, grants a lock, and releases the record",
+        spares: 3,
+        ttl: 3,
+        drift: 500,
+        slow_leaders: &[0, 1],
+        script: three_seats![],
+        terms: 2,
+        candidates: &[1],
+        writes: 1,
+        writers: &[1],
+        locks: 1,
+        owners: &[1],
+        ticks: 1,
+        steps: 12,
+        ..WITNESS
+    },
+    Config {
+        name: "witness-skipped",
+        about: "three seats: a leader has released the record, and the leader before it gets the request of a third",
+        spares: 3,
+        script: three_seats![Campaign(1), Between(1, 2), Write(1, Release)],
+        terms: 3,
+        candidates: &[2],
+        locks: 1,
+        owners: &[2],
         ..WITNESS
     },
     Config {

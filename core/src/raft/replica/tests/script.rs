@@ -150,6 +150,7 @@ fn name(message: &Message) -> &'static str {
         Message::Snapshot { .. } => "Snapshot",
         Message::SnapshotReply { .. } => "SnapshotReply",
         Message::TimeoutNow { .. } => "TimeoutNow",
+        Message::Mandate { .. } => "Mandate",
     }
 }
 
@@ -213,7 +214,7 @@ fn message(message: &Message) -> String {
             "term {term} last {} has {received} round {round}",
             position(*last)
         ),
-        Message::TimeoutNow { term } => format!("term {term}"),
+        Message::TimeoutNow { term } | Message::Mandate { term, .. } => format!("term {term}"),
     };
     format!("{} {text}", name(message)).trim_end().to_owned()
 }

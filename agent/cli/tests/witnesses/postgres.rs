@@ -1,0 +1,331 @@
+//! The witness in Postgres: its record, its rights, and what it does to a server in trouble.
+
+use crate::server::Server;
+use crate::{
+    PATIENCE, RELEASED, behind_proxy, database, doctor, lock_without_tokio, reported_error, run_service,
+    run_suite_through, sql, start, variable,
+};
+use quorate_proxy::Admission;
+use quorate_witness::{AnyWitness, Error, Witness as _, suite};
+use std::process::{Command, Stdio};
+use std::time::{Duration, Instant};
+use tokio::time::{sleep, timeout};
+
+const DELETE: &str = "delete from quorate_witness";
+
+fn open(url: &str) -> AnyWitness {
+    AnyWitness::open(url).unwrap()
+}
+
+/// Waits until a query returns this text.
+async fn await_sql(url: &str, query: &str, expected: &str) {
+    let began = Instant::now();
+    while sql(url, query) != expected {
+        assert!(began.elapsed() < PATIENCE, "{query}: {}", sql(url, query));
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn row_passes_suite_at_each_isolation_level() {
+    for (name, level, delete) in [
+        ("serializable", "serializable", DELETE),
+        // The clients then race to create the table.
+        ("dropped", "'read committed'", "drop table quorate_witness"),
+    ] {
+        let url = database(name, &[&format!("default_transaction_isolation = {level}")]);
+        let delete = async || {
+            sql(&url, delete);
+            Ok(())
+        };
+        assert_eq!(
+            suite::run(|| AnyWitness::open(&url), delete).await,
+            Ok(()),
+            "{name}"
+        );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn row_passes_suite_through_faulty_proxy_and_pgbouncer() {
+    let server = Server::start(&[]);
+    for url in [server.url("app"), server.start_pgbouncer("app")] {
+        let (proxy, url) = behind_proxy(&url);
+        let delete = async || {
+            sql(&server.url("admin"), DELETE);
+            Ok::<_, Error>(())
+        };
+        run_suite_through(&proxy, &url, delete).await;
+        sql(&server.url("admin"), DELETE);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn row_is_a_witness() {
+    let url = database("service", &[]);
+    run_service(&url, || sql(&url, "select record from quorate_witness")).await;
+    assert!(doctor(&url, &[]).contains("can be read and written"));
+}
+
+#[test]
+fn row_is_a_witness_without_tokio() {
+    let url = database("smol", &[]);
+    assert_eq!(smol::block_on(open(&url).swap(None, RELEASED)), Ok(true));
+    lock_without_tokio(&url);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_url_chooses_record() {
+    let server = Server::start(&[]);
+    let url = server.url("app");
+    sql(
+        &server.url("admin"),
+        "create role next login in role app; create schema authorization app; create schema authorization next;
+        create schema \"Odd name\" authorization app",
+    );
+    assert_eq!(open(&url).swap(None, RELEASED).await, Ok(true));
+    for same in [
+        server.url("next"),
+        format!("{url}?options=-c%20search_path%3Dapp"),
+    ] {
+        assert_eq!(
+            open(&same).read().await.unwrap().as_deref(),
+            Some(RELEASED),
+            "{same}"
+        );
+    }
+
+    let first = start(&url, "first").await;
+    for parameter in ["row=o%27rders", "schema=Odd%20name"] {
+        let other = format!("{url}?{parameter}");
+        assert_eq!(open(&other).swap(None, RELEASED).await, Ok(true), "{other}");
+        let config = crate::config("other")
+            .witness(other)
+            .seed(first.local_addr().to_string());
+        let node = quorate::start(config).await.unwrap();
+        let began = Instant::now();
+        while node.status().await.unwrap().quarantined.is_empty() {
+            assert!(began.elapsed() < PATIENCE, "{parameter} is not compared");
+            sleep(Duration::from_millis(50)).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_rights_are_reported_before_first_write() {
+    let server = Server::start(&[]);
+    let (admin, url) = (server.url("admin"), server.url("reader"));
+    sql(&admin, "create role reader login");
+    assert!(doctor(&url, &[]).contains("permission denied to create the table"));
+    let first = start(&server.url("app"), "first").await;
+    timeout(PATIENCE, first.ready()).await.unwrap().unwrap();
+    for right in ["select", "update", "insert"] {
+        assert!(
+            reported_error(&url).await.contains("permission denied"),
+            "{right}"
+        );
+        assert!(doctor(&url, &[]).contains("permission denied"), "{right}");
+        sql(&admin, &format!("grant {right} on quorate_witness to reader"));
+    }
+    timeout(PATIENCE, start(&url, "second").await.ready())
+        .await
+        .unwrap()
+        .unwrap();
+}
+
+/// Calls a witness as an impatient coordinator does. Returns the most sessions that the server has had for it.
+async fn most_sessions(server: &Server, witness: &AnyWitness) -> u32 {
+    let (began, mut most) = (Instant::now(), 0);
+    while began.elapsed() < Duration::from_secs(14) {
+        let renew = async { witness.swap(witness.read().await?.as_deref(), "next").await };
+        let result = timeout(Duration::from_millis(500), renew).await;
+        assert!(!matches!(result, Ok(Ok(true))), "a write is confirmed");
+        let count = sql(
+            &server.url("admin"),
+            "select count(*) from pg_stat_activity where usename = 'app'",
+        );
+        most = most.max(count.parse().unwrap());
+    }
+    most
+}
+
+async fn sessions_stay_few(server: &Server, url: &str) {
+    let (admin, witness) = (server.url("admin"), open(url));
+    assert_eq!(witness.swap(None, "first").await, Ok(true));
+    for lock in [
+        "lock table quorate_witness",
+        "select from quorate_witness for update",
+    ] {
+        let script = format!("begin; {lock}; select pg_sleep(1000)");
+        let mut psql = Command::new("psql");
+        let mut blocker = psql
+            .args([&admin, "-c", &script])
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()
+            .unwrap();
+        let sleeps = "from pg_stat_activity where wait_event = 'PgSleep'";
+        await_sql(&admin, &format!("select count(*) {sleeps}"), "1").await;
+        assert_eq!(most_sessions(server, &witness).await, 2, "{lock}");
+        // The writes that were given up end by their limit, so none of them lands later.
+        await_sql(
+            &admin,
+            "select count(*) from pg_stat_activity where wait_event_type = 'Lock'",
+            "0",
+        )
+        .await;
+        sql(&admin, &format!("select pg_terminate_backend(pid) {sleeps}"));
+        blocker.wait().unwrap();
+    }
+    server.lose_standby();
+    assert_eq!(most_sessions(server, &witness).await, 2, "without a standby");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sessions_do_not_pile_up_when_table_row_or_commits_hang() {
+    let server = Server::start(&[]);
+    sessions_stay_few(&server, &server.url("app")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sessions_do_not_pile_up_behind_pgbouncer_and_keep_their_settings() {
+    let server = Server::start(&[]);
+    let url = server.start_pgbouncer("app");
+    open(&url).check().await.unwrap();
+    let changed =
+        "select name from pg_settings where source = 'session' and name ~ 'tcp|timeout|commit|messages'";
+    assert_eq!(sql(&url, changed), "");
+    sessions_stay_few(&server, &url).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn write_is_not_confirmed_when_its_wait_for_standby_is_cancelled() {
+    let server = Server::start(&["client_min_messages=error"]);
+    let (admin, witness) = (server.url("admin"), open(&server.url("app")));
+    assert_eq!(witness.swap(None, "first").await, Ok(true));
+    server.lose_standby();
+    let swap = tokio::spawn(async move { witness.swap(Some("first"), "second").await });
+    let cancel = "select pg_cancel_backend(pid) from pg_stat_activity where wait_event = 'SyncRep'";
+    await_sql(&admin, cancel, "t").await;
+    assert!(
+        swap.await
+            .unwrap()
+            .unwrap_err()
+            .to_string()
+            .contains("standby was cancelled")
+    );
+    assert_eq!(sql(&admin, "select record from quorate_witness"), "second");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_ends_sessions_that_network_has_cut() {
+    let server = Server::start(&[]);
+    let admin = server.url("admin");
+    let (proxy, url) = behind_proxy(&server.url("app"));
+    // The column shows a setting of the session that writes.
+    sql(
+        &server.url("app"),
+        "create table quorate_witness (name text primary key, record text not null,
+            keepalive text default current_setting('tcp_keepalives_idle'))",
+    );
+    let witness = open(&url);
+    assert_eq!(witness.swap(None, "first").await, Ok(true));
+    assert_eq!(sql(&admin, "select keepalive from quorate_witness"), "10");
+    for _ in 0..2 {
+        proxy.freeze();
+        assert!(timeout(Duration::from_secs(1), witness.read()).await.is_err());
+        assert_eq!(witness.swap(Some("first"), "first").await, Ok(true));
+        await_sql(
+            &admin,
+            "select count(*) from pg_stat_activity where usename = 'app'",
+            "1",
+        )
+        .await;
+    }
+    assert_eq!(proxy.most_open(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connection_begins_with_last_primary_when_other_hosts_are_silent_or_read_only() {
+    let (primary, standby) = (Server::start(&[]), Server::start(&[]));
+    sql(
+        &standby.url("admin"),
+        "alter role app set default_transaction_read_only = on",
+    );
+    let [(silent, _), (read_only, _), (good, _)] =
+        [&primary, &standby, &primary].map(|it| behind_proxy(&it.url("app")));
+    silent.admit_new(Admission::Ignore);
+    let hosts = [&silent, &read_only, &good].map(|proxy| proxy.addr().to_string());
+    let witness = open(&format!("postgres://app@{}/postgres", hosts.join(",")));
+    assert_eq!(witness.swap(None, "first").await, Ok(true));
+    good.reset();
+    while witness.read().await.is_err() {}
+    assert_eq!([silent, read_only, good].map(|proxy| proxy.accepted()), [1, 1, 2]);
+}
+
+/// The handshake takes several round trips, and longer than the limit for a silent host.
+#[tokio::test(flavor = "multi_thread")]
+async fn connection_is_opened_when_each_step_takes_seconds() {
+    let (proxy, url) = behind_proxy(&variable("POSTGRES_URL"));
+    proxy.delay(Duration::from_secs(3));
+    let witness = open(&url);
+    let mut calls = 1;
+    while timeout(Duration::from_secs(10), witness.read())
+        .await
+        .map(Result::unwrap)
+        .is_err()
+    {
+        calls += 1;
+        assert!(calls < 10);
+    }
+    assert!(
+        calls > 1 && proxy.accepted() == 1,
+        "{calls} calls, {} connections",
+        proxy.accepted()
+    );
+}
+
+/// A deferred trigger runs at the commit, and records the setting that the commit uses.
+#[tokio::test(flavor = "multi_thread")]
+async fn writes_wait_for_disk_despite_setting_of_database() {
+    let url = database("hasty", &["synchronous_commit = off"]);
+    sql(
+        &url,
+        "create table quorate_witness (name text primary key, record text not null);
+        create table commits (setting text);
+        create function note() returns trigger language plpgsql as
+            $$ begin insert into commits values (current_setting('synchronous_commit')); return null; end $$;
+        create constraint trigger note after insert or update on quorate_witness initially deferred
+            for each row execute function note();
+        insert into quorate_witness values ('control', 'written by psql');",
+    );
+    let witness = AnyWitness::open(&url).unwrap();
+    assert_eq!(witness.swap(None, "first").await, Ok(true));
+    assert_eq!(witness.swap(Some("first"), "second").await, Ok(true));
+    assert_eq!(sql(&url, "select setting from commits order by 1"), "off\non\non");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failures_of_postgres_are_reported_without_password() {
+    let url = variable("POSTGRES_URL");
+    // It accepts connections and never answers.
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    for (url, expected) in [
+        (
+            url.replace(":secret-", ":secret-wrong-"),
+            "password authentication failed",
+        ),
+        (
+            url.split("&sslrootcert").next().unwrap().to_owned(),
+            "certificate",
+        ),
+        (
+            format!("postgres://me:secret-1@{}/shop", silent.local_addr().unwrap()),
+            "answer",
+        ),
+    ] {
+        let error = reported_error(&url).await;
+        assert!(error.contains(expected) && !error.contains("secret-"), "{error}");
+        assert!(doctor(&url, &[]).contains(expected), "{}", doctor(&url, &[]));
+    }
+}

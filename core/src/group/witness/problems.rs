@@ -1,0 +1,75 @@
+//! The problems with the witness that a node reports.
+
+use super::{leader_mandate_left, rewritten_within, transfer};
+use crate::base::{ConsensusProblem, Duration, LockMode};
+use crate::group::view::View;
+use crate::locks::WitnessRecord;
+use alloc::format;
+
+const LEADER_FAILS: &str = "the coordinator cannot write to it";
+
+/// Returns why this node cannot use the witness.
+pub(in crate::group) fn error<'a>(view: &View<'a>) -> Option<&'a str> {
+    let leads = view.raft.leadership().is_some();
+    if view.witness.has_other_record() {
+        Some(
+            "the record of this node does not name the group of its coordinator, so they use different records. \
+             Restart this node with a URL that leads to the same record",
+        )
+    } else if let Some(failure) = &view.witness.failure {
+        Some(&failure.error)
+    } else if view.locks.witness().is_invalid() {
+        Some("its record is not valid: delete the record, unless a later version of quorate has written it")
+    } else if leads && view.witness.known_at.is_some() && !view.locks.has_own_record() {
+        Some("the record of this group was deleted or replaced, or reads are stale")
+    } else {
+        None
+    }
+}
+
+/// Returns the failure of the witness, for this node or for its leader.
+pub(in crate::group) fn failure(view: &View<'_>) -> Option<ConsensusProblem> {
+    // An observer stops to read when it hears a leader, so its last failure may be old.
+    let own = error(view).filter(|_| view.raft.is_eligible() || !view.is_served());
+    let (error, locks_lost_in) = match (view.locks.mandate_left(view.now), leader_mandate_left(view)) {
+        _ if view.mode() != LockMode::Witness => return None,
+        (Some(left), _) => (own?, Some(left)),
+        (None, Some(left)) => (own.unwrap_or(LEADER_FAILS), Some(left)),
+        (None, None) if view.is_served() => (own?, None),
+        (None, None) if view.witness.has_leader_failed => (own.unwrap_or(LEADER_FAILS), Some(Duration::ZERO)),
+        (None, None) => (own?, Some(Duration::ZERO)),
+    };
+    let error = error.into();
+    Some(ConsensusProblem::WitnessFails { error, locks_lost_in })
+}
+
+/// Returns whether the witness fails for all replicas. A leader finds that when half of its mandate is gone and no
+/// replica can take its place. Its followers pass the news on.
+pub(in crate::group) fn has_outage(view: &View<'_>) -> bool {
+    if view.raft.leadership().is_some() {
+        return transfer::is_mandate_short(view) && error(view).is_some() && !transfer::yields(view);
+    }
+    let last = view
+        .raft
+        .leader()
+        .and_then(|leader| view.announcement_of(leader.node));
+    last.is_some_and(|last| last.has_outage)
+}
+
+/// Returns the problem of a node that hears of no leader, if a leader keeps rewriting the record.
+pub(in crate::group) fn unreachable_leader(view: &View<'_>) -> Option<ConsensusProblem> {
+    let record = view.locks.witness().record()?;
+    if view.now - view.witness.changed_at? >= rewritten_within(record.hold) || record.group.is_none() {
+        return None;
+    }
+    let own_name = WitnessRecord::printable(&view.config.cluster_name);
+    if !record.cluster_name.is_empty() && record.cluster_name != own_name {
+        let cluster_name = record.cluster_name.clone();
+        return Some(ConsensusProblem::WitnessShared { cluster_name });
+    }
+    let coordinator = match record.addr {
+        Some(addr) => format!("{:?} at {addr}", record.leader),
+        None => format!("{:?}", record.leader),
+    };
+    Some(ConsensusProblem::CoordinatorUnreachable { coordinator })
+}

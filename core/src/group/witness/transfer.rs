@@ -1,0 +1,86 @@
+//! A leader that cannot keep its mandate hands over to a replica that reaches the witness.
+//!
+//! The successor inherits the rest of the mandate. So a handover costs no lock, even if the successor cannot write
+//! either.
+
+use super::{MAX_MISSES, READ_INTERVAL, error};
+use crate::base::{Instant, RaftId};
+use crate::group::leader::Leader;
+use crate::group::leaving;
+use crate::group::view::View;
+use alloc::vec::Vec;
+
+/// Number of election timeouts in which a leader serves calls between two attempts to hand over.
+const REST: u32 = 4;
+
+/// Returns whether this node could keep a mandate if it led, as far as it can tell.
+pub(in crate::group) fn could_lead(view: &View<'_>) -> bool {
+    let calls = view.witness;
+    let has_just_read = calls.known_at.is_some_and(|at| view.now - at < READ_INTERVAL * 2);
+    let group = view.locks.witness().record().and_then(|record| record.group);
+    // If commits hang, the checks of all replicas succeed and their writes fail. Each replica then leads once in
+    // `max_ttl`.
+    let has_tried = calls
+        .write_failed_at
+        .is_some_and(|at| view.now - at < view.config.max_ttl);
+    let is_able = calls.may_write && !calls.is_failing() && !has_tried;
+    is_able && has_just_read && group.is_some() && group == view.raft.group()
+}
+
+/// Returns whether this node leads with a witness, and has less than half of a mandate.
+pub(super) fn is_mandate_short(view: &View<'_>) -> bool {
+    let left = view.locks.mandate_left(view.now);
+    left.is_some_and(|left| left < view.config.max_ttl / 2)
+}
+
+/// Returns whether this node leads, cannot keep its mandate, and knows a replica that could.
+pub(in crate::group) fn yields(view: &View<'_>) -> bool {
+    view.raft.leadership().is_some()
+        && error(view).is_some()
+        && (view.witness.misses >= MAX_MISSES || is_mandate_short(view))
+        && view
+            .voters()
+            .any(|voter| voter.reaches_witness && voter.stays() && voter.group() == view.raft.group())
+}
+
+/// The attempts of one leader to hand over. It refuses calls during an attempt, so that the successor has its whole log.
+#[derive(Debug, Default)]
+pub(in crate::group) struct Transfer {
+    /// End of the present attempt.
+    until: Option<Instant>,
+    /// The replica that was sent TIMEOUT_NOW in this attempt. Two successors would split the votes.
+    successor: Option<RaftId>,
+    next_at: Instant,
+}
+
+impl Transfer {
+    pub(in crate::group) const fn is_under_way(&self) -> bool {
+        self.until.is_some()
+    }
+
+    /// Begins or ends an attempt. Returns the replicas that may succeed this leader now.
+    pub(super) fn successors(&mut self, view: &View<'_>, leader: &Leader) -> Vec<RaftId> {
+        let timeout = view.config.tuning.election_timeout;
+        if self.until.take_if(|until| *until <= view.now).is_some() {
+            self.successor = None;
+            self.next_at = view.now + timeout * REST;
+        }
+        if view.now < self.next_at || !yields(view) {
+            return Vec::new();
+        }
+        let mut successors = leaving::successors(view, leader);
+        successors.retain(|&seat| {
+            let last = view.announcement_of(seat.node);
+            last.is_some_and(|last| last.reaches_witness)
+                && self.successor.is_none_or(|chosen| chosen == seat)
+        });
+        if !successors.is_empty() {
+            self.until.get_or_insert(view.now + timeout);
+        }
+        successors
+    }
+
+    pub(super) fn on_sent(&mut self, successor: Option<RaftId>) {
+        self.successor = self.successor.or(successor);
+    }
+}

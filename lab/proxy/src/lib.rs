@@ -1,0 +1,194 @@
+//! A TCP proxy that delays, freezes, resets and refuses connections. The tests of the witnesses and the chaos test put it
+//! in front of real servers.
+
+use socket2::SockRef;
+use std::io::{self, Read as _, Write as _};
+use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// What the proxy does with new connections.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Admission {
+    /// Passes them on.
+    #[default]
+    Pass,
+    /// Resets them at once.
+    Refuse,
+    /// Accepts them, and never answers.
+    Ignore,
+}
+
+/// One connection of a client.
+#[derive(Debug)]
+struct Link {
+    client: TcpStream,
+    /// `None` if the connection is ignored.
+    server: Option<TcpStream>,
+    is_frozen: AtomicBool,
+    /// Whether the client has not closed the connection.
+    is_open: AtomicBool,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    delay: Duration,
+    admission: Admission,
+    links: Vec<Arc<Link>>,
+    accepted: usize,
+    most_open: usize,
+}
+
+/// A running proxy. Its threads end with the process.
+#[derive(Clone, Debug)]
+pub struct Proxy {
+    addr: SocketAddr,
+    state: Arc<Mutex<State>>,
+}
+
+impl Proxy {
+    /// Listens at `addr`, and passes each connection to `server`.
+    ///
+    /// # Errors
+    /// The address cannot be bound.
+    pub fn start(addr: SocketAddr, server: SocketAddr) -> io::Result<Self> {
+        let listener = TcpListener::bind(addr)?;
+        let proxy = Self {
+            addr: listener.local_addr()?,
+            state: Arc::default(),
+        };
+        let this = proxy.clone();
+        thread::spawn(move || {
+            for client in listener.incoming().flatten() {
+                // If the server is away, the client sees that its connection ends.
+                let _ = this.admit(client, server);
+            }
+        });
+        Ok(proxy)
+    }
+
+    /// Returns the address at which the proxy listens.
+    pub const fn addr(&self) -> SocketAddr {
+        self.addr
+    }
+
+    /// Delays all that clients send from now on. It arrives even if its client has gone.
+    pub fn delay(&self, delay: Duration) {
+        self.state().delay = delay;
+    }
+
+    /// Chooses what happens to new connections.
+    pub fn admit_new(&self, admission: Admission) {
+        self.state().admission = admission;
+    }
+
+    /// Lets nothing more pass on the present connections, not even their end.
+    pub fn freeze(&self) {
+        for link in &self.state().links {
+            link.is_frozen.store(true, SeqCst);
+        }
+    }
+
+    /// Resets the present connections.
+    pub fn reset(&self) {
+        for link in std::mem::take(&mut self.state().links) {
+            for stream in [&link.client].into_iter().chain(&link.server) {
+                let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
+                // This ends the threads of the connection, and closing the socket then sends the reset.
+                let _ = stream.shutdown(Shutdown::Read);
+            }
+            link.is_frozen.store(true, SeqCst);
+        }
+    }
+
+    /// Returns the number of connections so far, the refused ones included.
+    pub fn accepted(&self) -> usize {
+        self.state().accepted
+    }
+
+    /// Returns the highest number of connections that clients have had open at once.
+    pub fn most_open(&self) -> usize {
+        self.state().most_open
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn admit(&self, client: TcpStream, server: SocketAddr) -> io::Result<()> {
+        self.state().accepted += 1;
+        let admission = self.state().admission;
+        let server = match admission {
+            Admission::Pass => Some(TcpStream::connect(server)?),
+            Admission::Refuse => return SockRef::from(&client).set_linger(Some(Duration::ZERO)),
+            Admission::Ignore => None,
+        };
+        let link = Arc::new(Link {
+            client,
+            server,
+            is_frozen: AtomicBool::new(false),
+            is_open: AtomicBool::new(true),
+        });
+        // A frozen connection stays open at the server. The others are closed when their threads end.
+        let is_kept = |link: &Arc<Link>| Arc::strong_count(link) > 1 || link.is_frozen.load(SeqCst);
+        self.state().links.retain(is_kept);
+        self.state().links.push(Arc::clone(&link));
+        for is_of_client in [true, false] {
+            let (proxy, link) = (self.clone(), Arc::clone(&link));
+            thread::spawn(move || proxy.copy(&link, is_of_client));
+        }
+        // A client may have closed another connection just before, and its thread needs a moment to notice that.
+        let proxy = self.clone();
+        thread::spawn(move || {
+            thread::sleep(Duration::from_millis(500));
+            let mut state = proxy.state();
+            let open = state
+                .links
+                .iter()
+                .filter(|link| link.is_open.load(SeqCst))
+                .count();
+            state.most_open = state.most_open.max(open);
+        });
+        Ok(())
+    }
+
+    /// Copies one direction of a connection.
+    fn copy(&self, link: &Link, is_of_client: bool) {
+        let (Some(mut source), sink) = (match is_of_client {
+            true => (Some(&link.client), link.server.as_ref()),
+            false => (link.server.as_ref(), Some(&link.client)),
+        }) else {
+            return;
+        };
+        let _ = source.set_nodelay(true);
+        let (chunks, queue) = mpsc::sync_channel::<(Instant, Vec<u8>)>(1024);
+        thread::scope(|scope| {
+            scope.spawn(move || {
+                for (due, chunk) in queue {
+                    thread::sleep(due.saturating_duration_since(Instant::now()));
+                    let _ = match sink.filter(|_| !link.is_frozen.load(SeqCst)) {
+                        Some(sink) if chunk.is_empty() => sink.shutdown(Shutdown::Write),
+                        Some(mut sink) => sink.write_all(&chunk),
+                        None => Ok(()),
+                    };
+                }
+            });
+            let mut buf = [0; 1 << 14];
+            loop {
+                let len = source.read(&mut buf).unwrap_or(0);
+                let delay = if is_of_client {
+                    self.state().delay
+                } else {
+                    Duration::ZERO
+                };
+                let _ = chunks.send((Instant::now() + delay, buf[..len].to_vec()));
+                if len == 0 {
+                    link.is_open.fetch_and(!is_of_client, SeqCst);
+                    return drop(chunks);
+                }
+            }
+        });
+    }
+}

@@ -1,0 +1,224 @@
+//! A witness that is slow, or that fails for some replicas.
+
+use super::{
+    MAX_TTL, PAUSE_BOUND, SEEDS, hold, leave, longest_pause, problem, replica, seats, start, witness_away,
+};
+use crate::{ms, secs};
+use quorate_core::{ConsensusProblem, NotReady};
+use quorate_sim::{Duration, FaultKind, Grant, HostSet, NodeIndex, Stage, WitnessFault};
+
+/// `quorate lock` stops its command when so little of a lease with default settings is left.
+const NOTICE: Duration = secs(6);
+
+fn witness_fails_for(sim: &mut Stage, nodes: &[NodeIndex], how: WitnessFault, duration: Duration) {
+    let hosts = HostSet::of(nodes.iter().map(|&node| sim.world().process(node).host.0));
+    sim.inject(FaultKind::Witness { hosts, how }, duration);
+}
+
+fn hold_everywhere(sim: &mut Stage) -> Vec<Grant> {
+    sim.voters().into_iter().map(|node| hold(sim, node)).collect()
+}
+
+/// Runs for this time, and returns the least that was left of any of these leases.
+fn shortest_lease(sim: &mut Stage, grants: &[Grant], duration: Duration) -> Duration {
+    let (end, mut shortest) = (sim.now() + duration, Duration::MAX);
+    while sim.now() < end {
+        sim.run_for(ms(100));
+        for &grant in grants {
+            assert!(sim.is_held(grant), "{grant:?} is lost");
+            shortest = shortest.min(sim.lease_end(grant) - sim.now());
+        }
+    }
+    shortest
+}
+
+fn calls(sim: &Stage) -> u64 {
+    let stats = sim.apps().map(|(node, _)| sim.node_of(node).stats());
+    stats
+        .map(|stats| stats.witness_reads + stats.witness_writes)
+        .sum()
+}
+
+#[test]
+fn no_lock_is_lost_when_each_request_takes_5_seconds() {
+    for seed in SEEDS {
+        for (count, slow) in [(1, 1), (3, 1), (3, 3)] {
+            let mut sim = start(seed, count);
+            let (nodes, grants) = (seats(&sim), hold_everywhere(&mut sim));
+            witness_fails_for(&mut sim, &nodes[..slow], WitnessFault::Delayed, secs(400));
+            assert!(
+                shortest_lease(&mut sim, &grants, secs(300)) > NOTICE,
+                "seed {seed}"
+            );
+            assert!(
+                longest_pause(&mut sim, nodes[count - 1]) < PAUSE_BOUND,
+                "seed {seed}"
+            );
+            assert_eq!(
+                (sim.leader(), problem(&sim, nodes[0])),
+                (Ok(nodes[0]), None),
+                "seed {seed}"
+            );
+        }
+    }
+}
+
+#[test]
+fn no_lock_is_lost_in_rollout_when_each_request_takes_5_seconds() {
+    for seed in SEEDS {
+        let mut sim = start(seed, 3);
+        sim.inject(witness_away(WitnessFault::Delayed), secs(1000));
+        let mut kept = Vec::new();
+        for _ in 0..3 {
+            let new = sim.join(replica());
+            assert!(
+                sim.run_until(secs(30), |sim| sim.node_of(new).is_settled()),
+                "seed {seed}"
+            );
+            kept.push(hold(&mut sim, new));
+            let mut old = seats(&sim).into_iter().chain(sim.voters());
+            let old = old.find(|&node| kept.iter().all(|grant| grant.node != node));
+            leave(&mut sim, &[old.unwrap()]);
+            assert!(shortest_lease(&mut sim, &kept, secs(25)) > NOTICE, "seed {seed}");
+        }
+    }
+}
+
+/// Each successor inherits the mandate.
+#[test]
+fn no_lock_is_lost_when_leaders_leave_while_witness_is_away() {
+    for seed in SEEDS {
+        let mut sim = start(seed, 5);
+        let stays = seats(&sim)[4];
+        let kept = hold(&mut sim, stays);
+        sim.inject(witness_away(WitnessFault::Error), secs(20));
+        for _ in 0..2 {
+            let leader = sim.leader().unwrap();
+            if leader != stays {
+                leave(&mut sim, &[leader]);
+            }
+            assert!(longest_pause(&mut sim, stays) < PAUSE_BOUND, "seed {seed}");
+        }
+        sim.run_for(MAX_TTL);
+        assert!(sim.is_held(kept), "seed {seed}");
+    }
+}
+
+/// Of two replicas only the leader has a seat, so it first has to seat the other replica.
+#[test]
+fn leader_hands_over_when_only_it_cannot_write() {
+    for seed in SEEDS {
+        for count in [2, 3, 4] {
+            for how in [
+                WitnessFault::Error,
+                WitnessFault::Silent,
+                WitnessFault::ReadOnly,
+                WitnessFault::LostAnswers,
+            ] {
+                let mut sim = start(seed, count);
+                let (leader, grants) = (sim.leader().unwrap(), hold_everywhere(&mut sim));
+                witness_fails_for(&mut sim, &[leader], how, secs(100));
+                let shortest = shortest_lease(&mut sim, &grants, secs(90));
+                assert!(shortest > NOTICE, "seed {seed}, {count}, {how:?}: {shortest:?}");
+                assert_ne!(sim.leader().unwrap(), leader, "seed {seed}, {count}, {how:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn new_replica_is_ready_only_when_it_may_write_or_witness_fails_for_all() {
+    for seed in SEEDS {
+        let mut sim = start(seed, 3);
+        let old = sim.voters();
+        let new = sim.join(replica());
+        witness_fails_for(&mut sim, &[new], WitnessFault::ReadOnly, secs(1000));
+        sim.run_for(secs(120));
+        let reason = sim.node_of(new).not_ready(sim.now());
+        assert!(
+            matches!(&reason, Some(NotReady::Undecided(problem)) if problem.to_string().contains("permission denied")),
+            "seed {seed}: {reason:?}"
+        );
+
+        sim.inject(witness_away(WitnessFault::Silent), secs(1000));
+        sim.run_for(MAX_TTL * 2);
+        let late = sim.join(replica());
+        sim.run_for(secs(2));
+        for node in old.into_iter().chain([new, late]) {
+            assert_eq!(
+                sim.node_of(node).not_ready(sim.now()),
+                None,
+                "seed {seed}, {node}"
+            );
+        }
+    }
+}
+
+/// Replicas whose own calls succeed would otherwise report the wait of a normal start.
+#[test]
+fn all_replicas_report_outage_when_only_writes_fail() {
+    for seed in SEEDS {
+        let mut sim = start(seed, 9);
+        sim.inject(witness_away(WitnessFault::ReadOnly), secs(1000));
+        sim.run_for(secs(15));
+        for second in 0..100 {
+            sim.run_for(secs(1));
+            for node in sim.voters() {
+                let status = sim.node_of(node).status(sim.now()).consensus;
+                assert!(
+                    matches!(
+                        status.problem,
+                        Some(ConsensusProblem::WitnessFails {
+                            locks_lost_in: Some(_),
+                            ..
+                        })
+                    ) && status.grace_left.is_none(),
+                    "seed {seed}, second {second}: {status:?}"
+                );
+            }
+        }
+    }
+}
+
+/// Without seeds, the replicas do not know of each other.
+#[test]
+fn calls_of_300_replicas_stay_bounded_when_witness_fails() {
+    for (has_seeds, per_second) in [(true, 15), (false, 30)] {
+        let mut sim = Stage::new(1);
+        sim.inject(witness_away(WitnessFault::Error), secs(1000));
+        for _ in 0..300 {
+            match has_seeds {
+                true => sim.join(replica()),
+                false => sim.start(replica()),
+            };
+        }
+        sim.run_for(secs(45));
+        let before = calls(&sim);
+        sim.run_for(secs(30));
+        let rate = (calls(&sim) - before) / 30;
+        assert!(
+            (1..=per_second).contains(&rate),
+            "{has_seeds}: {rate} calls a second"
+        );
+    }
+}
+
+#[test]
+fn replica_names_link_when_it_does_not_hear_leader() {
+    for seed in SEEDS {
+        let mut sim = start(seed, 3);
+        let nodes = seats(&sim);
+        let [from, to] = [0, 1].map(|position| HostSet::of([sim.world().process(nodes[position]).host.0]));
+        sim.inject(FaultKind::OneWay { from, to }, secs(100));
+        sim.run_for(secs(5));
+        for _ in 0..60 {
+            sim.run_for(secs(1));
+            let text = problem(&sim, nodes[1]).map(|problem| problem.to_string());
+            let expected = format!("at {}, although other members do", sim.addr(nodes[0]));
+            assert!(
+                text.as_ref().is_some_and(|text| text.contains(&expected)),
+                "seed {seed}: {text:?}"
+            );
+        }
+    }
+}

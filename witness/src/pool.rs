@@ -1,0 +1,281 @@
+//! The connections of a witness with a network client. They live on a thread with a small tokio runtime, so the
+//! witness works on any executor.
+//!
+//! A caller that gives up ends neither its request nor the attempt to connect. Closing the connection would not stop the
+//! work of the server, and a slow server may never complete a new connection within one call. So the pool has at most
+//! two connections: one may still wait for an old answer, and the other takes the next call.
+
+#[cfg(test)]
+mod tests;
+
+use crate::{Error, Witness};
+use std::future::pending;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::thread;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio::task::{self, AbortHandle, JoinError, JoinSet};
+use tokio::time::{Instant, sleep_until};
+
+/// Time without a call after which a connection is closed. Most replicas call only at their start, and a database allows
+/// few connections.
+const MAX_IDLE: Duration = Duration::from_secs(3);
+/// The same for a connection that has written, which is that of a coordinator. It writes at least every 30 s.
+const MAX_IDLE_OF_WRITER: Duration = Duration::from_secs(60);
+/// Time without an answer after which a connection may be closed to make room. The limits in the server are shorter.
+pub(crate) const STALLED: Duration = Duration::from_secs(9);
+
+/// Opens connections to one witness.
+pub(crate) trait Connector: Send + Sync + 'static {
+    type Connection: Connection;
+
+    /// Opens a connection. The attempt must end by itself.
+    fn connect(&self) -> impl Future<Output = Result<Self::Connection, Error>> + Send;
+}
+
+/// A connection, which is closed when it is dropped. It gets one call at a time.
+pub(crate) trait Connection: Witness {
+    fn is_usable(&self) -> bool;
+}
+
+enum Request {
+    Read,
+    Check,
+    Swap { old: Option<String>, new: String },
+}
+
+/// The results of all kinds of requests.
+#[derive(Default)]
+struct Reply {
+    record: Option<String>,
+    has_swapped: bool,
+}
+
+type Caller = oneshot::Sender<Result<Reply, Error>>;
+
+/// A witness that passes each call to a connection on its thread. The thread ends when the pool is dropped.
+pub(crate) struct Pool {
+    calls: mpsc::Sender<(Request, Caller)>,
+    server: watch::Receiver<Option<IpAddr>>,
+}
+
+impl Pool {
+    pub(crate) fn start(connector: impl Connector) -> Result<Self, Error> {
+        let (pool, worker) = Self::new(connector);
+        let failed = |error| Error::new(format_args!("usable, but no thread can be started: {error}"));
+        let (report, started) = std::sync::mpsc::sync_channel(1);
+        // The thread creates the runtime, because a runtime must not be dropped in the task of another runtime.
+        let work = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+            Ok(runtime) => {
+                let _ = report.send(Ok(()));
+                runtime.block_on(worker);
+            }
+            Err(error) => drop(report.send(Err(error))),
+        };
+        let thread = thread::Builder::new().name("quorate-witness".into());
+        thread.spawn(work).map_err(failed)?;
+        started.recv().map_err(Error::new)?.map_err(failed)?;
+        Ok(pool)
+    }
+
+    fn new<C: Connector>(connector: C) -> (Self, impl Future<Output = ()> + Send + use<C>) {
+        let (calls, queue) = mpsc::channel(1);
+        let (sender, server) = watch::channel(None);
+        let worker = Worker {
+            connector: Arc::new(connector),
+            server: sender,
+            caller: None,
+            unsent: None,
+            awaited: None,
+            idle: None,
+            busy: Vec::new(),
+            connecting: None,
+            tasks: JoinSet::new(),
+        };
+        (Self { calls, server }, worker.run(queue))
+    }
+
+    async fn call(&self, request: Request) -> Result<Reply, Error> {
+        let ended = || Error::new("the thread of the witness has ended");
+        let (caller, reply) = oneshot::channel();
+        self.calls.send((request, caller)).await.map_err(|_| ended())?;
+        reply.await.map_err(|_| ended())?
+    }
+}
+
+impl Witness for Pool {
+    async fn read(&self) -> Result<Option<String>, Error> {
+        Ok(self.call(Request::Read).await?.record)
+    }
+
+    async fn swap(&self, old: Option<&str>, new: &str) -> Result<bool, Error> {
+        let (old, new) = (old.map(str::to_owned), new.to_owned());
+        Ok(self.call(Request::Swap { old, new }).await?.has_swapped)
+    }
+
+    async fn check(&self) -> Result<(), Error> {
+        self.call(Request::Check).await.map(drop)
+    }
+
+    fn server(&self) -> Option<IpAddr> {
+        *self.server.borrow()
+    }
+}
+
+/// A connection, and the time that it may stay without a call.
+struct Open<C> {
+    connection: C,
+    max_idle: Duration,
+}
+
+/// The end of an attempt to connect, or of a request.
+enum Done<C> {
+    Connected(Result<C, Error>),
+    Answered(Open<C>, Result<Reply, Error>),
+}
+
+struct Worker<C: Connector> {
+    connector: Arc<C>,
+    server: watch::Sender<Option<IpAddr>>,
+    /// The present call: its caller, its request until that is sent, and then the task of that request.
+    caller: Option<Caller>,
+    unsent: Option<Request>,
+    awaited: Option<task::Id>,
+    /// The connection for the next request, and when it is closed.
+    idle: Option<(Open<C::Connection>, Instant)>,
+    /// The tasks of the requests without an answer, and when each was sent. The oldest is first.
+    busy: Vec<(AbortHandle, Instant)>,
+    connecting: Option<task::Id>,
+    tasks: JoinSet<Done<C::Connection>>,
+}
+
+impl<C: Connector> Worker<C> {
+    async fn run(mut self, mut calls: mpsc::Receiver<(Request, Caller)>) {
+        loop {
+            let (deadline, is_free) = (self.advance(), self.caller.is_none());
+            let given_up = async {
+                match &mut self.caller {
+                    Some(caller) => caller.closed().await,
+                    None => pending().await,
+                }
+            };
+            tokio::select! {
+                biased;
+                () = given_up => self.end_call(Err(Error::new("the call was given up"))),
+                Some(done) = self.tasks.join_next_with_id() => self.on_done(done),
+                call = calls.recv(), if is_free => {
+                    let Some((request, caller)) = call else { break };
+                    if !caller.is_closed() {
+                        self.caller = Some(caller);
+                        self.unsent = Some(request);
+                    }
+                }
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {}
+            }
+        }
+        // The connections get one more turn, to say goodbye to their servers.
+        drop(self);
+        task::yield_now().await;
+    }
+
+    /// Sends the waiting request, or makes room for it. Returns when to do that again.
+    fn advance(&mut self) -> Option<Instant> {
+        let now = Instant::now();
+        self.idle
+            .take_if(|(open, until)| *until <= now || !open.connection.is_usable());
+        if self.unsent.is_none() {
+            return self.idle.as_ref().map(|&(_, until)| until);
+        }
+        if let Some(((open, _), request)) = self
+            .idle
+            .take()
+            .and_then(|idle| Some((idle, self.unsent.take()?)))
+        {
+            let task = self.tasks.spawn(send(open, request));
+            self.awaited = Some(task.id());
+            self.busy.push((task, now));
+            return None;
+        }
+        // The newer connection makes room. The older one may wait for a commit, and its session would stay in the server.
+        if let [_, (newer, sent_at)] = &self.busy[..] {
+            if now < *sent_at + STALLED {
+                return Some(*sent_at + STALLED);
+            }
+            newer.abort();
+        } else if self.connecting.is_none() {
+            let connector = Arc::clone(&self.connector);
+            let connect = async move { Done::Connected(connector.connect().await) };
+            self.connecting = Some(self.tasks.spawn(connect).id());
+        }
+        debug_assert!(self.busy.len() + usize::from(self.connecting.is_some()) <= 2);
+        None
+    }
+
+    fn on_done(&mut self, done: Result<(task::Id, Done<C::Connection>), JoinError>) {
+        let id = done.as_ref().map_or_else(JoinError::id, |&(id, _)| id);
+        self.busy.retain(|(task, _)| task.id() != id);
+        let was_connecting = self.connecting.take_if(|task| *task == id).is_some();
+        let is_awaited = self.awaited == Some(id) || (was_connecting && self.unsent.is_some());
+        let result = match done.map(|(_, done)| done) {
+            Ok(Done::Connected(Ok(connection))) => {
+                self.server.send_replace(connection.server());
+                let max_idle = MAX_IDLE;
+                return self.keep(Open { connection, max_idle });
+            }
+            Ok(Done::Connected(Err(error))) => Err(error),
+            Ok(Done::Answered(open, result)) => {
+                // A connection that has just answered in time is better than any other.
+                self.idle.take_if(|_| is_awaited);
+                self.keep(open);
+                result
+            }
+            Err(_) => Err(Error::new("the client of the witness has panicked")),
+        };
+        if is_awaited {
+            self.end_call(result);
+        }
+    }
+
+    fn keep(&mut self, open: Open<C::Connection>) {
+        let until = Instant::now() + open.max_idle;
+        self.idle.get_or_insert((open, until));
+    }
+
+    fn end_call(&mut self, result: Result<Reply, Error>) {
+        self.unsent = None;
+        self.awaited = None;
+        if let Some(caller) = self.caller.take() {
+            // The caller may have given up.
+            let _ = caller.send(result);
+        }
+    }
+}
+
+async fn send<C: Connection>(mut open: Open<C>, request: Request) -> Done<C> {
+    let (connection, mut reply) = (&open.connection, Reply::default());
+    let result = match request {
+        Request::Read => connection.read().await.map(|record| reply.record = record),
+        Request::Check => connection.check().await,
+        Request::Swap { old, new } => {
+            let swap = connection.swap(old.as_deref(), &new);
+            swap.await.map(|has_swapped| reply.has_swapped = has_swapped)
+        }
+    };
+    if reply.has_swapped {
+        open.max_idle = MAX_IDLE_OF_WRITER;
+    }
+    Done::Answered(open, result.map(|()| reply))
+}
+
+/// Returns the text of an error and of its causes. The outermost text alone is often as vague as "db error".
+pub(crate) fn with_causes(error: &dyn std::error::Error) -> Error {
+    let mut text = error.to_string();
+    for cause in std::iter::successors(error.source(), |cause| cause.source()) {
+        let cause = cause.to_string();
+        if !text.contains(&cause) {
+            text = format!("{text}: {cause}");
+        }
+    }
+    Error::new(text)
+}

@@ -1,0 +1,286 @@
+//! TLS with the meaning that `psql` gives to `sslmode` (PostgreSQL manual, "SSL Support").
+//!
+//! rustls verifies certificates by the rules of the web. The recipes of that manual create certificates that these rules
+//! refuse: a server that is its own authority, certificates of X.509 version 1, and names only in the common name.
+
+use super::url::{Host, Roots, SslMode, Url};
+use crate::Error;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{self, WebPkiSupportedAlgorithms};
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{
+    CertificateDer, PrivateKeyDer, ServerName, SignatureVerificationAlgorithm, SubjectPublicKeyInfoDer,
+    UnixTime,
+};
+use rustls::server::ParsedCertificate;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use std::path::Path;
+use std::sync::Arc;
+use tokio_postgres_rustls::MakeRustlsConnect;
+use x509_cert::der::oid::ObjectIdentifier;
+use x509_cert::der::oid::db::{rfc4519::CN, rfc5280};
+use x509_cert::der::{Decode as _, Encode as _};
+use x509_cert::{Certificate, Version};
+
+/// Reads the certificates and the key that the URL names. It blocks.
+pub(super) fn connector(url: &Url, host: &Host) -> Result<MakeRustlsConnect, Error> {
+    #[allow(
+        deprecated,
+        reason = "ring has no post-quantum key exchange, but quorate already depends on it"
+    )]
+    let provider = Arc::new(crypto::ring::default_provider());
+    let is_used = url.ssl_mode != SslMode::Disable && !host.is_socket();
+    let verifier = Verifier {
+        roots: if is_used { read_roots(url)? } else { None },
+        checks_name: url.ssl_mode == SslMode::VerifyFull,
+        algorithms: provider.signature_verification_algorithms,
+    };
+    let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
+        .with_safe_default_protocol_versions()
+        .map_err(Error::new)?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier));
+    // Like `psql`, the client goes on without a certificate that does not exist.
+    let mut config = match url.ssl_cert.as_deref().filter(|path| is_used && path.exists()) {
+        Some(path) => {
+            let chain = read_certificates("sslcert", path)?;
+            let path = url.ssl_key.as_deref().unwrap_or(Path::new(""));
+            // The text of the error could quote the key.
+            let key = PrivateKeyDer::from_pem_file(path).ok();
+            let key = key.and_then(|key| provider.key_provider.load_private_key(key).ok());
+            let key = key.ok_or_else(|| {
+                let path = path.display();
+                Error::new(format_args!(
+                    "sslkey {path}: must be a readable PEM file with a key that is not encrypted"
+                ))
+            })?;
+            builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key))))
+        }
+        None => builder.with_no_client_auth(),
+    };
+    config.alpn_protocols = vec![b"postgresql".to_vec()];
+    Ok(MakeRustlsConnect::new(config))
+}
+
+/// Returns the trusted certificates; `None` if the certificate of the server is not verified.
+fn read_roots(url: &Url) -> Result<Option<Vec<CertificateDer<'static>>>, Error> {
+    let system = || Ok(Some(rustls_native_certs::load_native_certs().certs));
+    match (&url.roots, url.ssl_mode) {
+        (Roots::System, _) => system(),
+        (Roots::Named(path) | Roots::Default(Some(path)), _) if path.exists() => {
+            read_certificates("sslrootcert", path).map(Some)
+        }
+        (Roots::Named(path), SslMode::VerifyCa | SslMode::VerifyFull) => {
+            read_certificates("sslrootcert", path).map(Some)
+        }
+        (Roots::Default(_), SslMode::VerifyFull) => system(),
+        // Anybody can get a certificate for some name from the authorities of the system.
+        (Roots::Default(_), SslMode::VerifyCa) => Err(Error::new("sslmode=verify-ca needs sslrootcert=PATH")),
+        _ => Ok(None),
+    }
+}
+
+fn read_certificates(parameter: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, Error> {
+    let failed =
+        |error: &dyn std::fmt::Display| Error::new(format_args!("{parameter} {}: {error}", path.display()));
+    let text = std::fs::read(path).map_err(|error| failed(&error))?;
+    match CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>() {
+        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
+        _ => Err(failed(&"must have certificates in the format PEM")),
+    }
+}
+
+#[derive(Debug)]
+struct Verifier {
+    roots: Option<Vec<CertificateDer<'static>>>,
+    checks_name: bool,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+fn parse(der: &[u8]) -> Result<Certificate, rustls::Error> {
+    Certificate::from_der(der).map_err(|_| CertificateError::BadEncoding.into())
+}
+
+/// Returns the certificate if it has version 1, which rustls cannot read.
+fn of_version_1(der: &[u8]) -> Option<Certificate> {
+    parse(der)
+        .ok()
+        .filter(|it| it.tbs_certificate.version == Version::V1)
+}
+
+fn has_extension(certificate: &Certificate, id: ObjectIdentifier) -> bool {
+    let mut extensions = certificate.tbs_certificate.extensions.iter().flatten();
+    extensions.any(|extension| extension.extn_id == id)
+}
+
+fn public_key(certificate: &Certificate) -> SubjectPublicKeyInfoDer<'static> {
+    let key = &certificate.tbs_certificate.subject_public_key_info;
+    key.to_der().unwrap_or_default().into()
+}
+
+fn has_signed(
+    signer: &Certificate,
+    algorithms: &[&dyn SignatureVerificationAlgorithm],
+    message: &[u8],
+    signature: &[u8],
+) -> bool {
+    let key = public_key(signer);
+    webpki::RawPublicKeyEntity::try_from(&key).is_ok_and(|key| {
+        let mut algorithms = algorithms.iter();
+        algorithms.any(|&algorithm| key.verify_signature(algorithm, message, signature).is_ok())
+    })
+}
+
+/// Returns whether a name in a certificate matches a host. `*` stands for the first label.
+fn matches_host(name: &str, host: &str) -> bool {
+    match (name.strip_prefix("*."), host.split_once('.')) {
+        (Some(domain), Some((_, of_host))) => domain.eq_ignore_ascii_case(of_host),
+        _ => name.eq_ignore_ascii_case(host),
+    }
+}
+
+impl Verifier {
+    fn verify_issuer(
+        &self,
+        roots: &[CertificateDer<'_>],
+        server: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), rustls::Error> {
+        let certificate = match of_version_1(server) {
+            _ if roots.contains(server) => parse(server)?,
+            Some(certificate) if self.is_signed_by_root(roots, &certificate) => certificate,
+            Some(_) => return Err(CertificateError::UnknownIssuer.into()),
+            None => {
+                let mut store = RootCertStore::empty();
+                store.add_parsable_certificates(roots.iter().cloned());
+                let (server, algorithms) = (ParsedCertificate::try_from(server)?, self.algorithms.all);
+                return verify_server_cert_signed_by_trust_anchor(
+                    &server,
+                    &store,
+                    intermediates,
+                    now,
+                    algorithms,
+                );
+            }
+        };
+        let validity = certificate.tbs_certificate.validity;
+        let [from, until] =
+            [validity.not_before, validity.not_after].map(|time| time.to_unix_duration().as_secs());
+        match now.as_secs() {
+            now if now < from => Err(CertificateError::NotValidYet.into()),
+            now if now > until => Err(CertificateError::Expired.into()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns whether a trusted certificate without limits on names has signed this certificate itself.
+    fn is_signed_by_root(&self, roots: &[CertificateDer<'_>], certificate: &Certificate) -> bool {
+        let Ok(signed) = certificate.tbs_certificate.to_der() else {
+            return false;
+        };
+        roots.iter().filter_map(|root| parse(root).ok()).any(|root| {
+            root.tbs_certificate.subject == certificate.tbs_certificate.issuer
+                && !has_extension(&root, rfc5280::ID_CE_NAME_CONSTRAINTS)
+                && has_signed(
+                    &root,
+                    self.algorithms.all,
+                    &signed,
+                    certificate.signature.raw_bytes(),
+                )
+        })
+    }
+}
+
+/// Checks the alternative names of a certificate. Only a certificate without them may have the host as its common name.
+fn verify_name(server: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), rustls::Error> {
+    let certificate = parse(server).ok();
+    let Some(certificate) = certificate.filter(|it| !has_extension(it, rfc5280::ID_CE_SUBJECT_ALT_NAME))
+    else {
+        return verify_server_name(&ParsedCertificate::try_from(server)?, host);
+    };
+    let mut attributes = certificate
+        .tbs_certificate
+        .subject
+        .0
+        .iter()
+        .flat_map(|part| part.0.iter());
+    let common_name = attributes.find(|attribute| attribute.oid == CN);
+    match common_name.map(|name| str::from_utf8(name.value.value())) {
+        Some(Ok(name)) if matches_host(name, &host.to_str()) => Ok(()),
+        _ => Err(CertificateError::NotValidForName.into()),
+    }
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        server: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        host: &ServerName<'_>,
+        _ocsp_response: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        if let Some(roots) = &self.roots {
+            self.verify_issuer(roots, server, intermediates, now)?;
+        }
+        if self.checks_name {
+            verify_name(server, host)?;
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        server: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        let Some(certificate) = of_version_1(server) else {
+            return crypto::verify_tls12_signature(message, server, signed, &self.algorithms);
+        };
+        let mut schemes = self.algorithms.mapping.iter();
+        match schemes.find(|(scheme, _)| *scheme == signed.scheme) {
+            Some((_, algorithms)) if has_signed(&certificate, algorithms, message, signed.signature()) => {
+                Ok(HandshakeSignatureValid::assertion())
+            }
+            _ => Err(CertificateError::BadSignature.into()),
+        }
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        server: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        match of_version_1(server).as_ref().map(public_key) {
+            Some(key) => crypto::verify_tls13_signature_with_raw_key(message, &key, signed, &self.algorithms),
+            None => crypto::verify_tls13_signature(message, server, signed, &self.algorithms),
+        }
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn star_stands_for_exactly_one_label() {
+        for (name, host, expected) in [
+            ("DB", "db", true),
+            ("*.shop", "db.shop", true),
+            ("*.shop", "a.db.shop", false),
+            ("*.shop", "shop", false),
+            ("db", "db.shop", false),
+        ] {
+            assert_eq!(matches_host(name, host), expected, "{name} {host}");
+        }
+    }
+}

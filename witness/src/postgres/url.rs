@@ -1,0 +1,458 @@
+//! Reads a URL as `psql` does (PostgreSQL manual, "Connection Strings").
+//!
+//! The URL alone chooses the record, so no variable names a host, a port or a database. An error never repeats a value:
+//! in a malformed URL, any part can be a piece of the password.
+
+#[cfg(test)]
+mod tests;
+
+use crate::Error;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+use socket2::TcpKeepalive;
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio_postgres::config::{ChannelBinding, SslNegotiation};
+
+const FORM: &str = "postgres://USER:PASSWORD@HOST/DATABASE";
+const DEFAULT_PORT: u16 = 5432;
+const DEFAULT_SCHEMA: &str = "public";
+const DEFAULT_ROW: &str = "quorate";
+/// Postgres cuts longer names of databases and schemas, so two names could stand for one.
+const MAX_NAME_LEN: usize = 63;
+/// The characters that are encoded in the normal form.
+const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_');
+
+/// The supported parameters, each with the variable that has its default.
+const PARAMETERS: &[(&str, Option<&str>)] = &[
+    ("application_name", Some("PGAPPNAME")),
+    ("channel_binding", Some("PGCHANNELBINDING")),
+    ("connect_timeout", Some("PGCONNECT_TIMEOUT")),
+    ("dbname", None),
+    ("fallback_application_name", None),
+    ("gssencmode", Some("PGGSSENCMODE")),
+    ("host", None),
+    ("hostaddr", None),
+    ("keepalives", None),
+    ("keepalives_count", None),
+    ("keepalives_idle", None),
+    ("keepalives_interval", None),
+    ("options", None),
+    ("passfile", Some("PGPASSFILE")),
+    ("password", Some("PGPASSWORD")),
+    ("port", None),
+    ("row", None),
+    ("schema", None),
+    ("sslcert", Some("PGSSLCERT")),
+    ("sslkey", Some("PGSSLKEY")),
+    ("sslmode", Some("PGSSLMODE")),
+    ("sslnegotiation", Some("PGSSLNEGOTIATION")),
+    ("sslrootcert", Some("PGSSLROOTCERT")),
+    ("target_session_attrs", None),
+    ("tcp_user_timeout", None),
+    ("user", Some("PGUSER")),
+];
+/// The other parameters of `psql` begin like one of these. Their names are safe in an error, also behind a password.
+const OTHER_PARAMETERS: &[&str] = &[
+    "client_encoding",
+    "gss",
+    "krbsrvname",
+    "load_balance_hosts",
+    "replication",
+    "require",
+    "service",
+    "ssl",
+];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum SslMode {
+    Disable,
+    Allow,
+    Prefer,
+    Require,
+    VerifyCa,
+    VerifyFull,
+}
+
+/// The trusted certificates.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum Roots {
+    Named(PathBuf),
+    /// The file in the home folder.
+    Default(Option<PathBuf>),
+    System,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Host {
+    /// A name, an IP address, or the folder of a Unix socket.
+    pub(super) name: String,
+    /// The address from `hostaddr`, which replaces the lookup of the name.
+    pub(super) addr: Option<IpAddr>,
+    pub(super) port: u16,
+}
+
+impl Host {
+    pub(super) fn is_socket(&self) -> bool {
+        self.addr.is_none() && self.name.starts_with('/')
+    }
+}
+
+/// The form in a URL.
+impl fmt::Display for Host {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.name.parse() {
+            Ok(IpAddr::V6(ip)) => write!(f, "[{ip}]")?,
+            _ => utf8_percent_encode(&self.name, ENCODED).fmt(f)?,
+        }
+        match self.port {
+            DEFAULT_PORT => Ok(()),
+            port => write!(f, ":{port}"),
+        }
+    }
+}
+
+/// The settings in a URL. It has no `Debug`, because it has the password.
+pub(super) struct Url {
+    pub(super) hosts: Vec<Host>,
+    pub(super) database: String,
+    pub(super) schema: String,
+    pub(super) row: String,
+    /// The settings that the client sends or checks when it logs in, except for the password and `sslmode`.
+    pub(super) login: tokio_postgres::Config,
+    pub(super) password: Option<String>,
+    pub(super) passfile: Option<PathBuf>,
+    pub(super) has_named_passfile: bool,
+    pub(super) ssl_mode: SslMode,
+    pub(super) roots: Roots,
+    pub(super) ssl_cert: Option<PathBuf>,
+    pub(super) ssl_key: Option<PathBuf>,
+    pub(super) connect_timeout: Option<Duration>,
+    pub(super) keepalive: Option<TcpKeepalive>,
+    #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
+    pub(super) tcp_user_timeout: Option<Duration>,
+}
+
+fn malformed() -> Error {
+    Error::new(format_args!(
+        "{FORM}, with percent-encoding for @ / & and % in each part, such as %40 for @"
+    ))
+}
+
+fn wrong(parameter: &str, allowed: &str) -> Error {
+    Error::new(format_args!("a URL whose {parameter} is {allowed}"))
+}
+
+fn decode(text: &str) -> Result<String, Error> {
+    let is_escape = |rest: &str| {
+        rest.get(..2)
+            .is_some_and(|it| it.bytes().all(|byte| byte.is_ascii_hexdigit()))
+    };
+    match percent_decode_str(text).decode_utf8() {
+        Ok(decoded) if text.split('%').skip(1).all(is_escape) && !decoded.contains('\0') => {
+            Ok(decoded.into())
+        }
+        _ => Err(malformed()),
+    }
+}
+
+/// The parts of a URL, by the names of their parameters. Empty values are left out.
+struct Parameters(BTreeMap<&'static str, String>);
+
+impl Parameters {
+    fn split(url: &str) -> Result<Self, Error> {
+        let (_, rest) = url.split_once("://").ok_or_else(malformed)?;
+        // `psql` allows ? and # in a password, but no /.
+        let user_end = rest.split('/').next().and_then(|start| start.rfind('@'));
+        let (login, rest) = user_end.map_or(("", rest), |end| (&rest[..end], &rest[end + 1..]));
+        let (user, password) = login.split_once(':').unwrap_or((login, ""));
+        let (place, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (hosts, database) = place.split_once('/').unwrap_or((place, ""));
+        let (names, ports): (Vec<_>, Vec<_>) = hosts.split(',').map(split_port).unzip();
+        // Such text is the rest of a password that has a /, or of parameters that lack their ?.
+        if database.contains(['@', '&', '=']) || user.contains('?') {
+            return Err(malformed());
+        }
+        let mut parameters = Self(BTreeMap::new());
+        let (names, ports) = (names.join(","), ports.join(","));
+        for (name, value) in [("user", user), ("password", password), ("dbname", database)] {
+            parameters.set(name, value)?;
+        }
+        parameters.set("host", &names)?;
+        parameters.set("port", &ports)?;
+        let mut may_be_password = query.contains('@');
+        for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+            let (name, value) = pair.split_once('=').ok_or_else(malformed)?;
+            match PARAMETERS.iter().find(|(known, _)| *known == name) {
+                Some((name, _)) => parameters.set(name, value)?,
+                None if pair == "ssl=true" => parameters.set("sslmode", "require")?,
+                None => return Err(unsupported(name, may_be_password)),
+            }
+            may_be_password |= name == "password";
+        }
+        Ok(parameters)
+    }
+
+    fn set(&mut self, name: &'static str, encoded: &str) -> Result<(), Error> {
+        let value = decode(encoded)?;
+        // A wrong separator has made a password a part of this value, and errors would print it.
+        if name != "password" && value.contains("password=") {
+            return Err(malformed());
+        }
+        match value.is_empty() {
+            true => self.0.remove(name),
+            false => self.0.insert(name, value),
+        };
+        Ok(())
+    }
+
+    fn get(&self, name: &str) -> Option<&str> {
+        debug_assert!(PARAMETERS.iter().any(|(known, _)| *known == name));
+        self.0.get(name).map(String::as_str)
+    }
+
+    fn choice<T: Copy>(&self, name: &str, choices: &[(&str, T)]) -> Result<Option<T>, Error> {
+        let find = |value| choices.iter().find(|(text, _)| *text == value);
+        let names: Vec<_> = choices.iter().map(|&(text, _)| text).collect();
+        let choose = |value| find(value).map(|&(_, choice)| choice);
+        let error = || wrong(name, &format!("one of {}", names.join(", ")));
+        self.get(name)
+            .map(|value| choose(value).ok_or_else(error))
+            .transpose()
+    }
+
+    /// Returns a number; `None` if it is missing, or 0, which stands for the default.
+    fn number(&self, name: &str) -> Result<Option<u32>, Error> {
+        let number = self.get(name).unwrap_or("0").parse();
+        let number = number.map_err(|_| wrong(name, "a number from 0 to 4294967295"))?;
+        Ok(Some(number).filter(|&number| number > 0))
+    }
+
+    fn seconds(&self, name: &str) -> Result<Option<Duration>, Error> {
+        Ok(self
+            .number(name)?
+            .map(|seconds| Duration::from_secs(seconds.into())))
+    }
+
+    fn name(&self, name: &str, default: Option<&str>) -> Result<String, Error> {
+        match self.get(name).or(default) {
+            Some(value) if value.len() <= MAX_NAME_LEN => Ok(value.to_owned()),
+            Some(_) => Err(wrong(name, "a name of at most 63 bytes")),
+            None => Err(Error::new(format_args!("{FORM}, with a database"))),
+        }
+    }
+
+    fn hosts(&self) -> Result<Vec<Host>, Error> {
+        let list = |name| self.get(name).unwrap_or_default().split(',').collect::<Vec<_>>();
+        let (names, ports, addrs) = (list("host"), list("port"), list("hostaddr"));
+        if names.contains(&"") {
+            return Err(Error::new(format_args!("{FORM}, with a host")));
+        }
+        if ![1, names.len()].contains(&ports.len()) || (addrs != [""] && addrs.len() != names.len()) {
+            return Err(Error::new(
+                "a URL with as many values of port and hostaddr as of host",
+            ));
+        }
+        let host = |((name, port), addr): ((&&str, &&str), &&str)| {
+            let port = match *port {
+                "" => Some(DEFAULT_PORT),
+                port => port.parse().ok().filter(|&port| port > 0),
+            };
+            let addr = Some(addr)
+                .filter(|addr| !addr.is_empty())
+                .map(|addr| addr.parse());
+            Ok(Host {
+                name: if name.starts_with('/') {
+                    (*name).to_owned()
+                } else {
+                    name.to_ascii_lowercase()
+                },
+                addr: addr.transpose().map_err(|_| wrong("hostaddr", "an IP address"))?,
+                port: port.ok_or_else(|| {
+                    Error::new(format_args!("{FORM}, with ports from 1 to 65535 after the hosts"))
+                })?,
+            })
+        };
+        let hosts = names.iter().zip(ports.iter().cycle()).zip(addrs.iter().cycle());
+        hosts.map(host).collect()
+    }
+
+    fn ssl_mode(&self, roots: &Roots) -> Result<SslMode, Error> {
+        let choices = [
+            ("disable", SslMode::Disable),
+            ("allow", SslMode::Allow),
+            ("prefer", SslMode::Prefer),
+            ("require", SslMode::Require),
+            ("verify-ca", SslMode::VerifyCa),
+            ("verify-full", SslMode::VerifyFull),
+        ];
+        match (self.choice("sslmode", &choices)?, roots) {
+            (None | Some(SslMode::VerifyFull), Roots::System) => Ok(SslMode::VerifyFull),
+            (_, Roots::System) => Err(wrong("sslmode", "verify-full, because sslrootcert is system")),
+            (mode, _) => Ok(mode.unwrap_or(SslMode::Prefer)),
+        }
+    }
+
+    fn login(&self, database: &str, ssl_mode: SslMode) -> Result<tokio_postgres::Config, Error> {
+        // A witness needs the primary, whichever of these the URL names.
+        self.choice(
+            "target_session_attrs",
+            &[("any", ()), ("read-write", ()), ("primary", ())],
+        )?;
+        self.choice("gssencmode", &[("disable", ()), ("prefer", ())])?;
+        let mut login = tokio_postgres::Config::new();
+        let user = self
+            .get("user")
+            .map(str::to_owned)
+            .or_else(|| whoami::username().ok());
+        login.user(user.ok_or_else(|| Error::new(format_args!("{FORM}, with a user")))?);
+        let application = self
+            .get("application_name")
+            .or(self.get("fallback_application_name"));
+        login
+            .dbname(database)
+            .application_name(application.unwrap_or("quorate"));
+        if let Some(options) = self.get("options") {
+            login.options(options);
+        }
+        let bindings = [
+            ("disable", ChannelBinding::Disable),
+            ("prefer", ChannelBinding::Prefer),
+            ("require", ChannelBinding::Require),
+        ];
+        login.channel_binding(
+            self.choice("channel_binding", &bindings)?
+                .unwrap_or(ChannelBinding::Prefer),
+        );
+        if self.choice("sslnegotiation", &[("postgres", false), ("direct", true)])? == Some(true) {
+            if ssl_mode < SslMode::Require {
+                return Err(wrong(
+                    "sslmode",
+                    "require or stronger, because sslnegotiation is direct",
+                ));
+            }
+            login.ssl_negotiation(SslNegotiation::Direct);
+        }
+        Ok(login)
+    }
+
+    fn keepalive(&self) -> Result<Option<TcpKeepalive>, Error> {
+        let mut keepalive = TcpKeepalive::new();
+        if let Some(time) = self.seconds("keepalives_idle")? {
+            keepalive = keepalive.with_time(time);
+        }
+        if let Some(interval) = self.seconds("keepalives_interval")? {
+            keepalive = keepalive.with_interval(interval);
+        }
+        if let Some(count) = self.number("keepalives_count")? {
+            keepalive = keepalive.with_retries(count);
+        }
+        let is_on = self.choice("keepalives", &[("0", false), ("1", true)])?;
+        Ok(is_on.unwrap_or(true).then_some(keepalive))
+    }
+}
+
+/// Splits `name:port` or `[address]:port`.
+fn split_port(host: &str) -> (&str, &str) {
+    match host.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+        Some((addr, port)) => (addr, port.strip_prefix(':').unwrap_or(port)),
+        None => host.split_once(':').unwrap_or((host, "")),
+    }
+}
+
+fn unsupported(name: &str, may_be_password: bool) -> Error {
+    let is_word = name.len() <= 40
+        && name
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+    let is_of_psql = OTHER_PARAMETERS.iter().any(|start| name.starts_with(start));
+    match is_word && (is_of_psql || !may_be_password) {
+        true => Error::new(format_args!(
+            "a URL without the parameter {name}, which quorate does not support"
+        )),
+        false => Error::new(format_args!(
+            "{}, and only with supported parameters",
+            malformed()
+        )),
+    }
+}
+
+impl Url {
+    /// Reads a URL. `variable` returns the value of an environment variable.
+    pub(super) fn parse(url: &str, variable: impl Fn(&str) -> Option<String>) -> Result<Self, Error> {
+        let mut parameters = Parameters::split(url)?;
+        for &(name, default) in PARAMETERS {
+            if let Some(value) = default.and_then(&variable).filter(|value| !value.is_empty()) {
+                parameters.0.entry(name).or_insert(value);
+            }
+        }
+        let at_home = |file| variable("HOME").map(|home| Path::new(&home).join(file));
+        let file = |name, default| {
+            parameters
+                .get(name)
+                .map(PathBuf::from)
+                .or_else(|| at_home(default))
+        };
+        let roots = match parameters.get("sslrootcert") {
+            Some("system") => Roots::System,
+            Some(path) => Roots::Named(path.into()),
+            None => Roots::Default(at_home(".postgresql/root.crt")),
+        };
+        let (hosts, database) = (parameters.hosts()?, parameters.name("dbname", None)?);
+        let ssl_mode = parameters.ssl_mode(&roots)?;
+        let user_timeout = parameters.number("tcp_user_timeout")?;
+        Ok(Self {
+            hosts,
+            schema: parameters.name("schema", Some(DEFAULT_SCHEMA))?,
+            row: parameters.name("row", Some(DEFAULT_ROW))?,
+            login: parameters.login(&database, ssl_mode)?,
+            database,
+            password: parameters.get("password").map(str::to_owned),
+            passfile: file("passfile", ".pgpass"),
+            has_named_passfile: parameters.get("passfile").is_some(),
+            ssl_mode,
+            roots,
+            ssl_cert: file("sslcert", ".postgresql/postgresql.crt"),
+            ssl_key: file("sslkey", ".postgresql/postgresql.key"),
+            connect_timeout: parameters.seconds("connect_timeout")?,
+            keepalive: parameters.keepalive()?,
+            tcp_user_timeout: user_timeout.map(|millis| Duration::from_millis(millis.into())),
+        })
+    }
+
+    /// Returns the URL that all spellings of this record share. It has no user, no password and no defaults.
+    pub(super) fn normal_form(&self) -> String {
+        let reached = |host: &Host| Host {
+            name: host
+                .addr
+                .map_or_else(|| host.name.clone(), |addr| addr.to_string()),
+            ..*host
+        };
+        let mut hosts: Vec<_> = self.hosts.iter().map(|host| reached(host).to_string()).collect();
+        hosts.sort_unstable();
+        hosts.dedup();
+        let database = utf8_percent_encode(&self.database, ENCODED);
+        let mut url = format!("postgres://{}/{database}", hosts.join(","));
+        for (name, value, default) in [
+            ("schema", &self.schema, DEFAULT_SCHEMA),
+            ("row", &self.row, DEFAULT_ROW),
+        ] {
+            if value != default {
+                let separator = if url.contains('?') { '&' } else { '?' };
+                let _ = write!(url, "{separator}{name}={}", utf8_percent_encode(value, ENCODED));
+            }
+        }
+        url
+    }
+
+    /// Returns a warning if another host could pose as the server.
+    pub(super) fn warning(&self) -> Option<&'static str> {
+        let is_safe = self.ssl_mode >= SslMode::VerifyCa || self.hosts.iter().all(Host::is_socket);
+        (!is_safe).then_some(
+            "the URL does not insist on a verified certificate of the server: add sslmode=verify-full, and \
+             sslrootcert=PATH unless the system trusts that certificate",
+        )
+    }
+}
