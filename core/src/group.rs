@@ -438,7 +438,7 @@ impl Participant {
             self.transfer = Transfer::default();
             // The creator of a group knows the record, because it has just written it.
             if state.leads && state.group == before.group {
-                self.witness.read_at_once();
+                self.witness.on_elected(cx.now);
             }
         }
         if state.committed {
@@ -496,7 +496,7 @@ impl Participant {
                 .flatten()
                 .filter(|&at| at > self.handled_at)
                 .min(),
-            self.witness.poll_timeout(view, self.is_closing()),
+            self.witness.poll_timeout(view, self.leaving.as_ref()),
             self.client.poll_timeout(),
             self.leases_timeout(now),
             self.repair.poll_timeout().map(|at| at.max(now)),

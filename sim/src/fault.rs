@@ -156,6 +156,8 @@ pub enum WitnessFault {
     Delayed,
     /// Reads work, but writes and checks of the rights fail at once.
     ReadOnly,
+    /// Reads and checks work, but no write arrives, as when commits wait for a standby.
+    SilentWrites,
     /// Each read returns one of the last eight contents.
     Stale,
     /// Writes take effect, but their answers are lost.

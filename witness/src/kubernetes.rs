@@ -7,10 +7,12 @@ use kube::api::{Api, PostParams};
 use kube::{Client, Config, ResourceExt as _};
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
+use tokio::time::timeout;
 
 /// The annotation of the Lease that has the record.
 const ANNOTATION: &str = "quorate/record";
@@ -31,6 +33,7 @@ pub(crate) fn open(lease: &str) -> Result<AnyWitness, Error> {
     let kubernetes = Kubernetes {
         namespace: namespace.map(str::to_owned),
         name: name.to_owned(),
+        place: Arc::default(),
     };
     Ok(AnyWitness::named(
         Pool::start(kubernetes)?,
@@ -44,6 +47,8 @@ struct Kubernetes {
     /// `None` for the namespace of the pod or of the kubeconfig.
     namespace: Option<String>,
     name: String,
+    /// The server and the namespace of the first client. A change of the kubeconfig must not lead to another record.
+    place: Arc<OnceLock<(String, String)>>,
 }
 
 impl Connector for Kubernetes {
@@ -51,8 +56,12 @@ impl Connector for Kubernetes {
 
     async fn connect(&self) -> Result<LeaseClient, Error> {
         let kubernetes = self.clone();
-        let created = spawn_blocking(|| LeaseClient::new(kubernetes)).await;
-        created.map_err(Error::new)?
+        match timeout(MAX_SILENCE, spawn_blocking(|| LeaseClient::new(kubernetes))).await {
+            Ok(created) => created.map_err(Error::new)?,
+            Err(_) => Err(Error::new(
+                "the program for the credentials in the kubeconfig does not end",
+            )),
+        }
     }
 }
 
@@ -69,7 +78,13 @@ struct LeaseClient {
 
 impl LeaseClient {
     /// Creates the client. It blocks, because it reads files and may run a program for the credentials.
-    fn new(Kubernetes { namespace, name }: Kubernetes) -> Result<Self, Error> {
+    fn new(
+        Kubernetes {
+            namespace,
+            name,
+            place,
+        }: Kubernetes,
+    ) -> Result<Self, Error> {
         // The text of that error can quote a line of the kubeconfig.
         let mut config = Handle::current().block_on(Config::infer()).map_err(|_| {
             Error::new("this is no pod with the token of a service account, and there is no valid kubeconfig")
@@ -81,6 +96,12 @@ impl LeaseClient {
         let addrs = (host.trim_matches(['[', ']']), 0).to_socket_addrs();
         let server = addrs.ok().and_then(|mut addrs| addrs.next());
         let namespace = namespace.unwrap_or_else(|| config.default_namespace.clone());
+        let present = (config.cluster_url.to_string(), namespace.clone());
+        if *place.get_or_init(|| present.clone()) != present {
+            return Err(Error::new(
+                "the kubeconfig now names another server or namespace: change it back, or restart all replicas",
+            ));
+        }
         Ok(Self {
             api: Api::namespaced(Client::try_from(config).map_err(describe)?, &namespace),
             name,

@@ -26,6 +26,9 @@ const MAX_IDLE_OF_WRITER: Duration = Duration::from_secs(60);
 /// Time without an answer after which a connection may be closed to make room. The limits in the server are shorter.
 pub(crate) const STALLED: Duration = Duration::from_secs(9);
 
+/// Maximum number of threads for lookups, files and programs for credentials. A blocked thread cannot be cancelled.
+const MAX_BLOCKED: usize = 8;
+
 /// Opens connections to one witness.
 pub(crate) trait Connector: Send + Sync + 'static {
     type Connection: Connection;
@@ -66,7 +69,11 @@ impl Pool {
         let failed = |error| Error::new(format_args!("usable, but no thread can be started: {error}"));
         let (report, started) = std::sync::mpsc::sync_channel(1);
         // The thread creates the runtime, because a runtime must not be dropped in the task of another runtime.
-        let work = move || match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        let work = move || match tokio::runtime::Builder::new_current_thread()
+            .max_blocking_threads(MAX_BLOCKED)
+            .enable_all()
+            .build()
+        {
             Ok(runtime) => {
                 let _ = report.send(Ok(()));
                 runtime.block_on(worker);

@@ -80,7 +80,7 @@ impl Row {
     async fn insert(&self, new: &str) -> SqlResult {
         let (table, row, new) = (self.table(), escape_literal(&self.url.row), escape_literal(new));
         let insert =
-            format!("insert into {table} (name, record) values ({row}, {new}) on conflict do nothing");
+            format!("insert into {table} (name, record) values ({row}, {new}) on conflict (name) do nothing");
         let result = self.run(&format!("{DURABLY}; {insert}")).await;
         if !lacks_table(&result) {
             return result;
@@ -131,16 +131,24 @@ impl Witness for Row {
         Ok(result.map_err(describe)?.rows > 0)
     }
 
-    /// The server checks the rights for a statement even if it changes no row.
+    /// The server checks the rights for a statement, and the primary key, even if it changes no row.
     async fn check(&self) -> Result<(), Error> {
         let table = self.table();
+        let name = escape_literal(&table);
         let writes = format!(
             "update {table} set record = record where false; \
-             insert into {table} (name, record) select name, record from {table} where false"
+             insert into {table} (name, record) select name, record from {table} where false \
+             on conflict (name) do nothing; \
+             select 1 from pg_class where oid = {name}::regclass and relpersistence = 'p'"
         );
         let result = self.run(&writes).await;
         if !lacks_table(&result) {
-            return result.map(drop).map_err(describe);
+            return match result.map_err(describe)?.rows {
+                0 => Err(Error::new(format_args!(
+                    "a crash would empty the table: alter table {table} set logged"
+                ))),
+                _ => Ok(()),
+            };
         }
         let schema = escape_literal(&self.url.schema);
         let may_create = format!("select 1 where has_schema_privilege({schema}, 'create')");

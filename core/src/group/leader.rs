@@ -118,7 +118,7 @@ impl Leader {
         let mandate_left = view
             .locks
             .mandate_left(view.now)
-            .filter(|_| witness::error(view).is_some());
+            .filter(|_| witness::is_troubled(view));
         (has_committed && is_recent && view.locks.has_mandate(view.now)).then_some(Sighting {
             group: decisions.bootstrap.group,
             leader: view.raft.id(),

@@ -102,7 +102,9 @@ impl Leaving {
         let awaits_commit = (client.has_pending_runs() || client.awaits_confirmation()) && view.is_served();
         let leads = !holds && !awaits_commit && view.raft.leadership().is_some();
         let successors = leader.map_or_else(Vec::new, |leader| successors(view, leader));
-        self.hands_over = leads && can_replace_seats(view) && !successors.is_empty();
+        let has_time = view.now + view.config.tuning.election_timeout * 2 < deadline;
+        let awaits_write = has_time && witness::is_renewing(view);
+        self.hands_over = leads && can_replace_seats(view) && !successors.is_empty() && !awaits_write;
         let needs_successor = leads && !view.has_fixed_seats();
         self.closes = needs_successor && !self.hands_over && !may_any_voter_stay(view);
         if holds {

@@ -9,13 +9,14 @@ mod same_record;
 mod tests;
 mod transfer;
 
+use super::leaving::Leaving;
 use super::sightings::max_age;
 use super::view::View;
 use crate::base::{Config, Duration, Instant, LockMode};
 use crate::event::{WitnessCall, WitnessCallId};
 use crate::locks::Purpose;
 use alloc::string::String;
-pub(super) use problems::{error, failure, has_outage, unreachable_leader};
+pub(super) use problems::{error, failure, has_outage, is_troubled, unreachable_leader};
 use same_record::SameRecord;
 pub(super) use transfer::{Transfer, could_lead, yields};
 
@@ -50,8 +51,12 @@ fn patience(config: &Config) -> Duration {
 
 /// Returns the interval between the calls of a node that does not need the record now.
 fn routine_interval(view: &View<'_>) -> Duration {
-    let members = u32::try_from(view.peers.members().len()).unwrap_or(u32::MAX);
-    spread(view, write_interval(view.config).max(PAUSE_PER_MEMBER * members))
+    spread(view, write_interval(view.config).max(crowd_interval(view)))
+}
+
+/// Returns the interval at which all members together make few calls.
+fn crowd_interval(view: &View<'_>) -> Duration {
+    PAUSE_PER_MEMBER * u32::try_from(view.peers.members().len()).unwrap_or(u32::MAX)
 }
 
 /// Adds up to a quarter to a time, by the id of this node. Nodes with the same failure then call at different times.
@@ -96,8 +101,9 @@ pub(super) struct WitnessCalls {
     known_at: Option<Instant>,
     /// When a read last found another record than the read just before it.
     changed_at: Option<Instant>,
-    /// When the last confirmed write was sent.
-    written_at: Instant,
+    /// When this node was last elected, and when it sent its last confirmed write since then.
+    elected_at: Instant,
+    written_at: Option<Instant>,
     /// Whether a check or a write has succeeded since the last failure of a check or a write.
     may_write: bool,
     /// When a write last failed, unless a later write has succeeded or a later read has failed.
@@ -106,7 +112,7 @@ pub(super) struct WitnessCalls {
     misses: u32,
     missed_at: Instant,
     failure: Option<Failure>,
-    /// Whether a leader has reported that the witness fails, and there was no sign of a successful write since.
+    /// Whether the witness has failed for a leader, and there was no sign of a successful write since.
     has_leader_failed: bool,
     same_record: SameRecord,
     has_joined: bool,
@@ -119,9 +125,10 @@ impl WitnessCalls {
     }
 
     /// Makes a read due, because this node has become the leader and needs the present record.
-    pub(super) const fn read_at_once(&mut self) {
+    pub(super) const fn on_elected(&mut self, now: Instant) {
         self.known_at = None;
-        self.written_at = Instant::ZERO;
+        self.elected_at = now;
+        self.written_at = None;
         self.misses = 0;
     }
 
@@ -144,18 +151,17 @@ impl WitnessCalls {
         !core::mem::replace(&mut self.has_leader_failed, true)
     }
 
-    /// Returns when the open call is overdue or given up, or when the next call is due. `closes` is
-    /// [`Leaving::closes`](super::Leaving).
-    pub(super) fn poll_timeout(&self, view: &View<'_>, closes: bool) -> Option<Instant> {
+    /// Returns when the open call is overdue or given up, or when the next call is due.
+    pub(super) fn poll_timeout(&self, view: &View<'_>, leaving: Option<&Leaving>) -> Option<Instant> {
         match self.open {
             Some(open) if open.is_overdue => Some(open.sent_at + timeout(view.config)),
             Some(open) => Some(open.sent_at + patience(view.config)),
-            None => self.plan(view, closes).map(|(at, _)| at.max(view.now)),
+            None => self.plan(view, leaving).map(|(at, _)| at.max(view.now)),
         }
     }
 
     /// Returns the next call and its time.
-    fn plan(&self, view: &View<'_>, closes: bool) -> Option<(Instant, Step)> {
+    fn plan(&self, view: &View<'_>, leaving: Option<&Leaving>) -> Option<(Instant, Step)> {
         let (now, watches) = (view.now, needs_record(view));
         if view.mode() != LockMode::Witness || !(view.raft.is_eligible() || watches) {
             return None;
@@ -166,17 +172,24 @@ impl WitnessCalls {
         let next_read = known_at + READ_INTERVAL;
         let may_take_over = watches && view.monitor.replace_at().is_some_and(|at| at <= now);
         Some(if !view.raft.is_eligible() {
-            (next_read, Step::Read)
-        } else if closes {
+            // All observers may look for a leader at once, and for a long time.
+            let unchanged_for = known_at - view.locks.witness().arrived().unwrap_or(view.started);
+            let interval = (unchanged_for / 4).clamp(READ_INTERVAL, timeout(view.config));
+            (
+                known_at + spread(view, interval.max(crowd_interval(view))),
+                Step::Read,
+            )
+        } else if leaving.is_some_and(Leaving::hands_over) {
+            // A write that lands after the read of the successor would cost it a second read and write.
+            return None;
+        } else if leaving.is_some_and(Leaving::closes) {
             let can_release = !is_released(view) && view.locks.may_release_witness();
             can_release.then_some((now, Step::Write(Purpose::Release)))?
         } else if view.locks.witness().is_empty() {
             (now, Step::Write(Purpose::Fill))
         } else if view.locks.has_own_record() && view.locks.has_mandate(now) {
-            (
-                self.written_at + write_interval(view.config),
-                Step::Write(Purpose::Renew),
-            )
+            let at = self.written_at.map_or(now, |at| at + write_interval(view.config));
+            (at, Step::Write(Purpose::Renew))
         } else if view.locks.has_own_record() {
             (now, Step::Write(Purpose::Renew))
         } else if may_take_over && now < next_read {
@@ -244,7 +257,8 @@ impl WitnessCalls {
             Step::Check => self.may_write = true,
             Step::Write(_) => {
                 self.known_at = Some(now);
-                self.written_at = call.sent_at;
+                self.written_at = Some(call.sent_at);
+                self.has_leader_failed = false;
                 self.may_write = true;
                 self.write_failed_at = None;
             }
@@ -351,6 +365,14 @@ fn may_join(view: &View<'_>) -> bool {
     });
     let is_agreed = calls.same_record.awaited_since().is_none();
     calls.may_write && is_agreed && (view.is_served() || has_no_leader)
+}
+
+/// Returns whether a leaving leader should finish a write before it hands over. Its successor then inherits a fresh
+/// mandate, which lasts for a read and a write also at a slow witness.
+pub(super) fn is_renewing(view: &View<'_>) -> bool {
+    let calls = view.witness;
+    let is_writing = calls.open.is_some_and(|open| matches!(open.step, Step::Write(_)));
+    view.mode() == LockMode::Witness && error(view).is_none() && (is_writing || calls.written_at.is_none())
 }
 
 /// Returns whether a leader has nothing left to release.

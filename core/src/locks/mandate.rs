@@ -367,7 +367,11 @@ impl WitnessState {
             until,
         } = *self.write.take()?;
         let group = record.group;
-        if let (Purpose::Renew | Purpose::TakeOver, Some(group)) = (purpose, group) {
+        // This process may have led again since it sent the write, and have inherited a mandate.
+        let is_later = |mandate: &Mandate| Some(mandate.group) == group && mandate.term > record.term;
+        if let (Purpose::Renew | Purpose::TakeOver, Some(group)) = (purpose, group)
+            && !self.mandate.as_ref().is_some_and(is_later)
+        {
             self.refuse_inheritance();
             self.mandate = Some(Mandate {
                 group,

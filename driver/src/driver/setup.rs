@@ -2,7 +2,7 @@
 
 use alloc::boxed::Box;
 use core::{fmt, mem};
-use quorate_core::{AeadProvider, Config, ConfigError, Instant, WallTime};
+use quorate_core::{AeadProvider, Config, ConfigError, Instant, WallTime, WitnessUrl};
 use quorate_witness::{AnyWitness, Witness};
 use zeroize::Zeroizing;
 
@@ -67,12 +67,13 @@ impl Setup {
     /// normal form, which nodes compare, and which has no password.
     pub(super) fn take_witness(&mut self) -> Result<Option<AnyWitness>, ConfigError> {
         let url = &self.config.witness;
-        if self.witness.is_some() || url.kind().is_none() {
+        let (None, Some(kind)) = (&self.witness, url.kind()) else {
             return Ok(self.witness.take());
-        }
-        let witness =
-            AnyWitness::open(url.expose()).map_err(|error| ConfigError::one("witness", url, error))?;
-        self.config.witness = witness.name().into();
+        };
+        // In a URL that cannot be read, any part can be a piece of a password.
+        let refused = |error| ConfigError::one("witness", format_args!("{kind}:.."), error);
+        let witness = AnyWitness::open(url.expose()).map_err(refused)?;
+        self.config.witness = WitnessUrl::from_name(witness.name());
         Ok(Some(witness))
     }
 

@@ -187,6 +187,7 @@ impl Cluster {
             WitnessFault::Error,
             WitnessFault::ReadOnly,
             WitnessFault::Silent,
+            WitnessFault::SilentWrites,
         ]);
         let is_delayed = how == WitnessFault::Delayed;
         let hits_leader = (is_delayed || can_hand_over) && random.below(3) > 0;

@@ -93,7 +93,7 @@ choices! {
     Corruption { Flip = "flip", Truncate = "truncate", Extend = "extend", Garbage = "garbage" }
     WitnessFault {
         Error = "error", Silent = "silent", Slow = "slow", Delayed = "delayed", ReadOnly = "read-only",
-        Stale = "stale", LostAnswers = "lost-answers", LateWrites = "late-writes"
+        SilentWrites = "silent-writes", Stale = "stale", LostAnswers = "lost-answers", LateWrites = "late-writes"
     }
     DnsFault {
         Error = "error", Timeout = "timeout", Stale = "stale", Partial = "partial", Empty = "empty", Wrong = "wrong"

@@ -178,6 +178,7 @@ impl<A: App> Sim<A> {
         let mut delay = self.witness.delay(fault);
         let next = match fault {
             Some(WitnessFault::Silent) => return,
+            Some(WitnessFault::SilentWrites) if matches!(call, WitnessCall::Swap { .. }) => return,
             Some(WitnessFault::Error) => InTransit::Answer(caller, WitnessAnswer::Failed("away".to_owned())),
             Some(WitnessFault::ReadOnly) if call != WitnessCall::Read => {
                 InTransit::Answer(caller, WitnessAnswer::Failed("permission denied".to_owned()))

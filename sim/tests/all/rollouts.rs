@@ -58,6 +58,8 @@ fn hold(sim: &mut Stage, node: NodeIndex) -> Grant {
 
 /// Replaces three replicas in turn. Those that stay keep their locks, and get the messages of the new ones.
 fn roll_out(before: fn(usize) -> Config, name: &str, change: Change) {
+    // The output of a failed test then names the setting.
+    println!("{name} with {}", before(0).lock_mode());
     let mut sim = Stage::new(1);
     let nodes: Vec<_> = (0..3).map(|number| sim.join(before(number))).collect();
     let mut grants: Vec<_> = nodes.iter().map(|&node| hold(&mut sim, node)).collect();

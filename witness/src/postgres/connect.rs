@@ -31,13 +31,15 @@ const MAX_SILENCE: Duration = Duration::from_secs(6);
 /// Returns whether the server is read-only, whether the session is our own, its process, and the time.
 ///
 /// In a session of our own, the server also ends the connection when the client has not answered for 25 s. A session
-/// that belongs to a pooler must keep its settings. It shows in `application_name`, which a pooler sets later.
-const PREPARE: &str = "select current_setting('transaction_read_only'), source = 'client', pg_backend_pid(), \
-        extract(epoch from now()), \
+/// that belongs to a pooler must keep its settings. It shows in two settings that this client sends when it logs in, and
+/// that a pooler sets later.
+const PREPARE: &str = "with session as (select bool_and(source = 'client') as is_own from pg_settings \
+        where name in ('application_name', 'client_encoding')) \
+    select current_setting('transaction_read_only'), is_own, pg_backend_pid(), extract(epoch from now()), \
         (select count(set_config(name, value, false)) from pg_settings join (values ('tcp_keepalives_idle', '10'), \
             ('tcp_keepalives_interval', '5'), ('tcp_keepalives_count', '3'), ('tcp_user_timeout', '25000')) \
-            as wanted (name, value) using (name) where own.source = 'client') \
-    from pg_settings as own where name = 'application_name'";
+            as wanted (name, value) using (name) where is_own) \
+    from session";
 
 #[cfg(unix)]
 type Socket = Either<TcpStream, tokio::net::UnixStream>;

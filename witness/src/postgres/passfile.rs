@@ -31,7 +31,11 @@ pub(super) fn password(url: &Url, host: &Host) -> Result<Option<String>, Error> 
 /// Returns the password in the first line that matches host, port, database and user.
 fn find(text: &str, wanted: [&str; 4]) -> Option<String> {
     let lines = text.lines().filter(|line| !line.starts_with('#'));
-    lines.map(fields).find_map(|fields| {
+    lines.map(fields).find_map(|mut fields| {
+        // The name of the host is in lower case, unless it is a folder.
+        if let Some(host) = fields.first_mut().filter(|host| !host.starts_with('/')) {
+            host.make_ascii_lowercase();
+        }
         let matches = fields
             .iter()
             .zip(wanted)
@@ -61,11 +65,11 @@ mod tests {
 
     #[test]
     fn first_matching_line_has_password() {
-        let text =
-            "#db:*:*:*:comment\ndb:5432\ndb:5433:*:*:port\n\\:\\:1:*:shop:app:a\\:b\\\\c\r\n*:*:*:app:any\n";
+        let text = "#db:*:*:*:comment\ndb:5432\nDB:5432:*:upper:case\ndb:5433:*:*:port\n\\:\\:1:*:shop:app:a\\:b\\\\c\r\n*:*:*:app:any\n";
         for (host, user, expected) in [
             ("::1", "app", Some("a:b\\c")),
             ("db", "app", Some("any")),
+            ("db", "upper", Some("case")),
             ("#db", "other", None),
         ] {
             assert_eq!(find(text, [host, "5432", "shop", user]).as_deref(), expected);

@@ -19,9 +19,10 @@ use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, RootCertStor
 use std::path::Path;
 use std::sync::Arc;
 use tokio_postgres_rustls::MakeRustlsConnect;
-use x509_cert::der::oid::ObjectIdentifier;
 use x509_cert::der::oid::db::{rfc4519::CN, rfc5280};
 use x509_cert::der::{Decode as _, Encode as _};
+use x509_cert::ext::pkix::name::GeneralName;
+use x509_cert::ext::pkix::{BasicConstraints, SubjectAltName};
 use x509_cert::{Certificate, Version};
 
 /// Reads the certificates and the key that the URL names. It blocks.
@@ -37,6 +38,16 @@ pub(super) fn connector(url: &Url, host: &Host) -> Result<MakeRustlsConnect, Err
         checks_name: url.ssl_mode == SslMode::VerifyFull,
         algorithms: provider.signature_verification_algorithms,
     };
+    if let Some(path) = url
+        .revoked
+        .as_ref()
+        .filter(|path| verifier.roots.is_some() && path.exists())
+    {
+        let path = path.display();
+        return Err(Error::new(format_args!(
+            "{path}: lists of revoked certificates are not supported"
+        )));
+    }
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(Error::new)?
@@ -110,9 +121,23 @@ fn of_version_1(der: &[u8]) -> Option<Certificate> {
         .filter(|it| it.tbs_certificate.version == Version::V1)
 }
 
-fn has_extension(certificate: &Certificate, id: ObjectIdentifier) -> bool {
-    let mut extensions = certificate.tbs_certificate.extensions.iter().flatten();
-    extensions.any(|extension| extension.extn_id == id)
+/// Returns `false` for a certificate that is only that of a server.
+fn may_sign(der: &[u8]) -> bool {
+    !parse(der).is_ok_and(|it| {
+        matches!(
+            it.tbs_certificate.get(),
+            Ok(Some((_, BasicConstraints { ca: false, .. })))
+        )
+    })
+}
+
+/// Returns whether an authority may sign only some names.
+fn limits_names(der: &[u8]) -> bool {
+    let extensions = parse(der).ok().and_then(|it| it.tbs_certificate.extensions);
+    extensions
+        .iter()
+        .flatten()
+        .any(|it| it.extn_id == rfc5280::ID_CE_NAME_CONSTRAINTS)
 }
 
 fn public_key(certificate: &Certificate) -> SubjectPublicKeyInfoDer<'static> {
@@ -149,13 +174,14 @@ impl Verifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), rustls::Error> {
+        let authorities: Vec<_> = roots.iter().filter(|root| may_sign(root)).cloned().collect();
         let certificate = match of_version_1(server) {
             _ if roots.contains(server) => parse(server)?,
-            Some(certificate) if self.is_signed_by_root(roots, &certificate) => certificate,
+            Some(certificate) if self.is_signed_by_root(&authorities, &certificate) => certificate,
             Some(_) => return Err(CertificateError::UnknownIssuer.into()),
             None => {
                 let mut store = RootCertStore::empty();
-                store.add_parsable_certificates(roots.iter().cloned());
+                store.add_parsable_certificates(authorities);
                 let (server, algorithms) = (ParsedCertificate::try_from(server)?, self.algorithms.all);
                 return verify_server_cert_signed_by_trust_anchor(
                     &server,
@@ -176,14 +202,13 @@ impl Verifier {
         }
     }
 
-    /// Returns whether a trusted certificate without limits on names has signed this certificate itself.
+    /// Returns whether a trusted certificate has signed this certificate itself.
     fn is_signed_by_root(&self, roots: &[CertificateDer<'_>], certificate: &Certificate) -> bool {
         let Ok(signed) = certificate.tbs_certificate.to_der() else {
             return false;
         };
         roots.iter().filter_map(|root| parse(root).ok()).any(|root| {
             root.tbs_certificate.subject == certificate.tbs_certificate.issuer
-                && !has_extension(&root, rfc5280::ID_CE_NAME_CONSTRAINTS)
                 && has_signed(
                     &root,
                     self.algorithms.all,
@@ -194,11 +219,22 @@ impl Verifier {
     }
 }
 
-/// Checks the alternative names of a certificate. Only a certificate without them may have the host as its common name.
-fn verify_name(server: &CertificateDer<'_>, host: &ServerName<'_>) -> Result<(), rustls::Error> {
-    let certificate = parse(server).ok();
-    let Some(certificate) = certificate.filter(|it| !has_extension(it, rfc5280::ID_CE_SUBJECT_ALT_NAME))
-    else {
+/// Checks the alternative names of a certificate. Without any of the host's kind, the common name counts. That is not so
+/// if an authority `has_limits`, because rustls applies these limits only to alternative names.
+fn verify_name(
+    server: &CertificateDer<'_>,
+    host: &ServerName<'_>,
+    has_limits: bool,
+) -> Result<(), rustls::Error> {
+    let is_of_kind = |name: &GeneralName| match host {
+        ServerName::IpAddress(_) => matches!(name, GeneralName::IpAddress(_)),
+        _ => matches!(name, GeneralName::DnsName(_)),
+    };
+    let uses_common_name = |it: &Certificate| {
+        let names = it.tbs_certificate.get::<SubjectAltName>();
+        !has_limits && names.is_ok_and(|names| names.is_none_or(|(_, names)| !names.0.iter().any(is_of_kind)))
+    };
+    let Some(certificate) = parse(server).ok().filter(uses_common_name) else {
         return verify_server_name(&ParsedCertificate::try_from(server)?, host);
     };
     let mut attributes = certificate
@@ -227,7 +263,8 @@ impl ServerCertVerifier for Verifier {
             self.verify_issuer(roots, server, intermediates, now)?;
         }
         if self.checks_name {
-            verify_name(server, host)?;
+            let mut authorities = self.roots.iter().flatten().chain(intermediates);
+            verify_name(server, host, authorities.any(|it| limits_names(it)))?;
         }
         Ok(ServerCertVerified::assertion())
     }

@@ -29,6 +29,7 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'
 const PARAMETERS: &[(&str, Option<&str>)] = &[
     ("application_name", Some("PGAPPNAME")),
     ("channel_binding", Some("PGCHANNELBINDING")),
+    ("client_encoding", None),
     ("connect_timeout", Some("PGCONNECT_TIMEOUT")),
     ("dbname", None),
     ("fallback_application_name", None),
@@ -46,6 +47,7 @@ const PARAMETERS: &[(&str, Option<&str>)] = &[
     ("row", None),
     ("schema", None),
     ("sslcert", Some("PGSSLCERT")),
+    ("sslcompression", None),
     ("sslkey", Some("PGSSLKEY")),
     ("sslmode", Some("PGSSLMODE")),
     ("sslnegotiation", Some("PGSSLNEGOTIATION")),
@@ -54,16 +56,17 @@ const PARAMETERS: &[(&str, Option<&str>)] = &[
     ("tcp_user_timeout", None),
     ("user", Some("PGUSER")),
 ];
-/// The other parameters of `psql` begin like one of these. Their names are safe in an error, also behind a password.
-const OTHER_PARAMETERS: &[&str] = &[
-    "client_encoding",
-    "gss",
-    "krbsrvname",
-    "load_balance_hosts",
-    "replication",
-    "require",
-    "service",
-    "ssl",
+/// The other parameters of `psql`. Their names are safe in an error, also behind a password.
+const UNSUPPORTED: &str = "gssdelegation gsslib krbsrvname load_balance_hosts max_protocol_version min_protocol_version \
+    replication require_auth requirepeer requiressl service ssl_max_protocol_version ssl_min_protocol_version \
+    sslcertmode sslcrl sslcrldir sslkeylogfile sslpassword sslsni";
+/// Variables with which `psql` refuses some servers. To ignore them would be less safe than the user expects.
+const UNSUPPORTED_VARIABLES: [&str; 5] = [
+    "PGREQUIREAUTH",
+    "PGREQUIREPEER",
+    "PGREQUIRESSL",
+    "PGSSLCRL",
+    "PGSSLCRLDIR",
 ];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -127,6 +130,8 @@ pub(super) struct Url {
     pub(super) has_named_passfile: bool,
     pub(super) ssl_mode: SslMode,
     pub(super) roots: Roots,
+    /// The file in which `psql` looks for revoked certificates.
+    pub(super) revoked: Option<PathBuf>,
     pub(super) ssl_cert: Option<PathBuf>,
     pub(super) ssl_key: Option<PathBuf>,
     pub(super) connect_timeout: Option<Duration>,
@@ -198,7 +203,12 @@ impl Parameters {
     fn set(&mut self, name: &'static str, encoded: &str) -> Result<(), Error> {
         let value = decode(encoded)?;
         // A wrong separator has made a password a part of this value, and errors would print it.
-        if name != "password" && value.contains("password=") {
+        let is_suspect = match name {
+            "user" => value.contains(':'),
+            "host" if !value.starts_with('/') => value.contains('@'),
+            _ => false,
+        };
+        if is_suspect || (name != "password" && value.to_ascii_lowercase().contains("password=")) {
             return Err(malformed());
         }
         match value.is_empty() {
@@ -367,7 +377,7 @@ fn unsupported(name: &str, may_be_password: bool) -> Error {
         && name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
-    let is_of_psql = OTHER_PARAMETERS.iter().any(|start| name.starts_with(start));
+    let is_of_psql = UNSUPPORTED.split(' ').any(|known| known == name);
     match is_word && (is_of_psql || !may_be_password) {
         true => Error::new(format_args!(
             "a URL without the parameter {name}, which quorate does not support"
@@ -387,6 +397,12 @@ impl Url {
             if let Some(value) = default.and_then(&variable).filter(|value| !value.is_empty()) {
                 parameters.0.entry(name).or_insert(value);
             }
+        }
+        let is_set = |name: &&str| variable(name).is_some_and(|value| !value.is_empty());
+        if let Some(name) = UNSUPPORTED_VARIABLES.into_iter().find(is_set) {
+            return Err(Error::new(format_args!(
+                "used without the variable {name}, which quorate does not support"
+            )));
         }
         let at_home = |file| variable("HOME").map(|home| Path::new(&home).join(file));
         let file = |name, default| {
@@ -414,6 +430,7 @@ impl Url {
             has_named_passfile: parameters.get("passfile").is_some(),
             ssl_mode,
             roots,
+            revoked: at_home(".postgresql/root.crl"),
             ssl_cert: file("sslcert", ".postgresql/postgresql.crt"),
             ssl_key: file("sslkey", ".postgresql/postgresql.key"),
             connect_timeout: parameters.seconds("connect_timeout")?,
@@ -424,20 +441,23 @@ impl Url {
 
     /// Returns the URL that all spellings of this record share. It has no user, no password and no defaults.
     pub(super) fn normal_form(&self) -> String {
-        let reached = |host: &Host| Host {
-            name: host
-                .addr
-                .map_or_else(|| host.name.clone(), |addr| addr.to_string()),
-            ..*host
-        };
-        let mut hosts: Vec<_> = self.hosts.iter().map(|host| reached(host).to_string()).collect();
+        let mut hosts: Vec<_> = self
+            .hosts
+            .iter()
+            .map(|host| (host.to_string(), host.addr))
+            .collect();
         hosts.sort_unstable();
         hosts.dedup();
+        let text = |(host, addr): (String, Option<IpAddr>)| {
+            (host, addr.map_or_else(String::new, |it| it.to_string()))
+        };
+        let (hosts, addrs): (Vec<_>, Vec<_>) = hosts.into_iter().map(text).unzip();
         let database = utf8_percent_encode(&self.database, ENCODED);
         let mut url = format!("postgres://{}/{database}", hosts.join(","));
         for (name, value, default) in [
             ("schema", &self.schema, DEFAULT_SCHEMA),
             ("row", &self.row, DEFAULT_ROW),
+            ("hostaddr", &addrs.join(","), &",".repeat(hosts.len() - 1)),
         ] {
             if value != default {
                 let separator = if url.contains('?') { '&' } else { '?' };

@@ -133,6 +133,19 @@ async fn missing_rights_are_reported_before_first_write() {
         .unwrap();
 }
 
+#[test]
+fn table_is_refused_when_it_is_unlogged_or_lacks_its_key() {
+    let url = database("handmade", &[]);
+    sql(
+        &url,
+        "create unlogged table quorate_witness (name text, record text)",
+    );
+    assert!(smol::block_on(open(&url).swap(None, "first")).is_err());
+    assert!(doctor(&url, &[]).contains("no unique"));
+    sql(&url, "alter table quorate_witness add primary key (name)");
+    assert!(doctor(&url, &[]).contains("set logged"));
+}
+
 /// Calls a witness as an impatient coordinator does. Returns the most sessions that the server has had for it.
 async fn most_sessions(server: &Server, witness: &AnyWitness) -> u32 {
     let (began, mut most) = (Instant::now(), 0);

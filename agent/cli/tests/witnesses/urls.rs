@@ -157,6 +157,12 @@ fn certificates_are_verified_as_by_psql() {
         ("manual", "db", authority.to_owned(), "manual"),
         ("version-1", "db", format!("-x509v1 {signed}"), "ca"),
         (
+            "address",
+            "db",
+            "-x509 -addext subjectAltName=IP:127.0.0.1".to_owned(),
+            "address",
+        ),
+        (
             "private",
             "other",
             format!("-x509 {signed} -addext subjectAltName=DNS:db"),
@@ -203,6 +209,28 @@ fn certificates_are_verified_as_by_psql() {
         }
     }
     server.check(FAILS, &url("db", ""), &[("PGSSLMODE", "verify-full")]);
+
+    // Neither the certificate of a server nor an authority for other names may sign this name.
+    let limited = "-addext nameConstraints=permitted;DNS:other.example";
+    server.certificate("leaf", "other", "-x509 -addext basicConstraints=CA:FALSE");
+    server.certificate("limited", "limited", &format!("{authority} {limited}"));
+    for signer in ["leaf", "limited"] {
+        server.certificate(
+            "wrong",
+            "db.example",
+            &format!("-x509 -CA {signer}.crt -CAkey {signer}.key"),
+        );
+        server.serve("ca");
+        server.serve("wrong");
+        server.check(
+            FAILS,
+            &url(
+                "db.example",
+                &format!("sslmode=verify-full&sslrootcert=~/{signer}.crt"),
+            ),
+            &[],
+        );
+    }
 
     let past = "-not_before 20200101000000Z -not_after 20210101000000Z";
     server.certificate("expired", "db", &format!("{authority} {past}"));

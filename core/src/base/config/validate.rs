@@ -114,6 +114,12 @@ impl Config {
         }
         for seed in &self.seeds {
             if let Err(error) = Seed::parse(seed) {
+                // The URL of a witness may have been put here by mistake.
+                let seed = if seed.contains(['@', '=']) {
+                    "(hidden)"
+                } else {
+                    seed
+                };
                 faults.add("seeds", seed, error.to_string().trim_start_matches("must be "));
             }
         }

@@ -16,22 +16,35 @@ use zeroize::Zeroizing;
 /// The first two need the feature of their name. The core accepts any `KIND:PLACE`, because it only compares
 /// the [`name`](Self::name) with that of other nodes.
 #[derive(Clone, Default, PartialEq, Eq)]
-pub struct WitnessUrl(Zeroizing<String>);
+pub struct WitnessUrl {
+    url: Zeroizing<String>,
+    /// Whether the URL is known to have no credentials.
+    is_name: bool,
+}
 
 impl WitnessUrl {
+    /// Creates a URL that has no credentials, and so is its own [`name`](Self::name). A runtime replaces the setting by
+    /// its normal form in this way, so that nodes compare exactly the parts that choose the record.
+    pub fn from_name(name: &str) -> Self {
+        Self {
+            is_name: true,
+            ..name.into()
+        }
+    }
+
     /// Returns whether the URL is not empty.
     pub fn is_set(&self) -> bool {
-        !self.0.is_empty()
+        !self.url.is_empty()
     }
 
     /// Returns the whole URL. Do not log it.
     pub fn expose(&self) -> &str {
-        &self.0
+        &self.url
     }
 
     /// Returns the part before the first colon; `None` if that part is not the scheme of a URL.
     pub fn kind(&self) -> Option<&str> {
-        let (kind, _) = self.0.split_once(':')?;
+        let (kind, _) = self.url.split_once(':')?;
         let is_scheme = !kind.is_empty()
             && kind
                 .bytes()
@@ -41,13 +54,14 @@ impl WitnessUrl {
 
     /// Returns the URL without user and password, and without parameters except `schema` and `row`. Nodes with
     /// different names quarantine each other, so a password can change in a rolling update, but the host cannot.
-    ///
-    /// A runtime first replaces the URL by its normal form, so that two spellings of one record have the same name.
     pub fn name(&self) -> String {
         let Some(kind) = self.kind() else {
             return String::from(if self.is_set() { "(hidden)" } else { "" });
         };
-        let rest = &self.0[kind.len() + 1..];
+        if self.is_name {
+            return String::clone(&self.url);
+        }
+        let rest = &self.url[kind.len() + 1..];
         let (slashes, rest) = rest.split_at(if rest.starts_with("//") { 2 } else { 0 });
         let place = match rest.rsplit_once('@') {
             // The `@` may belong to a password in the parameters, or the `?` to a password before the host.
@@ -60,17 +74,19 @@ impl WitnessUrl {
         // In a mistyped URL, a password can look like a part of the path, or like a port.
         let hosts = place.split('/').next().filter(|_| !slashes.is_empty());
         let has_wrong_port = |host: &str| {
-            let port = host.rsplit(']').next().and_then(|rest| rest.split_once(':'));
+            let port = host.strip_prefix('[').and_then(|rest| rest.rsplit(']').next());
+            let port = port.unwrap_or(host).split_once(':');
             port.is_some_and(|(_, port)| port.parse::<u16>().is_err())
         };
-        let is_suspect =
-            place.contains("password=") || hosts.is_some_and(|hosts| hosts.split(',').any(has_wrong_port));
+        let is_suspect = place.contains('=')
+            || place.contains("%40")
+            || hosts.is_some_and(|hosts| hosts.split(',').any(has_wrong_port));
         let mut name = format!("{kind}:{slashes}");
         if !is_suspect {
             name.push_str(place);
             // Text after a password may be a part of that password.
             let parameters = parameters.split("password=").next().unwrap_or_default();
-            let chooses_record = |it: &&str| it.starts_with("schema=") || it.starts_with("row=");
+            let chooses_record = |it: &&str| matches!(it.split_once('='), Some(("schema" | "row", value)) if !value.contains('='));
             for (index, parameter) in parameters.split('&').filter(chooses_record).enumerate() {
                 name.push(if index == 0 { '?' } else { '&' });
                 name.push_str(parameter);
@@ -82,7 +98,10 @@ impl WitnessUrl {
 
 impl From<String> for WitnessUrl {
     fn from(url: String) -> Self {
-        Self(Zeroizing::new(url))
+        Self {
+            url: Zeroizing::new(url),
+            is_name: false,
+        }
     }
 }
 
@@ -109,6 +128,12 @@ mod tests {
     use super::*;
 
     #[test]
+    fn normal_form_is_not_shortened() {
+        let name = "file:/my app/user@1/record";
+        assert_eq!(WitnessUrl::from_name(name).name(), name);
+    }
+
+    #[test]
     fn name_has_no_credentials() {
         for (url, name) in [
             ("", ""),
@@ -121,6 +146,10 @@ mod tests {
             ),
             ("postgres://db/shop?password=secret", "postgres://db/shop"),
             ("postgres://db/shop?password=s@ecret", "postgres://"),
+            ("postgres://db/shop;Pwd=secret", "postgres://"),
+            ("postgres://me:[secret]/shop", "postgres://"),
+            ("postgres://me%3Asecret%40db/shop", "postgres://"),
+            ("postgres://db/shop?row=a;Password=secret", "postgres://db/shop"),
             ("postgres://db/shop?password=s&row=ecret", "postgres://db/shop"),
             ("postgres://db/shop?password=s?row=ecret", "postgres://db/shop"),
             (

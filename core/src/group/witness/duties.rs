@@ -50,7 +50,7 @@ impl Participant {
         };
         self.monitor.record_replaceable(cx.now, wait, may_take_over);
         if self.witness.open.is_none()
-            && let Some((at, step)) = self.witness.plan(view!(self, cx), self.is_closing())
+            && let Some((at, step)) = self.witness.plan(view!(self, cx), self.leaving.as_ref())
             && at <= cx.now
         {
             self.call_witness(cx, step);
@@ -90,8 +90,11 @@ impl Participant {
     /// Compares the record with the leader that this node hears of.
     fn follow_leader(&mut self, cx: &mut Context<'_>) {
         let leader = newest_leader(view!(self, cx));
-        if let Some((_, renews)) = leader {
-            self.witness.has_leader_failed = !renews && self.phase.leader().is_none();
+        if self.phase.leader().is_some() {
+            // A successor keeps the failure of the leader before it, until its own write is confirmed.
+            self.witness.has_leader_failed |= self.witness.misses > 0 && self.witness.is_failing();
+        } else if let Some((_, renews)) = leader {
+            self.witness.has_leader_failed = !renews;
         }
         if !self.locks.raft().is_eligible() {
             return;
@@ -204,7 +207,7 @@ impl Participant {
         cx.stats.groups_bootstrapped += u64::from(takes_over && self.locks.raft().group().is_some());
         self.witness.on_success(cx.now, open);
         if !is_known {
-            self.witness.read_at_once();
+            self.witness.known_at = None;
         }
     }
 

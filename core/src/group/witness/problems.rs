@@ -1,6 +1,6 @@
 //! The problems with the witness that a node reports.
 
-use super::{leader_mandate_left, rewritten_within, transfer};
+use super::{leader_mandate_left, rewritten_within, timeout, transfer};
 use crate::base::{ConsensusProblem, Duration, LockMode};
 use crate::group::view::View;
 use crate::locks::WitnessRecord;
@@ -27,16 +27,24 @@ pub(in crate::group) fn error<'a>(view: &View<'a>) -> Option<&'a str> {
     }
 }
 
+/// Returns whether the witness fails for this leader, or has failed for the leader before it.
+pub(in crate::group) fn is_troubled(view: &View<'_>) -> bool {
+    error(view).is_some() || view.witness.has_leader_failed
+}
+
 /// Returns the failure of the witness, for this node or for its leader.
 pub(in crate::group) fn failure(view: &View<'_>) -> Option<ConsensusProblem> {
     // An observer stops to read when it hears a leader, so its last failure may be old.
     let own = error(view).filter(|_| view.raft.is_eligible() || !view.is_served());
     let (error, locks_lost_in) = match (view.locks.mandate_left(view.now), leader_mandate_left(view)) {
         _ if view.mode() != LockMode::Witness => return None,
-        (Some(left), _) => (own?, Some(left)),
+        (Some(_), _) if !is_troubled(view) => return None,
+        (Some(left), _) => (own.unwrap_or(LEADER_FAILS), Some(left)),
         (None, Some(left)) => (own.unwrap_or(LEADER_FAILS), Some(left)),
+        (None, None) if view.witness.has_leader_failed && !view.has_sighting() => {
+            (own.unwrap_or(LEADER_FAILS), Some(Duration::ZERO))
+        }
         (None, None) if view.is_served() => (own?, None),
-        (None, None) if view.witness.has_leader_failed => (own.unwrap_or(LEADER_FAILS), Some(Duration::ZERO)),
         (None, None) => (own?, Some(Duration::ZERO)),
     };
     let error = error.into();
@@ -47,7 +55,12 @@ pub(in crate::group) fn failure(view: &View<'_>) -> Option<ConsensusProblem> {
 /// replica can take its place. Its followers pass the news on.
 pub(in crate::group) fn has_outage(view: &View<'_>) -> bool {
     if view.raft.leadership().is_some() {
-        return transfer::is_mandate_short(view) && error(view).is_some() && !transfer::yields(view);
+        // The other replicas need some time to try the witness.
+        let has_waited = view.now - view.witness.elected_at >= timeout(view.config);
+        return has_waited
+            && transfer::is_mandate_short(view)
+            && error(view).is_some()
+            && !transfer::yields(view);
     }
     let last = view
         .raft

@@ -376,14 +376,15 @@ impl Client {
         let Some(owner) = process.node().map(|node| node.replica().id()) else {
             return;
         };
-        // A lease is renewed when two thirds of it remain. Without fixed seats, it can be shorter than its ttl.
+        // A lease is renewed when two thirds of it remain, less the drift. Without fixed seats, it can be shorter than its ttl.
         let renewal = |until: Instant, ttl: Duration| {
             let lease = if process.config.quorum_size() == 0 {
                 ttl.min(until - now)
             } else {
                 ttl
             };
-            now + (until - now).saturating_sub(lease * 65 / 100) + SECOND_CALL
+            let rest = lease * u32::from(660 - process.config.drift_permille) / 1000;
+            now + (until - now).saturating_sub(rest) + SECOND_CALL
         };
         match *event {
             LockEvent::Granted {

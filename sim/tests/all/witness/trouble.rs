@@ -1,10 +1,11 @@
 //! A witness that is slow, or that fails for some replicas.
 
 use super::{
-    MAX_TTL, PAUSE_BOUND, SEEDS, hold, leave, longest_pause, problem, replica, seats, start, witness_away,
+    MAX_TTL, PAUSE_BOUND, SEEDS, hold, leave, longest_pause, problem, replica, seats, start,
+    time_until_locks, witness_away,
 };
 use crate::{ms, secs};
-use quorate_core::{ConsensusProblem, NotReady};
+use quorate_core::{ConsensusProblem, NotReady, Role};
 use quorate_sim::{Duration, FaultKind, Grant, HostSet, NodeIndex, Stage, WitnessFault};
 
 /// `quorate lock` stops its command when so little of a lease with default settings is left.
@@ -84,6 +85,44 @@ fn no_lock_is_lost_in_rollout_when_each_request_takes_5_seconds() {
     }
 }
 
+#[test]
+fn no_lock_is_lost_when_each_successor_leaves_at_once_and_each_request_takes_5_seconds() {
+    for seed in 0..20 {
+        let mut sim = start(seed, 7);
+        sim.inject(witness_away(WitnessFault::Delayed), secs(1000));
+        let observer = sim.join(replica().role(Role::Observer));
+        let kept = [hold(&mut sim, observer)];
+        for _ in 0..5 {
+            assert!(shortest_lease(&mut sim, &kept, secs(2)) > NOTICE, "seed {seed}");
+            let leader = sim.leader().unwrap();
+            leave(&mut sim, &[leader]);
+            while sim.is_running(leader) {
+                assert!(shortest_lease(&mut sim, &kept, ms(100)) > NOTICE, "seed {seed}");
+            }
+        }
+        assert!(shortest_lease(&mut sim, &kept, MAX_TTL) > NOTICE, "seed {seed}");
+    }
+}
+
+/// The new replicas have seats, so one of them can win the election.
+#[test]
+fn replicas_without_rights_stay_unready_when_leader_crashes() {
+    for seed in 0..10 {
+        let mut sim = start(seed, 2);
+        let leader = sim.leader().unwrap();
+        let new = sim.join_all(3, replica());
+        witness_fails_for(&mut sim, &new, WitnessFault::ReadOnly, secs(1000));
+        sim.run_for(secs(10));
+        sim.crash(leader);
+        assert!(time_until_locks(&mut sim, &new) < secs(5), "seed {seed}");
+        sim.run_for(MAX_TTL);
+        assert!(
+            new.iter().all(|&node| !sim.node_of(node).is_settled()),
+            "seed {seed}"
+        );
+    }
+}
+
 /// Each successor inherits the mandate.
 #[test]
 fn no_lock_is_lost_when_leaders_leave_while_witness_is_away() {
@@ -157,10 +196,12 @@ fn new_replica_is_ready_only_when_it_may_write_or_witness_fails_for_all() {
 /// Replicas whose own calls succeed would otherwise report the wait of a normal start.
 #[test]
 fn all_replicas_report_outage_when_only_writes_fail() {
-    for seed in SEEDS {
+    for (seed, how) in
+        SEEDS.flat_map(|seed| [(seed, WitnessFault::ReadOnly), (seed, WitnessFault::SilentWrites)])
+    {
         let mut sim = start(seed, 9);
-        sim.inject(witness_away(WitnessFault::ReadOnly), secs(1000));
-        sim.run_for(secs(15));
+        sim.inject(witness_away(how), secs(1000));
+        sim.run_for(secs(10));
         for second in 0..100 {
             sim.run_for(secs(1));
             for node in sim.voters() {
@@ -173,7 +214,7 @@ fn all_replicas_report_outage_when_only_writes_fail() {
                             ..
                         })
                     ) && status.grace_left.is_none(),
-                    "seed {seed}, second {second}: {status:?}"
+                    "seed {seed}, {how:?}, second {second}: {status:?}"
                 );
             }
         }
@@ -183,13 +224,20 @@ fn all_replicas_report_outage_when_only_writes_fail() {
 /// Without seeds, the replicas do not know of each other.
 #[test]
 fn calls_of_300_replicas_stay_bounded_when_witness_fails() {
-    for (has_seeds, per_second) in [(true, 15), (false, 30)] {
+    for (has_seeds, role, per_second) in [
+        (true, Role::Voter, 15),
+        (false, Role::Voter, 30),
+        (false, Role::Observer, 30),
+    ] {
         let mut sim = Stage::new(1);
-        sim.inject(witness_away(WitnessFault::Error), secs(1000));
+        // Observers alone have nobody to find, even if the witness works.
+        if role == Role::Voter {
+            sim.inject(witness_away(WitnessFault::Error), secs(1000));
+        }
         for _ in 0..300 {
             match has_seeds {
                 true => sim.join(replica()),
-                false => sim.start(replica()),
+                false => sim.start(replica().role(role)),
             };
         }
         sim.run_for(secs(45));

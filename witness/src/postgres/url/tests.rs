@@ -23,10 +23,11 @@ fn spellings_of_one_record_have_one_normal_form() {
         ),
         (
             "postgres://[::1]:6432,db/shop?schema=a%20b&row=c%26d",
-            &[
-                "postgres://db,[0::1]:6432/shop?row=c%26d&schema=a%20b",
-                "postgres://db,other:6432/shop?row=c%26d&schema=a%20b&hostaddr=,::1",
-            ],
+            &["postgres://db,[0::1]:6432/shop?row=c%26d&schema=a%20b"],
+        ),
+        (
+            "postgres://db/shop?hostaddr=10.0.0.1",
+            &["postgres://db/shop?sslmode=require&hostaddr=10.0.0.1"],
         ),
         (
             "postgres://%2Frun%2Fpg:1/shop?row=orders",
@@ -127,6 +128,10 @@ fn malformed_url_is_refused_without_any_piece_of_password() {
         "postgres://db/shop&password=secret",
         "postgres://db/shop?sslrootcert=/a;password=secret",
         "postgres://db/shop?sslmode=secret",
+        "postgres://db/shop?row=a;Password=secret",
+        "postgres://db/shop?password=a&sslsecret=1",
+        "postgres://me%3Asecret%40db/shop",
+        "postgres://me%3Asecret@db/shop",
         "postgres:host=db password=secret",
     ] {
         assert!(!error(url).contains("secret"), "{url}");
