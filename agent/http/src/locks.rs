@@ -121,17 +121,22 @@ pub(crate) async fn refusal(cluster: &Cluster, key: &str, error: AcquireError, w
     let AcquireError::Refused(error @ (LockError::Timeout | LockError::NotOpen)) = error else {
         return Problem::of_acquire(&error, waits, cluster);
     };
-    match cluster.health().await.map(|health| health.grace_left) {
-        Ok(None) => {}
-        Ok(Some(left)) => return Problem::not_open(left),
+    let health = match cluster.health().await {
+        Ok(health) => health,
         Err(closed) => return closed.into(),
+    };
+    if let Some(left) = health.grace_left {
+        return Problem::not_open(left);
     }
     if !waits {
-        return Problem::of_lock(&error, false, cluster);
+        return match error {
+            LockError::Timeout => Problem::unanswered(health.problem.as_ref()),
+            _ => Problem::of_lock(&error, false, cluster),
+        };
     }
     match cluster.lock_info(key).await {
         // The request has waited for the cluster. A client must not conclude that another holder does the work.
-        Err(error @ LockError::Timeout) => Problem::of_lock(&error, false, cluster),
+        Err(LockError::Timeout) => Problem::unanswered(health.problem.as_ref()),
         info => {
             let holder = info.ok().as_ref().and_then(find_holder);
             Problem::of_lock(&holder.unwrap_or(error), true, cluster)

@@ -3,6 +3,7 @@
 use crate::body::{self, Body};
 use http::header::{HeaderName, HeaderValue, RETRY_AFTER};
 use http::{Response, StatusCode};
+use quorate_driver::status::ConsensusProblem;
 use quorate_driver::{AcquireError, Closed, Cluster, LockError, NodeId};
 use serde::Serialize;
 use std::time::Duration;
@@ -87,6 +88,15 @@ impl Problem {
             .with_header(RETRY_AFTER, whole_seconds(left))
     }
 
+    /// Returns the problem of a request that the coordinator has not answered, with the cause if the node knows it.
+    pub(crate) fn unanswered(cause: Option<&ConsensusProblem>) -> Self {
+        let detail = match cause {
+            Some(cause) if cause.blocks_locks() => cause.to_string(),
+            _ => NO_ANSWER.to_owned(),
+        };
+        Self::new(StatusCode::SERVICE_UNAVAILABLE, "no-quorum", detail).with_header(RETRY_AFTER, 1)
+    }
+
     /// Converts the error of a lock request. `waited` is whether the request could wait in the queue.
     pub(crate) fn of_lock(error: &LockError, waited: bool, cluster: &Cluster) -> Self {
         let (status, kind) = match error {
@@ -107,10 +117,7 @@ impl Problem {
                 (StatusCode::TOO_MANY_REQUESTS, "limit")
             }
             // The text of this error fits only a wait in the queue.
-            LockError::Timeout => {
-                return Self::new(StatusCode::SERVICE_UNAVAILABLE, "no-quorum", NO_ANSWER)
-                    .with_header(RETRY_AFTER, 1);
-            }
+            LockError::Timeout => return Self::unanswered(None),
             LockError::NoQuorum { .. } => (StatusCode::SERVICE_UNAVAILABLE, "no-quorum"),
             LockError::NotOpen => (StatusCode::SERVICE_UNAVAILABLE, "not-open"),
             LockError::Leaving => (StatusCode::SERVICE_UNAVAILABLE, "leaving"),

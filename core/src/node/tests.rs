@@ -29,8 +29,18 @@ fn run(nodes: &mut [(SocketAddr, Node)], until: Instant) {
     run_from(nodes, at(0), until);
 }
 
-/// Delivers datagrams between the nodes without delay, and advances the time from timer to timer.
-fn run_from(nodes: &mut [(SocketAddr, Node)], mut now: Instant, until: Instant) {
+fn run_from(nodes: &mut [(SocketAddr, Node)], now: Instant, until: Instant) {
+    run_with_nat(nodes, now, until, |from, to| (from, to));
+}
+
+/// Delivers datagrams between the nodes without delay, and advances the time from timer to timer. `translate` changes
+/// the source and the destination of each datagram.
+fn run_with_nat(
+    nodes: &mut [(SocketAddr, Node)],
+    mut now: Instant,
+    until: Instant,
+    translate: impl Fn(SocketAddr, SocketAddr) -> (SocketAddr, SocketAddr),
+) {
     let mut buf = Vec::new();
     let index: BTreeMap<_, _> = nodes
         .iter()
@@ -42,8 +52,8 @@ fn run_from(nodes: &mut [(SocketAddr, Node)], mut now: Instant, until: Instant) 
         for i in 0..nodes.len() {
             while let Some(transmit) = nodes[i].1.poll_transmit(now, &mut buf) {
                 moved = true;
-                let from = nodes[i].0;
-                if let Some(&to) = index.get(&transmit.remote) {
+                let (from, to) = translate(nodes[i].0, transmit.remote);
+                if let Some(&to) = index.get(&to) {
                     nodes[to].1.handle_datagram(now, from, &mut buf.clone());
                 }
             }
@@ -68,6 +78,27 @@ fn run_from(nodes: &mut [(SocketAddr, Node)], mut now: Instant, until: Instant) 
 fn invalid_config_is_refused() {
     let error = Node::new(Config::default(), [0; 32], at(0), WallTime::default()).unwrap_err();
     assert_eq!(error.faults[0].field, "security");
+}
+
+#[test]
+fn seed_is_reported_when_it_leads_to_changing_nodes() {
+    let service = addr(100);
+    let mut nodes = vec![
+        (addr(1), node(config().seed("10.0.0.100"), 1)),
+        (addr(2), node(config(), 2)),
+    ];
+    // Like a ClusterIP, the address leads to the first node itself, and later to the second node.
+    run_with_nat(&mut nodes, at(0), at(20_000), |_, _| (service, addr(1)));
+    assert_eq!(nodes[0].1.status(at(20_000)).virtual_seeds, []);
+    run_with_nat(&mut nodes, at(20_000), at(60_000), |from, _| {
+        match from == addr(1) {
+            true => (from, addr(2)),
+            false => (service, addr(1)),
+        }
+    });
+    assert_eq!(nodes[0].1.status(at(60_000)).virtual_seeds, [service]);
+    let warning = Event::Cluster(ClusterEvent::VirtualSeed { addr: service });
+    assert!(core::iter::from_fn(|| nodes[0].1.poll_event()).any(|event| event == warning));
 }
 
 #[test]

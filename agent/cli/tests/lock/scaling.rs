@@ -2,7 +2,7 @@
 
 use crate::agent::{Agent, Folder, quorate, wait_until};
 use std::fs;
-use std::process::Command;
+use std::process::{Command, Stdio};
 
 fn start(folder: &Folder, name: &str, variables: &[(&str, &str)]) -> Agent {
     let mut command = quorate();
@@ -44,6 +44,55 @@ fn lock_is_refused_when_leader_gives_short_leases() {
         "{text}"
     );
     wait_until("the lock is free", || agent.count("k", "holders") == 0);
+}
+
+#[test]
+fn commands_wait_and_agent_stays_ready_when_witness_is_away() {
+    let folder = Folder::new();
+    let (present, away) = (folder.path("witness"), folder.path("away"));
+    fs::create_dir(&present).expect("a directory");
+    let witness = format!("file:{}", present.join("record").display());
+    let agent = start(
+        &folder,
+        "a",
+        &[("QUORATE_WITNESS", &witness), ("QUORATE_MAX_TTL", "4s")],
+    );
+    agent.wait_until_ready();
+    fs::rename(&present, &away).expect("an outage");
+    let lock = |wait| {
+        agent.lock(&[
+            "--ttl=4s",
+            "--kill-after=500ms",
+            wait,
+            "k",
+            "--",
+            "echo",
+            "has started",
+        ])
+    };
+
+    // The leases get shorter while the mandate runs out. A command must not blame `max_ttl` for that.
+    wait_until("leases are too short", || {
+        let (code, text) = run(&mut lock("--wait=300ms"));
+        assert!(
+            !text.contains("--kill-after") && !text.contains("missing voters"),
+            "{text}"
+        );
+        code != Some(0) && text.contains("its directory does not exist")
+    });
+    let waiter = lock("--wait=60s")
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("a waiter");
+    let probe = agent.request("GET", "/readyz", "");
+    assert!(probe.starts_with("HTTP/1.1 200"), "{probe}");
+
+    fs::rename(&away, &present).expect("the end of the outage");
+    let output = waiter.wait_with_output().expect("the waiter ends");
+    assert_eq!(
+        (output.status.code(), &output.stdout[..]),
+        (Some(0), &b"has started\n"[..])
+    );
 }
 
 #[test]
