@@ -187,7 +187,10 @@ fn problem(view: &View<'_>, reports: &Reports) -> Option<ConsensusProblem> {
     if raft.leader().is_none() || raft.commit() == 0 || view.is_leaderless() {
         return Some(ConsensusProblem::InProgress);
     }
-    (!raft.has_opened()).then_some(ConsensusProblem::Grace)
+    // A replica that is still receiving the log has not applied `Open` yet.
+    let sighting = raft.group().and_then(|group| view.sightings.get(group));
+    let is_open = raft.has_opened() || sighting.is_some_and(|sighting| sighting.is_open);
+    (!is_open).then_some(ConsensusProblem::Grace)
 }
 
 pub(super) fn is_settled(raft: &Replica, peers: &Peers) -> bool {
