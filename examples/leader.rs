@@ -13,14 +13,9 @@ use tokio::task::JoinSet;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // Without a secret key: for a first try only. All nodes run in this process, and find each other through the first.
-    let mut config = Config::default().bind("127.0.0.1:0").insecure().cluster_size(3);
-    let mut nodes = Vec::new();
+    let nodes = quorate::start_test_nodes(Config::default(), 3).await?;
     let mut campaigns = JoinSet::new();
-    for number in 1..=3 {
-        let node = quorate::start(config.clone()).await?;
-        config = config.seed(node.local_addr().to_string());
-        nodes.push(node.clone());
+    for (number, node) in (1..).zip(nodes.clone()) {
         campaigns.spawn(async move { (number, node.elect("scheduler").campaign().await, node) });
     }
 
@@ -37,8 +32,8 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         drop(leadership?);
     }
 
-    // The others leave together. If one left first, it would wait for a replacement.
-    let leaving = nodes.into_iter().map(|node| async move { node.shutdown().await });
-    leaving.collect::<JoinSet<_>>().join_all().await;
+    for node in nodes {
+        node.shutdown().await;
+    }
     Ok(())
 }

@@ -2,13 +2,12 @@
 //!
 //!     cargo run --example lock
 
-use quorate::Config;
+use quorate::{Config, Locks};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // One process alone, without a secret key: for a first try only.
-    let config = Config::default().bind("127.0.0.1:0").insecure().cluster_size(1);
-    let cluster = quorate::start(config).await?;
+    // The locks of this setting hold in one process only: it is for a first try, and for tests.
+    let cluster = quorate::start(Config::default().locks(Locks::alone())).await?;
 
     let guard = cluster.lock("orders/export").acquire().await?;
     println!("holds {} under token {}", guard.key(), guard.token());

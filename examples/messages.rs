@@ -9,31 +9,22 @@
 //! ```
 
 use quorate::Config;
-use std::time::Duration;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // Without a secret key: for a first try only.
-    let config = Config::default().bind("127.0.0.1:0").insecure().cluster_size(2);
-    let alice = quorate::start(config.clone()).await?;
-    let bob = quorate::start(config.seed(alice.local_addr().to_string())).await?;
-    // A majority of two nodes is both.
-    alice.wait_for_quorum().await?;
+    let nodes = quorate::start_test_nodes(Config::default(), 2).await?;
+    let (alice, bob) = (&nodes[0], &nodes[1]);
 
-    let mut messages = bob.messages();
-    tokio::spawn(async move {
-        while let Some(message) = messages.next().await {
-            println!("bob received {:?}", String::from_utf8_lossy(&message.payload));
-            if message.is_request() {
-                // Fails only if a node leaves.
-                let _ = message.reply("fine").await;
-            }
-        }
-    });
+    // With the feature `serde`, `topic` sends values of your own types.
+    tokio::spawn(bob.byte_topic("chat").serve(|text, _| async move {
+        println!("bob received {:?}", String::from_utf8_lossy(&text));
+        Ok("fine".into())
+    }));
 
-    // `send_to` and `request` address a single member.
-    alice.broadcast("good morning").await?;
-    for answer in alice.request_all("how are you?", Duration::from_secs(5)).await? {
+    // `send` and `request` address a single node.
+    let others = alice.byte_topic("chat").without_self();
+    others.broadcast(&"good morning".into()).await?;
+    for answer in others.request_all(&"how are you?".into()).await? {
         println!("bob replied {:?}", String::from_utf8_lossy(&answer.result?));
     }
 

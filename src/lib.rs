@@ -1,12 +1,12 @@
 //! The replicas of one service take locks, elect a leader and exchange messages, without a server.
 //!
 //! ```no_run
-//! use quorate::{Config, Key};
+//! use quorate::{Config, Locks, SecretKey};
 //!
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//!     let key = Key::parse(&std::fs::read_to_string("/etc/orders/key")?)?;
-//!     let config = Config::new("orders.svc.local:5000").key(key).voters(["orders-0", "orders-1", "orders-2"]);
+//!     let key = SecretKey::parse(&std::fs::read_to_string("/etc/orders/key")?)?;
+//!     let config = Config::default().key(key).locks(Locks::witness("postgres://db/shop"));
 //!     let cluster = quorate::start(config).await?;
 //!
 //!     let guard = cluster.lock("orders/export").acquire().await?;
@@ -18,23 +18,23 @@
 //! }
 //! ```
 //!
-//! All replicas run this program. They find each other by the DNS name `orders.svc.local`. Those with the three host
-//! names vote, and two of them have to be present. [`Config`] lists the other settings for locks, such as a witness for
-//! replicas without fixed names.
+//! All replicas run this program, and need one open UDP port between them (5000). They find each other through the
+//! *witness*: here one row in Postgres, which needs the feature `postgres`. [`Locks`] lists the other settings.
 //!
 //! # Where to look
 //!
 //! | you want to | start with |
 //! |---|---|
 //! | configure a node | [`Config`] |
-//! | run a nightly job on one of the replicas | [`Cluster::every`] |
+//! | run a nightly job on one of the replicas | [`Cluster::job`] |
 //! | let one replica at a time do something | [`Cluster::lock`], and the [guide to locks](guide::locks) |
 //! | have one leader with a public address | [`Cluster::elect`] |
 //! | divide tenants or partitions among the replicas | [`Cluster::shards`] |
-//! | send messages and requests to other replicas | [`Topic`], or [`Cluster::send_to`] and [`Cluster::messages`] |
+//! | send messages and requests to other replicas | [`Topic`] |
 //! | let work finish when the process stops | [`Cluster::shutdown_within`] |
 //! | see the members and the problems of the cluster | [`Cluster::events`], [`Cluster::health`] |
-//! | run nodes on another runtime | the module `smol`, and [`runtime`] |
+//! | develop and test without a wait | [`Locks::alone`], [`start_test_nodes`] |
+//! | run nodes on another runtime | the module `smol`, or the crate `quorate-driver` |
 //!
 //! # Features
 //!
@@ -49,11 +49,26 @@
 //! - `testing`: a filter for outgoing datagrams, to test an application under packet loss.
 #![forbid(unsafe_code)]
 
-pub use quorate_driver::*;
-#[cfg(feature = "smol")]
-pub use quorate_smol as smol;
+#[cfg(feature = "testing")]
+pub use quorate_driver::PacketFilter;
+pub use quorate_driver::{
+    Bytes, Caller, Closed, Cluster, ClusterEvent, Config, ConfigError, Election, Events, Health, Job,
+    KeyRing, Leader, Leadership, Lease, LeaseState, LockBuilder, LockError, LockGuard, Locks, LostReason,
+    Member, MessageError, NodeId, ReadyError, Role, Schedule, ScheduleError, SecretKey, Shards, StartError,
+    Topic, WorkError, config, locks, messages, status, witness,
+};
+#[cfg(all(feature = "tokio", feature = "testing"))]
+pub use quorate_tokio::start_filtered;
 #[cfg(feature = "tokio")]
-pub use quorate_tokio::*;
+pub use quorate_tokio::{start, start_test_nodes, start_with_witness};
+
+/// Starts nodes on smol's global executor. That also works inside any other executor, such as async-std.
+#[cfg(feature = "smol")]
+pub mod smol {
+    #[cfg(feature = "testing")]
+    pub use quorate_smol::start_filtered;
+    pub use quorate_smol::{start, start_test_nodes, start_with_witness};
+}
 
 /// Guides with examples.
 pub mod guide {
@@ -66,8 +81,8 @@ pub mod guide {
 mod documents {
     #[doc = include_str!("../README.md")]
     struct Readme;
-    #[doc = include_str!("../docs/guide/from-raftlock.md")]
-    struct FromRaftlock;
+    #[doc = include_str!("../docs/guide/developing.md")]
+    struct Developing;
     #[doc = include_str!("../docs/guide/operations.md")]
     struct Operations;
     #[doc = include_str!("../docs/guide/runtimes.md")]

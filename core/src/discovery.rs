@@ -11,7 +11,7 @@ mod virtual_seeds;
 #[cfg(feature = "simulation")]
 use crate::base::Usage;
 use crate::base::{
-    Config, Duration, GroupId, Instant, NodeId, NotReady, Seed, canonical, earliest, is_shareable,
+    Config, Duration, GroupId, Instant, LockMode, NodeId, NotReady, Seed, canonical, earliest, is_shareable,
 };
 use crate::crypto::Rng;
 use crate::event::{ClusterEvent, ResolveId, ResolveRequest};
@@ -133,7 +133,7 @@ impl Discovery {
             refresh_at: None,
             heal_at: now + ALONE_INTERVAL,
             lookup_interval: ALONE_INTERVAL,
-            ready_at: Some(now + READY_DELAY),
+            ready_at: (config.locks.mode() != LockMode::Alone).then_some(now + READY_DELAY),
             started: now,
             ready: false,
             rng,
@@ -379,7 +379,7 @@ impl Discovery {
     /// Returns `true` once: when every seed was tried and no full exchange with a peer is in progress.
     pub(crate) fn check_ready(&mut self, now: Instant, exchanging: bool) -> bool {
         let done = !self.ready
-            && now >= self.started + READY_DELAY
+            && self.ready_at.is_none_or(|at| at <= now)
             && self.sources.iter().all(|source| source.tried)
             && !self.contacts.values().any(|contact| *contact == Contact::Dialing)
             && (!exchanging || now >= self.started + READY_LIMIT);

@@ -154,7 +154,7 @@ impl Participant {
         let (rules, limits) = (Rules::new(config), LockLimits::new(config));
         let is_eligible = config.role == Role::Voter && rules.mode != LockMode::Off;
         let raft = Replica::new(rules, me, is_eligible);
-        let mut participant = Self {
+        Self {
             locks: Service::new(raft, limits, now, wall),
             client: Client::new(limits),
             departed_owners: DepartedOwners::default(),
@@ -190,9 +190,7 @@ impl Participant {
             handled_at: now,
             #[cfg(feature = "simulation")]
             abandoned: None,
-        };
-        participant.update_pristine(config);
-        participant
+        }
     }
 
     /// Sets the wall clock at `now`.

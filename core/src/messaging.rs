@@ -44,16 +44,6 @@ use outgoing::NoRoom;
 use receiver::Receiver;
 use sender::Sender;
 
-/// The messages that the application takes now.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Wanted<'a> {
-    All,
-    /// Only requests whose payload begins with these bytes.
-    Requests {
-        prefix: &'a [u8],
-    },
-}
-
 /// Length of the receive window in fragments. It holds the default of `window_bytes`.
 const RECEIVE_WINDOW: usize = 1024;
 /// Time after which a peer without a session is dialled again, if there is still something to send to it.
@@ -216,7 +206,7 @@ impl Messaging {
             return Err(SendRefusal::TooLarge { size, max });
         }
         if let &[target] = targets
-            && !self.has_room(target, owner, size)
+            && !self.has_room(target, matches!(owner, Owner::Request(_)), size)
         {
             return Err(SendRefusal::QueueFull {
                 limit: self.limits.send_queue,
@@ -224,7 +214,7 @@ impl Messaging {
         }
         self.broadcasts.begin(cx.events, owner, targets);
         for &target in targets {
-            if self.has_room(target, owner, size) {
+            if self.has_room(target, matches!(owner, Owner::Request(_)), size) {
                 let peer = (self.peers.entry(target)).or_insert_with(|| Peer::new(target));
                 peer.sender.submit(cx.now, owner, payload.clone(), deadline);
                 peer.update_lists(target, &mut self.lists);
@@ -238,9 +228,10 @@ impl Messaging {
         Ok(())
     }
 
-    fn has_room(&self, id: NodeId, owner: Owner, size: usize) -> bool {
+    /// Returns whether a message or request of this size would be queued for a peer.
+    pub(crate) fn has_room(&self, id: NodeId, is_request: bool, size: usize) -> bool {
         match self.peers.get(&id) {
-            Some(peer) => peer.sender.has_room(&self.limits, owner, size),
+            Some(peer) => peer.sender.has_room(&self.limits, is_request, size),
             None => self.peers.len() < self.limits.peers,
         }
     }
@@ -546,25 +537,17 @@ impl Messaging {
     }
 
     /// Returns the next message for the application. The peers take turns.
-    pub(crate) fn poll_message(
-        &mut self,
-        now: Instant,
-        wanted: Wanted<'_>,
-        stats: &mut Stats,
-    ) -> Option<Message> {
-        if matches!(wanted, Wanted::All)
-            && let Some(message) = self.leftovers.pop()
-        {
+    pub(crate) fn poll_message(&mut self, now: Instant, stats: &mut Stats) -> Option<Message> {
+        if let Some(message) = self.leftovers.pop() {
             return Some(message);
         }
-        // A peer whose next message is not wanted is listed again.
         for _ in 0..self.lists.inbox.len() {
             let id = self.lists.inbox.pop_front()?;
             let Some(peer) = self.peers.get_mut(&id) else {
                 continue;
             };
             peer.has_messages = false;
-            let message = peer.receiver.poll(now, &self.limits, wanted, stats);
+            let message = peer.receiver.poll(now, &self.limits, stats);
             peer.update_lists(id, &mut self.lists);
             if message.is_some() {
                 return message;

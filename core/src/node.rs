@@ -9,7 +9,7 @@ mod views;
 mod waiting;
 
 use crate::base::{Config, ConfigError, KeyRing, ReplyRefusal, Role, Security, SendRefusal};
-use crate::base::{DropReason, Duration, Instant, NodeId, Path, Stats, WallTime};
+use crate::base::{DropReason, Duration, Instant, LockMode, NodeId, Path, Stats, WallTime};
 use crate::crypto::{AeadProvider, Crypto};
 use crate::crypto::{Rng, Stream};
 use crate::discovery::Discovery;
@@ -163,11 +163,13 @@ impl Node {
     ) -> Result<Self, ConfigError> {
         config.validate()?;
         let mut id = NodeId::from_bytes(Rng::new(&seed, Stream::Identity).bytes());
-        if !config.voters.is_empty() {
+        let tuning = &mut config.tuning;
+        tuning.probe_timeout = tuning.probe_timeout.min(tuning.heartbeat_interval);
+        if config.locks.mode() == LockMode::Voters {
             if config.name.is_empty() {
                 return Err(ConfigError::one("name", "\"\"", "set if voters is set"));
             }
-            match config.voter_index() {
+            match config.locks.voter_index(&config.name) {
                 Some(index) => id = id.with_voter_index(index),
                 None => config.role = Role::Observer,
             }
@@ -209,7 +211,7 @@ impl Node {
     ///
     /// This call cannot fail: invalid input is dropped and counted in [`Stats`]. It does not fire timers.
     pub fn handle_datagram(&mut self, now: Instant, from: impl Into<Path>, datagram: &mut [u8]) {
-        if self.state == State::Left {
+        if self.state == State::Left || self.config.locks.mode() == LockMode::Alone {
             return;
         }
         self.stats.datagrams_received += 1;
@@ -422,6 +424,11 @@ impl Node {
         let submitted = self.submit(now, to, Command::Request(id), payload, deadline);
         self.stats.messages_refused += u64::from(submitted.is_err());
         submitted.map(|()| id)
+    }
+
+    /// Returns whether [`Node::request`] would find room for a request of this size to this peer.
+    pub fn has_room_for_request(&self, to: NodeId, size: usize) -> bool {
+        self.messaging.has_room(to, true, size)
     }
 
     fn take_command_id(&mut self) -> u64 {

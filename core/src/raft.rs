@@ -10,7 +10,7 @@
 //!
 //! - appends with [`Replica::propose`], and applies [`Replica::poll_committed`] after every call;
 //! - saves its state in [`Replica::compact`], and restores it in [`Replica::receive`];
-//! - passes two facts on to later groups, with [`Replica::raise_floor`] and [`Replica::set_used`].
+//! - passes one number on to later groups, with [`Replica::raise_floor`].
 //!
 //! `replica/tests/counter.rs` is a complete application.
 

@@ -1,11 +1,9 @@
 //! [`Cluster`], the handle through which an application uses its node.
 
-mod answers;
 mod concurrent;
 mod events;
 mod health;
 mod locks;
-mod messages;
 mod roles;
 mod shards;
 mod shared;
@@ -15,13 +13,10 @@ mod tests;
 mod topics;
 mod work;
 
-use crate::envelope;
-use crate::error::{Closed, DriverError, ReadyError, SendError};
-use crate::payload::IntoPayload;
+use crate::error::{Closed, DriverError, ReadyError};
+use crate::schedule::system_time;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
-pub use answers::{Answer, Answers, Delivery};
-use bytes::Bytes;
 use concurrent::unless;
 use core::future::poll_fn;
 use core::net::SocketAddr;
@@ -31,52 +26,33 @@ pub use events::Events;
 pub use health::Health;
 pub use locks::{
     Election, Job, Leader, Leaders, Leadership, Lease, LeaseState, LockAllBuilder, LockBuilder, LockGuard,
-    LockInfo, LockPages, LockWatch, RunPlan,
+    LockInfo, LockPages, LockRow, LockWatch, RunPlan,
 };
-pub use messages::{Incoming, Messages};
-use quorate_core::{
-    ClusterEvent, Config, Duration, Instant, KeyRing, Member, NodeId, Security, Stats, Status, Target,
-};
+use quorate_core::{Config, Duration, Instant, KeyRing, Member, NodeId, Security, Stats, Status};
 pub use shards::Shards;
 use slot::{Reader, Wake, Writer, slot};
-pub use topics::{Caller, HandlerError, Topic, TopicAnswer};
+use std::time::SystemTime;
+pub use topics::{Answer, Answers, Caller, HandlerError, Topic};
 
 pub(crate) use health::obstacle_of;
 pub(crate) use locks::Hold;
-pub(crate) use messages::{InboxMessage, ReplyPath};
-pub(crate) use shared::{COMMAND_QUEUE, Command, Handle, Outcome, Shared, View};
+pub(crate) use shared::{COMMAND_QUEUE, Command, Handle, Shared, View};
 pub(crate) use slot::{OpKey, Writer as SlotWriter, lock};
-pub(crate) use topics::Queues;
+pub(crate) use topics::{Queues, Received, ReplyPath};
+
+/// Pause before the work of a leader or of a shard begins again, after it has returned by itself.
+const RESTART_PAUSE: Duration = Duration::from_secs(1);
 
 /// A handle to a node of a cluster.
 ///
 /// Cloning it is cheap. It works on any thread and with any executor, because the node runs in its own task.
 ///
 /// The node runs until [`Cluster::shutdown`] is called, or until its last handle is dropped. These types are handles
-/// too: [`Events`], [`Messages`], [`Incoming`], [`Answers`], [`LockBuilder`], [`LockGuard`], [`LockWatch`],
-/// [`LockPages`], [`Election`], [`Leadership`], [`Leaders`], [`Topic`] and [`Shards`].
+/// too: [`Events`], [`LockBuilder`], [`LockGuard`], [`Job`], [`Election`], [`Leadership`], [`Shards`], [`Topic`], and
+/// their streams.
 ///
 /// Call `shutdown` at the end of a program. If the last handle is only dropped, the runtime may stop before the node
 /// has sent its leave message. The other members then treat the node as failed.
-///
-/// ```no_run
-/// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-/// use std::time::Duration;
-///
-/// cluster.ready().await?;
-/// println!("{} other members", cluster.member_count());
-/// for delivery in cluster.broadcast(b"cache:drop:42").await? {
-///     if let Err(error) = delivery.result {
-///         eprintln!("{}: {error}", delivery.to);
-///     }
-/// }
-/// for answer in cluster.request_all("status", Duration::from_secs(2)).await? {
-///     println!("{}: {:?}", answer.from, answer.result);
-/// }
-/// cluster.shutdown().await;
-/// # Ok(())
-/// # }
-/// ```
 #[derive(Clone, Debug)]
 pub struct Cluster {
     handle: Arc<Handle>,
@@ -88,14 +64,12 @@ pub struct Cluster {
 struct StartInfo {
     id: NodeId,
     local_addr: SocketAddr,
-    is_secure: bool,
     config: Config,
 }
 
 impl Cluster {
     pub(crate) fn new(handle: Handle, id: NodeId, local_addr: SocketAddr, mut config: Config) -> Self {
-        let is_secure = matches!(config.security, Security::Keys(_));
-        if is_secure {
+        if matches!(config.security, Security::Keys(_)) {
             config.security = Security::Unset;
         }
         Self {
@@ -103,7 +77,6 @@ impl Cluster {
             start_info: Arc::new(StartInfo {
                 id,
                 local_addr,
-                is_secure,
                 config,
             }),
         }
@@ -122,11 +95,6 @@ impl Cluster {
         self.start_info.local_addr
     }
 
-    /// Returns whether datagrams are encrypted with a secret key.
-    pub fn is_secure(&self) -> bool {
-        self.start_info.is_secure
-    }
-
     /// Returns the settings that the node was started with, without the keys. If keys were set, `security` is
     /// `Unset`, which avoids a second copy of the keys in memory.
     pub fn config(&self) -> &Config {
@@ -142,39 +110,32 @@ impl Cluster {
         self.handle.shared.members().members.values().cloned().collect()
     }
 
-    /// Returns the number of other members.
-    pub fn member_count(&self) -> usize {
-        self.handle.shared.view().members.len()
-    }
-
     /// Returns the other member with this id.
     pub fn member(&self, id: NodeId) -> Option<Member> {
         self.handle.shared.members().members.get(&id).cloned()
     }
 
-    /// Returns the other member with this address. Searches all members.
-    pub fn member_by_addr(&self, addr: SocketAddr) -> Option<Member> {
-        let view = self.handle.shared.members();
-        let addr = SocketAddr::new(addr.ip().to_canonical(), addr.port());
-        view.members.values().find(|member| member.addr == addr).cloned()
-    }
-
-    /// Returns whether a quorum is present: at least [`quorum_size`](Cluster::quorum_size) live voters, including
+    /// Returns whether a quorum is present: a [majority](crate::Locks::quorum_size) of the voters, including
     /// this node if it is a voter. Always true without `cluster_size` and `voters`, except with a witness: then it is
     /// whether this node knows a coordinator that can grant locks. False after the node has left.
     pub fn has_quorum(&self) -> bool {
         self.handle.shared.view().has_quorum
     }
 
-    /// Returns the number of voters in a quorum, or 0 without `cluster_size` and `voters`.
-    pub fn quorum_size(&self) -> usize {
-        self.handle.shared.view().quorum_size
+    /// Returns the time on the clock of this node, which also runs while the machine is suspended. Leases end on this
+    /// clock ([`LeaseState`]). It counts from an arbitrary moment.
+    pub fn now(&self) -> Duration {
+        self.instant() - Instant::ZERO
     }
 
-    /// Returns the time on the clock of this node, which also runs while the machine is suspended. Leases end on this
-    /// clock ([`LeaseState`]). It begins at an arbitrary moment.
-    pub fn now(&self) -> Instant {
+    fn instant(&self) -> Instant {
         self.handle.shared.now()
+    }
+
+    /// Returns the wall clock of this node. Unlike [`SystemTime::now`], it is the simulated clock in the simulator. It
+    /// follows a jump of the system's clock when the node runs next, usually within a second.
+    pub fn system_time(&self) -> SystemTime {
+        system_time(self.handle.shared.wall()).unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
     // Queries to the driver.
@@ -227,14 +188,13 @@ impl Cluster {
     ///
     /// The node is ready when discovery has tried every seed and has requested the members from those that answered.
     /// With `cluster_size` or `voters`, a voter also needs a seat, or must be able to take one if all seats are taken.
-    /// With a witness, readiness does not depend on locks.
     ///
     /// Start the voters of a new cluster at the same time. Do not wait for one voter to be ready before you start the
     /// next: no voter is ready until a quorum of them runs.
     ///
-    /// A ready node may still have to wait for locks. The group grants them a moment later, or `max_ttl` later if it
-    /// was bootstrapped without one of its voters, or with `voters`, or at the very first start with a witness. Until
-    /// then, `acquire` waits, and `try_acquire` returns [`LockError::NotOpen`](quorate_core::LockError::NotOpen) or times out.
+    /// A ready node may still have to wait for locks. The cluster grants them a moment later, or `max_ttl` later at a start of
+    /// all voters with `cluster_size` or `voters`, and at the very first start with a witness. Until then, `acquire`
+    /// waits, and `try_acquire` returns [`LockError::NotOpen`](crate::LockError::NotOpen) or times out.
     /// [`Health::can_lock`](crate::Health::can_lock) shows when locks are available.
     ///
     /// # Errors
@@ -274,6 +234,17 @@ impl Cluster {
         self.handle.shared.wait(check).await
     }
 
+    /// Waits until this node is ready, has a quorum and knows a cluster of this size, or until it has stopped.
+    #[cfg(feature = "os")]
+    pub(crate) async fn wait_until_complete(&self, size: usize) {
+        let is_complete =
+            |view: &View| view.readiness().is_some() && view.has_quorum && view.members.len() + 1 >= size;
+        self.handle
+            .shared
+            .wait(|view| (view.stopped.is_some() || is_complete(view)).then_some(()))
+            .await;
+    }
+
     /// Waits until the driver has stopped, after [`Cluster::shutdown`] or a failure. The socket is then closed and
     /// its port is free.
     ///
@@ -304,244 +275,6 @@ impl Cluster {
         Events::new(Arc::clone(&self.handle))
     }
 
-    /// Returns the last 100 events, the oldest first, each with its time on the [clock of this node](Cluster::now).
-    /// Use it for a page that shows what has happened before it was opened.
-    pub fn recent_events(&self) -> Vec<(Instant, ClusterEvent)> {
-        self.handle.shared.history.to_vec()
-    }
-
-    /// Returns a reader of the messages and requests that other members send to this node. All readers of a node
-    /// share one queue: each message goes to one of them. For several kinds of messages, use [topics](Topic).
-    pub fn messages(&self) -> Messages {
-        Messages::new(Arc::clone(&self.handle))
-    }
-
-    // Sending.
-
-    /// Sends a message to every other member. Returns one [`Delivery`] per member, in the order in which they
-    /// complete.
-    ///
-    /// A delivery succeeds when the message is in the queue of the receiving node. With fixed voters, the call
-    /// first waits for a quorum. The recipients are the members at that moment.
-    ///
-    /// A process that was paused or disconnected is not a member for a while, and has no [`Delivery`]. When it is a
-    /// member again, it gets [`ClusterEvent::MessagesLost`](crate::ClusterEvent::MessagesLost). So does every other
-    /// member that missed a message. If broadcasts keep your caches up to date, reload the cache after this event.
-    ///
-    /// # Errors
-    /// - [`SendError::Refused`] if the message is too large, or if too many messages already wait for a quorum. If
-    ///   there is only one other member, also if too many messages wait for that member. With several members, the
-    ///   [`Delivery`] reports this.
-    /// - [`SendError::Undelivered`] with [`NoQuorum`](crate::messages::DeliveryError::NoQuorum) if no quorum was
-    ///   present in time.
-    /// - [`SendError::Closed`] if the node is leaving or has left the cluster.
-    ///
-    /// # Cancel safety
-    /// Dropping the future cancels the message for each member to which it was not transmitted yet.
-    ///
-    /// # Limits
-    /// Takes at most `message_timeout`.
-    pub async fn broadcast(&self, payload: impl IntoPayload) -> Result<Vec<Delivery>, SendError> {
-        let payload = payload.into_payload();
-        let command = |slot| Command::Send(Target::All, payload, Some(slot));
-        let mut call = Call::begin(&self.handle, Wake::End, command).await?;
-        let mut deliveries = Vec::new();
-        while let Some(outcome) = call.next().await {
-            match outcome? {
-                Outcome::Target(Some(to), result) => deliveries.push(Delivery {
-                    to,
-                    result: result.map(drop),
-                }),
-                Outcome::Target(None, result) => result.map(drop)?,
-                Outcome::Refused(error) => return Err(error.into()),
-            }
-        }
-        Ok(deliveries)
-    }
-
-    /// Sends a message to one member, or to this node itself, and waits until it is in the queue of that node. Does not wait for a quorum.
-    ///
-    /// # Errors
-    /// - [`SendError::Refused`] if the member is unknown, the message is too large, or too many messages already
-    ///   wait for this member.
-    /// - [`SendError::Undelivered`] if the member did not acknowledge the message.
-    /// - [`SendError::Closed`] if the node is leaving or has left the cluster.
-    ///
-    /// # Cancel safety
-    /// Dropping the future cancels the message if it was not transmitted yet.
-    ///
-    /// # Limits
-    /// Takes at most `message_timeout`.
-    pub async fn send_to(&self, id: NodeId, payload: impl IntoPayload) -> Result<(), SendError> {
-        let payload = payload.into_payload();
-        let command = |slot| Command::Send(Target::Node(id), payload, Some(slot));
-        let call = Call::begin(&self.handle, Wake::End, command).await?;
-        call.result().await.map(drop)
-    }
-
-    /// Sends a message to one member without waiting for the outcome. This is the cheapest way to send.
-    ///
-    /// The message is retransmitted and kept in order like any other. If the node refuses it (unknown member, too
-    /// large, or too many waiting messages), the message is dropped and counted in [`Stats::messages_refused`].
-    ///
-    /// # Errors
-    /// [`Closed`] if the node has left the cluster.
-    ///
-    /// # Cancel safety
-    /// Cancel safe: if the future is dropped before it completes, nothing is sent.
-    ///
-    /// # Limits
-    /// Waits only while 256 commands are queued for the driver.
-    pub async fn cast(&self, id: NodeId, payload: impl IntoPayload) -> Result<(), Closed> {
-        let payload = payload.into_payload();
-        self.handle
-            .submit(Command::Send(Target::Node(id), payload, None))
-            .await
-    }
-
-    /// Sends a message to every other member without waiting for the outcomes, like [`Cluster::cast`].
-    ///
-    /// With fixed voters, the message waits in this node for a quorum. A member for which too many messages
-    /// already wait does not get it. [`Stats::messages_refused`] counts each such member.
-    ///
-    /// # Errors
-    /// [`Closed`] if the node has left the cluster.
-    ///
-    /// # Cancel safety
-    /// Cancel safe: if the future is dropped before it completes, nothing is sent.
-    ///
-    /// # Limits
-    /// Waits only while 256 commands are queued for the driver.
-    pub async fn cast_all(&self, payload: impl IntoPayload) -> Result<(), Closed> {
-        let payload = payload.into_payload();
-        self.handle
-            .submit(Command::Send(Target::All, payload, None))
-            .await
-    }
-
-    /// Sends a request to one member, or to this node itself, and returns its reply. Does not wait for a quorum. The
-    /// member processes the request at most once.
-    ///
-    /// # Errors
-    /// - [`SendError::Refused`] if the member is unknown, the request is too large, or too many messages already
-    ///   wait for this member.
-    /// - [`SendError::Undelivered`] if no reply arrived.
-    /// - [`SendError::Closed`] if the node is leaving or has left the cluster.
-    ///
-    /// # Cancel safety
-    /// Dropping the future cancels the request if it was not transmitted yet. Otherwise, its reply is ignored.
-    ///
-    /// # Limits
-    /// Waits at most `timeout`, which starts when the driver takes the request from its queue.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # use std::time::Duration;
-    /// if let Some(member) = cluster.members().first() {
-    ///     let reply = cluster.request(member.id, b"ping", Duration::from_secs(1)).await?;
-    ///     assert_eq!(reply, "pong");
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn request(
-        &self,
-        id: NodeId,
-        payload: impl IntoPayload,
-        timeout: Duration,
-    ) -> Result<Bytes, SendError> {
-        let payload = envelope::escape(payload.into_payload());
-        let call = self
-            .begin_request(Target::Node(id), payload, timeout, Wake::End)
-            .await?;
-        call.result().await
-    }
-
-    async fn begin_request(
-        &self,
-        to: Target,
-        payload: Bytes,
-        timeout: Duration,
-        wake: Wake,
-    ) -> Result<Call<Outcome>, Closed> {
-        Call::begin(&self.handle, wake, |slot| {
-            Command::Request(to, payload, timeout, slot)
-        })
-        .await
-    }
-
-    /// Sends a request to every other member. Returns one [`Answer`] per member, in the order of arrival.
-    ///
-    /// With fixed voters, the call first waits for a quorum. The recipients are the members at that moment. The
-    /// call ends before the timeout if every member has answered, left or failed. Without other members, the result
-    /// is empty.
-    ///
-    /// # Errors
-    /// - [`SendError::Refused`] if the request is too large, or if too many messages already wait for a quorum. If
-    ///   there is only one other member, also if too many messages wait for that member. With several members, the
-    ///   [`Answer`] reports this.
-    /// - [`SendError::Undelivered`] with [`NoQuorum`](crate::messages::DeliveryError::NoQuorum) if no quorum was
-    ///   present in time.
-    /// - [`SendError::Closed`] if the node is leaving or has left the cluster.
-    ///
-    /// # Cancel safety
-    /// Dropping the future cancels the request.
-    ///
-    /// # Limits
-    /// Takes at most `timeout`. Stores up to `max_message_size` bytes per member until it returns.
-    /// [`Cluster::request_each`] returns the answers one by one.
-    pub async fn request_all(
-        &self,
-        payload: impl IntoPayload,
-        timeout: Duration,
-    ) -> Result<Vec<Answer>, SendError> {
-        let payload = envelope::escape(payload.into_payload());
-        let call = self
-            .begin_request(Target::All, payload, timeout, Wake::End)
-            .await?;
-        Answers::new(call).all().await
-    }
-
-    /// Sends a request to every other member, like [`Cluster::request_all`], and returns a stream that yields each
-    /// answer when it arrives.
-    ///
-    /// # Errors
-    /// [`Closed`] if the node has left the cluster. The stream reports all other errors.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped before it completes, no request is sent. Dropping the stream cancels the requests
-    /// that have no answer yet.
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # use std::time::Duration;
-    /// let mut answers = cluster.request_each(b"who has 42?", Duration::from_secs(1)).await?;
-    /// while let Some(answer) = answers.next().await {
-    ///     let answer = answer?;
-    ///     if answer.result.is_ok_and(|reply| reply == "I") {
-    ///         println!("{} has it", answer.from);
-    ///         break;
-    ///     }
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn request_each(
-        &self,
-        payload: impl IntoPayload,
-        timeout: Duration,
-    ) -> Result<Answers, Closed> {
-        let payload = envelope::escape(payload.into_payload());
-        let call = self
-            .begin_request(Target::All, payload, timeout, Wake::Each)
-            .await?;
-        Ok(Answers::new(call))
-    }
-
     // Control.
 
     /// Resolves the seed names again. Returns when the command is queued, before the names are resolved.
@@ -551,14 +284,14 @@ impl Cluster {
     ///
     /// # Cancel safety
     /// Cancel safe: if the future is dropped before it completes, nothing happens.
-    pub async fn refresh(&self) -> Result<(), Closed> {
-        self.handle.submit(Command::Refresh).await
+    pub async fn refresh_seeds(&self) -> Result<(), Closed> {
+        self.handle.submit(Command::RefreshSeeds).await
     }
 
     /// Replaces the keys of this node. Returns when they are in use here.
     ///
     /// The first key encrypts all new datagrams, and every key in the ring is accepted. Sessions change to the new
-    /// key within 30 s. Sessions under a removed key are closed. On an [insecure](Cluster::is_secure) cluster, this
+    /// key within 30 s. Sessions under a removed key are closed. On an [insecure](Config::insecure) cluster, this
     /// has no effect.
     ///
     /// Rotate keys in three steps. Complete each step in the whole cluster before you start the next: add the new key
@@ -584,37 +317,32 @@ impl Cluster {
     /// ([`Leaving`](crate::LostReason::Leaving)) and is not renewed. The next holder gets the lock when the guard is
     /// dropped. If a guard is never dropped, this call waits until its lease ends, which takes at most its `ttl`.
     ///
-    /// The work of [`run`](crate::LockBuilder::run) and [`with_lock`](Cluster::with_lock) is dropped before its next
+    /// The work of [`run`](crate::LockBuilder::run) is dropped before its next
     /// step, even if the work itself waits for this call. [`Cluster::shutdown_within`] lets the work finish.
     ///
     /// # Other calls
-    /// Pending calls end at once. A call for one member, or one that still waits for a quorum, returns [`Closed`]. A
-    /// call for all members returns the results so far, with [`Leaving`](crate::messages::DeliveryError::Leaving) for
-    /// each missing one. New messages, requests and lock requests are refused.
-    ///
-    /// Received messages can still be read. Requests can be answered until the node has left. Then [`Messages`] and
-    /// [`Events`] end.
+    /// Pending calls end at once with `Closed`, and so do new messages and lock requests. Topics handle the messages that
+    /// they have received until the node has left. Then [`Events`] end.
     ///
     /// # Cancel safety
     /// Once the future was polled, the node leaves even if the future is dropped.
     ///
     /// # Limits
-    /// The wait for a replacement takes at most `leave_wait`. The wait for acknowledgements takes at most
-    /// `leave_timeout` plus 1 s.
+    /// The wait for a replacement takes at most `leave_wait`. The wait for acknowledgements takes at most 1.5 s.
     pub async fn shutdown(&self) {
         self.shutdown_within(Duration::ZERO).await;
     }
 
     /// Lets running work finish for at most `limit`, and then leaves the cluster as [`Cluster::shutdown`] does.
     ///
-    /// *Work* is the code that runs under [`run`](crate::LockBuilder::run), [`once`](Cluster::once),
+    /// *Work* is the code that runs under [`run`](crate::LockBuilder::run), [`once`](Job::once),
     /// [`lead`](crate::Election::lead), shards and schedules. It learns of the shutdown from
-    /// [`Lease::finish_requested`]. Until the node leaves, leases are renewed, and messages, requests and
-    /// [`acquire`](crate::LockBuilder::acquire) work as before. The node does not wait for a guard that belongs to no work.
+    /// [`Lease::finish_requested`]. The node leaves as soon as no work and no handler of a topic runs. It does not wait
+    /// for a guard that belongs to no work, nor for a call that still waits for its lock.
     ///
-    /// No new work begins: these calls return [`Closed`], also if they already wait for their lock, and a
-    /// [schedule](crate::Job::run) returns `Ok`. Running work may still call `run` and `once` of this node in its own
-    /// task. Work that itself waits for this call cannot finish, so the node waits for the whole `limit`.
+    /// **Loops begin no new work, and all single calls work as before until the node leaves.** So work that finishes can
+    /// still send messages and call `run` or `once`, from any task. The [loops](crate::WorkError#loops) return `Ok`. Work
+    /// that itself waits for this call cannot finish, so the node waits for the whole `limit`.
     ///
     /// If there are several calls, the earliest limit counts. So `shutdown` ends the wait at once.
     ///
@@ -628,7 +356,7 @@ impl Cluster {
     /// # async fn next_batch() {}
     /// # async fn flush() {}
     /// # async fn sigterm() {}
-    /// let work = cluster.with_lock("import", |lease| async move {
+    /// let work = cluster.lock("import").run(|lease| async move {
     ///     while !lease.should_finish() {
     ///         next_batch().await;
     ///     }
@@ -643,7 +371,7 @@ impl Cluster {
     /// # }
     /// ```
     pub async fn shutdown_within(&self, limit: Duration) {
-        self.handle.shared.leave_by(self.now() + limit);
+        self.handle.shared.leave_by(self.instant() + limit);
         // Only `closed` reports why the driver stopped.
         let _ = self.closed().await;
     }
@@ -672,17 +400,6 @@ impl<T> Call<T> {
 
     async fn next(&mut self) -> Option<Result<T, Closed>> {
         poll_fn(|cx| self.reader.poll_next(cx)).await
-    }
-}
-
-impl Call<Outcome> {
-    /// Waits for the outcome of a message or request that has one recipient.
-    async fn result(mut self) -> Result<Bytes, SendError> {
-        match self.next().await {
-            Some(Ok(Outcome::Target(_, result))) => Ok(result?),
-            Some(Ok(Outcome::Refused(error))) => Err(error.into()),
-            Some(Err(Closed)) | None => Err(SendError::Closed(Closed)),
-        }
     }
 }
 

@@ -2,9 +2,9 @@
 
 mod backlog;
 mod locks;
-mod loopback;
 mod messages;
 mod metrics;
+mod outgoing;
 mod problem;
 mod resolver;
 mod setup;
@@ -15,21 +15,20 @@ mod tests;
 mod view;
 mod witness;
 
-use crate::cluster::{COMMAND_QUEUE, Cluster, Command, Handle, OpKey, Outcome, Shared, SlotWriter, View};
-use crate::error::DriverError;
+use crate::cluster::{COMMAND_QUEUE, Cluster, Command, Handle, OpKey, Received, Shared, SlotWriter, View};
+use crate::error::{DriverError, MessageError};
 use crate::io::{Io, SendBatch};
 use crate::log;
-use alloc::collections::BTreeMap;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use backlog::Backlog;
-use bytes::Bytes;
 use core::fmt;
 use core::future::poll_fn;
 use core::task::{Context, Poll};
 pub(crate) use locks::LockCommand;
 use locks::Locks;
-use loopback::Loopback;
+use outgoing::Outgoing;
+pub(crate) use outgoing::{Awaited, Message, Outcome, Recipients};
 use problem::ProblemLog;
 use quorate_core::{ConfigError, Duration, Event, Instant, MAX_DATAGRAM, NodeId, TransmitError};
 use resolver::Resolver;
@@ -90,7 +89,7 @@ enum Stage {
 /// 1. receives a limited number of datagrams;
 /// 2. takes a limited number of commands;
 /// 3. runs the timers, if the socket is empty or they are more than 10 ms late;
-/// 4. delivers messages, as long as their queue has room;
+/// 4. delivers a limited number of messages;
 /// 5. sends a limited number of datagrams.
 ///
 /// It delivers events after each input. If a limit was reached, the task yields and then continues. After a gap of
@@ -126,15 +125,15 @@ pub struct Driver<I: Io> {
     #[cfg(feature = "simulation")]
     unread: bool,
     #[cfg(feature = "testing")]
-    filter: Option<crate::Filter>,
+    filter: Option<crate::PacketFilter>,
     // Fields are dropped in this order: when `stop_guard` ends the waiting calls, the socket's port is free.
     stop_guard: StopGuard,
-    /// Slots for the outcomes of messages and requests in progress.
-    ops: BTreeMap<OpKey, SlotWriter<Outcome>>,
     backlog: Backlog,
-    loopback: Loopback,
-    /// Number of messages to this node itself that were refused.
-    own_messages_refused: u64,
+    outgoing: Outgoing,
+    messages_without_topic: u64,
+    /// A received message that waits until its topic is served, or until `serve_by`. Later messages stay in the node.
+    too_early: Option<Received>,
+    serve_by: Instant,
     locks: Locks,
     /// Calls that wait for an instant.
     sleepers: Vec<(Instant, SlotWriter<()>)>,
@@ -166,12 +165,11 @@ impl<I: Io> Driver<I> {
         let node = Node::new(node);
         let view = View {
             has_quorum: node.has_quorum(),
-            quorum_size: copy.quorum_size(),
             settled: node.is_settled(),
             ..View::default()
         };
         let updater = ViewUpdater::new(&view, now);
-        let shared = Arc::new(Shared::new(view, copy.tuning.window_bytes, io.clock()));
+        let shared = Arc::new(Shared::new(view, io.clock()));
         shared.set_wall(now, wall);
         let (sender, commands) = async_channel::bounded(COMMAND_QUEUE);
         let handle = Handle::new(Arc::clone(&shared), sender);
@@ -184,10 +182,11 @@ impl<I: Io> Driver<I> {
                 commands: commands.clone(),
                 result: None,
             },
-            ops: BTreeMap::new(),
             backlog: Backlog::new(node.config()),
-            loopback: Loopback::new(node.id(), node.config()),
-            own_messages_refused: 0,
+            outgoing: Outgoing::new(node.id(), node.config(), Arc::clone(&shared)),
+            messages_without_topic: 0,
+            too_early: None,
+            serve_by: now + messages::SERVE_WITHIN,
             locks: Locks::new(node.id(), Arc::clone(&shared)),
             sleepers: Vec::new(),
             node,
@@ -280,6 +279,7 @@ impl<I: Io> Driver<I> {
             }
             Stage::Deliver => {
                 self.backlog.send(&mut self.node, self.io.now());
+                self.outgoing.send_waiting(&mut self.node, self.io.now());
                 self.more |= self.deliver_messages();
                 self.more |= self.send(cx);
                 self.more |= self.report_undelivered();
@@ -372,23 +372,14 @@ impl<I: Io> Driver<I> {
 
     fn handle_command(&mut self, now: Instant, command: Command) {
         match command {
-            Command::Send(to, payload, slot) => self.send_message(now, to, payload, slot),
-            Command::Request(to, payload, timeout, slot) => {
-                self.send_request(now, to, payload, now + timeout, slot)
-            }
-            Command::Reply(path, payload, slot) => {
-                let result = self.close_request(now, path, Some(payload));
-                if let Some(slot) = slot {
-                    slot.finish(Some(result));
-                }
-            }
+            Command::Send(message, slot) => self.outgoing.submit(&mut self.node, now, message, slot),
             Command::Status(slot) => {
                 let mut status = self.node.status(now);
                 status.leaving |= self.shared.works.is_finishing();
                 slot.finish(Some(status));
             }
             Command::Stats(slot) => slot.finish(Some(self.stats(now))),
-            Command::Refresh => self.node.refresh(now),
+            Command::RefreshSeeds => self.node.refresh(now),
             Command::SetKeys(keys, slot) => {
                 self.node.set_keys(now, keys);
                 slot.finish(Some(()));
@@ -400,9 +391,7 @@ impl<I: Io> Driver<I> {
 
     fn cancel(&mut self, key: OpKey) {
         match key {
-            OpKey::Send(id) => self.node.cancel_send(id),
-            OpKey::Request(id) => self.node.cancel_request(id),
-            OpKey::Own(number) => self.loopback.cancel(number),
+            OpKey::Message(number) => self.outgoing.cancel(&mut self.node, number),
             OpKey::Lock(id) => self.locks.cancel(&mut self.node, self.io.now(), id),
             OpKey::Renewals(id) => {
                 // If the lock is lost already, there is nothing to stop.
@@ -413,12 +402,10 @@ impl<I: Io> Driver<I> {
 
     fn cancel_abandoned(&mut self) {
         for key in self.shared.take_abandoned() {
-            if !matches!(key, OpKey::Send(_) | OpKey::Request(_)) || self.ops.remove(&key).is_some() {
-                self.cancel(key);
-            }
+            self.cancel(key);
         }
         for (path, reply) in self.shared.take_closed_requests() {
-            self.close_or_defer(self.io.now(), path, reply);
+            self.close_request(self.io.now(), path, reply);
         }
     }
 
@@ -439,7 +426,7 @@ impl<I: Io> Driver<I> {
         self.leave_at = Some(at.min(limit));
         if at.min(limit) <= now {
             self.node.leave(now);
-            self.loopback.close();
+            self.outgoing.close();
             // The node first waits until its locks are released or their leases end.
             let max_ttl = self.node.config().max_ttl;
             self.leave_deadline = Some(now + max_ttl + self.node.config().max_leave_duration() + LEAVE_GRACE);
@@ -461,7 +448,7 @@ impl<I: Io> Driver<I> {
             self.node.handle_timeout(now);
         }
         self.locks.handle_timeout(now);
-        self.loopback.handle_timeout(now);
+        self.outgoing.handle_timeout(&self.node, now);
         self.sleepers.retain(|(until, slot)| {
             let is_due = *until <= now;
             if is_due {
@@ -481,15 +468,16 @@ impl<I: Io> Driver<I> {
     fn deliver_events(&mut self) {
         while let Some(event) = self.node.poll_event() {
             match event {
-                Event::SendDone { id, to, result } => {
-                    self.outcome(OpKey::Send(id), to, result.map(|()| Bytes::new()));
-                }
-                Event::Reply { id, from, payload } => {
-                    self.outcome(OpKey::Request(id), Some(from), Ok(payload));
-                }
-                Event::RequestFailed { id, to, error } => self.outcome(OpKey::Request(id), to, Err(error)),
-                Event::SendFinished(id) => self.finish(OpKey::Send(id)),
-                Event::RequestDone(id) => self.finish(OpKey::Request(id)),
+                Event::Reply { id, from, payload } => self.outgoing.on_answer(id, from, Ok(payload)),
+                // `Outgoing` itself waits for a quorum, so each failure has a recipient.
+                Event::RequestFailed {
+                    id,
+                    to: Some(to),
+                    error,
+                } => self
+                    .outgoing
+                    .on_answer(id, to, Err(MessageError::of_delivery(error))),
+                Event::RequestDone(id) => self.outgoing.on_request_done(id),
                 Event::LeaveDone => self.has_left = true,
                 Event::Lock(event) => self.locks.handle(&mut self.node, self.io.now(), event),
                 Event::Cluster(event) => self.view.apply(&self.node, &self.shared, self.io.now(), event),
@@ -565,7 +553,8 @@ impl<I: Io> Driver<I> {
             self.node.poll_timeout(),
             self.resolver.poll_timeout(),
             self.locks.poll_timeout(),
-            self.loopback.poll_timeout(),
+            self.outgoing.poll_timeout(),
+            self.too_early.as_ref().map(|_| self.serve_by),
             self.sleepers.iter().map(|&(until, _)| until).min(),
             self.retry_receive_at,
             self.leave_deadline.or(self.leave_at),

@@ -1,32 +1,13 @@
 //! The format of the requests and replies of topics (docs/design/wire.md). The core carries them as ordinary payloads.
 
-use crate::error::TopicError;
+use crate::error::MessageError;
 use alloc::string::String;
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
-/// The first bytes of a request of a topic. No text begins like this, because 0xff does not occur in UTF-8.
-pub(crate) const TOPIC: &[u8] = b"\xffqt\x01";
-/// Precedes an ordinary request that begins with the first three of these bytes. So an application that passes on the
-/// bytes of a stranger does not call a topic.
-const ESCAPE: &[u8] = b"\xffqt\x00";
+/// The first bytes of a request of a topic.
+const TOPIC: &[u8] = b"\xffqt\x01";
 /// Maximum length of the text of an error, in bytes.
 const MAX_TEXT: usize = 1024;
-
-/// Returns the bytes that are sent for an ordinary request.
-pub(crate) fn escape(payload: Bytes) -> Bytes {
-    match payload.starts_with(&ESCAPE[..3]) {
-        true => [ESCAPE, &payload].concat().into(),
-        false => payload,
-    }
-}
-
-/// Reverses [`escape`].
-pub(crate) fn unescape(payload: Bytes) -> Bytes {
-    match payload.starts_with(ESCAPE) {
-        true => payload.slice(ESCAPE.len()..),
-        false => payload,
-    }
-}
 
 /// A message or request of a topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -75,36 +56,36 @@ impl Envelope {
     }
 }
 
-pub(crate) fn encode_reply(result: Result<&[u8], &TopicError>) -> Bytes {
+pub(crate) fn encode_reply(result: Result<&[u8], &MessageError>) -> Bytes {
     let (status, rest) = match result {
         Ok(value) => (0, value),
-        Err(TopicError::NotServed) => (1, &[][..]),
-        Err(TopicError::QueueFull) => (2, &[][..]),
-        Err(TopicError::NoHolder) => (3, &[][..]),
-        Err(TopicError::BadRequest(text)) => (4, shorten(text.as_bytes())),
-        Err(TopicError::Failed(text)) => (5, shorten(text.as_bytes())),
-        Err(TopicError::Panicked(text)) => (6, shorten(text.as_bytes())),
-        Err(TopicError::BadReply(text)) => (7, shorten(text.as_bytes())),
+        Err(MessageError::NotServed) => (1, &[][..]),
+        Err(MessageError::Full) => (2, &[][..]),
+        Err(MessageError::NoHolder) => (3, &[][..]),
+        Err(MessageError::BadRequest(text)) => (4, shorten(text.as_bytes())),
+        Err(MessageError::Failed(text)) => (5, shorten(text.as_bytes())),
+        Err(MessageError::Panicked(text)) => (6, shorten(text.as_bytes())),
+        Err(MessageError::BadReply(text)) => (7, shorten(text.as_bytes())),
         // The other errors arise only at the sender.
         Err(_) => (8, &[][..]),
     };
     [&[status], rest].concat().into()
 }
 
-pub(crate) fn decode_reply(mut payload: Bytes) -> Result<Bytes, TopicError> {
+pub(crate) fn decode_reply(mut payload: Bytes) -> Result<Bytes, MessageError> {
     let status = payload.try_get_u8().ok();
     let text = || String::from_utf8_lossy(shorten(&payload)).into_owned();
     Err(match status {
         Some(0) => return Ok(payload),
-        Some(1) => TopicError::NotServed,
-        Some(2) => TopicError::QueueFull,
-        Some(3) => TopicError::NoHolder,
-        Some(4) => TopicError::BadRequest(text()),
-        Some(5) => TopicError::Failed(text()),
-        Some(6) => TopicError::Panicked(text()),
-        Some(7) => TopicError::BadReply(text()),
-        Some(8) => TopicError::Dropped,
-        _ => TopicError::BadReply("its status is not known to this version".into()),
+        Some(1) => MessageError::NotServed,
+        Some(2) => MessageError::Full,
+        Some(3) => MessageError::NoHolder,
+        Some(4) => MessageError::BadRequest(text()),
+        Some(5) => MessageError::Failed(text()),
+        Some(6) => MessageError::Panicked(text()),
+        Some(7) => MessageError::BadReply(text()),
+        Some(8) => MessageError::Dropped,
+        _ => MessageError::BadReply("its status is not known to this version".into()),
     })
 }
 
@@ -115,7 +96,6 @@ fn shorten(text: &[u8]) -> &[u8] {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloc::vec::Vec;
 
     #[test]
     fn envelope_has_documented_format() {
@@ -134,20 +114,15 @@ mod tests {
     }
 
     #[test]
-    fn ordinary_request_is_unchanged_when_it_resembles_topic() {
-        fn holds(start: usize, rest: Vec<u8>) -> bool {
-            let starts = [&b""[..], TOPIC, ESCAPE, &ESCAPE[..3]];
-            let payload = Bytes::from([starts[start % 4], &rest].concat());
-            let sent = escape(payload.clone());
-            !sent.starts_with(TOPIC) && unescape(sent) == payload
-        }
-        quickcheck::quickcheck(holds as fn(usize, Vec<u8>) -> bool);
-    }
-
-    #[test]
     fn text_of_error_is_bounded_when_peer_sends_more() {
         let reply = Bytes::from([&[5][..], &[b'x'; 5000]].concat());
-        assert_eq!(decode_reply(reply), Err(TopicError::Failed("x".repeat(MAX_TEXT))));
-        assert!(matches!(decode_reply(Bytes::new()), Err(TopicError::BadReply(_))));
+        assert_eq!(
+            decode_reply(reply),
+            Err(MessageError::Failed("x".repeat(MAX_TEXT)))
+        );
+        assert!(matches!(
+            decode_reply(Bytes::new()),
+            Err(MessageError::BadReply(_))
+        ));
     }
 }

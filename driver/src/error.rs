@@ -3,17 +3,21 @@
 //! Each message is complete: it contains the text of the error that caused it. So `source` returns no error whose text
 //! would appear twice in a log.
 
-use alloc::string::String;
+use crate::schedule::system_time;
+use alloc::string::{String, ToString as _};
 use alloc::sync::Arc;
+use core::convert::Infallible;
 use core::net::SocketAddr;
+use quorate_core::LockError as Refusal;
 use quorate_core::{
-    ConfigError, DeliveryError, Duration, LockError, LostReason, NotReady, ReplyRefusal, SendRefusal,
+    ConfigError, DeliveryError, Duration, LostReason, NodeId, NotReady, SendRefusal, WallTime,
 };
 use std::io;
+use std::time::SystemTime;
 
 /// This node has left the cluster, is leaving it, or its driver has stopped.
 ///
-/// A call that returns this error directly has had no effect.
+/// Calls that can fail in no other way return this error. All other errors have a variant `Closed`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("this node has left the cluster")]
 pub struct Closed;
@@ -51,8 +55,8 @@ pub enum StartError {
 #[non_exhaustive]
 pub enum ReadyError {
     /// The node left before the cluster was ready.
-    #[error(transparent)]
-    Closed(#[from] Closed),
+    #[error("{}", Closed)]
+    Closed,
     /// No member was found, and none can be found with the settings of this node and its seeds.
     ///
     /// Either the keys differ ([`NotReady::UnknownKey`]), or all seeds have IPv6 addresses and `bind` is IPv4 only
@@ -60,230 +64,6 @@ pub enum ReadyError {
     /// ring solves the problem.
     #[error("no member found: {0}")]
     Misconfigured(NotReady),
-}
-
-/// A message was not delivered, or a request got no reply.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum SendError {
-    /// The message was refused at once. Nothing was sent.
-    #[error(transparent)]
-    Refused(SendRefusal),
-    /// The message was not acknowledged, or no reply arrived. The variant shows whether the peer may still have
-    /// received the message.
-    #[error(transparent)]
-    Undelivered(DeliveryError),
-    /// The node is leaving or has left. A message in flight may still have arrived.
-    #[error(transparent)]
-    Closed(#[from] Closed),
-}
-
-/// A reply was not accepted by this node.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ReplyError {
-    /// The message is not a request, so its sender does not wait for a reply.
-    #[error("the message is not a request")]
-    NotARequest,
-    /// The reply was refused at once. The request is closed without a reply, and times out at its sender.
-    #[error(transparent)]
-    Refused(#[from] ReplyRefusal),
-    /// The command queue of the driver is full. Only [`Incoming::reply_now`](crate::Incoming::reply_now) returns
-    /// this. The request is closed without a reply, and times out at its sender.
-    #[error("too many commands wait for the driver")]
-    Busy,
-    /// The node is leaving or has left.
-    #[error(transparent)]
-    Closed(#[from] Closed),
-}
-
-/// A call of a [`Topic`](crate::Topic) has failed. Texts from another node have at most 1,024 bytes.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum TopicError {
-    /// The name of the topic is empty or too long.
-    #[error("the name of the topic has {len} bytes; allowed: 1 to 255")]
-    Name {
-        /// Length of the name in bytes.
-        len: usize,
-    },
-    /// Another call of [`serve`](crate::Topic::serve) serves this topic on this node.
-    #[error("this node already serves the topic")]
-    AlreadyServed,
-    /// The message was not delivered, or no answer arrived.
-    #[error(transparent)]
-    Send(#[from] SendError),
-    /// A message for all nodes was not sent to the members, but this node may have handled it.
-    #[error("only this node may have received the message: {0}")]
-    OnlyThisNode(SendError),
-    /// The receiver does not serve the topic, or shuts down.
-    #[error("the receiver does not serve the topic")]
-    NotServed,
-    /// The queue of the topic is full at the receiver.
-    #[error("the receiver's queue for the topic is full")]
-    QueueFull,
-    /// The election had no leader, or the shard had no owner, until the timeout.
-    #[error("no replica holds the election or shard")]
-    NoHolder,
-    /// The leader of the election, or the owner of the shard, could not be looked up.
-    #[error("the receiver is not known: {0}")]
-    Lookup(LockError),
-    /// The shard does not exist, or the replicas use another number of shards.
-    #[error(transparent)]
-    Shard(ShardError),
-    /// The sender cannot write the request, or the receiver cannot read it.
-    #[error("the request cannot be written or read: {0}")]
-    BadRequest(String),
-    /// The handler returned an error with this text.
-    #[error("the handler has failed: {0}")]
-    Failed(String),
-    /// The handler panicked with this message.
-    #[error("the handler has panicked: {0}")]
-    Panicked(String),
-    /// The handler was dropped before its end, together with the future of [`serve`](crate::Topic::serve), or
-    /// because the election or shard of its request was lost.
-    #[error("the handler was dropped before it had replied")]
-    Dropped,
-    /// The handler has finished, but its reply cannot be written or read, or is too large.
-    #[error("the reply cannot be written or read: {0}")]
-    BadReply(String),
-}
-
-impl TopicError {
-    /// Returns whether a handler may have begun to work on the request. If not, the request can safely be sent again.
-    pub const fn may_have_run(&self) -> bool {
-        match self {
-            Self::Send(SendError::Refused(_)) => false,
-            Self::Send(SendError::Undelivered(error)) => !matches!(
-                error,
-                DeliveryError::QueueFull | DeliveryError::TooLarge | DeliveryError::NoQuorum
-            ),
-            Self::Send(_)
-            | Self::OnlyThisNode(_)
-            | Self::Failed(_)
-            | Self::Panicked(_)
-            | Self::Dropped
-            | Self::BadReply(_) => true,
-            _ => false,
-        }
-    }
-}
-
-/// A call of [`Shards`](crate::Shards) has failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ShardError {
-    /// The number of shards is out of range.
-    #[error("the number of shards is {0}; allowed: 1 to 10000")]
-    Count(usize),
-    /// The shard is not below the number of shards.
-    #[error("there is no shard {shard}; allowed: below {count}")]
-    NoSuchShard {
-        /// The requested shard.
-        shard: usize,
-        /// The number of shards.
-        count: usize,
-    },
-    /// The replicas that began earlier use this name with another number of shards.
-    #[error(
-        "this replica has {own} shards, but earlier replicas have {others}: use their number, or stop them first"
-    )]
-    OtherCount {
-        /// The number of shards of this replica.
-        own: usize,
-        /// The number of shards of the earlier replicas. 0 if the lock `NAME/replicas` is used for something else.
-        others: usize,
-    },
-    /// A call for a lock was refused. For example, the node has no setting for locks, or the name is too long.
-    #[error(transparent)]
-    Lock(#[from] LockError),
-}
-
-/// A lock was not acquired, and the request does not wait for it any longer.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum AcquireError {
-    /// The request was refused. The usual reasons are [`LockError::Held`] and [`LockError::Timeout`].
-    #[error(transparent)]
-    Refused(LockError),
-    /// The node is leaving or has left.
-    #[error(transparent)]
-    Closed(#[from] Closed),
-}
-
-/// A lock is not held. This is final: the next acquisition returns a lock with another token.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NotHeld {
-    /// The lock was released: its guard was released or dropped.
-    #[error("the lock was released")]
-    Released,
-    /// The lock was lost. Another owner may hold it now.
-    #[error("the lock was lost: {0}")]
-    Lost(LostReason),
-}
-
-/// A lock was lost before its release, or the release was not confirmed. In both cases the lock is no longer held.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum ReleaseError {
-    /// The lock was lost before the release. Another holder may have had it at the same time.
-    #[error("the lock was lost: {0}")]
-    Lost(LostReason),
-    /// The lock was held until the release, so the work under it is valid. But the group has not confirmed the release,
-    /// mostly for lack of a quorum. The node retransmits the release as long as the node and the group exist.
-    #[error(
-        "the cluster has not confirmed the release: the lock stays taken until its lease ends, unless the release still arrives"
-    )]
-    Unconfirmed,
-}
-
-/// Work under a lock was not done, or not completed in time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum WithLockError {
-    /// The lock was not acquired. The work was not started.
-    #[error(transparent)]
-    NotAcquired(#[from] AcquireError),
-    /// The lock was lost, or was not renewed until shortly before its lease ended. The work was dropped before it was
-    /// complete, or finished too late.
-    #[error("the work was stopped: the lock was lost: {0}")]
-    Lost(LostReason),
-}
-
-/// A run of a planned job was not done, or is not recorded. Another replica can do it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum OnceError<E> {
-    /// The lock of the job was not acquired, or the run may not begin. The work was not started.
-    #[error(transparent)]
-    NotAcquired(#[from] AcquireError),
-    /// The lock was lost, and the work was dropped before it was complete.
-    #[error("the work was stopped: the lock was lost: {0}")]
-    Lost(LostReason),
-    /// The work returned this error.
-    #[error("the work failed: {0}")]
-    Failed(E),
-    /// The work is complete, but the group has not recorded it in time. Another replica may do it again.
-    #[error("the work is done, but the cluster may not have recorded it: another replica may do it again")]
-    NotRecorded,
-}
-
-impl WithLockError {
-    /// Returns the minimum time after which a retry makes sense. `None` if the same call would fail again, or if the
-    /// work has begun: only the application knows whether it may run twice.
-    pub fn retry_after(&self) -> Option<Duration> {
-        match self {
-            Self::NotAcquired(error) => error.retry_after(),
-            Self::Lost(_) => None,
-        }
-    }
-}
-
-impl<E> OnceError<E> {
-    /// Returns the minimum time after which a retry makes sense, as [`WithLockError::retry_after`] does.
-    pub fn retry_after(&self) -> Option<Duration> {
-        match self {
-            Self::NotAcquired(error) => error.retry_after(),
-            Self::Lost(_) | Self::Failed(_) | Self::NotRecorded => None,
-        }
-    }
 }
 
 /// The driver stopped without a call that requested it.
@@ -298,213 +78,401 @@ pub enum DriverError {
     Aborted,
 }
 
-// For callers, `Leaving` is the same case whether the node refused the operation or ended it.
-impl From<SendRefusal> for SendError {
-    fn from(refusal: SendRefusal) -> Self {
-        match refusal {
-            SendRefusal::Leaving => Self::Closed(Closed),
-            refusal => Self::Refused(refusal),
-        }
-    }
+/// A lock was not acquired, is no longer held, or could not be looked up.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum LockError {
+    /// The lock is held or waited for, and the request does not wait.
+    #[error("held by {owner}, length of the queue: {waiting}")]
+    Held {
+        /// Token of the first holder; 0 if the lock has only waiters.
+        token: u64,
+        /// Node of the first holder, or of the first waiter if there is no holder.
+        owner: NodeId,
+        /// Remaining time of the holder's lease on the coordinator's clock, unless the lease is renewed.
+        left: Duration,
+        /// Number of waiters.
+        waiting: u32,
+    },
+    /// The request was not granted or answered in time.
+    #[error("{}", Refusal::Timeout)]
+    Timeout,
+    /// Too few voters are present to grant a lock.
+    #[error("{}", Refusal::NoQuorum { answering: *answering, needed: *needed })]
+    NoQuorum {
+        /// Number of voters that answer, this node included.
+        answering: usize,
+        /// Number of voters that are needed.
+        needed: usize,
+    },
+    /// The cluster does not grant locks yet, because leases from before its start may still be valid.
+    #[error("{}", Refusal::NotOpen)]
+    NotOpen,
+    /// The lock already has this number of waiters, the maximum (`max_waiters`).
+    #[error("{}", Refusal::TooManyWaiters(*.0))]
+    TooManyWaiters(u32),
+    /// The table of locks has reached `max_locks` or `max_lock_bytes`.
+    #[error("{}", Refusal::TableFull)]
+    TableFull,
+    /// This node has too many open requests. The limit is 1,024 for locks, the same for watches, and the same for
+    /// lists and revocations together.
+    #[error("{}", Refusal::TooManyRequests)]
+    TooManyRequests,
+    /// The lock exists with this capacity. All users of a key have to give the same capacity.
+    #[error("{}", Refusal::OtherCapacity(*.0))]
+    OtherCapacity(u32),
+    /// Replicas that began earlier use this name with another number of shards.
+    #[error(
+        "this replica has {own} shards, but earlier replicas have {others}: use their number, or stop them first"
+    )]
+    OtherShardCount {
+        /// The number of shards of this replica.
+        own: usize,
+        /// The number of shards of the earlier replicas. 0 if the lock `NAME/replicas` is used for something else.
+        others: usize,
+    },
+    /// An argument is out of range. The text names the argument, its value and the allowed range.
+    #[error("{0}")]
+    Invalid(String),
+    /// The node has no [setting for locks](crate::Locks).
+    #[error("this node has no setting for locks: set Config::locks")]
+    NotConfigured,
+    /// The lock was lost. Another holder may have it now.
+    #[error("the lock was lost: {0}")]
+    Lost(LostReason),
+    /// The lock was released: its guard was released or dropped.
+    #[error("the lock was released")]
+    Released,
+    /// The lock was held until its release, so the work under it is valid. But the cluster has not confirmed the
+    /// release, mostly for lack of a quorum. The node keeps sending the release.
+    #[error(
+        "the cluster has not confirmed the release: the lock stays taken until its lease ends, unless the release still arrives"
+    )]
+    Unconfirmed,
+    /// The node is leaving the cluster or has left it.
+    #[error("{}", Closed)]
+    Closed,
 }
 
-impl From<DeliveryError> for SendError {
-    fn from(error: DeliveryError) -> Self {
-        match error {
-            DeliveryError::Leaving => Self::Closed(Closed),
-            error => Self::Undelivered(error),
-        }
-    }
-}
-
-impl SendError {
-    /// Returns the minimum time after which a retry makes sense.
+impl LockError {
+    /// Returns the minimum time after which a retry makes sense; `None` if the same call would fail again. If many
+    /// processes retry, add a random time of up to the same length.
     ///
-    /// `None` if the same call would fail again, or if the peer may have received the message. In the second case, only
-    /// the application knows whether the message may arrive twice.
-    pub const fn retry_after(&self) -> Option<Duration> {
-        match self {
-            Self::Refused(refusal) => refusal.retry_after(),
-            Self::Undelivered(error) => error.retry_after(),
-            Self::Closed(_) => None,
+    /// A lock stays held as long as its holder renews it. [`acquire`](crate::LockBuilder::acquire) waits for it in the queue.
+    pub fn retry_after(&self) -> Option<Duration> {
+        let refusal = match *self {
+            Self::Held {
+                token,
+                owner,
+                left,
+                waiting,
+            } => Refusal::Held {
+                token,
+                owner,
+                left,
+                waiting,
+            },
+            Self::Timeout => Refusal::Timeout,
+            Self::NoQuorum { answering, needed } => Refusal::NoQuorum { answering, needed },
+            Self::NotOpen => Refusal::NotOpen,
+            Self::TooManyWaiters(limit) => Refusal::TooManyWaiters(limit),
+            Self::TableFull => Refusal::TableFull,
+            Self::TooManyRequests => Refusal::TooManyRequests,
+            _ => return None,
+        };
+        refusal.retry_after()
+    }
+}
+
+#[doc(hidden)]
+impl From<Refusal> for LockError {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::Held {
+                token,
+                owner,
+                left,
+                waiting,
+            } => Self::Held {
+                token,
+                owner,
+                left,
+                waiting,
+            },
+            Refusal::Timeout => Self::Timeout,
+            Refusal::NoQuorum { answering, needed } => Self::NoQuorum { answering, needed },
+            Refusal::NotOpen => Self::NotOpen,
+            Refusal::TooManyWaiters(limit) => Self::TooManyWaiters(limit),
+            Refusal::TableFull => Self::TableFull,
+            Refusal::TooManyRequests => Self::TooManyRequests,
+            Refusal::OtherCapacity(capacity) => Self::OtherCapacity(capacity),
+            Refusal::NotConfigured => Self::NotConfigured,
+            Refusal::Leaving => Self::Closed,
+            refusal => Self::Invalid(refusal.to_string()),
         }
     }
 }
 
 impl From<Closed> for LockError {
     fn from(Closed: Closed) -> Self {
-        Self::Leaving
+        Self::Closed
     }
 }
 
-impl From<LockError> for AcquireError {
-    fn from(error: LockError) -> Self {
-        match error {
-            LockError::Leaving => Self::Closed(Closed),
-            error => Self::Refused(error),
-        }
-    }
+/// Work under a lock has not begun, or was not completed. `E` is the error of the work of a [job](crate::Job::once).
+///
+/// # Loops
+/// [`Job::run`](crate::Job::run), [`Election::lead`](crate::Election::lead), [`Shards::run`](crate::Shards::run) and
+/// [`Topic::serve`](crate::Topic::serve) all end in the same way, so they fit into one `try_join!`. They return `Ok(())`
+/// when the node shuts down and their work has ended. They return this error only if no further attempt could help.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum WorkError<E = Infallible> {
+    /// The lock was not acquired. The work has not begun.
+    #[error(transparent)]
+    NotAcquired(#[from] LockError),
+    /// A setting of the job or topic is out of range, or the topic is served already. The work has not begun.
+    #[error("{0}")]
+    Invalid(String),
+    /// The run is planned for more than 5 s after the time of the cluster. The work has not begun.
+    #[error("{}", Refusal::RunTooEarly { due: (*due).into(), now: (*now).into() })]
+    TooEarly {
+        /// When the run is planned.
+        due: SystemTime,
+        /// The time of the cluster: the median of the voters' wall clocks.
+        now: SystemTime,
+    },
+    /// The run would begin later than [`max_delay`](crate::Job::max_delay) allows. The work has not begun.
+    #[error("{}", Refusal::RunTooLate { due: (*due).into(), now: (*now).into(), max_delay: *max_delay })]
+    TooLate {
+        /// When the run is planned.
+        due: SystemTime,
+        /// The time of the cluster.
+        now: SystemTime,
+        /// The limit.
+        max_delay: Duration,
+    },
+    /// The record of the job names a run in the future. Either the voters' clocks are behind now, or they were ahead
+    /// when that run began. No run begins until that time, unless the record is [removed](crate::Job::remove_run).
+    #[error("{}", Refusal::RunInFuture { finished: (*finished).into(), now: (*now).into() })]
+    InFuture {
+        /// When the recorded run was planned.
+        finished: SystemTime,
+        /// The time of the cluster.
+        now: SystemTime,
+    },
+    /// The run may have finished, but records of its age were dropped for lack of room. The work has not begun.
+    #[error("{}", Refusal::RunForgotten { due: (*due).into(), forgotten: (*forgotten).into() })]
+    Forgotten {
+        /// When the run is planned.
+        due: SystemTime,
+        /// When the newest of the dropped runs was planned.
+        forgotten: SystemTime,
+    },
+    /// The lock was lost, or was not renewed until shortly before its lease ended. The work was dropped before it was
+    /// complete, or finished too late.
+    #[error("the work was stopped: the lock was lost: {0}")]
+    Lost(LostReason),
+    /// The work of a job returned this error. Another replica can do the run.
+    #[error("the work failed: {0}")]
+    Failed(E),
+    /// The work of a job is complete, but the cluster has not recorded it in time. Another replica may do it again.
+    #[error("the work is done, but the cluster may not have recorded it: another replica may do it again")]
+    NotRecorded,
 }
 
-impl From<AcquireError> for LockError {
-    fn from(error: AcquireError) -> Self {
-        match error {
-            AcquireError::Refused(error) => error,
-            AcquireError::Closed(Closed) => Self::Leaving,
-        }
-    }
-}
-
-impl AcquireError {
-    /// Returns the minimum time after which a retry makes sense; `None` if the same call would fail again.
-    /// [`LockError::retry_after`] has the details.
+impl<E> WorkError<E> {
+    /// Returns the minimum time after which a retry makes sense. `None` if the same call would fail again, or if the
+    /// work has begun: only the application knows whether it may run twice.
     pub fn retry_after(&self) -> Option<Duration> {
         match self {
-            Self::Refused(error) => error.retry_after(),
-            Self::Closed(_) => None,
+            Self::NotAcquired(error) => error.retry_after(),
+            Self::TooEarly { due, now } => due.duration_since(*now).ok(),
+            _ => None,
         }
+    }
+
+    /// Converts the reason why a run may not begin.
+    pub(crate) fn of_run(refusal: Refusal) -> Self {
+        let time = |time: WallTime| system_time(time).unwrap_or(SystemTime::UNIX_EPOCH);
+        match refusal {
+            Refusal::RunTooEarly { due, now } => Self::TooEarly {
+                due: time(due),
+                now: time(now),
+            },
+            Refusal::RunTooLate { due, now, max_delay } => Self::TooLate {
+                due: time(due),
+                now: time(now),
+                max_delay,
+            },
+            Refusal::RunInFuture { finished, now } => Self::InFuture {
+                finished: time(finished),
+                now: time(now),
+            },
+            Refusal::RunForgotten { due, forgotten } => Self::Forgotten {
+                due: time(due),
+                forgotten: time(forgotten),
+            },
+            refusal => Self::NotAcquired(refusal.into()),
+        }
+    }
+}
+
+/// A message was not delivered, or a request got no reply. Texts from another node have at most 1,024 bytes.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum MessageError {
+    /// The name of the topic is out of range, or the message is larger than the `max_message_size` of this node or of
+    /// the receiver.
+    #[error("{0}")]
+    Invalid(String),
+    /// No member has this id.
+    #[error("node {0} is not a member")]
+    UnknownMember(NodeId),
+    /// A message for all nodes found no quorum within its time limit. Nothing was sent, not even to this node.
+    #[error("no quorum was present within the time limit")]
+    NoQuorum,
+    /// The topic had no room for the message within its time limit, because a receiver handles its messages too slowly.
+    #[error("the topic had no room within the time limit: a receiver handles its messages too slowly")]
+    Full,
+    /// The receiver does not serve the topic, or shuts down.
+    #[error("the receiver does not serve the topic")]
+    NotServed,
+    /// The election had no leader, or the shard had no owner, until the time limit.
+    #[error("no replica holds the election or shard")]
+    NoHolder,
+    /// The leader of the election, or the owner of the shard, could not be looked up.
+    #[error("the receiver is not known: {0}")]
+    Lookup(LockError),
+    /// The sender cannot write the request, or the receiver cannot read it.
+    #[error("the request cannot be written or read: {0}")]
+    BadRequest(String),
+    /// The message was sent, but no answer has arrived within the time limit.
+    #[error("no answer within the time limit")]
+    Timeout,
+    /// The receiver has left or failed before it answered, or has lost track of the message.
+    #[error("the receiver has disconnected before it answered")]
+    Disconnected,
+    /// The handler returned an error with this text.
+    #[error("the handler has failed: {0}")]
+    Failed(String),
+    /// The handler panicked with this message.
+    #[error("the handler has panicked: {0}")]
+    Panicked(String),
+    /// The handler was dropped before its end, together with the future of [`serve`](crate::Topic::serve), or
+    /// because the election or shard of its request was lost.
+    #[error("the handler was dropped before it had replied")]
+    Dropped,
+    /// The handler has finished, but its reply cannot be written or read, is too large, or was lost.
+    #[error("the reply cannot be written or read: {0}")]
+    BadReply(String),
+    /// The node is leaving the cluster or has left it. A message in flight may still have arrived.
+    #[error("{}", Closed)]
+    Closed,
+}
+
+impl MessageError {
+    /// Returns whether a handler may have begun to work on the message. If not, the message can safely be sent again.
+    pub const fn may_have_run(&self) -> bool {
+        matches!(
+            self,
+            Self::Timeout
+                | Self::Disconnected
+                | Self::Failed(_)
+                | Self::Panicked(_)
+                | Self::Dropped
+                | Self::BadReply(_)
+                | Self::Closed
+        )
+    }
+
+    pub(crate) fn of_refusal(refusal: SendRefusal) -> Self {
+        match refusal {
+            SendRefusal::UnknownPeer(id) => Self::UnknownMember(id),
+            SendRefusal::QueueFull { .. } => Self::Full,
+            SendRefusal::Leaving => Self::Closed,
+            refusal => Self::Invalid(refusal.to_string()),
+        }
+    }
+
+    pub(crate) fn of_delivery(error: DeliveryError) -> Self {
+        match error {
+            DeliveryError::Timeout => Self::Timeout,
+            DeliveryError::ReplyLost => Self::BadReply(error.to_string()),
+            DeliveryError::QueueFull => Self::Full,
+            DeliveryError::TooLarge => Self::Invalid(error.to_string()),
+            DeliveryError::NoQuorum => Self::NoQuorum,
+            DeliveryError::Leaving => Self::Closed,
+            _ => Self::Disconnected,
+        }
+    }
+}
+
+impl From<Closed> for MessageError {
+    fn from(Closed: Closed) -> Self {
+        Self::Closed
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ClusterEvent;
-    use alloc::boxed::Box;
-    use alloc::string::ToString;
-    use alloc::vec::Vec;
-    use core::error::Error;
-    use quorate_core::{ConsensusProblem, KeyError, NodeId, ParseNodeIdError, RejectReason, SeedError};
 
     #[test]
-    fn no_message_repeats_its_source() {
-        let io = || io::Error::other("refused by the system");
-        let addr = SocketAddr::from(([10, 0, 0, 1], 5000));
-        let config = || ConfigError::one("max_seats", 0, "1 to 13");
-        let problem = ConsensusProblem::NoQuorum {
-            answering: 1,
-            needed: 2,
-        };
-        let not_ready = NotReady::Rejected {
-            addr,
-            reason: RejectReason::Full,
-        };
-        let (refused, undelivered) = (SendRefusal::QueueFull { limit: 8 }, DeliveryError::NoQuorum);
-        let not_acquired = AcquireError::Refused(LockError::NotOpen);
-        let errors: Vec<(Box<dyn Error>, &str)> = Vec::from([
-            (StartError::Config(config()).into(), "max_seats = 0"),
-            (
-                StartError::Bind { addr, error: io() }.into(),
-                "refused by the system",
-            ),
-            (
-                StartError::System {
-                    what: "socket",
-                    error: io(),
-                }
-                .into(),
-                "refused by the system",
-            ),
-            (StartError::NoRuntime("tokio").into(), "tokio"),
-            (ReadyError::Closed(Closed).into(), "left"),
-            (ReadyError::Misconfigured(not_ready.clone()).into(), "max_members"),
-            (not_ready.into(), "max_members"),
-            (NotReady::Undecided(problem.clone()).into(), "quorum"),
-            (problem.into(), "quorum"),
-            (SendError::Refused(refused).into(), "send_queue_size"),
-            (SendError::Undelivered(undelivered).into(), "quorum"),
-            (SendError::Closed(Closed).into(), "left"),
-            (ReplyError::NotARequest.into(), "request"),
-            (ReplyError::Refused(ReplyRefusal::Full).into(), "replies"),
-            (ReplyError::Closed(Closed).into(), "left"),
-            (not_acquired.into(), "leases"),
-            (AcquireError::Closed(Closed).into(), "left"),
-            (NotHeld::Lost(LostReason::Revoked).into(), "revoked"),
-            (WithLockError::NotAcquired(not_acquired).into(), "leases"),
-            (WithLockError::Lost(LostReason::Revoked).into(), "revoked"),
-            (
-                DriverError::Socket(Arc::new(io())).into(),
-                "refused by the system",
-            ),
-            (DriverError::Aborted.into(), "runtime"),
-            (KeyError::Empty.into(), "keys"),
-            (SeedError.into(), "host"),
-            (ParseNodeIdError.into(), "32"),
-        ]);
-        for (error, cause) in &errors {
-            let mut text = error.to_string();
-            assert!(text.contains(cause), "{text}");
-            let mut next = error.source();
-            while let Some(source) = next {
-                let inner = source.to_string();
-                assert!(!text.contains(&inner), "{text:?} repeats its source");
-                (text, next) = (inner, source.source());
-            }
-        }
-    }
-
-    #[test]
-    fn texts_are_correct_for_one_item() {
-        let (one, needed) = (1, 2);
-        let owner = NodeId::from_bytes([1; 16]);
-        let texts = [
-            ConsensusProblem::TooFewVoters { ready: one, needed }.to_string(),
-            ConsensusProblem::NoQuorum {
-                answering: one,
-                needed,
-            }
-            .to_string(),
-            LockError::NoQuorum {
-                answering: one,
-                needed,
-            }
-            .to_string(),
-            LockError::Metadata { len: 600, pairs: one }.to_string(),
-            LockError::Held {
+    fn lock_error_keeps_text_and_retry_delay_of_the_core() {
+        let (owner, left) = (NodeId::from_bytes([1; 16]), Duration::from_millis(300));
+        let refusals = [
+            Refusal::Held {
                 token: 7,
                 owner,
-                left: Duration::ZERO,
-                waiting: 1,
-            }
-            .to_string(),
-            KeyError::Length(one).to_string(),
-            ClusterEvent::QuorumChanged {
-                has_quorum: true,
-                present: one,
-            }
-            .to_string(),
-            ClusterEvent::Lagged(1).to_string(),
+                left,
+                waiting: 9,
+            },
+            Refusal::Timeout,
+            Refusal::NoQuorum {
+                answering: 1,
+                needed: 2,
+            },
+            Refusal::NotOpen,
+            Refusal::TooManyWaiters(8),
+            Refusal::TableFull,
+            Refusal::TooManyRequests,
+            Refusal::OtherCapacity(2),
+            Refusal::Key { len: 0 },
         ];
-        for text in texts {
-            for plural in ["voters", "pairs", "requests", "bytes", "events"] {
-                let wrong = alloc::format!(" 1 {plural}");
-                assert!(!alloc::format!(" {text}").contains(&wrong), "{text}");
-            }
+        for refusal in refusals {
+            let error = LockError::from(refusal);
+            assert_eq!(
+                (error.to_string(), error.retry_after()),
+                (refusal.to_string(), refusal.retry_after())
+            );
+            assert_eq!(
+                WorkError::<Infallible>::from(error).retry_after(),
+                refusal.retry_after()
+            );
         }
+        assert_eq!(LockError::from(Refusal::Leaving), LockError::Closed);
+        assert_eq!(
+            WorkError::<Infallible>::Lost(LostReason::Expired).retry_after(),
+            None
+        );
     }
 
     #[test]
-    fn only_temporary_errors_have_retry_delay() {
-        let refused = LockError::TableFull;
-        assert_eq!(AcquireError::from(refused).retry_after(), refused.retry_after());
-        assert_eq!(AcquireError::Closed(Closed).retry_after(), None);
-        let full = SendRefusal::QueueFull { limit: 8 };
-        assert!(SendError::from(full).retry_after().is_some());
-        let unknown = SendRefusal::UnknownPeer(NodeId::from_bytes([1; 16]));
-        assert_eq!(SendError::from(unknown).retry_after(), None);
-        let no_quorum = SendError::from(DeliveryError::NoQuorum);
-        assert_eq!(no_quorum.retry_after(), Some(Duration::ZERO));
-        // The peer may have processed the request.
-        assert_eq!(SendError::from(DeliveryError::Timeout).retry_after(), None);
-    }
+    fn message_may_have_run_when_it_may_have_reached_its_receiver() {
+        use DeliveryError as Error;
 
-    #[test]
-    fn work_is_retried_only_when_it_has_not_begun() {
-        let (refused, lost) = (AcquireError::Refused(LockError::NotOpen), LostReason::Expired);
-        let second = Some(Duration::from_secs(1));
-        assert_eq!(WithLockError::from(refused).retry_after(), second);
-        assert_eq!(OnceError::<()>::from(refused).retry_after(), second);
-        assert_eq!(WithLockError::Lost(lost).retry_after(), None);
-        assert_eq!(OnceError::<()>::Lost(lost).retry_after(), None);
+        for error in [
+            Error::Timeout,
+            Error::PeerDisconnected,
+            Error::OutcomeUnknown,
+            Error::ReplyLost,
+            Error::Leaving,
+        ] {
+            assert!(MessageError::of_delivery(error).may_have_run(), "{error}");
+        }
+        for error in [Error::QueueFull, Error::TooLarge, Error::NoQuorum] {
+            assert!(!MessageError::of_delivery(error).may_have_run(), "{error}");
+        }
     }
 }

@@ -111,15 +111,6 @@ pub enum Command {
     RevokeLock {
         /// The token of the holder.
         token: u64,
-        /// Whether the next holder gets the lock without waiting for this one.
-        at_once: bool,
-        /// The result of the call.
-        result: Result<LockId, LockError>,
-    },
-    /// See [`Node::downgrade_lock`](quorate_core::Node::downgrade_lock).
-    DowngradeLock {
-        /// The lock.
-        id: LockId,
         /// The result of the call.
         result: Result<LockId, LockError>,
     },
@@ -239,21 +230,11 @@ impl Node {
     }
 
     pub fn poll_message(&mut self, now: Instant) -> Option<Message> {
-        self.node
-            .poll_message(now)
-            .inspect(|message| self.record_message(message))
-    }
-
-    pub fn poll_request(&mut self, now: Instant, prefix: &[u8]) -> Option<Message> {
-        self.node
-            .poll_request(now, prefix)
-            .inspect(|message| self.record_message(message))
-    }
-
-    fn record_message(&mut self, message: &Message) {
+        let message = self.node.poll_message(now)?;
         if self.keep == Keep::All {
             self.entries.push(Entry::Message(message.clone()));
         }
+        Some(message)
     }
 
     pub fn send(
@@ -390,19 +371,9 @@ impl Node {
         result
     }
 
-    pub fn revoke_lock(&mut self, now: Instant, token: u64, at_once: bool) -> Result<LockId, LockError> {
-        let result = self.node.revoke_lock(now, token, at_once);
-        self.record_command(Command::RevokeLock {
-            token,
-            at_once,
-            result,
-        });
-        result
-    }
-
-    pub fn downgrade_lock(&mut self, now: Instant, id: LockId) -> Result<LockId, LockError> {
-        let result = self.node.downgrade_lock(now, id);
-        self.record_command(Command::DowngradeLock { id, result });
+    pub fn revoke_lock(&mut self, now: Instant, token: u64) -> Result<LockId, LockError> {
+        let result = self.node.revoke_lock(now, token);
+        self.record_command(Command::RevokeLock { token, result });
         result
     }
 
@@ -415,12 +386,12 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use quorate_core::{Config, Key, WallTime};
+    use quorate_core::{Config, Locks, SecretKey, WallTime};
 
     fn node(keep: Keep) -> Node {
         let config = Config::default()
-            .key(Key::from_bytes([7; 32]))
-            .best_effort_locks(true);
+            .key(SecretKey::from_bytes([7; 32]))
+            .locks(Locks::best_effort());
         let node = quorate_core::Node::new(config, [1; 32], Instant::from_millis(1), WallTime::default());
         let mut node = Node::new(node.expect("the config is valid"));
         node.keep(keep);

@@ -1,6 +1,6 @@
 //! The async API of quorate: a [`Cluster`] handle, and the one task that drives the protocol.
 //!
-//! Applications use the crate `quorate`, which re-exports everything here and adds `start` for tokio and smol.
+//! Applications use the crate `quorate`, which re-exports this API except for [`runtime`], and adds `start` for tokio and smol.
 //!
 //! # How it works
 //!
@@ -11,9 +11,9 @@
 //!
 //! | queue | bound | when it is full |
 //! |---|---|---|
-//! | commands to the driver | 256 | the calling future waits; [`Incoming::reply_now`] fails |
-//! | received messages | 256, and `window_bytes` in bytes (or one message) | they wait in the node; senders must wait |
-//! | messages of one served topic | 1,024, and eight times `window_bytes` | senders get an error |
+//! | commands to the driver | 256 | the calling future waits |
+//! | unanswered messages of one topic for one receiver | 256, and eight times `window_bytes` | the calling future waits |
+//! | received messages of one topic | `message_queue_size`, and eight times `window_bytes` | senders wait |
 //! | events of one subscriber | 1,024 | the oldest are lost, and counted in [`ClusterEvent::Lagged`] |
 //! | answers of one [`Answers`](messages::Answers) stream | one for each recipient | never |
 //! | cancelled operations and released locks | number of operations started | never |
@@ -58,7 +58,6 @@ pub mod journal;
 mod log;
 #[cfg(feature = "os")]
 mod os;
-mod payload;
 pub mod runtime;
 mod schedule;
 #[cfg(feature = "testing")]
@@ -66,55 +65,44 @@ mod testing;
 
 pub use bytes::Bytes;
 pub use cluster::{
-    Caller, Cluster, Election, Events, Health, Incoming, Job, Leader, Leadership, Lease, LeaseState,
-    LockBuilder, LockGuard, Messages, Shards, Topic,
+    Caller, Cluster, Election, Events, Health, Job, Leader, Leadership, Lease, LeaseState, LockBuilder,
+    LockGuard, Shards, Topic,
 };
-pub use error::{
-    AcquireError, Closed, NotHeld, OnceError, ReadyError, ReleaseError, ReplyError, SendError, ShardError,
-    StartError, TopicError, WithLockError,
-};
+pub use error::{Closed, LockError, MessageError, ReadyError, StartError, WorkError};
 pub use quorate_core::{
-    ClusterEvent, Config, ConfigError, Duration, Instant, Key, KeyRing, LockError, LostReason, Member,
-    NodeId, Role,
+    ClusterEvent, Config, ConfigError, KeyRing, Locks, LostReason, Member, NodeId, Role, SecretKey,
 };
 pub use schedule::{Schedule, ScheduleError};
 #[cfg(feature = "testing")]
-pub use testing::Filter;
+pub use testing::PacketFilter;
 
-/// The parts of a [`Config`], their limits and their errors.
+/// The parts of a [`Config`].
 pub mod config {
-    pub use quorate_core::{
-        ConfigFault, DEFAULT_PORT, KeyError, KeyId, KeyText, LockMode, MAX_CLUSTER_SIZE, MAX_METADATA,
-        MAX_NAME, ParseDurationError, Seed, SeedError, Tuning, WitnessUrl, parse_duration,
-    };
+    pub use quorate_core::{ConfigFault, KeyError, KeyId, KeyText, LockMode, Security, Tuning, WitnessUrl};
 }
 
 /// For a witness in another system than those that [`WitnessUrl`](config::WitnessUrl) can name.
 pub mod witness {
-    pub use quorate_core::WitnessRecord;
-    pub use quorate_witness::{Error, Witness};
+    pub use quorate_witness::{Error, RELEASED, Witness};
 }
 
 /// Lists and watches of locks, and requests for several locks.
 pub mod locks {
-    pub use crate::cluster::{Leaders, LockAllBuilder, LockInfo, LockPages, LockWatch, RunPlan};
-    pub use quorate_core::{LockCursor, LockFilter, LockKey, LockPage, LockRow, WallTime};
+    pub use crate::cluster::{Leaders, LockAllBuilder, LockInfo, LockPages, LockRow, LockWatch, RunPlan};
+    pub use quorate_core::LockFilter;
 }
 
-/// Payloads, and the outcomes of messages and requests.
+/// The answers to messages and requests.
 pub mod messages {
-    pub use crate::cluster::{Answer, Answers, Delivery, HandlerError, TopicAnswer};
-    pub use crate::payload::IntoPayload;
-    pub use quorate_core::{DeliveryError, ReplyRefusal, SendRefusal};
+    pub use crate::cluster::{Answer, Answers, HandlerError};
 }
 
 /// For monitoring: the status and the statistics of a node, and the reasons that events and errors contain.
 pub mod status {
     pub use crate::error::DriverError;
     pub use quorate_core::{
-        AbandonReason, BootstrapRefusal, ConsensusProblem, ConsensusRole, ConsensusStatus,
-        CoordinatorLostReason, DropReason, GroupId, Histogram, KeyUsage, LeaveReason, LockCounts,
-        MemberState, Metric, MetricValue, NotReady, PROTOCOL_VERSIONS, ParseNodeIdError, QuarantineReason,
-        Quarantined, RaftId, RejectReason, Replication, Security, Settings, Stats, Status,
+        AbandonReason, BootstrapRefusal, ConsensusProblem, CoordinatorLostReason, DropReason, Histogram,
+        KeyUsage, LeaveReason, MemberState, Metric, MetricValue, NotReady, QuarantineReason, Quarantined,
+        RejectReason, Settings, Stats, Status,
     };
 }

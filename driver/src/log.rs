@@ -4,12 +4,12 @@
 //! `warn` is for events that an operator should act on.
 
 use crate::cluster::Lease;
-use crate::error::{DriverError, TopicError};
+use crate::error::{DriverError, MessageError};
 use alloc::string::String;
 use core::net::SocketAddr;
 use quorate_core::{
-    AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockError, LostReason,
-    NodeId,
+    AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockError, LockMode,
+    LostReason, NodeId, WallTime, WitnessUrl,
 };
 use tracing::{Span, debug, info, warn};
 
@@ -25,9 +25,12 @@ fn ms(duration: Duration) -> u64 {
 }
 
 pub(crate) fn started(node: NodeId, addr: SocketAddr, config: &Config) {
-    let (cluster_name, role, locks) = (config.cluster_name.as_str(), config.role, config.lock_mode());
-    let witness = config.witness.is_set().then(|| config.witness.name());
+    let (cluster_name, role, locks) = (config.cluster_name.as_str(), config.role, config.locks.mode());
+    let witness = config.locks.witness_url().map(WitnessUrl::name);
     info!(target: CLUSTER, %node, %addr, cluster_name, %role, %locks, witness, "this node starts");
+    if locks == LockMode::Alone {
+        warn!(target: CLUSTER, %node, "this node is alone: its locks hold in this process only");
+    }
 }
 
 pub(crate) fn stopped(node: NodeId, result: &Result<(), DriverError>) {
@@ -38,7 +41,7 @@ pub(crate) fn stopped(node: NodeId, result: &Result<(), DriverError>) {
 }
 
 /// Logs the failure of a message whose sender does not wait for the handler.
-pub(crate) fn message_failed(topic: &[u8], from: NodeId, error: &TopicError) {
+pub(crate) fn message_failed(topic: &[u8], from: NodeId, error: &MessageError) {
     let topic = String::from_utf8_lossy(topic);
     warn!(target: MESSAGES, topic = &*topic, %from, %error, "a message of a topic was not handled");
 }
@@ -128,7 +131,7 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
             log!(warn, peer = %id, by_ms = ms(*by), "the wall clock of a peer differs by more than an hour");
         }
         ClusterEvent::RunFinished { key, due, took } => {
-            info!(target: JOBS, %node, key = &**key, %due, took_ms = ms(*took), "a run has finished");
+            info!(target: JOBS, %node, key = &**key, due = %WallTime::from(*due), took_ms = ms(*took), "a run has finished");
         }
         ClusterEvent::RunFailed {
             key,
@@ -137,10 +140,10 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
             error,
         } => {
             let error = error.as_str();
-            warn!(target: JOBS, %node, key = &**key, %due, attempt, error, "an attempt at a run has failed");
+            warn!(target: JOBS, %node, key = &**key, due = %WallTime::from(*due), attempt, error, "an attempt at a run has failed");
         }
         ClusterEvent::RunsMissed { key, last, count } => {
-            warn!(target: JOBS, %node, key = &**key, %last, count, "runs were missed");
+            warn!(target: JOBS, %node, key = &**key, last = %WallTime::from(*last), count, "runs were missed");
         }
         ClusterEvent::LockAtRisk { .. } | ClusterEvent::LockLost { .. } | ClusterEvent::Lagged(_) => {}
         event => log!(info, "{event}"),

@@ -4,6 +4,7 @@
 mod aead;
 mod alarm;
 mod clock;
+mod test_nodes;
 mod udp;
 
 use crate::error::StartError;
@@ -15,9 +16,10 @@ use alloc::boxed::Box;
 use alloc::vec::Vec;
 pub use clock::Clock;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use quorate_core::{Config, MAX_NAME};
+use quorate_core::{Config, LockMode, MAX_NAME};
 use std::io;
 use std::net::{ToSocketAddrs as _, UdpSocket};
+pub use test_nodes::start_test_nodes;
 pub use udp::Udp;
 use zeroize::Zeroizing;
 
@@ -38,8 +40,14 @@ pub fn prepare(mut config: Config) -> Result<(crate::runtime::Setup, Udp), Start
         }
     }
     config.validate()?;
-    let addr = config.bind_addr()?;
-    let udp = Udp::bind(addr).map_err(|error| StartError::Bind { addr, error })?;
+    let (addr, udp) = if config.locks.mode() == LockMode::Alone {
+        let addr = (Ipv4Addr::LOCALHOST, 0).into();
+        (addr, Udp::bind(addr).and_then(Udp::close_to_others))
+    } else {
+        let addr = config.bind_addr()?;
+        (addr, Udp::bind(addr))
+    };
+    let udp = udp.map_err(|error| StartError::Bind { addr, error })?;
     let mut seed = Zeroizing::new([0; 32]);
     getrandom::fill(&mut *seed).map_err(|error| StartError::System {
         what: "random seed",

@@ -6,7 +6,7 @@ mod cron;
 #[cfg(feature = "cron")]
 use alloc::boxed::Box;
 use alloc::string::String;
-use quorate_core::{Duration, LockError, WallTime};
+use quorate_core::{Duration, WallTime};
 use std::time::SystemTime;
 
 /// The times for which the runs of a [`Job`](crate::Job) are planned.
@@ -26,20 +26,10 @@ enum Kind {
     Cron(Box<cron::Cron>),
 }
 
-/// A schedule is invalid, or its job cannot run on this node.
+/// A schedule is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ScheduleError {
-    /// A duration is below its minimum.
-    #[error("{setting} is {value:?}; it must be at least {least:?}")]
-    TooShort {
-        /// Name of the duration.
-        setting: &'static str,
-        /// The duration.
-        value: Duration,
-        /// The minimum.
-        least: Duration,
-    },
     /// A cron expression is invalid, or matches no date.
     #[error(
         "the cron expression {expression:?} is invalid ({reason}); its fields are second (optional), minute, hour, day, month and weekday, as in \"30 2 * * MON-FRI\""
@@ -55,9 +45,6 @@ pub enum ScheduleError {
         "the time zone {0:?} is unknown; use a name of the IANA database, such as \"Europe/Berlin\" or \"UTC\""
     )]
     TimeZone(String),
-    /// The lock of the job is refused, and another request would be refused too.
-    #[error("the lock of the job is refused: {0}")]
-    Refused(LockError),
 }
 
 impl From<Duration> for Schedule {
@@ -69,7 +56,7 @@ impl From<Duration> for Schedule {
 impl Schedule {
     /// Returns the time of the first run after `time`. `None` if there is no such run, or the period is zero.
     pub fn next_after(&self, time: SystemTime) -> Option<SystemTime> {
-        self.after(wall_time(time)).and_then(system_time)
+        self.after(time.into()).and_then(system_time)
     }
 
     /// Returns the time of the first run after `time`.
@@ -111,12 +98,6 @@ impl Schedule {
 
 fn micros(duration: Duration) -> u64 {
     u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
-}
-
-/// Returns the time in microseconds, as all replicas send it.
-pub(crate) fn wall_time(time: SystemTime) -> WallTime {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-    WallTime::from_unix_micros(micros(since))
 }
 
 /// Returns the time for the application; `None` if the system cannot represent it.

@@ -7,9 +7,9 @@ use core::net::SocketAddr;
 type Predicate = dyn FnMut(SocketAddr, &[u8]) -> bool + Send;
 
 /// Decides for each outgoing datagram whether it is sent. Exists only with the feature `testing`.
-pub struct Filter(Box<Predicate>);
+pub struct PacketFilter(Box<Predicate>);
 
-impl Filter {
+impl PacketFilter {
     /// Sends a datagram only if `f` returns `true` for its destination and its bytes.
     pub fn new(f: impl FnMut(SocketAddr, &[u8]) -> bool + Send + 'static) -> Self {
         Self(Box::new(f))
@@ -34,9 +34,9 @@ impl Filter {
     }
 }
 
-impl fmt::Debug for Filter {
+impl fmt::Debug for PacketFilter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Filter")
+        f.write_str("PacketFilter")
     }
 }
 
@@ -48,7 +48,7 @@ mod tests {
     fn loss_rate_matches_permille() {
         let addr = SocketAddr::from(([127, 0, 0, 1], 1));
         let passed = |permille| {
-            let mut filter = Filter::loss(permille, 42);
+            let mut filter = PacketFilter::loss(permille, 42);
             (0..10_000).filter(|_| filter.passes(addr, b"x")).count()
         };
         assert_eq!((passed(0), passed(1000)), (10_000, 0));

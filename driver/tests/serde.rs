@@ -1,17 +1,18 @@
 //! Settings from files, and status and events as JSON.
 
-use quorate_core::{Node, WallTime};
-use quorate_driver::locks::LockKey;
-use quorate_driver::status::{CoordinatorLostReason, Security};
-use quorate_driver::{ClusterEvent, Config, Duration, Instant, Key, LostReason, NodeId, Role};
+use quorate_core::{Instant, Node, WallTime};
+use quorate_driver::config::Security;
+use quorate_driver::status::CoordinatorLostReason;
+use quorate_driver::{ClusterEvent, Config, Locks, LostReason, NodeId, Role, SecretKey};
 use serde_json::{from_str, json, to_value};
+use std::time::Duration;
 
 #[test]
 fn config_is_read_from_a_file() {
     let config: Config = from_str(
         r#"{
             "seeds": ["a.example"], "bind": 7000, "advertise": "10.0.0.1:5000", "role": "observer",
-            "cluster_size": 3, "max_ttl": "15s", "external_holders": true, "tuning": { "refresh_interval": null }
+            "locks": { "cluster_size": 3 }, "max_ttl": "15s", "tuning": { "refresh_interval": null }
         }"#,
     )
     .unwrap();
@@ -20,10 +21,9 @@ fn config_is_read_from_a_file() {
     assert_eq!(config.advertise, "10.0.0.1:5000".parse().ok());
     assert_eq!(config.role, Role::Observer);
     assert_eq!(
-        (config.cluster_size, config.max_ttl),
-        (3, Duration::from_secs(15))
+        (config.locks, config.max_ttl),
+        (Locks::cluster_size(3), Duration::from_secs(15))
     );
-    assert!(config.external_holders);
     assert_eq!(config.tuning.refresh_interval, None);
     assert_eq!(config.max_locks, Config::default().max_locks);
     assert!(matches!(config.security, Security::Unset));
@@ -33,8 +33,8 @@ fn config_is_read_from_a_file() {
 fn errors_of_a_file_name_the_allowed_form() {
     for (file, part) in [
         (r#"{"max_ttl": 15}"#, "expected a duration such as"),
-        (r#"{"cluster_size": 300}"#, "expected a whole number up to 255"),
-        (r#"{"cluster_size": -1}"#, "expected a whole number up to 255"),
+        (r#"{"max_seats": 300}"#, "expected a whole number up to 255"),
+        (r#"{"max_seats": -1}"#, "expected a whole number up to 255"),
         (r#"{"clustersize": 3}"#, "unknown field `clustersize`"),
         (r#"{"security": "insecure"}"#, "unknown field `security`"),
     ] {
@@ -45,7 +45,9 @@ fn errors_of_a_file_name_the_allowed_form() {
 
 #[test]
 fn status_and_stats_have_stable_names() {
-    let config = Config::default().key(Key::from_bytes([1; 32])).cluster_size(3);
+    let config = Config::default()
+        .key(SecretKey::from_bytes([1; 32]))
+        .locks(Locks::cluster_size(3));
     let now = Instant::from_millis(1);
     let node = Node::new(config, [1; 32], now, WallTime::default()).unwrap();
     let id = node.id().to_string();
@@ -64,7 +66,7 @@ fn status_and_stats_have_stable_names() {
 #[test]
 fn events_have_exact_tokens_and_durations_with_units() {
     let lost = ClusterEvent::LockLost {
-        key: LockKey::new("jobs").unwrap(),
+        key: "jobs".into(),
         token: u64::MAX,
         reason: LostReason::Expired,
     };

@@ -11,14 +11,15 @@ use alloc::sync::Arc;
 use core::net::SocketAddr;
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
+use core::time::Duration;
 #[cfg(feature = "testing")]
-use quorate_driver::Filter;
+use quorate_driver::PacketFilter;
 use quorate_driver::runtime::{
-    Alarm, Clock, Driver, Io, Path, ResolveFuture, SendBatch, Setup, SteadyClock, Udp, WallTime, prepare,
-    resolve_blocking,
+    Alarm, Clock, Driver, Instant, Io, Path, ResolveFuture, SendBatch, Setup, SteadyClock, Udp, WallTime,
+    prepare, resolve_blocking,
 };
 use quorate_driver::witness::Witness;
-use quorate_driver::{Cluster, Config, Duration, Instant, StartError};
+use quorate_driver::{Cluster, Config, StartError};
 use smol::{Async, Timer};
 use std::io;
 use std::net::UdpSocket;
@@ -35,10 +36,11 @@ pub async fn start(config: Config) -> Result<Cluster, StartError> {
     launch(setup, udp)
 }
 
-/// Starts a node with a witness of your own. For the witnesses that a URL can name, use [`start`] and the setting
-/// `witness`.
+/// Starts a node with a witness of your own. For the witnesses that a URL can name, use [`start`] and
+/// [`Locks::witness`](quorate_driver::Locks::witness).
 ///
-/// Set `witness` here too if a rollout could mix different witnesses: nodes compare that text.
+/// Set such a URL here too if a rollout could mix different witnesses: nodes compare that text. Any other value of `locks`
+/// is ignored.
 ///
 /// Cancel safe: if the future is dropped before it completes, no node is started.
 ///
@@ -49,12 +51,26 @@ pub async fn start_with_witness(config: Config, witness: impl Witness) -> Result
     launch(setup.witness(witness), udp)
 }
 
+/// Starts a cluster of `count` nodes in this process, for a test. Returns within a second, when all nodes know each other
+/// and grant locks.
+///
+/// The nodes have the names `node-0`, `node-1` and so on. They use ports on loopback that the system chooses, a new key,
+/// and a witness in memory, so tests can run side by side. The other settings are those of `config`.
+///
+/// If the future is dropped before it completes, the nodes leave.
+///
+/// # Errors
+/// Those of [`start`].
+pub async fn start_test_nodes(config: Config, count: usize) -> Result<Vec<Cluster>, StartError> {
+    quorate_driver::runtime::start_test_nodes(config, count, launch).await
+}
+
 /// Starts a node whose outgoing datagrams pass through a filter. Exists only with the feature `testing`.
 ///
 /// # Errors
 /// Those of [`start`].
 #[cfg(feature = "testing")]
-pub async fn start_filtered(config: Config, filter: Filter) -> Result<Cluster, StartError> {
+pub async fn start_filtered(config: Config, filter: PacketFilter) -> Result<Cluster, StartError> {
     let (setup, udp) = prepare(config)?;
     launch(setup.filter(filter), udp)
 }

@@ -2,7 +2,7 @@
 
 use core::time::Duration;
 use quorate_driver::config::LockMode;
-use quorate_driver::{Cluster, Config};
+use quorate_driver::{Cluster, Config, Locks};
 use quorate_tokio::start;
 
 fn config() -> Config {
@@ -10,7 +10,7 @@ fn config() -> Config {
         .insecure()
         .bind("127.0.0.1:0")
         .local()
-        .best_effort_locks(true)
+        .locks(Locks::best_effort())
 }
 
 async fn follows(node: &Cluster, leader: &Cluster) -> bool {
@@ -51,7 +51,7 @@ async fn another_node_takes_over_with_all_locks() {
 
         let held = second.lock("held").acquire().await.unwrap();
         let lead = first.lock("lead").acquire().await.unwrap();
-        assert!(third.try_lock("held").await.is_err());
+        assert!(third.lock("held").try_acquire().await.is_err());
         let waiter = tokio::spawn({
             let third = third.clone();
             async move { third.lock("lead").acquire().await }
@@ -64,7 +64,12 @@ async fn another_node_takes_over_with_all_locks() {
         }
         // These two nodes continue alone, so they need a session with each other. A delivered message
         // shows that they have one.
-        second.send_to(third.id(), "there?").await.unwrap();
+        let _served = third.byte_topic("t").serve(|bytes, _| async { Ok(bytes) });
+        second
+            .byte_topic("t")
+            .send(third.id(), &"there?".into())
+            .await
+            .unwrap();
         let token = lead.token();
         let holder = async {
             lead.lost().await;

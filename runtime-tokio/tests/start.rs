@@ -2,7 +2,7 @@
 
 use core::task::{Context, Poll, Waker};
 use core::time::Duration;
-use quorate_driver::{Config, StartError};
+use quorate_driver::{Config, Locks, StartError};
 use quorate_tokio::start;
 
 fn config() -> Config {
@@ -21,7 +21,6 @@ fn config() -> Config {
 async fn node_starts_and_leaves() {
     let cluster = start(config()).await.unwrap();
     assert_ne!(cluster.local_addr().port(), 0);
-    assert!(!cluster.is_secure());
     let other = cluster.clone();
     tokio::time::timeout(Duration::from_secs(5), async {
         tokio::join!(cluster.shutdown(), other.shutdown());
@@ -87,7 +86,7 @@ fn node_ends_when_runtime_shuts_down() {
 /// Checks that a shutdown of this runtime ends all calls that wait for its nodes.
 fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
     use quorate_driver::status::DriverError;
-    use quorate_driver::{Closed, ReadyError, SendError};
+    use quorate_driver::{Closed, MessageError, ReadyError};
 
     // The calls are made on another runtime, which also runs the other node.
     let other_runtime = tokio::runtime::Runtime::new().unwrap();
@@ -99,11 +98,13 @@ fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
         .seed(silent.local_addr().unwrap().to_string());
     let cluster = runtime.block_on(start(seeded_config)).unwrap();
     // This node waits for a quorum that never forms.
-    let quorum_config = config().cluster_size(5).message_timeout(Duration::from_secs(600));
+    let quorum_config = config()
+        .locks(Locks::cluster_size(5))
+        .message_timeout(Duration::from_secs(600));
     let without_quorum = runtime.block_on(start(quorum_config)).unwrap();
     runtime.block_on(async {
         for _ in 0..3000 {
-            if cluster.member_count() == 1 {
+            if cluster.members().len() == 1 {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
@@ -112,6 +113,8 @@ fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
     });
 
     let (to, long) = (peer.id(), Duration::from_secs(600));
+    let topic = move |node: quorate_driver::Cluster| node.byte_topic("t").without_self().timeout(long);
+    let _never_read = topic(peer.clone()).serve(|_, _| core::future::pending());
     let mut tasks = Vec::new();
     macro_rules! wait {
         ($name:literal, $clone:ident of $node:ident, $call:expr, $end:pat) => {
@@ -123,17 +126,13 @@ fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
         };
     }
     for _ in 0..50 {
-        wait!("request", node of cluster, node.request(to, "?", long).await, Err(SendError::Closed(Closed)));
+        wait!("request", node of cluster, topic(node).request(to, &"?".into()).await, Err(MessageError::Closed));
     }
-    wait!("request_all", node of cluster, node.request_all("?", long).await, Err(SendError::Closed(Closed)));
-    wait!("request_each", node of cluster, {
-        match node.request_each("?", long).await {
-            Ok(mut answers) => (answers.next().await, answers.next().await),
-            // The runtime was shut down before the request was submitted.
-            Err(closed) => (Some(Err(SendError::Closed(closed))), None),
-        }
-    }, (Some(Err(SendError::Closed(Closed))), None));
-    wait!("broadcast", node of without_quorum, node.broadcast("!").await, Err(SendError::Closed(Closed)));
+    wait!("request_all", node of cluster, {
+        let answers = topic(node).request_all(&"?".into()).await;
+        answers.and_then(|mut answers| answers.remove(0).result)
+    }, Err(MessageError::Closed));
+    wait!("broadcast", node of without_quorum, topic(node).broadcast(&"!".into()).await, Err(MessageError::Closed));
     wait!("quorum", node of without_quorum, node.wait_for_quorum().await, Err(Closed));
     wait!("ready", node of cluster, loop {
         // The node may become ready before its runtime is shut down.
@@ -142,11 +141,8 @@ fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
             break end;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
-    }, Err(ReadyError::Closed(Closed)));
-    wait!("messages", node of cluster, {
-        let mut messages = node.messages();
-        (messages.next().await, messages.next().await)
-    }, (None, None));
+    }, Err(ReadyError::Closed));
+    wait!("serve", node of cluster, topic(node).serve(|bytes, _| async { Ok(bytes) }).await, Ok(()));
     wait!("events", node of cluster, {
         let mut events = node.events();
         while events.next().await.is_some() {}
@@ -177,7 +173,7 @@ fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
         }
         assert!(matches!(cluster.closed().await, Err(DriverError::Aborted)));
         cluster.shutdown().await;
-        assert!(cluster.send_to(to, "!").await.is_err());
+        assert!(topic(cluster).send(to, &"!".into()).await.is_err());
         peer.shutdown().await;
     });
 }
@@ -195,17 +191,37 @@ fn pending_calls_end_when_idle_runtime_shuts_down() {
 
 #[test]
 fn guard_is_lost_when_runtime_shuts_down() {
-    use quorate_driver::{LostReason, NotHeld};
+    use quorate_driver::{LockError, LostReason};
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let guard = runtime.block_on(async {
-        let cluster = start(config().cluster_size(1)).await.unwrap();
+        let cluster = start(config().locks(Locks::alone())).await.unwrap();
         let acquire = cluster.lock("k").acquire();
         let guard = tokio::time::timeout(Duration::from_secs(30), acquire).await;
         guard.expect("soon").unwrap()
     });
     assert!(guard.is_held());
     runtime.shutdown_timeout(Duration::from_secs(5));
-    assert_eq!(guard.check(), Err(NotHeld::Lost(LostReason::Leaving)));
+    assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Leaving)));
     drop(guard);
+}
+
+/// `max_ttl` is longer than the time limit, so a node that waited for earlier leases would fail the test.
+#[tokio::test]
+async fn first_lock_needs_no_wait_when_node_is_alone_or_for_tests() {
+    let config = || Config::default().max_ttl(Duration::from_secs(300));
+    let alone = vec![start(config().locks(Locks::alone())).await.unwrap()];
+    assert!(alone[0].local_addr().ip().is_loopback());
+    let three = quorate_tokio::start_test_nodes(config(), 3).await.unwrap();
+    for nodes in [alone, three] {
+        let mut last = 0;
+        for node in &nodes {
+            assert_eq!(node.members().len(), nodes.len() - 1);
+            let guard = node.lock("k").wait(Duration::from_secs(30)).await.unwrap();
+            assert!(guard.token() > last);
+            last = guard.token();
+        }
+    }
+    let seeded = start(config().locks(Locks::alone()).seed("127.0.0.1:5000")).await;
+    assert!(seeded.unwrap_err().to_string().contains("seeds"));
 }

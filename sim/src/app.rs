@@ -194,8 +194,8 @@ impl Cx<'_> {
     ///
     /// # Errors
     /// As [`Node::revoke_lock`].
-    pub fn revoke_lock(&mut self, token: u64, at_once: bool) -> Result<LockId, LockError> {
-        self.node.revoke_lock(self.now, token, at_once)
+    pub fn revoke_lock(&mut self, token: u64) -> Result<LockId, LockError> {
+        self.node.revoke_lock(self.now, token)
     }
 
     /// Leaves the cluster, see [`Node::leave`].

@@ -6,8 +6,10 @@ mod tests;
 use crate::twice;
 use std::env;
 use std::fmt;
+use std::io::{self, Write as _};
 use std::ops::RangeInclusive;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
 
 /// Number of seeds that [`check`] runs by default.
 const SEEDS: u64 = 100;
@@ -89,8 +91,28 @@ pub(crate) fn seeds_from_env() -> Result<RangeInclusive<u64>, String> {
     )
 }
 
+/// Prints a line about the progress of a test before the next seed, at most every ten seconds.
+pub(crate) fn with_progress(seeds: impl Iterator<Item = u64>) -> impl Iterator<Item = u64> {
+    let (began, total) = (Instant::now(), seeds.size_hint().1);
+    let mut printed = began;
+    seeds.enumerate().map(move |(passed, seed)| {
+        if printed.elapsed() >= Duration::from_secs(10) {
+            printed = Instant::now();
+            let name = test_name().unwrap_or_else(|| "simulation".into());
+            let of_total = total.map_or_else(String::new, |total| format!(" of {total}"));
+            let seconds = began.elapsed().as_secs();
+            // The test harness would hide the output of `eprintln!` until the test has ended.
+            let _ = writeln!(
+                io::stderr(),
+                "{name}: {passed}{of_total} seeds passed in {seconds} s"
+            );
+        }
+        seed
+    })
+}
+
 fn check_seeds<R: Outcome>(seeds: RangeInclusive<u64>, test: impl Fn(u64) -> R) {
-    for seed in seeds {
+    for seed in with_progress(seeds) {
         let run = || match catch_unwind(AssertUnwindSafe(|| test(seed).failure())) {
             Ok(failure) => failure,
             Err(payload) => Some(crate::report::panic_message(&*payload)),

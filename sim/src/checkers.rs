@@ -27,7 +27,6 @@ mod witness;
 pub use crate::coverage::Coverage;
 use crate::coverage::Tally;
 use crate::observe::{Observer, SimEvent};
-use crate::recovery::fixed_voters;
 use crate::world::{NodeIndex, World};
 pub(crate) use locks::filters::KEY_PATTERNS;
 use quorate_core::{Duration, Instant, NodeId};

@@ -96,7 +96,6 @@ situations! {
     GroupBootstrapped "group-bootstrapped",
     BootstrappedWithEmptySeats "group-bootstrapped-with-empty-seats",
     CreatorDied "creator-died-before-its-group-was-decided",
-    GraceSkipped "grace-skipped",
     GraceWaited "grace-waited",
     Elected "leader-elected",
     SeatEmptied "seat-emptied",
@@ -122,8 +121,7 @@ situations! {
     LockReleased "lock-released",
     LockLost "lock-lost-by-expiry",
     LockRevoked "lock-lost-because-somebody-took-it",
-    LockRevokedGracefully "lock-taken-from-its-holder",
-    LockRevokedAtOnce "lock-taken-at-once",
+    HeldLockRevoked "lock-taken-from-its-holder",
     RevokedLockWasFree "lock-to-be-taken-was-free",
     LocksListed "locks-listed",
     RunDone "run-done",
@@ -132,7 +130,6 @@ situations! {
     LockQueryTimedOut "lock-listing-or-taking-timed-out",
     LockTtlRaised "lock-lease-made-longer",
     LockTtlLowered "lock-lease-made-shorter",
-    LockDowngraded "lock-downgraded",
     LockLostWithGroup "lock-lost-with-its-group",
     LockLostByLeaving "lock-lost-by-leaving",
     LockAtRisk "lock-at-risk",
@@ -417,7 +414,6 @@ impl Coverage {
             | Command::SetLockTtl { .. }
             | Command::ListLocks { .. }
             | Command::RevokeLock { .. }
-            | Command::DowngradeLock { .. }
             | Command::WatchLock { .. }
             | Command::Leave => {}
         }

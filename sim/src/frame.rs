@@ -31,9 +31,9 @@ impl FrameType {
         // Locks.
         "lock-call", "lock-reply", "relay", "relayed",
         "acquire", "wait", "renew", "raise", "release", "cancel", "revoke", "list", "watch", "read-run", "record-run",
-        "handed-over", "downgrade",
+        "handed-over",
         "granted", "queued", "denied", "unknown", "renewed", "raised", "not-held", "stop", "released", "cancelled", "revoked",
-        "page", "watched", "elsewhere", "run-read", "recorded", "downgraded",
+        "page", "watched", "elsewhere", "run-read", "recorded",
     ];
 
     /// Returns the type with one of the [`NAMES`](Self::NAMES).
@@ -108,7 +108,6 @@ const fn name_of(message: &LockMessage) -> &'static str {
             LockCall::Revoke { .. } => "revoke",
             LockCall::List { .. } | LockCall::Run(RunCall::List { .. }) => "list",
             LockCall::Watch { .. } => "watch",
-            LockCall::Downgrade { .. } => "downgrade",
             LockCall::Run(RunCall::Read { .. }) => "read-run",
             LockCall::Run(RunCall::Record { .. }) => "record-run",
             LockCall::Run(RunCall::HandedOver) => "handed-over",
@@ -130,7 +129,6 @@ const fn name_of(message: &LockMessage) -> &'static str {
             LockReply::Watched { .. } => "watched",
             LockReply::RunRead { .. } => "run-read",
             LockReply::Recorded { .. } => "recorded",
-            LockReply::Downgraded { .. } => "downgraded",
         },
     }
 }

@@ -70,11 +70,11 @@ pub use observe::{Command, Datagram, Fate, Observer, Provenance, SimEvent, Viola
 pub use program::{Env, Sleep, Start, Task};
 #[doc(no_inline)]
 pub use quorate_core::{
-    self, ClusterEvent, Config, Duration, Event, Instant, LeaveReason, Member, Message, NodeId, ReplyTo,
-    Role, Target,
+    self, ClusterEvent, Config, Duration, Event, Instant, LeaveReason, Locks, Member, Message, NodeId,
+    ReplyTo, Role, Target,
 };
 #[doc(no_inline)]
-pub use quorate_driver::{self as quorate, Cluster, Filter, StartError};
+pub use quorate_driver::{self as quorate, Cluster, PacketFilter, StartError};
 pub use recording::Recording;
 pub use recovery::{group_bound, recovery_bound};
 pub use report::Report;
@@ -90,7 +90,7 @@ pub use schedule::{
     Crypto, Draw, Invalid, Kinds, MAX_CHAOS, MAX_FAULTS, MAX_HOSTS, ParseError, Schedule, Shrunk, Workload,
     shrink,
 };
-pub use sim::{Builder, Sim, WITNESS, block_on};
+pub use sim::{Builder, RELEASED_WITNESS, Sim, WITNESS, block_on};
 /// Shared by the tests and the trials of `quorate-sim liveness`.
 #[doc(hidden)]
 #[cfg(feature = "checkers")]
@@ -100,11 +100,11 @@ pub use simulate::{Failure, Simulation, Summary, Test, simulate};
 pub use workload::Users;
 pub use world::{NodeIndex, Process, World};
 
-use quorate_core::Key;
+use quorate_core::SecretKey;
 
 /// Returns the default config with a fixed key.
 pub fn config() -> Config {
     Config::default()
-        .key(Key::from_bytes([7; 32]))
-        .best_effort_locks(true)
+        .key(SecretKey::from_bytes([7; 32]))
+        .locks(Locks::best_effort())
 }

@@ -66,7 +66,7 @@ pub(crate) fn lock_bound(config: &Config) -> Duration {
 pub(crate) fn run_until_recovered<A: App>(sim: &mut Sim<A>, config: &Config, stop_timeout: Duration) {
     let end = sim.now() + stop_timeout + group_bound(config);
     while sim.violations().is_empty() && sim.now() < end {
-        let has_group = config.lock_mode() == LockMode::Off || unmet_requirement(sim).is_none();
+        let has_group = config.locks.mode() == LockMode::Off || unmet_requirement(sim).is_none();
         if has_group && !sim.is_replacing() && list_errors(sim).is_empty() {
             return;
         }
@@ -121,9 +121,9 @@ pub(crate) fn voters(world: &World) -> Option<Vec<(NodeIndex, &Process)>> {
         .collect();
     let config = &voters.first()?.1.config;
     // Without fixed seats, one voter is enough, and there is no maximum.
-    let seats = fixed_voters(config);
+    let seats = config.locks.fixed_voters();
     let names: BTreeSet<_> = voters.iter().map(|(_, process)| &process.config.name).collect();
-    let has_namesakes = config.lock_mode() == LockMode::Voters && names.len() < voters.len();
+    let has_namesakes = config.locks.mode() == LockMode::Voters && names.len() < voters.len();
     (seats == 0 || ((seats / 2 + 1..=seats).contains(&voters.len()) && !has_namesakes)).then_some(voters)
 }
 
@@ -151,7 +151,7 @@ pub(crate) fn unmet_requirement<A: App>(sim: &Sim<A>) -> Option<String> {
     // A node that does not need the witness notices its recovery only after a while.
     let mut nodes = world
         .processes()
-        .filter(|(_, process)| process.is_live() && process.config.witness.is_set());
+        .filter(|(_, process)| process.is_live() && process.config.locks.witness_url().is_some());
     if let Some((index, _)) = nodes.find(|(_, process)| reports_witness(world, process)) {
         return Some(format!("{index} reports that the witness fails"));
     }
@@ -235,9 +235,4 @@ pub(crate) fn current_group<A: App>(sim: &Sim<A>) -> Result<(NodeId, GroupId), S
         }
     }
     agreed.ok_or_else(|| "no voter belongs to a group".to_owned())
-}
-
-/// Returns the fixed number of voters: `cluster_size`, or the length of `voters`. 0 without both.
-pub(crate) fn fixed_voters(config: &Config) -> usize {
-    config.voters.len().max(config.cluster_size.into())
 }

@@ -165,7 +165,7 @@ fn run_phases<A: App>(
 /// still remove a member, and an earlier call to the witness can still time out.
 fn detection_bound(config: &Config) -> Duration {
     let silence = config.tuning.heartbeat_timeout;
-    if !config.witness.is_set() {
+    if config.locks.witness_url().is_none() {
         return silence;
     }
     // docs/design/safety.md gives this timeout. The slowest allowed clock needs a ninth more.
@@ -207,11 +207,10 @@ fn check_users(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {
 
 /// Waits until the operations of the built-in program have ended, and lets it check the API.
 fn check_program(sim: &mut Sim<Idle>, config: &Config, program: &Program) {
-    let members: Vec<_> = sim.apps().map(|(index, _)| index).collect();
-    let members: Vec<_> = members
-        .into_iter()
-        .filter(|&index| groups::must_grant_to(sim, index))
-        .collect();
+    let mut members = Vec::new();
+    if groups::must_grant(sim) {
+        members.extend(sim.apps().map(|(index, _)| index));
+    }
     // Each open operation may hold its lock for some seconds, and a planned run waits for the records of all members.
     let limit = lock_bound(config)
         + Duration::from_secs(10) * members.len() as u32
@@ -259,7 +258,7 @@ pub fn check_operations(sim: &mut Sim<Users>, config: &Config) {
             };
             sim.with_app(from, |users, cx| users.start_trial(cx, peer, size));
         }
-        if groups::must_grant_to(sim, from) {
+        if groups::must_grant(sim) {
             sim.with_app(from, |users, cx| {
                 users.lock(cx, config.message_timeout, lock_time);
                 users.read_run(cx, config.message_timeout);

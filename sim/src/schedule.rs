@@ -68,9 +68,6 @@ pub struct Schedule {
     /// `max_ttl` of all members, 1 s to 5 min: the longest lease. A new group waits about as long before it grants
     /// locks.
     pub max_ttl: Duration,
-    /// Whether holders go on working after their node has crashed, until the end of their leases. All members have the
-    /// setting `external_holders` then.
-    pub external_holders: bool,
     /// Whether all members use the shorter timings of [`Config::local`](quorate_core::Config::local).
     pub fast: bool,
     /// Whether all members have small limits for queues, windows and handshakes, so that a run often reaches them.
@@ -107,7 +104,6 @@ impl Default for Schedule {
             voters: false,
             witness: false,
             max_ttl: Duration::from_secs(30),
-            external_holders: false,
             fast: false,
             small: false,
             crypto: Crypto::Simulated,

@@ -21,7 +21,7 @@ pub use external::block_on;
 pub(crate) use signals::STOP_TIMEOUT;
 #[cfg(feature = "checkers")]
 pub use stage::{Grant, SOON, Stage, StepResult, takeover_bound};
-pub use witness::WITNESS;
+pub use witness::{RELEASED_WITNESS, WITNESS};
 
 use crate::app::{App, Recorder, Reports};
 use crate::dns::Dns;

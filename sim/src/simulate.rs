@@ -5,7 +5,6 @@ mod runs;
 
 use crate::check::{self, Outcome};
 use crate::program::{self, Env, Program};
-use crate::recovery::fixed_voters;
 use crate::schedule::{Draw, Invalid, MAX_HOSTS, Schedule};
 use crate::sim::STOP_TIMEOUT;
 pub use failure::Failure;
@@ -36,12 +35,12 @@ const MAX_WAIT: Duration = Duration::from_secs(86_400);
 /// #[derive(Default)]
 /// struct Store(AtomicU64);
 ///
-/// simulate(Config::new("orders.svc.local").witness("kubernetes:orders"))
+/// simulate(Config::new("orders.svc.local").locks(Locks::witness("kubernetes:orders")))
 ///     .replicas(2..=4)
 ///     .run(|cluster, env| async move {
 ///         let store = &*env.shared::<Store>();
 ///         loop {
-///             let work = cluster.with_lock("import", |lease| async move {
+///             let work = cluster.lock("import").run(|lease| async move {
 ///                 tokio::time::sleep(Duration::from_secs(1)).await;
 ///                 assert!(store.0.swap(lease.token(), Relaxed) < lease.token());
 ///             });
@@ -53,7 +52,7 @@ const MAX_WAIT: Duration = Duration::from_secs(86_400);
 ///     .finally(|env| assert!(env.shared::<Store>().0.load(Relaxed) > 0));
 /// ```
 pub fn simulate(config: Config) -> Simulation {
-    let seats = fixed_voters(&config);
+    let seats = config.locks.fixed_voters();
     Simulation {
         replicas: if seats > 0 { seats..=seats } else { 2..=5 },
         seeds: None,
@@ -172,7 +171,7 @@ impl Simulation {
 
     fn validate_ranges(&self) -> Result<(), Invalid> {
         let (min, max) = (*self.replicas.start(), *self.replicas.end());
-        let (size, quorum) = (usize::from(self.config.cluster_size), self.config.quorum_size());
+        let (size, quorum) = (self.config.locks.fixed_voters(), self.config.locks.quorum_size());
         let invalid = |field, value: &dyn fmt::Debug, allowed: String| {
             Err(Invalid {
                 fault: None,
@@ -189,7 +188,7 @@ impl Simulation {
             let allowed = format!("a range that reaches {quorum}, the majority of the voters");
             return invalid("replicas", &self.replicas, allowed);
         }
-        if self.config.lock_mode() == LockMode::ClusterSize && max > size {
+        if self.config.locks.mode() == LockMode::ClusterSize && max > size {
             let allowed =
                 format!("at most {size}, the cluster_size. More replicas need `witness` or `voters`");
             return invalid("replicas", &self.replicas, allowed);

@@ -103,12 +103,6 @@ impl Process {
         }
     }
 
-    /// Returns whether the program's queue of received messages is full, so that it gets no more.
-    #[cfg(feature = "checkers")]
-    pub(crate) fn is_full(&self) -> bool {
-        matches!(&self.engine, Some(Engine::Driven(driver)) if driver.is_full())
-    }
-
     /// Returns whether the process runs a program.
     pub(crate) const fn is_driven(&self) -> bool {
         matches!(self.engine, Some(Engine::Driven(_)))

@@ -16,7 +16,6 @@ mod membership;
 mod messages;
 mod mixed;
 mod os;
-mod outcomes;
 mod pending;
 #[cfg(feature = "simulated")]
 mod random_runs;
@@ -29,10 +28,10 @@ use core::pin::{Pin, pin};
 use core::sync::atomic::{AtomicBool, Ordering};
 use core::task::Poll;
 use core::time::Duration;
-use quorate::{Cluster, Config, Filter, NodeId, StartError};
+use quorate::{Cluster, Config, NodeId, PacketFilter, StartError};
 use runtime::Runtime;
 use std::sync::Arc;
-use suite::key;
+use suite::{key, witness};
 
 /// Time limit for steps that normally take a moment.
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -192,7 +191,7 @@ impl FaultyNode {
         let is_cut_off = Arc::new(AtomicBool::new(false));
         let filter = || {
             let flag = is_cut_off.clone();
-            Filter::new(move |_, _| !flag.load(Ordering::Relaxed))
+            PacketFilter::new(move |_, _| !flag.load(Ordering::Relaxed))
         };
         let cluster = start_with(rt, async || rt.start_filtered(config.clone(), filter()).await).await;
         Self { cluster, is_cut_off }

@@ -12,14 +12,14 @@ mod shards;
 mod stopping;
 
 use crate::{
-    FaultyNode, POLL_INTERVAL, Runtime, TIMEOUT, cluster, config, finish, local_config, poll_once, shutdown,
+    FaultyNode, POLL_INTERVAL, Runtime, TIMEOUT, cluster, finish, local_config, poll_once, shutdown,
     wait_for_members, wait_until, wait_until_async,
 };
 use core::pin::pin;
 use core::sync::atomic::{AtomicUsize, Ordering};
 use core::time::Duration;
 use quorate::config::LockMode;
-use quorate::{AcquireError, Closed, Cluster, Config, LockBuilder, LockError, LockGuard, Role};
+use quorate::{Closed, Cluster, Config, LockBuilder, LockError, LockGuard, Locks, Role};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
@@ -47,19 +47,18 @@ const SHORT: Duration = Duration::from_secs(2);
 /// A lease that is longer than any test.
 const LONG: Duration = Duration::from_secs(300);
 
-/// Returns settings for a group of three on a slow machine. The long `bootstrap_wait` lets the group start with all
-/// three voters. Without one of them, it would grant no locks for `max_ttl`, which is longer than any test.
+/// Returns settings for a group on a slow machine.
 fn group_config() -> Config {
-    config()
-        .local()
-        .cluster_size(3)
+    local_config()
+        .locks(crate::witness())
         .max_ttl(LONG)
         .waiter_ttl(TIMEOUT)
-        .tune(|tuning| {
-            tuning
-                .bootstrap_wait(TIMEOUT)
-                .leave_wait(Duration::from_millis(200))
-        })
+        .tune(|tuning| tuning.leave_wait(Duration::from_millis(200)))
+}
+
+/// Returns settings with which a lock needs two of three nodes.
+fn fixed_config() -> Config {
+    group_config().locks(Locks::cluster_size(3)).max_ttl(2 * SHORT)
 }
 
 fn short_lease_config() -> Config {
@@ -77,13 +76,13 @@ async fn group_of(rt: Runtime, config: impl Fn() -> Config) -> Vec<Cluster> {
     nodes
 }
 
-/// Waits until all nodes can take locks. They may be ready earlier: the leader grants nothing until it knows that all
-/// three voters have stored the bootstrap entry.
-async fn wait_for_locks(rt: Runtime, nodes: &[Cluster]) {
+/// Waits until all nodes can take locks, and know at least three seats.
+pub(crate) async fn wait_for_locks(rt: Runtime, nodes: &[Cluster]) {
     for node in nodes {
         finish(rt, "readiness", node.ready()).await.expect("ready");
         wait_until_async(rt, "the node's group grants locks", async || {
-            node.health().await.expect("the node runs").can_lock()
+            let seats = node.status().await.expect("the node runs").consensus.seats;
+            seats.len() >= 3 && node.health().await.expect("the node runs").can_lock()
         })
         .await;
     }
@@ -99,10 +98,14 @@ pub(crate) async fn group_with_holder(rt: Runtime) -> (Vec<Cluster>, LockGuard) 
 
 /// Starts three nodes. The last one can be cut off.
 async fn group_with_faulty_node(rt: Runtime) -> (Vec<Cluster>, FaultyNode) {
-    let first = crate::start(rt, short_lease_config()).await;
+    group_with_faulty_node_of(rt, short_lease_config).await
+}
+
+async fn group_with_faulty_node_of(rt: Runtime, config: fn() -> Config) -> (Vec<Cluster>, FaultyNode) {
+    let first = crate::start(rt, config()).await;
     let seed = first.local_addr().to_string();
-    let second = crate::start(rt, short_lease_config().seed(seed.clone())).await;
-    let third = FaultyNode::start(rt, short_lease_config().seed(seed)).await;
+    let second = crate::start(rt, config().seed(seed.clone())).await;
+    let third = FaultyNode::start(rt, config().seed(seed)).await;
     let nodes = vec![first, second, third.cluster.clone()];
     wait_for_members(rt, &nodes).await;
     wait_for_locks(rt, &nodes).await;
@@ -162,17 +165,17 @@ async fn holders_take_turns_with_rising_tokens(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// `try_lock` fails with the token of the holder, and a wait with a limit ends in time.
+/// `try_acquire` fails with the token of the holder, and a wait with a limit ends in time.
 async fn try_lock_error_names_holder(rt: Runtime) {
     let nodes = group(rt).await;
     let held = acquire(rt, &nodes[0], "k").await;
     for node in &nodes {
-        let refused = finish(rt, "an answer", node.try_lock("k"))
+        let refused = finish(rt, "an answer", node.lock("k").try_acquire())
             .await
             .expect_err("taken");
-        let AcquireError::Refused(LockError::Held {
+        let LockError::Held {
             token, waiting: 0, ..
-        }) = refused
+        } = refused
         else {
             panic!("{refused:?}");
         };
@@ -180,7 +183,7 @@ async fn try_lock_error_names_holder(rt: Runtime) {
     }
     let short = nodes[1].lock("k").wait(Duration::from_millis(200)).acquire();
     let error = finish(rt, "the end of the wait", short).await.expect_err("held");
-    assert_eq!(error, AcquireError::Refused(LockError::Timeout));
+    assert_eq!(error, LockError::Timeout);
     assert!(held.is_held());
     drop(held);
     shutdown(rt, nodes).await;
@@ -206,7 +209,7 @@ async fn semaphores_and_readers_share_locks(rt: Runtime) {
 
     let mut readers = Vec::new();
     for node in &nodes {
-        let reader = finish(rt, "a read lock", node.read("doc").acquire()).await;
+        let reader = finish(rt, "a read lock", node.lock_shared("doc").acquire()).await;
         readers.push(reader.expect("granted"));
     }
     assert!(
@@ -219,7 +222,7 @@ async fn semaphores_and_readers_share_locks(rt: Runtime) {
         .await
         .expect("granted");
     assert!(
-        finish(rt, "an answer", nodes[2].read("doc").try_acquire())
+        finish(rt, "an answer", nodes[2].lock_shared("doc").try_acquire())
             .await
             .is_err()
     );
@@ -231,10 +234,10 @@ async fn semaphores_and_readers_share_locks(rt: Runtime) {
 async fn released_lock_can_be_acquired_at_once(rt: Runtime) {
     let nodes = group(rt).await;
     for node in nodes.iter().cycle().take(100) {
-        let guard = finish(rt, "an answer", node.try_lock("k")).await;
+        let guard = finish(rt, "an answer", node.lock("k").try_acquire()).await;
         let guard = guard.expect("free");
         drop(guard);
-        let next = finish(rt, "an answer", node.try_lock("k")).await;
+        let next = finish(rt, "an answer", node.lock("k").try_acquire()).await;
         next.expect("free").release().await.expect("held");
     }
     shutdown(rt, nodes).await;
@@ -255,7 +258,7 @@ async fn waiters_are_served_by_priority(rt: Runtime) {
     }
     let info = finish(rt, "an answer", nodes[2].lock_info("k")).await;
     let info = info.expect("an answer");
-    let queue: Vec<_> = info.waiters.iter().map(|row| row.owner.node).collect();
+    let queue: Vec<_> = info.waiters.iter().map(|row| row.owner).collect();
     assert_eq!(queue, [1, 2, 2, 1].map(|i| nodes[i].id()));
     drop(held);
     wait_until(rt, "four turns", || order.lock().unwrap().len() == 4).await;
@@ -266,7 +269,7 @@ async fn waiters_are_served_by_priority(rt: Runtime) {
 
 async fn refused(rt: Runtime, lock: LockBuilder) -> LockError {
     match finish(rt, "an answer", lock.acquire()).await {
-        Err(AcquireError::Refused(error)) => error,
+        Err(error) => error,
         other => panic!("{other:?}"),
     }
 }
@@ -275,24 +278,24 @@ async fn refused(rt: Runtime, lock: LockBuilder) -> LockError {
 async fn invalid_requests_are_refused(rt: Runtime) {
     let nodes = group(rt).await;
     let node = &nodes[1];
-    let max_ms = u32::try_from(LONG.as_millis()).unwrap();
-    let ttl = |ttl_ms| LockError::Ttl { ttl_ms, max_ms };
-    let units = |units, capacity| LockError::Units { units, capacity };
-    for (lock, expected) in [
-        (node.lock(""), LockError::Key { len: 0 }),
-        (node.read("x".repeat(256)), LockError::Key { len: 256 }),
-        (node.lock("k").ttl(Duration::from_millis(999)), ttl(999)),
-        (node.lock("k").ttl(2 * LONG), ttl(2 * LONG.as_millis())),
-        (node.lock("k").ttl(Duration::MAX), ttl(Duration::MAX.as_millis())),
-        (node.read("k").units(5), LockError::NotDivisible),
-        (node.lock("k").units(1), LockError::NotDivisible),
-        (node.semaphore("k", 4).units(5), units(5, 4)),
-        (node.semaphore("k", 0), units(1, 0)),
+    for (lock, part) in [
+        (node.lock(""), "0 bytes"),
+        (node.lock_shared("x".repeat(256)), "256 bytes"),
+        (node.lock("k").ttl(Duration::from_millis(999)), "999"),
+        (node.lock("k").ttl(2 * LONG), "max_ttl"),
+        (node.lock("k").ttl(Duration::MAX), "max_ttl"),
+        (node.lock_shared("k").units(5), "semaphore"),
+        (node.lock("k").units(1), "semaphore"),
+        (node.semaphore("k", 4).units(5), "5"),
+        (node.semaphore("k", 0), "capacity"),
+        (node.lock("k").metadata("name", "x".repeat(600)), "metadata"),
     ] {
-        assert_eq!(refused(rt, lock).await, expected);
+        let error = refused(rt, lock).await;
+        assert!(
+            matches!(&error, LockError::Invalid(text) if text.contains(part)),
+            "{error:?}"
+        );
     }
-    let too_large = node.lock("k").metadata("name", "x".repeat(600));
-    assert!(matches!(refused(rt, too_large).await, LockError::Metadata { .. }));
     // None of the refused requests has taken the lock, so this one is granted.
     let held = acquire(rt, &nodes[0], "k").await;
     assert_eq!(
@@ -300,12 +303,6 @@ async fn invalid_requests_are_refused(rt: Runtime) {
         LockError::OtherCapacity(u32::MAX)
     );
     drop(held);
-
-    let seed = nodes[0].local_addr().to_string();
-    let observer = crate::start(rt, group_config().role(Role::Observer).seed(seed)).await;
-    finish(rt, "readiness", observer.ready()).await.expect("ready");
-    assert_eq!(refused(rt, observer.lock("k")).await, LockError::Observer);
-    shutdown(rt, vec![observer]).await;
     shutdown(rt, nodes).await;
 }
 
@@ -342,7 +339,7 @@ async fn requests_beyond_limits_are_refused(rt: Runtime) {
 
 /// Without a quorum, no lock is granted, and a wait with a limit times out. A node can have 1,024 open requests.
 async fn no_lock_is_granted_without_quorum(rt: Runtime) {
-    let node = crate::start(rt, group_config().message_timeout(Duration::from_millis(500))).await;
+    let node = crate::start(rt, fixed_config().message_timeout(Duration::from_millis(500))).await;
     let no_quorum = LockError::NoQuorum {
         answering: 1,
         needed: 2,
@@ -350,11 +347,11 @@ async fn no_lock_is_granted_without_quorum(rt: Runtime) {
     let short = node.lock("k").wait(Duration::from_millis(200));
     assert_eq!(refused(rt, short).await, no_quorum);
     assert_eq!(refused(rt, node.lock("k").wait(Duration::ZERO)).await, no_quorum);
-    let result = finish(rt, "an answer", node.try_lock("k")).await;
-    assert_eq!(result.err(), Some(AcquireError::Refused(no_quorum)));
-    let no_answer = |error| matches!(error, LockError::NotOpen | LockError::Timeout);
+    let result = finish(rt, "an answer", node.lock("k").try_acquire()).await;
+    assert_eq!(result.err(), Some(no_quorum.clone()));
+    let no_answer = |error: &LockError| matches!(error, LockError::NotOpen | LockError::Timeout);
     let info = finish(rt, "an answer", node.lock_info("k")).await;
-    assert!(matches!(info, Err(error) if no_answer(error)), "{info:?}");
+    assert!(matches!(&info, Err(error) if no_answer(error)), "{info:?}");
 
     let mut open = Vec::new();
     for _ in 0..1024 {
@@ -382,7 +379,7 @@ async fn health_shows_whether_locks_are_available(rt: Runtime) {
             .await
             .expect("the node runs")
     };
-    let nodes = group(rt).await;
+    let (nodes, third) = group_with_faulty_node_of(rt, fixed_config).await;
     let guard = acquire(rt, &nodes[0], "k").await;
     for node in &nodes {
         let find_leader = async {
@@ -407,34 +404,26 @@ async fn health_shows_whether_locks_are_available(rt: Runtime) {
     }
     drop(guard);
 
-    let last = nodes[2].clone();
-    for node in &nodes[..2] {
-        finish(rt, "a shutdown", node.shutdown()).await;
-    }
+    // This node receives all messages, but its own ones are lost.
+    third.cut_off();
+    let cut_off = async || !health(&third.cluster).await.can_lock();
+    wait_until_async(rt, "the third node reports that it cannot lock", cut_off).await;
+    third.crash(rt).await;
+
+    let last = nodes[1].clone();
+    finish(rt, "a shutdown", nodes[0].shutdown()).await;
     wait_until_async(rt, "the loss of the group", async || {
         !health(&last).await.can_lock()
     })
     .await;
     let last_health = health(&last).await;
-    assert!(
-        last_health.may_lock && last_health.problem.is_some(),
-        "{last_health:?}"
-    );
+    assert!(last_health.problem.is_some(), "{last_health:?}");
     assert!(!last_health.is_serving(), "{last_health:?}");
     shutdown(rt, vec![last]).await;
 
-    // This node receives all messages, but its own ones are lost.
-    let (nodes, third) = group_with_faulty_node(rt).await;
-    third.cut_off();
-    let cut_off = async || !health(&third.cluster).await.can_lock();
-    wait_until_async(rt, "the third node reports that it cannot lock", cut_off).await;
-    third.crash(rt).await;
-    shutdown(rt, nodes).await;
-
-    // An observer knows from its own settings that only voters take locks.
-    let alone = crate::start(rt, group_config().role(Role::Observer)).await;
+    let alone = crate::start(rt, fixed_config().role(Role::Observer)).await;
     let seen = health(&alone).await;
-    assert!(!seen.may_lock && !seen.can_lock(), "{seen:?}");
+    assert!(!seen.can_lock(), "{seen:?}");
     finish(rt, "a shutdown", alone.shutdown()).await;
     assert_eq!(alone.health().await, Err(Closed));
 }
@@ -449,7 +438,7 @@ async fn lock_error_names_missing_setting(rt: Runtime) {
 /// Best-effort locks remain when the leader leaves.
 async fn best_effort_locks_survive_leader_change(rt: Runtime) {
     // The long `heartbeat_timeout` matters here: two nodes that consider each other failed would both lead.
-    let mut nodes = cluster(rt, 3, || local_config().best_effort_locks(true)).await;
+    let mut nodes = cluster(rt, 3, || local_config().locks(Locks::best_effort())).await;
     wait_for_locks(rt, &nodes).await;
     // Each node may lead a group of its own until it meets the others.
     wait_until_async(rt, "all nodes follow one leader", async || {
@@ -486,9 +475,9 @@ async fn best_effort_locks_survive_leader_change(rt: Runtime) {
     shutdown(rt, vec![leader]).await;
     let next = acquire(rt, &nodes[1], "k").await;
     assert!(next.token() > last && kept.is_held());
-    let result = finish(rt, "an answer", nodes[1].try_lock("kept")).await;
+    let result = finish(rt, "an answer", nodes[1].lock("kept").try_acquire()).await;
     assert!(
-        matches!(result, Err(AcquireError::Refused(LockError::Held { token, .. })) if token == kept.token()),
+        matches!(result, Err(LockError::Held { token, .. }) if token == kept.token()),
         "{result:?}"
     );
     kept.release().await.expect("held");

@@ -5,13 +5,13 @@ use crate::{
 };
 use core::time::Duration;
 use quorate::status::LeaveReason;
-use quorate::{Cluster, ClusterEvent, Config, Events, NodeId, Role};
+use quorate::{Cluster, ClusterEvent, Config, Events, Locks, NodeId, Role};
 
 scenarios! {
     crash_is_reported_as_failure,
     shutdown_is_reported_as_leave,
     restarted_process_is_new_member,
-    broadcast_waits_for_quorum,
+    quorum_follows_voters,
     broadcast_reaches_twenty_nodes,
     error_names_all_invalid_settings,
     unresolved_seed_is_reported,
@@ -61,10 +61,8 @@ async fn nodes_join_by_name_address_and_gossip(rt: Runtime) {
             .is_some_and(|m| m.role == Role::Observer)
     })
     .await;
-    let found = nodes[0]
-        .member_by_addr(nodes[1].local_addr())
-        .map(|member| member.id);
-    assert_eq!(found, Some(nodes[1].id()));
+    let addr = nodes[0].member(nodes[1].id()).map(|member| member.addr);
+    assert_eq!(addr, Some(nodes[1].local_addr()));
     shutdown(rt, nodes.into()).await;
 }
 
@@ -97,7 +95,13 @@ async fn shutdown_is_reported_as_leave(rt: Runtime) {
         LeaveReason::Left
     );
     wait_for_members(rt, &nodes).await;
-    assert!(stopped.broadcast("too late").await.is_err());
+    assert!(
+        stopped
+            .byte_topic("t")
+            .broadcast(&"too late".into())
+            .await
+            .is_err()
+    );
     assert!(stopped.ready().await.is_err());
     shutdown(rt, nodes).await;
 }
@@ -131,11 +135,11 @@ async fn restarted_process_is_new_member(rt: Runtime) {
     shutdown(rt, vec![a, faulty.cluster]).await;
 }
 
-/// A quorum is present when enough voters have joined. Then a broadcast reaches all members.
-async fn broadcast_waits_for_quorum(rt: Runtime) {
-    let group_config = || config().cluster_size(3);
+/// A quorum is present when enough voters have joined.
+async fn quorum_follows_voters(rt: Runtime) {
+    let group_config = || config().locks(Locks::cluster_size(3));
     let a = start(rt, group_config()).await;
-    assert_eq!((a.quorum_size(), a.has_quorum()), (2, false));
+    assert_eq!((a.config().locks.quorum_size(), a.has_quorum()), (2, false));
     let waiting = a.clone();
     let (done, outcome) = std::sync::mpsc::sync_channel(1);
     rt.spawn(async move {
@@ -146,11 +150,6 @@ async fn broadcast_waits_for_quorum(rt: Runtime) {
     assert!(outcome.try_recv().is_err(), "one of three is no quorum");
     let b = start(rt, group_config().seed(a.local_addr().to_string())).await;
     wait_until(rt, "a quorum", || outcome.try_recv().is_ok()).await;
-    let deliveries = finish(rt, "a broadcast", a.broadcast("hello"))
-        .await
-        .expect("sent");
-    assert_eq!(deliveries.len(), 1);
-    assert_eq!((deliveries[0].to, deliveries[0].result), (b.id(), Ok(())));
     shutdown(rt, vec![b]).await;
     wait_until(rt, "the quorum is lost", || !a.has_quorum()).await;
     shutdown(rt, vec![a]).await;
@@ -159,20 +158,19 @@ async fn broadcast_waits_for_quorum(rt: Runtime) {
 /// A broadcast reaches all of twenty nodes in one process.
 async fn broadcast_reaches_twenty_nodes(rt: Runtime) {
     let nodes = cluster(rt, 20, config).await;
-    let deliveries = finish(rt, "a broadcast", nodes[7].broadcast("to all"))
+    let read = |node: &Cluster| crate::messages::read(rt, node.topic::<u32, u32>("t"));
+    let messages: Vec<_> = nodes.iter().map(read).collect();
+    let deliveries = finish(rt, "a broadcast", nodes[7].topic::<u32, u32>("t").broadcast(&7))
         .await
         .expect("sent");
-    assert_eq!(deliveries.len(), 19);
+    assert_eq!(deliveries.len(), 20);
     assert!(
         deliveries.iter().all(|delivery| delivery.result.is_ok()),
         "{deliveries:?}"
     );
-    let mut messages: Vec<_> = nodes.iter().map(Cluster::messages).collect();
-    for (i, messages) in messages.iter_mut().enumerate().filter(|(i, _)| *i != 7) {
-        let message = finish(rt, "the message", messages.next()).await.expect("open");
-        assert_eq!(message.payload, "to all", "node {i}");
+    for messages in messages {
+        assert_eq!(finish(rt, "the message", messages.recv()).await, Ok(7));
     }
-    drop(messages);
     shutdown(rt, nodes).await;
 }
 
@@ -199,7 +197,7 @@ async fn unresolved_seed_is_reported(rt: Runtime) {
     )
     .await;
     let mut events = other.events();
-    other.refresh().await.expect("running");
+    other.refresh_seeds().await.expect("running");
     let failed_host = finish(rt, "a warning", async {
         loop {
             match events.next().await {

@@ -1,15 +1,22 @@
-//! Messages and requests between nodes.
+//! Messages and requests between nodes: their order, their limits, and the waits for a quorum and for room.
 
-use crate::{FaultyNode, Runtime, cluster, config, finish, shutdown, wait_for_members, wait_until};
+use crate::{
+    FaultyNode, Runtime, TIMEOUT, cluster, config, finish, poll_once, shutdown, spawn_until_dropped, start,
+    wait_for_members, wait_until, within,
+};
+use core::future::pending;
+use core::pin::pin;
 use core::time::Duration;
-use quorate::messages::{DeliveryError, SendRefusal};
-use quorate::{Bytes, Cluster, Filter, SendError};
+use quorate::{Bytes, Cluster, Locks, MessageError, NodeId, PacketFilter, Topic};
+use smol::future::zip;
 
 scenarios! {
-    requests_return_replies,
-    too_large_message_is_refused,
+    four_calls_of_alan_work_with_topics,
+    calls_for_all_fail_without_quorum,
+    answers_arrive_one_by_one,
+    undeliverable_messages_are_refused,
     request_fails_when_peer_leaves_or_crashes,
-    slow_reader_delays_only_its_senders,
+    slow_reader_delays_only_its_topic,
 }
 
 scenarios! {
@@ -18,195 +25,272 @@ scenarios! {
     large_message_arrives_despite_loss,
 }
 
-/// Answers every request with its own payload.
+const SHORT: Duration = Duration::from_millis(300);
+
+/// Answers every request of the topic `echo` with its own payload.
 pub(crate) fn echo(rt: Runtime, node: &Cluster) {
-    let mut messages = node.messages();
-    rt.spawn(async move {
-        while let Some(message) = messages.next().await {
-            let payload = message.payload.clone();
-            let _ = message.reply(payload).await;
-        }
-    });
+    let serve = node.byte_topic("echo").serve(|bytes, _| async { Ok(bytes) });
+    rt.spawn(async { serve.await.expect("the topic has no other handler") });
 }
 
-/// A thousand messages arrive in the order in which they were sent.
+/// Serves a topic. Its handler puts each message into the returned queue of one place, and replies with the message.
+pub(crate) fn read<T: Clone + Send + 'static>(rt: Runtime, topic: Topic<T, T>) -> async_channel::Receiver<T> {
+    let (sender, messages) = async_channel::bounded(1);
+    let serve = topic.concurrency(1).serve(move |message: T, _| {
+        let sender = sender.clone();
+        async move {
+            sender.send(message.clone()).await.map_err(|_| "no reader")?;
+            Ok(message)
+        }
+    });
+    rt.spawn(async { serve.await.expect("the topic has no other handler") });
+    messages
+}
+
+fn numbers(node: &Cluster) -> Topic<u32, u32> {
+    node.topic("numbers")
+}
+
+/// A thousand messages arrive in the order in which they were sent, whichever call has sent them.
 async fn messages_arrive_in_order(rt: Runtime) {
     let nodes = cluster(rt, 2, config).await;
-    let (sender, to) = (nodes[0].clone(), nodes[1].id());
-    let (done, sent) = std::sync::mpsc::sync_channel(1);
-    rt.spawn(async move {
-        for n in 0..1000_u32 {
-            sender.send_to(to, n.to_be_bytes()).await.expect("delivered");
+    let (topic, to) = (numbers(&nodes[0]).without_self(), nodes[1].id());
+    let messages = read(rt, numbers(&nodes[1]));
+    let send = async {
+        for n in 0..1000 {
+            let sent = match n % 100 {
+                0 => topic.send(to, &n).await,
+                1 => topic.request(to, &n).await.map(drop),
+                2 => topic.broadcast(&n).await.map(drop),
+                3..50 => topic.cast(to, &n).await,
+                _ => topic.cast_all(&n).await,
+            };
+            assert_eq!(sent, Ok(()));
         }
-        let _ = done.send(());
-    });
-    let mut messages = nodes[1].messages();
-    for n in 0..1000_u32 {
-        let message = finish(rt, "the next message", messages.next())
-            .await
-            .expect("open");
-        assert_eq!(message.payload, n.to_be_bytes()[..]);
-    }
-    wait_until(rt, "the last delivery", || sent.try_recv().is_ok()).await;
-    drop(messages);
+    };
+    let receive = async {
+        for n in 0..1000 {
+            assert_eq!(messages.recv().await, Ok(n));
+        }
+    };
+    finish(rt, "all messages", zip(send, receive)).await;
     shutdown(rt, nodes).await;
 }
 
-/// `request` and `request_all` return the replies.
-async fn requests_return_replies(rt: Runtime) {
-    let nodes = cluster(rt, 3, config).await;
-    echo(rt, &nodes[1]);
-    echo(rt, &nodes[2]);
-    let second = Duration::from_secs(20);
-    let reply = nodes[0]
-        .request(nodes[1].id(), "one", second)
-        .await
-        .expect("answered");
-    assert_eq!(reply, "one");
-    let answers = nodes[0].request_all("all", second).await.expect("asked");
-    assert_eq!(answers.len(), 2);
+/// `Send`, `SendTo`, `SendAndWaitReply` and `SendToAndWaitReply` of the Go library alan.
+async fn four_calls_of_alan_work_with_topics(rt: Runtime) {
+    let voter = || config().locks(Locks::cluster_size(3));
+    let first = start(rt, voter()).await;
+    let others = numbers(&first).without_self();
+    let seeded = || voter().seed(first.local_addr().to_string());
+
+    // `Send` waits for a quorum, and then reaches the other members.
+    let mut send = Box::pin(others.broadcast(&1));
+    assert_eq!(within(rt, SHORT, &mut send).await, None);
+    let second = start(rt, seeded()).await;
+    let at_second = read(rt, numbers(&second));
+    let answers = finish(rt, "a quorum", send).await.expect("sent");
     assert!(
-        answers
-            .iter()
-            .all(|answer| answer.result.as_ref().is_ok_and(|reply| reply == "all"))
+        matches!(&answers[..], [answer] if answer.from == second.id() && answer.result.is_ok()),
+        "{answers:?}"
     );
-    // The request has its own timeout, which is shorter than `message_timeout`.
-    let unread = nodes[1]
-        .request(nodes[0].id(), "anybody?", Duration::from_millis(300))
-        .await;
-    assert_eq!(unread, Err(SendError::Undelivered(DeliveryError::Timeout)));
+    assert_eq!(at_second.recv().await, Ok(1));
+
+    let third = start(rt, seeded()).await;
+    let at_third = read(rt, numbers(&third));
+    let nodes = vec![first.clone(), second, third];
+    wait_for_members(rt, &nodes).await;
+
+    // `SendTo` and `SendToAndWaitReply`.
+    assert_eq!(others.send(nodes[2].id(), &2).await, Ok(()));
+    assert_eq!(at_third.recv().await, Ok(2));
+    assert_eq!(others.request(nodes[2].id(), &3).await, Ok(3));
+
+    // `SendAndWaitReply` waits for the third node, which has not read the last request yet.
+    let mut request = Box::pin(others.request_all(&4));
+    assert_eq!(within(rt, SHORT, &mut request).await, None);
+    assert_eq!(at_third.recv().await, Ok(3));
+    let answers = finish(rt, "the answers", request).await.expect("sent");
+    assert!(
+        answers.iter().map(|answer| &answer.result).eq([&Ok(4); 2]),
+        "{answers:?}"
+    );
+    assert_eq!((at_second.recv().await, at_third.recv().await), (Ok(4), Ok(4)));
     shutdown(rt, nodes).await;
 }
 
-/// A message of 1 MiB arrives complete, although 5 % of the datagrams are lost.
+/// Without a quorum, nothing is sent to all nodes, not even to this node. Messages for single nodes need no quorum.
+async fn calls_for_all_fail_without_quorum(rt: Runtime) {
+    let node = start(rt, config().locks(Locks::cluster_size(3))).await;
+    let (topic, messages) = (numbers(&node).timeout(SHORT), read(rt, numbers(&node)));
+    let no_quorum = Some(MessageError::NoQuorum);
+    assert_eq!(topic.broadcast(&1).await.err(), no_quorum);
+    assert_eq!(topic.cast_all(&2).await.err(), no_quorum);
+    assert_eq!(topic.request_all(&3).await.err(), no_quorum);
+    assert_eq!(topic.request_each(&4).await.err(), no_quorum);
+    let patient = numbers(&node);
+    let mut waiting = Box::pin(patient.broadcast(&5));
+    assert_eq!(within(rt, SHORT, &mut waiting).await, None);
+    assert_eq!(patient.send(node.id(), &6).await, Ok(()));
+    assert_eq!(messages.recv().await, Ok(6));
+    drop(waiting);
+    shutdown(rt, vec![node]).await;
+}
+
+/// `request_each` returns each answer when it arrives. Dropping it does not wait for the others.
+async fn answers_arrive_one_by_one(rt: Runtime) {
+    let nodes = cluster(rt, 3, config).await;
+    echo(rt, &nodes[0]);
+    echo(rt, &nodes[1]);
+    let _silent = spawn_until_dropped(rt, nodes[2].byte_topic("echo").serve(|_, _| pending()));
+    let topic = nodes[0].byte_topic("echo").timeout(10 * TIMEOUT);
+    let mut answers = topic.request_each(&"all".into()).await.expect("sent");
+    let mut expected = vec![nodes[0].id(), nodes[1].id()];
+    for _ in 0..2 {
+        let answer = finish(rt, "an answer", answers.next())
+            .await
+            .expect("two nodes reply");
+        assert_eq!(answer.result, Ok("all".into()));
+        expected.retain(|&id| id != answer.from);
+    }
+    assert!(expected.is_empty() && poll_once(pin!(answers.next())).await.is_pending());
+    drop(answers);
+    let unanswered = topic
+        .timeout(SHORT)
+        .request(nodes[2].id(), &"anybody?".into())
+        .await;
+    assert_eq!(unanswered, Err(MessageError::Timeout));
+    drop(_silent);
+    shutdown(rt, nodes).await;
+}
+
+/// A message of almost 1 MiB arrives complete, although 5 % of the datagrams are lost.
 async fn large_message_arrives_despite_loss(rt: Runtime) {
-    let lossy = |seed| rt.start_filtered(config(), Filter::loss(50, seed));
-    let a = lossy(1).await.expect("started");
-    let b = rt
-        .start_filtered(config().seed(a.local_addr().to_string()), Filter::loss(50, 2))
-        .await
-        .expect("started");
+    let lossy = async |config, seed| {
+        rt.start_filtered(config, PacketFilter::loss(50, seed))
+            .await
+            .expect("started")
+    };
+    let a = lossy(config(), 1).await;
+    let b = lossy(config().seed(a.local_addr().to_string()), 2).await;
     let nodes = vec![a, b];
     wait_for_members(rt, &nodes).await;
-    let payload: Vec<u8> = (0..1_u32 << 20)
+    let payload: Bytes = (8..1_u32 << 20)
         .map(|i| (i.wrapping_mul(2_654_435_761) >> 24) as u8)
         .collect();
-    let payload = Bytes::from(payload);
-    let mut messages = nodes[1].messages();
-    finish(rt, "delivery", nodes[0].send_to(nodes[1].id(), &payload))
-        .await
-        .expect("delivered");
-    let message = finish(rt, "the message", messages.next()).await.expect("open");
-    assert!(message.payload == payload, "altered on the way");
-    drop((message, messages));
+    let messages = read(rt, nodes[1].byte_topic("t"));
+    let sent = finish(
+        rt,
+        "delivery",
+        nodes[0].byte_topic("t").send(nodes[1].id(), &payload),
+    )
+    .await;
+    assert_eq!(sent, Ok(()));
+    assert!(messages.recv().await == Ok(payload), "altered on the way");
     shutdown(rt, nodes).await;
 }
 
-/// A message above `max_message_size` is refused with an error that contains the limit.
-async fn too_large_message_is_refused(rt: Runtime) {
-    let nodes = cluster(rt, 2, || config().max_message_size(1000_usize)).await;
-    let sent = nodes[0].send_to(nodes[1].id(), vec![0; 1001]).await;
+/// A message fails if it is too large for its sender or for its receiver, or if the member is unknown.
+async fn undeliverable_messages_are_refused(rt: Runtime) {
+    let large = start(rt, config()).await;
+    let small = start(
+        rt,
+        config()
+            .max_message_size(1000_usize)
+            .seed(large.local_addr().to_string()),
+    )
+    .await;
+    let nodes = vec![large, small];
+    wait_for_members(rt, &nodes).await;
+    nodes.iter().for_each(|node| echo(rt, node));
+    let send = async |from: usize, to, len| {
+        nodes[from]
+            .byte_topic("echo")
+            .send(to, &vec![0; len].into())
+            .await
+    };
+    // The envelope has 7 bytes and the name of the topic.
+    for (from, to) in [(0, 1), (1, 0), (1, 1)] {
+        assert_eq!(send(from, nodes[to].id(), 989).await, Ok(()));
+        let error = send(from, nodes[to].id(), 990).await;
+        assert!(
+            matches!(&error, Err(MessageError::Invalid(text)) if text.contains("max_message_size")),
+            "{error:?}"
+        );
+    }
+    let stranger = NodeId::from_bytes([1; 16]);
     assert_eq!(
-        sent,
-        Err(SendError::Refused(SendRefusal::TooLarge {
-            size: 1001,
-            max: 1000
-        }))
+        send(0, stranger, 1).await,
+        Err(MessageError::UnknownMember(stranger))
     );
-    assert!(nodes[0].send_to(nodes[1].id(), vec![0; 1000]).await.is_ok());
-    let to_self = nodes[0].send_to(nodes[0].id(), vec![0; 1001]).await;
-    assert_eq!(to_self, sent);
     shutdown(rt, nodes).await;
 }
 
 /// A request ends before its timeout if the peer leaves or fails.
 async fn request_fails_when_peer_leaves_or_crashes(rt: Runtime) {
-    let a = crate::start(rt, config()).await;
-    let seed = a.local_addr().to_string();
-    for graceful in [true, false] {
-        let faulty = FaultyNode::start(rt, config().seed(seed.clone())).await;
-        wait_for_members(rt, &[a.clone(), faulty.cluster.clone()]).await;
-        let id = faulty.cluster.id();
-        let mut inbox = faulty.cluster.messages();
-        let caller = a.clone();
-        let (done, outcome) = std::sync::mpsc::sync_channel(1);
-        rt.spawn(async move {
-            let _ = done.send(caller.request(id, "still there?", Duration::from_secs(600)).await);
+    let node = start(rt, config()).await;
+    for is_graceful in [true, false] {
+        let faulty = FaultyNode::start(rt, config().seed(node.local_addr().to_string())).await;
+        wait_for_members(rt, &[node.clone(), faulty.cluster.clone()]).await;
+        let (begin, begun) = async_channel::bounded(1);
+        let serve = numbers(&faulty.cluster).serve(move |_, _| {
+            begin.try_send(()).expect("one request");
+            pending()
         });
-        let request = finish(rt, "the request", inbox.next()).await.expect("open");
-        if graceful {
-            faulty.cluster.shutdown().await;
-        } else {
-            faulty.crash(rt).await;
-        }
-        let mut result = None;
-        wait_until(rt, "an outcome", || {
-            result = outcome.try_recv().ok();
-            result.is_some()
-        })
-        .await;
+        let _serving = spawn_until_dropped(rt, serve);
+        let topic = numbers(&node).timeout(20 * TIMEOUT);
+        let request = topic.request(faulty.cluster.id(), &1);
+        let end = async {
+            begun.recv().await.expect("the handler has begun");
+            match is_graceful {
+                true => faulty.cluster.shutdown().await,
+                false => faulty.crash(rt).await,
+            }
+        };
         assert_eq!(
-            result,
-            Some(Err(SendError::Undelivered(DeliveryError::PeerDisconnected)))
+            finish(rt, "an outcome", zip(request, end)).await.0,
+            Err(MessageError::Disconnected)
         );
-        drop((request, inbox));
     }
-    shutdown(rt, vec![a]).await;
+    shutdown(rt, vec![node]).await;
 }
 
-/// A node that does not read its messages delays only their senders.
-async fn slow_reader_delays_only_its_senders(rt: Runtime) {
+/// The sender of a full topic waits for room, and loses neither a message nor the order. Nothing else waits.
+async fn slow_reader_delays_only_its_topic(rt: Runtime) {
+    const COUNT: u32 = 600;
     let nodes = cluster(rt, 3, || {
-        config()
-            .tune(|tuning| tuning.message_queue_size(16_usize).send_queue_size(64_usize))
-            .message_timeout(Duration::from_secs(5))
+        config().tune(|tuning| tuning.message_queue_size(16_usize))
     })
     .await;
-    echo(rt, &nodes[2]);
-    let (sender, slow) = (nodes[0].clone(), nodes[1].id());
-    let (report, outcomes) = std::sync::mpsc::sync_channel(2000);
-    for n in 0..2000_u32 {
-        let (sender, report) = (sender.clone(), report.clone());
-        rt.spawn(async move {
-            let _ = report.send(sender.send_to(slow, n.to_be_bytes()).await);
-        });
-    }
-    drop(report);
-    // Meanwhile, the other peer answers, and no member counts as failed.
-    let began = rt.now();
-    while rt.now() - began < Duration::from_secs(5) {
-        let reply = nodes[0]
-            .request(nodes[2].id(), "and you?", Duration::from_secs(20))
-            .await;
-        assert_eq!(reply.expect("answered"), "and you?");
-        rt.sleep(Duration::from_millis(50)).await;
-    }
-    assert!(nodes.iter().all(|node| crate::lists(node, &nodes)));
-    let mut results = Vec::new();
-    wait_until(rt, "2,000 outcomes", || {
-        results.extend(outcomes.try_iter());
-        results.len() == 2000
-    })
-    .await;
-    let delivered = results.iter().filter(|result| result.is_ok()).count();
-    // The queues of the driver and the core store some messages. The senders of all others get an error.
-    assert!((16..1000).contains(&delivered), "{delivered}");
-    let late = SendError::Undelivered(DeliveryError::Timeout);
-    let full = SendError::Refused(SendRefusal::QueueFull { limit: 64 });
-    let is_reported = |result: &&Result<(), SendError>| **result == Err(late) || **result == Err(full);
-    assert_eq!(
-        results.iter().filter(is_reported).count() + delivered,
-        2000,
-        "{results:?}"
-    );
-    let mut messages = nodes[1].messages();
-    for _ in 0..delivered {
-        finish(rt, "a message that was delivered", messages.next())
-            .await
-            .expect("open");
-    }
-    let after = finish(rt, "a message after the jam", nodes[0].send_to(slow, "again")).await;
-    assert_eq!(after, Ok(()));
-    drop(messages);
+    let (topic, slow) = (numbers(&nodes[0]), nodes[1].id());
+    let (at_slow, at_other) = (read(rt, numbers(&nodes[1])), read(rt, numbers(&nodes[2])));
+    echo(rt, &nodes[1]);
+    let sent = &core::cell::Cell::new(0);
+    let send = async {
+        for n in 0..COUNT {
+            assert_eq!(topic.cast(slow, &n).await, Ok(()));
+            sent.set(n + 1);
+        }
+    };
+    let receive = async {
+        // The window, the queue, the running handler and its own queue.
+        let room = 256 + 16 + 2;
+        wait_until(rt, "a full topic", || sent.get() == room).await;
+        assert_eq!(
+            topic.clone().timeout(SHORT).send(slow, &COUNT).await,
+            Err(MessageError::Full)
+        );
+        assert_eq!(topic.request(nodes[2].id(), &7).await, Ok(7));
+        assert_eq!(at_other.recv().await, Ok(7));
+        assert_eq!(
+            nodes[0].byte_topic("echo").request(slow, &"a".into()).await,
+            Ok("a".into())
+        );
+        assert_eq!(sent.get(), room);
+        for n in 0..COUNT {
+            assert_eq!(at_slow.recv().await, Ok(n));
+        }
+    };
+    finish(rt, "all messages", zip(send, receive)).await;
     shutdown(rt, nodes).await;
 }

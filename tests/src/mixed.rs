@@ -4,7 +4,7 @@ use crate::{Runtime, TIMEOUT, finish, lists, local_config, shutdown, start, wait
 use core::sync::atomic::{AtomicUsize, Ordering};
 use core::time::Duration;
 use quorate::status::LeaveReason;
-use quorate::{Bytes, Cluster, ClusterEvent, Config, LostReason, NotHeld};
+use quorate::{Bytes, Cluster, ClusterEvent, Config, LockError, LostReason};
 use smol::future::zip;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
@@ -15,20 +15,14 @@ const NAMES: [&str; 3] = ["tokio", "smol", "second tokio"];
 /// A lease that is longer than any test.
 const LONG: Duration = Duration::from_secs(300);
 
-/// Returns settings that tolerate delays of single threads. Elections are rare, because a new leader starts every
-/// lease from the beginning, also that of a dead holder. The long `bootstrap_wait` lets the group start with all
-/// three voters. Without one of them, it would grant no locks for `max_ttl`.
+/// Returns settings that tolerate delays of single threads. Elections are rare, because a new leader extends each lease.
 fn group_config() -> Config {
     local_config()
         .tune(|tuning| tuning.election_timeout(Duration::from_secs(1)))
-        .cluster_size(3)
+        .locks(crate::witness())
         .max_ttl(LONG)
         .waiter_ttl(TIMEOUT)
-        .tune(|tuning| {
-            tuning
-                .bootstrap_wait(TIMEOUT)
-                .leave_wait(Duration::from_millis(200))
-        })
+        .tune(|tuning| tuning.leave_wait(Duration::from_millis(200)))
 }
 
 /// A node in its own thread, on its own runtime.
@@ -49,16 +43,14 @@ impl Replica {
         let thread = std::thread::spawn(move || {
             rt.block_on(async move {
                 let cluster = start(rt, config.name(name)).await;
-                let mut messages = cluster.messages();
-                rt.spawn(async move {
-                    while let Some(message) = messages.next().await {
-                        if message.is_request() {
-                            let _ = message.reply(name).await;
-                        } else {
-                            let _ = sender.send(message.payload);
-                        }
-                    }
+                let names = cluster
+                    .byte_topic("name")
+                    .serve(move |_, _| async move { Ok(name.into()) });
+                let notes = cluster.byte_topic("notes").serve(move |note, _| {
+                    let _ = sender.send(note);
+                    async { Ok(Bytes::new()) }
                 });
+                rt.spawn(async { _ = zip(names, notes).await });
                 started.send(cluster).expect("the receiver exists");
                 let _ = stopped.recv().await;
             });
@@ -87,10 +79,7 @@ async fn replicas() -> Vec<Replica> {
     let third = Replica::start(Runtime::Tokio, NAMES[2], group_config().seed(seed));
     let replicas = vec![first, second, third];
     wait_for_members(Runtime::Smol, &clusters(&replicas)).await;
-    for replica in &replicas {
-        let ready = finish(Runtime::Smol, "readiness", replica.cluster.ready()).await;
-        ready.expect("ready");
-    }
+    crate::locks::wait_for_locks(Runtime::Smol, &clusters(&replicas)).await;
     replicas
 }
 
@@ -109,9 +98,8 @@ fn nodes_communicate_across_runtimes() {
     Runtime::Smol.block_on(async {
         let replicas = replicas().await;
         for (i, replica) in replicas.iter().enumerate() {
-            let answers = replica
-                .cluster
-                .request_all("who are you?", Duration::from_secs(20));
+            let topic = replica.cluster.byte_topic("name").without_self();
+            let answers = topic.request_all(&Bytes::new());
             let mut names = Vec::new();
             for answer in finish(Runtime::Smol, "answers", answers).await.expect("asked") {
                 let member = replica.cluster.member(answer.from).expect("a member");
@@ -124,11 +112,11 @@ fn nodes_communicate_across_runtimes() {
             assert_eq!(names, expected);
         }
         for (from, to) in [(0, 1), (1, 2), (2, 0)] {
-            let (sender, to) = (&replicas[from].cluster, &replicas[to]);
+            let (sender, to) = (replicas[from].cluster.byte_topic("notes"), &replicas[to]);
             let sent: Vec<Bytes> = (0..300_u32)
                 .map(|n| Bytes::copy_from_slice(&n.to_be_bytes()))
                 .collect();
-            for payload in sent.clone() {
+            for payload in &sent {
                 sender
                     .cast(to.cluster.id(), payload)
                     .await
@@ -280,7 +268,7 @@ fn lock_expires_when_runtime_of_holder_ends() {
             cluster.closed().await.is_err(),
             "the node stopped without a shutdown request"
         );
-        assert_eq!(guard.check(), Err(NotHeld::Lost(LostReason::Leaving)));
+        assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Leaving)));
         let next = finish(Runtime::Smol, "a lock", replicas[1].cluster.lock("k").acquire()).await;
         assert!(next.expect("granted").token() > token);
         let reason = finish(Runtime::Smol, "the failure of the process", async {

@@ -2,10 +2,11 @@
 
 use core::net::SocketAddr;
 use core::time::Duration;
-use quorate::runtime::Clock;
-use quorate::{Cluster, Config, Filter, Instant, StartError};
+use quorate::{Cluster, Config, PacketFilter, StartError};
 #[cfg(feature = "simulated")]
 use quorate_sim::Env;
+use std::sync::LazyLock;
+use std::time::Instant;
 
 /// A runtime under test. Scenarios use it for everything that `quorate` does not provide.
 ///
@@ -69,7 +70,11 @@ impl Runtime {
     }
 
     /// Starts a node whose outgoing datagrams pass through a filter.
-    pub(crate) async fn start_filtered(self, config: Config, filter: Filter) -> Result<Cluster, StartError> {
+    pub(crate) async fn start_filtered(
+        self,
+        config: Config,
+        filter: PacketFilter,
+    ) -> Result<Cluster, StartError> {
         match self {
             Self::Tokio => quorate::start_filtered(config, filter).await,
             Self::Smol | Self::AsyncStd => quorate::smol::start_filtered(config, filter).await,
@@ -103,11 +108,12 @@ impl Runtime {
     }
 
     /// Returns the time of a monotonic clock.
-    pub(crate) fn now(self) -> Instant {
+    pub(crate) fn now(self) -> Duration {
+        static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
         match self {
-            Self::Tokio | Self::Smol | Self::AsyncStd => Clock::new().now(),
+            Self::Tokio | Self::Smol | Self::AsyncStd => ORIGIN.elapsed(),
             #[cfg(feature = "simulated")]
-            Self::Simulated => Env::current().now(),
+            Self::Simulated => Duration::from_nanos(Env::current().now().as_nanos()),
         }
     }
 

@@ -6,7 +6,7 @@ use crate::{
 };
 use core::time::Duration;
 use quorate::status::{DropReason, NotReady};
-use quorate::{Config, Key, KeyRing, ReadyError};
+use quorate::{Config, KeyRing, Locks, ReadyError, SecretKey};
 
 scenarios! {
     nodes_with_other_keys_do_not_join,
@@ -20,7 +20,7 @@ async fn nodes_with_other_keys_do_not_join(rt: Runtime) {
     let nodes = cluster(rt, 2, config).await;
     let seed = nodes[0].local_addr().to_string();
     let base = || Config::new(seed.clone()).bind("127.0.0.1:0");
-    let wrong = start(rt, base().key(Key::from_bytes([8; 32]))).await;
+    let wrong = start(rt, base().key(SecretKey::from_bytes([8; 32]))).await;
     let open = start(rt, base().insecure()).await;
     finish(rt, "readiness", open.ready()).await.expect("alone");
     wait_until_async(rt, "datagrams of both nodes are counted", async || {
@@ -28,7 +28,9 @@ async fn nodes_with_other_keys_do_not_join(rt: Runtime) {
         stats.dropped(DropReason::UnknownKey) > 0 && stats.dropped(DropReason::OtherFlavor) > 0
     })
     .await;
-    assert!(!open.is_secure() && !open.status().await.expect("running").secured && nodes[0].is_secure());
+    assert!(
+        !open.status().await.expect("running").secured && nodes[0].status().await.expect("running").secured
+    );
     assert!(lists(&nodes[0], &nodes) && wrong.members().is_empty() && open.members().is_empty());
     shutdown(rt, nodes).await;
     shutdown(rt, vec![wrong, open]).await;
@@ -37,7 +39,7 @@ async fn nodes_with_other_keys_do_not_join(rt: Runtime) {
 /// The keys of a running cluster are rotated without losing a member. `unknown_keys` reports a node with the old key.
 async fn key_rotation_keeps_all_members(rt: Runtime) {
     let nodes = cluster(rt, 3, config).await;
-    let (old, new) = (key(), Key::from_bytes([8; 32]));
+    let (old, new) = (key(), SecretKey::from_bytes([8; 32]));
     for ring in [vec![old.clone(), new.clone()], vec![new.clone(), old.clone()]] {
         for node in &nodes {
             node.set_keys(KeyRing::from_keys(ring.clone()).expect("keys"))
@@ -87,7 +89,7 @@ async fn ready_fails_after_missed_rotation(rt: Runtime) {
     let addr = first.local_addr();
     let behind = start(rt, config().seed(addr.to_string())).await;
     shutdown(rt, vec![first]).await;
-    let (old, new) = (key(), Key::from_bytes([8; 32]));
+    let (old, new) = (key(), SecretKey::from_bytes([8; 32]));
     let seed = behind.local_addr().to_string();
     let other = start(rt, config().bind(addr.to_string()).key(new.clone()).seed(seed)).await;
     // The node was ready with the first node. This remains so until the second one has dialled it.
@@ -114,10 +116,12 @@ async fn ready_fails_after_missed_rotation(rt: Runtime) {
 
 /// A node with another `cluster_size` is quarantined. Both sides report this, and it does not become a member.
 async fn node_with_other_settings_is_quarantined(rt: Runtime) {
-    let nodes = cluster(rt, 2, || config().cluster_size(3)).await;
+    let nodes = cluster(rt, 2, || config().locks(Locks::cluster_size(3))).await;
     let other = start(
         rt,
-        config().cluster_size(5).seed(nodes[0].local_addr().to_string()),
+        config()
+            .locks(Locks::cluster_size(5))
+            .seed(nodes[0].local_addr().to_string()),
     )
     .await;
     for (node, theirs) in [(&nodes[0], other.id()), (&other, nodes[0].id())] {
@@ -137,7 +141,9 @@ async fn node_with_other_settings_is_quarantined(rt: Runtime) {
     shutdown(rt, vec![other]).await;
     let fixed = start(
         rt,
-        config().cluster_size(3).seed(nodes[0].local_addr().to_string()),
+        config()
+            .locks(Locks::cluster_size(3))
+            .seed(nodes[0].local_addr().to_string()),
     )
     .await;
     let mut all = nodes;

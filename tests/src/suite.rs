@@ -4,7 +4,9 @@ use crate::Runtime;
 use core::cell::Cell;
 use core::pin::Pin;
 use core::sync::atomic::{AtomicU64, Ordering};
-use quorate::Key;
+use quorate::{Locks, SecretKey};
+use std::fs;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 /// Defines the test `SCENARIO::RUNTIME` for each of these scenarios and runtimes.
@@ -52,14 +54,47 @@ thread_local! {
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         Cell::new(u128::from(std::process::id()) << 64 | u128::from(number))
     };
+    static RECORD: Record = Record::released();
 }
 
 /// Returns the key for the clusters of the current scenario. Each scenario has its own key. Otherwise nodes of two
 /// scenarios could meet, because the system reuses ports that other nodes still dial.
-pub(crate) fn key() -> Key {
+pub(crate) fn key() -> SecretKey {
     let mut bytes = [7; 32];
     bytes[..16].copy_from_slice(&SCENARIO.get().to_be_bytes());
-    Key::from_bytes(bytes)
+    SecretKey::from_bytes(bytes)
+}
+
+/// The number of each scenario in the simulator, because a seed has to repeat its run.
+#[cfg(feature = "simulated")]
+const SIMULATED: u128 = 1;
+
+/// A file for a witness, in a directory that is removed with this value.
+struct Record(PathBuf);
+
+impl Record {
+    fn released() -> Self {
+        let directory = std::env::temp_dir().join(format!("quorate-scenario-{}", SCENARIO.get()));
+        fs::create_dir_all(&directory).expect("a new directory");
+        fs::write(directory.join("witness"), quorate::witness::RELEASED).expect("a new file");
+        Self(directory)
+    }
+}
+
+impl Drop for Record {
+    fn drop(&mut self) {
+        // A node that still runs may write a file meanwhile.
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+/// Returns the witness of the current scenario. It begins as released, so the first locks need no wait.
+pub(crate) fn witness() -> Locks {
+    #[cfg(feature = "simulated")]
+    if SCENARIO.get() == SIMULATED {
+        return Locks::witness(quorate_sim::RELEASED_WITNESS);
+    }
+    RECORD.with(|record| Locks::witness(format!("file:{}", record.0.join("witness").display())))
 }
 
 /// Runs a scenario on real sockets.
@@ -84,8 +119,7 @@ pub(crate) fn run_simulated(scenario: Scenario) {
         .ok()
         .and_then(|count| count.parse().ok());
     with_low_priority(|| {
-        // Each process needs the same key, because a seed has to repeat its run.
-        SCENARIO.set(1);
+        SCENARIO.set(SIMULATED);
         for seed in 0..seeds.unwrap_or(u64::MAX).clamp(1, 8) {
             let _guard = PrintSeedOnPanic(seed);
             quorate_sim::block_on(seed, scenario(Runtime::Simulated));

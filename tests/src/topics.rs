@@ -3,21 +3,18 @@
 use crate::{Runtime, TIMEOUT, cluster, config, finish, local_config, shutdown, spawn_until_dropped, within};
 use core::future::pending;
 use core::time::Duration;
-use quorate::messages::{DeliveryError, HandlerError};
-use quorate::{Bytes, Closed, SendError, Topic, TopicError};
+use quorate::messages::HandlerError;
+use quorate::{Bytes, MessageError, Topic, WorkError};
 use serde::{Deserialize, Serialize};
 use smol::future::zip;
 
 scenarios! {
     request_fails_with_reason_when_handler_does_not_reply,
-    sender_gets_error_when_queue_of_topic_is_full,
-    unread_messages_hold_up_only_their_sender,
     request_is_read_when_fields_are_added,
     node_addresses_itself,
     large_replies_arrive_when_they_exceed_window,
     slow_topic_leaves_room_for_requests_of_others,
     accepted_messages_are_handled_when_node_stops,
-    error_admits_own_handler_when_quorum_is_missing,
 }
 
 scenarios! {
@@ -25,7 +22,7 @@ scenarios! {
     topics_keep_their_messages_apart,
 }
 
-/// Two modules and a reader of plain messages each get their own messages, in order, from all nodes.
+/// Two modules each get their own messages, in order, from all nodes.
 async fn topics_keep_their_messages_apart(rt: Runtime) {
     let nodes = cluster(rt, 3, local_config).await;
     let (sender, seen) = async_channel::unbounded();
@@ -60,7 +57,7 @@ async fn topics_keep_their_messages_apart(rt: Runtime) {
     for (answer, delivery) in answers.into_iter().zip(deliveries) {
         let serves = |id| {
             if id == nodes[2].id() {
-                Err(TopicError::NotServed)
+                Err(MessageError::NotServed)
             } else {
                 Ok(())
             }
@@ -68,19 +65,6 @@ async fn topics_keep_their_messages_apart(rt: Runtime) {
         assert_eq!(answer.result, serves(answer.from).map(|()| 8));
         assert_eq!(delivery.result, serves(delivery.from));
     }
-    // A plain request is not taken for a topic, whatever its bytes are.
-    let disguised = b"\xffqt\x01\x01\x06double\x004";
-    let mut messages = nodes[1].messages();
-    let echo = async {
-        let request = messages.next().await.expect("open");
-        let payload = request.payload.clone();
-        request.reply(payload).await.expect("accepted");
-    };
-    let asked = zip(node.request(nodes[1].id(), disguised, TIMEOUT), echo);
-    assert_eq!(
-        finish(rt, "an echo", asked).await.0,
-        Ok(Bytes::from_static(disguised))
-    );
     shutdown(rt, nodes).await;
 }
 
@@ -107,27 +91,25 @@ async fn request_fails_with_reason_when_handler_does_not_reply(rt: Runtime) {
                 }
             }),
         );
-        assert_eq!(
-            served.serve(|_, _| pending()).await,
-            Err(TopicError::AlreadyServed)
-        );
+        let twice = served.serve(|_, _| pending()).await;
+        assert!(matches!(twice, Err(WorkError::Invalid(text)) if text.contains("already serves")));
         let topic = node.topic::<String, String>("t").timeout(10 * TIMEOUT);
         let ask = async |text: &str| finish(rt, text, topic.request(to, &text.into())).await;
-        assert_eq!(ask("fail").await, Err(TopicError::Failed("no disk".into())));
-        assert_eq!(ask("panic").await, Err(TopicError::Panicked("a bug".into())));
-        assert!(matches!(ask("large").await, Err(TopicError::BadReply(text)) if text.contains("1000")));
+        assert_eq!(ask("fail").await, Err(MessageError::Failed("no disk".into())));
+        assert_eq!(ask("panic").await, Err(MessageError::Panicked("a bug".into())));
+        assert!(matches!(ask("large").await, Err(MessageError::BadReply(text)) if text.contains("1000")));
         let unreadable = node
             .topic::<u32, String>("t")
             .request(to, &1)
             .await
             .expect_err("a number");
-        assert!(matches!(unreadable, TopicError::BadRequest(_)) && !unreadable.may_have_run());
+        assert!(matches!(unreadable, MessageError::BadRequest(_)) && !unreadable.may_have_run());
         let unreadable = node
             .topic::<String, u32>("t")
             .request(to, &"a".into())
             .await
             .expect_err("a text");
-        assert!(matches!(unreadable, TopicError::BadReply(_)) && unreadable.may_have_run());
+        assert!(matches!(unreadable, MessageError::BadReply(_)) && unreadable.may_have_run());
         assert_eq!(ask("fine").await, Ok("fine".into()));
 
         let end = async {
@@ -142,59 +124,11 @@ async fn request_fails_with_reason_when_handler_does_not_reply(rt: Runtime) {
         };
         assert_eq!(
             zip(ask("hang"), end).await,
-            (Err(TopicError::Dropped), Err(TopicError::NotServed))
+            (Err(MessageError::Dropped), Err(MessageError::NotServed))
         );
     }
     let nameless = nodes[0].byte_topic("").send(to, &Bytes::new()).await;
-    assert_eq!(nameless, Err(TopicError::Name { len: 0 }));
-    shutdown(rt, nodes).await;
-}
-
-/// A topic whose handler hangs refuses further messages, and does not hold up another topic.
-async fn sender_gets_error_when_queue_of_topic_is_full(rt: Runtime) {
-    let nodes = cluster(rt, 2, local_config).await;
-    let (to, empty) = (nodes[1].id(), Bytes::new());
-    let unpolled = nodes[1].byte_topic("stuck").serve(|_, _| pending());
-    let _serving = spawn_until_dropped(
-        rt,
-        nodes[1].byte_topic("echo").serve(|bytes, _| async { Ok(bytes) }),
-    );
-    let stuck = nodes[0].byte_topic("stuck");
-    for _ in 0..1024 {
-        assert_eq!(stuck.send(to, &empty).await, Ok(()));
-    }
-    assert_eq!(stuck.send(to, &empty).await, Err(TopicError::QueueFull));
-    assert_eq!(nodes[0].byte_topic("echo").request(to, &empty).await, Ok(empty));
-    drop(unpolled);
-    shutdown(rt, nodes).await;
-}
-
-/// Plain messages that the receiver does not read delay the topics of their sender, and of no other node.
-async fn unread_messages_hold_up_only_their_sender(rt: Runtime) {
-    let nodes = cluster(rt, 3, local_config).await;
-    let (to, empty) = (nodes[0].id(), Bytes::new());
-    let _serving = spawn_until_dropped(
-        rt,
-        nodes[0].byte_topic("echo").serve(|bytes, _| async { Ok(bytes) }),
-    );
-    // The queue of `messages` has room for 256 of them.
-    for _ in 0..300 {
-        nodes[1].send_to(to, "unread").await.expect("queued");
-    }
-    for node in [&nodes[0], &nodes[2]] {
-        assert_eq!(
-            node.byte_topic("echo").request(to, &empty).await,
-            Ok(Bytes::new())
-        );
-    }
-    let topic = nodes[1].byte_topic("echo");
-    let mut held_up = Box::pin(topic.request(to, &empty));
-    assert_eq!(within(rt, Duration::from_millis(300), &mut held_up).await, None);
-    let mut messages = nodes[0].messages();
-    for _ in 0..300 {
-        finish(rt, "a message", messages.next()).await.expect("open");
-    }
-    assert_eq!(held_up.await, Ok(empty));
+    assert!(matches!(nameless, Err(MessageError::Invalid(text)) if text.contains("0 bytes")));
     shutdown(rt, nodes).await;
 }
 
@@ -220,33 +154,33 @@ async fn request_is_read_when_fields_are_added(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Plain messages and requests to the own node keep their order, time out, and end when the node leaves.
+/// Messages and requests to the own node keep their order, time out, and end when the node leaves.
 async fn node_addresses_itself(rt: Runtime) {
     let node = crate::start(rt, config()).await;
-    let (id, mut messages) = (node.id(), node.messages());
-    node.cast(id, "first").await.expect("the node runs");
-    assert_eq!(node.send_to(id, "second").await, Ok(()));
+    let (id, topic) = (node.id(), node.topic::<u32, u32>("t"));
+    let messages = crate::messages::read(rt, topic.clone());
+    assert_eq!(
+        (topic.cast(id, &1).await, topic.send(id, &2).await),
+        (Ok(()), Ok(()))
+    );
     let read = async {
-        for expected in ["first", "second", "third"] {
-            let message = messages.next().await.expect("open");
-            assert_eq!((message.from, &*message.payload), (id, expected.as_bytes()));
-            assert_eq!(message.reply("reply").await.is_ok(), expected == "third");
+        for expected in 1..=2 {
+            assert_eq!(messages.recv().await, Ok(expected));
         }
     };
-    let (reply, ()) = finish(rt, "a reply", zip(node.request(id, "third", TIMEOUT), read)).await;
-    assert_eq!(reply, Ok("reply".into()));
-    let late = finish(
-        rt,
-        "a timeout",
-        node.request(id, "late", Duration::from_millis(50)),
-    )
-    .await;
-    assert_eq!(late, Err(SendError::Undelivered(DeliveryError::Timeout)));
-    let open = zip(node.request(id, "open", 10 * TIMEOUT), node.shutdown());
     assert_eq!(
-        finish(rt, "the end", open).await.0,
-        Err(SendError::Closed(Closed))
+        finish(rt, "a reply", zip(topic.request(id, &3), read)).await.0,
+        Ok(3)
     );
+    // The third message is not read, so the next handler waits.
+    let late = topic
+        .clone()
+        .timeout(Duration::from_millis(50))
+        .request(id, &4)
+        .await;
+    assert_eq!(late, Err(MessageError::Timeout));
+    let open = zip(topic.request(id, &5), node.shutdown());
+    assert_eq!(finish(rt, "the end", open).await.0, Err(MessageError::Closed));
 }
 
 /// Sends this number of requests at once, and returns a queue with their results.
@@ -255,7 +189,7 @@ fn request_many(
     topic: &Topic<Bytes, Bytes>,
     to: quorate::NodeId,
     count: usize,
-) -> async_channel::Receiver<Result<Bytes, TopicError>> {
+) -> async_channel::Receiver<Result<Bytes, MessageError>> {
     let (sender, results) = async_channel::bounded(count);
     for _ in 0..count {
         let (topic, sender) = (topic.clone(), sender.clone());
@@ -287,13 +221,7 @@ async fn slow_topic_leaves_room_for_requests_of_others(rt: Runtime) {
         let _slow = spawn_until_dropped(rt, node.byte_topic("slow").serve(|_, _| pending()));
         let _echo = spawn_until_dropped(rt, node.byte_topic("echo").serve(|bytes, _| async { Ok(bytes) }));
         let results = request_many(rt, &nodes[0].byte_topic("slow").timeout(10 * TIMEOUT), to, 1400);
-        for _ in 0..1400 - 512 - 256 {
-            let error = finish(rt, "a refusal", results.recv())
-                .await
-                .expect("a result")
-                .expect_err("no reply");
-            assert!(!error.may_have_run(), "{error}");
-        }
+        assert_eq!(within(rt, Duration::from_millis(300), results.recv()).await, None);
         assert_eq!(
             nodes[0].byte_topic("echo").request(to, &Bytes::new()).await,
             Ok(Bytes::new())
@@ -312,7 +240,8 @@ async fn accepted_messages_are_handled_when_node_stops(rt: Runtime) {
         let (node, sender) = (node.clone(), sender.clone());
         async move {
             node.leaving().await;
-            node.with_lock("k", |_| rt.sleep(Duration::from_millis(10)))
+            node.lock("k")
+                .run(|_| rt.sleep(Duration::from_millis(10)))
                 .await?;
             sender.try_send(n)?;
             Ok(n)
@@ -332,15 +261,4 @@ async fn accepted_messages_are_handled_when_node_stops(rt: Runtime) {
     );
     assert!((0..10).all(|n| handled.try_recv() == Ok(n)));
     shutdown(rt, nodes).await;
-}
-
-/// A request for all nodes has run on the own node, even if it fails.
-async fn error_admits_own_handler_when_quorum_is_missing(rt: Runtime) {
-    let node = crate::start(rt, config().cluster_size(3)).await;
-    let topic = node.topic::<(), ()>("t").timeout(Duration::from_millis(200));
-    let _serving = spawn_until_dropped(rt, topic.serve(|(), _| async { Ok(()) }));
-    let error = topic.request_all(&()).await.expect_err("no quorum");
-    assert_eq!(error, TopicError::OnlyThisNode(DeliveryError::NoQuorum.into()));
-    assert!(error.may_have_run());
-    shutdown(rt, vec![node]).await;
 }

@@ -21,6 +21,7 @@
 mod file;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
+mod memory;
 #[cfg(any(feature = "kubernetes", feature = "postgres"))]
 mod pool;
 #[cfg(feature = "postgres")]
@@ -30,6 +31,7 @@ pub mod suite;
 
 #[cfg(feature = "file")]
 pub use file::File;
+pub use memory::Memory;
 use std::fmt;
 use std::net::IpAddr;
 use std::pin::Pin;
@@ -72,6 +74,12 @@ pub trait Witness: Send + Sync + 'static {
         None
     }
 }
+
+/// A record that says that no process holds a lock. Put it into a *new* witness, such as a fresh file of a test, and the
+/// first replicas grant locks at once. On an empty witness they wait for `max_ttl`.
+///
+/// Never write it over the record of a cluster: a lock could then have two holders.
+pub const RELEASED: &str = "quorate/1 group=none term=0 write=0 hold_ms=0 ceiling=0 leader=";
 
 /// The reason why a call to a witness has failed. The text appears in logs, so it must not contain credentials.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

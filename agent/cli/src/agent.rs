@@ -12,9 +12,11 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use options::Options;
-use quorate::{Cluster, Config, Key};
+use quorate::config::LockMode;
+use quorate::{Cluster, Config, Locks, SecretKey};
 use quorate_http::Access;
-use settings::{ConfigFile, Settings, name_flags, read_keys, why_no_locks};
+use quorate_witness::Memory;
+use settings::{ConfigFile, NEEDS_LOCK_SETTING, Settings, name_flags, read_keys};
 use signals::{Request, Signals};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -56,14 +58,21 @@ fn node_config(settings: &Settings, file: ConfigFile) -> anyhow::Result<(Config,
     if let Some(path) = &key_file {
         config = config.keys(read_keys(path)?);
     }
-    // Clients outlive their agent, so a new group has to wait for their leases.
-    Ok((config.external_holders(true), key_file))
+    Ok((config, key_file))
 }
 
-/// Returns the settings of `--dev`. All its clients use one socket, so without an old socket there is no old lease.
-fn dev_config(has_old_socket: bool) -> anyhow::Result<Config> {
-    let config = Config::default().key(Key::generate()?).bind("127.0.0.1:0");
-    Ok(config.cluster_size(1).local().external_holders(has_old_socket))
+/// Starts the node of `--dev`. All its clients use one socket, so without an old socket there is no old lease to wait for.
+async fn start_dev(has_old_socket: bool) -> anyhow::Result<Cluster> {
+    let config = Config::default()
+        .key(SecretKey::generate()?)
+        .bind("127.0.0.1:0")
+        .local();
+    let witness = if has_old_socket {
+        Memory::default()
+    } else {
+        Memory::released()
+    };
+    Ok(quorate::start_with_witness(config.locks(Locks::witness("memory:")), witness).await?)
 }
 
 /// Runs an agent until SIGTERM or SIGINT. All its output goes through the log, so a blocked reader delays nothing.
@@ -113,19 +122,19 @@ async fn serve(settings: &Settings, config_file: ConfigFile, options: &Options) 
         }
         None => None,
     };
-    let (config, key_file) = match options.dev {
-        true => (dev_config(file.must_stay)?, None),
-        false => node_config(settings, config_file)?,
+    let (cluster, key_file) = if options.dev {
+        (start_dev(file.must_stay).await?, None)
+    } else {
+        let (config, key_file) = node_config(settings, config_file)?;
+        (quorate::start(config).await?, key_file)
     };
-    let no_locks = why_no_locks(&config);
-    let cluster = quorate::start(config).await?;
     file.must_stay = true;
-    if let Some(reason) = no_locks {
-        warn!("takes no locks: {reason}");
+    if cluster.config().locks.mode() == LockMode::Off {
+        warn!("takes no locks: {NEEDS_LOCK_SETTING}");
     }
     let mut api = quorate_http::api(&cluster, Access::unix_socket());
     if options.dev {
-        api = api.on_one_machine("this lock holds on this machine only: the agent runs with --dev");
+        api = api.with_warning("this lock holds on this machine only: the agent runs with --dev");
     }
     info!("node at {}, socket {}", cluster.local_addr(), file.path.display());
     if let Some((listener, access)) = tcp {

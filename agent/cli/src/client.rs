@@ -2,7 +2,7 @@
 
 pub(crate) mod answers;
 
-use crate::agent::settings::{NEEDS_LOCK_SETTING, NEEDS_VOTER};
+use crate::agent::settings::NEEDS_LOCK_SETTING;
 use crate::socket;
 use anyhow::Context as _;
 use bytes::Bytes;
@@ -52,7 +52,6 @@ impl fmt::Display for Problem {
         // The agent names the settings of the library.
         f.write_str(match self.kind() {
             "not-configured" => NEEDS_LOCK_SETTING,
-            "observer" => NEEDS_VOTER,
             _ => &self.detail,
         })
     }

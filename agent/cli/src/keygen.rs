@@ -2,7 +2,7 @@
 
 use anyhow::Context as _;
 use clap::Args;
-use quorate::Key;
+use quorate::SecretKey;
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::PathBuf;
@@ -15,7 +15,7 @@ pub(crate) struct Keygen {
 }
 
 pub(crate) fn run(args: &Keygen) -> anyhow::Result<()> {
-    let key = Key::generate().context("the system has no random numbers")?;
+    let key = SecretKey::generate().context("the system has no random numbers")?;
     let Some(path) = &args.output else {
         return Ok(io::stdout().write_all(key.to_text().as_ref())?);
     };

@@ -59,7 +59,7 @@ pub(crate) struct Lock {
     #[arg(long = "try", conflicts_with = "wait")]
     try_once: bool,
     /// Wait at most this long for other holders, and for an agent that restarts. Default: no limit.
-    #[arg(long, value_name = "TIME", value_parser = quorate::config::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = quorate_core::parse_duration)]
     wait: Option<Duration>,
     /// Share the lock with other commands that use --shared.
     #[arg(long, conflicts_with = "units")]

@@ -5,8 +5,9 @@ use crate::locks;
 use crate::problem::Problem;
 use futures_lite::stream;
 use http::{Response, StatusCode};
+use quorate_core::WallTime;
 use quorate_driver::Cluster;
-use quorate_driver::locks::{RunPlan, WallTime};
+use quorate_driver::locks::RunPlan;
 use serde::Serialize;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -45,14 +46,14 @@ struct Record {
 impl Record {
     fn new(key: String, due: SystemTime) -> Self {
         let due_ms = unix_ms(due);
-        let due = WallTime::from_unix_micros(due_ms.saturating_mul(1000)).to_string();
+        let due = WallTime::from(due).to_string();
         Self { key, due_ms, due }
     }
 }
 
 /// Returns one line for each job whose key begins with `prefix`.
 pub(crate) async fn list(cluster: &Cluster, prefix: String) -> Result<Response<Body>, Problem> {
-    let runs = cluster.last_runs().await;
+    let runs = cluster.list_jobs().await;
     let runs = runs.map_err(|error| Problem::of_lock(&error, false, cluster))?;
     let runs = runs.into_iter().filter(move |(key, _)| key.starts_with(&prefix));
     let lines = runs.map(|(key, due)| body::line(&Record::new(key, due)));
@@ -61,7 +62,7 @@ pub(crate) async fn list(cluster: &Cluster, prefix: String) -> Result<Response<B
 
 /// Removes the record of a job, and returns it.
 pub(crate) async fn remove(cluster: &Cluster, key: String) -> Result<Response<Body>, Problem> {
-    let removed = match cluster.lock(&key).wait(REMOVAL_WAIT).remove_run().await {
+    let removed = match cluster.job(&key).wait(REMOVAL_WAIT).remove_run().await {
         Ok(removed) => removed,
         Err(error) => return Err(locks::refusal(cluster, &key, error, true).await),
     };

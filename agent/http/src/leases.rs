@@ -8,11 +8,11 @@ use bytes::Bytes;
 use futures_lite::{Stream, StreamExt as _, stream};
 use http::header::CONNECTION;
 use http::{HeaderValue, Response, StatusCode};
-use quorate_driver::{Instant, Lease, LeaseState, LockGuard, LostReason, NotHeld, ReleaseError};
+use quorate_driver::{Lease, LeaseState, LockError, LockGuard, LostReason, WorkError};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 use subtle::ConstantTimeEq as _;
 
 /// The held locks, by token.
@@ -73,11 +73,11 @@ impl Leases {
         let connection = Connection::new(&self, &mut held, api);
         let mut locks = self.locks();
         // Locks whose connection was lost stay here until their leases have ended.
-        locks.retain(|_, held| !matches!(held.guard.state(), LeaseState::Ended(_)));
+        locks.retain(|_, held| !has_ended(held.guard.state()));
         locks.insert(lease.token(), held);
         drop(locks);
         let changes = stream::unfold((connection, state), move |(connection, known)| async move {
-            if matches!(known, LeaseState::Ended(_)) {
+            if has_ended(known) {
                 return None;
             }
             let state = connection.lease.changed(known).await;
@@ -99,7 +99,7 @@ impl Leases {
             connection,
             |connection| async move {
                 let mut state = connection.lease.state();
-                while !matches!(state, LeaseState::Ended(_)) {
+                while !has_ended(state) {
                     state = connection.lease.changed(state).await;
                 }
                 None
@@ -142,15 +142,19 @@ impl Leases {
         let Held { guard, due, .. } = self.take(token, secret, is_finished)?;
         let released = match due {
             Some(due) if is_finished => guard.finish_run(due).await,
-            _ => guard.release().await,
+            _ => guard.release().await.map_err(WorkError::from),
         };
         let confirmed = match released {
             Ok(()) => true,
-            // The client's work is valid, so this is not an error.
-            Err(ReleaseError::Unconfirmed) => false,
-            Err(error @ ReleaseError::Lost(_)) => {
-                return Err(Problem::new(StatusCode::GONE, "lost", error.to_string()));
+            Err(WorkError::Lost(reason) | WorkError::NotAcquired(LockError::Lost(reason))) => {
+                return Err(Problem::new(
+                    StatusCode::GONE,
+                    "lost",
+                    LockError::Lost(reason).to_string(),
+                ));
             }
+            // The client's work is valid, so this is not an error.
+            Err(_) => false,
         };
         let released = Released {
             released: true,
@@ -165,6 +169,10 @@ struct Released {
     released: bool,
     /// Whether the group has confirmed the release. Otherwise the lock may stay taken until its lease ends.
     confirmed: bool,
+}
+
+const fn has_ended(state: LeaseState) -> bool {
+    matches!(state, LeaseState::Released | LeaseState::Lost(_))
 }
 
 fn unknown(token: u64) -> Problem {
@@ -237,7 +245,7 @@ impl Drop for Connection {
         if held.connections > 0 {
             return;
         }
-        if held.may_be_in_use && !matches!(self.lease.state(), LeaseState::Ended(_)) {
+        if held.may_be_in_use && !has_ended(self.lease.state()) {
             held.guard.stop_renewing();
         } else {
             locks.remove(&token);
@@ -245,21 +253,21 @@ impl Drop for Connection {
     }
 }
 
-/// Converts instants of the node to the clock of a client.
+/// Converts times of the node to the clock of a client.
 ///
 /// The client has read its clock before it sent the request. So its deadlines are early by the time that the request was
 /// on its way, and never late.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ClientClock {
     /// When the request arrived, on the clock of the node.
-    pub(crate) arrived: Instant,
+    pub(crate) arrived: Duration,
     /// The client's clock, from the request.
     pub(crate) now_ms: Option<u64>,
 }
 
 impl ClientClock {
-    fn convert(self, instant: Instant) -> Option<u64> {
-        let since = instant.saturating_since(self.arrived).as_millis();
+    fn convert(self, time: Duration) -> Option<u64> {
+        let since = time.saturating_sub(self.arrived).as_millis();
         let since = u64::try_from(since).unwrap_or(u64::MAX);
         Some(self.now_ms?.saturating_add(since))
     }
@@ -298,7 +306,7 @@ impl<'a> Line<'a> {
             LeaseState::Held { until } => ("renewed", None, Some(until)),
             LeaseState::AtRisk { until } => ("at_risk", None, Some(until)),
             LeaseState::Stopping { reason, until } => ("stop", Some(reason), Some(until)),
-            LeaseState::Ended(NotHeld::Lost(reason)) => ("lost", Some(reason), None),
+            LeaseState::Lost(reason) => ("lost", Some(reason), None),
             _ => ("released", None, None),
         };
         Self {

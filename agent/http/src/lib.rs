@@ -7,7 +7,6 @@
 //! ```no_run
 //! # async fn example(cluster: quorate_driver::Cluster) {
 //! let probes = quorate_http::health(&cluster);
-//! // To hold locks for clients with `cluster_size`, all voters need `Config::external_holders(true)`.
 //! let api = quorate_http::api(&cluster, quorate_http::Access::unix_socket());
 //! // With axum: Router::new().fallback_service(api)
 //! # drop((probes, api));
@@ -51,14 +50,14 @@ use core::convert::Infallible;
 use core::fmt;
 use core::pin::Pin;
 use core::task::{Context, Poll};
+use core::time::Duration;
 use http::header::{ALLOW, CONTENT_SECURITY_POLICY};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
 use leases::{ClientClock, Leases};
 use percent_encoding::percent_decode_str;
 use problem::Problem;
-use quorate_driver::config::LockMode;
-use quorate_driver::{Cluster, Instant};
+use quorate_driver::Cluster;
 use std::sync::Arc;
 use tower_service::Service;
 
@@ -76,16 +75,13 @@ pub fn health(cluster: &Cluster) -> Api {
 /// Its `/readyz` answers with 200 only while locks work at this node. An application that is of use without locks
 /// serves [`health`] for its probes.
 ///
-/// With `cluster_size`, it holds locks only if the node has the setting `external_holders`, because its clients can
-/// outlive the node. All voters of the cluster need that setting. Without it, a request for a lock fails with the
-/// status 503. The other settings for locks do not need `external_holders`.
+/// It holds no locks on a node with [`Locks::alone`](quorate_driver::Locks::alone), because its clients can outlive the
+/// node, and the next node would grant their locks again at once. Such a request fails with the status 503.
 pub fn api(cluster: &Cluster, access: Access) -> Api {
-    let config = cluster.config();
     Api {
         cluster: cluster.clone(),
         access,
         warning: None,
-        may_hold_locks: config.external_holders || config.lock_mode() != LockMode::ClusterSize,
         leases: Arc::default(),
         draining: Arc::default(),
         ping: Arc::default(),
@@ -101,7 +97,6 @@ pub struct Api {
     cluster: Cluster,
     access: Access,
     warning: Option<Arc<str>>,
-    may_hold_locks: bool,
     leases: Arc<Leases>,
     /// Set by [`Api::drain`].
     draining: Arc<OnceCell<()>>,
@@ -109,15 +104,10 @@ pub struct Api {
 }
 
 impl Api {
-    /// Serves a node that is alone on its machine, as `quorate agent --dev` does. Each lock comes with this `warning`,
-    /// which `quorate lock` prints.
-    ///
-    /// The service then holds locks without `external_holders`. **The caller has to set `external_holders` whenever a
-    /// client of an earlier process may still hold a lock.** Otherwise that client and the next one work side by side.
+    /// Adds this `warning` to each lock, which `quorate lock` prints. `quorate agent --dev` uses it.
     #[must_use]
-    pub fn on_one_machine(mut self, warning: &str) -> Self {
+    pub fn with_warning(mut self, warning: &str) -> Self {
         self.warning = Some(warning.into());
-        self.may_hold_locks = true;
         self
     }
 
@@ -132,7 +122,7 @@ impl Api {
 
     async fn answer<B: http_body::Body>(
         self,
-        arrived: Instant,
+        arrived: Duration,
         request: Request<B>,
     ) -> Result<Response<Body>, Problem>
     where

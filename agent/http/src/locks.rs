@@ -9,14 +9,24 @@ use crate::{Api, Caller};
 use bytes::Bytes;
 use futures_lite::{StreamExt as _, future, stream};
 use http::{Response, StatusCode};
+use quorate_driver::config::LockMode;
 use quorate_driver::locks::{LockFilter, LockInfo, LockPages, LockRow};
-use quorate_driver::{AcquireError, Cluster, Instant, LockError};
+use quorate_driver::{Cluster, Job, LockBuilder, LockError, WorkError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub(crate) const NO_EXTERNAL_HOLDERS: &str = "external_holders is off on this node; with cluster_size it must be on for all voters, because a client can outlive the node that holds its lock";
+/// Returns why this node can hold no locks for clients, whatever the state of its cluster.
+pub(crate) fn wrong_setting(cluster: &Cluster) -> Option<&'static str> {
+    match cluster.config().locks.mode() {
+        LockMode::Off => Some("this node has no setting for locks"),
+        LockMode::Alone => Some(
+            "with the setting alone, locks end with this node, and a client could outlive it: use a witness, such as a file",
+        ),
+        _ => None,
+    }
+}
 
 /// The body of a request for a lock. All fields can be left out.
 #[derive(Debug, Default, Deserialize)]
@@ -65,15 +75,15 @@ impl Mode {
 /// Takes a lock and returns the stream that holds it.
 pub(crate) async fn acquire(
     api: &Api,
-    arrived: Instant,
+    arrived: Duration,
     key: &str,
     body: &[u8],
 ) -> Result<Response<Body>, Problem> {
-    if !api.may_hold_locks {
+    if let Some(reason) = wrong_setting(&api.cluster) {
         return Err(Problem::new(
             StatusCode::SERVICE_UNAVAILABLE,
-            "no-external-holders",
-            NO_EXTERNAL_HOLDERS,
+            "not-configured",
+            reason,
         ));
     }
     let request: LockRequest = match body.trim_ascii() {
@@ -88,28 +98,40 @@ pub(crate) async fn acquire(
         ));
     }
     let cluster = &api.cluster;
-    let mut lock = match request.mode {
-        Mode::Exclusive => cluster.lock(key),
-        Mode::Shared => cluster.read(key),
-        Mode::Units { units, capacity } => cluster.semaphore(key, capacity).units(units),
-    };
-    lock = lock.priority(request.priority);
-    if let Some(ttl) = request.ttl_ms {
-        lock = lock.ttl(Duration::from_millis(ttl));
-    }
-    if let Some(wait) = request.wait_ms {
-        lock = lock.wait(Duration::from_millis(wait));
-    }
-    for (name, value) in request.metadata {
-        lock = lock.metadata(name, value);
-    }
-    let acquired = match plan {
-        Some(plan) => lock.begin_run(plan).await.map(|(guard, due)| (guard, Some(due))),
-        None => lock.acquire().await.map(|guard| (guard, None)),
+    let ttl = request.ttl_ms.map(Duration::from_millis);
+    let wait = request.wait_ms.map_or(Duration::MAX, Duration::from_millis);
+    let metadata = request.metadata.into_iter();
+    let acquired = if let Some(plan) = plan {
+        let mut job = cluster.job(key).priority(request.priority).wait(wait);
+        job = ttl.into_iter().fold(job, Job::ttl);
+        job = metadata.fold(job, |job, (name, value)| job.metadata(name, value));
+        match job.begin_run(plan).await {
+            Ok(Some((guard, due))) => Ok((guard, Some(due))),
+            Ok(None) => {
+                return Err(Problem::new(
+                    StatusCode::CONFLICT,
+                    "finished",
+                    "this run, or a later one, has finished",
+                ));
+            }
+            Err(WorkError::NotAcquired(error)) => Err(error),
+            Err(error) => return Err(Problem::of_run(&error)),
+        }
+    } else {
+        let mut lock = match request.mode {
+            Mode::Exclusive => cluster.lock(key),
+            Mode::Shared => cluster.lock_shared(key),
+            Mode::Units { units, capacity } => cluster.semaphore(key, capacity).units(units),
+        };
+        lock = ttl
+            .into_iter()
+            .fold(lock.priority(request.priority).wait(wait), LockBuilder::ttl);
+        lock = metadata.fold(lock, |lock, (name, value)| lock.metadata(name, value));
+        lock.acquire().await.map(|guard| (guard, None))
     };
     let (guard, due) = match acquired {
         Ok(acquired) => acquired,
-        Err(error) => return Err(refusal(cluster, key, error, request.wait_ms != Some(0)).await),
+        Err(error) => return Err(refusal(cluster, key, error, !wait.is_zero()).await),
     };
     let now_ms = request.now_ms;
     let clock = ClientClock { arrived, now_ms };
@@ -117,10 +139,10 @@ pub(crate) async fn acquire(
 }
 
 /// Explains why a lock was not granted. `waits` is whether the request could wait in the queue.
-pub(crate) async fn refusal(cluster: &Cluster, key: &str, error: AcquireError, waits: bool) -> Problem {
-    let AcquireError::Refused(error @ (LockError::Timeout | LockError::NotOpen)) = error else {
-        return Problem::of_acquire(&error, waits, cluster);
-    };
+pub(crate) async fn refusal(cluster: &Cluster, key: &str, error: LockError, waits: bool) -> Problem {
+    if !matches!(error, LockError::Timeout | LockError::NotOpen) {
+        return Problem::of_lock(&error, waits, cluster);
+    }
     let health = match cluster.health().await {
         Ok(health) => health,
         Err(closed) => return closed.into(),
@@ -149,8 +171,8 @@ fn find_holder(info: &LockInfo) -> Option<LockError> {
     let holder = info.holders.first()?;
     Some(LockError::Held {
         token: holder.token?,
-        owner: holder.owner.node,
-        left: Duration::from_millis(holder.left_ms?.into()),
+        owner: holder.owner,
+        left: holder.left?,
         waiting: u32::try_from(info.waiters.len()).unwrap_or(u32::MAX),
     })
 }
@@ -167,11 +189,11 @@ struct Row<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     token: Option<String>,
     mode: Mode,
-    ttl_ms: u32,
+    ttl_ms: u128,
     /// How long the lock is held or waited for, at least.
-    age_ms: u32,
+    age_ms: u128,
     #[serde(skip_serializing_if = "Option::is_none")]
-    left_ms: Option<u32>,
+    left_ms: Option<u128>,
     revoked: bool,
     /// Place in the queue, from 1 on. Only in the answer about one lock.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -183,25 +205,25 @@ struct Row<'a> {
 impl<'a> Row<'a> {
     fn new(row: &'a LockRow, nodes: &Nodes) -> Self {
         let mut metadata: BTreeMap<&str, String> = BTreeMap::new();
-        for (name, value) in row.metadata() {
+        for (name, value) in &row.metadata {
             let values = metadata.entry(name).or_default();
             if !values.is_empty() {
                 values.push(',');
             }
             values.push_str(value);
         }
-        let (name, addr) = nodes.find(row.owner.node);
+        let (name, addr) = nodes.find(row.owner);
         let name = name.to_owned();
         Self {
             key: &row.key,
-            node: row.owner.node.to_string(),
+            node: row.owner.to_string(),
             name,
             addr: addr.map(|addr| addr.to_string()),
             token: row.token.map(|token| token.to_string()),
             mode: Mode::of(row),
-            ttl_ms: row.ttl_ms,
-            age_ms: row.age_ms,
-            left_ms: row.left_ms,
+            ttl_ms: row.ttl.as_millis(),
+            age_ms: row.age.as_millis(),
+            left_ms: row.left.map(|left| left.as_millis()),
             revoked: row.revoked,
             position: None,
             metadata,
@@ -224,7 +246,7 @@ pub(crate) async fn list(cluster: &Cluster, keys: Keys) -> Result<Response<Body>
         "" => LockFilter::new(),
         prefix => LockFilter::new().key(&format!("{prefix}*")),
     };
-    let mut pages = cluster.locks(filter);
+    let mut pages = cluster.list_locks(filter);
     let nodes = Nodes::new(cluster).await?;
     // The first page shows whether the group answers at all.
     let first = next_page(&mut pages, &nodes, &keys, cluster).await?;
@@ -294,7 +316,7 @@ pub(crate) async fn watch(cluster: &Cluster, key: String) -> Result<Response<Bod
     // A watch waits for a quorum without a limit. This fails if there is none.
     let info = cluster.lock_info(&key).await;
     info.map_err(|error| Problem::of_lock(&error, false, cluster))?;
-    let watch = cluster.watch(&key).await;
+    let watch = cluster.watch_lock(&key).await;
     let watch = watch.map_err(|error| Problem::of_lock(&error, false, cluster))?;
     let state = (watch, key, cluster.clone());
     Ok(body::lines(stream::unfold(

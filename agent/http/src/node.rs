@@ -134,10 +134,10 @@ fn event_line(event: ClusterEvent, age: Duration) -> Bytes {
 
 /// Returns the last events, the oldest first.
 pub(crate) fn recent_events(cluster: &Cluster) -> Response<Body> {
-    let (events, now) = (cluster.recent_events(), cluster.now());
+    let (events, now) = (cluster.events().recent(), cluster.now());
     let lines = events
         .into_iter()
-        .map(|(time, event)| event_line(event, now.saturating_since(time)));
+        .map(|(time, event)| event_line(event, now.saturating_sub(time)));
     body::lines(stream::iter(lines.collect::<Vec<_>>()))
 }
 

@@ -3,8 +3,9 @@
 use crate::body::{self, Body};
 use http::header::{HeaderName, HeaderValue, RETRY_AFTER};
 use http::{Response, StatusCode};
+use quorate_core::WallTime;
 use quorate_driver::status::ConsensusProblem;
-use quorate_driver::{AcquireError, Closed, Cluster, LockError, NodeId};
+use quorate_driver::{Closed, Cluster, LockError, NodeId, WorkError};
 use serde::Serialize;
 use std::time::Duration;
 
@@ -103,16 +104,6 @@ impl Problem {
             LockError::Held { .. } => (StatusCode::CONFLICT, "held"),
             LockError::Timeout if waited => (StatusCode::CONFLICT, "held"),
             LockError::OtherCapacity(_) => (StatusCode::CONFLICT, "other-mode"),
-            LockError::RunFinished => (StatusCode::CONFLICT, "finished"),
-            LockError::RunTooEarly { .. } => (StatusCode::CONFLICT, "too-early"),
-            LockError::RunForgotten { .. } => (StatusCode::CONFLICT, "forgotten"),
-            // The text of this error names a method of the library.
-            LockError::RunInFuture { finished, now } => {
-                let detail = format!(
-                    "a run for {finished} is recorded as finished, but it is only {now} by the voters' clocks: correct the clocks if they are behind, or else remove the record with `quorate jobs rm`"
-                );
-                return Self::new(StatusCode::CONFLICT, "in-future", detail);
-            }
             LockError::TooManyWaiters(_) | LockError::TableFull | LockError::TooManyRequests => {
                 (StatusCode::TOO_MANY_REQUESTS, "limit")
             }
@@ -120,9 +111,8 @@ impl Problem {
             LockError::Timeout => return Self::unanswered(None),
             LockError::NoQuorum { .. } => (StatusCode::SERVICE_UNAVAILABLE, "no-quorum"),
             LockError::NotOpen => (StatusCode::SERVICE_UNAVAILABLE, "not-open"),
-            LockError::Leaving => (StatusCode::SERVICE_UNAVAILABLE, "leaving"),
+            LockError::Closed => (StatusCode::SERVICE_UNAVAILABLE, "leaving"),
             LockError::NotConfigured => (StatusCode::SERVICE_UNAVAILABLE, "not-configured"),
-            LockError::Observer => (StatusCode::FORBIDDEN, "observer"),
             _ => (StatusCode::BAD_REQUEST, "bad-request"),
         };
         let holder = match *error {
@@ -142,17 +132,32 @@ impl Problem {
             holder,
             ..Self::new(status, kind, error.to_string())
         };
-        match error.retry_after() {
-            // The header has whole seconds.
-            Some(time) => problem.with_header(RETRY_AFTER, time.as_secs().max(1)),
-            None => problem,
-        }
+        problem.with_retry(error.retry_after())
     }
 
-    pub(crate) fn of_acquire(error: &AcquireError, waited: bool, cluster: &Cluster) -> Self {
-        match error {
-            AcquireError::Refused(error) => Self::of_lock(error, waited, cluster),
-            _ => Self::of_lock(&LockError::Leaving, waited, cluster),
+    /// Converts the reason why a run may not begin.
+    pub(crate) fn of_run(error: &WorkError) -> Self {
+        let (kind, detail) = match *error {
+            WorkError::TooEarly { .. } => ("too-early", error.to_string()),
+            WorkError::Forgotten { .. } => ("forgotten", error.to_string()),
+            // The text of this error names a method of the library.
+            WorkError::InFuture { finished, now } => {
+                let [finished, now] = [finished, now].map(WallTime::from);
+                let detail = format!(
+                    "a run for {finished} is recorded as finished, but it is only {now} by the voters' clocks: correct the clocks if they are behind, or else remove the record with `quorate jobs rm`"
+                );
+                ("in-future", detail)
+            }
+            _ => return Self::bad_request(error.to_string()),
+        };
+        Self::new(StatusCode::CONFLICT, kind, detail).with_retry(error.retry_after())
+    }
+
+    fn with_retry(self, after: Option<Duration>) -> Self {
+        match after {
+            // The header has whole seconds.
+            Some(time) => self.with_header(RETRY_AFTER, time.as_secs().max(1)),
+            None => self,
         }
     }
 

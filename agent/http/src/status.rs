@@ -8,9 +8,9 @@ use async_lock::Mutex;
 use core::net::SocketAddr;
 use core::time::Duration;
 use http::{Response, StatusCode};
-use quorate_driver::config::LockMode;
+use quorate_driver::config::{LockMode, WitnessUrl};
 use quorate_driver::status::{ConsensusProblem, Status};
-use quorate_driver::{Cluster, ClusterEvent, Health, Instant, LockError, Role};
+use quorate_driver::{Cluster, ClusterEvent, Health, LockError, Role};
 use serde::Serialize;
 
 /// Maximum time for the answer of the coordinator. It is longer than an election, and shorter than the 5 s that
@@ -21,13 +21,13 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// When the last ping of the coordinator ended, and whether it was answered.
 #[derive(Debug, Default)]
-pub(crate) struct Ping(Mutex<Option<(Instant, bool)>>);
+pub(crate) struct Ping(Mutex<Option<(Duration, bool)>>);
 
 impl Ping {
     async fn is_answered(&self, cluster: &Cluster) -> bool {
         let mut last = self.0.lock().await;
         if let Some((ended, is_answered)) = *last
-            && cluster.now().saturating_since(ended) < PING_INTERVAL
+            && cluster.now().saturating_sub(ended) < PING_INTERVAL
         {
             return is_answered;
         }
@@ -84,15 +84,8 @@ fn why_no_locks(api: &Api, state: &State) -> Option<String> {
     if let Some(reason) = why_not_serving(state) {
         return Some(reason);
     }
-    if !health.may_lock {
-        let error = match health.lock_mode {
-            LockMode::Off => LockError::NotConfigured,
-            _ => LockError::Observer,
-        };
-        return Some(format!("this node takes no locks: {error}"));
-    }
-    if !api.may_hold_locks {
-        return Some(locks::NO_EXTERNAL_HOLDERS.to_owned());
+    if let Some(reason) = locks::wrong_setting(&api.cluster) {
+        return Some(format!("this node takes no locks: {reason}"));
     }
     if health.can_lock() {
         None
@@ -180,13 +173,12 @@ pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
     warnings.dedup();
     let State { health, status } = state;
     warnings.extend(warnings_about_members(cluster, &health, &status));
-    let witness = &cluster.config().witness;
     let answer = Answer {
         warnings,
         ready,
         draining: api.is_draining(),
         version: env!("CARGO_PKG_VERSION"),
-        witness: witness.kind().map(|_| witness.name()),
+        witness: cluster.config().locks.witness_url().map(WitnessUrl::name),
         local_addr: cluster.local_addr(),
         health,
         status,
@@ -220,7 +212,7 @@ fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -
     // Unknown keys are left out, because any host can send a datagram with an unknown key.
     for process in &status.quarantined {
         // A quarantine outlasts its process by 30 s. A member at the same address shows that the fault is repaired.
-        if cluster.member_by_addr(process.addr).is_none() {
+        if cluster.members().iter().all(|member| member.addr != process.addr) {
             let (id, addr, reasons) = (process.id, process.addr, process.reasons.clone());
             warnings.push(ClusterEvent::Quarantined { id, addr, reasons }.to_string());
         }
@@ -233,7 +225,8 @@ fn absent_voters(cluster: &Cluster) -> Vec<&str> {
     let (config, members) = (cluster.config(), cluster.members());
     let is_present = |name: &str| config.name == name || members.iter().any(|member| member.name == name);
     config
-        .voters
+        .locks
+        .voter_names()
         .iter()
         .map(String::as_str)
         .filter(|name| !is_present(name))

@@ -3,16 +3,12 @@
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Empty};
-use quorate::{Cluster, Config, Duration, Key};
+use quorate::{Cluster, Config, Locks, SecretKey};
 use quorate_http::{Access, Api, Body};
 use tower_service::Service as _;
 
-async fn start(cluster_size: u8) -> Cluster {
-    start_with(Config::default().cluster_size(cluster_size)).await
-}
-
 async fn start_with(config: Config) -> Cluster {
-    let config = config.key(Key::generate().expect("random bytes"));
+    let config = config.key(SecretKey::generate().expect("random bytes"));
     let config = config.bind("127.0.0.1:0").local();
     quorate::start(config).await.expect("a free port")
 }
@@ -37,7 +33,10 @@ async fn text(response: Response<Body>) -> String {
 
 #[tokio::test]
 async fn page_needs_only_its_own_server() {
-    let cluster = start(1).await;
+    let cluster = quorate::start_test_nodes(Config::default(), 1)
+        .await
+        .expect("a free port")
+        .remove(0);
     // The group exists from here on, so the service can list the locks.
     let lock = cluster.lock("k").acquire().await.expect("a lock");
     let mut api = quorate_http::api(&cluster, Access::unix_socket());
@@ -67,7 +66,7 @@ async fn page_needs_only_its_own_server() {
 
 #[tokio::test]
 async fn status_has_remedy_when_quorum_is_missing() {
-    let cluster = start(3).await;
+    let cluster = start_with(Config::default().locks(Locks::cluster_size(3))).await;
     let mut api = quorate_http::api(&cluster, Access::unix_socket());
     let status = text(get(&mut api, "/v1/status").await).await;
     let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
@@ -76,18 +75,14 @@ async fn status_has_remedy_when_quorum_is_missing() {
 }
 
 #[tokio::test]
-async fn lock_is_refused_when_node_has_no_external_holders() {
-    let answer = post_lock(&start(1).await).await;
+async fn lock_is_refused_when_node_is_alone() {
+    let answer = post_lock(&start_with(Config::default().locks(Locks::alone())).await).await;
     assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
     let problem = text(answer).await;
-    assert!(problem.contains("urn:quorate:no-external-holders"), "{problem}");
-}
-
-#[tokio::test]
-async fn lock_needs_no_external_holders_when_voters_are_named() {
-    let config = Config::default().name("a").voters(["a"]);
-    let cluster = start_with(config.max_ttl(Duration::from_secs(1))).await;
-    assert_eq!(post_lock(&cluster).await.status(), StatusCode::OK);
+    assert!(
+        problem.contains("urn:quorate:not-configured") && problem.contains("alone"),
+        "{problem}"
+    );
 }
 
 #[tokio::test]

@@ -5,6 +5,7 @@ mod env;
 #[cfg(feature = "serde")]
 mod file;
 mod key;
+mod locks;
 mod seed;
 #[cfg(test)]
 mod tests;
@@ -20,7 +21,8 @@ use core::fmt::{self, Display};
 use core::net::{Ipv6Addr, SocketAddr};
 use core::ops::RangeInclusive;
 
-pub use key::{Key, KeyError, KeyId, KeyRing, KeyText};
+pub use key::{KeyError, KeyId, KeyRing, KeyText, SecretKey};
+pub use locks::{LockMode, Locks};
 pub use seed::{DEFAULT_PORT, Seed, SeedError};
 pub use tuning::Tuning;
 pub use validate::{ConfigError, ConfigFault};
@@ -33,40 +35,10 @@ pub enum Role {
     /// Can have a seat, votes, and counts for the quorum.
     #[default]
     Voter,
-    /// Never has a seat, and never counts for the quorum. It can send to all members. It can take locks, unless the
-    /// cluster has `cluster_size`.
+    /// Never has a seat, and never counts for the quorum. It can send to all members, and take locks.
     ///
     /// An observer without a setting for locks may join any cluster, for its members and messages.
     Observer,
-}
-
-/// The setting by which a cluster makes sure that only one group grants its locks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
-#[non_exhaustive]
-pub enum LockMode {
-    /// No setting: the node has members and messages, but no locks.
-    Off,
-    /// [`Config::cluster_size`](Config#structfield.cluster_size).
-    ClusterSize,
-    /// [`Config::voters`](Config#structfield.voters).
-    Voters,
-    /// [`Config::witness`](Config#structfield.witness).
-    Witness,
-    /// [`Config::best_effort_locks`](Config#structfield.best_effort_locks).
-    BestEffort,
-}
-
-impl Display for LockMode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Off => "none",
-            Self::ClusterSize => "cluster_size",
-            Self::Voters => "voters",
-            Self::Witness => "witness",
-            Self::BestEffort => "best_effort_locks",
-        })
-    }
 }
 
 impl Display for Role {
@@ -109,14 +81,6 @@ macro_rules! setter {
             self
         }
     };
-    (voters Vec<String>) => {
-        /// Sets [`voters`](#structfield.voters).
-        #[must_use]
-        pub fn voters(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
-            self.voters = names.into_iter().map(Into::into).collect();
-            self
-        }
-    };
     ($field:ident u8) => { setter!($field: u8, core::convert::identity); };
     ($field:ident u16) => { setter!($field: u16, core::convert::identity); };
     ($field:ident u32) => { setter!($field: u32, core::convert::identity); };
@@ -134,27 +98,14 @@ macro_rules! config {
         /// invalid values at once.
         ///
         /// ```
-        /// use quorate_core::{Config, Key};
+        /// use quorate_core::{Config, SecretKey, Locks};
         ///
         /// let config = Config::new("orders.svc.local:5000")
-        ///     .key(Key::from_bytes([7; 32]))
-        ///     .max_locks(1_000)
-        ///     .cluster_size(3);
-        /// assert_eq!(config.quorum_size(), 2);
+        ///     .key(SecretKey::from_bytes([7; 32]))
+        ///     .locks(Locks::witness("kubernetes:orders"))
+        ///     .max_locks(1_000);
         /// assert!(config.validate().is_ok());
         /// ```
-        ///
-        /// # Locks need one setting
-        ///
-        /// | setting | for | your promise |
-        /// |---|---|---|
-        /// | [`witness`](#structfield.witness) | any number of replicas | all replicas use the same witness |
-        /// | [`voters`](#structfield.voters) | replicas with fixed names | at most one live process has each name |
-        /// | [`cluster_size`](#structfield.cluster_size) | a fixed number of replicas | no more voters are alive |
-        /// | [`best_effort_locks`](#structfield.best_effort_locks) | caches | none, and a lock can have two holders |
-        ///
-        /// All replicas of a service have the same settings. Without any of these four, a node has members and
-        /// messages, and lock requests fail.
         ///
         /// # From variables and files
         ///
@@ -169,10 +120,12 @@ macro_rules! config {
         #[non_exhaustive]
         pub struct Config {
             /// Where this node looks for members: host names (`host:port`, or `host` for port 5000) and IP addresses,
-            /// at most 64. Default empty. Names are resolved at the start, on `refresh()` and every
+            /// at most 64. Default empty. Names are resolved at the start, on `refresh_seeds()` and every
             /// `refresh_interval`. Seeds only name addresses to dial: a DNS answer neither adds nor removes a member.
             pub seeds: Vec<String>,
-            /// How the datagrams are encrypted. Must be set.
+            /// How locks are granted. By default, a node has members and messages, but no locks.
+            pub locks: Locks,
+            /// How the datagrams are encrypted. Must be set, except with [`Locks::alone`].
             #[cfg_attr(feature = "serde", serde(skip))]
             pub security: Security,
             /// Timers and limits for experts. In a file, they are the table `tuning`.
@@ -183,11 +136,18 @@ macro_rules! config {
 
         impl Default for Config {
             fn default() -> Self {
-                Self { seeds: Vec::new(), security: Security::Unset, tuning: Tuning::default(), $($field: $default,)+ }
+                Self {
+                    seeds: Vec::new(),
+                    locks: Locks::default(),
+                    security: Security::Unset,
+                    tuning: Tuning::default(),
+                    $($field: $default,)+
+                }
             }
         }
 
         impl Config {
+            setter!(locks: Locks, core::convert::identity);
             $(setter!($field $name $(<$of>)?);)+
 
             #[cfg(feature = "std")]
@@ -227,24 +187,7 @@ config! {
     /// Whether this node votes and counts for quorums. Default [`Role::Voter`].
     role: Role = Role::Voter,
 
-    /// Where the witness is: a small record in another system, which makes locks safe with any number of replicas. The
-    /// coordinator rewrites the record ten times in each `max_ttl`. The record has the address of the coordinator, so
-    /// `seeds` are optional. **All locks are lost** if the witness is away for longer than 0.9 times `max_ttl`, or while
-    /// the coordinator crashes. [`WitnessUrl`] lists the forms. Default empty.
-    witness: WitnessUrl = WitnessUrl::default(),
-    /// The names of the voters, 1 to 15 different ones. A process votes if its `name` is in the list. All other
-    /// processes are observers, and take locks too. Broadcasts and locks need a majority of the list. Never run two
-    /// processes with one of these names at the same time, paused ones included: two groups could then grant the same
-    /// lock. Default empty.
-    voters: Vec<String> = Vec::new(),
-    /// The number of voters N, 1 to 15. Only voters take locks. Broadcasts and locks need a quorum of N/2 + 1 voters.
-    /// Never run more than N voters at the same time, paused ones included: two groups could then grant the same lock.
-    /// Default 0, which stands for not set.
-    cluster_size: u8 = 0,
-    /// Whether locks work without `witness`, `voters` or `cluster_size`. A lock can then have two holders after a
-    /// network failure, or after half of the seats have failed. No effect if one of the three is set. Default `false`.
-    best_effort_locks: bool = false,
-    /// Maximum number of replicas that vote about locks, with `witness` or `best_effort_locks`, 1 to 13. The group keeps
+    /// Maximum number of replicas that vote about locks, with a witness or best effort, 1 to 13. The group keeps
     /// an odd number of seats, and goes on at once if less than half of them fail. The value of the coordinator counts.
     /// Default 5.
     max_seats: u8 = 5,
@@ -255,11 +198,6 @@ config! {
     /// Maximum error of the rate of this node's clock, in thousandths (10 is 1 %), 1 to 100. Locks are exclusive only
     /// if the clock of each node is within its bound. Default 10.
     drift_permille: u16 = 10,
-    /// Whether work under a lock can outlive the node that holds the lock, for example in a child process or in a
-    /// client of the HTTP interface. With `cluster_size`, set it on all voters then. At their first start and after a
-    /// restart of a majority, they wait for `max_ttl` before they grant locks, because such work may still go on. The
-    /// other settings for locks do not need it. Default `false`.
-    external_holders: bool = false,
 
     /// Length of a lease if the lock request sets none, 1 s to `max_ttl`. Default `None`: 15 s, or `max_ttl` if that
     /// is shorter.
@@ -313,7 +251,7 @@ impl Config {
 
     /// Encrypts all datagrams with this key.
     #[must_use]
-    pub fn key(self, key: Key) -> Self {
+    pub fn key(self, key: SecretKey) -> Self {
         self.keys(KeyRing::new(key))
     }
 
@@ -392,8 +330,8 @@ impl Config {
         .message_timeout(secs(10))
     }
 
-    /// Returns the maximum time that leaving takes once all locks of the node are released: `leave_wait` plus
-    /// `leave_timeout`.
+    /// Returns the maximum time that leaving takes once all locks of the node are released: `leave_wait` plus half a
+    /// second for the last acknowledgements.
     pub fn max_leave_duration(&self) -> Duration {
         self.tuning.leave_wait + self.tuning.leave_timeout
     }
@@ -401,34 +339,5 @@ impl Config {
     /// Returns how long a node may be isolated. After a longer time, its records could bring departed members back.
     pub(crate) const fn isolation(&self) -> Duration {
         Duration::from_nanos(self.tuning.tombstone_timeout.as_nanos() as u64 / 4)
-    }
-
-    /// Returns the setting that decides how locks are granted.
-    pub fn lock_mode(&self) -> LockMode {
-        if self.witness.is_set() {
-            LockMode::Witness
-        } else if !self.voters.is_empty() {
-            LockMode::Voters
-        } else if self.cluster_size > 0 {
-            LockMode::ClusterSize
-        } else if self.best_effort_locks {
-            LockMode::BestEffort
-        } else {
-            LockMode::Off
-        }
-    }
-
-    /// Returns the number of voters in a quorum: a majority of `cluster_size` or of `voters`, or 0 without both.
-    pub fn quorum_size(&self) -> usize {
-        match usize::from(self.cluster_size).max(self.voters.len()) {
-            0 => 0,
-            n => n / 2 + 1,
-        }
-    }
-
-    /// Returns the position of `name` among the sorted `voters`; `None` if it is not one of them.
-    pub(crate) fn voter_index(&self) -> Option<u8> {
-        let before = self.voters.iter().filter(|voter| **voter < self.name).count();
-        self.voters.contains(&self.name).then_some(before as u8)
     }
 }

@@ -15,7 +15,7 @@ macro_rules! as_text {
     };
 }
 
-as_text!(NodeId, RaftId, GroupId, KeyId, WallTime, crate::LockKey);
+as_text!(NodeId, RaftId, GroupId, KeyId, WallTime);
 
 /// Writes a value as text. Tokens need it too: many readers of JSON round numbers above 2^53.
 ///
@@ -23,6 +23,15 @@ as_text!(NodeId, RaftId, GroupId, KeyId, WallTime, crate::LockKey);
 /// The errors of the serializer.
 pub fn text<S: Serializer>(value: &impl Display, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(value)
+}
+
+/// Writes a date and time as text.
+///
+/// # Errors
+/// The errors of the serializer.
+#[cfg(feature = "std")]
+pub fn time<S: Serializer>(value: &std::time::SystemTime, serializer: S) -> Result<S::Ok, S::Error> {
+    text(&WallTime::from(*value), serializer)
 }
 
 /// Writes a duration in the form of a setting, such as `15s` or `1500ms`. Fractions of a millisecond are cut off.

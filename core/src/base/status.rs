@@ -2,7 +2,7 @@
 
 #[cfg(feature = "serde")]
 use super::serialize;
-use super::{Config, Duration, GroupId, KeyId, LockMode, NodeId, RaftId, Role};
+use super::{Config, Duration, GroupId, KeyId, LockMode, NodeId, RaftId, Role, WitnessUrl};
 use crate::crypto::hash128;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -76,13 +76,19 @@ pub struct Settings {
 impl Settings {
     /// Returns the settings of a valid config.
     pub(crate) fn of(config: &Config) -> Self {
-        let mut names = config.voters.clone();
+        let mut names = config.locks.voter_names().to_vec();
         names.sort_unstable();
-        names.push(config.witness.name());
+        names.push(
+            config
+                .locks
+                .witness_url()
+                .map(WitnessUrl::name)
+                .unwrap_or_default(),
+        );
         let hash = hash128("quorate v1 settings", names.join("\n").as_bytes());
         Self {
-            locks: config.lock_mode(),
-            cluster_size: config.cluster_size.max(config.voters.len() as u8),
+            locks: config.locks.mode(),
+            cluster_size: config.locks.fixed_voters() as u8,
             max_ttl: config.max_ttl,
             digest: core::array::from_fn(|index| hash[index]),
         }
@@ -313,7 +319,9 @@ pub struct Status {
     pub health: u8,
     /// SWIM incarnation of this node.
     pub incarnation: u32,
-    /// State of the group that decides about locks.
+    /// State of the group that decides about locks. It appears when the status is serialized or printed, and may change
+    /// in any version.
+    #[doc(hidden)]
     pub consensus: ConsensusStatus,
 }
 

@@ -112,6 +112,14 @@ impl WallTime {
     }
 }
 
+/// Times before 1970 become the start of 1970.
+#[cfg(feature = "std")]
+impl From<std::time::SystemTime> for WallTime {
+    fn from(time: std::time::SystemTime) -> Self {
+        Self(0).after(time.duration_since(std::time::UNIX_EPOCH).unwrap_or_default())
+    }
+}
+
 /// Shows the date and the time in whole seconds, such as `2026-12-24 18:00:00 UTC`.
 impl fmt::Display for WallTime {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

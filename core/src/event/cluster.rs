@@ -1,14 +1,16 @@
 //! Events in the cluster, and their reasons.
 
+use crate::LostReason;
 use crate::base::{
     BootstrapRefusal, ConsensusProblem, Duration, GroupId, KeyId, Member, NodeId, NotReady, QuarantineReason,
-    RaftId, RejectReason, WallTime,
+    RaftId, RejectReason,
 };
-use crate::{LockKey, LostReason};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::fmt;
 use core::net::SocketAddr;
+#[cfg(feature = "std")]
+use {crate::base::WallTime, std::time::SystemTime};
 
 /// An event in the cluster, or a warning about this node.
 ///
@@ -103,6 +105,7 @@ pub enum ClusterEvent {
     /// it: `status` returns all seats.
     SeatChanged {
         /// The voter.
+        #[doc(hidden)]
         voter: RaftId,
         /// Whether it has a seat now.
         has_seat: bool,
@@ -112,6 +115,7 @@ pub enum ClusterEvent {
     /// All holders of this node have to stop.
     GroupAbandoned {
         /// The abandoned group.
+        #[doc(hidden)]
         group: GroupId,
         /// Why the node abandoned it.
         reason: AbandonReason,
@@ -122,8 +126,10 @@ pub enum ClusterEvent {
     /// network was split.
     ConflictDetected {
         /// The group of this node.
+        #[doc(hidden)]
         ours: GroupId,
         /// The other group.
+        #[doc(hidden)]
         theirs: GroupId,
     },
     /// This node is ready to bootstrap a group, but must not. Reported once per reason, until that reason no longer
@@ -159,7 +165,7 @@ pub enum ClusterEvent {
     /// A lock of this node is at risk: no renewal was answered for two thirds of its lease.
     LockAtRisk {
         /// The key of the lock.
-        key: LockKey,
+        key: String,
         /// The token of the lock.
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::text"))]
         token: u64,
@@ -171,7 +177,7 @@ pub enum ClusterEvent {
     /// only when the guard is dropped or the lease has ended.
     LockLost {
         /// The key of the lock.
-        key: LockKey,
+        key: String,
         /// The token of the lock.
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::text"))]
         token: u64,
@@ -179,22 +185,26 @@ pub enum ClusterEvent {
         reason: LostReason,
     },
     /// This node has finished a run of a job of `Cluster::every`.
+    #[cfg(feature = "std")]
     RunFinished {
         /// The key of the job.
-        key: LockKey,
+        key: String,
         /// When the run was planned.
-        due: WallTime,
+        #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::time"))]
+        due: SystemTime,
         /// Time from the begin of the work until the cluster had recorded the run.
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::duration"))]
         took: Duration,
     },
     /// An attempt of this node at a run of `Cluster::every` has failed: the work returned an error, the lock was lost,
     /// or the record of the job forbids the run. The run is tried again until it is missed.
+    #[cfg(feature = "std")]
     RunFailed {
         /// The key of the job.
-        key: LockKey,
+        key: String,
         /// When the run was planned.
-        due: WallTime,
+        #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::time"))]
+        due: SystemTime,
         /// Number of this node's attempt at this run, from 1.
         attempt: u32,
         /// The text of the error.
@@ -202,11 +212,13 @@ pub enum ClusterEvent {
     },
     /// No replica has finished these runs of `Cluster::every`, and it is too late to begin them. Several replicas can
     /// report the same run.
+    #[cfg(feature = "std")]
     RunsMissed {
         /// The key of the job.
-        key: LockKey,
+        key: String,
         /// When the last of these runs was planned.
-        last: WallTime,
+        #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::time"))]
+        last: SystemTime,
         /// Number of runs. Counting stops at 1,000.
         count: u32,
     },
@@ -314,13 +326,16 @@ impl fmt::Display for ClusterEvent {
             Self::LockLost { key, token, reason } => {
                 write!(f, "the lock {key:?} (token {token}) was lost: {reason}")
             }
+            #[cfg(feature = "std")]
             Self::RunFinished { key, due, took } => {
                 write!(
                     f,
-                    "the run of {key:?} for {due} has finished in {} ms",
+                    "the run of {key:?} for {} has finished in {} ms",
+                    WallTime::from(*due),
                     took.as_millis()
                 )
             }
+            #[cfg(feature = "std")]
             Self::RunFailed {
                 key,
                 due,
@@ -329,12 +344,15 @@ impl fmt::Display for ClusterEvent {
             } => {
                 write!(
                     f,
-                    "attempt {attempt} at the run of {key:?} for {due} has failed: {error}"
+                    "attempt {attempt} at the run of {key:?} for {} has failed: {error}",
+                    WallTime::from(*due)
                 )
             }
+            #[cfg(feature = "std")]
             Self::RunsMissed { key, last, count } => write!(
                 f,
-                "runs of {key:?} were missed (number: {count}), the last of them for {last}: look for failed attempts, and for a time without locks or replicas"
+                "runs of {key:?} were missed (number: {count}), the last of them for {}: look for failed attempts, and for a time without locks or replicas",
+                WallTime::from(*last)
             ),
             Self::Lagged(count) => write!(f, "events were lost, because they were read too slowly: {count}"),
         }

@@ -2,7 +2,7 @@
 
 use super::election_timeout;
 use super::view::View;
-use crate::base::{BootstrapRefusal, Duration, Instant, LockMode, RaftId};
+use crate::base::{BootstrapRefusal, Instant, LockMode, RaftId};
 use crate::crypto::Rng;
 use crate::raft::Replica;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -45,7 +45,7 @@ pub(super) fn too_many_voters(view: &View<'_>) -> Option<(usize, usize)> {
             let voters = view.peers.voters().iter().copied().chain(me);
             voters.map(|id| id.voter_index()).collect::<BTreeSet<_>>().len()
         }
-        LockMode::Off | LockMode::Witness | LockMode::BestEffort => return None,
+        LockMode::Off | LockMode::Witness | LockMode::BestEffort | LockMode::Alone => return None,
     };
     (view.cluster.voters > allowed).then_some((view.cluster.voters, allowed))
 }
@@ -83,20 +83,6 @@ struct Candidacy {
 }
 
 impl Candidacy {
-    /// Returns how long a candidate with enough votes waits for the remaining votes. With all votes, the new group
-    /// opens without a grace period. So the wait is longer if more voters are present: they may first have to abandon
-    /// a group that has ended.
-    fn wait_for_all_votes(&self, view: &View<'_>) -> Duration {
-        let tuning = &view.config.tuning;
-        let others_present = view.cluster.voters > self.voters.len() + 1;
-        let may_skip_grace = view.mode() == LockMode::ClusterSize && !view.config.external_holders;
-        if others_present && may_skip_grace {
-            tuning.bootstrap_wait + tuning.heartbeat_timeout * 2
-        } else {
-            tuning.bootstrap_wait
-        }
-    }
-
     /// Counts the votes. Returns the step that ends the candidacy, if the result is certain.
     fn count_votes(&mut self, view: &View<'_>) -> Option<Step> {
         let (votes, rules) = (self.voters.len() + 1, view.raft.rules());
@@ -105,7 +91,7 @@ impl Candidacy {
             return (self.until <= view.now).then_some(Step::GiveUp);
         }
         let waited = view.now - *self.quorum_since.get_or_insert(view.now);
-        (votes >= rules.seats() || waited >= self.wait_for_all_votes(view)).then_some(Step::CreateGroup)
+        (votes >= rules.seats() || waited >= view.config.tuning.bootstrap_wait).then_some(Step::CreateGroup)
     }
 }
 
@@ -228,7 +214,7 @@ impl Search {
         if let Some(candidacy) = &self.candidacy {
             let create_at = candidacy
                 .quorum_since
-                .map(|since| since + candidacy.wait_for_all_votes(view));
+                .map(|since| since + view.config.tuning.bootstrap_wait);
             return Some(candidacy.request_at.min(create_at.unwrap_or(candidacy.until)));
         }
         let tuning = &view.config.tuning;
@@ -253,7 +239,7 @@ mod tests {
     use super::super::testing::{NOW, Tested, announcement, replica};
     use super::super::view::view;
     use super::*;
-    use crate::base::Config;
+    use crate::base::Duration;
 
     #[test]
     fn lowest_of_all_fresh_voters_becomes_candidate_unless_it_has_voted() {
@@ -301,23 +287,5 @@ mod tests {
         let later = NOW + Duration::from_secs(10);
         assert_eq!(steps_at(later), [Step::GiveUp]);
         assert_eq!(steps_at(later), []);
-    }
-
-    #[test]
-    fn candidate_waits_longer_only_if_all_votes_would_skip_grace() {
-        let mut node = Tested::new(1, 3);
-        node.state.cluster.voters = 3;
-        let candidacy = Candidacy {
-            since: NOW,
-            until: NOW,
-            request_at: NOW,
-            quorum_since: None,
-            voters: BTreeMap::new(),
-        };
-        let wait = |config: &Config| candidacy.wait_for_all_votes(view!(node.state, NOW, config));
-        let short = node.config.tuning.bootstrap_wait;
-        assert!(wait(&node.config) > short);
-        node.config.external_holders = true;
-        assert_eq!(wait(&node.config), short);
     }
 }

@@ -55,13 +55,13 @@ mod tests {
     use super::super::testing::{NOW, Tested, announcement, append, group_of, sighting};
     use super::super::view::view;
     use super::*;
-    use crate::base::{Config, Duration};
+    use crate::base::{Config, Duration, Locks};
 
     /// A leader without a mandate still invites learners. They would join and abandon its group in an endless loop.
     #[test]
     fn only_group_with_mandate_is_joined() {
         for (with_mandate, is_refused) in [(1, false), (3, true)] {
-            let mut node = Tested::with_config(2, Config::default().witness("test:record"));
+            let mut node = Tested::with_config(2, Config::default().locks(Locks::witness("test:record")));
             let sighting = Some((sighting(group_of(with_mandate), 1), Duration::ZERO));
             node.hear(
                 NOW,

@@ -43,7 +43,13 @@ impl Participant {
         self.resolve_conflicts(cx);
         self.abandon_if_lost(cx);
         self.create_best_effort_group_if_due(cx);
-        self.client_due(cx);
+        // A node that is alone opens its group within this instant. A request that does not wait must not fail before.
+        if view!(self, cx).mode() != LockMode::Alone
+            || self.locks.raft().has_opened()
+            || self.leaving.is_some()
+        {
+            self.client_due(cx);
+        }
         self.leases_due(cx);
         self.leave_due(cx);
         self.witness_due(cx);
@@ -222,14 +228,18 @@ impl Participant {
     /// Creates a best-effort group if no leader is known, and this node has the lowest id of the voters that are ready.
     fn create_best_effort_group_if_due(&mut self, cx: &mut Context<'_>) {
         let view = view!(self, cx);
-        if view.mode() != LockMode::BestEffort {
-            return;
-        }
-        let is_lowest =
-            bootstrap::is_fresh(view) && bootstrap::fresh_peers(view).all(|peer| view.raft.id() < peer);
-        // The wait lets nodes that start together, or that have lost their leader together, find each other.
-        let wait = cx.config.tuning.election_timeout;
-        if !self.monitor.record_replaceable(cx.now, wait, is_lowest) {
+        let is_due = match view.mode() {
+            LockMode::Alone => view.raft.group().is_none() && !view.is_leaving,
+            LockMode::BestEffort => {
+                let is_lowest = bootstrap::is_fresh(view)
+                    && bootstrap::fresh_peers(view).all(|peer| view.raft.id() < peer);
+                // The wait lets nodes that start together, or that have lost their leader together, find each other.
+                let wait = cx.config.tuning.election_timeout;
+                self.monitor.record_replaceable(cx.now, wait, is_lowest)
+            }
+            _ => false,
+        };
+        if !is_due {
             return;
         }
         self.abandon(cx, AbandonReason::QuorumLost);
@@ -259,7 +269,7 @@ impl Participant {
         let is_replaceable = lost::is_lost(view) && lost::is_replaceable(view);
         let wait = cx.config.tuning.heartbeat_timeout * 2;
         let has_waited = self.monitor.record_replaceable(cx.now, wait, is_replaceable);
-        // A holder would have to stop early, and its lease would make the next group wait for the whole grace.
+        // A holder would have to stop before the end of its lease.
         if !self.client.is_holder() && (has_waited || is_outnumbered) {
             self.abandon(cx, AbandonReason::QuorumLost);
         }

@@ -5,7 +5,7 @@ use super::leader::Leader;
 use super::sightings::Sighting;
 use super::view::{View, view};
 use super::{Participant, Phase, plausible, relay, runs};
-use crate::base::{Config, DropReason, GroupId, Instant, LockMode, NodeId, RaftId};
+use crate::base::{DropReason, GroupId, Instant, LockMode, NodeId, RaftId};
 use crate::event::{AbandonReason, Event};
 use crate::locks::{
     Actions, Client, LockCall, LockError, LockEvent, LockMessage, LockReply, LostReason, RunCall,
@@ -43,7 +43,6 @@ impl Participant {
         // SAFETY (observers): only the calls of observers count, not their replies or the messages that they relay.
         match kind {
             kind::RELAY => relay::on_relay(cx, view!(self, cx), from, body)?,
-            kind::LOCK_CALL if !self.peers.may_use_locks(self.locks.raft(), from) => {}
             kind::LOCK_REPLY | kind::RELAYED if !self.peers.is_voter(from) => {}
             kind::RELAYED => {
                 if let Some(envelope) = self.routes.on_relayed(view!(self, cx), from, body)? {
@@ -143,7 +142,6 @@ impl Participant {
 
     /// Emits the events and sends the messages.
     pub(super) fn apply(&mut self, cx: &mut Context<'_>, actions: Actions) {
-        self.update_pristine(cx.config);
         self.emit(cx, actions.events);
         for envelope in actions.sends {
             self.repair.send(cx, &mut self.locks, envelope);
@@ -152,10 +150,6 @@ impl Participant {
             && let Some((group, leader)) = leader_for_calls(view!(self, cx))
         {
             for call in actions.calls {
-                // A call about planned runs leads to no lease.
-                if !matches!(call, LockCall::Run(_)) {
-                    self.locks.record_call();
-                }
                 self.send_lock_message(cx, group, leader, LockMessage::Call(call));
             }
         }
@@ -167,13 +161,6 @@ impl Participant {
         if self.locks.needs_round() {
             self.expedite_round(cx);
         }
-    }
-
-    /// **SAFETY (pristine)** Tells the replica whether a lease may be in use. With external holders that is always
-    /// possible: they may have their leases from an earlier process, of which this node knows nothing.
-    pub(super) fn update_pristine(&mut self, config: &Config) {
-        self.locks
-            .set_lease_in_use(config.external_holders || self.client.is_holder());
     }
 
     fn send_lock_message(&mut self, cx: &mut Context<'_>, group: GroupId, to: RaftId, message: LockMessage) {
@@ -210,12 +197,8 @@ impl Participant {
 
     /// Checks that this node may send new requests.
     pub(crate) fn check_access(&self) -> Result<(), LockError> {
-        let raft = self.locks.raft();
-        if raft.rules().mode == LockMode::Off {
+        if self.locks.raft().rules().mode == LockMode::Off {
             return Err(LockError::NotConfigured);
-        }
-        if !self.peers.may_use_locks(raft, raft.id().node) {
-            return Err(LockError::Observer);
         }
         if self.leaving.is_some() {
             return Err(LockError::Leaving);
@@ -335,9 +318,6 @@ impl Participant {
 /// Returns the leader that answers this node's lock calls, and its group. A node without a group uses the
 /// [`preferred`](View::preferred) leader.
 pub(super) fn leader_for_calls(view: &View<'_>) -> Option<(GroupId, RaftId)> {
-    if !view.peers.may_use_locks(view.raft, view.raft.id().node) {
-        return None;
-    }
     let Some((group, leader)) = view.raft.group().zip(view.raft.leader()) else {
         // A replica has to abandon its group before it joins another one, and would then lose the locks of that group.
         let is_ours = |sighting: &&Sighting| view.raft.group().is_none_or(|ours| ours == sighting.group);

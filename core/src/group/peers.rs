@@ -1,10 +1,9 @@
 //! The other nodes: members, sessions, and the last announcement of each peer.
 
 use super::announcement::Announcement;
-use crate::base::{Config, Duration, IdMap, Instant, LockMode, NodeId, Role, WallTime};
+use crate::base::{Config, Duration, IdMap, Instant, NodeId, Role, WallTime};
 use crate::event::{ClusterEvent, LeaveReason};
 use crate::outbox::Context;
-use crate::raft::Replica;
 use crate::wire::kind;
 use alloc::collections::BTreeSet;
 
@@ -143,16 +142,6 @@ impl Peers {
         self.peers.get(&id).is_some_and(|peer| peer.has_session)
     }
 
-    /// Returns whether a peer or this node may use locks: each voter may, and an observer without `cluster_size`.
-    pub(super) fn may_use_locks(&self, raft: &Replica, id: NodeId) -> bool {
-        let is_voter = if id == raft.id().node {
-            raft.is_eligible()
-        } else {
-            self.is_voter(id)
-        };
-        is_voter || raft.rules().mode != LockMode::ClusterSize
-    }
-
     /// Returns the peers with this role that have a session, in order of their ids.
     pub(super) fn connected(&self, role: Role) -> impl Iterator<Item = NodeId> {
         let is_match = move |peer: &Peer| peer.has_session && peer.is_voter == (role == Role::Voter);
@@ -207,18 +196,8 @@ impl Peers {
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::{NOW, Tested, announcement, node, with_context};
+    use super::super::testing::{NOW, announcement, node, with_context};
     use super::*;
-
-    #[test]
-    fn observer_may_use_locks_only_without_cluster_size() {
-        for (cluster_size, may) in [(3, false), (0, true)] {
-            let mut voter = Tested::new(1, cluster_size);
-            voter.state.peers.session_opened(node(2), Role::Observer);
-            assert_eq!(voter.state.peers.may_use_locks(voter.raft(), node(2)), may);
-            assert!(voter.state.peers.may_use_locks(voter.raft(), node(1)));
-        }
-    }
 
     #[test]
     fn newest_announcement_outlasts_session_until_it_expires() {

@@ -112,9 +112,7 @@ pub(super) fn on_relay(
     body: &[u8],
 ) -> Result<(), BadFrame> {
     let (to, inner, rest) = read(body).ok_or(BadFrame)?;
-    // The recipient may have no session with the sender, and then cannot check whether the sender may use locks.
-    let is_allowed = inner == kind::LOCK_REPLY || view.peers.may_use_locks(view.raft, from);
-    if is_allowed && to != from && view.peers.has_session(to) {
+    if to != from && view.peers.has_session(to) {
         cx.send(to, kind::RELAYED, |buf| {
             buf.extend_from_slice(&from.to_bytes());
             buf.push(inner);

@@ -184,7 +184,6 @@ mod tests {
             index: 0,
             matched: false,
             round: 1,
-            pristine: false,
         };
         node.at(NOW, |state, cx| {
             repair.keep_if_early(cx, state.locks.raft(), &foreign, &reply);
@@ -230,7 +229,7 @@ mod tests {
             group: group_of(1),
             from: replica(1),
             to: replica(2),
-            message: LockMessage::Reply(LockReply::Downgraded { token }),
+            message: LockMessage::Reply(LockReply::Raised { token, ttl: 1000 }),
         };
         repair.grants.insert(token, (envelope, 0));
         repair.grants_due.set(token, NOW);

@@ -5,7 +5,7 @@
 //! nothing for them.
 
 use super::view::View;
-use crate::base::{Instant, LockMode, NodeId, WallTime};
+use crate::base::{Instant, NodeId, WallTime};
 use crate::locks::median;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -104,7 +104,7 @@ impl Handover {
         true
     }
 
-    /// Ends the handover if each member that may use locks has handed over or cannot reach the leader, and returns
+    /// Ends the handover if each member has handed over or cannot reach the leader, and returns
     /// whether it did. A failed process is not a member.
     pub(super) fn end_if_complete(&mut self, view: &View<'_>) -> bool {
         let Self::Awaited(Collection {
@@ -113,14 +113,10 @@ impl Handover {
         else {
             return false;
         };
-        let users = match view.mode() {
-            LockMode::ClusterSize => view.peers.voters(),
-            _ => view.peers.members(),
-        };
         let has_waited = view.now - *progress_at >= view.config.tuning.heartbeat_timeout * PATIENCE;
         let is_complete = view.cluster.ready
             && done.contains(&view.raft.id().node)
-            && (has_waited || users.is_subset(done));
+            && (has_waited || view.peers.members().is_subset(done));
         if is_complete {
             *self = Self::Complete;
         }
@@ -136,14 +132,15 @@ mod tests {
     use crate::base::{Duration, Role};
 
     #[test]
-    fn handover_ends_when_all_voters_have_answered() {
+    fn handover_ends_when_all_members_have_answered() {
         let (mut leader, mut handover) = (Tested::leader(1), Handover::default());
         leader.state.member_joined(node(2), Role::Voter);
         leader.state.member_joined(node(3), Role::Observer);
         let view = view!(leader.state, NOW, &leader.config);
         assert!(!handover.on_handed_over(view, node(2)) && handover.begin(view));
         assert!(handover.on_handed_over(view, node(1)) && !handover.end_if_complete(view));
-        assert!(handover.on_handed_over(view, node(2)) && handover.end_if_complete(view));
+        assert!(handover.on_handed_over(view, node(2)) && !handover.end_if_complete(view));
+        assert!(handover.on_handed_over(view, node(3)) && handover.end_if_complete(view));
         assert!(!handover.begin(view));
     }
 

@@ -3,7 +3,7 @@
 use super::Participant;
 use super::announcement::{AnnouncedLog, Announcement};
 use super::sightings::Sighting;
-use crate::base::{Config, Duration, GroupId, Instant, NodeId, RaftId, Role, Stats, WallTime};
+use crate::base::{Config, Duration, GroupId, Instant, Locks, NodeId, RaftId, Role, Stats, WallTime};
 use crate::outbox::{Context, Outbox};
 use crate::raft::{Command, Entry, Envelope, Index, Message, Position, Replica};
 use alloc::collections::VecDeque;
@@ -108,11 +108,14 @@ pub(super) struct Tested {
 impl Tested {
     /// Creates a voter of a cluster with this size, or of a best-effort cluster if the size is 0.
     pub(super) fn new(name: u8, cluster_size: u8) -> Self {
+        let locks = match cluster_size {
+            0 => Locks::best_effort(),
+            size => Locks::cluster_size(size),
+        };
+        // The grace has passed at `NOW`.
         Self::with_config(
             name,
-            Config::default()
-                .cluster_size(cluster_size)
-                .best_effort_locks(true),
+            Config::default().locks(locks).max_ttl(Duration::from_secs(3)),
         )
     }
 

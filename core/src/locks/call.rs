@@ -87,8 +87,6 @@ pub enum LockCall {
         request: RequestNumber,
         /// Token of the lock.
         token: Token,
-        /// Whether the lock becomes free before its holder has stopped.
-        at_once: bool,
     },
     /// Requests one page of holders and waiters.
     List {
@@ -108,11 +106,6 @@ pub enum LockCall {
     },
     /// Reads or writes the records of planned runs.
     Run(RunCall),
-    /// Releases all units of a lock but one. An exclusive holder becomes a reader.
-    Downgrade {
-        /// Token of the lock.
-        token: Token,
-    },
 }
 
 /// Call about the records of planned runs.
@@ -281,11 +274,6 @@ pub enum LockReply {
         /// Keys of jobs in ascending order, each with the `due` of its last finished run. Empty after the last page.
         runs: Vec<(Key, WallTime)>,
     },
-    /// The client holds at most one unit under this token.
-    Downgraded {
-        /// Token of the lock.
-        token: Token,
-    },
     /// The group has committed a [`LockCall::Raise`]. It promises no time: only [`Renewed`](Self::Renewed) does.
     Raised {
         /// Token of the lock.
@@ -325,11 +313,10 @@ wire! { enum LockCall {
     4 = Raise { sent_at, token, ttl },
     5 = Release { tokens: list },
     6 = Cancel { request, lowest_open },
-    7 = Revoke { request, token, at_once },
+    7 = Revoke { request, token },
     8 = List { request, filter, after },
     9 = Watch { request, key },
     10 = Run(call),
-    12 = Downgrade { token },
 } }
 
 wire! { enum RunCall {
@@ -357,7 +344,6 @@ wire! { enum LockReply {
     13 = Stop { tokens: list },
     14 = RunRead { request, record, forgotten, now },
     15 = Recorded { number },
-    16 = Downgraded { token },
     17 = Raised { token, ttl },
     18 = RunsListed { request, runs: list },
 } }

@@ -69,8 +69,6 @@ pub enum Change {
         by: NodeId,
         /// Token of the lock.
         token: Token,
-        /// Whether the lock becomes free before its holder has stopped.
-        at_once: bool,
     },
     /// Ends a waiting request because its owner was silent for too long.
     DropWaiter {
@@ -101,13 +99,6 @@ pub enum Change {
         /// The records.
         batch: RunBatch,
     },
-    /// Frees all units of a holder but one. Its token and its lease stay.
-    Downgrade {
-        /// Replica that holds the lock.
-        owner: RaftId,
-        /// Token of the lock.
-        token: Token,
-    },
     /// Records that each member has handed over its records of planned runs, or has failed.
     HandedOver,
     /// Makes all further tokens higher than those of another group.
@@ -124,12 +115,11 @@ wire! { enum Change {
     4 = Raise { owner, token, ttl },
     5 = Cancel { owner, request, lowest_open },
     6 = Expire { token },
-    7 = Revoke { by, token, at_once },
+    7 = Revoke { by, token },
     8 = DropWaiter { owner, request },
     9 = DropOwner { node },
     10 = ForgetOwner { node },
     11 = Record { owner, number, room, batch },
-    12 = Downgrade { owner, token },
     13 = HandedOver,
     14 = LiftTokens { floor: token_base },
 } }
@@ -233,13 +223,6 @@ pub enum Effect {
         /// Token of the lock.
         token: Token,
     },
-    /// A holder has only one unit left.
-    Downgraded {
-        /// Replica that holds the lock.
-        owner: RaftId,
-        /// Token of the lock.
-        token: Token,
-    },
     /// A request has ended. A late copy of it will not be granted.
     Ended {
         /// Replica that sent the request.
@@ -271,9 +254,7 @@ impl Effect {
         match self {
             Self::Granted { key, .. } | Self::Queued { key, .. } | Self::Freed { key, .. } => Some(key),
             Self::Ended { key, .. } => key.as_ref(),
-            Self::Revoked { token, .. } | Self::Downgraded { token, .. } => {
-                table.holder(*token).map(|(key, _)| key)
-            }
+            Self::Revoked { token, .. } => table.holder(*token).map(|(key, _)| key),
             Self::Denied { .. } | Self::NotGranted { .. } | Self::Raised { .. } | Self::Recorded { .. } => {
                 None
             }

@@ -53,11 +53,6 @@ impl Holders {
         } else {
             self.rest.remove(&token);
         }
-        self.return_units(units);
-    }
-
-    /// Subtracts units that a holder no longer has.
-    pub(super) fn return_units(&mut self, units: u32) {
         self.units -= u64::from(units);
     }
 

@@ -206,8 +206,8 @@ pub struct Leases {
     pending: VecDeque<Pending>,
     /// Revoked tokens whose holders have not stopped, and when each revocation is sent again.
     revoked: BTreeMap<Token, Instant>,
-    /// Clients that wait for the result of a revocation, by token: replica, request number and `at_once`.
-    revokers: BTreeMap<Token, BTreeSet<(RaftId, RequestNumber, bool)>>,
+    /// Clients that wait for the result of a revocation, by token: replica and request number.
+    revokers: BTreeMap<Token, BTreeSet<(RaftId, RequestNumber)>>,
     watches: Watches,
 }
 

@@ -57,9 +57,6 @@ pub enum LockError {
         /// Total units of the lock.
         capacity: u32,
     },
-    /// `units` applies only to semaphores.
-    #[error("`units` applies only to semaphores")]
-    NotDivisible,
     /// A pattern of a [filter](crate::LockFilter) is too short or too long.
     #[error("{field} of the filter has {len} bytes; it must have {least} to 255")]
     Pattern {
@@ -154,7 +151,7 @@ pub enum LockError {
         needed: usize,
     },
     /// The node has no setting for locks.
-    #[error("locks need one of the settings witness, voters, cluster_size or best_effort_locks")]
+    #[error("this node has no setting for locks")]
     NotConfigured,
     /// The request was not granted or answered before its deadline.
     #[error("not granted in time")]
@@ -168,11 +165,6 @@ pub enum LockError {
     /// This node has no request and no lock with this id.
     #[error("this node has no lock with this id")]
     UnknownId,
-    /// This node is an observer, and with `cluster_size` only voters take locks.
-    #[error(
-        "this node is an observer, and with cluster_size only voters take locks: use voters or a witness"
-    )]
-    Observer,
 }
 
 impl LockError {
@@ -358,18 +350,12 @@ pub enum LockEvent {
     },
     /// Result of [`Node::revoke_lock`](crate::Node::revoke_lock).
     ///
-    /// Without `at_once`, the holder may use the lock until it has stopped or its lease ends. No other process gets
-    /// the lock before. With `at_once`, the lock is free, although its holder may not have stopped yet.
+    /// The holder may use the lock until it has stopped or its lease ends. No other process gets the lock before.
     Revoked {
         /// Id of the request.
         id: LockId,
         /// Whether the lock was revoked; `false` if no holder had the token.
         revoked: bool,
-    },
-    /// The group has committed a downgrade.
-    Downgraded {
-        /// Id of the downgrade, not of its lock.
-        id: LockId,
     },
 }
 
@@ -400,7 +386,6 @@ mod tests {
     fn retry_delay_is_none_for_permanent_errors() {
         for error in [
             LockError::OtherCapacity(2),
-            LockError::Observer,
             LockError::Leaving,
             LockError::UnknownId,
             LockError::Cancelled,

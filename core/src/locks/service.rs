@@ -149,16 +149,6 @@ impl Service {
         });
     }
 
-    /// **SAFETY (pristine)** Records that this node's client sends a call. It may be granted a lock from now on.
-    pub const fn record_call(&mut self) {
-        self.raft.set_used();
-    }
-
-    /// **SAFETY (pristine)** Sets whether a lease that this process has reported may still be in use.
-    pub const fn set_lease_in_use(&mut self, is_in_use: bool) {
-        self.raft.set_promised(is_in_use);
-    }
-
     /// Records a token or token base of any group. Later groups with this node begin above it.
     pub fn record_token(&mut self, token: u64) {
         self.raft.raise_floor(tokens::floor_of_token(token));
@@ -193,7 +183,6 @@ impl Service {
         now: Instant,
         actions: &mut Actions,
     ) -> Result<(), BootstrapError> {
-        debug_assert_eq!(self.raft.rules().mode, LockMode::BestEffort);
         let base = tokens::separate_base(self.token_base(self.wall(now), 0)?, self.raft.id().node);
         let group = self.raft.next_group(1);
         let created = self.drive(now, actions, |raft, out| raft.create_alone(now, group, base, out));

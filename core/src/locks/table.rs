@@ -201,8 +201,6 @@ pub struct Record {
     pub token: Token,
     /// Replica that held the lock.
     pub owner: RaftId,
-    /// Whether the lock became free before its holder had stopped.
-    pub at_once: bool,
 }
 
 /// The replicated lock table.
@@ -303,20 +301,8 @@ impl Table {
                 request,
                 lowest_open,
             } => self.cancel(owner, request, lowest_open, effects),
-            &Change::Downgrade { owner, token } => {
-                if let Some((key, holder)) = self.holders.get_mut(&token)
-                    && holder.owner == owner
-                    && let Some(lock) = self.locks.get_mut(key)
-                {
-                    let kept = holder.units.min(1);
-                    lock.holders.return_units(holder.units - kept);
-                    holder.units = kept;
-                }
-                // The client waits for this answer even if the lock has become free meanwhile.
-                effects.push(Effect::Downgraded { owner, token });
-            }
             &Change::Expire { token } => effects.extend(self.free(token, |_| true)),
-            &Change::Revoke { by, token, at_once } => self.revoke(by, token, at_once, effects),
+            &Change::Revoke { by, token } => self.revoke(by, token, effects),
             &Change::DropWaiter { owner, request } => effects.extend(self.end_waiting(owner, request)),
             &Change::DropOwner { node } => self.drop_owner(node, effects),
             &Change::ForgetOwner { node } => {
@@ -544,19 +530,18 @@ impl Table {
         })
     }
 
-    fn revoke(&mut self, by: NodeId, token: Token, at_once: bool, effects: &mut Vec<Effect>) {
+    fn revoke(&mut self, by: NodeId, token: Token, effects: &mut Vec<Effect>) {
         let Some((key, holder)) = self.holders.get_mut(&token) else {
             return;
         };
         let (key, owner, was_revoked) = (key.clone(), holder.owner, holder.revoked);
         holder.revoked = true;
-        if !was_revoked || at_once {
+        if !was_revoked {
             let record = Record {
                 by,
                 key,
                 token,
                 owner,
-                at_once,
             };
             if self.records.len() >= MAX_RECORDS {
                 self.records.pop_front();
@@ -564,9 +549,6 @@ impl Table {
             self.records.push_back(record);
         }
         effects.push(Effect::Revoked { owner, token });
-        if at_once {
-            effects.extend(self.free(token, |_| true));
-        }
     }
 
     fn drop_owner(&mut self, node: NodeId, effects: &mut Vec<Effect>) {

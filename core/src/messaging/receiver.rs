@@ -8,7 +8,6 @@
 
 mod acknowledging;
 
-use super::Wanted;
 use super::frame::{Begin, Fragment, Head, LaneId, Open, Ranges, ReplyStatus, Skip};
 use super::numbers::{Epoch, Generation, Sequence};
 #[cfg(feature = "simulation")]
@@ -493,14 +492,8 @@ impl Receiver {
     }
 
     /// Returns the next message for the application. Skips requests that are already closed.
-    pub(super) fn poll(
-        &mut self,
-        now: Instant,
-        limits: &Limits,
-        wanted: Wanted<'_>,
-        stats: &mut Stats,
-    ) -> Option<Message> {
-        let message = self.pop(now, wanted, stats);
+    pub(super) fn poll(&mut self, now: Instant, limits: &Limits, stats: &mut Stats) -> Option<Message> {
+        let message = self.pop(now, stats);
         let drained = self.drain_ordered(limits, stats);
         let half_empty =
             self.queue.len() <= limits.queue_messages / 2 && self.queue_bytes <= limits.window_bytes / 2;
@@ -510,14 +503,8 @@ impl Receiver {
         message
     }
 
-    fn pop(&mut self, now: Instant, wanted: Wanted<'_>, stats: &mut Stats) -> Option<Message> {
-        while let Some(next) = self.queue.front() {
-            if let Wanted::Requests { prefix } = wanted
-                && !(next.request.is_some() && next.payload.starts_with(prefix))
-            {
-                return None;
-            }
-            let Queued { payload, request } = self.queue.pop_front()?;
+    fn pop(&mut self, now: Instant, stats: &mut Stats) -> Option<Message> {
+        while let Some(Queued { payload, request }) = self.queue.pop_front() {
             self.queue_bytes -= payload.len();
             debug_assert!(!self.queue.is_empty() || self.queue_bytes == 0);
             let Some((epoch, sequence)) = request else {

@@ -80,12 +80,12 @@ impl Sender {
     }
 
     /// Returns whether a message or request of this size may be queued.
-    pub(super) fn has_room(&self, limits: &Limits, owner: Owner, len: usize) -> bool {
+    pub(super) fn has_room(&self, limits: &Limits, is_request: bool, len: usize) -> bool {
         let lane = &self.lanes[LaneId::Ordered as usize];
         let unanswered = self.open_requests.len() + lane.waiting().messages;
         lane.waiting().messages < limits.send_queue
             && lane.waiting().bytes.saturating_add(len) <= limits.send_queue_bytes
-            && (matches!(owner, Owner::Send(_)) || unanswered < limits.open_requests)
+            && (!is_request || unanswered < limits.open_requests)
     }
 
     /// Queues a message or request.

@@ -148,10 +148,7 @@ impl Net {
     fn consume(&mut self, at: usize) {
         loop {
             let peer = &mut self.peers[at];
-            let Some(message) = peer
-                .messaging
-                .poll_message(self.now, Wanted::All, &mut peer.stats)
-            else {
+            let Some(message) = peer.messaging.poll_message(self.now, &mut peer.stats) else {
                 return;
             };
             if let Some(to) = message.reply_to

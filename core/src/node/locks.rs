@@ -21,7 +21,6 @@ impl Node {
     /// - [`LockError::TooManyRequests`]: this node has 1,024 open lock requests.
     /// - [`LockError::Leaving`]: this node is leaving.
     /// - [`LockError::NotConfigured`]: this node has no setting for locks.
-    /// - [`LockError::Observer`]: this node is an observer, and the cluster has `cluster_size`.
     pub fn lock(&mut self, now: Instant, request: LockRequest) -> Result<LockId, LockError> {
         self.participant.check_access()?;
         let (spec, deadline) = request.check(now, &self.config, self.participant.locks().limits().max_ttl)?;
@@ -119,21 +118,6 @@ impl Node {
         Ok(until)
     }
 
-    /// Releases all units of a held lock but one, so an exclusive holder becomes a reader. The token and the lease stay,
-    /// and no writer gets the lock in between. The holder must have finished its writes before this call.
-    ///
-    /// [`LockEvent::Downgraded`] follows with the returned id. [`LockEvent::Failed`] follows instead if there is no
-    /// answer within `message_timeout`. The downgrade may still take effect then.
-    ///
-    /// # Errors
-    /// Nothing is requested then. [`LockError::UnknownId`] if this node does not hold the lock, and the errors of
-    /// [`Node::revoke_lock`].
-    pub fn downgrade_lock(&mut self, now: Instant, id: LockId) -> Result<LockId, LockError> {
-        self.participant.check_access()?;
-        let deadline = now + self.config.message_timeout;
-        self.with_client(now, |client, _| client.downgrade(now, id, deadline))
-    }
-
     /// Stops renewing a lock. The node holds it until [`unlock`](Self::unlock), or until its lease expires and
     /// [`LockEvent::Lost`] follows.
     ///
@@ -153,7 +137,7 @@ impl Node {
     /// # Errors
     /// Nothing is requested then. [`LockError::Pattern`] if a pattern of the filter has a wrong length,
     /// [`LockError::TooManyRequests`] if 1,024 lists and revocations are open, and [`LockError::Leaving`] or
-    /// [`LockError::Observer`] as for [`Node::lock`].
+    /// [`LockError::NotConfigured`] as for [`Node::lock`].
     pub fn list_locks(
         &mut self,
         now: Instant,
@@ -176,7 +160,7 @@ impl Node {
     /// # Errors
     /// Nothing is watched then. [`LockError::Key`] if the key does not have 1 to 255 bytes,
     /// [`LockError::TooManyRequests`] if 1,024 watches are open, and [`LockError::Leaving`] or
-    /// [`LockError::Observer`] as for [`Node::lock`].
+    /// [`LockError::NotConfigured`] as for [`Node::lock`].
     pub fn watch_lock(&mut self, now: Instant, key: &str) -> Result<LockId, LockError> {
         self.participant.check_access()?;
         let key = Key::new(key).ok_or(LockError::Key { len: key.len() })?;
@@ -187,22 +171,17 @@ impl Node {
     /// [`LockEvent::Stop`]. The next holder gets the lock when this one has released it, or
     /// else after the end of the lease.
     ///
-    /// With `at_once`, the next holder gets the lock without waiting for that. **Two holders may then use the lock at
-    /// the same time**, and only a resource that checks tokens is safe.
-    ///
     /// [`LockEvent::Revoked`] follows, and the group keeps a record of the revocation.
     /// [`LockEvent::Failed`] follows instead if there is no answer within
     /// `message_timeout`, or after [`unlock`](Self::unlock) with the returned id.
     ///
     /// # Errors
     /// Nothing is requested then. [`LockError::TooManyRequests`] if 1,024 lists and revocations are open, and
-    /// [`LockError::Leaving`] or [`LockError::Observer`] as for [`Node::lock`].
-    pub fn revoke_lock(&mut self, now: Instant, token: u64, at_once: bool) -> Result<LockId, LockError> {
+    /// [`LockError::Leaving`] or [`LockError::NotConfigured`] as for [`Node::lock`].
+    pub fn revoke_lock(&mut self, now: Instant, token: u64) -> Result<LockId, LockError> {
         self.participant.check_access()?;
         let deadline = now + self.config.message_timeout;
-        self.with_client(now, |client, _| {
-            client.revoke(now, Token(token), at_once, deadline)
-        })
+        self.with_client(now, |client, _| client.revoke(now, Token(token), deadline))
     }
 
     fn with_client<T>(&mut self, now: Instant, command: impl FnOnce(&mut Client, &mut Actions) -> T) -> T {

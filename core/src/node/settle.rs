@@ -209,12 +209,12 @@ impl Node {
     }
 
     /// Returns whether enough voters are present for a message to all members.
-    pub(super) fn may_broadcast(&self) -> bool {
+    pub fn may_broadcast(&self) -> bool {
         self.membership.voters_present() >= self.quorum_size()
     }
 
     pub(super) fn count_quorum(&self, now: Instant) -> bool {
-        match self.config.lock_mode() {
+        match self.config.locks.mode() {
             LockMode::Witness => self.participant.is_served(now, &self.config),
             _ => self.may_broadcast(),
         }

@@ -3,7 +3,7 @@ mod cluster;
 mod usage;
 
 use super::*;
-use crate::base::{DeliveryError, Duration, Key};
+use crate::base::{DeliveryError, Duration, Locks, SecretKey};
 use crate::event::ClusterEvent;
 use alloc::collections::BTreeMap;
 use alloc::vec;
@@ -14,7 +14,7 @@ const fn at(ms: u64) -> Instant {
 }
 
 fn config() -> Config {
-    Config::default().key(Key::from_bytes([1; 32]))
+    Config::default().key(SecretKey::from_bytes([1; 32]))
 }
 
 fn node(config: Config, seed: u8) -> Node {
@@ -99,6 +99,38 @@ fn seed_is_reported_when_it_leads_to_changing_nodes() {
     assert_eq!(nodes[0].1.status(at(60_000)).virtual_seeds, [service]);
     let warning = Event::Cluster(ClusterEvent::VirtualSeed { addr: service });
     assert!(core::iter::from_fn(|| nodes[0].1.poll_event()).any(|event| event == warning));
+}
+
+#[test]
+fn node_grants_at_once_and_hears_nobody_when_it_is_alone() {
+    use crate::locks::{LockEvent, LockRequest};
+
+    let alone = || Config::default().locks(Locks::alone());
+    let mut nodes = vec![
+        (addr(1), node(alone(), 1)),
+        (
+            addr(2),
+            node(Config::new("10.0.0.1").insecure().role(Role::Observer), 2),
+        ),
+    ];
+    nodes[0].1.lock(at(0), LockRequest::new("a")).unwrap();
+    run(&mut nodes, at(0));
+    let events: Vec<_> = core::iter::from_fn(|| nodes[0].1.poll_event()).collect();
+    assert!(
+        events.contains(&Event::Cluster(ClusterEvent::Ready)),
+        "{events:?}"
+    );
+    assert!(
+        events
+            .iter()
+            .any(|event| matches!(event, Event::Lock(LockEvent::Granted { .. }))),
+        "{events:?}"
+    );
+    run(&mut nodes, at(10_000));
+    assert_eq!(
+        (nodes[0].1.stats().datagrams_sent, nodes[1].1.members().count()),
+        (0, 0)
+    );
 }
 
 #[test]
@@ -189,7 +221,7 @@ fn invalid_commands_fail_without_effect() {
     let mut node = node(
         config()
             .max_message_size(10)
-            .cluster_size(3)
+            .locks(Locks::cluster_size(3))
             .tune(|tuning| tuning.send_queue_size(1)),
         1,
     );
@@ -227,7 +259,7 @@ fn broadcast_finishes_at_once_without_members() {
 
 #[test]
 fn pending_message_fails_when_node_leaves() {
-    let mut node = node(config().cluster_size(3), 1);
+    let mut node = node(config().locks(Locks::cluster_size(3)), 1);
     let id = node.send(at(0), Target::All, Bytes::new(), None).unwrap();
     node.leave(at(1));
     node.handle_timeout(at(1) + node.config().tuning.leave_timeout);
@@ -357,10 +389,7 @@ quickcheck! {
 fn queued_lock_events_follow_shortened_lease() {
     use crate::locks::{LockEvent, LockRequest};
 
-    let mut nodes = vec![(
-        addr(1),
-        node(config().best_effort_locks(true).best_effort_locks(true), 1),
-    )];
+    let mut nodes = vec![(addr(1), node(config().locks(Locks::best_effort()), 1))];
     run(&mut nodes, at(3_000));
     let node = &mut nodes[0].1;
     let lock = |node: &mut Node, key| node.lock(at(3_000), LockRequest::new(key)).unwrap();
@@ -405,10 +434,7 @@ fn grace_begins_when_group_exists() {
     use crate::locks::{LockEvent, LockRequest};
 
     let max_ttl = Duration::from_secs(2);
-    let alone = config()
-        .cluster_size(1_u8)
-        .external_holders(true)
-        .max_ttl(max_ttl);
+    let alone = config().locks(Locks::cluster_size(1_u8)).max_ttl(max_ttl);
     let mut node = node(alone, 1);
     let mut read = at(0);
     while node.stats().groups_bootstrapped == 0 {
@@ -441,7 +467,7 @@ fn node_leaves_when_its_last_holder_has_stopped() {
     let left_after = |leave_wait: Duration, release: bool| {
         let mut node = node(
             config()
-                .cluster_size(1_u8)
+                .locks(Locks::alone())
                 .tune(|tuning| tuning.leave_wait(leave_wait)),
             1,
         );

@@ -39,7 +39,7 @@ impl Node {
 
     /// Returns how many voters make a quorum, or 0 without `cluster_size` and `voters`.
     pub fn quorum_size(&self) -> usize {
-        self.config.quorum_size()
+        self.config.locks.quorum_size()
     }
 
     /// Returns whether at least [`quorum_size`](Self::quorum_size) voters are present, including this node if it is a
@@ -100,7 +100,7 @@ impl Node {
         {
             return Some(NotReady::OtherSettings { addr: *addr, reason });
         }
-        let has_witness = self.config.witness.is_set() && !self.is_settled();
+        let has_witness = self.config.locks.witness_url().is_some() && !self.is_settled();
         let undecided = || {
             let problem = self.consensus_status(now).problem;
             match problem {

@@ -85,8 +85,6 @@ pub enum Message {
         /// The round of the message that is answered. 0 if that message was of an earlier term, or if this replica does
         /// not hold the group's `Bootstrap`.
         round: Round,
-        /// Whether this replica was pristine when it stored `Bootstrap`.
-        pristine: bool,
     },
     /// Sends a piece of a snapshot to a replica that lacks compacted entries (chapter 5).
     Snapshot {

@@ -65,8 +65,6 @@ pub enum RaftRole {
 struct GroupState {
     group: GroupId,
     bootstrap: Bootstrap,
-    /// Whether this replica was pristine when it stored `Bootstrap`.
-    pristine: bool,
     term: Term,
     vote: Option<RaftId>,
     log: Log,
@@ -91,10 +89,6 @@ pub struct Replica {
     raft_id: RaftId,
     /// Whether this replica may vote and have a seat. Observers may not.
     eligible: bool,
-    /// Whether the application has used a group as this replica.
-    used: bool,
-    /// Whether a promise of any group may still be in use. It stays when the replica abandons its group.
-    promised: bool,
     /// Lower bound for the token base of later groups. It stays when the replica abandons its group.
     floor: u64,
     candidacy: Candidacy,
@@ -111,8 +105,6 @@ impl Replica {
             rules,
             raft_id: RaftId::first(node),
             eligible,
-            used: false,
-            promised: false,
             floor: 0,
             candidacy: Candidacy::new(),
             state: None,
@@ -183,10 +175,9 @@ impl Replica {
     }
 
     /// **SAFETY (abandon)** Leaves the group in the same way as a restart: drops the log and the votes, and begins a
-    /// new replica. Only the floor stays, and the fact that a promise is [in use](Self::set_promised).
+    /// new replica. Only the floor stays.
     pub fn abandon(&mut self) {
         self.raft_id.generation += 1;
-        self.used = false;
         self.candidacy = Candidacy::new();
         self.state = None;
         self.incoming = None;
@@ -262,23 +253,6 @@ impl Replica {
     /// Returns whether this replica may vote and have a seat.
     pub const fn is_eligible(&self) -> bool {
         self.eligible
-    }
-
-    /// **SAFETY (pristine)** Returns whether no promise of a group can be in use at this process: the application has
-    /// not used a group as this replica, and all promises to earlier replicas have ended. A group that begins with a
-    /// replica that is not pristine waits for the grace.
-    pub const fn is_pristine(&self) -> bool {
-        !self.used && !self.promised
-    }
-
-    /// Records that the application uses a group as this replica.
-    pub const fn set_used(&mut self) {
-        self.used = true;
-    }
-
-    /// Sets whether a promise of any group may still be in use.
-    pub const fn set_promised(&mut self, promised: bool) {
-        self.promised = promised;
     }
 
     /// Returns whether the entry `Open` is applied.
@@ -383,10 +357,9 @@ impl Replica {
 
 impl GroupState {
     /// Creates the state of a replica that has the group's `Bootstrap` but no log yet.
-    fn new(bootstrap: Bootstrap, term: Term, pristine: bool, now: Instant) -> Self {
+    fn new(bootstrap: Bootstrap, term: Term, now: Instant) -> Self {
         Self {
             group: bootstrap.group,
-            pristine,
             term,
             vote: None,
             log: Log::default(),

@@ -2,7 +2,7 @@
 
 use super::limit::PerAddress;
 use super::message::Opening;
-use crate::base::{Duration, Instant, Key, KeyId, KeyRing, Security};
+use crate::base::{Duration, Instant, KeyId, KeyRing, SecretKey, Security};
 use crate::crypto::{Aead, Crypto, KeyRng, Noise, constant_time_eq, derive, mac128};
 use crate::wire::ProtocolFlavor;
 use alloc::boxed::Box;
@@ -30,7 +30,7 @@ impl fmt::Debug for SharedKey {
 }
 
 impl SharedKey {
-    fn new(key: &Key) -> Self {
+    fn new(key: &SecretKey) -> Self {
         let derived = |label| Zeroizing::new(derive(key.expose(), label, &[]));
         Self {
             id: key.id(),
@@ -62,7 +62,7 @@ impl Keychain {
             ring: match security {
                 Security::Keys(ring) => ring.keys().iter().map(SharedKey::new).collect(),
                 Security::Insecure | Security::Unset => {
-                    alloc::vec![SharedKey::new(&Key::from_bytes(PUBLISHED_KEY))]
+                    alloc::vec![SharedKey::new(&SecretKey::from_bytes(PUBLISHED_KEY))]
                 }
             },
             secrets,

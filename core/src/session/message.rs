@@ -114,7 +114,7 @@ pub(super) struct NodeInfo {
     pub(super) role: Role,
 }
 
-wire! { enum LockMode { 0 = Off, 1 = ClusterSize, 2 = Voters, 3 = Witness, 4 = BestEffort } }
+wire! { enum LockMode { 0 = Off, 1 = ClusterSize, 2 = Voters, 3 = Witness, 4 = BestEffort, 5 = Alone } }
 
 impl Wire for NodeInfo {
     fn put(&self, out: &mut impl Output) {

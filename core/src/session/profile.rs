@@ -29,7 +29,7 @@ fn differences(ours: &Settings, theirs: &Settings) -> Vec<QuarantineReason> {
         LockMode::ClusterSize => [size, max_ttl],
         LockMode::Voters => [names("voters"), max_ttl],
         LockMode::Witness => [names("witness"), None],
-        LockMode::Off | LockMode::BestEffort => [None, None],
+        LockMode::Off | LockMode::BestEffort | LockMode::Alone => [None, None],
     };
     differences.into_iter().flatten().collect()
 }
@@ -80,7 +80,7 @@ impl Profile {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::base::Duration;
+    use crate::base::{Duration, Locks};
     use crate::session::tests::node;
     use alloc::string::{String, ToString as _};
 
@@ -93,27 +93,27 @@ mod tests {
     #[test]
     fn max_ttl_has_to_agree_only_when_voters_are_fixed() {
         for (config, count) in [
-            (Config::default().cluster_size(3), 1),
-            (Config::default().voters(["a", "b"]), 1),
-            (Config::default().witness("file:/a"), 0),
-            (Config::default().best_effort_locks(true), 0),
+            (Config::default().locks(Locks::cluster_size(3)), 1),
+            (Config::default().locks(Locks::voters(["a", "b"])), 1),
+            (Config::default().locks(Locks::witness("file:/a")), 0),
+            (Config::default().locks(Locks::best_effort()), 0),
             (Config::default(), 0),
         ] {
             let other = config.clone().max_ttl(Duration::from_secs(7)).drift_permille(50);
-            assert_eq!(reasons(&config, &other).len(), count, "{}", config.lock_mode());
+            assert_eq!(reasons(&config, &other).len(), count, "{}", config.locks.mode());
         }
     }
 
     #[test]
     fn names_are_compared_without_their_order_and_credentials() {
-        let voters = |names: [&str; 2]| Config::default().voters(names);
+        let voters = |names: [&str; 2]| Config::default().locks(Locks::voters(names));
         assert!(reasons(&voters(["a", "b"]), &voters(["b", "a"])).is_empty());
         assert_eq!(
             reasons(&voters(["a", "b"]), &voters(["a", "c"])),
             ["the setting voters has another value there"]
         );
         let [old, new, other] = ["me:old@db", "me:new@db", "me:old@other"]
-            .map(|place| Config::default().witness(alloc::format!("postgres://{place}/shop")));
+            .map(|place| Config::default().locks(Locks::witness(alloc::format!("postgres://{place}/shop"))));
         assert!(reasons(&old, &new).is_empty());
         assert_eq!(
             reasons(&old, &other),
@@ -124,12 +124,12 @@ mod tests {
     #[test]
     fn observer_fits_any_cluster_only_without_setting_for_locks() {
         let (voter, observer) = (
-            Config::default().witness("file:/a"),
+            Config::default().locks(Locks::witness("file:/a")),
             Config::default().role(Role::Observer),
         );
         assert!(reasons(&voter, &observer).is_empty() && reasons(&observer, &voter).is_empty());
         assert_eq!(
-            reasons(&voter, &observer.cluster_size(3)),
+            reasons(&voter, &observer.locks(Locks::cluster_size(3))),
             ["the setting for locks is witness here and cluster_size there"]
         );
     }

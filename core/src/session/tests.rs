@@ -5,7 +5,7 @@ mod policy;
 mod vectors;
 
 use super::*;
-use crate::base::{Key, Stats};
+use crate::base::{Locks, SecretKey, Stats};
 use crate::crypto::PureAead;
 use crate::event::Event;
 use crate::outbox::Outbox;
@@ -28,12 +28,12 @@ pub(super) struct Side {
     pub(super) frames: Vec<(NodeId, u8, Vec<u8>)>,
 }
 
-pub(super) fn key(n: u8) -> Key {
-    Key::from_bytes([n; 32])
+pub(super) fn key(n: u8) -> SecretKey {
+    SecretKey::from_bytes([n; 32])
 }
 
 pub(super) fn base() -> Config {
-    Config::default().key(key(1)).cluster_size(3)
+    Config::default().key(key(1)).locks(Locks::cluster_size(3))
 }
 
 pub(super) fn node(n: u8) -> NodeId {

@@ -9,7 +9,7 @@ use core::future::poll_fn;
 use core::pin::Pin;
 use core::task::{Context, Poll, Waker};
 use futures_core::Stream;
-use quorate_core::{ClusterEvent, Instant};
+use quorate_core::{ClusterEvent, Duration, Instant};
 use std::sync::Mutex;
 
 /// Maximum number of unread events per subscriber.
@@ -19,7 +19,7 @@ const HISTORY: usize = 100;
 
 /// The last events of a node with their times, the oldest first.
 #[derive(Debug, Default)]
-pub(super) struct History(Mutex<VecDeque<(Instant, ClusterEvent)>>);
+pub(super) struct History(Mutex<VecDeque<(Duration, ClusterEvent)>>);
 
 impl History {
     pub(super) fn push(&self, now: Instant, event: ClusterEvent) {
@@ -27,10 +27,10 @@ impl History {
         if events.len() == HISTORY {
             events.pop_front();
         }
-        events.push_back((now, event));
+        events.push_back((now - Instant::ZERO, event));
     }
 
-    pub(super) fn to_vec(&self) -> Vec<(Instant, ClusterEvent)> {
+    pub(super) fn to_vec(&self) -> Vec<(Duration, ClusterEvent)> {
         lock(&self.0).iter().cloned().collect()
     }
 }
@@ -98,17 +98,20 @@ impl Subscriber {
 #[derive(Debug)]
 pub struct Events {
     subscriber: Arc<Subscriber>,
-    _handle: Arc<Handle>,
+    handle: Arc<Handle>,
 }
 
 impl Events {
     pub(crate) fn new(handle: Arc<Handle>) -> Self {
         let subscriber = Arc::new(Subscriber::default());
         handle.shared.subscribe(&subscriber);
-        Self {
-            subscriber,
-            _handle: handle,
-        }
+        Self { subscriber, handle }
+    }
+
+    /// Returns the last 100 events of the node, also those from before this stream, the oldest first. Each has its time on
+    /// the [clock of the node](crate::Cluster::now). Use it for a page that shows what has happened before it was opened.
+    pub fn recent(&self) -> Vec<(Duration, ClusterEvent)> {
+        self.handle.shared.history.to_vec()
     }
 
     /// Waits for the next event. Returns `None` when the node has left and all events were read.
@@ -140,7 +143,7 @@ mod tests {
             history.push(Instant::from_millis(millis), ClusterEvent::Ready);
         }
         let times = history.to_vec().into_iter().map(|(time, _)| time);
-        assert!(times.eq((3..HISTORY as u64 + 3).map(Instant::from_millis)));
+        assert!(times.eq((3..HISTORY as u64 + 3).map(Duration::from_millis)));
     }
 
     #[test]

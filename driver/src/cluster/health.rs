@@ -1,9 +1,9 @@
 //! A summary of the node's state, for readiness and liveness probes.
 
 use super::{Cluster, View};
-use crate::error::{Closed, ReadyError};
+use crate::error::{Closed, LockError, ReadyError};
 use core::net::SocketAddr;
-use quorate_core::{ConsensusProblem, Duration, LockError, LockMode, NodeId, NotReady, Role, Status};
+use quorate_core::{ConsensusProblem, Duration, LockMode, NodeId, NotReady, Status};
 
 /// The state of a node at one instant, from its own point of view. Returned by [`Cluster::health`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -34,11 +34,8 @@ pub struct Health {
     )]
     pub grace_left: Option<Duration>,
     /// The setting for locks. With [`LockMode::BestEffort`], two holders can have the same lock when members fail or
-    /// are disconnected.
+    /// are disconnected. With [`LockMode::Alone`], the locks hold in this process only.
     pub lock_mode: LockMode,
-    /// Whether the settings allow this node to take locks: it has a setting for locks, and is not an observer in a
-    /// cluster with `cluster_size`.
-    pub may_lock: bool,
     /// Number of locks that this node holds.
     pub own_held: usize,
     /// Number of open lock requests of this node.
@@ -59,7 +56,7 @@ impl Health {
     /// lost.
     pub const fn can_lock(&self) -> bool {
         let is_blocked = matches!(&self.problem, Some(problem) if problem.blocks_locks());
-        self.may_lock && !is_blocked && !self.leaving
+        !matches!(self.lock_mode, LockMode::Off) && !is_blocked && !self.leaving
     }
 
     fn new(cluster: &Cluster, status: &Status, ready: bool) -> Self {
@@ -78,11 +75,6 @@ impl Health {
             problem: obstacle_of(status).or_else(|| group.problem.clone()),
             grace_left: group.grace_left,
             lock_mode: status.settings.locks,
-            may_lock: match status.settings.locks {
-                LockMode::Off => false,
-                LockMode::ClusterSize => status.role == Role::Voter,
-                _ => true,
-            },
             own_held: group.locks.own_held,
             own_waiting: group.locks.own_waiting,
         }
@@ -164,7 +156,7 @@ impl View {
     /// Returns the result of [`Cluster::ready`], or `None` while that call has to wait.
     pub(super) fn readiness(&self) -> Option<Result<(), ReadyError>> {
         if self.stopped.is_some() {
-            return Some(Err(ReadyError::Closed(Closed)));
+            return Some(Err(ReadyError::Closed));
         }
         if !self.ready {
             return None;

@@ -4,11 +4,10 @@ mod all;
 mod elect;
 mod every;
 mod guard;
+mod job;
 mod lease;
 mod list;
-mod once;
 mod query;
-mod run;
 mod watch;
 
 use super::shared::{Command, Handle};
@@ -16,7 +15,7 @@ use super::slot::Wake;
 use super::work::Work;
 use super::{Call, Cluster};
 use crate::driver::LockCommand;
-use crate::error::{AcquireError, Closed, ReleaseError, WithLockError};
+use crate::error::{LockError, WorkError};
 use crate::log;
 pub use all::LockAllBuilder;
 use alloc::boxed::Box;
@@ -24,12 +23,11 @@ use alloc::string::String;
 use alloc::sync::Arc;
 use core::pin::{Pin, pin};
 pub use elect::{Election, Leader, Leaders, Leadership};
-pub use every::Job;
 pub use guard::LockGuard;
+pub use job::{Job, RunPlan};
 pub use lease::{Lease, LeaseState};
-pub use list::{LockInfo, LockPages};
-use quorate_core::{Duration, LockError, LockRequest};
-pub use run::RunPlan;
+pub use list::{LockInfo, LockPages, LockRow};
+use quorate_core::{Duration, LockKey, LockRequest};
 pub use watch::LockWatch;
 
 pub(crate) use every::RunCounts;
@@ -41,16 +39,16 @@ pub(crate) use lease::Hold;
 /// the order of the requests. A grant is a lease: if the holder dies, the lock is free when the lease ends. Each
 /// grant of a key has a higher token than the one before.
 ///
-/// With `best_effort_locks`, all this holds only while the network is not split and most seats stay alive.
+/// With [best effort](crate::Locks::best_effort), all this holds only while the network is not split and most seats stay alive.
 /// The guide `quorate::guide::locks` explains how to use locks safely.
 ///
 /// | to hold | use |
 /// |---|---|
 /// | a lock alone | [`Cluster::lock`] |
 /// | several locks, without a deadlock | [`Cluster::lock_all`] |
-/// | a lock with other readers | [`Cluster::read`] |
+/// | a lock with other readers | [`Cluster::lock_shared`] |
 /// | some units of a limited number | [`Cluster::semaphore`] |
-/// | a lock for each run of a planned job | [`Cluster::every`], or [`Cluster::once`] for one run |
+/// | a lock for each run of a planned job | [`Cluster::job`] |
 /// | a role, with a value that others can read | [`Cluster::elect`] |
 impl Cluster {
     /// Prepares a request for a lock that has one holder at a time. Nothing is sent until a method of the builder is
@@ -79,33 +77,9 @@ impl Cluster {
         self.builder(LockRequest::new(key))
     }
 
-    /// Takes a lock if it is free. The same as `lock(key).try_acquire()`.
-    ///
-    /// # Errors
-    /// Those of [`LockBuilder::try_acquire`].
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # use quorate_driver as quorate;
-    /// use quorate::{AcquireError, LockError};
-    ///
-    /// match cluster.try_lock("orders/export").await {
-    ///     Ok(guard) => println!("mine, under {}", guard.token()),
-    ///     Err(AcquireError::Refused(LockError::Held { token, .. })) => println!("held under {token}"),
-    ///     Err(error) => return Err(error.into()),
-    /// }
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub async fn try_lock(&self, key: impl Into<String>) -> Result<LockGuard, AcquireError> {
-        self.lock(key).try_acquire().await
-    }
-
     /// Prepares a request for a lock that is shared with other readers. [`Cluster::lock`] takes the same lock alone, for
     /// example to write. A waiting writer goes before readers that request the lock later.
-    pub fn read(&self, key: impl Into<String>) -> LockBuilder {
+    pub fn lock_shared(&self, key: impl Into<String>) -> LockBuilder {
         self.builder(LockRequest::read(key))
     }
 
@@ -125,22 +99,10 @@ impl Cluster {
         }
     }
 
-    /// Runs `work` while it holds a lock. The same as `lock(key).run(work)`.
-    ///
-    /// # Errors
-    /// Those of [`LockBuilder::run`].
-    pub async fn with_lock<F: Future>(
-        &self,
-        key: impl Into<String>,
-        work: impl FnOnce(Lease) -> F,
-    ) -> Result<F::Output, WithLockError> {
-        self.lock(key).run(work).await
-    }
-
     /// Repeats a request for a lock until it succeeds, or fails with an error that another attempt cannot correct.
-    pub(super) async fn retry<T, F>(&self, request: impl Fn() -> F) -> Result<T, AcquireError>
+    pub(super) async fn retry<T, F>(&self, request: impl Fn() -> F) -> Result<T, LockError>
     where
-        F: Future<Output = Result<T, AcquireError>>,
+        F: Future<Output = Result<T, LockError>>,
     {
         loop {
             match request().await {
@@ -155,9 +117,14 @@ impl Cluster {
             handle: Arc::clone(&self.handle),
             request: request.wait(Duration::MAX),
             divisible: false,
-            error: None,
+            has_units: false,
         }
     }
+}
+
+/// Checks the length of a key.
+fn lock_key(key: &str) -> Result<LockKey, LockError> {
+    LockKey::new(key).ok_or_else(|| quorate_core::LockError::Key { len: key.len() }.into())
 }
 
 /// A prepared lock request. It can be cloned and used again. It is a [handle](crate::Cluster) that keeps the node
@@ -169,13 +136,12 @@ pub struct LockBuilder {
     request: LockRequest,
     /// Whether the request can choose its number of units.
     divisible: bool,
-    /// The error that `acquire` returns without sending the request.
-    error: Option<LockError>,
+    has_units: bool,
 }
 
 /// Awaiting the builder is the same as [`LockBuilder::acquire`].
 impl IntoFuture for LockBuilder {
-    type Output = Result<LockGuard, AcquireError>;
+    type Output = Result<LockGuard, LockError>;
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
@@ -223,10 +189,10 @@ impl LockBuilder {
     /// Sets the number of units of a [semaphore](Cluster::semaphore), from 1 to its capacity. Default 1. All units
     /// are granted at once.
     ///
-    /// Other locks have no units to choose, and fail with [`LockError::NotDivisible`].
+    /// Other locks have no units to choose, and fail with [`LockError::Invalid`].
     pub fn units(mut self, units: u32) -> Self {
         self.request.units = units;
-        self.error = (!self.divisible).then_some(LockError::NotDivisible);
+        self.has_units = true;
         self
     }
 
@@ -239,9 +205,9 @@ impl LockBuilder {
     ///   there was no quorum to answer in that time.
     /// - [`LockError::NotConfigured`] if the node has no setting for locks.
     /// - [`LockError::TooManyWaiters`], [`LockError::TableFull`], [`LockError::TooManyRequests`],
-    ///   [`LockError::OtherCapacity`], or the error of an invalid request. These are returned without waiting for the
+    ///   [`LockError::OtherCapacity`], or [`LockError::Invalid`]. These are returned without waiting for the
     ///   lock.
-    /// - [`AcquireError::Closed`] if the node is leaving or has left the cluster.
+    /// - [`LockError::Closed`] if the node is leaving or has left the cluster.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the request. If the lock was already granted, it is released.
@@ -249,9 +215,9 @@ impl LockBuilder {
     /// # Limits
     /// Without [`LockBuilder::wait`] there is no time limit, even without a quorum. A node can have at most 1,024
     /// open lock requests.
-    pub async fn acquire(self) -> Result<LockGuard, AcquireError> {
-        if let Some(error) = self.error {
-            return Err(error.into());
+    pub async fn acquire(self) -> Result<LockGuard, LockError> {
+        if self.has_units && !self.divisible {
+            return Err(LockError::Invalid("`units` applies only to semaphores".into()));
         }
         // If this future is dropped after the grant, the lock is still in the slot, which releases it.
         let span = log::lock_span(&self.request.key, self.request.wait);
@@ -260,7 +226,7 @@ impl LockBuilder {
         match call.next().await {
             Some(Ok(Ok(hold))) => Ok(LockGuard::new(hold, self.handle)),
             Some(Ok(Err(error))) => Err(error.into()),
-            Some(Err(Closed)) | None => Err(Closed.into()),
+            Some(Err(_)) | None => Err(LockError::Closed),
         }
     }
 
@@ -282,7 +248,21 @@ impl LockBuilder {
     ///
     /// # Limits
     /// Takes at most `message_timeout`.
-    pub async fn try_acquire(mut self) -> Result<LockGuard, AcquireError> {
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # use quorate_driver as quorate;
+    /// match cluster.lock("orders/export").try_acquire().await {
+    ///     Ok(guard) => println!("mine, under {}", guard.token()),
+    ///     Err(quorate::LockError::Held { token, .. }) => println!("held under {token}"),
+    ///     Err(error) => return Err(error.into()),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn try_acquire(mut self) -> Result<LockGuard, LockError> {
         self.request.wait = None;
         self.acquire().await
     }
@@ -300,8 +280,8 @@ impl LockBuilder {
     /// ended, so its writes still need the token.
     ///
     /// # Errors
-    /// - [`WithLockError::NotAcquired`] if the lock was not acquired. The work was not started.
-    /// - [`WithLockError::Lost`] if the lock was lost before the work was finished.
+    /// - [`WorkError::NotAcquired`] if the lock was not acquired. The work was not started.
+    /// - [`WorkError::Lost`] if the lock was lost before the work was finished.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work, then releases the lock. If the work has finished, its output is dropped.
@@ -328,22 +308,21 @@ impl LockBuilder {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn run<F: Future>(self, work: impl FnOnce(Lease) -> F) -> Result<F::Output, WithLockError> {
+    pub async fn run<F: Future>(self, work: impl FnOnce(Lease) -> F) -> Result<F::Output, WorkError> {
         let shared = Arc::clone(&self.handle.shared);
-        let begun = Work::begin_or_continue(&shared, self.acquire()).await;
-        let (_work, guard) = begun.map_err(AcquireError::from)?;
-        let guard = guard?;
+        let guard = self.acquire().await?;
+        let _work = Work::new(&shared);
         let output = {
             let work = pin!(work(guard.lease()));
             guard.run(work).await
         };
         let Some(output) = output else {
             // The guard is dropped without a wait, because the caller has to learn of the loss at once.
-            return Err(WithLockError::Lost(guard.stop_reason()));
+            return Err(WorkError::Lost(guard.stop_reason()));
         };
         match guard.release().await {
-            Ok(()) | Err(ReleaseError::Unconfirmed) => Ok(output),
-            Err(ReleaseError::Lost(reason)) => Err(WithLockError::Lost(reason)),
+            Err(LockError::Lost(reason)) => Err(WorkError::Lost(reason)),
+            _ => Ok(output),
         }
     }
 }

@@ -9,8 +9,10 @@ mod plan;
 use super::concurrent::Tasks;
 use super::roles::Role;
 use super::work::Work;
-use super::{Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockWatch, Topic, lock, unless};
-use crate::error::{AcquireError, ShardError, TopicError};
+use super::{
+    Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockRow, LockWatch, RESTART_PAUSE, Topic, lock, unless,
+};
+use crate::error::{LockError, MessageError, WorkError};
 use alloc::boxed::Box;
 use alloc::format;
 use alloc::string::{String, ToString as _};
@@ -23,15 +25,13 @@ use core::pin::pin;
 use event_listener::Event;
 use futures_util::future::{Either, select};
 use futures_util::stream::TryStreamExt as _;
-use quorate_core::{Duration, LockError, LockRow, NodeId};
+use quorate_core::{Duration, NodeId};
 use std::sync::Mutex;
 
 /// Maximum number of shards: half of the default `max_locks`.
 const MAX_COUNT: usize = 10_000;
 /// Maximum number of open requests for the locks of shards: half of the limit of a node.
 const MAX_REQUESTS: usize = 512;
-/// Pause before the work of a shard that has returned begins again.
-const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// Name of the number of shards in the metadata of the lock `NAME/replicas`.
 const COUNT: &str = "shards";
 /// Name in that metadata that marks a replica which only finishes its work.
@@ -118,7 +118,7 @@ impl Shards {
     }
 
     /// Takes part in the division of the shards, and calls `work` for each shard that this replica gets. Returns `Ok`
-    /// when the node shuts down and all work has ended.
+    /// when the node shuts down and all work has ended, as all [loops](WorkError#loops) do.
     ///
     /// The work of a shard runs as in [`LockBuilder::run`]: it is dropped if the lock is lost, and the next replica
     /// begins only after it has ended or was dropped. If it returns although the shard stays here, it begins again after
@@ -126,10 +126,10 @@ impl Shards {
     /// that task has to check the lease.
     ///
     /// # Errors
-    /// - [`ShardError::Count`] if the number of shards is out of range.
-    /// - [`ShardError::OtherCount`] if earlier replicas use another number of shards. To change the number, stop all of
-    ///   them first.
-    /// - [`ShardError::Lock`] with an error that another attempt cannot correct, such as an invalid ttl.
+    /// [`WorkError::NotAcquired`] with
+    /// - [`LockError::OtherShardCount`] if earlier replicas use another number of shards. To change the number, stop all
+    ///   of them first;
+    /// - another error that no further attempt can correct, such as an invalid ttl or number of shards.
     ///
     /// # Panics
     /// If `work` panics. The other replicas then take all shards of this replica.
@@ -139,28 +139,28 @@ impl Shards {
     pub async fn run<F: Future<Output = ()>>(
         self,
         work: impl Fn(usize, Lease) -> F,
-    ) -> Result<(), ShardError> {
+    ) -> Result<(), WorkError> {
         self.check(0)?;
         let assigned = Assigned::default();
         let requests = Semaphore::new(MAX_REQUESTS);
         let run_shard = |shard| Box::pin(self.run_shard(shard, &assigned, &requests, &work));
         let Tasks(shards) = &mut Tasks((0..self.count).map(run_shard).collect());
         match select(pin!(self.take_part(&assigned)), shards.try_collect()).await {
-            Either::Left((error, _)) => Err(error),
-            Either::Right((result, _)) => result.map_err(|error| LockError::from(error).into()),
+            Either::Left((error, _)) => Err(error.into()),
+            Either::Right((result, _)) => Ok(result?),
         }
     }
 
     /// Holds the lock of the replicas, and keeps `assigned` up to date. Returns only after an error.
-    async fn take_part(&self, assigned: &Assigned) -> ShardError {
+    async fn take_part(&self, assigned: &Assigned) -> LockError {
         let cluster = &self.cluster;
-        let request = self.with_ttl(cluster.read(self.replicas_key()));
+        let request = self.with_ttl(cluster.lock_shared(self.replicas_key()));
         let request = request.metadata(COUNT, self.count.to_string());
         let mut held = None;
         let following = async {
             loop {
                 let guard = cluster.retry(|| request.clone().acquire()).await;
-                let guard: &LockGuard = held.insert(guard.map_err(LockError::from)?);
+                let guard: &LockGuard = held.insert(guard?);
                 unless(guard.lost(), self.follow_plan(assigned))
                     .await
                     .transpose()?;
@@ -169,7 +169,7 @@ impl Shards {
             }
         };
         match unless::<Result<Infallible, _>>(cluster.leaving(), following).await {
-            Some(Err(ShardError::Lock(LockError::Leaving))) | None => {}
+            Some(Err(LockError::Closed)) | None => {}
             Some(Err(error)) => return error,
         }
         // The other replicas may request the shards now. But no replica with another number of shards may begin while
@@ -179,12 +179,11 @@ impl Shards {
         pending().await
     }
 
-    async fn follow_plan(&self, assigned: &Assigned) -> Result<Infallible, ShardError> {
+    async fn follow_plan(&self, assigned: &Assigned) -> Result<Infallible, LockError> {
         let (cluster, key) = (&self.cluster, self.replicas_key());
-        let watch = || async { Ok(cluster.watch(&key).await?) };
-        let mut watch = cluster.retry(watch).await.map_err(LockError::from)?;
+        let mut watch = cluster.retry(|| cluster.watch_lock(&key)).await?;
         loop {
-            let owners = self.plan(&watch.next().await.ok_or(LockError::Leaving)?)?;
+            let owners = self.plan(&watch.next().await.ok_or(LockError::Closed)?)?;
             assigned.set(owners.iter().map(|&owner| owner == cluster.id()).collect());
         }
     }
@@ -196,7 +195,7 @@ impl Shards {
         assigned: &Assigned,
         requests: &Semaphore,
         work: &impl Fn(usize, Lease) -> F,
-    ) -> Result<(), AcquireError> {
+    ) -> Result<(), LockError> {
         let (cluster, shared) = (&self.cluster, &self.cluster.handle.shared);
         let mut pause = Duration::ZERO;
         loop {
@@ -213,7 +212,7 @@ impl Shards {
                 unless(assigned.wait(shard, false), acquire_in_turn).await
             };
             let (_work, guard) = match Work::begin(shared, acquire).await {
-                Err(_) | Ok((_, Some(Err(AcquireError::Closed(_))))) => return Ok(()),
+                Err(_) | Ok((_, Some(Err(LockError::Closed)))) => return Ok(()),
                 Ok((work, Some(guard))) => (work, guard?),
                 Ok((_, None)) => continue,
             };
@@ -246,12 +245,12 @@ impl Shards {
     /// has joined or left, send a query. Without a quorum, the result can be outdated.
     ///
     /// # Errors
-    /// [`ShardError::NoSuchShard`], [`ShardError::Count`], [`ShardError::OtherCount`], and [`ShardError::Lock`] with the
+    /// [`LockError::Invalid`] if there is no such shard, [`LockError::OtherShardCount`], and the
     /// errors of [`Cluster::lock_info`]. The call takes at most `message_timeout`.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
-    pub async fn owner(&self, shard: usize) -> Result<Option<NodeId>, ShardError> {
+    pub async fn owner(&self, shard: usize) -> Result<Option<NodeId>, LockError> {
         self.check(shard)?;
         let known = &self.directory.known;
         let look_up = async {
@@ -267,22 +266,22 @@ impl Shards {
                 known.watch.is_some()
             };
             if !has_watch {
-                let watch = self.cluster.watch(&self.replicas_key()).await?;
+                let watch = self.cluster.watch_lock(self.replicas_key()).await?;
                 lock(known).watch = Some(watch);
             }
-            let owners = self.plan(&self.cluster.lock_info(&self.replicas_key()).await?)?;
+            let owners = self.plan(&self.cluster.lock_info(self.replicas_key()).await?)?;
             Ok(lock(known).owners.insert(owners).get(shard).copied())
         };
         let limit = self.cluster.config().message_timeout;
         let found = self.cluster.within(limit, look_up).await;
-        found.unwrap_or(Err(LockError::Timeout.into()))
+        found.unwrap_or(Err(LockError::Timeout))
     }
 
     /// Sends a request to the replica that runs a shard, which may be this node, and returns the reply of its handler for
     /// `topic`. It follows a shard that moves, as [`Election::request`](crate::Election::request) follows the leader.
     ///
     /// # Errors
-    /// Those of [`Election::request`](crate::Election::request), and [`TopicError::Shard`].
+    /// Those of [`Election::request`](crate::Election::request).
     ///
     /// # Cancel safety
     /// The same as for [`Topic::request`].
@@ -291,40 +290,36 @@ impl Shards {
         shard: usize,
         topic: &'a Topic<Q, R>,
         request: &Q,
-    ) -> impl Future<Output = Result<R, TopicError>> + use<'a, Q, R> {
+    ) -> impl Future<Output = Result<R, MessageError>> + use<'a, Q, R> {
         let payload = topic.encode(true, &self.key(shard), request);
         let find = move |has_failed| async move {
             // The previous owner may still be finishing its work.
             if has_failed {
                 let info = self
                     .cluster
-                    .lock_info(&self.key(shard))
+                    .lock_info(self.key(shard))
                     .await
-                    .map_err(TopicError::Lookup)?;
-                return Ok(info.holders.first().map(|holder| holder.owner.node));
+                    .map_err(MessageError::Lookup)?;
+                return Ok(info.holders.first().map(|holder| holder.owner));
             }
-            self.owner(shard).await.map_err(|error| match error {
-                ShardError::Lock(error) => TopicError::Lookup(error),
-                error => TopicError::Shard(error),
-            })
+            self.owner(shard).await.map_err(MessageError::Lookup)
         };
         async move { topic.request_holder(payload?, find).await }
     }
 
-    fn check(&self, shard: usize) -> Result<(), ShardError> {
-        match self.count {
-            count if !(1..=MAX_COUNT).contains(&count) => Err(ShardError::Count(count)),
-            count if shard >= count => Err(ShardError::NoSuchShard { shard, count }),
-            _ => Ok(()),
-        }
+    fn check(&self, shard: usize) -> Result<(), LockError> {
+        Err(LockError::Invalid(match self.count {
+            count if !(1..=MAX_COUNT).contains(&count) => {
+                format!("the number of shards is {count}; allowed: 1 to {MAX_COUNT}")
+            }
+            count if shard >= count => format!("there is no shard {shard}; allowed: below {count}"),
+            _ => return Ok(()),
+        }))
     }
 
     /// Returns the owner of each shard. The replica that has taken part for the longest time decides their number.
-    fn plan(&self, replicas: &LockInfo) -> Result<Vec<NodeId>, ShardError> {
-        let count_of = |row: &LockRow| {
-            let count = row.metadata().find(|&(name, _)| name == COUNT);
-            count.and_then(|(_, count)| count.parse().ok()).unwrap_or(0)
-        };
+    fn plan(&self, replicas: &LockInfo) -> Result<Vec<NodeId>, LockError> {
+        let count_of = |row: &LockRow| row.get(COUNT).and_then(|count| count.parse().ok()).unwrap_or(0);
         let own = self.count;
         if let Some(others) = replicas
             .holders
@@ -332,12 +327,11 @@ impl Shards {
             .map(count_of)
             .filter(|&others| others != own)
         {
-            return Err(ShardError::OtherCount { own, others });
+            return Err(LockError::OtherShardCount { own, others });
         }
-        let takes_part =
-            |row: &&LockRow| count_of(row) == own && row.metadata().all(|(name, _)| name != FINISHING);
+        let takes_part = |row: &&LockRow| count_of(row) == own && row.get(FINISHING).is_none();
         let agreeing = replicas.holders.iter().filter(takes_part);
-        Ok(plan::plan(own, agreeing.map(|row| row.owner.node)))
+        Ok(plan::plan(own, agreeing.map(|row| row.owner)))
     }
 
     fn key(&self, shard: usize) -> String {

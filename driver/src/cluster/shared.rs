@@ -2,12 +2,11 @@
 
 use super::events::{History, Subscriber};
 use super::locks::RunCounts;
-use super::messages::{Inbox, ReplyPath};
 use super::roles::Roles;
 use super::slot::{OpKey, Reader, Writer, lock};
-use super::topics::Queues;
+use super::topics::{Queues, ReplyPath};
 use super::work::Works;
-use crate::driver::LockCommand;
+use crate::driver::{LockCommand, Message, Outcome};
 use crate::error::{Closed, DriverError};
 use crate::io::SteadyClock;
 use alloc::collections::BTreeMap;
@@ -19,34 +18,20 @@ use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use core::task::Waker;
 use event_listener::Event;
 use quorate_core::{
-    ClusterEvent, DeliveryError, Duration, Instant, KeyRing, Member, NodeId, NotReady, ReplyRefusal,
-    SendRefusal, Stats, Status, Target, WallTime,
+    ClusterEvent, Duration, Instant, KeyRing, Member, NodeId, NotReady, Stats, Status, WallTime,
 };
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 /// Maximum number of commands that are queued for the driver.
 pub(crate) const COMMAND_QUEUE: usize = 256;
 
-/// The result of a message or request, for one recipient or as a whole.
-#[derive(Debug)]
-pub(crate) enum Outcome {
-    /// For one recipient, or `None` if the message never had recipients. The bytes are the reply, and empty for a
-    /// message.
-    Target(Option<NodeId>, Result<Bytes, DeliveryError>),
-    /// The node refused the message or request, and queued nothing.
-    Refused(SendRefusal),
-}
-
 /// Commands from handles to the driver.
 #[derive(Debug)]
 pub(crate) enum Command {
-    /// Without a writer, the outcome is ignored.
-    Send(Target, Bytes, Option<Writer<Outcome>>),
-    Request(Target, Bytes, Duration, Writer<Outcome>),
-    Reply(ReplyPath, Bytes, Option<Writer<Result<(), ReplyRefusal>>>),
+    Send(Message, Writer<Outcome>),
     Status(Writer<Status>),
     Stats(Writer<Stats>),
-    Refresh,
+    RefreshSeeds,
     SetKeys(KeyRing, Writer<()>),
     Lock(LockCommand),
     /// Answered after this time.
@@ -58,7 +43,6 @@ pub(crate) enum Command {
 pub(crate) struct View {
     pub(crate) members: BTreeMap<NodeId, Member>,
     pub(crate) has_quorum: bool,
-    pub(crate) quorum_size: usize,
     pub(crate) ready: bool,
     /// Whether the node takes part in consensus, or does not have to.
     pub(crate) settled: bool,
@@ -71,7 +55,6 @@ pub(crate) struct View {
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) doorbell: Doorbell,
-    pub(crate) inbox: Inbox,
     pub(crate) topics: Queues,
     pub(crate) roles: Roles,
     pub(crate) works: Works,
@@ -100,10 +83,9 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(view: View, max_inbox_bytes: usize, clock: Arc<dyn SteadyClock>) -> Self {
+    pub(crate) fn new(view: View, clock: Arc<dyn SteadyClock>) -> Self {
         Self {
             doorbell: Doorbell::default(),
-            inbox: Inbox::new(max_inbox_bytes),
             topics: Queues::default(),
             roles: Roles::default(),
             works: Works::default(),
@@ -259,7 +241,6 @@ impl Shared {
         });
         self.leave_by(Instant::ZERO);
         self.query_ended.notify(usize::MAX);
-        self.inbox.close();
         self.for_subscribers(Subscriber::close);
     }
 }
@@ -280,11 +261,6 @@ impl Doorbell {
                 waker.wake();
             }
         }
-    }
-
-    #[cfg(test)]
-    pub(crate) fn is_rung(&self) -> bool {
-        self.rung.load(Ordering::Acquire)
     }
 
     /// Resets the doorbell. The driver calls this before it checks its queues, so that every later addition wakes it
@@ -325,18 +301,6 @@ impl Handle {
         }
         self.shared.doorbell.ring();
         Ok(())
-    }
-
-    /// Sends a command to the driver without waiting. Returns `false` if its queue is full.
-    pub(crate) fn try_submit(&self, command: Command) -> Result<bool, Closed> {
-        match self.commands.try_send(command) {
-            Ok(()) => {
-                self.shared.doorbell.ring();
-                Ok(true)
-            }
-            Err(async_channel::TrySendError::Full(_)) => Ok(false),
-            Err(async_channel::TrySendError::Closed(_)) => Err(Closed),
-        }
     }
 }
 

@@ -1,18 +1,23 @@
 //! Topics: named kinds of messages and requests, each with its own queue and handler.
 
+mod answers;
 mod queues;
 mod serve;
 
+use super::shared::Command;
 use super::slot::Wake;
-use super::{Answers, Cluster};
-use crate::envelope::{Envelope, decode_reply};
-use crate::error::{SendError, TopicError};
+use super::{Call, Cluster};
+use crate::driver::{Awaited, Message, Outcome, Recipients};
+use crate::envelope::Envelope;
+use crate::error::{Closed, LockError, MessageError};
+use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
+pub use answers::{Answer, Answers};
 use bytes::Bytes;
 use core::fmt;
-pub(crate) use queues::Queues;
-use quorate_core::{Duration, LockError, NodeId, SendRefusal, Target};
+pub(crate) use queues::{Queues, Received, ReplyPath};
+use quorate_core::{Duration, NodeId, SendRefusal};
 pub use serve::{Caller, HandlerError};
 
 /// Default for [`Topic::concurrency`].
@@ -33,6 +38,19 @@ impl<T> Clone for Format<T> {
 }
 
 impl<T> Copy for Format<T> {}
+
+impl<T> Format<T> {
+    fn read_reply(self, reply: Bytes) -> Result<T, MessageError> {
+        (self.read)(reply).map_err(MessageError::BadReply)
+    }
+}
+
+impl Format<()> {
+    const NOTHING: Self = Self {
+        write: |()| Ok(Bytes::new()),
+        read: |_| Ok(()),
+    };
+}
 
 impl Format<Bytes> {
     const BYTES: Self = Self {
@@ -96,11 +114,23 @@ impl Cluster {
 /// A node that [serves](Topic::serve) a topic has a queue for it, so topics never take each other's messages. Each call
 /// can address this node itself. A topic can be cloned, and is a [handle](crate::Cluster) that keeps the node running.
 ///
+/// # Order, and slow receivers
+/// The messages and requests of one sender for one topic reach each handler in the order in which they were sent, at
+/// most once. If the queue of a topic is full, its senders wait for room until their [time limit](Topic::timeout). Other
+/// topics, and messages for other nodes, do not wait. A message for all nodes needs room at each of them, and later
+/// messages of its topic wait behind it.
+///
+/// # All nodes
+/// "All" means the members at that moment **and this node**, unless [`without_self`](Topic::without_self) is set. With
+/// `cluster_size` or `voters`, such a call first waits for a quorum. Messages for single nodes do not, and overtake it meanwhile.
+///
+/// A process that was paused or disconnected is not a member for a while. When it is a member again, it gets
+/// [`ClusterEvent::MessagesLost`](crate::ClusterEvent::MessagesLost). If broadcasts keep your caches up to date, reload
+/// the cache after this event.
+///
 /// # Limits
-/// All messages to one peer share one ordered lane. A topic never blocks that lane: if the topic is not served or its
-/// queue is full, the sender gets an error at once. Only messages that are sent without a topic and that the peer does
-/// not read from [`Cluster::messages`] hold up later messages of the same sender. A node can have 1,024 open requests to
-/// one receiver, of which one topic takes at most 512 plus its [`concurrency`](Topic::concurrency).
+/// A topic has at most 256 unanswered messages and requests for one receiver, with eight times `window_bytes` (8 MiB) in
+/// total. It has fewer while other topics have many, because all topics share 1,280 places.
 ///
 /// `max_message_size` applies to the value plus 7 bytes, the name of the topic, and the key of an election or shard.
 #[must_use = "a topic does nothing until one of its methods is called"]
@@ -109,18 +139,9 @@ pub struct Topic<Q, R> {
     name: Bytes,
     timeout: Duration,
     concurrency: usize,
+    all: Recipients,
     requests: Format<Q>,
     replies: Format<R>,
-}
-
-/// The result of [`Topic::broadcast`] or [`Topic::request_all`] for one node.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct TopicAnswer<R> {
-    /// The node that answered, or failed to answer.
-    pub from: NodeId,
-    /// The reply, or why there is none.
-    pub result: Result<R, TopicError>,
 }
 
 impl<Q, R> Topic<Q, R> {
@@ -130,12 +151,13 @@ impl<Q, R> Topic<Q, R> {
             name: name.into(),
             timeout: cluster.config().message_timeout,
             concurrency: CONCURRENCY,
+            all: Recipients::All { with_self: true },
             requests,
             replies,
         }
     }
 
-    /// Sets the maximum time of each call that sends. Default: `message_timeout` (5 s).
+    /// Sets the maximum time of each call that sends, including its wait for room. Default: `message_timeout` (5 s).
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
@@ -148,12 +170,17 @@ impl<Q, R> Topic<Q, R> {
         self
     }
 
+    /// Leaves this node out of the calls for all nodes.
+    pub const fn without_self(mut self) -> Self {
+        self.all = Recipients::All { with_self: false };
+        self
+    }
+
     /// Sends a message to a node, and waits until it is in the queue of the topic there. The reply of the handler is
     /// ignored. If the handler fails, the receiver logs that.
     ///
     /// # Errors
-    /// [`TopicError::NotServed`], [`TopicError::QueueFull`], [`TopicError::BadRequest`] if the value cannot be written,
-    /// [`TopicError::Name`], and [`TopicError::Send`] with the errors of [`Cluster::request`].
+    /// Any [`MessageError`] that does not come from the handler.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the message if it was not transmitted yet.
@@ -161,16 +188,37 @@ impl<Q, R> Topic<Q, R> {
         &'a self,
         to: NodeId,
         message: &Q,
-    ) -> impl Future<Output = Result<(), TopicError>> + use<'a, Q, R> {
+    ) -> impl Future<Output = Result<(), MessageError>> + use<'a, Q, R> {
         let payload = self.encode(false, "", message);
         async move { self.exchange(to, payload?, self.timeout).await.map(drop) }
+    }
+
+    /// Sends a message to a node, and waits only until the topic has room for it here. So one task can have many
+    /// messages in flight. If a message fails later, only [`Stats::messages_refused`](crate::status::Stats) counts it.
+    ///
+    /// # Errors
+    /// The errors after which nothing was sent, such as [`MessageError::UnknownMember`] and [`MessageError::Full`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the message if it still waits for room.
+    pub fn cast<'a>(
+        &'a self,
+        to: NodeId,
+        message: &Q,
+    ) -> impl Future<Output = Result<(), MessageError>> + use<'a, Q, R> {
+        let payload = self.encode(false, "", message);
+        async move {
+            self.depart(Recipients::Node(to), payload?, Awaited::Departure)
+                .await
+                .map(drop)
+        }
     }
 
     /// Sends a request to a node, and returns the reply of its handler. The handler runs at most once.
     ///
     /// # Errors
-    /// Any [`TopicError`] about sending or about the handler, as soon as it is known. [`TopicError::may_have_run`] tells
-    /// whether it is safe to send the request again.
+    /// Any [`MessageError`], as soon as it is known. [`MessageError::may_have_run`] tells whether it is safe to send the
+    /// request again.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the request if it was not transmitted yet. A handler that has begun continues.
@@ -178,29 +226,52 @@ impl<Q, R> Topic<Q, R> {
         &'a self,
         to: NodeId,
         request: &Q,
-    ) -> impl Future<Output = Result<R, TopicError>> + use<'a, Q, R> {
+    ) -> impl Future<Output = Result<R, MessageError>> + use<'a, Q, R> {
         let payload = self.encode(true, "", request);
-        async move { self.read(self.exchange(to, payload?, self.timeout).await?) }
+        async move {
+            self.replies
+                .read_reply(self.exchange(to, payload?, self.timeout).await?)
+        }
     }
 
-    /// Sends a message to all members **and to this node**, as [`Topic::send`] does. Returns one answer for each node.
+    /// Sends a message to [all nodes](Topic#all-nodes), as [`Topic::send`] does. Returns one answer for each node.
     ///
     /// # Errors
-    /// [`TopicError::OnlyThisNode`] with the errors of [`Cluster::request_all`], which also describes the wait for a
-    /// quorum. An error of a single node is in its answer. For example,
-    /// an agent answers [`TopicError::NotServed`].
+    /// The errors after which nothing was sent, such as [`MessageError::NoQuorum`], and
+    /// [`MessageError::Closed`]. The error of a single node is in its
+    /// answer. For example, an agent answers [`MessageError::NotServed`].
     ///
     /// # Cancel safety
     /// Dropping the future cancels the message for each node to which it was not transmitted yet.
     pub fn broadcast<'a>(
         &'a self,
         message: &Q,
-    ) -> impl Future<Output = Result<Vec<TopicAnswer<()>>, TopicError>> + use<'a, Q, R> {
+    ) -> impl Future<Output = Result<Vec<Answer<()>>, MessageError>> + use<'a, Q, R> {
         let payload = self.encode(false, "", message);
-        async move { self.exchange_with_all(payload?, |_| Ok(())).await }
+        async move { self.ask_all(payload?, Format::NOTHING).await?.all().await }
     }
 
-    /// Sends a request to all members **and to this node**, as [`Topic::request`] does. Returns one answer for each node.
+    /// Sends a message to [all nodes](Topic#all-nodes), as [`Topic::cast`] does.
+    ///
+    /// # Errors
+    /// Those of [`Topic::broadcast`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future cancels the message if it still waits for room or for a quorum.
+    pub fn cast_all<'a>(
+        &'a self,
+        message: &Q,
+    ) -> impl Future<Output = Result<(), MessageError>> + use<'a, Q, R> {
+        let payload = self.encode(false, "", message);
+        async move {
+            self.depart(self.all, payload?, Awaited::Departure)
+                .await
+                .map(drop)
+        }
+    }
+
+    /// Sends a request to [all nodes](Topic#all-nodes), as [`Topic::request`] does. Returns one answer for each node, in
+    /// the order of arrival. It returns before the time limit if each node has answered, left or failed.
     ///
     /// # Errors
     /// Those of [`Topic::broadcast`].
@@ -210,9 +281,40 @@ impl<Q, R> Topic<Q, R> {
     pub fn request_all<'a>(
         &'a self,
         request: &Q,
-    ) -> impl Future<Output = Result<Vec<TopicAnswer<R>>, TopicError>> + use<'a, Q, R> {
+    ) -> impl Future<Output = Result<Vec<Answer<R>>, MessageError>> + use<'a, Q, R> {
+        let answers = self.request_each(request);
+        async move { answers.await?.all().await }
+    }
+
+    /// Works like [`Topic::request_all`], but returns a stream that yields each answer when it arrives.
+    ///
+    /// # Errors
+    /// Those of [`Topic::broadcast`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future or the stream cancels the request for each node to which it was not transmitted yet.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// let others = cluster.byte_topic("who has").without_self();
+    /// let mut answers = others.request_each(&"42".into()).await?;
+    /// while let Some(answer) = answers.next().await {
+    ///     if answer.result.is_ok_and(|reply| reply == "I") {
+    ///         println!("{} has it", answer.from);
+    ///         break;
+    ///     }
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn request_each<'a>(
+        &'a self,
+        request: &Q,
+    ) -> impl Future<Output = Result<Answers<R>, MessageError>> + use<'a, Q, R> {
         let payload = self.encode(true, "", request);
-        async move { self.exchange_with_all(payload?, |reply| self.read(reply)).await }
+        async move { self.ask_all(payload?, self.replies).await }
     }
 
     /// Sends a request to the holder of the lock `key`, and repeats it while it has not reached a handler of the holder.
@@ -221,22 +323,22 @@ impl<Q, R> Topic<Q, R> {
         &self,
         payload: Bytes,
         find: impl Fn(bool) -> F,
-    ) -> Result<R, TopicError>
+    ) -> Result<R, MessageError>
     where
-        F: Future<Output = Result<Option<NodeId>, TopicError>>,
+        F: Future<Output = Result<Option<NodeId>, MessageError>>,
     {
         let cluster = &self.cluster;
-        let deadline = cluster.now() + self.timeout;
-        let left = || deadline.saturating_since(cluster.now());
+        let deadline = cluster.instant() + self.timeout;
+        let left = || deadline.saturating_since(cluster.instant());
         let mut pause = Duration::ZERO;
         loop {
             let holder = cluster.within(left(), find(!pause.is_zero())).await;
-            let error = match holder.unwrap_or(Err(TopicError::Lookup(LockError::Timeout))) {
+            let error = match holder.unwrap_or(Err(MessageError::Lookup(LockError::Timeout))) {
                 Ok(Some(holder)) => match self.exchange(holder, payload.clone(), left()).await {
-                    Ok(reply) => return self.read(reply),
+                    Ok(reply) => return self.replies.read_reply(reply),
                     Err(error) => error,
                 },
-                Ok(None) => TopicError::NoHolder,
+                Ok(None) => MessageError::NoHolder,
                 Err(error) => error,
             };
             pause = (pause * 2).clamp(PAUSES.0, PAUSES.1);
@@ -244,81 +346,98 @@ impl<Q, R> Topic<Q, R> {
             if !is_handover(&error) || left() <= pause * 2 {
                 return Err(error);
             }
-            cluster.sleep(pause).await.map_err(SendError::from)?;
+            cluster.sleep(pause).await?;
         }
     }
 
-    fn check_name(&self) -> Result<(), TopicError> {
+    /// Returns the fault of the name, if it has one.
+    fn check_name(&self) -> Result<(), String> {
         match self.name.len() {
             1..=255 => Ok(()),
-            len => Err(TopicError::Name { len }),
+            len => Err(format!(
+                "the name of the topic has {len} bytes; allowed: 1 to 255"
+            )),
         }
     }
 
-    pub(super) fn encode(&self, is_request: bool, holder_of: &str, value: &Q) -> Result<Bytes, TopicError> {
-        self.check_name()?;
+    pub(super) fn encode(&self, is_request: bool, holder_of: &str, value: &Q) -> Result<Bytes, MessageError> {
+        self.check_name().map_err(MessageError::Invalid)?;
         let envelope = Envelope {
             is_request,
             topic: self.name.clone(),
             holder_of: Bytes::copy_from_slice(holder_of.as_bytes()),
-            value: (self.requests.write)(value).map_err(TopicError::BadRequest)?,
+            value: (self.requests.write)(value).map_err(MessageError::BadRequest)?,
         };
-        let len = holder_of.len();
-        envelope
-            .encode()
-            .ok_or(TopicError::Lookup(LockError::Key { len }))
+        let long_key = || MessageError::Lookup(quorate_core::LockError::Key { len: holder_of.len() }.into());
+        let payload = envelope.encode().ok_or_else(long_key)?;
+        let (size, max) = (payload.len(), self.cluster.config().max_message_size);
+        if size > max {
+            return Err(MessageError::of_refusal(SendRefusal::TooLarge { size, max }));
+        }
+        Ok(payload)
     }
 
-    fn read(&self, reply: Bytes) -> Result<R, TopicError> {
-        (self.replies.read)(reply).map_err(TopicError::BadReply)
-    }
-
-    async fn exchange(&self, to: NodeId, payload: Bytes, timeout: Duration) -> Result<Bytes, TopicError> {
-        let call = self
-            .cluster
-            .begin_request(Target::Node(to), payload, timeout, Wake::End);
-        decode_reply(call.await.map_err(SendError::from)?.result().await?)
-    }
-
-    async fn exchange_with_all<T>(
+    /// Passes a message to the driver, and waits for its first outcome.
+    async fn begin_call(
         &self,
+        to: Recipients,
         payload: Bytes,
-        read: impl Fn(Bytes) -> Result<T, TopicError>,
-    ) -> Result<Vec<TopicAnswer<T>>, TopicError> {
-        let id = self.cluster.id();
-        let begin = async |to| {
-            let call = self
-                .cluster
-                .begin_request(to, payload.clone(), self.timeout, Wake::End);
-            call.await.map_err(SendError::from)
+        timeout: Duration,
+        awaited: Awaited,
+    ) -> Result<(Call<Outcome>, Outcome), MessageError> {
+        let message = Message {
+            topic: self.name.clone(),
+            to,
+            payload,
+            timeout,
+            awaited,
         };
-        let (others, own) = (begin(Target::All).await?, begin(Target::Node(id)).await?);
-        let others = Answers::new(others).all().await;
-        let own = (id, own.result().await);
-        let others = others.map_err(|error| match (error, &own.1) {
-            (SendError::Closed(_), _) | (_, Err(SendError::Refused(_))) => TopicError::Send(error),
-            _ => TopicError::OnlyThisNode(error),
-        })?;
-        let others = others
-            .into_iter()
-            .map(|answer| (answer.from, answer.result.map_err(SendError::from)));
-        let answer = |(from, reply): (NodeId, Result<Bytes, SendError>)| TopicAnswer {
-            from,
-            result: reply
-                .map_err(TopicError::from)
-                .and_then(decode_reply)
-                .and_then(&read),
+        let wake = if awaited == Awaited::DepartureAndAnswers {
+            Wake::Each
+        } else {
+            Wake::End
         };
-        Ok([own].into_iter().chain(others).map(answer).collect())
+        let mut call = Call::begin(&self.cluster.handle, wake, |slot| Command::Send(message, slot)).await?;
+        match call.next().await.unwrap_or(Err(Closed))? {
+            Outcome::Refused(error) => Err(error),
+            first => Ok((call, first)),
+        }
+    }
+
+    /// Waits until a message is on its way.
+    async fn depart(
+        &self,
+        to: Recipients,
+        payload: Bytes,
+        awaited: Awaited,
+    ) -> Result<Call<Outcome>, MessageError> {
+        Ok(self.begin_call(to, payload, self.timeout, awaited).await?.0)
+    }
+
+    async fn exchange(&self, to: NodeId, payload: Bytes, timeout: Duration) -> Result<Bytes, MessageError> {
+        match self
+            .begin_call(Recipients::Node(to), payload, timeout, Awaited::Answers)
+            .await?
+            .1
+        {
+            Outcome::Answer(_, result) => result,
+            Outcome::Refused(_) | Outcome::Departed => Err(MessageError::Closed),
+        }
+    }
+
+    async fn ask_all<T>(&self, payload: Bytes, format: Format<T>) -> Result<Answers<T>, MessageError> {
+        let call = self
+            .depart(self.all, payload, Awaited::DepartureAndAnswers)
+            .await?;
+        Ok(Answers::new(call, format))
     }
 }
 
 /// Returns whether an error is expected while a lock passes to another node. The request has not run then.
-fn is_handover(error: &TopicError) -> bool {
+fn is_handover(error: &MessageError) -> bool {
     match error {
-        TopicError::NoHolder | TopicError::NotServed => true,
-        TopicError::Send(error) => matches!(error, SendError::Refused(SendRefusal::UnknownPeer(_))),
-        TopicError::Lookup(error) => error.retry_after().is_some(),
+        MessageError::NoHolder | MessageError::NotServed | MessageError::UnknownMember(_) => true,
+        MessageError::Lookup(error) => error.retry_after().is_some(),
         _ => false,
     }
 }

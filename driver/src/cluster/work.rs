@@ -6,15 +6,8 @@ use super::unless;
 use crate::error::Closed;
 use alloc::boxed::Box;
 use alloc::sync::Arc;
-use alloc::vec::Vec;
-use core::cell::RefCell;
 use quorate_core::Instant;
 use std::sync::Mutex;
-
-std::thread_local! {
-    /// The nodes whose work this thread is in a step of, the outermost first. The addresses are only compared.
-    static IN_WORK: RefCell<Vec<*const Shared>> = const { RefCell::new(Vec::new()) };
-}
 
 /// Counts the work that runs on a node.
 #[derive(Debug, Default)]
@@ -85,7 +78,7 @@ fn count_down(shared: &Shared, change: impl FnOnce(&mut State)) {
 pub(crate) struct Work(Arc<Shared>);
 
 impl Work {
-    /// Waits for `prepare`, usually the request for a lock, and then counts new work. Fails when a shutdown begins.
+    /// Waits for `prepare`, usually the request for a lock, and then counts new work of a loop. Fails when a shutdown begins.
     pub(crate) fn begin<T>(
         shared: &Arc<Shared>,
         prepare: impl Future<Output = T>,
@@ -103,35 +96,10 @@ impl Work {
         }
     }
 
-    /// Works like [`Work::begin`], unless the caller is running work of this node itself. Such a call is a part of that
-    /// work, and is allowed during a shutdown.
-    pub(crate) fn begin_or_continue<T>(
-        shared: &Arc<Shared>,
-        prepare: impl Future<Output = T>,
-    ) -> impl Future<Output = Result<(Self, T), Closed>> {
-        let prepare = Box::pin(prepare);
-        async move {
-            if !IN_WORK.with_borrow(|nodes| nodes.contains(&Arc::as_ptr(shared))) {
-                return Self::begin(shared, prepare).await;
-            }
-            // The call counts too, because its future can outlive the work that began it.
-            lock(&shared.works.0).running += 1;
-            let work = Self(Arc::clone(shared));
-            Ok((work, prepare.await))
-        }
-    }
-
-    /// Runs one step of work.
-    pub(crate) fn step<T>(shared: &Shared, step: impl FnOnce() -> T) -> T {
-        struct Restore;
-        impl Drop for Restore {
-            fn drop(&mut self) {
-                IN_WORK.with_borrow_mut(Vec::pop);
-            }
-        }
-        IN_WORK.with_borrow_mut(|nodes| nodes.push(shared));
-        let _restore = Restore;
-        step()
+    /// Counts the work of a single call. Unlike the work of a loop, it may begin during a shutdown.
+    pub(crate) fn new(shared: &Arc<Shared>) -> Self {
+        lock(&shared.works.0).running += 1;
+        Self(Arc::clone(shared))
     }
 }
 

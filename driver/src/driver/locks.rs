@@ -31,12 +31,7 @@ pub(crate) enum LockCommand {
         Option<LockCursor>,
         SlotWriter<Result<LockPage, LockError>>,
     ),
-    Revoke {
-        token: u64,
-        at_once: bool,
-        slot: SlotWriter<Result<bool, LockError>>,
-    },
-    Downgrade(LockId, SlotWriter<Result<(), LockError>>),
+    Revoke(u64, SlotWriter<Result<bool, LockError>>),
     Watch(LockKey, SlotWriter<Result<(), LockError>>),
 }
 
@@ -58,7 +53,6 @@ enum Entry {
     },
     List(SlotWriter<Result<LockPage, LockError>>),
     Revoke(SlotWriter<Result<bool, LockError>>),
-    Downgrade(SlotWriter<Result<(), LockError>>),
     Watch(SlotWriter<Result<(), LockError>>),
     ReadRun(SlotWriter<Result<RunState, LockError>>),
     ListRuns(SlotWriter<Result<RunPage, LockError>>),
@@ -114,13 +108,8 @@ impl Locks {
             LockCommand::List(filter, cursor, slot) => self.query(node, now, slot, Entry::List, |node| {
                 node.list_locks(now, filter, cursor)
             }),
-            LockCommand::Revoke { token, at_once, slot } => {
-                self.query(node, now, slot, Entry::Revoke, |node| {
-                    node.revoke_lock(now, token, at_once)
-                })
-            }
-            LockCommand::Downgrade(id, slot) => self.query(node, now, slot, Entry::Downgrade, |node| {
-                node.downgrade_lock(now, id)
+            LockCommand::Revoke(token, slot) => self.query(node, now, slot, Entry::Revoke, |node| {
+                node.revoke_lock(now, token)
             }),
             LockCommand::Watch(key, slot) => self.watch(node, now, &key, slot),
         }
@@ -250,10 +239,7 @@ impl Locks {
     /// Removes an entry. If it was a query, the node has room for another one, so waiting calls are woken.
     fn remove(&mut self, id: LockId) -> Option<Entry> {
         let entry = self.entries.remove(&id);
-        if let Some(
-            Entry::List(_) | Entry::Revoke(_) | Entry::Downgrade(_) | Entry::ReadRun(_) | Entry::ListRuns(_),
-        ) = entry
-        {
+        if let Some(Entry::List(_) | Entry::Revoke(_) | Entry::ReadRun(_) | Entry::ListRuns(_)) = entry {
             self.shared.query_ended.notify(usize::MAX);
         }
         entry
@@ -290,7 +276,7 @@ impl Locks {
 
     fn emit_lost(&self, lease: &Lease, reason: LostReason, held: Duration) {
         log::lock_lost(self.node_id, lease, reason, held);
-        let (key, token) = (lease.lock_key().clone(), lease.token());
+        let (key, token) = (lease.key().into(), lease.token());
         self.emit(ClusterEvent::LockLost { key, token, reason });
     }
 
@@ -346,7 +332,7 @@ impl Locks {
             LockEvent::AtRisk { id, until } => {
                 if let Some(Entry::Held { lease, .. }) = self.entries.get(&id) {
                     lease.set_at_risk();
-                    let (key, token) = (lease.lock_key().clone(), lease.token());
+                    let (key, token) = (lease.key().into(), lease.token());
                     let left = until.saturating_since(now);
                     log::lock_at_risk(self.node_id, lease, left);
                     self.emit(ClusterEvent::LockAtRisk { key, token, left });
@@ -378,7 +364,6 @@ impl Locks {
                 }
                 Some(Entry::List(slot)) => slot.finish(Some(Err(error))),
                 Some(Entry::Revoke(slot)) => slot.finish(Some(Err(error))),
-                Some(Entry::Downgrade(slot)) => slot.finish(Some(Err(error))),
                 Some(Entry::ReadRun(slot)) => slot.finish(Some(Err(error))),
                 Some(Entry::ListRuns(slot)) => slot.finish(Some(Err(error))),
                 Some(Entry::Held { .. } | Entry::Watch(_) | Entry::FinishRun(_)) | None => {}
@@ -396,11 +381,6 @@ impl Locks {
             LockEvent::Revoked { id, revoked } => {
                 if let Some(Entry::Revoke(slot)) = self.remove(id) {
                     slot.finish(Some(Ok(revoked)));
-                }
-            }
-            LockEvent::Downgraded { id } => {
-                if let Some(Entry::Downgrade(slot)) = self.remove(id) {
-                    slot.finish(Some(Ok(())));
                 }
             }
             LockEvent::RunsListed { id, runs } => {

@@ -21,7 +21,7 @@ impl<I: Io> Driver<I> {
         }
         stats.locks_held = status.consensus.locks.own_held as u64;
         stats.lock_requests_open = status.consensus.locks.own_waiting as u64;
-        stats.messages_refused += self.own_messages_refused;
+        stats.messages_refused += self.outgoing.unreported_failures() + self.messages_without_topic;
         self.locks.add_times(&mut stats);
         self.shared.runs.add_to(&mut stats);
         stats

@@ -2,7 +2,7 @@
 
 use alloc::boxed::Box;
 use core::{fmt, mem};
-use quorate_core::{AeadProvider, Config, ConfigError, Instant, WallTime, WitnessUrl};
+use quorate_core::{AeadProvider, Config, ConfigError, Instant, Locks, WallTime, WitnessUrl};
 use quorate_witness::{AnyWitness, Witness};
 use zeroize::Zeroizing;
 
@@ -15,7 +15,7 @@ pub struct Setup {
     #[cfg(feature = "simulation")]
     simulated: bool,
     #[cfg(feature = "testing")]
-    filter: Option<crate::Filter>,
+    filter: Option<crate::PacketFilter>,
 }
 
 impl fmt::Debug for Setup {
@@ -52,12 +52,12 @@ impl Setup {
         self
     }
 
-    /// Uses this witness. The setting `witness` then only names it, so that nodes with different witnesses quarantine
-    /// each other. If the setting is empty, the name is `custom:`.
+    /// Uses this witness. A URL in the setting `locks` then only names the witness, so that nodes with different
+    /// witnesses quarantine each other. Any other value of `locks` is replaced by the URL `custom:`.
     #[must_use]
     pub fn witness(mut self, witness: impl Witness) -> Self {
-        if !self.config.witness.is_set() {
-            self.config.witness = "custom:".into();
+        if self.config.locks.witness_url().is_none() {
+            self.config.locks = Locks::witness("custom:");
         }
         self.witness = Some(AnyWitness::new(witness));
         self
@@ -66,14 +66,14 @@ impl Setup {
     /// Returns the witness that was set, or else opens the witness of the settings. Its URL is then replaced by the
     /// normal form, which nodes compare, and which has no password.
     pub(super) fn take_witness(&mut self) -> Result<Option<AnyWitness>, ConfigError> {
-        let url = &self.config.witness;
-        let (None, Some(kind)) = (&self.witness, url.kind()) else {
+        let url = self.config.locks.witness_url();
+        let (None, Some(url), Some(kind)) = (&self.witness, url, url.and_then(WitnessUrl::kind)) else {
             return Ok(self.witness.take());
         };
         // In a URL that cannot be read, any part can be a piece of a password.
         let refused = |error| ConfigError::one("witness", format_args!("{kind}:.."), error);
         let witness = AnyWitness::open(url.expose()).map_err(refused)?;
-        self.config.witness = WitnessUrl::from_name(witness.name());
+        self.config.locks = Locks::witness(WitnessUrl::from_name(witness.name()));
         Ok(Some(witness))
     }
 
@@ -107,13 +107,13 @@ impl Setup {
     /// Passes every outgoing datagram through a filter. Exists only with the feature `testing`.
     #[cfg(feature = "testing")]
     #[must_use]
-    pub fn filter(mut self, filter: crate::Filter) -> Self {
+    pub fn filter(mut self, filter: crate::PacketFilter) -> Self {
         self.filter = Some(filter);
         self
     }
 
     #[cfg(feature = "testing")]
-    pub(super) fn into_filter(self) -> Option<crate::Filter> {
+    pub(super) fn into_filter(self) -> Option<crate::PacketFilter> {
         self.filter
     }
 }

@@ -38,12 +38,7 @@ impl<I: Io> Driver<I> {
 
     /// Returns the number of items stored for handles: operations in progress, locks and their alarms.
     pub fn pending(&self) -> usize {
-        self.ops.len() + self.locks.len()
-    }
-
-    /// Returns whether the queue of received messages is full, so that the application gets no more.
-    pub fn is_full(&self) -> bool {
-        self.shared.inbox.is_full()
+        self.outgoing.len() + self.locks.len()
     }
 
     /// Sets whether received messages are withheld from the application.

@@ -10,6 +10,7 @@ use alloc::collections::VecDeque;
 use alloc::string::String;
 use alloc::sync::Weak;
 use alloc::task::Wake;
+use bytes::Bytes;
 use core::net::SocketAddr;
 use core::pin::pin;
 use core::sync::atomic::{AtomicUsize, Ordering};
@@ -275,23 +276,24 @@ fn driver_stops_when_socket_keeps_failing() {
 fn waiting_calls_end_when_driver_is_dropped() {
     let (cluster, mut driver, _io) = node();
     let mut events = cluster.events();
-    let mut messages = cluster.messages();
+    let topic = cluster.byte_topic("t");
+    let serving = topic.serve(|bytes, _| async { Ok(bytes) });
     assert!(pass(&mut driver).0.is_pending());
     block_on(async {
         let mut status = pin!(cluster.status());
-        let mut send = pin!(cluster.send_to(NodeId::from_bytes([1; 16]), b"x"));
+        let mut send = pin!(topic.send(NodeId::from_bytes([1; 16]), &"x".into()));
         assert!(poll_once(&mut status).await.is_none());
         assert!(poll_once(&mut send).await.is_none());
         drop(driver);
         assert_eq!(status.await, Err(Closed));
-        assert_eq!(send.await, Err(crate::SendError::Closed(Closed)));
+        assert_eq!(send.await, Err(MessageError::Closed));
         assert!(events.next().await.is_none());
-        assert!(messages.next().await.is_none());
+        assert_eq!(serving.await, Ok(()));
         assert!(cluster.events().next().await.is_none());
         assert!(matches!(cluster.closed().await, Err(DriverError::Aborted)));
         assert_eq!(cluster.wait_for_quorum().await, Err(Closed));
-        assert!(matches!(cluster.ready().await, Err(crate::ReadyError::Closed(_))));
-        assert_eq!(cluster.cast_all("x").await, Err(Closed));
+        assert!(matches!(cluster.ready().await, Err(crate::ReadyError::Closed)));
+        assert_eq!(topic.cast_all(&"x".into()).await, Err(MessageError::Closed));
         cluster.shutdown().await;
     });
 }
@@ -312,11 +314,11 @@ fn shutdown_ends_driver_in_bounded_time() {
 fn node_leaves_when_last_handle_is_dropped() {
     let (cluster, driver, io) = node();
     io.world().jump = true;
-    let (events, messages) = (cluster.events(), cluster.messages());
+    let (events, topic) = (cluster.events(), cluster.byte_topic("t"));
     drop(cluster);
     drop(events);
     assert!(!driver.shared.works.is_finishing());
-    drop(messages);
+    drop(topic);
     assert!(driver.shared.works.is_finishing());
     block_on(driver.run());
 }
@@ -330,11 +332,11 @@ fn many_commands_wake_driver_once() {
     assert!(driver.pass(&mut Context::from_waker(&waker)).is_pending());
     let before = wakes.count();
     for _ in 0..10 {
-        block_on(cluster.refresh()).unwrap();
+        block_on(cluster.refresh_seeds()).unwrap();
     }
     assert_eq!(wakes.count() - before, 1);
     assert!(driver.pass(&mut Context::from_waker(&waker)).is_pending());
-    block_on(cluster.refresh()).unwrap();
+    block_on(cluster.refresh_seeds()).unwrap();
     assert!(wakes.count() - before >= 2);
 }
 
@@ -343,9 +345,9 @@ fn callers_wait_when_command_queue_is_full() {
     let (cluster, mut driver, _io) = node();
     block_on(async {
         for _ in 0..COMMAND_QUEUE {
-            cluster.refresh().await.unwrap();
+            cluster.refresh_seeds().await.unwrap();
         }
-        let mut one_more = pin!(cluster.refresh());
+        let mut one_more = pin!(cluster.refresh_seeds());
         assert!(poll_once(&mut one_more).await.is_none());
         let (result, wakes) = pass(&mut driver);
         assert!(
@@ -361,12 +363,13 @@ fn callers_wait_when_command_queue_is_full() {
 fn call_never_reaches_node_when_cancelled_in_queue() {
     let (cluster, mut driver, _io) = node();
     block_on(async {
-        let call = cluster.request(NodeId::from_bytes([1; 16]), b"x", Duration::from_secs(1));
+        let topic = cluster.byte_topic("t");
+        let call = topic.request(NodeId::from_bytes([1; 16]), &"x".into());
         assert!(poll_once(pin!(call)).await.is_none());
     });
     assert_eq!(driver.commands.len(), 1);
     assert!(pass(&mut driver).0.is_pending());
-    assert!(driver.ops.is_empty() && driver.commands.is_empty());
+    assert!(driver.outgoing.len() == 0 && driver.commands.is_empty());
 }
 
 #[test]
@@ -375,29 +378,29 @@ fn handles_and_futures_can_cross_threads() {
     fn send<T: Send>(_: T) {}
     sync::<Cluster>();
     sync::<crate::Events>();
-    sync::<crate::Incoming>();
+    sync::<crate::Topic<Bytes, Bytes>>();
     let (cluster, driver, _io) = node();
-    send(cluster.broadcast(b"x"));
-    send(cluster.request_all(b"x", Duration::ZERO));
-    send(cluster.request_each(b"x", Duration::ZERO));
+    let (topic, message) = (cluster.byte_topic("t"), Bytes::new());
+    send(topic.broadcast(&message));
+    send(topic.request_all(&message));
+    send(topic.request_each(&message));
     send(cluster.ready());
-    send(cluster.messages().next());
+    send(topic.serve(|bytes, _| async { Ok(bytes) }));
     send(cluster.shutdown());
     send(driver.run());
 }
 
 #[test]
 fn handle_stores_no_key() {
-    let key = quorate_core::Key::from_bytes([9; 32]);
+    let key = quorate_core::SecretKey::from_bytes([9; 32]);
     let setup = Setup::new(Config::default().key(key), [7; 32]);
     let (cluster, _driver) = Driver::new(setup, FakeIo::default()).unwrap();
-    assert!(cluster.is_secure());
     assert!(matches!(cluster.config().security, quorate_core::Security::Unset));
 }
 
 #[test]
 fn debug_output_of_setup_hides_secrets() {
-    let config = Config::default().key(quorate_core::Key::from_bytes([0xab; 32]));
+    let config = Config::default().key(quorate_core::SecretKey::from_bytes([0xab; 32]));
     let output = std::format!("{:?}", Setup::new(config, [0xcd; 32]));
     assert!(!output.contains("171") && !output.contains("205"), "{output}");
 }

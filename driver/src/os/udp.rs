@@ -81,6 +81,12 @@ impl Udp {
         })
     }
 
+    /// Connects the socket to itself, so that the system refuses the datagrams of all other sockets.
+    pub(super) fn close_to_others(self) -> io::Result<Self> {
+        self.socket.connect(self.local_addr)?;
+        Ok(self)
+    }
+
     /// Returns the address that the socket is bound to.
     pub fn local_addr(&self) -> SocketAddr {
         self.local_addr

@@ -1,16 +1,17 @@
 //! A cache of database rows in each replica. A write in one replica drops the row in all of them.
 
-use quorate::{Closed, Cluster, ClusterEvent, Events, Messages, SendError};
+use quorate::{Bytes, Closed, Cluster, ClusterEvent, Events, MessageError, Topic, WorkError};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 /// The message that drops all rows. Other messages have the key of one row.
-const ALL: &str = "all";
+const ALL: Bytes = Bytes::from_static(b"all");
 
 /// The cached rows of one replica, by their key. Clones share the rows.
 #[derive(Clone, Debug)]
 pub struct Cache<T> {
     cluster: Cluster,
+    invalidations: Topic<Bytes, Bytes>,
     state: Arc<Mutex<State<T>>>,
 }
 
@@ -24,22 +25,24 @@ struct State<T> {
 impl<T: Clone> Cache<T> {
     /// Creates an empty cache. The returned future keeps it up to date: spawn it before the cache is used. It ends when
     /// the node leaves the cluster.
-    ///
-    /// The cache takes all messages of the node.
-    pub fn new(cluster: Cluster) -> (Self, impl Future<Output = ()>) {
-        let (messages, events) = (cluster.messages(), cluster.events());
+    pub fn new(cluster: Cluster) -> (Self, impl Future<Output = Result<(), WorkError>>) {
+        let events = cluster.events();
         let state = State {
             rows: BTreeMap::new(),
             drops: 0,
         };
         let cache = Self {
+            invalidations: cluster.byte_topic("invalidations").without_self(),
             cluster,
             state: Arc::new(Mutex::new(state)),
         };
-        let follower = cache.clone();
-        let follow = async move {
-            tokio::join!(follower.follow_messages(messages), follower.follow_events(events));
-        };
+        let (reader, follower) = (cache.clone(), cache.clone());
+        let serve = cache.invalidations.serve(move |key, _| {
+            // Drops everything if the message has no key.
+            reader.drop_row(str::from_utf8(&key).ok().and_then(|key| key.parse().ok()));
+            async { Ok(Bytes::new()) }
+        });
+        let follow = async move { tokio::join!(serve, follower.follow_events(events)).0 };
         (cache, follow)
     }
 
@@ -77,37 +80,28 @@ impl<T: Clone> Cache<T> {
     pub async fn invalidate(&self, key: u64) -> Result<(), Closed> {
         self.drop_row(Some(key));
         loop {
-            self.cluster.wait_for_quorum().await?;
-            match self.cluster.broadcast(key.to_string()).await {
+            match self.invalidations.broadcast(&key.to_string().into()).await {
                 // A member that did not get the message will get `MessagesLost`.
                 Ok(_) => return Ok(()),
-                Err(SendError::Closed(closed)) => return Err(closed),
+                Err(MessageError::Closed) => return Err(Closed),
                 Err(_) => {}
             }
         }
     }
 
-    async fn follow_messages(&self, mut messages: Messages) {
-        while let Some(message) = messages.next().await {
-            let key = str::from_utf8(&message.payload).ok();
-            // Drops everything if the message has no key.
-            self.drop_row(key.and_then(|key| key.parse().ok()));
-        }
-    }
-
     async fn follow_events(&self, mut events: Events) {
         while let Some(event) = events.next().await {
-            // Sending only fails after this node has left.
+            // If a message fails, its receiver has left, or gets `MessagesLost`.
             match event {
                 ClusterEvent::MemberJoined(member) => {
                     // It may have cached rows that this replica wrote before they met.
-                    let _ = self.cluster.cast(member.id, ALL).await;
+                    let _ = self.invalidations.cast(member.id, &ALL).await;
                 }
                 // Messages of a former member may be missing: it may have written a row and crashed.
                 ClusterEvent::MemberLeft { .. } | ClusterEvent::MessagesLost { .. } => self.drop_row(None),
                 ClusterEvent::Lagged(_) => {
                     self.drop_row(None);
-                    let _ = self.cluster.cast_all(ALL).await;
+                    let _ = self.invalidations.cast_all(&ALL).await;
                 }
                 _ => {}
             }

@@ -14,7 +14,7 @@
 mod cache;
 
 use cache::Cache;
-use quorate::{Cluster, Config};
+use quorate::{Cluster, Config, Locks};
 use std::cell::Cell;
 use std::sync::mpsc;
 use std::thread::sleep;
@@ -71,7 +71,10 @@ impl Replica {
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Without a secret key: for a first try only.
-    let config = Config::default().bind("127.0.0.1:0").insecure().cluster_size(3);
+    let config = Config::default()
+        .bind("127.0.0.1:0")
+        .insecure()
+        .locks(Locks::cluster_size(3));
     let first = Replica::start(config.clone())?;
     let config = config.seed(first.cluster.local_addr().to_string());
     let (second, third) = (Replica::start(config.clone())?, Replica::start(config)?);
@@ -86,7 +89,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // Blocks the only thread of this runtime, and so the node.
     let (resume, paused) = mpsc::channel::<()>();
     third.runtime.spawn(async move { paused.recv() });
-    while first.cluster.member_count() > 1 {
+    while first.cluster.members().len() > 1 {
         sleep(Duration::from_millis(50));
     }
     database.row.set("final");

@@ -57,7 +57,9 @@ mod replica;
 mod store;
 
 use process::Process;
-use quorate::Key;
+use quorate::SecretKey;
+use std::fs;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use store::Store;
 
@@ -72,15 +74,23 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 fn main() -> Result {
     let args: Vec<String> = std::env::args().skip(1).collect();
     match &args[..] {
-        [] => play(),
-        [role, bind, seeds @ ..] if role == "replica" => replica::run(bind, seeds),
+        [] => {
+            // A new witness has never allowed a lease, so it can begin as released. The first lock then needs no wait.
+            let directory = std::env::temp_dir().join(format!("quorate-demo-{}", std::process::id()));
+            fs::create_dir(&directory)?;
+            fs::write(directory.join("witness"), quorate::witness::RELEASED)?;
+            let result = play(directory.join("witness"));
+            fs::remove_dir_all(directory)?;
+            result
+        }
+        [role, bind, witness] if role == "replica" => replica::run(bind, witness),
         _ => Err("the demo takes no arguments".into()),
     }
 }
 
-fn play() -> Result {
+fn play(witness: PathBuf) -> Result {
     println!("1. Three replicas of a service start. There is no server.");
-    let mut demo = Demo::start()?;
+    let mut demo = Demo::start(witness)?;
     println!("\n2. They take turns at a lock. Each holder gets a higher number, its fencing token.");
     demo.take_turns()?;
     println!("\n3. A holder is killed. The lock becomes free when its lease of 2 s ends.");
@@ -101,7 +111,8 @@ fn ensure(holds: bool, promise: &str) -> Result {
 }
 
 struct Demo {
-    key: Key,
+    key: SecretKey,
+    witness: PathBuf,
     replicas: Vec<Process>,
     store: Store,
     /// The token of the latest grant.
@@ -109,15 +120,16 @@ struct Demo {
 }
 
 impl Demo {
-    fn start() -> Result<Self> {
+    fn start(witness: PathBuf) -> Result<Self> {
         let mut demo = Self {
-            key: Key::generate()?,
+            key: SecretKey::generate()?,
+            witness,
             replicas: Vec::new(),
             store: Store::default(),
             last_token: 0,
         };
         for number in 1..=3 {
-            let replica = Process::start(number, "127.0.0.1:0", &demo.replicas, &demo.key)?;
+            let replica = Process::start(number, "127.0.0.1:0", &demo.witness, &demo.key)?;
             replica.say(format!("runs as process {} on {}", replica.id(), replica.addr()));
             demo.replicas.push(replica);
         }
@@ -220,7 +232,7 @@ impl Demo {
 
     fn restart(&mut self, index: usize) -> Result {
         let old = self.replicas.remove(index);
-        let new = Process::start(index + 1, old.addr(), &self.replicas, &self.key)?;
+        let new = Process::start(index + 1, old.addr(), &self.witness, &self.key)?;
         new.say(format!("starts again as process {}", new.id()));
         self.replicas.insert(index, new);
         Ok(())

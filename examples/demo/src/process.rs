@@ -1,9 +1,10 @@
 //! Starts a replica as a child process, and controls it through its standard input and output.
 
 use crate::{Result, TIMEOUT};
-use quorate::Key;
+use quorate::SecretKey;
 use std::fmt::Display;
 use std::io::{BufRead as _, BufReader, Write as _};
+use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::str::FromStr;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
@@ -22,11 +23,10 @@ pub struct Process {
 }
 
 impl Process {
-    /// Starts this program again, as a replica that knows the addresses of `others`.
-    pub fn start(number: usize, bind: &str, others: &[Self], key: &Key) -> Result<Self> {
+    /// Starts this program again, as a replica. It finds the others through the witness.
+    pub fn start(number: usize, bind: &str, witness: &Path, key: &SecretKey) -> Result<Self> {
         let mut child = Command::new(std::env::current_exe()?)
-            .args(["replica", bind])
-            .args(others.iter().map(Self::addr))
+            .args(["replica", bind, &format!("file:{}", witness.display())])
             .env("DEMO_KEY", str::from_utf8(key.to_text().as_ref())?)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

@@ -1,18 +1,18 @@
 //! One replica of the service. It reads orders from standard input, and answers each order with one line.
 
 use crate::{Result, TIMEOUT};
-use quorate::{Cluster, Config, Key, LockGuard, NodeId};
+use quorate::{Cluster, Config, LockGuard, Locks, NodeId, SecretKey};
 use std::time::Duration;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-pub fn run(bind: &str, seeds: &[String]) -> Result {
-    let key = Key::parse(&std::env::var("DEMO_KEY")?)?;
-    let mut config = Config::default().bind(bind).key(key).cluster_size(3);
-    for seed in seeds {
-        config = config.seed(seed);
-    }
+pub fn run(bind: &str, witness: &str) -> Result {
+    let key = SecretKey::parse(&std::env::var("DEMO_KEY")?)?;
+    let config = Config::default()
+        .bind(bind)
+        .key(key)
+        .locks(Locks::witness(witness));
     // All tasks share one thread, so blocking that thread freezes the whole replica.
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -22,13 +22,14 @@ pub fn run(bind: &str, seeds: &[String]) -> Result {
 
 async fn serve(cluster: Cluster) -> Result {
     println!("{}", cluster.local_addr());
-    tokio::spawn(reply_to_requests(cluster.clone()));
+    let greetings = cluster.byte_topic("greetings").without_self().timeout(TIMEOUT);
+    tokio::spawn(greetings.serve(|_, _| async { Ok("welcome".into()) }));
     let mut orders = read_orders();
     while let Some(order) = orders.recv().await {
         match order.split_once(' ').unwrap_or((&order, "")) {
             ("role", _) => println!("{}", role(&cluster).await?),
             ("greet", _) => {
-                let replies = cluster.request_all("hello", TIMEOUT).await?;
+                let replies = greetings.request_all(&"hello".into()).await?;
                 println!("{}", replies.iter().filter(|reply| reply.result.is_ok()).count());
             }
             ("acquire", seconds) => {
@@ -76,16 +77,8 @@ async fn hold(cluster: &Cluster, guard: LockGuard, orders: &mut UnboundedReceive
     Ok(())
 }
 
-async fn reply_to_requests(cluster: Cluster) {
-    let mut messages = cluster.messages();
-    while let Some(message) = messages.next().await {
-        // The sender notices it if the reply fails.
-        let _ = message.reply("welcome").await;
-    }
-}
-
 async fn coordinator(cluster: &Cluster) -> Result<Option<NodeId>> {
-    Ok(cluster.status().await?.consensus.coordinator)
+    Ok(cluster.health().await?.coordinator)
 }
 
 /// Returns `starting` until this replica knows a coordinator and three live voters, and is one of these voters.

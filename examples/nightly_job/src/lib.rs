@@ -6,7 +6,7 @@
 mod database;
 
 pub use database::{Database, Error};
-use quorate::{Cluster, Lease, OnceError};
+use quorate::{Cluster, Lease, WorkError};
 use std::time::SystemTime;
 
 /// Everything that the job uses besides the cluster. A simulation has its own.
@@ -29,7 +29,7 @@ pub trait Outside {
 ///
 /// # Errors
 /// After any error, another call may succeed.
-pub async fn report(cluster: &Cluster, outside: &impl Outside, night: u32) -> Result<(), OnceError<Error>> {
+pub async fn report(cluster: &Cluster, outside: &impl Outside, night: u32) -> Result<(), WorkError<Error>> {
     let work = |lease: Lease| async move {
         let token = lease.token();
         // After a restart of all replicas, only the database knows which nights are done.
@@ -41,6 +41,6 @@ pub async fn report(cluster: &Cluster, outside: &impl Outside, night: u32) -> Re
             .query(move |db| db.insert_report(token, night, total))
             .await
     };
-    cluster.once("jobs/nightly", outside.due(night), work).await?;
+    cluster.job("jobs/nightly").once(outside.due(night), work).await?;
     Ok(())
 }

@@ -15,7 +15,7 @@
 //! To keep the example small, all replicas run in this process, each on a runtime of its own.
 
 use nightly_job::{Database, Error, Outside, report};
-use quorate::{Cluster, Config, Lease};
+use quorate::{Cluster, Config, Lease, Locks};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::mpsc;
@@ -41,7 +41,7 @@ struct Real {
 }
 
 impl Outside for Real {
-    /// To keep the example short, a night follows each second. `Cluster::every` plans real nights.
+    /// To keep the example short, a night follows each second. `Job::every` plans real nights.
     fn due(&self, night: u32) -> SystemTime {
         self.start + Duration::from_secs(night.into())
     }
@@ -78,13 +78,20 @@ async fn replica(cluster: Cluster, outside: Real) {
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let path = env::temp_dir().join(format!("nightly_job-{}.db", process::id()));
+    let directory = env::temp_dir().join(format!("nightly_job-{}", process::id()));
+    fs::create_dir(&directory)?;
+    let (path, witness) = (directory.join("database"), directory.join("witness"));
     let mut database = Database::open(&path)?;
 
-    // Without a secret key: for a first try only.
-    let mut config = Config::default().bind("127.0.0.1:0").insecure().cluster_size(3);
-    // After a crash of the holder, the others wait up to this long.
-    config = config.lock_ttl(Duration::from_secs(5));
+    // A new witness can begin as released. Without a secret key: for a first try only.
+    fs::write(&witness, quorate::witness::RELEASED)?;
+    let locks = Locks::witness(format!("file:{}", witness.display()));
+    // After a crash of the holder, the others wait up to `lock_ttl`.
+    let config = Config::default()
+        .bind("127.0.0.1:0")
+        .insecure()
+        .locks(locks)
+        .lock_ttl(Duration::from_secs(5));
     let mut runtimes = BTreeMap::new();
     let start = SystemTime::now();
     let (sender, begun) = mpsc::channel();
@@ -94,7 +101,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             .enable_all()
             .build()?;
         let cluster = runtime.block_on(quorate::start(config.clone()))?;
-        config = config.seed(cluster.local_addr().to_string());
         let outside = Real {
             replica: number,
             path: path.clone(),
@@ -122,6 +128,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("a late write of replica {}: {refused}", killed.replica);
     }
     println!("reports of the nights {:?}", database.nights()?);
-    fs::remove_file(path)?;
+    fs::remove_dir_all(directory)?;
     Ok(())
 }

@@ -13,7 +13,7 @@
 
 use nightly_job::{self as job, Database, Outside};
 use quorate_sim::quorate::{Cluster, Config, Lease};
-use quorate_sim::{Duration, Env, Failure, Summary, simulate};
+use quorate_sim::{Duration, Env, Failure, Locks, Summary, simulate};
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::time::SystemTime;
@@ -111,7 +111,7 @@ fn check_reports(env: Env) -> Result<(), String> {
 fn run(forget: bool) -> Result<Summary, Box<Failure>> {
     // A lease is shorter than many faults, so a holder can lose the lock.
     let config = Config::new("reports.svc.local")
-        .cluster_size(3)
+        .locks(Locks::cluster_size(3))
         .max_ttl(Duration::from_secs(2));
     simulate(config)
         .seeds(0..40)

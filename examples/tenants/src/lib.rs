@@ -1,7 +1,7 @@
 //! A service that divides 16 tenants among its replicas, runs two planned jobs, and sends two kinds of requests.
 
-use quorate::messages::{HandlerError, TopicAnswer};
-use quorate::{Cluster, Lease, TopicError};
+use quorate::messages::{Answer, HandlerError};
+use quorate::{Cluster, Lease, MessageError};
 use std::time::{Duration, SystemTime};
 use tokio::time::sleep;
 
@@ -14,9 +14,9 @@ const TTL: Duration = Duration::from_secs(5);
 pub enum Event {
     Work { tenant: usize, token: u64 },
     Job { name: &'static str, due: SystemTime },
-    Owner(Result<String, TopicError>),
-    Quota(Result<u32, TopicError>),
-    Names(Result<Vec<TopicAnswer<String>>, TopicError>),
+    Owner(Result<String, MessageError>),
+    Quota(Result<u32, MessageError>),
+    Names(Result<Vec<Answer<String>>, MessageError>),
 }
 
 /// Runs one replica until `stop` ends and its work has finished.
@@ -24,22 +24,14 @@ pub async fn run<R>(cluster: Cluster, stop: impl Future, report: R) -> Result<()
 where
     R: Fn(Event) + Clone + Send + Sync + 'static,
 {
-    let (election, quota) = (
-        cluster.elect("quota").ttl(TTL),
-        cluster.topic::<u32, u32>("quota"),
-    );
-    tokio::spawn(quota.serve(|wanted, _| async move { Ok(wanted.min(10)) }));
-    tokio::spawn(
-        election
-            .clone()
-            .lead(|lease| async move { lease.finish_requested().await }),
-    );
-
-    let (names, name) = (
-        cluster.topic::<(), String>("names"),
-        cluster.config().name.clone(),
-    );
-    tokio::spawn(names.serve(move |(), _| std::future::ready(Ok(name.clone()))));
+    let election = cluster.elect("quota").ttl(TTL);
+    let lead = election
+        .clone()
+        .lead(|lease| async move { lease.finish_requested().await });
+    let quota = cluster.topic::<u32, u32>("quota");
+    let grants = quota.serve(|wanted, _| async move { Ok(wanted.min(10)) });
+    let names = cluster.topic::<(), String>("names");
+    let introduce = names.serve(|(), _| async { Ok(cluster.config().name.clone()) });
 
     let shards = cluster.shards("tenants", TENANTS).ttl(TTL).finish_within(TTL);
     let (answered, owners) = (report.clone(), shards.clone());
@@ -53,23 +45,31 @@ where
     });
 
     let report = &report;
-    let job = async |name, seconds| {
-        let work = |due, _| async move {
-            report(Event::Job { name, due });
-            Ok::<_, HandlerError>(())
-        };
-        Ok(cluster
-            .every(name, Duration::from_secs(seconds))
-            .run(work)
-            .await?)
+    let job = |name, seconds| {
+        cluster
+            .job(name)
+            .every(Duration::from_secs(seconds))
+            .run(move |due, _| async move {
+                report(Event::Job { name, due });
+                Ok::<_, HandlerError>(())
+            })
     };
-    let tenants = async { Ok(shards.run(|tenant, lease| work(tenant, lease, report)).await?) };
+    let tenants = shards.run(|tenant, lease| work(tenant, lease, report));
     let shutdown = async {
         stop.await;
         cluster.shutdown_within(Duration::from_secs(10)).await;
         Ok(())
     };
-    tokio::try_join!(tenants, job("minute", 60), job("week", 7 * 86_400), shutdown).map(drop)
+    tokio::try_join!(
+        grants,
+        introduce,
+        lead,
+        tenants,
+        job("minute", 60),
+        job("week", 7 * 86_400),
+        shutdown
+    )?;
+    Ok(())
 }
 
 async fn work(tenant: usize, lease: Lease, report: impl Fn(Event)) {

@@ -1,6 +1,6 @@
 //! Runs the service in the simulator, while replicas crash, pause, are cut off, scaled and replaced.
 
-use quorate::Config;
+use quorate::{Config, Locks};
 use quorate_sim::{Env, Instant, simulate};
 use std::sync::Mutex;
 use std::time::Duration;
@@ -34,7 +34,7 @@ fn record(env: &Env, event: Event) {
 
 #[test]
 fn each_tenant_has_one_replica_under_faults() {
-    simulate(Config::default().witness("kubernetes:tenants"))
+    simulate(Config::default().locks(Locks::witness("kubernetes:tenants")))
         .replicas(2..=8)
         .run(|cluster, env: Env| {
             let stop = env.stop_requested();

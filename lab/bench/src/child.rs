@@ -5,7 +5,7 @@ use crate::protocol::{Counters, Group, Order, Report, Slice};
 use anyhow::{Context as _, bail};
 use core::net::SocketAddr;
 use core::time::Duration;
-use quorate::{Config, Key};
+use quorate::{Config, SecretKey};
 use rustix::process::{Pid, Signal, kill_process};
 use std::io::{BufRead, BufReader, Write};
 use std::process::{self, Command, Stdio};
@@ -175,7 +175,7 @@ impl Peers {
     pub(crate) fn start(count: u8, settings: ProcessSettings) -> anyhow::Result<Self> {
         let mut cluster = Self {
             peers: Vec::new(),
-            key: str::from_utf8(Key::generate()?.to_text().as_ref())?.into(),
+            key: str::from_utf8(SecretKey::generate()?.to_text().as_ref())?.into(),
             cluster_size: count,
             settings,
             spawned: 0,

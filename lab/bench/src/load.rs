@@ -6,12 +6,16 @@ use crate::runtime::Runtime;
 use core::sync::atomic::{AtomicU64, Ordering};
 use core::time::Duration;
 use futures_util::future::join_all;
-use quorate::{Bytes, Cluster, NodeId, SendError};
+use quorate::{Bytes, Cluster, MessageError, NodeId, Topic};
 use std::sync::Arc;
 use std::time::Instant;
 
 /// Timeout of a request. A request without an answer counts as an error.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The topic of requests, whose handler returns the payload.
+pub(crate) const ECHO: &str = "echo";
+/// The topic of broadcasts.
+pub(crate) const NEWS: &str = "news";
 /// Number of concurrent broadcasts at full speed.
 const BROADCAST_TASKS: usize = 64;
 /// Maximum number of concurrent broadcasts at a fixed pace. At this limit, the measured rate falls below the pace.
@@ -127,20 +131,20 @@ pub(crate) async fn requests(
     let window = Window::start(load.millis);
     let payload = Bytes::from(vec![0x5a; load.size]);
     let tasks = (0..load.in_flight)
-        .map(|_| runtime.spawn(request_loop(cluster.clone(), to, payload.clone(), window)));
+        .map(|_| runtime.spawn(request_loop(cluster.byte_topic(ECHO).timeout(REQUEST_TIMEOUT), to, payload.clone(), window)));
     Tally::sum(window, &join_all(tasks).await).slice()
 }
 
-async fn request_loop(cluster: Cluster, to: NodeId, payload: Bytes, window: Window) -> Tally {
+async fn request_loop(echo: Topic<Bytes, Bytes>, to: NodeId, payload: Bytes, window: Window) -> Tally {
     let mut tally = Tally::new(window);
     let mut began = Instant::now();
     while !tally.is_complete(began) {
-        match cluster.request(to, payload.clone(), REQUEST_TIMEOUT).await {
+        match echo.request(to, &payload).await {
             Ok(_) => tally.record(began, Instant::now()),
             Err(error) => {
                 tally.errors += 1;
                 // These errors are returned at once. Further attempts would be a busy loop.
-                if matches!(error, SendError::Closed(_) | SendError::Refused(_)) {
+                if !matches!(error, MessageError::Timeout | MessageError::Full | MessageError::Disconnected) {
                     break;
                 }
             }
@@ -275,7 +279,7 @@ async fn broadcast(
 /// Broadcasts once. Returns whether all members have acknowledged the message, or `None` if it was refused.
 async fn deliver(cluster: &Cluster, payload: &Bytes, counts: &Counts) -> Option<bool> {
     let count = |counter: &AtomicU64, n: usize| counter.fetch_add(n as u64, Ordering::Relaxed);
-    match cluster.broadcast(payload.clone()).await {
+    match cluster.byte_topic(NEWS).without_self().broadcast(payload).await {
         Ok(deliveries) => {
             let delivered = deliveries
                 .iter()
@@ -287,8 +291,8 @@ async fn deliver(cluster: &Cluster, payload: &Bytes, counts: &Counts) -> Option<
         }
         Err(error) => {
             // No member has received the message.
-            count(&counts.sent, cluster.member_count());
-            matches!(error, SendError::Undelivered(_)).then_some(false)
+            count(&counts.sent, cluster.members().len());
+            matches!(error, MessageError::NoQuorum | MessageError::Full).then_some(false)
         }
     }
 }

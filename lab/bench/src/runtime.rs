@@ -104,10 +104,10 @@ impl Loss {
         self.0.store(permille, Ordering::Relaxed);
     }
 
-    fn filter(&self) -> quorate::Filter {
+    fn filter(&self) -> quorate::PacketFilter {
         let rate = Arc::clone(&self.0);
         // The seed is fixed, so that each run has the same losses.
         let mut random = fastrand::Rng::with_seed(1);
-        quorate::Filter::new(move |_, _| random.u32(..1000) >= rate.load(Ordering::Relaxed))
+        quorate::PacketFilter::new(move |_, _| random.u32(..1000) >= rate.load(Ordering::Relaxed))
     }
 }

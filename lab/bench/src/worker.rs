@@ -8,7 +8,7 @@ use crate::runtime::{Loss, Runtime};
 use crate::{baseline, load};
 use anyhow::Context as _;
 use core::sync::atomic::{AtomicU64, Ordering};
-use quorate::{Cluster, Config};
+use quorate::{Bytes, Cluster, Config, Locks, WorkError};
 use smol::channel::Receiver;
 use std::io;
 use std::sync::Arc;
@@ -86,7 +86,9 @@ impl Worker {
                 let mut config = Config::default()
                     .bind(bind.map_or("127.0.0.1:0".into(), |addr| addr.to_string()))
                     .cluster_name("quorate-bench")
-                    .cluster_size(cluster_size)
+                    .locks(Locks::cluster_size(cluster_size))
+// The first lock waits for this time.
+.max_ttl(Duration::from_secs(3))
                     .key(key.parse()?);
                 config.seeds = seeds.iter().map(ToString::to_string).collect();
                 let cluster = self.runtime.start(config, &self.loss).await?;
@@ -129,20 +131,14 @@ impl Worker {
     }
 }
 
-/// Answers each request with its own payload, and counts all other messages. Ends with the node.
-async fn answer(cluster: Cluster, received: Arc<AtomicU64>) {
-    let mut messages = cluster.messages();
-    // `messages` is a handle too, so the node does not need this one.
-    drop(cluster);
-    while let Some(message) = messages.next().await {
-        if message.is_request() {
-            let payload = message.payload.clone();
-            // If the node refuses the reply, the request times out at its sender.
-            let _ = message.reply_now(payload);
-        } else {
-            received.fetch_add(1, Ordering::Relaxed);
-        }
-    }
+/// Answers each request with its own payload, and counts the broadcasts. Ends with the node.
+async fn answer(cluster: Cluster, received: Arc<AtomicU64>) -> Result<((), ()), WorkError> {
+    let echo = cluster.byte_topic(load::ECHO).serve(|payload, _| async { Ok(payload) });
+    let news = cluster.byte_topic(load::NEWS).serve(|_, _| {
+        received.fetch_add(1, Ordering::Relaxed);
+        async { Ok(Bytes::new()) }
+    });
+    smol::future::try_zip(echo, news).await
 }
 
 /// Returns the group that grants locks, as this node sees it.

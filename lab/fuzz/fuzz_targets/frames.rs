@@ -4,7 +4,7 @@
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use quorate_core::{Key, LockRequest, tap};
+use quorate_core::{LockRequest, Locks, SecretKey, tap};
 use quorate_sim::{Config, Duration, NodeIndex, Sim, Stage};
 
 const MAX_STEPS: usize = 24;
@@ -15,7 +15,7 @@ fuzz_target!(|data: &[u8]| {
     // Without checkers, because they would treat the forged frames as real events.
     let mut stage = Stage::from(Sim::builder().seed(1).checkers(false));
     stage.capture(RECENT);
-    let config = Config::default().key(Key::from_bytes([7; 32])).cluster_size(3);
+    let config = Config::default().key(SecretKey::from_bytes([7; 32])).locks(Locks::cluster_size(3));
     let voters = stage.join_all(3, config);
     stage.settle().expect("the voters form a group");
     let mut locks = Vec::new();

@@ -8,6 +8,7 @@ use http::header::{AUTHORIZATION, ORIGIN};
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use libfuzzer_sys::fuzz_target;
+use quorate_core::Locks;
 use quorate_http::{Access, Api, Body};
 use quorate_sim::{Config, Duration, Env, Idle, Sim};
 use serde_json::Value;
@@ -29,8 +30,8 @@ fuzz_target!(|data: &[u8]| {
 
 async fn serve(text: &str) {
     let env = Env::current();
-    let config = Config::default().key(quorate_core::Key::from_bytes([7; 32]));
-    let cluster = env.start(config.cluster_size(1)).await.expect("valid settings");
+    let config = Config::default().key(quorate_core::SecretKey::from_bytes([7; 32]));
+    let cluster = env.start(config.locks(Locks::witness(quorate_sim::RELEASED_WITNESS))).await.expect("valid settings");
     cluster.ready().await.expect("the node runs");
     let socket = quorate_http::api(&cluster, Access::unix_socket()).on_one_machine("");
     let (mut streams, mut granted) = (Vec::new(), Value::Null);

@@ -6,21 +6,21 @@
 mod secrets;
 
 use libfuzzer_sys::fuzz_target;
-use quorate_core::{Config, Instant, Key, KeyRing, Node, WallTime};
+use quorate_core::{Config, Instant, SecretKey, KeyRing, Node, WallTime};
 
 fuzz_target!(|text: &str| {
     if let Err(error) = KeyRing::parse(text) {
         assert_has_no_key(&error.to_string(), text);
     }
     match toml::from_str::<Config>(text) {
-        Ok(config) => run(config.key(Key::from_bytes([7; 32]))),
+        Ok(config) => run(config.key(SecretKey::from_bytes([7; 32]))),
         Err(error) => assert_has_no_key(&secrets::describe(error, text), text),
     }
 });
 
 fn assert_has_no_key(error: &str, text: &str) {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && !"+/-_=".contains(c));
-    for key in words.filter(|word| Key::parse(word).is_ok()) {
+    for key in words.filter(|word| SecretKey::parse(word).is_ok()) {
         assert!(!error.contains(key), "{error}");
     }
 }

@@ -207,7 +207,7 @@ pub(super) const NO_STEPS: Config = Config {
     limit: 40_000_000,
 };
 
-use ScriptStep::{Crash, CreateGroup, Empty, Heartbeat, Learn, Lock, Open, Settle, StartBootstrap, Tick};
+use ScriptStep::{Crash, CreateGroup, Empty, Heartbeat, Learn, Lock, Open, Settle, StartBootstrap};
 
 /// A group of hosts 0 to 2 that grants locks.
 const WORKING: &[ScriptStep] = &[StartBootstrap(0), Settle, CreateGroup(0), Settle, Open(0), Settle];
@@ -220,23 +220,6 @@ const HELD: &[ScriptStep] = &[
     Settle,
     Open(0),
     Settle,
-    Lock(2, 0),
-    Settle,
-];
-
-/// A group with two of three seats filled. Host 2 has no seat, and holds the lock.
-const HELD_UNSEATED: &[ScriptStep] = &[
-    StartBootstrap(0),
-    Settle,
-    CreateGroup(0),
-    Settle,
-    Open(0),
-    Settle,
-    Heartbeat(0),
-    Settle,
-    Empty(0, 2),
-    Settle,
-    Crash(2),
     Lock(2, 0),
     Settle,
 ];
@@ -255,6 +238,29 @@ const TWO_OF_THREE: &[ScriptStep] = &[
     Settle,
     Crash(2),
 ];
+
+const OBSERVERS: Config = Config {
+    name: "observers",
+    about: "an observer holds a lock while the voters restart and create another group",
+    observers: 1,
+    script: &[
+        StartBootstrap(0),
+        Settle,
+        CreateGroup(0),
+        Settle,
+        Open(0),
+        Settle,
+        Lock(3, 0),
+        Settle,
+    ],
+    bootstraps: 1,
+    crashes: 3,
+    locks: 1,
+    owners: &[0],
+    ticks: 1,
+    log: 4,
+    ..NO_STEPS
+};
 
 /// Configs about bootstrap, elections, seats, snapshots and the end of groups.
 const CONSENSUS: &[Config] = &[
@@ -314,34 +320,6 @@ const CONSENSUS: &[Config] = &[
         ticks: 1,
         log: 4,
         owners: &[0],
-        ..NO_STEPS
-    },
-    Config {
-        name: "unseated",
-        about: "like succession, with a lock holder that has no seat",
-        script: HELD_UNSEATED,
-        bootstraps: 1,
-        crashes: 2,
-        locks: 1,
-        ticks: 1,
-        log: 5,
-        owners: &[0],
-        ..NO_STEPS
-    },
-    Config {
-        name: "late-seat",
-        about: "like unseated, and the holder gets a seat in the new group",
-        script: HELD_UNSEATED,
-        bootstraps: 1,
-        crashes: 2,
-        locks: 1,
-        owners: &[0],
-        changes: 1,
-        rounds: 2,
-        log: 5,
-        bootstrap_hosts: &[0, 1],
-        crashers: &[0, 1],
-        steps: 18,
         ..NO_STEPS
     },
     Config {
@@ -409,29 +387,12 @@ const CONSENSUS: &[Config] = &[
         log: 5,
         ..NO_STEPS
     },
+    OBSERVERS,
     Config {
-        name: "observers",
-        about: "an observer holds a lock while the voters restart and create another group",
+        name: "observers-named",
+        about: "like observers, with the setting voters",
         mode: LockMode::Voters,
-        observers: 1,
-        script: &[
-            StartBootstrap(0),
-            Settle,
-            CreateGroup(0),
-            Settle,
-            Tick,
-            Open(0),
-            Settle,
-            Lock(3, 0),
-            Settle,
-        ],
-        bootstraps: 1,
-        crashes: 3,
-        locks: 1,
-        owners: &[0],
-        ticks: 1,
-        log: 4,
-        ..NO_STEPS
+        ..OBSERVERS
     },
     Config {
         name: "still-clock",

@@ -247,7 +247,6 @@ impl Process {
             (Action::Client { action, .. }, &Target::Leader(group, to, term)) => {
                 self.last_leader = Some((group, term));
                 for call in self.run_client(now, action, (group, to), &mut effects) {
-                    self.locks.record_call();
                     let envelope = self.envelope(group, to, LockMessage::Call(call));
                     self.route(now, envelope, &mut actions, &mut effects);
                 }
@@ -284,7 +283,6 @@ impl Process {
             let envelope = self.envelope(group, to, LockMessage::Reply(reply));
             self.route(now, envelope, &mut actions, &mut effects);
         }
-        self.locks.set_lease_in_use(self.client.is_holder());
         effects.sends.extend(actions.sends.into_iter().map(Frame::Raft));
         effects
     }
@@ -471,11 +469,9 @@ pub(super) fn message_name(frame: &Frame) -> String {
             index,
             matched,
             round,
-            pristine,
         } => {
             let match_text = if *matched { "matches to" } else { "no match, last" };
-            let pristine = if *pristine { ", pristine" } else { "" };
-            format!("AppendReply of term {term}, round {round}: {match_text} {index}{pristine}")
+            format!("AppendReply of term {term}, round {round}: {match_text} {index}")
         }
         other => format!("{other:?}"),
     };

@@ -141,7 +141,6 @@ fn harmful_messages(term: Term, own: Position) -> [Message; 10] {
             index: own.index,
             matched: true,
             round,
-            pristine: true,
         },
         Message::Snapshot {
             term,

@@ -16,7 +16,7 @@ mod view;
 
 use super::clocks::Clocks;
 use super::truth;
-use super::{describe, ensure, fixed_voters, slot};
+use super::{describe, ensure, slot};
 use crate::coverage::{Situation, Tally};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, Process, World};
@@ -197,7 +197,7 @@ impl Consensus {
         }
         // The first process that starts may be a stranger.
         if world.process(node).member {
-            self.mode = config.lock_mode();
+            self.mode = config.locks.mode();
             self.longest_grace = self.longest_grace.max(creation::grace(config));
             // The first record after a deletion has to cover the leases from before.
             let is_longer =
@@ -210,7 +210,7 @@ impl Consensus {
             .map(|(_, process)| process)
             .filter(|process| process.ended.is_none() && votes(process));
         let is_surplus = match self.mode {
-            LockMode::ClusterSize => alive.count() > fixed_voters(config),
+            LockMode::ClusterSize => alive.count() > config.locks.fixed_voters(),
             LockMode::Voters => alive.filter(|process| process.config.name == config.name).count() > 1,
             _ => false,
         };
@@ -276,7 +276,7 @@ impl Consensus {
             (listed + usize::from(voter), self.observed[node.0].as_ref())
         };
         let config = &world.process(node).config;
-        let surplus = (1..present).contains(&fixed_voters(config));
+        let surplus = (1..present).contains(&config.locks.fixed_voters());
         let forbidden = surplus || quarantined.is_some_and(|observed| !observed.quarantined.is_empty());
         if let Some(observed) = self.observed[node.0].as_mut() {
             observed.must_not_bootstrap = forbidden;
@@ -434,8 +434,7 @@ impl Consensus {
         for &rare in &diff.rare_events {
             self.tally.count(match rare {
                 RareEvent::Elected => Situation::Elected,
-                RareEvent::Opened { skipped: true } => Situation::GraceSkipped,
-                RareEvent::Opened { .. } => Situation::GraceWaited,
+                RareEvent::Opened => Situation::GraceWaited,
                 RareEvent::SeatEmptied => Situation::SeatEmptied,
                 RareEvent::SeatFilled => Situation::SeatFilled,
                 RareEvent::SnapshotInstalled => Situation::SnapshotInstalled,
@@ -534,7 +533,8 @@ impl Consensus {
                     AbandonReason::Superseded => Situation::AbandonedForNewerGroup,
                     _ => Situation::AbandonedForConflict,
                 });
-                if *reason == AbandonReason::QuorumLost && fixed_voters(&world.process(node).config) > 0 {
+                if *reason == AbandonReason::QuorumLost && world.process(node).config.locks.fixed_voters() > 0
+                {
                     contact::check_abandoned(world, &self.truth.borrow(), node)?;
                 }
                 if *reason == AbandonReason::NotBootstrapped

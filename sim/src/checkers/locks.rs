@@ -30,9 +30,7 @@ pub(super) use progress::Progress;
 use queries::{Listing, Query, Subject};
 use quorate_core::locks::{Key, LockCall, LockMessage, Service, Token};
 use quorate_core::tap::Content;
-use quorate_core::{
-    Duration, Event, GroupId, Instant, LockEvent, LockId, LockMode, LockRequest, LostReason, RaftId, Role,
-};
+use quorate_core::{Duration, Event, GroupId, Instant, LockEvent, LockId, LockRequest, LostReason, RaftId};
 use resource::Resources;
 use std::collections::{BTreeMap, BTreeSet};
 use watches::Watch;
@@ -77,8 +75,6 @@ pub(super) struct Locks {
     tally: Tally,
     clients: BTreeMap<NodeIndex, Client>,
     reported_tokens: BTreeSet<(GroupId, u64)>,
-    /// The tokens of all calls of `revoke_unsafely`. A leader acts on such a call before it is committed.
-    unsafely_revoked: BTreeSet<u64>,
     /// For each key: the local lease with the highest token so far, and the highest of those that had all units.
     highest: BTreeMap<Key, (LocalLease, Option<LocalLease>)>,
     resources: Resources,
@@ -146,7 +142,6 @@ impl Locks {
             tally,
             clients: BTreeMap::new(),
             reported_tokens: BTreeSet::new(),
-            unsafely_revoked: BTreeSet::new(),
             highest: BTreeMap::new(),
             resources: Resources::new(),
             checked_tokens: BTreeMap::new(),
@@ -230,19 +225,6 @@ impl Locks {
                 let listing = self.continue_listing(world, node, filter, after.as_ref());
                 self.on_query(world, node, *id, Subject::List(listing))
             }
-            &Command::DowngradeLock {
-                id,
-                result: Ok(query),
-            } => {
-                let local_lease = self.clients.entry(node).or_default().held.get_mut(&id);
-                let local_lease =
-                    local_lease.ok_or_else(|| format!("{node} downgrades {id:?}, which it does not hold"))?;
-                local_lease.units = 1;
-                let subject = Subject::Downgrade {
-                    token: local_lease.token,
-                };
-                self.on_query(world, node, query, subject)
-            }
             Command::WatchLock { key, result: Ok(id) } => {
                 let watch = Watch::new(key.clone());
                 let before = self.clients.entry(node).or_default().watches.insert(*id, watch);
@@ -252,12 +234,8 @@ impl Locks {
             }
             &Command::RevokeLock {
                 token,
-                at_once,
                 result: Ok(id),
-            } => {
-                self.unsafely_revoked.extend(at_once.then_some(token));
-                self.on_query(world, node, id, Subject::Revoke { token, at_once })
-            }
+            } => self.on_query(world, node, id, Subject::Revoke { token }),
             _ => Ok(()),
         }
     }
@@ -293,7 +271,6 @@ impl Locks {
             LockEvent::Revoked { id, revoked } => self.on_revoked(world, node, id, revoked),
             LockEvent::RunRead { id, .. } => self.on_run_read(world, node, id),
             LockEvent::RunsListed { id, .. } => self.on_runs_listed(world, node, id),
-            LockEvent::Downgraded { id } => self.on_downgraded(world, node, id),
             LockEvent::ReleaseConfirmed { token, .. } => self.on_release_confirmed(world, node, token),
             LockEvent::AtRisk { id, until } => {
                 self.tally.count(Situation::LockAtRisk);
@@ -334,7 +311,7 @@ impl Locks {
         }
     }
 
-    /// **Expiry** A lease is lost at its last reported end. Only `revoke_unsafely` or a broken assumption ends it earlier.
+    /// **Expiry** A lease is lost at its last reported end. Only a broken assumption ends it earlier.
     fn on_lost(
         &mut self,
         world: &World,
@@ -347,9 +324,8 @@ impl Locks {
         let local_lease = self.remove_held(world, node, id)?;
         // The lease may have expired before the lock was released.
         let was_released = self.clients.entry(node).or_default().releasing.remove(&id);
-        let may_end_early = !was_released
-            && (self.unsafely_revoked.contains(&token)
-                || !Judge::new(world, &self.consensus.borrow()).is_subject_to_rules(&local_lease));
+        let may_end_early =
+            !was_released && !Judge::new(world, &self.consensus.borrow()).is_subject_to_rules(&local_lease);
         let is_early = local_lease.is_valid(world) && !may_end_early;
         ensure(local_lease.token == token && !is_early, || {
             format!(
@@ -509,9 +485,4 @@ fn serving(process: &Process) -> Option<&Service> {
 /// Returns the length of a lease on the clock of its client, counted from when the request was sent.
 fn client_ttl(ttl: Duration, drift_permille: u16) -> Duration {
     Duration::from_nanos(ttl.as_millis() as u64 * 1000 * (1000 - u64::from(drift_permille)))
-}
-
-/// Returns whether a process is an observer that may not take locks.
-fn is_barred(process: &Process) -> bool {
-    process.config.role == Role::Observer && process.config.lock_mode() == LockMode::ClusterSize
 }

@@ -458,13 +458,13 @@ impl Membership {
         let config = &world.process(node).config;
         ensure(
             config.role == Role::Observer
-                || config.witness.is_set()
-                || has_quorum == (present >= config.quorum_size()),
+                || config.locks.witness_url().is_some()
+                || has_quorum == (present >= config.locks.quorum_size()),
             || {
                 format!(
                     "{} reports that has_quorum is {has_quorum} with {present} voters; it needs {}",
                     describe(world, node),
-                    config.quorum_size()
+                    config.locks.quorum_size()
                 )
             },
         )
@@ -475,7 +475,8 @@ impl Membership {
         let config = &world.process(node).config;
         let state = self.states.get(node.0).and_then(|state| state.quorum);
         state.unwrap_or_else(|| {
-            !config.witness.is_set() && usize::from(config.role == Role::Voter) >= config.quorum_size()
+            config.locks.witness_url().is_none()
+                && usize::from(config.role == Role::Voter) >= config.locks.quorum_size()
         })
     }
 
@@ -554,7 +555,7 @@ impl Membership {
         let own = truth.node(node);
         let present = own.voter_count + usize::from(own.voter);
         // With a witness, the report is about the leader's mandate.
-        let counts_voters = !process.config.witness.is_set();
+        let counts_voters = process.config.locks.witness_url().is_none();
         ensure(
             !counts_voters || before == (present >= core_node.quorum_size()),
             || {
@@ -607,15 +608,14 @@ fn plausible(
 
 /// Returns whether the settings that must match are equal.
 fn same_settings(a: &Config, b: &Config) -> bool {
-    let max_ttl = |config: &Config| (config.quorum_size() > 0).then_some(config.max_ttl.as_millis());
-    (a.lock_mode(), a.cluster_size, &a.voters, &a.witness, max_ttl(a))
-        == (b.lock_mode(), b.cluster_size, &b.voters, &b.witness, max_ttl(b))
+    let max_ttl = |config: &Config| (config.locks.quorum_size() > 0).then_some(config.max_ttl.as_millis());
+    (&a.locks, max_ttl(a)) == (&b.locks, max_ttl(b))
 }
 
 /// Returns whether two processes should list each other, if they have a common key.
 pub(super) fn compatible(a: &Config, b: &Config) -> bool {
     let fits_anywhere =
-        |config: &Config| config.role == Role::Observer && config.lock_mode() == LockMode::Off;
+        |config: &Config| config.role == Role::Observer && config.locks.mode() == LockMode::Off;
     a.cluster_name == b.cluster_name && (fits_anywhere(a) || fits_anywhere(b) || same_settings(a, b))
 }
 

@@ -96,8 +96,7 @@ struct NodeState {
 pub(super) struct Messaging {
     truth: Shared,
     states: Vec<NodeState>,
-    /// Hosts whose application takes no messages, by fault. When the last such fault ended, or the queue
-    /// of a program was last full, by host.
+    /// Hosts whose application takes no messages, by fault. When the last such fault ended, by host.
     unread: BTreeMap<usize, Host>,
     read_since: BTreeMap<Host, Instant>,
     overdue_interval: Interval,
@@ -114,10 +113,6 @@ impl Observer for Messaging {
             SimEvent::Event { node, event } => self.on_event(world, node, event),
             SimEvent::Message { node, message } => self.on_message(world, node, message),
             SimEvent::Settled { node } => {
-                let process = world.process(node);
-                if process.is_full() {
-                    self.read_since.insert(process.host, world.now());
-                }
                 if let Some(state) = self.states.get_mut(node.0)
                     && !state.cancelled.is_empty()
                 {
@@ -179,12 +174,7 @@ impl Observer for Messaging {
                 )?;
                 // A program need not take its messages. If several have the same payload, it is unknown which one
                 // arrived.
-                if !undisturbed
-                    || dropped
-                    || channel.order_unknown
-                    || channel.same_payloads
-                    || process.is_full()
-                {
+                if !undisturbed || dropped || channel.order_unknown || channel.same_payloads {
                     continue;
                 }
                 for item in channel.items.iter().flatten() {
@@ -284,7 +274,6 @@ impl Messaging {
             | Command::SetLockTtl { .. }
             | Command::ListLocks { .. }
             | Command::RevokeLock { .. }
-            | Command::DowngradeLock { .. }
             | Command::WatchLock { .. }
             | Command::Leave => Ok(()),
         }

@@ -9,11 +9,11 @@ mod leases;
 #[cfg(test)]
 mod tests;
 
-use super::{consensus, describe, ensure, fixed_voters, slot};
+use super::{consensus, describe, ensure, slot};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World};
 use leases::{Holder, Lessor};
-use quorate_core::locks::{LockCall, LockMessage, Service};
+use quorate_core::locks::{LockMessage, Service};
 use quorate_core::raft::{Envelope, Index, Message, Replica, Round, Term};
 use quorate_core::tap::Content;
 use quorate_core::{Config, Event, GroupId, Instant, LockEvent, Node, RaftId};
@@ -43,10 +43,6 @@ struct Received {
 struct History {
     raft_id: Option<RaftId>,
     received: BTreeMap<GroupTerm, Received>,
-    /// Whether the replica has sent a call that can lead to a lease.
-    has_called: bool,
-    /// Whether it was not pristine at the last input before it had a group.
-    joined_used: bool,
     /// The last term that it has led, its commit index in that term, and the newest round that a quorum has answered.
     led: Option<GroupTerm>,
     commit: Index,
@@ -76,7 +72,7 @@ struct Now<'a> {
 impl Now<'_> {
     fn quorum(&self) -> usize {
         let filled = self.replica.seats().map_or(0, |seats| seats.len());
-        filled.max(fixed_voters(self.config)) / 2 + 1
+        filled.max(self.config.locks.fixed_voters()) / 2 + 1
     }
 
     /// Returns the term that the replica leads.
@@ -131,7 +127,7 @@ impl Premises {
             SimEvent::FrameSent { content, .. } => match content {
                 Content::Raft(envelope) if envelope.from == me => history.check_sent(now, envelope)?,
                 Content::Lock(envelope) if envelope.from == me => match &envelope.message {
-                    LockMessage::Call(call) => history.has_called |= !matches!(call, LockCall::Run(_)),
+                    LockMessage::Call(_) => {}
                     LockMessage::Reply(reply) => lessor.on_reply(reply),
                 },
                 _ => {}
@@ -149,7 +145,6 @@ impl Premises {
             }
             SimEvent::Settled { .. } => {
                 check_floor(now.replica, now.service.table().last_token())?;
-                history.check_pristine(now, holder.has_lease(now.local))?;
                 if *is_tapped {
                     history.check_leader(now)?;
                 }
@@ -279,7 +274,6 @@ impl History {
                 index,
                 matched,
                 round,
-                pristine,
                 ..
             } => {
                 require(
@@ -287,8 +281,7 @@ impl History {
                     "rounds",
                 )?;
                 let is_stored = index <= received.offered.1 && (is_past || index <= replica.last().index);
-                require(!matched || (has_bootstrap && is_stored), "quorum")?;
-                require(!(matched && pristine && self.joined_used) || is_past, "pristine")
+                require(!matched || (has_bootstrap && is_stored), "quorum")
             }
             Message::SnapshotReply { round, .. } => require(
                 round == 0 || (has_bootstrap && round <= received.offered.0),
@@ -296,16 +289,6 @@ impl History {
             ),
             _ => Ok(()),
         }
-    }
-
-    fn check_pristine(&mut self, now: &Now<'_>, has_lease: bool) -> Result<(), String> {
-        let is_used = self.has_called || now.config.external_holders;
-        if now.replica.group().is_none() {
-            self.joined_used = is_used;
-        }
-        ensure(!(is_used || has_lease) || !now.replica.is_pristine(), || {
-            "counts as pristine, although a lease may be in use (pristine)".to_owned()
-        })
     }
 
     /// Checks that a leader counts only the votes and answers that it has received in its term.
@@ -383,7 +366,7 @@ impl History {
                 format!("leads in term {term} with {count} votes (quorum)")
             });
         }
-        let (votes, needed) = (votes(0), fixed_voters(now.config) / 2 + 1);
+        let (votes, needed) = (votes(0), now.config.locks.fixed_voters() / 2 + 1);
         ensure(votes.len() + 1 >= needed, || {
             format!(
                 "creates a group with {} votes instead of {needed} (quorum)",

@@ -4,7 +4,7 @@
 //! holders were told and what they did, the faults, and the true time. It ignores the news that a lock is lost: the
 //! holder may be in a step of its work that it began earlier.
 //!
-//! Its exceptions are those of `docs/design/safety.md`: `revoke_unsafely`, a clock outside the bound on drift, too many
+//! Its exceptions are those of `docs/design/safety.md`: a clock outside the bound on drift, too many
 //! voters, a deleted record of a witness while `max_ttl` changes, and best-effort locks.
 
 #[cfg(test)]
@@ -41,8 +41,6 @@ pub(super) struct Promises {
     promises: BTreeMap<(NodeIndex, LockId), Promise>,
     /// The entries of `promises` by key.
     holders: BTreeMap<LockKey, BTreeSet<(NodeIndex, LockId)>>,
-    /// Tokens for which any process has called `revoke_unsafely`.
-    revoked_unsafely: BTreeSet<u64>,
     clocks: Clocks,
     /// The longest `max_ttl` of all voters.
     max_ttl: Duration,
@@ -62,7 +60,7 @@ impl Observer for Promises {
     fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String> {
         match *sim_event {
             SimEvent::Started { node, config } => self.on_started(world, node, config),
-            SimEvent::Stopped { node } => self.on_stopped(world, node),
+            SimEvent::Stopped { node } => self.on_stopped(node),
             SimEvent::FaultBegan { number, kind } => self.clocks.record_begin(world.now(), number, kind),
             SimEvent::FaultEnded { number } => self.clocks.record_end(world.now(), number),
             SimEvent::RecordDeleted => self.is_record_deleted = true,
@@ -92,23 +90,17 @@ impl Promises {
         let mut others = world
             .processes()
             .filter(|&(index, process)| index != node && process.ended.is_none() && is_voter(process));
-        self.is_void |= match config.lock_mode() {
+        self.is_void |= match config.locks.mode() {
             LockMode::Witness => false,
             LockMode::Voters => others.any(|(_, other)| other.config.name == config.name),
             // With best effort, one voter is too many.
-            _ => others.count() >= usize::from(config.cluster_size),
+            _ => others.count() >= config.locks.fixed_voters(),
         };
     }
 
-    /// Ends the work of a process, unless other processes do that work.
-    fn on_stopped(&mut self, world: &World, node: NodeIndex) {
+    /// Ends the requests of a process. Its promises stay, because other processes may do the work under its locks.
+    fn on_stopped(&mut self, node: NodeIndex) {
         self.requests.retain(|&(process, _), _| process != node);
-        if !world.process(node).config.external_holders {
-            let held = self.promises.keys().filter(|&&(process, _)| process == node);
-            for holder in held.copied().collect::<Vec<_>>() {
-                self.end(holder);
-            }
-        }
     }
 
     fn on_command(&mut self, world: &World, node: NodeIndex, command: &Command) {
@@ -129,19 +121,11 @@ impl Promises {
                 self.requests.remove(&(node, id));
                 self.end((node, id));
             }
-            Command::DowngradeLock { id, .. } => {
-                if let Some(promise) = self.promises.get_mut(&(node, id)) {
-                    promise.request.units = 1;
-                }
-            }
             Command::SetLockTtl {
                 id,
                 result: Ok(until),
                 ..
             } => self.set_end((node, id), until),
-            Command::RevokeLock {
-                token, at_once: true, ..
-            } => drop(self.revoked_unsafely.insert(token)),
             _ => {}
         }
     }
@@ -209,7 +193,7 @@ impl Promises {
         let promise = &self.promises[&holder];
         // The lease counts from a call that is less than two leases old. Any voter may have measured it since then.
         // The mandate of a witness can be older than the request.
-        let has_witness = world.process(holder.0).config.witness.is_set();
+        let has_witness = world.process(holder.0).config.locks.witness_url().is_some();
         let first_call = if has_witness {
             Instant::ZERO
         } else {
@@ -221,7 +205,7 @@ impl Promises {
             .filter(|&(index, process)| index == holder.0 || is_voter(process))
             .all(|(_, process)| self.clocks.within_bound_since(process.host, since));
         let is_hold_lost = self.is_record_deleted && self.has_max_ttl_changed;
-        !self.is_void && !is_hold_lost && has_right_clock && !self.revoked_unsafely.contains(&promise.token)
+        !self.is_void && !is_hold_lost && has_right_clock
     }
 
     /// Checks the holders of a lock after a grant.

@@ -57,7 +57,7 @@ impl Job {
             .leaving
             .or(world.process(holder).ended)
             .is_some();
-        let is_released = end.expired_by.is_none() && !end.revoked_at_once && !has_departed;
+        let is_released = end.expired_by.is_none() && !has_departed;
         (is_released && token > self.removed).then_some(due)
     }
 }
@@ -371,7 +371,7 @@ impl Runs {
                 .filter(|process| process.config.role == Role::Voter)
         };
         let quorum = voters()
-            .map(|process| process.config.quorum_size())
+            .map(|process| process.config.locks.quorum_size())
             .min()
             .unwrap_or(0);
         // A leader hears at least a quorum of clocks.

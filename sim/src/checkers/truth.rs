@@ -578,5 +578,5 @@ impl Truth {
 fn is_mandate_short(world: &World, index: NodeIndex, node: &quorate_core::Node) -> bool {
     let process = world.process(index);
     let left = node.locks().mandate_left(world.clock(process.host));
-    process.config.witness.is_set() && left.unwrap_or_default() < process.config.max_ttl * 4 / 5
+    process.config.locks.witness_url().is_some() && left.unwrap_or_default() < process.config.max_ttl * 4 / 5
 }

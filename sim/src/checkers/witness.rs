@@ -73,7 +73,9 @@ impl Observer for Witness {
             SimEvent::Event {
                 node,
                 event: &Event::Lock(LockEvent::Granted { until, .. } | LockEvent::Renewed { until, .. }),
-            } if world.process(node).config.witness.is_set() => (node, self.check_lease(world, node, until)),
+            } if world.process(node).config.locks.witness_url().is_some() => {
+                (node, self.check_lease(world, node, until))
+            }
             _ => return Ok(()),
         };
         result.map_err(|what| format!("{} {what}", describe(world, node)))

@@ -2,6 +2,7 @@
 
 use crate::fault::{FaultKind, HostSet};
 use crate::world::{Process, World};
+use quorate_core::Locks;
 use quorate_core::raft::RaftRole;
 
 /// Returns the table of all names `ROW+COLUMN`.
@@ -25,16 +26,13 @@ const FAULTS: [[&str; 4]; 9] = product!(
     ["crash", "pause", "leave", "cut"]
 );
 
-pub(super) const OVERLAPS: [[&str; 4]; 3] = product!(
-    ["ttl-changing", "downgrading", "stopping"],
-    ["release", "set-ttl", "downgrade", "stop"]
-);
+pub(super) const OVERLAPS: [[&str; 3]; 2] =
+    product!(["ttl-changing", "stopping"], ["release", "set-ttl", "stop"]);
 
 /// An operation in progress on a held lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Overlapped {
     ChangingTtl,
-    Downgrading,
     Stopping,
 }
 
@@ -43,7 +41,6 @@ pub(crate) enum Overlapped {
 pub(crate) enum Overlap {
     Release,
     SetTtl,
-    Downgrade,
     Stop,
 }
 
@@ -52,8 +49,8 @@ pub(super) fn names() -> impl Iterator<Item = &'static str> {
     // A holder is told to stop only once.
     FAULTS
         .into_iter()
-        .chain(OVERLAPS)
         .flatten()
+        .chain(OVERLAPS.into_iter().flatten())
         .filter(|&name| name != "stopping+stop")
 }
 
@@ -95,7 +92,7 @@ fn states(process: &Process, is_large: bool) -> Option<[bool; FAULTS.len()]> {
     );
     Some([
         leads,
-        leads && process.config.cluster_size == 3,
+        leads && process.config.locks == Locks::cluster_size(3),
         leads && service.leases().is_none(),
         leads && replica.seats() != replica.decisions().map(|decisions| &decisions.seats),
         is_candidate || replica.candidacy().current().is_some(),

@@ -9,7 +9,7 @@ use crate::fault::Host;
 use crate::world::{NodeIndex, host_of, name_of};
 use quorate_core::{Config, Duration, Instant, NodeId};
 use quorate_driver::runtime::SteadyClock as _;
-use quorate_driver::{Cluster, Filter, StartError};
+use quorate_driver::{Cluster, PacketFilter, StartError};
 use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 use std::cell::RefCell;
@@ -61,7 +61,7 @@ pub(crate) enum Request {
 #[derive(Debug)]
 pub(crate) struct StartRequest {
     pub(crate) config: Config,
-    pub(crate) filter: Option<Filter>,
+    pub(crate) filter: Option<PacketFilter>,
     result: Arc<Mutex<StartResult>>,
 }
 
@@ -349,7 +349,7 @@ impl Env {
     }
 
     /// Starts a node as [`Env::start`] does. All its outgoing datagrams pass through `filter`.
-    pub fn start_filtered(&self, config: Config, filter: Filter) -> Start {
+    pub fn start_filtered(&self, config: Config, filter: PacketFilter) -> Start {
         self.start_with(config, Some(filter))
     }
 
@@ -365,7 +365,7 @@ impl Env {
         self.0.hub.send_request(Request::Crash(node));
     }
 
-    fn start_with(&self, config: Config, filter: Option<Filter>) -> Start {
+    fn start_with(&self, config: Config, filter: Option<PacketFilter>) -> Start {
         Start {
             hub: Arc::clone(&self.0.hub),
             config: Some((config, filter)),
@@ -452,7 +452,7 @@ impl Drop for Sleep {
 #[must_use = "a future starts nothing before its first poll"]
 pub struct Start {
     hub: Arc<Hub>,
-    config: Option<(Config, Option<Filter>)>,
+    config: Option<(Config, Option<PacketFilter>)>,
     result: Arc<Mutex<StartResult>>,
 }
 

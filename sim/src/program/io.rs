@@ -4,7 +4,7 @@ use super::clock::HostClock;
 use super::hub::lock;
 use crate::network::InFlight;
 use quorate_core::{Instant, WallTime};
-use quorate_driver::Filter;
+use quorate_driver::PacketFilter;
 use quorate_driver::runtime::{Io, Path, ResolveFuture, SendBatch, SteadyClock};
 use std::collections::VecDeque;
 use std::io;
@@ -64,7 +64,7 @@ pub(crate) struct Sent {
 pub(crate) struct SimIo {
     clock: HostClock,
     addr: SocketAddr,
-    filter: Option<Filter>,
+    filter: Option<PacketFilter>,
     /// Datagrams that the driver has not received yet.
     pub(crate) inbox: VecDeque<InFlight>,
     /// The datagram received in this step. There is at most one, so that observers see the effect of each.
@@ -77,7 +77,7 @@ pub(crate) struct SimIo {
 }
 
 impl SimIo {
-    pub(crate) fn new(clock: HostClock, addr: SocketAddr, filter: Option<Filter>) -> Self {
+    pub(crate) fn new(clock: HostClock, addr: SocketAddr, filter: Option<PacketFilter>) -> Self {
         Self {
             clock,
             addr,

@@ -359,7 +359,7 @@ fn label_says_what_happened_when_event_is_rare() {
     use quorate_core::{ClusterEvent, LockKey, LostReason};
     let describe = |event| text::event(&Event::Cluster(event), |_| unreachable!("no process is named"));
     let lost = ClusterEvent::LockLost {
-        key: LockKey::new("report").unwrap(),
+        key: "report".into(),
         token: 7,
         reason: LostReason::Expired,
     };

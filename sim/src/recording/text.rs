@@ -46,7 +46,12 @@ pub(super) fn started(node: NodeIndex, process: &Process, config: &Config) -> St
     };
     format!(
         "process {} on host {}, {role}{stranger}; id {}, address {}, cluster '{}', cluster_size {}",
-        node.0, process.host.0, process.id, process.addr, config.cluster_name, config.cluster_size,
+        node.0,
+        process.host.0,
+        process.id,
+        process.addr,
+        config.cluster_name,
+        config.locks.fixed_voters(),
     )
 }
 
@@ -296,16 +301,8 @@ pub(super) fn command(command: &Command, name: impl Fn(NodeId) -> String) -> (Cl
             format!("{id:?}: {result:?}"),
         ),
         Command::ListLocks { result, .. } => query("lists locks".into(), result),
-        Command::DowngradeLock { id, result } => query(format!("downgrades {id:?}"), result),
         Command::WatchLock { key, result } => query(format!("watches {key}"), result),
-        Command::RevokeLock {
-            token,
-            at_once,
-            result,
-        } => {
-            let how = if *at_once { " at once" } else { "" };
-            query(format!("revokes token {token}{how}"), result)
-        }
+        Command::RevokeLock { token, result } => query(format!("revokes token {token}"), result),
         Command::Leave => (Class::Process, "leaves".into(), "leave requested".into()),
     }
 }
@@ -384,7 +381,6 @@ fn lock_event(event: &LockEvent) -> (Class, String, String) {
         LockEvent::RunsListed { id, runs } => {
             (Class::Outcome, "runs listed".into(), format!("{id:?}: {runs:?}"))
         }
-        LockEvent::Downgraded { id } => (Class::Outcome, "downgraded".into(), format!("{id:?}")),
         LockEvent::Listed { id, page } => (
             Class::Outcome,
             format!("{} holders and waiters", page.rows.len()),

@@ -3,9 +3,8 @@
 use crate::app::App;
 use crate::recovery::{CHECK_INTERVAL, group_bound, unmet_requirement, voters};
 use crate::sim::Sim;
-use crate::world::NodeIndex;
+use quorate_core::Config;
 use quorate_core::raft::Index;
-use quorate_core::{Config, LockMode, Role};
 
 /// Waits until there is a working group, and reports a violation if this takes too long.
 pub(super) fn recover<A: App>(sim: &mut Sim<A>, config: &Config) {
@@ -23,11 +22,9 @@ pub(super) fn recover<A: App>(sim: &mut Sim<A>, config: &Config) {
     }
 }
 
-/// Returns whether the group must grant a free lock to a process.
-pub(super) fn must_grant_to<A: App>(sim: &Sim<A>, index: NodeIndex) -> bool {
-    let config = &sim.world().process(index).config;
-    let has_access = config.role == Role::Voter || config.lock_mode() != LockMode::ClusterSize;
-    has_access && voters(sim.world()).is_some() && unmet_requirement(sim).is_none()
+/// Returns whether the group must grant a free lock.
+pub(super) fn must_grant<A: App>(sim: &Sim<A>) -> bool {
+    voters(sim.world()).is_some() && unmet_requirement(sim).is_none()
 }
 
 /// Returns the commit index of the leader, 0 without one.

@@ -9,7 +9,7 @@ use super::{await_recovery, content, groups};
 use crate::fault::{FaultKind, Host, HostSet, WitnessFault};
 use crate::frame::FrameType;
 use crate::random::Random;
-use crate::recovery::{current_group, fixed_voters, unmet_requirement};
+use crate::recovery::{current_group, unmet_requirement};
 use crate::schedule::Schedule;
 use crate::sim::Sim;
 use crate::workload::Users;
@@ -100,8 +100,8 @@ pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule, number: u8) {
     };
     let config = &cluster.config;
     let case = match random.below(18) {
-        0 | 6 if config.witness.is_set() => Some(cluster.draw_witness_case(sim, &mut random)),
-        _ if config.lock_mode() == LockMode::BestEffort => Some(cluster.planned_case(sim)),
+        0 | 6 if config.locks.witness_url().is_some() => Some(cluster.draw_witness_case(sim, &mut random)),
+        _ if config.locks.mode() == LockMode::BestEffort => Some(cluster.planned_case(sim)),
         0 => {
             restart(sim, &cluster, &mut random);
             None
@@ -141,7 +141,7 @@ impl Cluster {
         let is_seated = |&index: &NodeIndex| sim.node_of(index).replica().is_seated();
         let voters: Vec<_> = sim.apps().map(|(index, _)| index).filter(is_seated).collect();
         let config = sim.config_of(leader).clone();
-        let is_complete = voters.len() >= fixed_voters(&config);
+        let is_complete = voters.len() >= config.locks.fixed_voters();
         if voters.len() < 3 || !is_complete || !sim.violations().is_empty() {
             return None;
         }
@@ -298,10 +298,10 @@ impl Cluster {
 }
 
 fn users_of_locks(sim: &Sim<Users>) -> Vec<NodeIndex> {
-    let members = sim.apps().map(|(index, _)| index);
-    members
-        .filter(|&index| groups::must_grant_to(sim, index))
-        .collect()
+    if !groups::must_grant(sim) {
+        return Vec::new();
+    }
+    sim.apps().map(|(index, _)| index).collect()
 }
 
 fn highest_term(sim: &Sim<Users>) -> u64 {
@@ -429,7 +429,7 @@ fn problem(
         false => case.outage + elections,
     };
     // A node without a seat learns of a new leader from announcements. After a planned change it gets the first one.
-    if (process.config.role == Role::Observer || config.quorum_size() == 0)
+    if (process.config.role == Role::Observer || config.locks.quorum_size() == 0)
         && case.each_term > Some(Duration::ZERO)
     {
         bound += config.tuning.heartbeat_interval;
@@ -458,7 +458,7 @@ fn problem(
 fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Random) {
     let (config, tuning) = (&cluster.config, &cluster.config.tuning);
     let exception = sim.world().process(cluster.follower).host;
-    let needed = config.quorum_size();
+    let needed = config.locks.quorum_size();
     let is_missing = cluster.voters.len() > needed && random.one_in(2);
     // A survivor that still has a stranger of the chaos in quarantine takes no part in a bootstrap.
     let status = sim.node_of(cluster.follower).status(sim.world().clock(exception));
@@ -471,13 +471,7 @@ fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Random) {
         // The survivor first has to find that its leader is gone.
         bound += 2 * tuning.heartbeat_timeout;
     }
-    let waits = is_missing || config.lock_mode() == LockMode::Voters || config.external_holders;
-    let grace = AT_ONCE
-        + if waits {
-            config.max_ttl * 102 / 100
-        } else {
-            Duration::ZERO
-        };
+    let grace = AT_ONCE + config.max_ttl * 102 / 100;
     if is_missing {
         sim.inject(FaultKind::Crash { host: exception }, bound + grace + REPEATED);
     }

@@ -288,7 +288,6 @@ impl Schedule {
         visit("voters", Field::Flag(&mut self.voters));
         visit("witness", Field::Flag(&mut self.witness));
         visit("max_ttl", Field::Time(&mut self.max_ttl, MAX_TTL));
-        visit("external_holders", Field::Flag(&mut self.external_holders));
         visit("fast", Field::Flag(&mut self.fast));
         visit("small", Field::Flag(&mut self.small));
         visit("crypto", Field::Choice(&mut self.crypto));

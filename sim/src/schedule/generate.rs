@@ -106,7 +106,6 @@ impl Schedule {
             voters: cluster_size > 0 && Random::new(seed, "voters", 0).one_in(3),
             witness,
             max_ttl: draw_max_ttl(seed, options.beyond),
-            external_holders: Random::new(seed, "external_holders", 0).one_in(3),
             fast: Random::new(seed, "fast", 0).one_in(2),
             small: Random::new(seed, "small", 0).one_in(4),
             crypto: match Random::new(seed, "crypto", 0).one_in(16) {

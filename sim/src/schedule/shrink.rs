@@ -221,7 +221,6 @@ const SIMPLER_SETTINGS: &[fn(&mut Schedule)] = &[
     |run| run.cluster_size = 0,
     |run| run.voters = false,
     |run| run.witness = false,
-    |run| run.external_holders = false,
     |run| run.max_ttl = Schedule::default().max_ttl,
     |run| run.small = false,
     |run| run.fast = false,

@@ -12,7 +12,7 @@ use crate::program::{Env, Hub, Program, SharedValues};
 use crate::schedule::Schedule;
 use crate::trace::TraceHash;
 use crate::world::{START, World, home_of};
-use quorate_core::{Config, Duration, Instant, MAX_METADATA, MAX_NAME, Role};
+use quorate_core::{Config, Duration, Instant, Locks, MAX_METADATA, MAX_NAME, Role};
 use quorate_driver::Cluster;
 use std::collections::{BTreeMap, BinaryHeap};
 use std::sync::Arc;
@@ -264,15 +264,15 @@ fn member_config(schedule: &Schedule, host: Host) -> Config {
         schedule.hosts.saturating_sub(schedule.observers),
     );
     if schedule.witness {
-        config = config.witness(WITNESS);
+        config = config.locks(Locks::witness(WITNESS));
     } else if schedule.voters && size > 0 {
-        config = config.voters((0..size).map(|host| name(schedule, host)));
+        config = config.locks(Locks::voters((0..size).map(|host| name(schedule, host))));
         if host.0 < first_observer {
             // Surplus voters have the name of another voter.
             config = config.name(name(schedule, host.0 % size));
         }
-    } else {
-        config = config.cluster_size(schedule.cluster_size);
+    } else if size > 0 {
+        config = config.locks(Locks::cluster_size(schedule.cluster_size));
     }
     if schedule.fast {
         config = config.local();
@@ -295,7 +295,7 @@ fn member_config(schedule: &Schedule, host: Host) -> Config {
     if (first_observer..schedule.hosts).contains(&host.0) {
         config = config.role(Role::Observer);
     }
-    config.external_holders(schedule.external_holders)
+    config
 }
 
 fn name(schedule: &Schedule, host: usize) -> String {

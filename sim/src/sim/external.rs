@@ -26,7 +26,7 @@ const MAX_BLOCK_ON: Duration = Duration::from_secs(2 * 3_600);
 ///     let first = env.start(config()).await.expect("the settings are right");
 ///     let second = env.start(config().seed(first.local_addr().to_string())).await.expect("these too");
 ///     second.ready().await.expect("it runs");
-///     second.member_count()
+///     second.members().len()
 /// });
 /// assert_eq!(members, 1);
 /// ```

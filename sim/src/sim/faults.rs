@@ -8,7 +8,7 @@ use crate::observe::{Datagram, Provenance, SimEvent};
 use crate::program::Lookup;
 use crate::schedule::MAX_HOSTS;
 use crate::world::{NodeIndex, START};
-use quorate_core::{Config, Duration, Instant, Key, KeyRing, ResolveId, Role, Tuning, WitnessUrl};
+use quorate_core::{Config, Duration, Instant, KeyRing, LockMode, Locks, ResolveId, Role, SecretKey, Tuning};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -128,7 +128,7 @@ impl Agenda {
 /// Returns the keys after this number of rotation steps. A rotation first accepts the new key, then encrypts with it,
 /// and then removes the old one.
 fn key_ring(rotation: u32) -> KeyRing {
-    let key = |n: u32| Key::from_bytes([u8::try_from(7 + n % 200).unwrap_or(7); 32]);
+    let key = |n: u32| SecretKey::from_bytes([u8::try_from(7 + n % 200).unwrap_or(7); 32]);
     let (old, new) = (key(rotation / 3), key(rotation / 3 + 1));
     let keys = match rotation % 3 {
         0 => vec![old],
@@ -285,14 +285,18 @@ impl<A: App> Sim<A> {
             FaultKind::MaxTtl { to } => {
                 let max_ttl = to.max(Duration::from_secs(1));
                 self.agenda.max_ttl = Some(max_ttl);
-                for config in self.configs.iter_mut().filter(|config| config.quorum_size() == 0) {
+                for config in self
+                    .configs
+                    .iter_mut()
+                    .filter(|config| config.locks.quorum_size() == 0)
+                {
                     config.max_ttl = max_ttl;
                 }
             }
             FaultKind::Crowd { count } => {
                 for _ in 0..count {
                     let mut config = self.template_for(Host(self.world.hosts.len()));
-                    if config.quorum_size() > 0 {
+                    if config.locks.quorum_size() > 0 {
                         config = config.role(Role::Observer);
                     }
                     self.start_extra(number, config, true);
@@ -405,7 +409,7 @@ impl<A: App> Sim<A> {
 
     fn template_for(&self, host: Host) -> Config {
         let mut config = (self.template)(host);
-        if let Some(max_ttl) = self.agenda.max_ttl.filter(|_| config.quorum_size() == 0) {
+        if let Some(max_ttl) = self.agenda.max_ttl.filter(|_| config.locks.quorum_size() == 0) {
             config.max_ttl = max_ttl;
         }
         match self.agenda.rotation {
@@ -578,25 +582,25 @@ impl<A: App> Sim<A> {
 /// Changes one setting, so that it differs from the cluster's.
 fn with_difference(config: Config, differs: Difference) -> Config {
     // Another cluster has another witness, and the simulation has only one.
-    let config = match config.witness.is_set() {
-        true => config.witness(WitnessUrl::default()).cluster_size(15),
-        false => config,
+    let config = match config.locks.mode() {
+        LockMode::Witness => config.locks(Locks::cluster_size(15)),
+        _ => config,
+    };
+    let size = match config.locks.mode() {
+        LockMode::ClusterSize => config.locks.fixed_voters() as u8,
+        _ => 0,
     };
     match differs {
-        Difference::MaxTtl if config.cluster_size > 0 => config.max_ttl(Duration::from_secs(61)),
+        Difference::MaxTtl if size > 0 => config.max_ttl(Duration::from_secs(61)),
         // A stranger with the name of a voter would break the assumption of `voters`, so it gets another setting.
         Difference::ClusterSize | Difference::MaxTtl => {
-            let size = if config.cluster_size == 15 {
-                14
-            } else {
-                config.cluster_size + 1
-            };
+            let size = if size == 15 { 14 } else { size + 1 };
             // The stranger may be a quorum by itself, so its log has to keep each entry until the checkers have seen it.
             let config = config.tune(|tuning| tuning.log_entries(Tuning::default().log_entries));
-            config.voters(Vec::<String>::new()).cluster_size(size)
+            config.locks(Locks::cluster_size(size))
         }
         Difference::Name => config.cluster_name("another"),
-        Difference::Key => config.key(Key::from_bytes([251; 32])),
+        Difference::Key => config.key(SecretKey::from_bytes([251; 32])),
         Difference::Insecure => config.insecure(),
     }
 }

@@ -8,7 +8,7 @@ use crate::fault::Host;
 use crate::observe::SimEvent;
 use crate::schedule::Crypto;
 use crate::world::{Engine, HostState, NodeIndex, Process, home_of, host_of, name_of};
-use quorate_core::{Config, Duration, Instant, NodeId, Security, WallTime};
+use quorate_core::{Config, Duration, Instant, Locks, NodeId, Security, WallTime};
 use quorate_driver::journal::{Keep, Node};
 use rand_core::Rng as _;
 use std::collections::VecDeque;
@@ -188,6 +188,9 @@ impl<A: App> Sim<A> {
         self.world.set_process_at(addr, Some(index));
         self.update_cluster_name();
         let config = self.world.processes[index.0].config.clone();
+        if config.locks == Locks::witness(super::RELEASED_WITNESS) {
+            self.witness.begin_released();
+        }
         self.notify(&SimEvent::Started {
             node: index,
             config: &config,

@@ -17,7 +17,7 @@ use crate::world::{Engine, NodeIndex, home_of, host_of};
 use quorate_core::{ConfigError, Duration};
 use quorate_driver::journal::Keep;
 use quorate_driver::runtime::{Driver, Setup};
-use quorate_driver::{Cluster, Filter, StartError};
+use quorate_driver::{Cluster, PacketFilter, StartError};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -44,7 +44,7 @@ impl<A: App> Sim<A> {
     /// ```
     /// use quorate_sim::{Duration, Sim};
     ///
-    /// let mut sim = Sim::builder().seed(1).config(|_, config| config.cluster_size(3)).build();
+    /// let mut sim = Sim::builder().seed(1).config(|_, config| config.locks(Locks::cluster_size(3))).build();
     /// for _ in 0..3 {
     ///     sim.node(|cluster, env| async move {
     ///         let guard = cluster.lock("a").acquire().await.expect("the node runs");
@@ -85,7 +85,7 @@ impl<A: App> Sim<A> {
         &mut self,
         host: Host,
         member: bool,
-        filter: Option<Filter>,
+        filter: Option<PacketFilter>,
     ) -> Result<(NodeIndex, Cluster), ConfigError> {
         let params = self.prepare_start(host);
         let StartParams {
@@ -94,7 +94,7 @@ impl<A: App> Sim<A> {
         let clock = self.world.program_clock(Some(host));
         let io = SimIo::new(clock.clone(), home_of(host), filter);
         let mut setup = Setup::new(params.config.clone(), params.seed);
-        if params.config.witness.is_set() {
+        if params.config.locks.witness_url().is_some() {
             setup = setup.witness(params.mailbox.clone());
         }
         if self.crypto == Crypto::Simulated {

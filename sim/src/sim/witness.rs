@@ -7,7 +7,7 @@ use crate::network::below;
 use crate::observe::SimEvent;
 use crate::world::NodeIndex;
 use quorate_core::{Duration, WitnessAnswer, WitnessCall, WitnessCallId};
-use quorate_driver::witness::Error;
+use quorate_driver::witness::{Error, RELEASED};
 use rand_chacha::ChaCha8Rng;
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -16,6 +16,9 @@ use std::task::{Poll, Waker};
 
 /// A value for the setting `witness`. A simulation has one witness, which all nodes with any such setting use.
 pub const WITNESS: &str = "sim:";
+/// Works like [`WITNESS`], but the record begins as [released](quorate_driver::witness::RELEASED), so the first locks need
+/// no wait.
+pub const RELEASED_WITNESS: &str = "sim:released";
 /// Number of contents that a stale read chooses from.
 const STALE_CONTENTS: usize = 8;
 
@@ -32,6 +35,13 @@ impl Witness {
         Self {
             contents: [None].into(),
             rng,
+        }
+    }
+
+    /// Releases the record, unless it has ever been written.
+    pub(super) fn begin_released(&mut self) {
+        if self.contents == [None] {
+            self.contents = [Some(RELEASED.into())].into();
         }
     }
 
@@ -141,7 +151,7 @@ impl<A: App> Sim<A> {
     /// Passes an answer to a node without a driver, or sends its next call. Returns whether there was either.
     pub(super) fn exchange_with_witness(&mut self, index: NodeIndex) -> bool {
         let process = &mut self.world.processes[index.0];
-        if !process.config.witness.is_set() {
+        if process.config.locks.witness_url().is_none() {
             return false;
         }
         let local = self.world.hosts[process.host.0].clock.read(self.world.now);

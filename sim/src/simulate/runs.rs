@@ -28,7 +28,7 @@ pub(super) fn replica_config(config: &Config, host: usize) -> Config {
     let mut config = config.clone();
     config.seeds = vec![CLUSTER.to_owned()];
     config.advertise = None;
-    config.name = match config.voters.get(host) {
+    config.name = match config.locks.voter_names().get(host) {
         Some(voter) => voter.clone(),
         None => format!("simulated-{host}"),
     };
@@ -50,7 +50,7 @@ pub(super) struct Service<'a> {
 impl Service<'_> {
     pub(super) fn run_seeds(&self, seeds: Box<dyn Iterator<Item = u64>>) -> Result<Summary, Box<Failure>> {
         let mut summary = Summary::default();
-        for seed in seeds {
+        for seed in crate::check::with_progress(seeds) {
             let schedule = self.schedule(seed);
             let (report, difference) = twice::run(seed, || self.run(&schedule, Vec::new()).0);
             if let Some(violation) = report.violation {

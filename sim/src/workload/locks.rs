@@ -34,7 +34,6 @@ const MAX_BATCH: u64 = 600;
 enum Action {
     Release,
     SetTtl,
-    Downgrade,
     Revoke,
     StopRenewing,
     List,
@@ -47,8 +46,6 @@ const ACTIONS: &[Action] = &[
     Action::SetTtl,
     Action::SetTtl,
     Action::SetTtl,
-    Action::Downgrade,
-    Action::Downgrade,
     Action::Revoke,
     Action::List,
     Action::RequestAgain,
@@ -231,9 +228,8 @@ impl Locks {
         match (action, purpose, token) {
             (Action::Release, ..) => _ = cx.unlock(id),
             (Action::SetTtl, ..) => _ = cx.set_lock_ttl(id, self.ttl()),
-            (Action::Downgrade, ..) => _ = cx.node_mut(|node, now| node.downgrade_lock(now, id)),
             (Action::StopRenewing, ..) => _ = cx.node_mut(|node, now| node.stop_renewing(now, id)),
-            (Action::Revoke, _, Some(token)) => _ = cx.revoke_lock(token, self.random.one_in(4)),
+            (Action::Revoke, _, Some(token)) => _ = cx.revoke_lock(token),
             (Action::List, ..) => self.list_some(cx),
             (Action::RequestAgain, Purpose::Random { key, .. }, _) => self.request_lock(cx, key),
             _ => {}
@@ -310,7 +306,7 @@ impl Locks {
             .rows
             .get(self.random.below(2 * page.rows.len() as u64) as usize);
         if let Some(token) = row.and_then(|row| row.token) {
-            let _ = cx.revoke_lock(token, self.random.one_in(3));
+            let _ = cx.revoke_lock(token);
         }
     }
 

@@ -9,7 +9,7 @@ use crate::random::Random;
 use crate::schedule::Schedule;
 use crate::world::{NodeIndex, START};
 use quorate_core::{Duration, Instant, LockFilter};
-use quorate_driver::{AcquireError, Cluster, Lease, LockGuard};
+use quorate_driver::{Cluster, Lease, LockError, LockGuard};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -20,6 +20,7 @@ const IN_TIME: Duration = Duration::from_millis(100);
 /// Number of tasks that use locks in each process.
 const TASKS: u64 = 2;
 const ELECTION: &str = "election";
+const TOPIC: &str = "echo";
 const WATCHED: &str = "lock 2";
 
 /// The state that the processes of one run share, outside of the cluster.
@@ -35,7 +36,7 @@ pub(crate) struct Program {
     stopped: RefCell<BTreeSet<NodeIndex>>,
     may_check: Cell<bool>,
     /// The processes whose checks have ended, with the error that has ended them early.
-    checked: RefCell<BTreeMap<NodeIndex, Option<AcquireError>>>,
+    checked: RefCell<BTreeMap<NodeIndex, Option<LockError>>>,
 }
 
 /// The claim of a task that it is the only writer. It ends when it is dropped.
@@ -85,7 +86,7 @@ impl Program {
         self.checked.borrow().contains_key(&process)
     }
 
-    /// Returns the error of a call in the checks of a process. Only a process that may not take locks should have one.
+    /// Returns the error of a call in the checks of a process. No process should have one.
     pub(crate) fn error(&self, process: NodeIndex) -> Option<String> {
         self.checked
             .borrow()
@@ -102,14 +103,7 @@ impl Program {
             env: env.clone(),
             random: Random::new(env.random(), purpose, 0),
         };
-        let mut messages = cluster.messages();
-        env.spawn(async move {
-            while let Some(message) = messages.next().await {
-                let payload = message.payload.clone();
-                // A message needs no reply, and a reply may come too late.
-                let _ = message.reply_now(payload);
-            }
-        });
+        env.spawn(cluster.byte_topic(TOPIC).serve(async |payload, _| Ok(payload)));
         let mut error = None;
         // A large cluster has only a few users.
         if env.host().is_some_and(|host| host.0 < super::MAX_USERS) {
@@ -154,7 +148,7 @@ struct User {
 impl User {
     async fn subscribe(self) -> Rc<Subscriber> {
         let subscriber = Rc::new(Subscriber::default());
-        if let Ok(mut watch) = self.cluster.watch(WATCHED).await {
+        if let Ok(mut watch) = self.cluster.watch_lock(WATCHED).await {
             let subscriber = Rc::clone(&subscriber);
             self.env.spawn(async move {
                 while let Some(info) = watch.next().await {
@@ -214,7 +208,7 @@ impl User {
                 }
             }
             8..10 => {
-                if let Ok(guard) = cluster.try_lock(key).await {
+                if let Ok(guard) = cluster.lock(key).try_acquire().await {
                     self.hold(guard).await;
                 }
             }
@@ -226,16 +220,14 @@ impl User {
                     .await
             }
             16..18 => {
-                let _reader = cluster.read(key).wait(time).acquire().await;
+                let _reader = cluster.lock_shared(key).wait(time).acquire().await;
                 env.sleep(time).await;
             }
             18..21 => {
-                _ = cluster
-                    .elect(ELECTION)
-                    .value(env.to_string())
-                    .ttl(ttl)
-                    .lead(|lease| self.work(lease, time))
-                    .await
+                let election = cluster.elect(ELECTION).value(env.to_string()).ttl(ttl);
+                // The loop would go on until the shutdown.
+                env.timeout(time * 8, election.lead(|lease| self.work(lease, time)))
+                    .await;
             }
             21..25 => {
                 let due =
@@ -245,11 +237,11 @@ impl User {
                     self.work(lease, time).await;
                     if fails { Err(()) } else { Ok(()) }
                 };
-                let _ = cluster.once("job", due, work).await;
+                let _ = cluster.job("job").once(due, work).await;
             }
             25..28 => {
                 let rows = cluster
-                    .locks(LockFilter::new().held())
+                    .list_locks(LockFilter::new().held())
                     .all()
                     .await
                     .unwrap_or_default();
@@ -260,8 +252,14 @@ impl User {
                     let _ = cluster.revoke(token).await;
                 }
             }
-            28 => _ = cluster.broadcast("news").await,
-            29 | 30 => _ = cluster.request_all("question", time).await,
+            28 => _ = cluster.byte_topic(TOPIC).broadcast(&"news".into()).await,
+            29 | 30 => {
+                _ = cluster
+                    .byte_topic(TOPIC)
+                    .timeout(time)
+                    .request_all(&"question".into())
+                    .await
+            }
             _ if self.random.one_in(8) && env.true_time() + Duration::from_secs(1) < self.program.until => {
                 cluster.shutdown().await;
             }
@@ -303,16 +301,12 @@ impl User {
 
     /// Uses a guard in several steps that follow each other closely, and releases it.
     async fn hold(&mut self, guard: LockGuard) {
-        let mut writer = self.begin_writing(&guard);
+        let writer = self.begin_writing(&guard);
         for _ in 0..self.random.below(4) {
             let (env, ttl) = (self.env.clone(), self.ttl());
             let time = Duration::from_micros(self.random.scale(100, 1_500_000));
             match self.random.below(6) {
                 0 | 1 => _ = env.timeout(time, guard.set_ttl(ttl)).await,
-                2 => {
-                    writer = None;
-                    env.timeout(time, guard.downgrade()).await;
-                }
                 3 if self.random.one_in(3) => guard.stop_renewing(),
                 _ if env.timeout(time, guard.lost()).await.is_some() && guard.is_held() => {
                     env.fail(format!("{:?} is reported as lost and as held", guard.lease()));
@@ -339,7 +333,7 @@ impl User {
     }
 
     /// Checks what the documentation promises. All other users have stopped.
-    async fn check(self, subscriber: Rc<Subscriber>) -> Result<(), AcquireError> {
+    async fn check(self, subscriber: Rc<Subscriber>) -> Result<(), LockError> {
         let (cluster, env) = (&self.cluster, &self.env);
         let key = &format!("own {env}");
         drop(cluster.lock(key).acquire().await?);
@@ -383,7 +377,7 @@ impl User {
         }
 
         let guard = cluster.lock(key).acquire().await?;
-        let mut watch = cluster.watch(key).await?;
+        let mut watch = cluster.watch_lock(key).await?;
         watch.next().await;
         drop(guard);
         let mut info = None;
@@ -404,7 +398,8 @@ impl User {
         for _ in 0..2 {
             runs.push(
                 cluster
-                    .once(key, SystemTime::UNIX_EPOCH + IN_TIME, async |_| Ok::<_, ()>(()))
+                    .job(key)
+                    .once(SystemTime::UNIX_EPOCH + IN_TIME, async |_| Ok::<_, ()>(()))
                     .await
                     .ok(),
             );

@@ -1,7 +1,7 @@
 //! Messages and snapshots fill links with a limited rate, and do not flood slow receivers.
 
 use crate::{ms, secs};
-use quorate_core::{LockEvent, LockRequest, Message, Target};
+use quorate_core::{LockEvent, LockRequest, Locks, Message, Target};
 use quorate_sim::{App, Cx, Duration, Event, FaultKind, Host, Link, NodeIndex, Sim, config};
 
 /// Rate in Mbit/s, round trip and queue in milliseconds, and random loss in permille.
@@ -67,13 +67,17 @@ fn first_node(link: Link) -> (Sim<User>, NodeIndex) {
         .link(link)
         .checkers(false)
         .build_with(|_| User::default());
-    let node = sim.start(config().cluster_size(1));
+    let node = sim.start(config().locks(Locks::cluster_size(1)));
     sim.run_for(secs(5));
     (sim, node)
 }
 
 fn join(sim: &mut Sim<User>, first: NodeIndex) -> NodeIndex {
-    sim.start(config().cluster_size(1).seed(sim.addr(first).to_string()))
+    sim.start(
+        config()
+            .locks(Locks::cluster_size(1))
+            .seed(sim.addr(first).to_string()),
+    )
 }
 
 /// Returns the bytes of delivered messages, and all bytes that their sender has sent.

@@ -6,8 +6,9 @@
 //! the other, it is polled only at the start, so that an unread answer is dropped too.
 
 use futures_lite::future::{block_on as run_now, poll_once};
+use quorate_core::Locks;
 use quorate_sim::quorate::locks::{LockFilter, LockRow};
-use quorate_sim::quorate::{Cluster, Key, KeyRing, LockGuard};
+use quorate_sim::quorate::{Bytes, Cluster, KeyRing, LockGuard, SecretKey};
 use quorate_sim::{Duration, Env, Idle, NodeIndex, Sim, config};
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -45,7 +46,7 @@ impl Fixture {
         let inbox = received.clone();
         let clusters = sim.block_on(async move {
             let env = Env::current();
-            let base = || config().cluster_size(3).max_ttl(3 * SECOND);
+            let base = || config().locks(Locks::cluster_size(3)).max_ttl(3 * SECOND);
             let first = env.start(base()).await.unwrap();
             let seed = first.local_addr().to_string();
             let second = env.start(base().seed(&seed)).await.unwrap();
@@ -55,16 +56,11 @@ impl Fixture {
             }
             // This waits until the group is open.
             drop(first.lock("a").acquire().await.unwrap());
-            let mut messages = third.messages();
-            env.spawn(async move {
-                while let Some(message) = messages.next().await {
-                    let text = String::from_utf8_lossy(&message.payload).into_owned();
-                    *inbox.borrow_mut().entry(text).or_default() += 1;
-                    if message.is_request() {
-                        let _ = message.reply("pong").await;
-                    }
-                }
-            });
+            env.spawn(third.byte_topic("t").serve(move |text, _| {
+                let text = String::from_utf8_lossy(&text).into_owned();
+                *inbox.borrow_mut().entry(text).or_default() += 1;
+                async { Ok("pong".into()) }
+            }));
             [first, second, third]
         });
         Self {
@@ -79,13 +75,14 @@ impl Fixture {
         self.sim.run_for(TTL + SECOND);
         let cluster = self.clusters[1].clone();
         let rows = self.sim.block_on(async move {
-            let pages = cluster.locks(LockFilter::default());
+            let pages = cluster.list_locks(LockFilter::default());
             pages.all().await.expect("the group has a quorum")
         });
         let process = |index| self.sim.world().process(NodeIndex(index));
         // The times differ in each run.
         let fixed = |mut row: LockRow| {
-            (row.left_ms, row.age_ms) = (None, 0);
+            row.left = None;
+            row.age = Duration::ZERO;
             row
         };
         SettledState {
@@ -185,7 +182,7 @@ fn queries_and_waits_can_be_cancelled() {
     });
     cancel_at_every_step("refresh", fixture, |c, _| {
         let c = c[0].clone();
-        boxed(async move { c.refresh().await })
+        boxed(async move { c.refresh_seeds().await })
     });
     cancel_at_every_step("closed", fixture, |c, _| {
         let c = c[0].clone();
@@ -194,7 +191,7 @@ fn queries_and_waits_can_be_cancelled() {
     cancel_at_every_step("set_keys", fixture, |c, _| {
         let c = c[0].clone();
         boxed(async move {
-            c.set_keys(KeyRing::from_keys(vec![Key::from_bytes([7; 32])]).unwrap())
+            c.set_keys(KeyRing::from_keys(vec![SecretKey::from_bytes([7; 32])]).unwrap())
                 .await
         })
     });
@@ -202,16 +199,12 @@ fn queries_and_waits_can_be_cancelled() {
         let mut e = c[0].events();
         boxed(async move { e.next().await })
     });
-    cancel_at_every_step("messages", fixture, |c, _| {
-        let mut m = c[0].messages();
-        boxed(async move { m.next().await.is_some() })
-    });
     cancel_at_every_step("locks", fixture, |c, _| {
-        let p = c[0].locks(LockFilter::default());
+        let p = c[0].list_locks(LockFilter::default());
         boxed(p.all())
     });
     cancel_at_every_step("pages", fixture, |c, _| {
-        let mut p = c[0].locks(LockFilter::default());
+        let mut p = c[0].list_locks(LockFilter::default());
         boxed(async move { p.next().await })
     });
     cancel_at_every_step("lock_info", fixture, |c, _| {
@@ -220,12 +213,12 @@ fn queries_and_waits_can_be_cancelled() {
     });
     cancel_at_every_step("watch", fixture, |c, _| {
         let c = c[0].clone();
-        boxed(async move { c.watch("k").await })
+        boxed(async move { c.watch_lock("k").await })
     });
     cancel_at_every_step("watch, next", fixture, |c, _| {
         let c = c[0].clone();
         boxed(async move {
-            let mut watch = c.watch("k").await.unwrap();
+            let mut watch = c.watch_lock("k").await.unwrap();
             watch.next().await.unwrap();
             watch.next().await
         })
@@ -248,35 +241,36 @@ fn queries_and_waits_can_be_cancelled() {
 fn messages_and_requests_can_be_cancelled() {
     let mut fixture = Fixture::new();
     let fixture = &mut fixture;
-    let text = |label: &str| label.to_owned();
+    let text = |label: &str| Bytes::from(label.to_owned());
+    let topic = |c: &[Cluster; 3]| c[0].byte_topic("t").timeout(SECOND);
     cancel_at_every_step("broadcast", fixture, |c, l| {
-        let (c, l) = (c[0].clone(), text(l));
-        boxed(async move { c.broadcast(l).await })
+        let (c, l) = (topic(c), text(l));
+        boxed(async move { c.broadcast(&l).await })
     });
-    cancel_at_every_step("send_to", fixture, |c, l| {
-        let (c, to, l) = (c[0].clone(), c[2].id(), text(l));
-        boxed(async move { c.send_to(to, l).await })
+    cancel_at_every_step("send", fixture, |c, l| {
+        let (c, to, l) = (topic(c), c[2].id(), text(l));
+        boxed(async move { c.send(to, &l).await })
     });
     cancel_at_every_step("cast", fixture, |c, l| {
-        let (c, to, l) = (c[0].clone(), c[2].id(), text(l));
-        boxed(async move { c.cast(to, l).await })
+        let (c, to, l) = (topic(c), c[2].id(), text(l));
+        boxed(async move { c.cast(to, &l).await })
     });
     cancel_at_every_step("cast_all", fixture, |c, l| {
-        let (c, l) = (c[0].clone(), text(l));
-        boxed(async move { c.cast_all(l).await })
+        let (c, l) = (topic(c), text(l));
+        boxed(async move { c.cast_all(&l).await })
     });
     cancel_at_every_step("request", fixture, |c, l| {
-        let (c, to, l) = (c[0].clone(), c[2].id(), text(l));
-        boxed(async move { c.request(to, l, SECOND).await })
+        let (c, to, l) = (topic(c), c[2].id(), text(l));
+        boxed(async move { c.request(to, &l).await })
     });
     cancel_at_every_step("request_all", fixture, |c, l| {
-        let (c, l) = (c[0].clone(), text(l));
-        boxed(async move { c.request_all(l, SECOND).await })
+        let (c, l) = (topic(c), text(l));
+        boxed(async move { c.request_all(&l).await })
     });
     cancel_at_every_step("request_each", fixture, |c, l| {
-        let (c, l) = (c[0].clone(), text(l));
+        let (c, l) = (topic(c), text(l));
         boxed(async move {
-            let mut answers = c.request_each(l, SECOND).await.unwrap();
+            let mut answers = c.request_each(&l).await.unwrap();
             while answers.next().await.is_some() {}
         })
     });
@@ -295,20 +289,18 @@ fn requests_for_free_locks_can_be_cancelled() {
     cancel_at_every_step("try_acquire", fixture, |c, _| {
         boxed(c[0].lock("k").ttl(TTL).try_acquire())
     });
-    cancel_at_every_step("try_lock", fixture, |c, _| {
-        let c = c[0].clone();
-        boxed(async move { c.try_lock("k").await })
+    cancel_at_every_step("read", fixture, |c, _| {
+        boxed(c[0].lock_shared("r").ttl(TTL).acquire())
     });
-    cancel_at_every_step("read", fixture, |c, _| boxed(c[0].read("r").ttl(TTL).acquire()));
     cancel_at_every_step("semaphore", fixture, |c, _| {
         boxed(c[0].semaphore("s", 3).units(2).ttl(TTL).acquire())
     });
     cancel_at_every_step("run", fixture, |c, _| {
         boxed(c[0].lock("k").ttl(TTL).run(|_| futures_lite::future::yield_now()))
     });
-    cancel_at_every_step("with_lock", fixture, |c, _| {
+    cancel_at_every_step("endless run", fixture, |c, _| {
         let c = c[0].clone();
-        boxed(async move { c.with_lock("k", |_| std::future::pending::<()>()).await })
+        boxed(async move { c.lock("k").run(|_| std::future::pending::<()>()).await })
     });
     // The first run is recorded before. The record of a later one takes its place.
     let runs = Cell::new(0);
@@ -317,7 +309,11 @@ fn requests_for_free_locks_can_be_cancelled() {
         // Simulations begin in January 2026.
         let due = SystemTime::UNIX_EPOCH + Duration::from_secs(1_767_225_600 + runs.get());
         let c = c[0].clone();
-        boxed(async move { c.once("job", due, |_| std::future::ready(Ok::<_, ()>(()))).await })
+        boxed(async move {
+            c.job("job")
+                .once(due, |_| std::future::ready(Ok::<_, ()>(())))
+                .await
+        })
     };
     let first = once(&fixture.clusters);
     fixture.sim.block_on(first);
@@ -332,8 +328,8 @@ fn requests_for_free_locks_can_be_cancelled() {
         let e = c[0].elect("k").ttl(TTL);
         boxed(async move { e.campaign().await.unwrap().step_down().await })
     });
-    cancel_at_every_step("elect, run", fixture, |c, _| {
-        boxed(c[0].elect("k").run(|_| std::future::pending::<()>()))
+    cancel_at_every_step("lead", fixture, |c, _| {
+        boxed(c[0].elect("k").lead(|_| std::future::pending::<()>()))
     });
     cancel_at_every_step("set_ttl and release", fixture, |c, _| {
         let l = c[0].lock("k").ttl(SECOND);
@@ -386,10 +382,6 @@ fn requests_for_held_locks_can_be_cancelled() {
     cancel_at_every_step("revoke of nothing", fixture, |c, _| {
         let c = c[0].clone();
         boxed(async move { c.revoke(1).await })
-    });
-    cancel_at_every_step("revoke_unsafely of nothing", fixture, |c, _| {
-        let c = c[0].clone();
-        boxed(async move { c.revoke_unsafely(1).await })
     });
     assert!(guard.is_held());
 }
@@ -458,17 +450,15 @@ fn replies_can_be_cancelled() {
     let mut fixture = Fixture::new();
     let fixture = &mut fixture;
     cancel_at_every_step("reply", fixture, |c, l| {
-        let (caller, to, l, mut messages) = (c[1].clone(), c[0].id(), l.to_owned(), c[0].messages());
+        let (caller, to) = (c[1].byte_topic("r").timeout(SECOND), c[0].id());
+        let request = Bytes::from(l.to_owned());
+        let serve = c[0].byte_topic("r").serve(|bytes, _| async {
+            futures_lite::future::yield_now().await;
+            Ok(bytes)
+        });
         boxed(async move {
-            let answer = caller.request(to, l, SECOND);
-            let serve = async {
-                while let Some(message) = messages.next().await {
-                    // The caller may have given up already.
-                    let _ = message.reply("yes").await;
-                }
-                std::future::pending().await
-            };
-            futures_lite::future::or(async { answer.await.is_ok() }, serve).await
+            let answer = async { caller.request(to, &request).await.is_ok() };
+            futures_lite::future::or(answer, async { serve.await.is_ok() }).await
         })
     });
 }

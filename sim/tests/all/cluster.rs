@@ -3,8 +3,8 @@
 use crate::secs;
 use bytes::Bytes;
 use quorate_core::{
-    ClusterEvent, Config, DeliveryError, DropReason, Event, Key, KeyRing, LeaveReason, Role, SendRefusal,
-    Target,
+    ClusterEvent, Config, DeliveryError, DropReason, Event, KeyRing, LeaveReason, Locks, Role, SecretKey,
+    SendRefusal, Target,
 };
 use quorate_sim::{Crypto, Duration, Link, NodeIndex, Sim, Stage, config};
 
@@ -164,7 +164,7 @@ fn paused_process_declares_no_other_failed() {
 #[test]
 fn broadcasts_wait_for_quorum() {
     let mut sim = Sim::new(8);
-    let three = || config().cluster_size(3);
+    let three = || config().locks(Locks::cluster_size(3));
     let a = sim.start(three());
     sim.run_for(secs(1));
     let sent = sim
@@ -206,14 +206,19 @@ fn broadcasts_wait_for_quorum() {
 #[test]
 fn quorum_counts_only_voters() {
     let mut sim = Sim::new(9);
-    let a = sim.start(config().cluster_size(3));
+    let a = sim.start(config().locks(Locks::cluster_size(3)));
     let seed = sim.addr(a).to_string();
-    let b = sim.start(config().cluster_size(3).seed(seed).role(Role::Observer));
+    let b = sim.start(
+        config()
+            .locks(Locks::cluster_size(3))
+            .seed(seed)
+            .role(Role::Observer),
+    );
     sim.run_for(secs(3));
     assert!(has_member_count(&sim, a, 1) && has_member_count(&sim, b, 1));
     assert!(!sim.node_of(a).has_quorum());
     assert!(!sim.node_of(b).has_quorum());
-    let alone = sim.start(config().cluster_size(1));
+    let alone = sim.start(config().locks(Locks::cluster_size(1)));
     assert!(sim.node_of(alone).has_quorum());
 }
 
@@ -222,11 +227,15 @@ fn quorum_counts_only_voters() {
 fn voter_with_other_settings_is_no_member_when_observer_reports_it() {
     for seed in 0..5 {
         let mut sim = Sim::new(seed);
-        let first = sim.start(config().cluster_size(3));
-        let second = sim.start(config().cluster_size(5).seed(sim.addr(first).to_string()));
+        let first = sim.start(config().locks(Locks::cluster_size(3)));
+        let second = sim.start(
+            config()
+                .locks(Locks::cluster_size(5))
+                .seed(sim.addr(first).to_string()),
+        );
         sim.run_for(secs(2));
         let voters = [first, second];
-        let mut without_locks = config().best_effort_locks(false).role(Role::Observer);
+        let mut without_locks = config().locks(Locks::default()).role(Role::Observer);
         without_locks.seeds = voters.map(|voter| sim.addr(voter).to_string()).into();
         let observer = sim.start(without_locks);
         sim.run_for(secs(2));
@@ -244,11 +253,11 @@ fn voter_with_other_settings_is_no_member_when_observer_reports_it() {
 #[test]
 fn nodes_with_other_settings_are_quarantined() {
     let mut sim = Sim::new(10);
-    let a = sim.start(config().cluster_size(3));
+    let a = sim.start(config().locks(Locks::cluster_size(3)));
     let seed = sim.addr(a).to_string();
-    let b = sim.start(config().cluster_size(5).seed(seed.clone()));
+    let b = sim.start(config().locks(Locks::cluster_size(5)).seed(seed.clone()));
     let c = sim.start(config().cluster_name("other").seed(seed.clone()));
-    let d = sim.start(config().cluster_size(3).seed(seed));
+    let d = sim.start(config().locks(Locks::cluster_size(3)).seed(seed));
     sim.run_for(secs(15));
     for (node, other) in [(a, b), (b, a)] {
         let status = sim.node_of(node).status(sim.now());
@@ -280,7 +289,7 @@ fn nodes_with_other_keys_are_refused_and_reported() {
     sim.set_crypto(Crypto::Real);
     let a = sim.start(config());
     let seed = sim.addr(a).to_string();
-    let b = sim.start(Config::new(seed.clone()).key(Key::from_bytes([8; 32])));
+    let b = sim.start(Config::new(seed.clone()).key(SecretKey::from_bytes([8; 32])));
     let c = sim.start(Config::new(seed).insecure());
     sim.run_for(secs(5));
     assert!(has_member_count(&sim, a, 0) && has_member_count(&sim, b, 0) && has_member_count(&sim, c, 0));
@@ -298,7 +307,7 @@ fn nodes_with_other_keys_are_refused_and_reported() {
 #[test]
 fn key_rotation_loses_only_node_without_new_key() {
     let (mut sim, nodes) = Stage::with_members(12, 4, config());
-    let (old, new) = (Key::from_bytes([7; 32]), Key::from_bytes([8; 32]));
+    let (old, new) = (SecretKey::from_bytes([7; 32]), SecretKey::from_bytes([8; 32]));
     let rings = [
         vec![old.clone(), new.clone()],
         vec![new.clone(), old],
@@ -337,7 +346,7 @@ fn key_rotation_loses_only_node_without_new_key() {
 fn unknown_key_is_reported_before_node_is_ready() {
     let mut sim = Sim::new(17);
     let other_addr = sim.next_addr();
-    let other = sim.start(config().key(Key::from_bytes([8; 32])).seed("10.0.0.2"));
+    let other = sim.start(config().key(SecretKey::from_bytes([8; 32])).seed("10.0.0.2"));
     sim.run_for(secs(3));
     let node = sim.start(config().seed(other_addr.to_string()));
     assert!(sim.run_until(secs(5), |w| {
@@ -346,9 +355,12 @@ fn unknown_key_is_reported_before_node_is_ready() {
             .any(|(_, e)| *e == Event::Cluster(ClusterEvent::Ready))
     }));
     let unknown_keys = sim.node_of(node).status(sim.now()).unknown_keys;
-    assert_eq!(unknown_keys, [(other_addr, Key::from_bytes([8; 32]).id())]);
+    assert_eq!(unknown_keys, [(other_addr, SecretKey::from_bytes([8; 32]).id())]);
     let unknown_keys = sim.node_of(other).status(sim.now()).unknown_keys;
-    assert_eq!(unknown_keys, [(sim.addr(node), Key::from_bytes([7; 32]).id())]);
+    assert_eq!(
+        unknown_keys,
+        [(sim.addr(node), SecretKey::from_bytes([7; 32]).id())]
+    );
 }
 
 #[test]
@@ -381,7 +393,7 @@ fn same_seed_gives_same_run() {
             Crypto::Simulated
         });
         sim.set_link(Link::default().loss(100).duplicates(50));
-        let nodes = sim.join_all(5, config().cluster_size(5));
+        let nodes = sim.join_all(5, config().locks(Locks::cluster_size(5)));
         for round in 0..20_u8 {
             sim.run_for(Duration::from_millis(500));
             for &node in &nodes[..4] {

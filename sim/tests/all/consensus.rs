@@ -5,7 +5,7 @@
 use crate::{ms, named, secs};
 use quorate_core::{
     AbandonReason, BootstrapRefusal, ConsensusProblem, ConsensusStatus, CoordinatorLostReason, GroupId,
-    LockError, LockRequest,
+    LockError, LockRequest, Locks,
 };
 use quorate_sim::{ClusterEvent, Config, Duration, Event, FaultKind, NodeIndex, Role, Sim, Stage, config};
 use std::collections::BTreeSet;
@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 const GRACE: Duration = Duration::from_millis(30_300);
 
 fn voter(size: u8) -> Config {
-    config().cluster_size(size)
+    config().locks(crate::locks_of(size))
 }
 
 /// Starts `count` voters.
@@ -514,9 +514,9 @@ fn voter_with_other_settings_prevents_bootstrap() {
 }
 
 #[test]
-fn observers_take_locks_with_voters_but_not_with_cluster_size() {
-    for allowed in [false, true] {
-        let replica = |number| if allowed { named(number) } else { voter(3) };
+fn observers_take_locks_with_voters_and_with_cluster_size() {
+    for has_names in [false, true] {
+        let replica = |number| if has_names { named(number) } else { voter(3) };
         let mut cluster = Stage::new(4);
         for number in 0..3 {
             cluster.join(replica(number));
@@ -524,19 +524,12 @@ fn observers_take_locks_with_voters_but_not_with_cluster_size() {
         let observer = cluster.join(replica(3).role(Role::Observer));
         assert!(cluster.run_until(secs(10), has_leader));
         cluster.run_for(secs(5));
-        assert_eq!(
-            is_open(&cluster),
-            !allowed,
-            "the grace is not skipped if observers may hold locks"
-        );
+        assert!(!is_open(&cluster));
         cluster.run_for(secs(40));
         assert!(is_open(&cluster));
         let before = token(&mut cluster);
         let locked = lock(&mut cluster, observer);
-        match allowed {
-            true => assert!(locked.expect("the lock is granted") > before),
-            false => assert_eq!(locked, Err(LockError::Observer)),
-        }
+        assert!(locked.expect("the lock is granted") > before);
         assert_eq!(cluster.replica(observer).group(), None);
     }
 }
@@ -622,7 +615,9 @@ fn two_groups_become_one_when_they_meet() {
 #[test]
 fn blackout_with_correct_clocks_gives_one_group() {
     let builder = Sim::builder().seed(3).hosts(3);
-    let mut sim = builder.config(|_, config| config.cluster_size(3)).build();
+    let mut sim = builder
+        .config(|_, config| config.locks(Locks::cluster_size(3)))
+        .build();
     let has_leader = |sim: &Sim| {
         sim.apps().count() == 3
             && sim

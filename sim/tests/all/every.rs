@@ -2,11 +2,12 @@
 
 use crate::secs;
 use futures_lite::future::zip;
-use quorate_sim::quorate::{Cluster, ClusterEvent, Job};
+use quorate_core::Locks;
+use quorate_sim::quorate::{Cluster, ClusterEvent, Job, Schedule};
 use quorate_sim::{Duration, FaultKind, Host, Sim};
 use std::cell::RefCell;
 use std::rc::Rc;
-use std::time::UNIX_EPOCH;
+use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The Unix time at which simulations begin. It is a multiple of all periods here.
 const ORIGIN: u64 = 1_767_225_600;
@@ -31,10 +32,10 @@ struct Service {
 
 impl Service {
     /// Starts the job on `hosts`. Its work takes 5 s, and then returns `result`.
-    fn start(hosts: &[usize], job: fn(&Cluster) -> Job, result: Result<(), &'static str>) -> Self {
+    fn start(hosts: &[usize], job: fn(&Cluster) -> Job<Schedule>, result: Result<(), &'static str>) -> Self {
         let mut sim = Sim::builder()
             .seed(1)
-            .config(|_, config| config.cluster_size(3))
+            .config(|_, config| config.locks(Locks::cluster_size(3)))
             .build();
         let log = Rc::new(RefCell::new(Log::default()));
         for host in 0..3 {
@@ -42,7 +43,7 @@ impl Service {
             sim.node(move |cluster, env| {
                 let log = log.clone();
                 async move {
-                    let work = |due: std::time::SystemTime, _| {
+                    let work = |due: SystemTime, _| {
                         let due = due.duration_since(UNIX_EPOCH).unwrap().as_secs() - ORIGIN;
                         log.borrow_mut().begun.push((Host(host), due));
                         async {
@@ -85,26 +86,24 @@ impl Service {
 
 async fn record_events(cluster: &Cluster, log: &RefCell<Log>) {
     let mut events = cluster.events();
-    let seconds = |micros| micros / 1_000_000 - ORIGIN;
+    let seconds = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap().as_secs() - ORIGIN;
     while let Some(event) = events.next().await {
         let mut log = log.borrow_mut();
         match event {
-            ClusterEvent::RunFinished { due, .. } => log.finished.push(seconds(due.as_unix_micros())),
+            ClusterEvent::RunFinished { due, .. } => log.finished.push(seconds(due)),
             ClusterEvent::RunFailed { error, .. } => log.errors.push(error),
-            ClusterEvent::RunsMissed { last, count, .. } => {
-                log.missed.push((seconds(last.as_unix_micros()), count))
-            }
+            ClusterEvent::RunsMissed { last, count, .. } => log.missed.push((seconds(last), count)),
             _ => {}
         }
     }
 }
 
-fn each_minute(cluster: &Cluster) -> Job {
-    cluster.every("job", secs(60))
+fn each_minute(cluster: &Cluster) -> Job<Schedule> {
+    cluster.job("job").every(secs(60))
 }
 
-fn hourly(cluster: &Cluster) -> Job {
-    cluster.every("job", secs(HOUR))
+fn hourly(cluster: &Cluster) -> Job<Schedule> {
+    cluster.job("job").every(secs(HOUR))
 }
 
 #[test]

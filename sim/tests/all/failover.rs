@@ -1,7 +1,7 @@
 //! The replacement of a crashed coordinator, with and without ICMP errors as hints.
 
 use crate::{ms, named, secs};
-use quorate_core::{LockRequest, TransmitError};
+use quorate_core::{LockRequest, Locks, TransmitError};
 use quorate_sim::{
     Config, Delay, Duration, FaultKind, HostSet, NodeIndex, Schedule, Sim, Stage, WITNESS, config,
 };
@@ -69,7 +69,7 @@ fn failover_takes_less_than_50_ms_when_client_has_no_seat() {
 
 #[test]
 fn failover_takes_one_write_more_when_there_is_a_witness() {
-    assert!(median_failover(true, 5, |_| config().witness(WITNESS)) < ms(100));
+    assert!(median_failover(true, 5, |_| config().locks(Locks::witness(WITNESS))) < ms(100));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The load of a node does not grow with the cluster, and all nodes soon know of a join or a failure.
 
 use crate::{ms, secs};
-use quorate_core::{Config, Node, Role};
+use quorate_core::{Config, Locks, Node, Role};
 use quorate_sim::{Duration, Idle, NodeIndex, Sim, config};
 
 const VOTERS: usize = 5;
@@ -37,7 +37,7 @@ fn member(number: usize) -> Config {
         Role::Observer
     };
     config()
-        .cluster_size(VOTERS as u8)
+        .locks(Locks::cluster_size(VOTERS as u8))
         .role(role)
         .name(format!("node-{number}"))
         .seed(NAME)

@@ -2,9 +2,10 @@
 
 use crate::named;
 use futures_lite::future::zip;
-use quorate_sim::quorate::{Lease, LockGuard, LostReason, WithLockError};
+use quorate_core::Locks;
+use quorate_sim::quorate::{Lease, LockGuard, LostReason, WorkError};
 use quorate_sim::{
-    Cluster, Config, Duration, Env, FaultKind, Filter, Host, Instant, Role, Sim, block_on, config,
+    Cluster, Config, Duration, Env, FaultKind, Host, Instant, PacketFilter, Role, Sim, block_on, config,
 };
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -16,7 +17,7 @@ const STEP: Duration = Duration::from_millis(500);
 
 /// Starts three voters, and returns the leader first.
 async fn start_three(env: &Env) -> Vec<Cluster> {
-    start_three_with(env, |_| config().cluster_size(3)).await
+    start_three_with(env, |_| config().locks(Locks::cluster_size(3))).await
 }
 
 async fn start_three_with(env: &Env, base: impl Fn(usize) -> Config) -> Vec<Cluster> {
@@ -88,7 +89,7 @@ fn handover(seed: u64, holder: usize) -> Duration {
         let nodes = start_three(&env).await;
         let started = Rc::new(Cell::new(false));
         let started_flag = Rc::clone(&started);
-        let work = nodes[holder].with_lock("k", |_| async move {
+        let work = nodes[holder].lock("k").run(|_| async move {
             started_flag.set(true);
             std::future::pending::<()>().await;
         });
@@ -107,7 +108,7 @@ fn handover(seed: u64, holder: usize) -> Duration {
             began
         };
         let ((done, next), began) = zip(zip(work, next), leave).await;
-        assert_eq!(done, Err(WithLockError::Lost(LostReason::Leaving)));
+        assert_eq!(done, Err(WorkError::Lost(LostReason::Leaving)));
         next - began
     })
 }
@@ -143,7 +144,7 @@ fn lost_release(seed: u64) -> Duration {
         let leader = nodes[0].local_addr();
         let cut = Arc::new(AtomicBool::new(false));
         let is_cut = Arc::clone(&cut);
-        let filter = Filter::new(move |to, _| to != leader || !is_cut.load(Relaxed));
+        let filter = PacketFilter::new(move |to, _| to != leader || !is_cut.load(Relaxed));
         let observer = || named(3).role(Role::Observer).seed(leader.to_string());
         let leaver = env.start_filtered(observer(), filter).await.unwrap();
         leaver.ready().await.unwrap();
@@ -220,7 +221,10 @@ fn leaving_voter_votes_until_holders_stop() {
             env.crash(nodes[2].id());
             let crashed = env.now();
             let seed = nodes[0].local_addr().to_string();
-            let next = env.start(config().cluster_size(3).seed(seed)).await.unwrap();
+            let next = env
+                .start(config().locks(Locks::cluster_size(3)).seed(seed))
+                .await
+                .unwrap();
             drop(next.lock("other").acquire().await.unwrap());
             env.now() - crashed
         };
@@ -235,7 +239,7 @@ fn watch_ends_when_node_starts_leaving() {
         let env = Env::current();
         let nodes = start_three(&env).await;
         let guard = nodes[1].lock("k").acquire().await.unwrap();
-        let mut watch = nodes[1].watch("k").await.unwrap();
+        let mut watch = nodes[1].watch_lock("k").await.unwrap();
         let began = env.now();
         let work = async {
             while watch.next().await.is_some() {}
@@ -293,7 +297,7 @@ fn nights(seed: u64, sends_token: bool) -> Vec<u32> {
     let database = Rc::<Database>::default();
     let mut sim = Sim::builder()
         .seed(seed)
-        .config(|_, config| config.cluster_size(3))
+        .config(|_, config| config.locks(Locks::cluster_size(3)))
         .build();
     for _ in 0..3 {
         let database = Rc::clone(&database);

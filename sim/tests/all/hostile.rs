@@ -1,6 +1,6 @@
 //! One faulty member: a frame with an absurd number must cost no more than a crash of its sender.
 
-use quorate_core::{GroupId, LockRequest};
+use quorate_core::{GroupId, LockRequest, Locks};
 use quorate_sim::{Config, Duration, NodeIndex, Sim, Stage, config};
 
 const VOTE: u8 = 0x45;
@@ -10,7 +10,7 @@ const BLOCK: u64 = 1 << 32;
 
 fn voter(size: u8) -> Config {
     let config = config().local().max_ttl(Duration::from_secs(2));
-    config.cluster_size(size)
+    config.locks(crate::locks_of(size))
 }
 
 /// Returns three members with a leader.

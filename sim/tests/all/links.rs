@@ -1,12 +1,12 @@
 //! Locks on links that fail briefly or become slower.
 
 use crate::ms;
-use quorate_core::{DropReason, LockRequest};
+use quorate_core::{DropReason, LockRequest, Locks};
 use quorate_sim::{Duration, Link, NodeIndex, Stage, config};
 
 /// Returns a leader and its only follower, so that each entry needs the link between them.
 fn two_voters(seed: u64) -> (Stage, NodeIndex, NodeIndex) {
-    let (mut sim, _) = Stage::with_members(seed, 3, config().cluster_size(3));
+    let (mut sim, _) = Stage::with_members(seed, 3, config().locks(Locks::cluster_size(3)));
     sim.run_for(ms(5_000));
     let (leader, [follower, third]) = (sim.leader().unwrap(), sim.followers().unwrap());
     sim.crash(third);

@@ -1,7 +1,7 @@
 //! Three voters keep most of their rate of locks while datagrams are lost or reordered.
 
 use crate::secs;
-use quorate_core::{LockEvent, LockRequest};
+use quorate_core::{LockEvent, LockRequest, Locks};
 use quorate_sim::{App, Cx, Duration, Event, Host, Link, Sim, config};
 
 /// Minimum delay of a datagram.
@@ -76,7 +76,8 @@ fn rate(loss: u16, jitter_us: u64, work: Work) -> f64 {
             ..User::default()
         });
     let seed_addr = sim.next_addr().to_string();
-    let [.., third] = [(); 3].map(|()| sim.start(config().cluster_size(3).seed(seed_addr.clone())));
+    let [.., third] =
+        [(); 3].map(|()| sim.start(config().locks(Locks::cluster_size(3)).seed(seed_addr.clone())));
     let held = |sim: &Sim<User>| sim.apps().map(|(_, user)| user.held).sum::<usize>();
     let all_held = sim.run_until(ACQUIRE_TIMEOUT, |sim| held(sim) == 2 * LOCKS_HELD);
     assert!(

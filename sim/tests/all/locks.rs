@@ -437,7 +437,7 @@ fn table_removes_departed_owners() {
     let mut new = Vec::new();
     for &node in &voters {
         let (addr, config) = (sim.addr(node), sim.world().process(node).config.clone());
-        let config = config.key(quorate_core::Key::from_bytes([7; 32]));
+        let config = config.key(quorate_core::SecretKey::from_bytes([7; 32]));
         sim.with(node, |cx| cx.leave());
         let left = sim.run_until(Duration::from_secs(10), |sim| !sim.is_running(node));
         assert!(left);

@@ -1,5 +1,6 @@
 //! The log of the nodes, as the subscriber of an application receives it.
 
+use quorate_core::Locks;
 use quorate_sim::{Duration, Host, Sim};
 use std::collections::BTreeMap;
 use std::env;
@@ -139,7 +140,7 @@ fn log_has_events_of_cluster_and_locks() {
 fn scenario(log: &Log) {
     let mut sim = Sim::builder()
         .seed(1)
-        .config(|_, config| config.cluster_size(3))
+        .config(|_, config| config.locks(Locks::cluster_size(3)))
         .build();
     let nodes = [(); 3].map(|()| {
         sim.node(|cluster, env| async move {

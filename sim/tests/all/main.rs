@@ -34,6 +34,7 @@ mod witness;
 #[path = "../../src/mutant.rs"]
 mod mutant;
 
+use quorate_core::Locks;
 use quorate_sim::{Config, Duration, config};
 
 /// The names that the simulator gives to its first three hosts.
@@ -41,7 +42,9 @@ const VOTERS: [&str; 3] = ["host 0", "host 1", "host 2"];
 
 /// Returns the config of a replica in a cluster with [`VOTERS`]. Replicas from number 3 on do not vote.
 fn named(number: usize) -> Config {
-    config().voters(VOTERS).name(format!("host {number}"))
+    config()
+        .locks(Locks::voters(VOTERS))
+        .name(format!("host {number}"))
 }
 
 const fn ms(millis: u64) -> Duration {
@@ -50,4 +53,12 @@ const fn ms(millis: u64) -> Duration {
 
 const fn secs(secs: u64) -> Duration {
     Duration::from_secs(secs)
+}
+
+/// Returns the setting for this number of voters, or best-effort locks for 0.
+fn locks_of(cluster_size: u8) -> quorate_core::Locks {
+    match cluster_size {
+        0 => quorate_core::Locks::best_effort(),
+        size => quorate_core::Locks::cluster_size(size),
+    }
 }

@@ -1,7 +1,8 @@
 //! Planned runs of a job, while hosts crash and are cut off.
 
 use crate::{VOTERS, secs};
-use quorate_sim::quorate::{AcquireError, Config, LockError, OnceError, Role};
+use quorate_core::Locks;
+use quorate_sim::quorate::{Config, LockError, Role, WorkError};
 use quorate_sim::{Cluster, Duration, Env, FaultKind, Host, HostSet, NodeIndex, Sim};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,7 +42,7 @@ async fn replica(cluster: Cluster, env: Env, log: Log) {
                 log.borrow_mut().entry(run).or_default().worked += 1;
                 Ok(())
             };
-            match cluster.once("job", due(run), work).await {
+            match cluster.job("job").once(due(run), work).await {
                 Ok(Some(())) => {
                     log.borrow_mut().entry(run).or_default().recorded += 1;
                     break;
@@ -54,9 +55,9 @@ async fn replica(cluster: Cluster, env: Env, log: Log) {
                     env.sleep(Duration::from_millis(20)).await;
                     break;
                 }
-                Err(OnceError::Failed(_)) => env.cover("failed"),
-                Err(OnceError::Lost(_) | OnceError::NotRecorded) => env.cover("lost"),
-                Err(OnceError::NotAcquired(error)) => panic!("run {run}: {error}"),
+                Err(WorkError::Failed(_)) => env.cover("failed"),
+                Err(WorkError::Lost(_) | WorkError::NotRecorded) => env.cover("lost"),
+                Err(error) => panic!("run {run}: {error}"),
             }
         }
     }
@@ -72,7 +73,10 @@ fn run_under_faults(seed: u64, hosts: usize) -> Sim {
         .seed(seed)
         .config(move |_, config| {
             let ttl = Duration::from_secs(3);
-            config.cluster_size(seats).max_ttl(ttl).lock_ttl(ttl)
+            config
+                .locks(Locks::cluster_size(seats))
+                .max_ttl(ttl)
+                .lock_ttl(ttl)
         })
         .build();
     for _ in 0..hosts {
@@ -144,14 +148,16 @@ impl Hosts {
     }
 
     fn voters(count: u8) -> Self {
-        Self::start(count.into(), move |_, config| config.cluster_size(count))
+        Self::start(count.into(), move |_, config| {
+            config.locks(crate::locks_of(count))
+        })
     }
 
     /// Three voters, and an observer on host 3.
     fn with_observer() -> Self {
         Self::start(4, |host, config| match host {
-            Host(3) => config.voters(VOTERS).role(Role::Observer),
-            _ => config.voters(VOTERS),
+            Host(3) => config.locks(Locks::voters(VOTERS)).role(Role::Observer),
+            _ => config.locks(Locks::voters(VOTERS)),
         })
     }
 
@@ -160,14 +166,10 @@ impl Hosts {
     }
 
     /// Returns whether the host has done the run, or why the run may not begin.
-    fn once(&mut self, host: usize, key: &str, due: i64) -> Result<bool, LockError> {
+    fn once(&mut self, host: usize, key: &str, due: i64) -> Result<bool, WorkError> {
         let cluster = self.cluster(host);
-        let once = cluster.once(key, after_start(due), |_| async { Ok::<_, ()>(()) });
-        match self.sim.block_on(once) {
-            Ok(output) => Ok(output.is_some()),
-            Err(OnceError::NotAcquired(AcquireError::Refused(error))) => Err(error),
-            Err(error) => panic!("{error:?}"),
-        }
+        let once = cluster.job(key).once(after_start(due), |_| async { Ok(()) });
+        self.sim.block_on(once).map(|output| output.is_some())
     }
 
     fn restart(&mut self, hosts: &[usize]) {
@@ -259,8 +261,8 @@ fn only_runs_wait_when_a_member_has_not_handed_over() {
 #[test]
 fn runs_go_on_when_a_member_reaches_no_voter() {
     let mut hosts = Hosts::start(5, |host, config| match host {
-        Host(3 | 4) => config.voters(VOTERS).role(Role::Observer),
-        _ => config.voters(VOTERS),
+        Host(3 | 4) => config.locks(Locks::voters(VOTERS)).role(Role::Observer),
+        _ => config.locks(Locks::voters(VOTERS)),
     });
     let (left, over) = (HostSet::of([4]), Host(3));
     hosts.sim.inject(FaultKind::Bridge { left, over }, secs(100));
@@ -289,7 +291,7 @@ fn record_reaches_group_when_node_leaves_during_a_short_outage() {
                 });
                 Ok::<_, ()>(())
             };
-            cluster.once("job", after_start(0), work).await
+            cluster.job("job").once(after_start(0), work).await
         }))
     });
     hosts.sim.run_until(secs(10), |_| has_begun.get());
@@ -310,7 +312,7 @@ fn job_goes_on_when_one_clock_is_ahead() {
         hosts.set_clocks_ahead(&[wrong], 30 * DAY, secs(100));
         let result = hosts.once(wrong, "job", 3000);
         assert!(
-            matches!(result, Err(LockError::RunTooEarly { .. })),
+            matches!(result, Err(WorkError::TooEarly { .. })),
             "{wrong}: {result:?}"
         );
         assert_eq!(hosts.once((wrong + 1) % 3, "job", 40), Ok(true));
@@ -324,12 +326,12 @@ fn record_in_the_future_is_an_error_until_it_is_removed() {
     assert_eq!(hosts.once(3, "job", 3000), Ok(true));
     hosts.sim.run_for(secs(15));
     let result = hosts.once(0, "job", 40);
-    assert!(matches!(result, Err(LockError::RunInFuture { .. })), "{result:?}");
+    assert!(matches!(result, Err(WorkError::InFuture { .. })), "{result:?}");
 
     // The observer misses the removal, and later hands the removed record over to a new group.
     let cluster = hosts.cluster(0);
     assert_eq!(
-        hosts.sim.block_on(cluster.remove_run("job")),
+        hosts.sim.block_on(cluster.job("job").remove_run()),
         Ok(Some(after_start(3000)))
     );
     hosts.restart(&[1, 2]);
@@ -340,7 +342,9 @@ fn record_in_the_future_is_an_error_until_it_is_removed() {
 #[test]
 fn oldest_run_is_refused_when_its_record_was_dropped() {
     // A quarter of the table has room for 14 of these records.
-    let mut hosts = Hosts::start(3, |_, config| config.cluster_size(3).max_lock_bytes(4096));
+    let mut hosts = Hosts::start(3, |_, config| {
+        config.locks(Locks::cluster_size(3)).max_lock_bytes(4096)
+    });
     let due = |job: i64| (job - 100) * 7 * 24 * 3600;
     for job in 10..30 {
         assert_eq!(hosts.once(0, &format!("job {job}"), due(job)), Ok(true));
@@ -351,7 +355,7 @@ fn oldest_run_is_refused_when_its_record_was_dropped() {
         }
         for job in 10..30 {
             match hosts.once(1, &format!("job {job}"), due(job)) {
-                Err(LockError::RunForgotten { .. }) => assert!(job < 16, "{job}"),
+                Err(WorkError::Forgotten { .. }) => assert!(job < 16, "{job}"),
                 result => assert_eq!((result, job >= 16), (Ok(false), true), "{job}"),
             }
         }
@@ -370,10 +374,11 @@ fn lateness_counts_when_the_lock_is_granted() {
             drop(guard);
         });
         let work = |_| async { Ok::<_, ()>(()) };
-        waiter.once_within("job", after_start(40), secs(60), work).await
+        waiter
+            .job("job")
+            .max_delay(secs(60))
+            .once(after_start(40), work)
+            .await
     });
-    let Err(OnceError::NotAcquired(AcquireError::Refused(error))) = result else {
-        panic!("{result:?}");
-    };
-    assert!(matches!(error, LockError::RunTooLate { .. }), "{error}");
+    assert!(matches!(result, Err(WorkError::TooLate { .. })), "{result:?}");
 }

@@ -1,6 +1,7 @@
 //! Async programs in the simulator.
 
-use quorate_sim::quorate::AcquireError;
+use quorate_core::Locks;
+use quorate_sim::quorate::LockError;
 use quorate_sim::{
     Cluster, Draw, Duration, Env, Host, Instant, Report, Schedule, Sim, StartError, block_on, config,
     run_program,
@@ -11,7 +12,7 @@ use std::rc::Rc;
 fn three_voters(seed: u64) -> Sim {
     Sim::builder()
         .seed(seed)
-        .config(|_, config| config.cluster_size(3))
+        .config(|_, config| config.locks(Locks::cluster_size(3)))
         .build()
 }
 
@@ -47,16 +48,10 @@ fn programs_exchange_messages_and_requests() {
     for _ in 0..3 {
         sim.node(|cluster, env| async move {
             cluster.ready().await.unwrap();
-            let mut messages = cluster.messages();
-            env.spawn(async move {
-                while let Some(message) = messages.next().await {
-                    if message.is_request() {
-                        message.reply("pong").await.unwrap();
-                    }
-                }
-            });
+            let pings = cluster.byte_topic("ping").without_self();
+            env.spawn(pings.serve(|_, _| async { Ok("pong".into()) }));
             env.sleep(Duration::from_secs(5)).await;
-            let answers = cluster.request_all("ping", Duration::from_secs(2)).await.unwrap();
+            let answers = pings.request_all(&"ping".into()).await.unwrap();
             assert_eq!(answers.len(), 2);
             assert!(
                 answers
@@ -87,17 +82,11 @@ fn busy(seed: u64) -> Report {
 }
 
 async fn busy_program(cluster: Cluster, env: Env) {
-    let mut messages = cluster.messages();
-    let reader = env.clone();
-    env.spawn(async move {
-        while let Some(message) = messages.next().await {
-            reader.cover("message");
-            if message.is_request() {
-                // The request may already be closed.
-                let _ = message.reply("pong").await;
-            }
-        }
-    });
+    let (topic, reader) = (cluster.byte_topic("t"), env.clone());
+    env.spawn(topic.serve(move |_, _| {
+        reader.cover("message");
+        async { Ok("pong".into()) }
+    }));
     let (speaker, task_env) = (cluster.clone(), env.clone());
     env.spawn(async move {
         loop {
@@ -105,11 +94,11 @@ async fn busy_program(cluster: Cluster, env: Env) {
                 .sleep(Duration::from_millis(200 + task_env.random() % 2_000))
                 .await;
             let done = match task_env.random() % 3 {
-                0 => speaker.broadcast("news").await.is_err(),
-                1 => speaker.request_all("ping", Duration::from_secs(3)).await.is_err(),
-                _ => speaker.cast_all("gossip").await.is_err(),
+                0 => topic.broadcast(&"news".into()).await.is_err(),
+                1 => topic.request_all(&"ping".into()).await.is_err(),
+                _ => topic.cast_all(&"gossip".into()).await.is_err(),
             };
-            if done && speaker.refresh().await.is_err() {
+            if done && speaker.refresh_seeds().await.is_err() {
                 return;
             }
         }
@@ -124,7 +113,7 @@ async fn busy_program(cluster: Cluster, env: Env) {
                     env.cover("still held");
                 }
             }
-            Some(Err(AcquireError::Closed(_))) => return,
+            Some(Err(LockError::Closed)) => return,
             Some(Err(_)) | None => {}
         }
         env.sleep(Duration::from_millis(env.random() % 2_000)).await;
@@ -151,7 +140,7 @@ fn same_seed_gives_same_run() {
 fn future_runs_outside_of_all_processes() {
     let tokens = block_on(1, async {
         let env = Env::current();
-        let base = || config().cluster_size(3);
+        let base = || config().locks(Locks::cluster_size(3));
         let first = env.start(base()).await.unwrap();
         let seed = first.local_addr().to_string();
         let second = env.start(base().seed(&seed)).await.unwrap();

@@ -1,7 +1,7 @@
 //! Each test causes one problem, and checks that it is repaired within the documented time.
 
 use crate::secs;
-use quorate_core::{LeaveReason, Role};
+use quorate_core::{LeaveReason, Locks, Role};
 use quorate_sim::{Duration, Link, NodeIndex, Sim, Stage, config};
 use std::net::SocketAddr;
 
@@ -58,7 +58,7 @@ fn node_stays_member_when_its_address_changes() {
 /// Returns whether two running nodes that swap their addresses are members again 15 s later, and stay members.
 fn settles_after_swap(seed: u64) -> bool {
     let mut sim = Stage::from(Sim::builder().seed(seed).collect_violations());
-    let nodes = sim.join_all(3, config().cluster_size(3));
+    let nodes = sim.join_all(3, config().locks(Locks::cluster_size(3)));
     sim.run_for(Duration::from_millis(8_000 + seed * 37 % 1_000));
     let [a, b] = [0, 1].map(|n| sim.addr(nodes[n]));
     sim.rebind(nodes[0], SocketAddr::from(([10, 99, 0, 1], 4000)));
@@ -213,7 +213,7 @@ fn slow_link_causes_no_handshake_storm() {
 fn reused_address_causes_no_repeated_handshakes() {
     for seed in 0..10 {
         // Every node with a session receives the status of the group, even if it is no member.
-        let config = config().cluster_size(3);
+        let config = config().locks(Locks::cluster_size(3));
         let (mut sim, nodes) = Stage::with_members(seed, 3, config.clone());
         let addr = sim.addr(nodes[2]);
         sim.crash(nodes[2]);

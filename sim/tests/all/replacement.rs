@@ -1,6 +1,6 @@
 //! Replaces a voter while the others use locks.
 
-use quorate_core::{LockEvent, LockRequest};
+use quorate_core::{LockEvent, LockRequest, Locks};
 use quorate_sim::{App, Cx, Duration, Event, Link, Sim, Stage, config};
 
 /// Number of locks that each of two voters holds permanently, and number of its open requests.
@@ -48,7 +48,7 @@ fn replace() -> (Option<Duration>, [u64; 2]) {
     let link = Link::default().delay(delay, delay).rate(16_000, delay * 2);
     let builder = Sim::builder().seed(7).link(link).checkers(false);
     let mut sim = Stage::build(builder, |_| User::default());
-    let voter = config().wan().cluster_size(3);
+    let voter = config().wan().locks(Locks::cluster_size(3));
     sim.join_all(3, voter.clone());
     sim.run_for(TIME);
     let (leader, [follower, replaced]) = (sim.leader().unwrap(), sim.followers().unwrap());

@@ -1,8 +1,9 @@
 //! Leases and outages when most voters restart, and when there are too many voters.
 
 use crate::secs;
+use quorate_core::Locks;
 use quorate_sim::quorate::status::ConsensusProblem;
-use quorate_sim::quorate::{ClusterEvent, Config, LostReason, NotHeld, Role};
+use quorate_sim::quorate::{ClusterEvent, Config, LockError, LostReason, Role};
 use quorate_sim::{Duration, FaultKind, Host, HostSet, Instant, Sim};
 use std::cell::{Cell, RefCell};
 use std::rc::Rc;
@@ -17,7 +18,7 @@ struct Log {
     /// The last end that `remaining` has promised to the first holder.
     promised: Cell<Option<Instant>>,
     /// Why and when the first holder had to stop.
-    stopped: Cell<Option<(NotHeld, Instant)>>,
+    stopped: RefCell<Option<(LockError, Instant)>>,
     next_grant: Cell<Option<Instant>>,
 }
 
@@ -35,7 +36,8 @@ fn add_holders(sim: &mut Sim, hosts: usize, ttl: Duration, next: Host) -> Rc<Log
                         log.promised.set(Some(env.true_time() + guard.remaining()));
                         env.sleep(Duration::from_millis(100)).await;
                     }
-                    log.stopped.set(guard.check().err().zip(Some(env.true_time())));
+                    log.stopped
+                        .replace(guard.check().err().zip(Some(env.true_time())));
                     env.sleep(secs(1000)).await;
                 } else if (env.host(), env.attempt()) == (Some(next), 2) {
                     cluster.ready().await.unwrap();
@@ -59,9 +61,9 @@ fn next_holder_waits_for_remaining_time_when_other_voters_restart() {
         (5, 15, false),
     ] {
         for seed in 0..3 {
-            let mut sim = cluster(seed, move |_, config| config.cluster_size(size));
+            let mut sim = cluster(seed, move |_, config| config.locks(Locks::cluster_size(size)));
             let log = add_holders(&mut sim, size.into(), secs(ttl), Host(1));
-            sim.run_for(secs(11 + seed));
+            sim.run_for(secs(42 + seed));
             for host in (1..size.into()).map(Host) {
                 let fault = if is_graceful {
                     FaultKind::Leave { host }
@@ -82,24 +84,22 @@ fn next_holder_waits_for_remaining_time_when_other_voters_restart() {
 /// The two new voters form a group without the holder's node, which then abandons its own group.
 #[test]
 fn holder_is_stopped_with_time_left_when_its_group_is_replaced() {
-    let mut sim = cluster(1, |_, config| config.cluster_size(3));
+    let mut sim = cluster(1, |_, config| config.locks(Locks::cluster_size(3)));
     let log = add_holders(&mut sim, 3, secs(30), Host(1));
-    sim.run_for(secs(12));
+    sim.run_for(secs(43));
     for host in [Host(1), Host(2)] {
         sim.inject(FaultKind::Crash { host }, secs(1));
     }
     sim.run_for(secs(60));
-    let (reason, at) = log.stopped.get().unwrap();
-    assert_eq!(reason, NotHeld::Lost(LostReason::Abandoned));
+    let (reason, at) = log.stopped.take().unwrap();
+    assert_eq!(reason, LockError::Lost(LostReason::Abandoned));
     assert!(at + secs(5) < log.promised.get().unwrap(), "{log:?}");
 }
 
 #[test]
-fn next_holder_waits_after_restart_of_all_only_when_holders_are_external() {
-    for (size, external_holders) in [(1, true), (3, true), (3, false)] {
-        let mut sim = cluster(1, move |_, config| {
-            config.cluster_size(size).external_holders(external_holders)
-        });
+fn next_holder_waits_after_restart_of_all() {
+    for size in [1, 3] {
+        let mut sim = cluster(1, move |_, config| config.locks(Locks::cluster_size(size)));
         let log = add_holders(&mut sim, size.into(), secs(15), Host(0));
         sim.run_for(secs(45));
         for host in (0..size.into()).map(Host) {
@@ -107,15 +107,15 @@ fn next_holder_waits_after_restart_of_all_only_when_holders_are_external() {
         }
         sim.run_for(secs(60));
         let has_waited = log.promised.get().unwrap() <= log.next_grant.get().unwrap();
-        assert_eq!(has_waited, external_holders, "{size}: {log:?}");
+        assert!(has_waited, "{size}: {log:?}");
     }
 }
 
 #[test]
 fn each_node_knows_time_until_locks_when_group_waits() {
     let mut sim = cluster(1, |host, config| match host {
-        Host(3) => config.cluster_size(3).role(Role::Observer),
-        _ => config.cluster_size(3).external_holders(true),
+        Host(3) => config.locks(Locks::cluster_size(3)).role(Role::Observer),
+        _ => config.locks(Locks::cluster_size(3)),
     });
     for _ in 0..4 {
         sim.node(|cluster, env| async move {
@@ -139,7 +139,7 @@ fn each_node_knows_time_until_locks_when_group_waits() {
 #[test]
 fn survivor_abandons_at_once_when_too_few_seats_can_be_alive() {
     for seed in 0..6 {
-        let mut sim = cluster(seed, |_, config| config.cluster_size(3));
+        let mut sim = cluster(seed, |_, config| config.locks(Locks::cluster_size(3)));
         let is_granted = Rc::new(Cell::new(false));
         let add_voter = |sim: &mut Sim| {
             let is_granted = is_granted.clone();
@@ -169,7 +169,7 @@ fn survivor_abandons_at_once_when_too_few_seats_can_be_alive() {
 /// A survivor that is only cut off must keep its log: it and the other seat are still a quorum.
 #[test]
 fn group_stays_when_one_voter_is_replaced_during_a_partition() {
-    let mut sim = cluster(1, |_, config| config.cluster_size(3));
+    let mut sim = cluster(1, |_, config| config.locks(Locks::cluster_size(3)));
     for _ in 0..3 {
         sim.node(|cluster, env| async move {
             let mut events = cluster.events();
@@ -193,7 +193,7 @@ fn group_stays_when_one_voter_is_replaced_during_a_partition() {
 
 #[test]
 fn surplus_voters_are_reported_when_they_stay_for_a_minute() {
-    let mut sim = cluster(1, |_, config| config.cluster_size(3));
+    let mut sim = cluster(1, |_, config| config.locks(Locks::cluster_size(3)));
     let clusters = Rc::new(RefCell::new(Vec::new()));
     let add_voter = |sim: &mut Sim| {
         let clusters = clusters.clone();

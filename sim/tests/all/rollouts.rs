@@ -1,7 +1,7 @@
 //! Each setting either changes in a rolling update, or the guide says that all replicas have to stop for it.
 
 use crate::{ms, named, secs};
-use quorate_core::{LockRequest, Role, Target};
+use quorate_core::{LockRequest, Locks, Role, Target};
 use quorate_sim::{Config, Grant, NodeIndex, Stage, WITNESS, config};
 use std::collections::BTreeSet;
 
@@ -34,19 +34,11 @@ const ALWAYS: &[(&str, Change)] = &changes! {
 const WITH_WITNESS: &[(&str, Change)] = &[
     ("max_ttl", |config, _| config.max_ttl(secs(10))),
     ("name", |config, _| config.name("new")),
-    ("external_holders", |config, _| config.external_holders(true)),
     ("role", |config, number| {
         config.role([Role::Observer, Role::Voter, Role::Voter][number])
     }),
 ];
-const STOP_ALL: &[&str] = &[
-    "cluster_name",
-    "security",
-    "witness",
-    "voters",
-    "cluster_size",
-    "best_effort_locks",
-];
+const STOP_ALL: &[&str] = &["cluster_name", "security", "locks"];
 /// Each new replica of a rollout has other values of these.
 const ADDRESSES: &[&str] = &["seeds", "advertise"];
 
@@ -59,7 +51,7 @@ fn hold(sim: &mut Stage, node: NodeIndex) -> Grant {
 /// Replaces three replicas in turn. Those that stay keep their locks, and get the messages of the new ones.
 fn roll_out(before: fn(usize) -> Config, name: &str, change: Change) {
     // The output of a failed test then names the setting.
-    println!("{name} with {}", before(0).lock_mode());
+    println!("{name} with {}", before(0).locks.mode());
     let mut sim = Stage::new(1);
     let nodes: Vec<_> = (0..3).map(|number| sim.join(before(number))).collect();
     let mut grants: Vec<_> = nodes.iter().map(|&node| hold(&mut sim, node)).collect();
@@ -86,14 +78,14 @@ fn roll_out(before: fn(usize) -> Config, name: &str, change: Change) {
 
 #[test]
 fn locks_and_messages_go_on_when_rollout_changes_setting() {
-    let with_witness: fn(usize) -> Config = |_| config().witness(WITNESS);
+    let with_witness: fn(usize) -> Config = |_| config().locks(Locks::witness(WITNESS));
     for &(name, change) in ALWAYS {
         assert_ne!(
             format!("{:?}", change(config(), 0)),
             format!("{:?}", config()),
             "{name}"
         );
-        for before in [with_witness, named, |_| config().cluster_size(3)] {
+        for before in [with_witness, named, |_| config().locks(Locks::cluster_size(3))] {
             roll_out(before, name, change);
         }
     }

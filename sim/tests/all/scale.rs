@@ -1,13 +1,13 @@
 //! Idle clusters are quiet, and large clusters work although each node talks only to its neighbours.
 
 use crate::{named, secs};
-use quorate_core::{LockRequest, Role};
+use quorate_core::{LockRequest, Locks, Role};
 use quorate_sim::{Duration, Link, NodeIndex, Stage, config};
 
 #[test]
 fn idle_voter_sends_at_most_ten_datagrams_a_second() {
     for seed in 0..10 {
-        let (mut sim, nodes) = Stage::with_members(seed, 3, config().cluster_size(3));
+        let (mut sim, nodes) = Stage::with_members(seed, 3, config().locks(Locks::cluster_size(3)));
         let sent = |sim: &Stage| [0, 1, 2].map(|n| sim.node_of(nodes[n]).stats().datagrams_sent);
         sim.run_for(secs(10));
         let before = sent(&sim);
@@ -24,7 +24,7 @@ fn idle_voter_sends_at_most_ten_datagrams_a_second() {
 
 #[test]
 fn idle_leader_stays_under_loss() {
-    let (mut sim, nodes) = Stage::with_members(1, 3, config().cluster_size(3));
+    let (mut sim, nodes) = Stage::with_members(1, 3, config().locks(Locks::cluster_size(3)));
     sim.run_for(secs(10));
     let term = sim.replica(nodes[0]).term();
     for loss in [10, 100].repeat(20) {
@@ -101,7 +101,7 @@ fn failures_are_found_when_most_neighbours_fail_too() {
 
 #[test]
 fn lock_survives_leader_among_many_voters() {
-    let (mut sim, nodes) = Stage::with_members(1, 60, config().best_effort_locks(true));
+    let (mut sim, nodes) = Stage::with_members(1, 60, config().locks(Locks::best_effort()));
     sim.run_for(secs(20));
     let leader = sim.leader().unwrap();
     let others = nodes.into_iter().filter(|&node| node != leader);

@@ -1,7 +1,8 @@
 //! Tests of `simulate`.
 
 use crate::{ms, secs};
-use quorate_sim::quorate::ScheduleError;
+use quorate_core::Locks;
+use quorate_sim::quorate::WorkError;
 use quorate_sim::{Cluster, Config, Duration, Env, Instant, Schedule, Simulation, simulate};
 use std::collections::BTreeSet;
 use std::future::pending;
@@ -33,7 +34,7 @@ async fn worker(cluster: Cluster, env: Env, in_own_task: bool) {
         stopping.shutdown_within(secs(1)).await;
     });
     loop {
-        let work = cluster.with_lock("import", |lease| async move {
+        let work = cluster.lock("import").run(|lease| async move {
             let steps = async move {
                 for _ in 0..10 {
                     let env = Env::current();
@@ -73,18 +74,20 @@ fn check_correct_worker(simulation: Simulation) {
 
 #[test]
 fn correct_service_passes_with_witness() {
-    let config = service().witness("postgres://user:secret@db.invalid/orders");
+    let config = service().locks(Locks::witness("postgres://user:secret@db.invalid/orders"));
     check_correct_worker(simulate(config).replicas(0..=6));
 }
 
 #[test]
 fn correct_service_passes_with_voters() {
-    check_correct_worker(simulate(service().voters(["a", "b", "c"]).drift_permille(1)).replicas(2..=5));
+    check_correct_worker(
+        simulate(service().locks(Locks::voters(["a", "b", "c"])).drift_permille(1)).replicas(2..=5),
+    );
 }
 
 #[test]
 fn correct_service_passes_with_cluster_size() {
-    check_correct_worker(simulate(service().insecure().cluster_size(3)));
+    check_correct_worker(simulate(service().insecure().locks(Locks::cluster_size(3))));
 }
 
 #[test]
@@ -95,7 +98,7 @@ fn failure_has_short_schedule_page_and_command() {
             .run(|cluster, env| worker(cluster, env, true));
         test.try_finally(is_working).expect_err("the bug is found")
     };
-    let failure = test(simulate(service().cluster_size(3)).seeds(0..200));
+    let failure = test(simulate(service().locks(Locks::cluster_size(3))).seeds(0..200));
     let (text, seed) = (failure.to_string(), failure.schedule.seed);
     assert!(
         failure.violation.message.contains("two replicas work at once"),
@@ -118,7 +121,7 @@ fn failure_has_short_schedule_page_and_command() {
             .contains("two replicas work at once")
     );
     let schedule = std::fs::read_to_string(page.with_extension("txt")).unwrap();
-    let again = test(with_faults(service().cluster_size(3), &schedule).seeds([seed]));
+    let again = test(with_faults(service().locks(Locks::cluster_size(3)), &schedule).seeds([seed]));
     assert_eq!(again.violation.source, "program");
 }
 
@@ -164,7 +167,7 @@ fn replace<F: Future<Output = ()> + 'static>(program: fn(Cluster, Env) -> F) -> 
     }
     let times = std::cell::Cell::new([0; 2]);
     with_faults(
-        service().cluster_size(1),
+        service().locks(Locks::cluster_size(1)),
         "hosts 1\nchaos 6s\n5s +1s leave host=0",
     )
     .stop_timeout(secs(20))
@@ -224,7 +227,7 @@ fn process_is_killed_when_it_ignores_stop_signal() {
 
 #[test]
 fn replicas_have_config_of_user() {
-    let config = service().voters(["a", "b"]).metadata(*b"v2");
+    let config = service().locks(Locks::voters(["a", "b"])).metadata(*b"v2");
     with_faults(config, "hosts 3\nchaos 5s")
         .run(|cluster, env| async move {
             sleep(secs(4)).await;
@@ -289,7 +292,7 @@ fn invalid_settings_are_refused() {
         let test = AssertUnwindSafe(|| simulation.run(|_, _| async {}).finally(|_| ()));
         *catch_unwind(test).unwrap_err().downcast::<String>().unwrap()
     };
-    let three = || simulate(service().cluster_size(3));
+    let three = || simulate(service().locks(Locks::cluster_size(3)));
     for (simulation, expected) in [
         (three().replicas(2..=8), "replicas is 2..=8: must be at most 3"),
         (three().replicas(1..=1), "must be a range that reaches 2"),
@@ -314,8 +317,8 @@ fn invalid_settings_are_refused() {
 }
 
 #[rustfmt::skip]
-async fn scheduler(cluster: Cluster) -> Result<(), ScheduleError> {
-    let nightly = cluster.every("jobs/nightly", Duration::from_secs(24 * 3600));
+async fn scheduler(cluster: Cluster) -> Result<(), WorkError> {
+    let nightly = cluster.job("jobs/nightly").every(Duration::from_secs(24 * 3600));
     nightly.run(|due, lease| report(due, lease.token())).await
 }
 
@@ -340,7 +343,7 @@ fn first_example_of_lock_guide_passes() {
     );
 
     let new_year = SystemTime::UNIX_EPOCH + secs(1_767_225_600);
-    simulate(Config::new("orders.svc.local").cluster_size(3))
+    simulate(Config::new("orders.svc.local").locks(Locks::cluster_size(3)))
         .calm(secs(120))
         .run(|cluster, _| scheduler(cluster))
         .finally(|env| assert_eq!(*env.shared::<Reports>().lock().unwrap(), [new_year].into()));

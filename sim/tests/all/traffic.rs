@@ -3,7 +3,7 @@
 use crate::ms;
 use bytes::Bytes;
 use quorate_core::{
-    Config, DeliveryError, DropReason, Event, Message, NodeId, ReplyTo, RequestId, SendId, Target,
+    Config, DeliveryError, DropReason, Event, Locks, Message, NodeId, ReplyTo, RequestId, SendId, Target,
 };
 use quorate_sim::{Duration, Instant, Link, NodeIndex, Sim, config};
 use std::collections::{BTreeMap, BTreeSet};
@@ -147,7 +147,7 @@ impl Traffic {
         let mut dice = Dice(seed);
         let mut config = config().local();
         if dice.one_in(2) {
-            config = config.cluster_size(3);
+            config = config.locks(Locks::cluster_size(3));
         }
         if dice.one_in(3) {
             config = config.tune(|tuning| {

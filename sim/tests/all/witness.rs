@@ -5,7 +5,9 @@ mod seedless;
 mod trouble;
 
 use crate::{ms, named, secs};
-use quorate_core::{BootstrapRefusal, ConsensusProblem, LockError, LockEvent, LockRequest, LostReason};
+use quorate_core::{
+    BootstrapRefusal, ConsensusProblem, LockError, LockEvent, LockRequest, Locks, LostReason,
+};
 use quorate_sim::{
     Cluster, ClusterEvent, Config, Duration, Env, Event, FaultKind, FrameType, Grant, HostSet, NodeIndex,
     Sim, Stage, WITNESS, WitnessFault, config,
@@ -25,7 +27,7 @@ const PAUSE_BOUND: Duration = ms(500);
 const SEEDS: std::ops::Range<u64> = 0..5;
 
 fn replica() -> Config {
-    config().witness(WITNESS)
+    config().locks(Locks::witness(WITNESS))
 }
 
 /// Starts replicas, and runs until their group has filled its seats.
@@ -343,7 +345,9 @@ fn no_lock_is_lost_when_witness_is_away_for_20_seconds() {
             WitnessFault::LostAnswers,
         ] {
             let builder = Sim::builder().seed(seed);
-            let mut sim = builder.config(|_, config| config.witness(WITNESS)).build();
+            let mut sim = builder
+                .config(|_, config| config.locks(Locks::witness(WITNESS)))
+                .build();
             for _ in 0..3 {
                 sim.node(program);
             }
@@ -450,7 +454,7 @@ fn second_process_with_name_of_voter_is_reported_and_gets_no_seat() {
 
 #[test]
 fn nodes_elect_no_leader_without_setting_for_locks() {
-    let (mut sim, nodes) = Stage::with_members(1, 3, config().best_effort_locks(false));
+    let (mut sim, nodes) = Stage::with_members(1, 3, config().locks(Locks::default()));
     sim.run_for(secs(60));
     assert!(sim.is_whole());
     for node in nodes {
@@ -470,7 +474,7 @@ fn once_and_election_work_with_300_replicas() {
     const REPLICAS: usize = 300;
     let mut sim = Sim::builder()
         .seed(1)
-        .config(|_, config| config.witness(WITNESS))
+        .config(|_, config| config.locks(Locks::witness(WITNESS)))
         .build();
     let (runs, tokens) = (Rc::new(Cell::new(0)), Rc::new(RefCell::new(Vec::new())));
     let has_leader = Rc::new(Cell::new(false));
@@ -486,7 +490,7 @@ fn once_and_election_work_with_300_replicas() {
                     runs.set(runs.get() + 1);
                     Ok::<_, ()>(())
                 };
-                cluster.once("job", due, work).await.unwrap();
+                cluster.job("job").once(due, work).await.unwrap();
                 let leadership = cluster.elect("leader").campaign().await.unwrap();
                 assert!(!has_leader.replace(true), "two replicas lead");
                 // The first leader stays until all other replicas wait.

@@ -3,7 +3,7 @@
 use super::{LONG, acquire, group, group_with_holder, wait_for_counts};
 use crate::{Runtime, finish, shutdown, wait_until_async};
 use core::time::Duration;
-use quorate::{AcquireError, ClusterEvent, LockError};
+use quorate::{ClusterEvent, LockError};
 use smol::future::zip;
 
 scenarios! {
@@ -34,16 +34,13 @@ async fn lock_all_holds_no_lock_when_it_fails(rt: Runtime) {
     for wait in [Duration::ZERO, Duration::from_millis(200)] {
         let request = nodes[1].lock_all(["a", "k"]).ttl(LONG).wait(wait);
         let result = finish(rt, "a refusal", request.acquire()).await;
-        let is_refused = matches!(
-            result,
-            Err(AcquireError::Refused(LockError::Held { .. } | LockError::Timeout))
-        );
+        let is_refused = matches!(result, Err(LockError::Held { .. } | LockError::Timeout));
         assert!(is_refused, "{result:?}");
         wait_for_counts(rt, &nodes[2], "a", (0, 0)).await;
     }
     let invalid = nodes[1].lock_all(["k".to_owned(), "z".repeat(256)]);
     let error = finish(rt, "a refusal", invalid.acquire()).await.err();
-    assert_eq!(error, Some(AcquireError::Refused(LockError::Key { len: 256 })));
+    assert!(matches!(error, Some(LockError::Invalid(text)) if text.contains("256 bytes")));
     drop(held);
     shutdown(rt, nodes).await;
 }

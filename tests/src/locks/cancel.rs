@@ -8,7 +8,7 @@ use core::sync::atomic::{AtomicBool, Ordering};
 use core::task::Poll;
 use core::time::Duration;
 use quorate::locks::LockFilter;
-use quorate::{AcquireError, LockError, LostReason};
+use quorate::{LockError, LostReason};
 use std::sync::Arc;
 
 scenarios! {
@@ -132,11 +132,13 @@ async fn queries_can_be_cancelled_at_any_poll(rt: Runtime) {
             finish(rt, "a longer lease", longer).await,
             None | Some(Ok(()))
         ));
-        let refused = finish(rt, "a `try_lock` call", poll_up_to(polls, nodes[1].try_lock("k"))).await;
-        assert!(matches!(
-            refused,
-            None | Some(Err(AcquireError::Refused(LockError::Held { .. })))
-        ));
+        let refused = finish(
+            rt,
+            "a `try_lock` call",
+            poll_up_to(polls, nodes[1].lock("k").try_acquire()),
+        )
+        .await;
+        assert!(matches!(refused, None | Some(Err(LockError::Held { .. }))));
         let info = finish(
             rt,
             "the state of the lock",
@@ -147,11 +149,11 @@ async fn queries_can_be_cancelled_at_any_poll(rt: Runtime) {
         let rows = finish(
             rt,
             "a list",
-            poll_up_to(polls, nodes[2].locks(LockFilter::new()).all()),
+            poll_up_to(polls, nodes[2].list_locks(LockFilter::new()).all()),
         )
         .await;
         assert!(rows.is_none_or(|rows| rows.is_ok_and(|rows| rows.len() == 1)));
-        let watch = finish(rt, "a watch", poll_up_to(polls, nodes[0].watch("k"))).await;
+        let watch = finish(rt, "a watch", poll_up_to(polls, nodes[0].watch_lock("k"))).await;
         assert!(watch.is_none_or(|watch| watch.is_ok()));
         assert_eq!(guard.check(), Ok(guard.token()), "after {polls} polls");
     }

@@ -4,7 +4,7 @@ use super::{LONG, group, group_with_faulty_node, wait_for_counts};
 use crate::{Runtime, finish, poll_once, shutdown, wait_until};
 use core::pin::pin;
 use core::time::Duration;
-use quorate::{LostReason, WithLockError};
+use quorate::LostReason;
 use smol::future::zip;
 
 scenarios! {
@@ -57,7 +57,7 @@ async fn all_nodes_see_elected_leader(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// A candidate that loses the leadership campaigns again, until its work returns.
+/// A candidate that loses the leadership campaigns again.
 async fn candidate_leads_again_after_loss(rt: Runtime) {
     let nodes = group(rt).await;
     let (sender, tokens) = async_channel::unbounded();
@@ -65,10 +65,7 @@ async fn candidate_leads_again_after_loss(rt: Runtime) {
         let sender = sender.clone();
         async move {
             sender.send(lease.token()).await.expect("the receiver exists");
-            if sender.len() == 1 {
-                core::future::pending::<()>().await;
-            }
-            lease.token()
+            lease.finish_requested().await;
         }
     });
     let revoke = async {
@@ -77,12 +74,13 @@ async fn candidate_leads_again_after_loss(rt: Runtime) {
         }
         let leader = nodes[1].elect("boss").leader().await;
         let leader = leader.expect("an answer").expect("a leader");
-        nodes[1].revoke(leader.token).await
+        assert_eq!(nodes[1].revoke(leader.token).await, Ok(true));
+        wait_until(rt, "the second term", || tokens.len() == 2).await;
+        nodes[0].shutdown_within(LONG).await;
     };
-    let (last, revoked) = finish(rt, "two terms", zip(lead, revoke)).await;
+    let (ended, ()) = finish(rt, "two terms", zip(lead, revoke)).await;
     let terms = [tokens.try_recv(), tokens.try_recv()].map(|token| token.expect("a term"));
-    assert!(revoked.is_ok() && terms[0] < terms[1]);
-    assert_eq!(last, Ok(terms[1]));
+    assert!(ended.is_ok() && terms[0] < terms[1]);
     shutdown(rt, nodes).await;
 }
 
@@ -98,7 +96,10 @@ async fn candidates_lead_by_priority(rt: Runtime) {
     for (i, priority) in [(1, 0), (2, 7)] {
         let (candidate, ended) = (election(i).priority(priority), ended.clone());
         rt.spawn(async move {
-            let work = candidate.run(|lease| async move { (i, lease.token()) }).await;
+            let work = candidate
+                .campaign()
+                .await
+                .map(|leadership| (i, leadership.token()));
             let _ = ended.send(work);
         });
         wait_for_counts(rt, &nodes[0], "boss", (1, i)).await;
@@ -137,18 +138,16 @@ async fn disconnected_leader_stops_before_next_election(rt: Runtime) {
     let mut leaders = finish(rt, "an observer", nodes[0].elect("boss").observe())
         .await
         .expect("observes");
-    let holder = &third;
-    let work = third
-        .cluster
-        .elect("boss")
-        .value("third")
-        .run(|lease| async move {
-            holder.cut_off();
-            core::future::pending::<()>().await;
-            lease.token()
-        });
-    let lost = finish(rt, "the end of its work", work).await;
-    assert_eq!(lost, Err(WithLockError::Lost(LostReason::Expired)));
+    let election = third.cluster.elect("boss").value("third");
+    let leadership = finish(rt, "an election", election.clone().campaign())
+        .await
+        .expect("elected");
+    third.cut_off();
+    assert_eq!(
+        finish(rt, "the loss", leadership.lost()).await,
+        LostReason::Expired
+    );
+    assert!(election.lease().is_none());
     let second = nodes[1].elect("boss").value("second").ttl(LONG).campaign();
     let second = finish(rt, "an election", second).await.expect("elected");
     let seen = async {

@@ -4,7 +4,7 @@ use super::group;
 use crate::{Runtime, config, finish, shutdown, start, wait_until, wait_until_async};
 use core::cell::{Cell, RefCell};
 use core::time::Duration;
-use quorate::{Cluster, ClusterEvent, Events, Job, LockError, Schedule, ScheduleError};
+use quorate::{Cluster, ClusterEvent, Events, Job, LockError, Schedule, WorkError};
 use smol::future::{or, zip};
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -54,7 +54,7 @@ async fn counts(node: &Cluster) -> [u64; 3] {
 }
 
 async fn record(rt: Runtime, node: &Cluster, key: &str, due: SystemTime) {
-    let once = node.once(key, due, |_| async { Ok::<_, ()>(()) });
+    let once = node.job(key).once(due, |_| async { Ok::<_, ()>(()) });
     assert_eq!(finish(rt, "a run", once).await, Ok(Some(())));
 }
 
@@ -69,11 +69,13 @@ async fn scheduled_runs_are_done_once_when_all_replicas_take_part(rt: Runtime) {
         let done = &RefCell::new(Vec::new());
         let [a, b, c] = [0, 1, 2].map(|index| {
             let node = &nodes[index];
-            node.every(key, schedule.clone()).run(move |due, _| async move {
-                done.borrow_mut()
-                    .push(due.duration_since(UNIX_EPOCH)?.as_micros());
-                Ok::<_, Box<dyn Error>>(())
-            })
+            node.job(key)
+                .every(schedule.clone())
+                .run(move |due, _| async move {
+                    done.borrow_mut()
+                        .push(due.duration_since(UNIX_EPOCH)?.as_micros());
+                    Ok::<_, Box<dyn Error>>(())
+                })
         });
         let four_runs = wait_until(rt, "four runs", || done.borrow().len() >= 4);
         while_running(zip(zip(a, b), c), four_runs).await;
@@ -90,7 +92,10 @@ async fn run_is_tried_again_after_backoff_when_it_fails(rt: Runtime) {
     let (node, first) = (&nodes[0], Duration::from_millis(100));
     let mut events = node.events();
     let attempts = RefCell::new(Vec::new());
-    let job = node.every("job", one_run(node, MINUTE)).backoff(first, MINUTE);
+    let job = node
+        .job("job")
+        .every(one_run(node, MINUTE))
+        .backoff(first, MINUTE);
     let job = job.run(|_, _| {
         attempts.borrow_mut().push(node.now());
         let result = if attempts.borrow().len() <= 3 {
@@ -127,7 +132,7 @@ async fn late_run_does_not_begin_when_max_delay_has_passed(rt: Runtime) {
     let nodes = group(rt).await;
     let node = &nodes[0];
     let mut events = node.events();
-    let job = node.every("job", one_run(node, 120 * MINUTE));
+    let job = node.job("job").every(one_run(node, 120 * MINUTE));
     let runs = Cell::new(0);
     let work = |_, _| {
         runs.set(runs.get() + 1);
@@ -156,7 +161,7 @@ async fn late_run_does_not_begin_when_max_delay_has_passed(rt: Runtime) {
 /// Settings that can never work end the loop at once.
 async fn job_returns_error_when_settings_are_invalid(rt: Runtime) {
     let nodes = group(rt).await;
-    let error_of = async |job: Job| {
+    let error_of = async |job: Job<Schedule>| {
         // A task of its own needs a future that is `Send`, although the error of this work is not.
         let (sender, result) = async_channel::bounded(1);
         rt.spawn(async move {
@@ -168,10 +173,10 @@ async fn job_returns_error_when_settings_are_invalid(rt: Runtime) {
             .expect("a result")
             .expect_err("an error")
     };
-    let job = || nodes[0].every("job", MINUTE);
+    let job = || nodes[0].job("job").every(MINUTE);
     for (job, text) in [
         (
-            nodes[0].every("job", Duration::ZERO),
+            nodes[0].job("job").every(Duration::ZERO),
             "the period is 0ns; it must be at least 1ms",
         ),
         (job().max_delay(Duration::ZERO), "max_delay is 0ns"),
@@ -180,15 +185,15 @@ async fn job_returns_error_when_settings_are_invalid(rt: Runtime) {
             job().backoff(MINUTE, MINUTE / 2),
             "the longest backoff is 30s; it must be at least 60s",
         ),
-        (nodes[0].every("", MINUTE), "key has 0 bytes"),
+        (nodes[0].job("").every(MINUTE), "key has 0 bytes"),
     ] {
         let error = error_of(job).await.to_string();
         assert!(error.contains(text), "{error}");
     }
     let without_locks = start(rt, config().cluster_name("without locks")).await;
-    let error = error_of(without_locks.every("job", MINUTE)).await;
-    assert_eq!(error, ScheduleError::Refused(LockError::NotConfigured));
-    assert_eq!(without_locks.last_runs().await, Err(LockError::NotConfigured));
+    let error = error_of(without_locks.job("job").every(MINUTE)).await;
+    assert_eq!(error, WorkError::NotAcquired(LockError::NotConfigured));
+    assert_eq!(without_locks.list_jobs().await, Err(LockError::NotConfigured));
     shutdown(rt, vec![without_locks]).await;
     shutdown(rt, nodes).await;
 }
@@ -198,7 +203,7 @@ async fn all_nodes_list_last_runs(rt: Runtime) {
     let nodes = group(rt).await;
     let mut expected = BTreeMap::new();
     assert_eq!(
-        finish(rt, "a list", nodes[1].last_runs()).await,
+        finish(rt, "a list", nodes[1].list_jobs()).await,
         Ok(expected.clone())
     );
     for number in 0..20 {
@@ -208,12 +213,12 @@ async fn all_nodes_list_last_runs(rt: Runtime) {
     }
     let (key, due) = expected.pop_first().expect("a job");
     assert_eq!(
-        finish(rt, "a removal", nodes[0].remove_run(key)).await,
+        finish(rt, "a removal", nodes[0].job(key).remove_run()).await,
         Ok(Some(due))
     );
     for node in &nodes {
         assert_eq!(
-            finish(rt, "a list", node.last_runs()).await.as_ref(),
+            finish(rt, "a list", node.list_jobs()).await.as_ref(),
             Ok(&expected)
         );
     }

@@ -14,9 +14,7 @@ use core::task::Poll;
 use core::time::Duration;
 use quorate::locks::LockFilter;
 use quorate::status::LeaveReason;
-use quorate::{
-    AcquireError, Closed, ClusterEvent, LockError, LostReason, NotHeld, ReleaseError, WithLockError,
-};
+use quorate::{ClusterEvent, LockError, LostReason, WorkError};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
@@ -31,7 +29,6 @@ scenarios! {
     guard_keeps_node_running,
     many_locks_are_released_at_once,
     guards_and_requests_end_when_all_nodes_leave,
-    downgrade_admits_readers_and_no_writer,
 }
 
 scenarios! {
@@ -48,7 +45,7 @@ async fn disconnected_holder_loses_lock_before_next_grant(rt: Runtime) {
     let guard = acquire(rt, &third.cluster, "k").await;
     third.cut_off();
     let next = acquire(rt, &nodes[0], "k").await;
-    assert_eq!(guard.check(), Err(NotHeld::Lost(LostReason::Expired)));
+    assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Expired)));
     assert!(next.token() > guard.token());
     let lost = finish(rt, "the loss of the lock", guard.lost()).await;
     assert_eq!(lost, LostReason::Expired);
@@ -61,10 +58,7 @@ async fn disconnected_holder_loses_lock_before_next_grant(rt: Runtime) {
         panic!("the node has stopped");
     };
     assert_eq!(finish(rt, "the event", lost_event).await, guard.token());
-    assert_eq!(
-        guard.release().await,
-        Err(ReleaseError::Lost(LostReason::Expired))
-    );
+    assert_eq!(guard.release().await, Err(LockError::Lost(LostReason::Expired)));
     drop((next, events));
     third.crash(rt).await;
     shutdown(rt, nodes).await;
@@ -92,14 +86,14 @@ async fn work_is_dropped_when_lock_is_lost(rt: Runtime) {
     let dropped = Arc::new(AtomicBool::new(false));
     let on_drop = SetOnDrop(dropped.clone());
     let (holder, token) = (&third, done.expect("done"));
-    let work = third.cluster.with_lock("k", |lease| async move {
+    let work = third.cluster.lock("k").run(|lease| async move {
         let _on_drop = on_drop;
         assert!(lease.token() > token);
         holder.cut_off();
         core::future::pending::<()>().await;
     });
     let stopped = finish(rt, "the end of the work", work).await;
-    assert_eq!(stopped, Err(WithLockError::Lost(LostReason::Expired)));
+    assert_eq!(stopped, Err(WorkError::Lost(LostReason::Expired)));
     assert!(
         dropped.load(Ordering::SeqCst),
         "the work is dropped before the loss is reported"
@@ -122,7 +116,7 @@ async fn leaving_node_releases_lock_at_once(rt: Runtime) {
     let waiter = nodes[0].lock("k").acquire();
     let pending = async {
         let ended = finish(rt, "an outcome", waiter).await;
-        assert!(matches!(ended, Err(AcquireError::Closed(_))), "{ended:?}");
+        assert!(matches!(ended, Err(LockError::Closed)), "{ended:?}");
     };
     let mut pending = pin!(pending);
     assert!(poll_once(pending.as_mut()).await.is_pending());
@@ -132,7 +126,7 @@ async fn leaving_node_releases_lock_at_once(rt: Runtime) {
         finish(rt, "the loss of the lock", guard.lost()).await,
         LostReason::Leaving
     );
-    assert_eq!(guard.check(), Err(NotHeld::Lost(LostReason::Leaving)));
+    assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Leaving)));
     let early = within(rt, Duration::from_millis(500), nodes[1].lock("k").acquire()).await;
     assert!(early.is_none(), "its holder has not stopped");
     let token = guard.token();
@@ -195,18 +189,15 @@ async fn leases_are_renewed(rt: Runtime) {
 /// A shorter lease applies at once, a longer one after the next renewal.
 async fn lease_can_be_shortened_and_extended(rt: Runtime) {
     let (nodes, guard) = group_with_holder(rt).await;
-    let (short, max_ms) = (Duration::from_secs(60), 300_000);
+    let short = Duration::from_secs(60);
     assert!(guard.remaining() > short);
     assert_eq!(guard.set_ttl(short).await, Ok(()));
     assert!(guard.remaining() <= short);
     assert_eq!(guard.set_ttl(LONG).await, Ok(()));
     wait_until(rt, "the longer lease", || guard.remaining() > short).await;
     for invalid in [Duration::from_millis(999), 2 * LONG] {
-        let ttl_ms = invalid.as_millis();
-        assert_eq!(
-            guard.set_ttl(invalid).await,
-            Err(LockError::Ttl { ttl_ms, max_ms })
-        );
+        let error = guard.set_ttl(invalid).await;
+        assert!(matches!(error, Err(LockError::Invalid(text)) if text.contains("max_ttl")));
     }
     assert!(guard.is_held() && guard.remaining() > short);
 
@@ -217,16 +208,11 @@ async fn lease_can_be_shortened_and_extended(rt: Runtime) {
         LostReason::Revoked
     );
     assert!(!guard.is_held() && guard.remaining() > Duration::ZERO);
-    assert_eq!(guard.set_ttl(short).await, Err(LockError::UnknownId));
-    let revoked = finish(rt, "an answer", nodes[2].revoke_unsafely(guard.token())).await;
-    assert_eq!(revoked, Ok(true));
-    wait_until(rt, "the end of the lease", || guard.remaining().is_zero()).await;
-    finish(rt, "a shutdown", nodes[0].shutdown()).await;
-    assert_eq!(guard.set_ttl(short).await, Err(LockError::Leaving));
     assert_eq!(
-        guard.release().await,
-        Err(ReleaseError::Lost(LostReason::Revoked))
+        guard.set_ttl(short).await,
+        Err(LockError::Lost(LostReason::Revoked))
     );
+    assert_eq!(guard.release().await, Ok(()), "its lease has not ended");
     shutdown(rt, nodes).await;
 }
 
@@ -241,7 +227,7 @@ async fn lock_is_at_risk_before_it_is_lost(rt: Runtime) {
     let left = finish(rt, "the warning that the lock is at risk", guard.at_risk()).await;
     assert!(left <= ttl / 3, "{left:?}");
     let ended = finish(rt, "the end of the lease", guard.lease().ended()).await;
-    assert_eq!(ended, NotHeld::Lost(LostReason::Expired));
+    assert_eq!(ended, Some(LostReason::Expired));
     let was_at_risk = async {
         let mut at_risk = false;
         loop {
@@ -260,8 +246,7 @@ async fn lock_is_at_risk_before_it_is_lost(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// After `revoke`, the lock of a dead holder is not free until its lease ends. After `revoke_unsafely`,
-/// it is free at once.
+/// The revoked lock of a holder that does not answer stays taken until its lease ends.
 async fn revoke_waits_for_lease_of_crashed_holder(rt: Runtime) {
     let (mut nodes, third) = group_with_faulty_node(rt).await;
     let long = third.cluster.lock("k").ttl(LONG).acquire();
@@ -272,9 +257,6 @@ async fn revoke_waits_for_lease_of_crashed_holder(rt: Runtime) {
     assert_eq!(revoked, Ok(true));
     let granted = within(rt, Duration::from_secs(1), nodes[1].lock("k").acquire()).await;
     assert!(granted.is_none(), "{granted:?}");
-    let revoked = finish(rt, "an answer", nodes[0].revoke_unsafely(token)).await;
-    assert_eq!(revoked, Ok(true));
-    assert!(acquire(rt, &nodes[1], "k").await.token() > token);
     nodes.pop();
     drop(guard);
     third.crash(rt).await;
@@ -301,8 +283,8 @@ async fn lock_of_crashed_holder_expires(rt: Runtime) {
     let seed = nodes[0].local_addr().to_string();
     nodes.push(crate::start(rt, short_lease_config().bind(addr.to_string()).seed(seed)).await);
     wait_for_members(rt, &nodes).await;
-    let refused = finish(rt, "an answer", nodes[2].try_lock("k")).await;
-    let Err(AcquireError::Refused(LockError::Held { token, owner, .. })) = refused else {
+    let refused = finish(rt, "an answer", nodes[2].lock("k").try_acquire()).await;
+    let Err(LockError::Held { token, owner, .. }) = refused else {
         panic!("{refused:?}");
     };
     assert_eq!((token, owner), (next.token(), nodes[0].id()));
@@ -349,7 +331,7 @@ async fn many_locks_are_released_at_once(rt: Runtime) {
         guard.release().await.expect("held");
     }
     wait_until_async(rt, "no lock is held", async || {
-        let held = nodes[1].locks(LockFilter::new().held()).all();
+        let held = nodes[1].list_locks(LockFilter::new().held()).all();
         held.await.expect("a quorum is present").is_empty()
     })
     .await;
@@ -369,7 +351,7 @@ async fn guards_and_requests_end_when_all_nodes_leave(rt: Runtime) {
         let (node, ended) = (node.clone(), ended.clone());
         rt.spawn(async move {
             let lock = node.lock(format!("{}", (i + 1) % 3)).acquire().await;
-            let work = node.with_lock(format!("{}", (i + 2) % 3), |_| async {}).await;
+            let work = node.lock(format!("{}", (i + 2) % 3)).run(|_| async {}).await;
             let _ = ended.send((lock.map(drop), work));
         });
         wait_for_counts(rt, &nodes[i], &format!("{}", (i + 1) % 3), (1, 1)).await;
@@ -383,27 +365,26 @@ async fn guards_and_requests_end_when_all_nodes_leave(rt: Runtime) {
             finish(rt, "the loss of the lock", guard.lost()).await,
             LostReason::Leaving
         );
-        assert_eq!(guard.check(), Err(NotHeld::Lost(LostReason::Leaving)));
+        assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Leaving)));
         tokens.push(guard.token());
     }
     for (i, node) in nodes.iter().enumerate() {
         assert!(finish(rt, "a shutdown", node.closed()).await.is_ok());
-        let end = AcquireError::Closed(Closed);
-        assert_eq!(node.try_lock("later").await.map(drop), Err(end));
-        assert_eq!(node.lock_info("0").await, Err(LockError::Leaving));
-        assert_eq!(node.revoke(tokens[i]).await, Err(LockError::Leaving));
-        assert_eq!(node.watch("0").await.map(drop), Err(LockError::Leaving));
+        let end = LockError::Closed;
+        assert_eq!(node.lock("later").try_acquire().await.map(drop), Err(end));
+        assert_eq!(node.lock_info("0").await, Err(LockError::Closed));
+        assert_eq!(node.revoke(tokens[i]).await, Err(LockError::Closed));
+        assert_eq!(node.watch_lock("0").await.map(drop), Err(LockError::Closed));
     }
-    let closed = AcquireError::Closed(Closed);
     let (mut count, mut refused) = (0, 0);
     wait_until(rt, "the end of every call", || {
         for (lock, work) in ends.try_iter() {
             // A node that does not leave yet may still get a lock that another node releases.
-            let late = Err(WithLockError::NotAcquired(closed));
-            let lost = Err(WithLockError::Lost(LostReason::Leaving));
+            let late = Err(WorkError::NotAcquired(LockError::Closed));
+            let lost = Err(WorkError::Lost(LostReason::Leaving));
             match lock {
                 Ok(()) => assert!(work.is_ok() || work == late || work == lost, "{work:?}"),
-                Err(error) => assert_eq!((error, work), (closed, late)),
+                Err(ref error) => assert_eq!((error, work), (&LockError::Closed, late)),
             }
             refused += usize::from(lock.is_err());
             count += 1;
@@ -413,24 +394,4 @@ async fn guards_and_requests_end_when_all_nodes_leave(rt: Runtime) {
     .await;
     // Each node waits for a lock of the next one, so the first node to leave cannot have got its lock.
     assert!(refused > 0);
-}
-
-/// A writer becomes a reader under the same token. Other readers join it, and a writer waits for all of them.
-async fn downgrade_admits_readers_and_no_writer(rt: Runtime) {
-    let nodes = group(rt).await;
-    let is_held = |result| matches!(result, Err(AcquireError::Refused(LockError::Held { .. })));
-    let guard = finish(rt, "the writer", nodes[0].lock("k").acquire())
-        .await
-        .expect("a free lock");
-    assert!(is_held(nodes[1].read("k").try_acquire().await));
-    for _ in 0..2 {
-        assert_eq!(finish(rt, "the downgrade", guard.downgrade()).await, Ok(()));
-    }
-    assert!(is_held(nodes[2].try_lock("k").await));
-    let reader = nodes[1].read("k").try_acquire().await.expect("a shared lock");
-    assert!(reader.token() > guard.token());
-    assert_eq!((guard.release().await, reader.release().await), (Ok(()), Ok(())));
-    let writer = finish(rt, "the next writer", nodes[2].lock("k").acquire()).await;
-    drop(writer.expect("a free lock"));
-    shutdown(rt, nodes).await;
 }

@@ -3,7 +3,7 @@
 use super::group;
 use crate::{Runtime, finish, shutdown};
 use core::time::Duration;
-use quorate::{AcquireError, Cluster, LockError, OnceError};
+use quorate::{Cluster, WorkError};
 use smol::future::zip;
 use std::time::SystemTime;
 
@@ -18,8 +18,8 @@ async fn once(
     node: &Cluster,
     due: SystemTime,
     result: Result<u32, &'static str>,
-) -> Result<Option<u32>, OnceError<&'static str>> {
-    finish(rt, "a run", node.once("job", due, |_| async move { result })).await
+) -> Result<Option<u32>, WorkError<&'static str>> {
+    finish(rt, "a run", node.job("job").once(due, |_| async move { result })).await
 }
 
 /// Three replicas begin each run at the same time, and one of them does it. If its work fails, another one does the run.
@@ -28,11 +28,10 @@ async fn each_planned_run_is_done_once(rt: Runtime) {
     // The error shows the time of the cluster, which a simulator invents.
     let in_2100 = SystemTime::UNIX_EPOCH + Duration::from_secs(4_102_444_800);
     let refused = once(rt, &nodes[0], in_2100, Ok(0)).await;
-    let Err(OnceError::NotAcquired(AcquireError::Refused(LockError::RunTooEarly { now, .. }))) = refused
-    else {
+    let Err(WorkError::TooEarly { now, .. }) = refused else {
         panic!("{refused:?}");
     };
-    let last_month = SystemTime::UNIX_EPOCH + Duration::from_micros(now.as_unix_micros()) - 30 * DAY;
+    let last_month = now - 30 * DAY;
     let due = |run| last_month + Duration::from_secs(run);
     for run in 1..=5 {
         let [a, b, c] = [0, 1, 2].map(|node| once(rt, &nodes[node], due(run), Ok(node as u32)));
@@ -43,27 +42,24 @@ async fn each_planned_run_is_done_once(rt: Runtime) {
     // An earlier run is not done after a later one.
     assert_eq!(once(rt, &nodes[1], due(4), Ok(1)).await, Ok(None));
     let failed = once(rt, &nodes[0], due(6), Err("no disk")).await;
-    assert_eq!(failed, Err(OnceError::Failed("no disk")));
+    assert_eq!(failed, Err(WorkError::Failed("no disk")));
     assert_eq!(once(rt, &nodes[1], due(6), Ok(1)).await, Ok(Some(1)));
     assert_eq!(once(rt, &nodes[0], due(6), Ok(0)).await, Ok(None));
 
     // The caller decides how late a run may begin. A finished run is not late.
-    let within_a_day = |run| nodes[2].once_within("job", due(run), DAY, |_| async { Ok::<_, ()>(()) });
+    let within_a_day = |run| {
+        nodes[2]
+            .job("job")
+            .max_delay(DAY)
+            .once(due(run), |_| async { Ok::<_, ()>(()) })
+    };
     assert_eq!(finish(rt, "a finished run", within_a_day(6)).await, Ok(None));
     let late = finish(rt, "a late run", within_a_day(7)).await;
-    assert!(
-        matches!(
-            late,
-            Err(OnceError::NotAcquired(AcquireError::Refused(
-                LockError::RunTooLate { .. }
-            )))
-        ),
-        "{late:?}"
-    );
+    assert!(matches!(late, Err(WorkError::TooLate { .. })), "{late:?}");
 
     for removed in [Some(due(6)), None] {
         assert_eq!(
-            finish(rt, "a removal", nodes[2].remove_run("job")).await,
+            finish(rt, "a removal", nodes[2].job("job").remove_run()).await,
             Ok(removed)
         );
     }

@@ -5,7 +5,6 @@ use crate::{Runtime, finish, poll_once, shutdown, wait_until_async, within};
 use core::pin::pin;
 use core::time::Duration;
 use quorate::locks::{LockFilter, LockRow};
-use quorate::status::LockCounts;
 use quorate::{LockError, LostReason};
 
 scenarios! {
@@ -24,43 +23,31 @@ async fn all_nodes_list_and_revoke_locks(rt: Runtime) {
     let other = acquire(rt, &nodes[1], "jobs/b").await;
     let _third = acquire(rt, &nodes[1], "other").await;
     for node in &nodes {
-        let rows = finish(rt, "a list", node.locks(LockFilter::new().key("jobs/*")).all()).await;
+        let rows = finish(
+            rt,
+            "a list",
+            node.list_locks(LockFilter::new().key("jobs/*")).all(),
+        )
+        .await;
         let rows = rows.expect("a list");
-        let seen: Vec<_> = rows
-            .iter()
-            .map(|row| (&*row.key, row.owner.node, row.token))
-            .collect();
+        let seen: Vec<_> = rows.iter().map(|row| (&*row.key, row.owner, row.token)).collect();
         let a = ("jobs/a", nodes[0].id(), Some(guard.token()));
         assert_eq!(seen, [a, ("jobs/b", nodes[1].id(), Some(other.token()))]);
-        assert!(rows[0].metadata().eq([("who", "zero")]));
+        assert_eq!(rows[0].get("who"), Some("zero"));
     }
-    for unsafely in [false, true] {
-        let guard = acquire(rt, &nodes[0], "stuck").await;
-        let token = guard.token();
-        let revoked = if unsafely {
-            finish(rt, "an answer", nodes[2].revoke_unsafely(token)).await
-        } else {
-            finish(rt, "an answer", nodes[2].revoke(token)).await
-        };
-        assert_eq!(revoked, Ok(true));
-        let mut guard = Some(guard);
-        if !unsafely {
-            let guard = guard.take().expect("the guard exists");
-            assert_eq!(
-                finish(rt, "the loss of the lock", guard.lost()).await,
-                LostReason::Revoked
-            );
-        }
-        let next = acquire(rt, &nodes[1], "stuck").await;
-        if let Some(guard) = &guard {
-            finish(rt, "the loss of the lock", guard.lost()).await;
-        }
-        assert!(next.token() > token);
-        let none = finish(rt, "an answer", nodes[0].revoke(u64::MAX >> 1)).await;
-        assert_eq!(none, Ok(false));
-        drop((guard, next));
-    }
-    drop((guard, other));
+    let stuck = acquire(rt, &nodes[0], "stuck").await;
+    let token = stuck.token();
+    assert_eq!(finish(rt, "an answer", nodes[2].revoke(token)).await, Ok(true));
+    assert_eq!(
+        finish(rt, "the loss of the lock", stuck.lost()).await,
+        LostReason::Revoked
+    );
+    drop(stuck);
+    let next = acquire(rt, &nodes[1], "stuck").await;
+    assert!(next.token() > token);
+    let none = finish(rt, "an answer", nodes[0].revoke(u64::MAX >> 1)).await;
+    assert_eq!(none, Ok(false));
+    drop((guard, next, other));
     shutdown(rt, nodes).await;
 }
 
@@ -74,7 +61,7 @@ async fn long_list_has_several_pages(rt: Runtime) {
         let lock = lock.metadata("what", "x".repeat(100));
         guards.push(finish(rt, "a lock", lock.acquire()).await.expect("granted"));
     }
-    let mut pages = nodes[0].locks(LockFilter::new().key("jobs/*"));
+    let mut pages = nodes[0].list_locks(LockFilter::new().key("jobs/*"));
     let (mut rows, mut count) = (Vec::new(), 0);
     while let Some(page) = finish(rt, "a page", pages.next()).await {
         rows.extend(page.expect("a page"));
@@ -86,7 +73,7 @@ async fn long_list_has_several_pages(rt: Runtime) {
     let listed: Vec<_> = rows
         .iter()
         .filter(|row| &*row.key != "jobs/99")
-        .map(|row| (row.key.to_string(), row.owner.node, row.token))
+        .map(|row| (row.key.to_string(), row.owner, row.token))
         .collect();
     let expected: Vec<_> = guards
         .iter()
@@ -117,7 +104,7 @@ async fn filters_return_matching_rows(rt: Runtime) {
     assert!(poll_once(waiter.as_mut()).await.is_pending());
     wait_for_counts(rt, &nodes[0], "jobs/b", (1, 1)).await;
     let list = async |filter: LockFilter, owner: Option<&str>| {
-        let mut pages = nodes[1].locks(filter);
+        let mut pages = nodes[1].list_locks(filter);
         if let Some(owner) = owner {
             pages = pages.owner_name(owner);
         }
@@ -154,12 +141,12 @@ async fn filters_return_matching_rows(rt: Runtime) {
         );
     }
     let too_long = nodes[0]
-        .locks(new().metadata("who", "x".repeat(256).as_str()))
+        .list_locks(new().metadata("who", "x".repeat(256).as_str()))
         .all();
     let error = finish(rt, "an answer", too_long)
         .await
         .expect_err("the metadata filter is too long");
-    assert!(matches!(error, LockError::Pattern { len: 256, .. }));
+    assert!(matches!(error, LockError::Invalid(text) if text.contains("256")));
     drop(b);
     let b = finish(rt, "the waiter's grant", waiter).await.expect("granted");
     drop((a, b, c));
@@ -169,7 +156,9 @@ async fn filters_return_matching_rows(rt: Runtime) {
 /// A watch returns the state of a lock after each change, and ends when its node leaves.
 async fn watch_reports_each_change(rt: Runtime) {
     let (nodes, guard) = group_with_holder(rt).await;
-    let mut watch = finish(rt, "a watch", nodes[1].watch("k")).await.expect("watches");
+    let mut watch = finish(rt, "a watch", nodes[1].watch_lock("k"))
+        .await
+        .expect("watches");
     let mut wait_for_state = async |expected: (Option<u64>, usize)| {
         let matching = async {
             loop {
@@ -201,7 +190,10 @@ async fn watch_reports_each_change(rt: Runtime) {
     finish(rt, "a shutdown", nodes[1].shutdown()).await;
     let end = finish(rt, "the end of the watch", watch.next()).await;
     assert_eq!(end, None);
-    assert!(LockError::Key { len: 0 } == nodes[0].watch("").await.map(drop).unwrap_err());
+    assert!(matches!(
+        nodes[0].watch_lock("").await,
+        Err(LockError::Invalid(_))
+    ));
     shutdown(rt, nodes).await;
 }
 
@@ -235,15 +227,14 @@ async fn status_counts_locks_and_requests(rt: Runtime) {
     .await;
     for _ in 0..3 {
         drop(acquire(rt, &nodes[2], "other").await);
-        let _ = finish(rt, "an answer", nodes[2].try_lock("k"))
+        let _ = finish(rt, "an answer", nodes[2].lock("k").try_acquire())
             .await
             .expect_err("taken");
     }
     drop(held);
     drop(finish(rt, "the waiter's grant", waiter).await.expect("granted"));
     wait_until_async(rt, "all nodes have applied the entry", async || {
-        local_counts(0).await == Some(LockCounts::default())
-            && local_counts(1).await == Some(LockCounts::default())
+        local_counts(0).await == Some(Default::default()) && local_counts(1).await == Some(Default::default())
     })
     .await;
     let mut sums = Vec::new();

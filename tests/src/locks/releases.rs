@@ -3,7 +3,7 @@
 use super::{LONG, acquire, group, group_config, wait_for_counts, wait_for_locks};
 use crate::{FaultyNode, Runtime, finish, shutdown, start, wait_for_members};
 use core::time::Duration;
-use quorate::{Cluster, Config, Filter, ReleaseError};
+use quorate::{Cluster, Config, LockError, PacketFilter};
 
 scenarios! {
     try_lock_succeeds_on_any_node_when_release_has_returned,
@@ -11,12 +11,12 @@ scenarios! {
     ages_continue_when_leader_leaves,
 }
 
-/// After `release`, `run`, `step_down` and `lead`, the lock is free on the next node, although datagrams are lost.
+/// After `release`, `run` and `step_down`, the lock is free on the next node, although datagrams are lost.
 async fn try_lock_succeeds_on_any_node_when_release_has_returned(rt: Runtime) {
     let mut nodes: Vec<Cluster> = Vec::new();
     for number in 0..3 {
         let config = seeded(group_config(), nodes.first());
-        let node = rt.start_filtered(config, Filter::loss(100, number)).await;
+        let node = rt.start_filtered(config, PacketFilter::loss(100, number)).await;
         nodes.push(node.expect("the node starts"));
     }
     wait_for_members(rt, &nodes).await;
@@ -26,21 +26,20 @@ async fn try_lock_succeeds_on_any_node_when_release_has_returned(rt: Runtime) {
         let key = &format!("k{round}");
         let election = first.elect(key).ttl(LONG);
         finish(rt, "a release", async {
-            match round % 4 {
+            match round / 3 % 3 {
                 0 => {
                     let guard = first.lock(key).ttl(LONG).await.expect("granted");
                     assert_eq!(guard.release().await, Ok(()));
                 }
                 1 => first.lock(key).ttl(LONG).run(async |_| ()).await.expect("done"),
-                2 => assert_eq!(
+                _ => assert_eq!(
                     election.campaign().await.expect("elected").step_down().await,
                     Ok(())
                 ),
-                _ => election.lead(async |_| ()).await.expect("done"),
             }
         })
         .await;
-        let taken = finish(rt, "an answer", next.try_lock(key)).await;
+        let taken = finish(rt, "an answer", next.lock(key).try_acquire()).await;
         assert!(taken.is_ok(), "round {round}: {taken:?}");
     }
     shutdown(rt, nodes).await;
@@ -53,7 +52,7 @@ fn seeded(config: Config, seed: Option<&Cluster>) -> Config {
     }
 }
 
-/// Without a quorum, `release` fails long before the lease ends, and `run` and `lead` return the output of their work.
+/// Without a quorum, `release` fails long before the lease ends, and `run` returns the output of its work.
 async fn release_is_unconfirmed_and_work_is_finished_when_quorum_is_lost(rt: Runtime) {
     let config = || {
         group_config()
@@ -69,22 +68,20 @@ async fn release_is_unconfirmed_and_work_is_finished_when_quorum_is_lost(rt: Run
     wait_for_members(rt, &nodes).await;
     wait_for_locks(rt, &nodes).await;
     let guard = acquire(rt, cluster, "guard").await;
-    let lead = |_| {
-        cluster.elect("lead").lead(|_| async {
-            node.cut_off();
-            7
-        })
+    let work = async |_| {
+        node.cut_off();
+        7
     };
-    let output = finish(rt, "the end of the work", cluster.with_lock("run", lead)).await;
-    assert_eq!(output, Ok(Ok(7)));
+    let output = finish(rt, "the end of the work", cluster.lock("run").run(work)).await;
+    assert_eq!(output, Ok(7));
     let released = finish(rt, "the end of the release", guard.release()).await;
-    assert_eq!(released, Err(ReleaseError::Unconfirmed));
+    assert_eq!(released, Err(LockError::Unconfirmed));
     shutdown(rt, nodes).await;
 }
 
 /// The ages of a holder and of a waiter do not begin again at a new leader.
 async fn ages_continue_when_leader_leaves(rt: Runtime) {
-    const AGE_MS: u32 = 2000;
+    const AGE: Duration = Duration::from_secs(2);
     let mut nodes = group(rt).await;
     let status = nodes[0].status().await.expect("the node runs");
     let position = nodes
@@ -96,12 +93,12 @@ async fn ages_continue_when_leader_leaves(rt: Runtime) {
     rt.spawn(async move { drop(waiter.await) });
     wait_for_counts(rt, &nodes[0], "k", (1, 1)).await;
     // Followers apply an entry later than the leader, so their ages are lower.
-    rt.sleep(2 * Duration::from_millis(AGE_MS.into())).await;
+    rt.sleep(2 * AGE).await;
     shutdown(rt, vec![leader]).await;
     let info = finish(rt, "an answer", nodes[0].lock_info("k")).await;
     let info = info.expect("an answer");
     assert!(
-        info.holders[0].age_ms >= AGE_MS && info.waiters[0].age_ms >= AGE_MS,
+        info.holders[0].age >= AGE && info.waiters[0].age >= AGE,
         "{info:?}"
     );
     drop(guard.expect("granted"));

@@ -4,7 +4,7 @@ use super::{LONG, SHORT, group, group_with_faulty_node};
 use crate::{Runtime, TIMEOUT, finish, shutdown, spawn_until_dropped, wait_until, wait_until_async};
 use core::future::pending;
 use core::time::Duration;
-use quorate::{Cluster, Instant, Lease, NodeId, ShardError, TopicError};
+use quorate::{Cluster, Lease, LockError, Locks, MessageError, NodeId};
 use smol::future::zip;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -33,7 +33,7 @@ struct Board(Arc<Mutex<Record>>);
 struct Record {
     running: BTreeMap<usize, NodeId>,
     /// The token and the end of the last work of each shard.
-    last: BTreeMap<usize, (u64, Instant)>,
+    last: BTreeMap<usize, (u64, Duration)>,
     starts: usize,
     overlaps: usize,
     longest_pause: Duration,
@@ -223,7 +223,10 @@ async fn finishing_replica_gets_requests_and_keeps_its_number(rt: Runtime) {
         .await;
         assert_eq!(shards.request(0, &topic, &()).await, Ok(()));
         let other = nodes[2].shards("s", 2).run(|_, _| pending()).await;
-        assert_eq!(other, Err(ShardError::OtherCount { own: 2, others: 1 }));
+        assert_eq!(
+            other,
+            Err(LockError::OtherShardCount { own: 2, others: 1 }.into())
+        );
         drop(running);
     };
     finish(
@@ -256,26 +259,24 @@ async fn shards_report_wrong_numbers(rt: Runtime) {
     let (nodes, board) = (group(rt).await, Board::default());
     let _replica = board.join(rt, &nodes[0], 4, LONG);
     board.settle(rt, &nodes[..1], 4).await;
-    let other = ShardError::OtherCount { own: 5, others: 4 };
-    for (count, error) in [
-        (0, ShardError::Count(0)),
-        (10_001, ShardError::Count(10_001)),
-        (5, other),
-    ] {
+    let other = LockError::OtherShardCount { own: 5, others: 4 };
+    for count in [0, 10_001, 5] {
         let shards = nodes[1].shards("s", count);
-        assert_eq!(shards.owner(0).await, Err(error));
+        let error = shards.owner(0).await.expect_err("a wrong number");
+        assert!(error.to_string().contains(&count.to_string()), "{error}");
+        assert_eq!(error == other, count == 5);
         assert_eq!(
             finish(rt, "an error", shards.run(|_, _| pending())).await,
-            Err(error)
+            Err(error.into())
         );
     }
     let beyond = nodes[1]
         .shards("s", 4)
         .request(4, &nodes[1].topic::<(), ()>("t"), &())
         .await;
-    assert_eq!(
-        beyond,
-        Err(TopicError::Shard(ShardError::NoSuchShard { shard: 4, count: 4 }))
+    assert!(
+        matches!(beyond, Err(MessageError::Lookup(LockError::Invalid(_)))),
+        "{beyond:?}"
     );
     assert_eq!(board.settle(rt, &nodes[..1], 4).await, 0);
     shutdown(rt, nodes).await;
@@ -284,7 +285,7 @@ async fn shards_report_wrong_numbers(rt: Runtime) {
 /// Ten replicas with 1,000 shards are replaced one by one. This measures time, so it is only for the simulator.
 #[cfg(feature = "simulated")]
 async fn shards_pause_briefly_when_replicas_are_replaced(rt: Runtime) {
-    let config = || crate::config().best_effort_locks(true);
+    let config = || crate::config().locks(Locks::best_effort());
     let (mut nodes, board) = (crate::cluster(rt, 10, config).await, Board::default());
     let ttl = config().max_ttl;
     super::wait_for_locks(rt, &nodes).await;

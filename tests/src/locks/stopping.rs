@@ -6,8 +6,8 @@ use crate::{Runtime, finish, shutdown, wait_until};
 use core::cell::Cell;
 use core::future::pending;
 use core::time::Duration;
-use quorate::{AcquireError, Closed, Cluster, Lease, LostReason, OnceError, WithLockError};
-use smol::future::zip;
+use quorate::{Cluster, Lease, LockError, LostReason, WorkError};
+use smol::future::{try_zip, zip};
 use std::time::UNIX_EPOCH;
 
 scenarios! {
@@ -17,8 +17,8 @@ scenarios! {
     lease_is_renewed_while_node_stops,
     work_is_dropped_when_limit_of_shutdown_passes,
     guard_is_lost_at_once_when_no_work_runs,
-    waiting_calls_end_when_node_stops,
-    nested_calls_continue_when_node_stops,
+    loops_end_side_by_side_when_node_stops,
+    single_calls_continue_until_node_leaves,
 }
 
 scenarios! {
@@ -28,7 +28,6 @@ scenarios! {
 
 /// Long enough for a node to leave if it does not wait for its work.
 const MOMENT: Duration = Duration::from_millis(300);
-const CLOSED: AcquireError = AcquireError::Closed(Closed);
 
 /// Runs `call`, and shuts the node down as soon as `has_begun` is set. The limit is longer than any test.
 async fn stop_during<T>(
@@ -64,11 +63,15 @@ async fn forbidden(lease: Lease) -> Result<(), &'static str> {
 async fn run_finishes_when_node_stops(rt: Runtime) {
     let nodes = group(rt).await;
     let (node, has_begun) = (&nodes[0], &Cell::new(false));
+    crate::messages::echo(rt, &nodes[1]);
     let run = node.lock("k").ttl(LONG).run(async |lease| {
         finish_slowly(rt, lease, has_begun).await.expect("finished");
         assert!(node.status().await.expect("the node runs").leaving);
         drop(acquire(rt, node, "other").await);
-        node.send_to(nodes[1].id(), "last words").await
+        node.byte_topic("echo")
+            .request(nodes[1].id(), &"last words".into())
+            .await
+            .map(drop)
     });
     assert_eq!(stop_during(rt, node, has_begun, run).await, Ok(Ok(())));
     drop(acquire(rt, &nodes[1], "k").await);
@@ -79,10 +82,12 @@ async fn run_finishes_when_node_stops(rt: Runtime) {
 async fn lead_finishes_when_node_stops(rt: Runtime) {
     let nodes = group(rt).await;
     let has_begun = &Cell::new(false);
+    let has_finished = &Cell::new(false);
     let lead = nodes[0]
         .elect("boss")
-        .lead(|lease| finish_slowly(rt, lease, has_begun));
-    assert_eq!(stop_during(rt, &nodes[0], has_begun, lead).await, Ok(Ok(())));
+        .lead(async |lease| has_finished.set(finish_slowly(rt, lease, has_begun).await.is_ok()));
+    assert_eq!(stop_during(rt, &nodes[0], has_begun, lead).await, Ok(()));
+    assert!(has_finished.get());
     shutdown(rt, nodes).await;
 }
 
@@ -90,9 +95,11 @@ async fn lead_finishes_when_node_stops(rt: Runtime) {
 async fn once_is_recorded_when_node_stops(rt: Runtime) {
     let nodes = group(rt).await;
     let has_begun = &Cell::new(false);
-    let once = nodes[0].once("job", UNIX_EPOCH, |lease| finish_slowly(rt, lease, has_begun));
+    let once = nodes[0]
+        .job("job")
+        .once(UNIX_EPOCH, |lease| finish_slowly(rt, lease, has_begun));
     assert_eq!(stop_during(rt, &nodes[0], has_begun, once).await, Ok(Some(())));
-    let again = nodes[1].once("job", UNIX_EPOCH, forbidden);
+    let again = nodes[1].job("job").once(UNIX_EPOCH, forbidden);
     assert_eq!(finish(rt, "a finished run", again).await, Ok(None));
     shutdown(rt, nodes).await;
 }
@@ -102,19 +109,21 @@ async fn schedule_ends_after_its_run_when_node_stops(rt: Runtime) {
     for is_nested in [false, true] {
         let nodes = group(rt).await;
         let (node, has_begun, planned) = (&nodes[0], &Cell::new(false), &Cell::new(None));
-        let job = node.every("job", MOMENT / 10).run(|due, lease| {
+        let job = node.job("job").every(MOMENT / 10).run(|due, lease| {
             assert_eq!(planned.replace(Some(due)), None, "a second run has begun");
             finish_slowly(rt, lease, has_begun)
         });
         let call = async {
             match is_nested {
-                true => node.with_lock("outer", |_| job).await.expect("held"),
+                true => node.lock("outer").run(|_| job).await.expect("held"),
                 false => job.await,
             }
         };
         assert_eq!(stop_during(rt, node, has_begun, call).await, Ok(()));
-        let runs = finish(rt, "a list", nodes[1].last_runs()).await.expect("a list");
+        let runs = finish(rt, "a list", nodes[1].list_jobs()).await.expect("a list");
         assert_eq!(runs.get("job").copied(), planned.get());
+        assert_eq!(nodes[1].job("job").last_run().await, Ok(planned.get()));
+        assert_eq!(nodes[1].job("jo").last_run().await, Ok(None));
         shutdown(rt, nodes).await;
     }
 }
@@ -127,7 +136,7 @@ async fn lease_is_renewed_while_node_stops(rt: Runtime) {
         has_begun.set(true);
         lease.finish_requested().await;
         rt.sleep(ttl + MOMENT).await;
-        assert!(nodes[1].try_lock("k").await.is_err());
+        assert!(nodes[1].lock("k").try_acquire().await.is_err());
     });
     assert_eq!(stop_during(rt, &nodes[0], has_begun, run).await, Ok(()));
     shutdown(rt, nodes).await;
@@ -151,7 +160,7 @@ async fn work_is_dropped_when_limit_of_shutdown_passes(rt: Runtime) {
         limit
     };
     let ((result, dropped_at), limit) = stop_during(rt, node, has_begun, zip(run, shorten)).await;
-    assert_eq!(result, Err(WithLockError::Lost(LostReason::Leaving)));
+    assert_eq!(result, Err(WorkError::Lost(LostReason::Leaving)));
     assert!(dropped_at >= limit, "{dropped_at:?} is before {limit:?}");
     drop(acquire(rt, &nodes[1], "k").await);
     shutdown(rt, nodes).await;
@@ -169,69 +178,73 @@ async fn guard_is_lost_at_once_when_no_work_runs(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// Calls that wait for a lock or for their next run end while other work still runs. So do later calls.
-async fn waiting_calls_end_when_node_stops(rt: Runtime) {
-    let nodes = group(rt).await;
-    let (node, all_wait, have_ended) = (&nodes[0], &Cell::new(false), &Cell::new(false));
-    let guard = acquire(rt, &nodes[1], "k").await;
-    let calls = async |key| {
-        let run = node.with_lock(key, forbidden);
-        let lead = node.elect(key).lead(forbidden);
-        let once = node.once(key, UNIX_EPOCH, forbidden);
-        let job = node.every(key, MOMENT).run(|_, lease| forbidden(lease));
-        let ((run, lead), (once, job)) = zip(zip(run, lead), zip(once, job)).await;
-        assert_eq!(run, Err(WithLockError::NotAcquired(CLOSED)));
-        assert_eq!(lead, Err(CLOSED));
-        assert_eq!(once, Err(OnceError::NotAcquired(CLOSED)));
-        assert_eq!(job, Ok(()));
-    };
-    let waiting = async {
+/// Each loop returns `Ok`, whether it works or waits, and no loop ends the others early in a `try_join!`.
+async fn loops_end_side_by_side_when_node_stops(rt: Runtime) {
+    for is_working in [false, true] {
+        let nodes = group(rt).await;
+        let (node, has_begun) = (&nodes[0], &Cell::new(false));
+        let (begun, finished) = (&Cell::new(0), &Cell::new(0));
+        let mut guards = Vec::new();
+        if !is_working {
+            guards.push(acquire(rt, &nodes[1], "boss").await);
+            guards.push(acquire(rt, &nodes[1], "job").await);
+        }
+        let expected = if is_working { 3 } else { 1 };
+        let work = async |lease: Lease| {
+            begun.set(begun.get() + 1);
+            has_begun.set(begun.get() == expected);
+            lease.finish_requested().await;
+            rt.sleep(MOMENT).await;
+            finished.set(finished.get() + usize::from(lease.is_held()));
+        };
+        let lead = node.elect("boss").lead(work);
+        let job = node.job("job").every(MOMENT).run(async |_, lease| {
+            work(lease).await;
+            Ok::<_, &str>(())
+        });
         let idle = node
-            .every("idle", one_run(node, 100 * LONG))
+            .job("idle")
+            .every(one_run(node, 100 * LONG))
             .run(|_, lease| forbidden(lease));
-        assert_eq!(zip(idle, calls("k")).await.0, Ok(()));
-        calls("free").await;
-        wait_for_counts(rt, &nodes[1], "k", (1, 0)).await;
-        have_ended.set(true);
-    };
-    let other_work = node.with_lock("other", async |_| {
-        wait_for_counts(rt, node, "k", (1, 4)).await;
-        all_wait.set(true);
-        wait_until(rt, "the calls end", || have_ended.get()).await;
-    });
-    assert_eq!(
-        stop_during(rt, node, all_wait, zip(other_work, waiting)).await.0,
-        Ok(())
-    );
-    drop(guard);
-    shutdown(rt, nodes).await;
+        let shards = node.shards("shards", 1);
+        let serve = node.byte_topic("t").serve(|bytes, _| async { Ok(bytes) });
+        let loops = try_zip(
+            try_zip(lead, try_zip(job, idle)),
+            try_zip(shards.run(|_, lease| work(lease)), serve),
+        );
+        assert_eq!(stop_during(rt, node, has_begun, loops).await.err(), None);
+        assert_eq!((begun.get(), finished.get()), (expected, expected));
+        drop(guards);
+        shutdown(rt, nodes).await;
+    }
 }
 
-/// Running work may call `run` and `once`. It cannot begin a loop, and work of another node has no such right.
-async fn nested_calls_continue_when_node_stops(rt: Runtime) {
+/// While work finishes, any task may call `run` and `once`, but loops begin no work. Calls that still wait end with the node.
+async fn single_calls_continue_until_node_leaves(rt: Runtime) {
     let nodes = group(rt).await;
-    let (node, has_begun, was_refused) = (&nodes[0], &Cell::new(false), &Cell::new(false));
-    let outer = node.with_lock("outer", async |lease| {
+    let (node, has_begun, is_done) = (&nodes[0], &Cell::new(false), &Cell::new(false));
+    let guard = acquire(rt, &nodes[1], "taken").await;
+    let work = node.lock("outer").run(async |_| {
         has_begun.set(true);
-        lease.finish_requested().await;
-        let run = node.with_lock("inner", async |lease| lease.should_finish());
-        assert_eq!(run.await, Ok(true));
-        let once = node.once("job", UNIX_EPOCH, |_| async { Ok::<_, ()>(7) });
-        assert_eq!(once.await, Ok(Some(7)));
-        assert_eq!(node.elect("boss").lead(forbidden).await, Err(CLOSED));
-        assert_eq!(
-            node.every("job", MOMENT).run(|_, lease| forbidden(lease)).await,
-            Ok(())
-        );
-        wait_until(rt, "the call of the other node", || was_refused.get()).await;
+        wait_until(rt, "the calls of another task", || is_done.get()).await;
     });
-    let foreign = nodes[1].with_lock("foreign", async |_| {
+    let calls = async {
         node.leaving().await;
-        let run = node.with_lock("free", forbidden).await;
-        assert_eq!(run, Err(WithLockError::NotAcquired(CLOSED)));
-        was_refused.set(true);
-    });
-    let results = stop_during(rt, node, has_begun, zip(outer, foreign)).await;
-    assert_eq!(results, (Ok(()), Ok(())));
+        let run = node.lock("inner").run(async |lease| lease.should_finish());
+        assert_eq!(run.await, Ok(true));
+        let once = node.job("job").once(UNIX_EPOCH, |_| async { Ok::<_, ()>(7) });
+        assert_eq!(once.await, Ok(Some(7)));
+        let lead = node.elect("boss").lead(async |lease| _ = forbidden(lease).await);
+        let job = node.job("job").every(MOMENT).run(|_, lease| forbidden(lease));
+        assert_eq!(zip(lead, job).await, (Ok(()), Ok(())));
+        let end = async {
+            wait_for_counts(rt, node, "taken", (1, 1)).await;
+            is_done.set(true);
+        };
+        zip(node.lock("taken").run(forbidden), end).await.0
+    };
+    let results = stop_during(rt, node, has_begun, zip(work, calls)).await;
+    assert_eq!(results, (Ok(()), Err(LockError::Closed.into())));
+    drop(guard);
     shutdown(rt, nodes).await;
 }

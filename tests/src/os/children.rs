@@ -98,7 +98,7 @@ async fn resumed_process_reports_no_failure(rt: Runtime) {
     let nodes = crate::cluster(rt, 3, config).await;
     let process = Process::start(rt, &nodes[0].local_addr().to_string());
     wait_until(rt, "the child", || {
-        nodes.iter().all(|node| node.member_count() == 3)
+        nodes.iter().all(|node| node.members().len() == 3)
     })
     .await;
     let mut joined = BTreeSet::new();
@@ -110,13 +110,13 @@ async fn resumed_process_reports_no_failure(rt: Runtime) {
     .await;
     process.signal(Signal::STOP);
     wait_until(rt, "the silence is noticed", || {
-        nodes.iter().all(|node| node.member_count() == 2)
+        nodes.iter().all(|node| node.members().len() == 2)
     })
     .await;
     rt.sleep(Duration::from_secs(5)).await;
     process.signal(Signal::CONT);
     wait_until(rt, "the child's return", || {
-        nodes.iter().all(|node| node.member_count() == 3)
+        nodes.iter().all(|node| node.members().len() == 3)
     })
     .await;
     rt.sleep(Duration::from_secs(4)).await;
@@ -134,12 +134,12 @@ async fn killed_process_can_be_replaced(rt: Runtime) {
     for _ in 0..2 {
         let process = Process::start(rt, &nodes[0].local_addr().to_string());
         wait_until(rt, "the child", || {
-            nodes.iter().all(|node| node.member_count() == 2)
+            nodes.iter().all(|node| node.members().len() == 2)
         })
         .await;
         drop(process);
         wait_until(rt, "the failure of the process", || {
-            nodes.iter().all(|node| node.member_count() == 1)
+            nodes.iter().all(|node| node.members().len() == 1)
         })
         .await;
     }

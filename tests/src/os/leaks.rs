@@ -7,7 +7,7 @@ use crate::{
 use core::pin::pin;
 use core::sync::atomic::{AtomicUsize, Ordering};
 use core::time::Duration;
-use quorate::{Cluster, Config, Filter};
+use quorate::{Cluster, Config, PacketFilter};
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Instant;
@@ -87,7 +87,7 @@ type Live = Arc<AtomicUsize>;
 /// Starts a node whose driver owns a clone of `live`, in its filter.
 async fn start_counted(rt: Runtime, config: Config, live: &Live) -> Cluster {
     let live = live.clone();
-    let filter = Filter::new(move |_, _| Arc::strong_count(&live) > 0);
+    let filter = PacketFilter::new(move |_, _| Arc::strong_count(&live) > 0);
     rt.start_filtered(config, filter).await.expect("the node starts")
 }
 
@@ -98,18 +98,24 @@ async fn run_pair(rt: Runtime, live: Live) {
     let nodes = [first, second];
     wait_for_members(rt, &nodes).await;
     let [first, second] = nodes;
-    let (mut messages, task) = (second.messages(), live.clone());
+    let (serve, task) = (
+        second.byte_topic("t").serve(|_, _| async { Ok("yes".into()) }),
+        live.clone(),
+    );
     rt.spawn(async move {
-        while let Some(message) = messages.next().await {
-            let _ = message.reply("yes").await;
-        }
+        serve.await.expect("the only handler");
         drop(task);
     });
-    let answer = finish(rt, "an answer", first.request(second.id(), "you?", TIMEOUT)).await;
+    let answer = finish(
+        rt,
+        "an answer",
+        first.byte_topic("t").request(second.id(), &"you?".into()),
+    )
+    .await;
     assert_eq!(answer.expect("answered"), "yes");
     // These are handles too. The node ends when all of them are dropped.
-    let (events, messages) = (first.events(), first.messages());
-    drop((first, events, messages));
+    let (events, topic) = (first.events(), first.byte_topic("t"));
+    drop((first, events, topic));
     finish(rt, "a shutdown", second.shutdown()).await;
     live.fetch_add(1, Ordering::SeqCst);
 }
@@ -117,7 +123,7 @@ async fn run_pair(rt: Runtime, live: Live) {
 /// A single node ends while one lock is held and another request waits for it. If `graceful`, it is shut
 /// down, otherwise dropped.
 async fn run_holder(rt: Runtime, live: Live, graceful: bool) {
-    let node = start_counted(rt, local_config().cluster_size(1), &live).await;
+    let node = start_counted(rt, local_config().locks(quorate::Locks::alone()), &live).await;
     let guard = finish(rt, "a lock", node.lock("k").acquire())
         .await
         .expect("granted");
@@ -179,27 +185,24 @@ async fn requests_that_are_given_up(rt: Runtime) {
     }
     let nodes = cluster(rt, 2, || local_config().max_message_size(4000_usize)).await;
     let (caller, to) = (&nodes[0], nodes[1].id());
-    // The receiver answers `please` correctly and `much` with a reply that is too large. It drops all other requests.
-    let mut messages = nodes[1].messages();
-    rt.spawn(async move {
-        while let Some(message) = messages.next().await {
-            if message.payload.starts_with(b"please") {
-                let payload = message.payload.clone();
-                let _ = message.reply(payload).await;
-            } else if message.payload.starts_with(b"much") {
-                let _ = message.reply(vec![0; 5000]).await;
-            }
+    // The receiver answers `please` correctly and `much` with a reply that is too large. All other requests fail.
+    let serve = nodes[1].byte_topic("t").serve(|request, _| async move {
+        match &request[..4] {
+            b"plea" => Ok(request),
+            b"much" => Ok(vec![0; 5000].into()),
+            _ => Err("unknown".into()),
         }
     });
-    let payloads = [b"little".repeat(300), b"much".repeat(500)];
-    let long = Duration::from_secs(600);
+    rt.spawn(async { serve.await.expect("the only handler") });
+    let payloads = [b"little".repeat(300), b"much".repeat(500)].map(quorate::Bytes::from);
+    let topic = caller.byte_topic("t").timeout(Duration::from_secs(600));
     let mut before = 0;
     for n in 0..11_000_u32 {
         if n == 1000 {
             before = read_status("VmData:");
         }
-        let mut request = pin!(caller.request(to, &payloads[n as usize / 4 % 2], long));
-        assert!(poll_once(request.as_mut()).await.is_pending());
+        let mut request = pin!(topic.request(to, &payloads[n as usize / 4 % 2]));
+        let _ = poll_once(request.as_mut()).await;
         // The request is dropped while it is queued, in flight, or already received.
         if n % 4 == 0 {
             caller.status().await.expect("the node runs");
@@ -208,9 +211,9 @@ async fn requests_that_are_given_up(rt: Runtime) {
             rt.sleep(Duration::from_millis(20)).await;
         }
     }
-    let answer = finish(rt, "an answer", caller.request(to, "please", long)).await;
+    let answer = finish(rt, "an answer", topic.request(to, &"please".into())).await;
     assert_eq!(answer.expect("answered"), "please");
-    let sent = finish(rt, "a delivery", caller.send_to(to, "a message")).await;
+    let sent = finish(rt, "a delivery", topic.send(to, &"please".into())).await;
     assert_eq!(sent, Ok(()));
     let after = read_status("VmData:");
     assert!(after <= before + GROWTH_KIB, "{before}, then {after} KiB");

@@ -5,7 +5,7 @@ use crate::{Runtime, finish, local_config, shutdown, start, wait_for_members, wa
 use core::time::Duration;
 use quorate::config::LockMode;
 use quorate::status::ConsensusProblem;
-use quorate::{AcquireError, Cluster, Config, Health, LockError, LockGuard, Role};
+use quorate::{Cluster, Config, Health, LockError, LockGuard, Locks, Role};
 use quorate_witness::File;
 use std::fs;
 use std::path::PathBuf;
@@ -37,7 +37,7 @@ impl Directory {
 
     fn config(&self) -> Config {
         let url = format!("file:{}", self.0.join("record").display());
-        local_config().witness(url).max_ttl(MAX_TTL)
+        local_config().locks(Locks::witness(url)).max_ttl(MAX_TTL)
     }
 }
 
@@ -82,9 +82,9 @@ async fn stop_together(rt: Runtime, nodes: Vec<Cluster>) {
 
 /// Checks that the holder still has the lock, and that the group refuses the lock to this node.
 async fn assert_held(rt: Runtime, node: &Cluster, guard: &LockGuard) {
-    let result = finish(rt, "an answer", node.try_lock("kept")).await;
+    let result = finish(rt, "an answer", node.lock("kept").try_acquire()).await;
     assert!(
-        matches!(result, Err(AcquireError::Refused(LockError::Held { token, .. })) if token == guard.token()),
+        matches!(result, Err(LockError::Held { token, .. }) if token == guard.token()),
         "{result:?}"
     );
     assert!(guard.is_held());
@@ -156,7 +156,13 @@ async fn health_reports_witness_when_it_hangs(rt: Runtime) {
         seen.is_serving() && seen.lock_mode == LockMode::Witness,
         "{seen:?}"
     );
-    let sent = finish(rt, "a message", nodes[0].send_to(nodes[1].id(), "there?")).await;
+    crate::messages::echo(rt, &nodes[1]);
+    let sent = finish(
+        rt,
+        "a message",
+        nodes[0].byte_topic("echo").send(nodes[1].id(), &"there?".into()),
+    )
+    .await;
     sent.expect("delivered");
 
     blocker.unlock().expect("it is locked");
@@ -188,7 +194,11 @@ async fn has_other_record(rt: Runtime, node: &Cluster) -> bool {
 /// The same URL leads to two files, as on two machines.
 async fn replica_takes_nothing_over_when_it_has_another_record(rt: Runtime) {
     let directories = [Directory::new(), Directory::new()];
-    let config = || local_config().witness("file:/same/path").max_ttl(MAX_TTL / 2);
+    let config = || {
+        local_config()
+            .locks(Locks::witness("file:/same/path"))
+            .max_ttl(MAX_TTL / 2)
+    };
     let mut nodes: Vec<Cluster> = Vec::new();
     for directory in &directories {
         let seed = nodes.first().map(|first| first.local_addr().to_string());
@@ -204,7 +214,8 @@ async fn replica_takes_nothing_over_when_it_has_another_record(rt: Runtime) {
     let seen = health(rt, &nodes[1]).await;
     assert!(!seen.ready && seen.can_lock(), "{seen:?}");
 
-    // The coordinator has no successor, so it releases its record.
+    // When the coordinator has heard of that, it has no successor, so it releases its record.
+    rt.sleep(MAX_TTL / 2).await;
     shutdown(rt, vec![nodes.remove(0)]).await;
     rt.sleep(MAX_TTL).await;
     let status = nodes[0].status().await.expect("the node runs");
@@ -239,7 +250,11 @@ async fn replicas_find_each_other_without_seeds(rt: Runtime) {
 
 /// A replica whose name is not in `voters` is an observer. It takes locks, and keeps them when a voter leaves.
 async fn replica_takes_locks_when_it_is_not_in_voters(rt: Runtime) {
-    let config = || local_config().voters(["a", "b", "c"]).max_ttl(MAX_TTL);
+    let config = || {
+        local_config()
+            .locks(Locks::voters(["a", "b", "c"]))
+            .max_ttl(MAX_TTL)
+    };
     let mut nodes = vec![start(rt, config().name("a")).await];
     let seed = nodes[0].local_addr().to_string();
     for name in ["b", "c", "d"] {
@@ -248,7 +263,7 @@ async fn replica_takes_locks_when_it_is_not_in_voters(rt: Runtime) {
     wait_for_members(rt, &nodes).await;
     assert_eq!(nodes[3].config().role, Role::Observer);
     let seen = health(rt, &nodes[3]).await;
-    assert!(seen.may_lock && seen.lock_mode == LockMode::Voters, "{seen:?}");
+    assert!(seen.lock_mode == LockMode::Voters, "{seen:?}");
 
     let guard = acquire(rt, &nodes[3], "kept").await;
     wait_for_seats(rt, &nodes[0], 3).await;

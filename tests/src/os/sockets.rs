@@ -2,7 +2,7 @@
 
 use crate::{Runtime, cluster, config, finish, shutdown, start, wait_for_members, wait_until_async};
 use quorate::status::NotReady;
-use quorate::{ClusterEvent, Config, ReadyError, StartError};
+use quorate::{ClusterEvent, Config, Locks, ReadyError, StartError};
 use std::net::UdpSocket;
 
 scenarios! {
@@ -48,7 +48,7 @@ async fn nodes_join_when_seeds_are_second_addresses(rt: Runtime) {
         eprintln!("127.0.1.1 is not an address of this machine; skipped");
         return;
     }
-    let config = || config().bind("0.0.0.0:0").cluster_size(3);
+    let config = || config().bind("0.0.0.0:0").locks(Locks::cluster_size(3));
     let mut nodes = vec![start(rt, config()).await];
     let seed = format!("127.0.1.1:{}", nodes[0].local_addr().port());
     for _ in 0..2 {
@@ -85,7 +85,7 @@ async fn node_reports_why_it_is_not_ready(rt: Runtime) {
     ];
     let mut nodes = Vec::new();
     for (config, reason) in cases {
-        let node = start(rt, config.cluster_size(3)).await;
+        let node = start(rt, config.locks(Locks::cluster_size(3))).await;
         let events = node.events();
         nodes.push((node, events, reason));
     }

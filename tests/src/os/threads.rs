@@ -2,7 +2,7 @@
 
 use crate::locks::{acquire, group_with_holder};
 use crate::messages::echo;
-use crate::{Runtime, TIMEOUT, finish, shutdown, wait_until};
+use crate::{Runtime, finish, shutdown, wait_until};
 
 scenarios! {
     on [tokio, smol, async_std]:
@@ -28,7 +28,7 @@ async fn calls_work_outside_runtime(rt: Runtime) {
     let thread = std::thread::spawn(move || {
         smol::future::block_on(async {
             let mut events = node.events();
-            let answer = node.request(to, "over there?", TIMEOUT).await;
+            let answer = node.byte_topic("echo").request(to, &"over there?".into()).await;
             assert_eq!(answer.expect("answered"), "over there?");
             let guard = node.lock("k").acquire().await.expect("granted");
             let _ = done.send(guard.token());
@@ -52,7 +52,7 @@ async fn candidate_leads_again_when_lease_ends_during_step(rt: Runtime) {
     let mut terms = 0;
     let lead = nodes[0].elect("boss").lead(|lease| {
         terms += 1;
-        let (term, node) = (terms, nodes[1].clone());
+        let (term, node, leader) = (terms, nodes[1].clone(), &nodes[0]);
         async move {
             if term == 1 {
                 let token = lease.token();
@@ -60,10 +60,14 @@ async fn candidate_leads_again_when_lease_ends_during_step(rt: Runtime) {
                 while !lease.should_finish() {
                     std::thread::sleep(core::time::Duration::from_millis(10));
                 }
+            } else {
+                let leader = leader.clone();
+                rt.spawn(async move { leader.shutdown().await });
+                lease.finish_requested().await;
             }
-            term
         }
     });
-    assert_eq!(finish(rt, "two terms", lead).await, Ok(2));
+    assert_eq!(finish(rt, "two terms", lead).await, Ok(()));
+    assert_eq!(terms, 2);
     shutdown(rt, nodes).await;
 }

@@ -4,7 +4,7 @@ use super::secrets::hide_keys;
 use anyhow::{Context as _, bail, ensure};
 use clap::{Args, ValueEnum};
 use nix::unistd::{Gid, Group};
-use quorate::config::parse_duration;
+use quorate_core::parse_duration;
 use quorate_http::Access;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};

@@ -2,11 +2,10 @@
 
 use super::options::Options;
 use super::secrets;
-use anyhow::{Context as _, anyhow};
+use anyhow::{Context as _, anyhow, ensure};
 use clap::Args;
-use quorate::config::{ConfigFault, LockMode, WitnessUrl};
-use quorate::status::Security;
-use quorate::{Config, ConfigError, KeyRing, Role, StartError};
+use quorate::config::{ConfigFault, LockMode, Security, WitnessUrl};
+use quorate::{Config, ConfigError, KeyRing, Locks, Role, StartError};
 use serde::Deserialize as _;
 use serde::de::DeserializeOwned;
 use std::fs;
@@ -15,7 +14,6 @@ use toml::Spanned;
 use toml::de::{DeTable, Deserializer, ValueDeserializer};
 
 pub(crate) const NEEDS_LOCK_SETTING: &str = "locks need an agent with --witness, --voters or --cluster-size";
-pub(crate) const NEEDS_VOTER: &str = "with --cluster-size, locks need an agent with --voter. With --witness or --voters, all agents take locks";
 
 /// The options of `agent` and `doctor` for the settings of a node.
 #[derive(Debug, Args)]
@@ -38,7 +36,7 @@ pub(crate) struct Settings {
     /// Names of the agents that vote about locks, separated by commas. All other agents take locks too.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     voters: Vec<String>,
-    /// Number of voters in the cluster. Only agents with --voter take locks then.
+    /// Number of voters in the cluster. All other agents take locks too.
     #[arg(long, value_name = "N")]
     cluster_size: Option<u8>,
     /// Be one of the voters of --cluster-size. Without it, the agent is an observer of such a cluster.
@@ -61,6 +59,8 @@ pub(crate) struct ConfigFile {
     pub(crate) options: Options,
     config: Config,
     key_file: Option<PathBuf>,
+    /// Each setting for locks that the file has.
+    locks: Vec<Locks>,
     has_role: bool,
     /// Whether the file has any setting of the node.
     has_settings: bool,
@@ -88,23 +88,22 @@ impl Settings {
         if !self.seed.is_empty() {
             config.seeds.clone_from(&self.seed);
         }
-        if let Some(url) = &self.witness {
-            config.witness = url.clone();
-        }
         if let Some(seats) = self.max_seats {
             config = config.max_seats(seats);
         }
-        if !self.voters.is_empty() {
-            config = config.voters(self.voters.iter().map(|name| name.trim()));
-        }
-        if let Some(size) = self.cluster_size {
-            config = config.cluster_size(size);
-        }
+        let names = self.voters.iter().map(|name| name.trim());
+        let flags = [
+            self.witness.clone().map(Locks::witness),
+            (!self.voters.is_empty()).then(|| Locks::voters(names)),
+            self.cluster_size.map(Locks::cluster_size),
+        ];
+        let sources = file.locks.into_iter().chain([config.locks]);
+        config.locks = choose_locks(sources.chain(flags.into_iter().flatten()))?;
         let has_role = file.has_role || std::env::var_os("QUORATE_ROLE").is_some();
         if self.voter {
             config.role = Role::Voter;
         } else if !has_role {
-            config.role = default_role(config.lock_mode());
+            config.role = default_role(config.locks.mode());
         }
         if let Some(bind) = &self.bind {
             config = config.bind(bind);
@@ -122,21 +121,30 @@ impl Settings {
     }
 }
 
+/// Returns the last of several values for `locks`, which all have to be of one kind.
+fn choose_locks(values: impl Iterator<Item = Locks>) -> anyhow::Result<Locks> {
+    let mut chosen = Locks::default();
+    for locks in values.filter(|locks| locks.mode() != LockMode::Off) {
+        let (before, mode) = (chosen.mode(), locks.mode());
+        ensure!(
+            mode != LockMode::Alone,
+            "an agent cannot have the setting alone, because its clients outlive it: use --dev"
+        );
+        ensure!(
+            before == LockMode::Off || before == mode,
+            "both {before} and {mode} are set: give the agent one setting for locks, in its flags, variables and file"
+        );
+        chosen = locks;
+    }
+    Ok(chosen)
+}
+
 /// Returns the role of an agent whose settings name no role.
 const fn default_role(mode: LockMode) -> Role {
     match mode {
         // A voter too many would break the promise of `cluster_size`. Without a setting, an observer fits any cluster.
         LockMode::ClusterSize | LockMode::Off => Role::Observer,
         _ => Role::Voter,
-    }
-}
-
-/// Returns why an agent with these settings can take no locks; `None` if it can take locks.
-pub(crate) fn why_no_locks(config: &Config) -> Option<&'static str> {
-    match (config.lock_mode(), config.role) {
-        (LockMode::Off, _) => Some(NEEDS_LOCK_SETTING),
-        (LockMode::ClusterSize, Role::Observer) => Some(NEEDS_VOTER),
-        _ => None,
     }
 }
 
@@ -204,7 +212,18 @@ fn parse(text: &str) -> Result<ConfigFile, toml::de::Error> {
     let seeds: Vec<String> = take(settings, "seed")?.unwrap_or_default();
     let is_voter = take(settings, "voter")?.unwrap_or(false);
     let has_role = is_voter || settings.contains_key("role");
+    let locks = [
+        take::<String>(settings, "witness")?.map(Locks::witness),
+        take::<Vec<String>>(settings, "voters")?.map(Locks::voters),
+        take(settings, "cluster_size")?.map(Locks::cluster_size),
+        take(settings, "best_effort_locks")?.and_then(|is_on: bool| is_on.then(Locks::best_effort)),
+    ];
     let mut config = Config::deserialize(Deserializer::from(table))?;
+    let locks = locks
+        .into_iter()
+        .flatten()
+        .chain([std::mem::take(&mut config.locks)])
+        .collect();
     config.seeds.extend(seeds);
     if is_voter {
         config.role = Role::Voter;
@@ -212,6 +231,7 @@ fn parse(text: &str) -> Result<ConfigFile, toml::de::Error> {
     Ok(ConfigFile {
         options: Options::deserialize(Deserializer::from(options))?,
         config,
+        locks,
         key_file,
         has_role,
         has_settings,
@@ -256,9 +276,12 @@ mod tests {
             ),
         ] {
             let config = load(flags);
-            assert_eq!((config.lock_mode(), config.role), (mode, role), "{flags}");
+            assert_eq!((config.locks.mode(), config.role), (mode, role), "{flags}");
         }
-        assert_eq!(load("--voters a,b --voters c").voters, ["a", "b", "c"]);
+        assert_eq!(
+            load("--voters a,b --voters c").locks,
+            Locks::voters(["a", "b", "c"])
+        );
         assert_eq!(load("--max-seats 7").max_seats, 7);
     }
 
@@ -301,8 +324,8 @@ mod tests {
         let text = "seeds = ['a.example']\ncluster_size = 3\nmax_ttl = '15s'\nkey_file = '/run/key'";
         let ConfigFile { config, key_file, .. } = parse(text).expect("valid");
         assert_eq!(
-            (config.seeds, config.cluster_size),
-            (vec!["a.example".to_owned()], 3)
+            (config.seeds, config.locks),
+            (vec!["a.example".to_owned()], Locks::cluster_size(3))
         );
         assert_eq!(config.max_ttl.as_secs(), 15);
         assert_eq!(key_file, Some("/run/key".into()));

@@ -49,7 +49,6 @@ pub(crate) struct Health {
     pub(crate) grace_left: Option<IgnoredAny>,
     /// The setting for locks, such as `witness`.
     pub(crate) lock_mode: Text,
-    pub(crate) may_lock: bool,
 }
 
 /// A problem of the group.

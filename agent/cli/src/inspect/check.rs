@@ -36,7 +36,7 @@ fn severity(status: &Status) -> (u8, &'static str) {
     match &status.health.problem {
         // The operator has asked for this.
         _ if status.draining || status.health.leaving => WARNING,
-        _ if !status.health.may_lock => CRITICAL,
+        _ if status.health.lock_mode.to_string() == "off" => CRITICAL,
         // With a witness, a cluster has no quorum while it waits for earlier leases.
         Some(Problem::Grace) if status.status.quorum_size == 0 => WARNING,
         _ if !status.health.has_quorum => CRITICAL,

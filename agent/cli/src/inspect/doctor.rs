@@ -2,15 +2,15 @@
 
 use super::table::Table;
 use super::{check, summary, unix_ms};
-use crate::agent::settings::{ConfigFile, Settings, describe_fault, read_keys, why_no_locks};
+use crate::agent::settings::{ConfigFile, NEEDS_LOCK_SETTING, Settings, describe_fault, read_keys};
 use crate::client::Client;
 use crate::client::answers::Status;
 use clap::Args;
-use quorate::config::Seed;
-use quorate::runtime::{MAX_DATAGRAM, Udp};
-use quorate::status::Security;
-use quorate::witness::WitnessRecord;
+use quorate::config::{LockMode, Security};
 use quorate::{Config, ConfigError, KeyRing};
+use quorate_core::Seed;
+use quorate_core::WitnessRecord;
+use quorate_driver::runtime::{MAX_DATAGRAM, Udp};
 use quorate_witness::{AnyWitness, Witness as _};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -134,9 +134,9 @@ fn examine_settings(report: &mut Report, config: &Config) {
 }
 
 fn examine_lock_mode(report: &mut Report, config: &Config, has_agent: bool) {
-    match why_no_locks(config) {
+    match config.locks.mode() {
         // That is right for further hosts. It also happens if the host name has a domain, and `voters` has none.
-        None if !config.voters.is_empty() && !config.voters.contains(&config.name) => report.add(
+        LockMode::Voters if !config.locks.voter_names().contains(&config.name) => report.add(
             "-",
             "locks",
             format!(
@@ -144,20 +144,20 @@ fn examine_lock_mode(report: &mut Report, config: &Config, has_agent: bool) {
                 config.name
             ),
         ),
-        None => report.good("locks", format!("they use the setting {}", config.lock_mode())),
         // The command may have been called without the settings of the agent, which reports its own lock mode.
-        Some(_) if has_agent => {}
-        Some(reason) => report.add("-", "locks", reason),
+        LockMode::Off if has_agent => {}
+        LockMode::Off => report.add("-", "locks", NEEDS_LOCK_SETTING),
+        mode => report.good("locks", format!("they use the setting {mode}")),
     }
 }
 
 /// Reads the witness, and checks the right to write. It writes nothing, because only the nodes may write the record.
 async fn examine_witness(report: &mut Report, config: &Config) {
-    if config.witness.kind().is_none() {
+    let Some(url) = config.locks.witness_url().filter(|url| url.kind().is_some()) else {
         // There is no witness, or the settings have reported it.
         return;
-    }
-    let witness = match AnyWitness::open(config.witness.expose()) {
+    };
+    let witness = match AnyWitness::open(url.expose()) {
         Ok(witness) => witness,
         Err(allowed) => return report.wrong("witness", format!("--witness must be {allowed}")),
     };

@@ -13,7 +13,7 @@ use crate::output::note;
 use anyhow::{Context as _, ensure};
 use bytes::Bytes;
 use hyper::Method;
-use quorate::ReleaseError;
+use quorate::LockError;
 use serde::Deserialize;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
@@ -105,7 +105,7 @@ impl Held<'_> {
         if let Some(Ok(answer)) = &answer
             && let Ok(Released { confirmed: false }) = client::parse(answer)
         {
-            note(format_args!("quorate: {}", ReleaseError::Unconfirmed));
+            note(format_args!("quorate: {}", LockError::Unconfirmed));
         }
         self.end(outcome, answer.as_ref())
     }

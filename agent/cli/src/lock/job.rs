@@ -15,13 +15,13 @@ const KILL_AFTER: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Job {
     /// Length of the lease: others wait this long if this machine dies.
-    #[arg(long, value_name = "TIME", default_value = "15s", value_parser = quorate::config::parse_duration)]
+    #[arg(long, value_name = "TIME", default_value = "15s", value_parser = quorate_core::parse_duration)]
     pub(super) ttl: Duration,
     /// Reaction to the loss of the lock.
     #[arg(long, value_enum, default_value = "term")]
     pub(super) on_lost: OnLost,
     /// Time between SIGTERM and SIGKILL after the loss of the lock. At most a third of --ttl. Default: 5s, or that third.
-    #[arg(long, value_name = "TIME", value_parser = quorate::config::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = quorate_core::parse_duration)]
     kill_after: Option<Duration>,
     /// Print only errors: nothing about waiting, or about another holder.
     #[arg(short, long)]

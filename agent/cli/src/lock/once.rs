@@ -41,7 +41,7 @@ The host that runs the command exits with its code (128 + n if signal n has ende
 )]
 pub(crate) struct Once {
     /// Skip the job if a finished run began less than this time ago. For timers with a random delay.
-    #[arg(long, value_name = "TIME", value_parser = quorate::config::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = quorate_core::parse_duration)]
     within: Option<Duration>,
     /// Time for which the run is planned, in seconds since 1970. Default: the present minute.
     #[arg(long, value_name = "SECONDS", conflicts_with = "within")]
@@ -51,7 +51,7 @@ pub(crate) struct Once {
     #[arg(long)]
     retry: bool,
     /// Wait at most this long for the run of another host, and for an agent that restarts. Default: no limit.
-    #[arg(long, value_name = "TIME", value_parser = quorate::config::parse_duration)]
+    #[arg(long, value_name = "TIME", value_parser = quorate_core::parse_duration)]
     wait: Option<Duration>,
     /// Exit code if another holder kept the lock.
     #[arg(short = 'E', long, value_name = "CODE", default_value_t = HELD)]

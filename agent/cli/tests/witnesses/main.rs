@@ -7,7 +7,7 @@ mod trouble;
 mod urls;
 
 use quorate::status::ConsensusProblem;
-use quorate::{Cluster, Config, Key};
+use quorate::{Cluster, Config, SecretKey};
 use quorate_proxy::{Admission, Proxy};
 use quorate_witness::{AnyWitness, Error, Witness as _, suite};
 use std::env;
@@ -71,12 +71,14 @@ fn database(name: &str, settings: &[&str]) -> String {
 }
 
 fn config(name: &str) -> Config {
-    let config = Config::default().key(Key::from_bytes([7; 32]));
+    let config = Config::default().key(SecretKey::from_bytes([7; 32]));
     config.bind("127.0.0.1:0").name(name).max_ttl(MAX_TTL)
 }
 
 async fn start(url: &str, name: &str) -> Cluster {
-    quorate::start(config(name).witness(url)).await.unwrap()
+    quorate::start(config(name).locks(Locks::witness(url)))
+        .await
+        .unwrap()
 }
 
 /// Starts a proxy in front of the server at `127.0.0.1:PORT` in this text. Returns the text with its address.
@@ -97,7 +99,7 @@ async fn run_service(url: &str, leader: impl Fn() -> String) {
     let second = start(url, "second").await;
     let third = start(url, "third").await;
     let kept = timeout(PATIENCE, third.lock("kept")).await.unwrap().unwrap();
-    assert!(third.try_lock("job").await.is_err());
+    assert!(third.lock("job").try_acquire().await.is_err());
     guard.release().await.unwrap();
     first.shutdown().await;
     second.shutdown().await;
@@ -195,7 +197,7 @@ async fn run_suite_through(proxy: &Proxy, url: &str, delete: impl AsyncFn() -> R
 /// Takes a lock with a node on smol, from smol's executor and from that of async-std. No tokio runtime is around.
 fn lock_without_tokio(url: &str) {
     let lock = async || {
-        let node = quorate::smol::start(config("other runtime").witness(url))
+        let node = quorate::smol::start(config("other runtime").locks(Locks::witness(url)))
             .await
             .unwrap();
         node.lock("job")

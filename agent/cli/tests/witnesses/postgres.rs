@@ -100,7 +100,7 @@ async fn only_url_chooses_record() {
         let other = format!("{url}?{parameter}");
         assert_eq!(open(&other).swap(None, RELEASED).await, Ok(true), "{other}");
         let config = crate::config("other")
-            .witness(other)
+            .locks(Locks::witness(other))
             .seed(first.local_addr().to_string());
         let node = quorate::start(config).await.unwrap();
         let began = Instant::now();

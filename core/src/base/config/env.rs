@@ -1,7 +1,7 @@
 //! Reads the settings from environment variables.
 
 use super::text::Text;
-use super::{Config, ConfigError, ConfigFault, KeyRing, Security};
+use super::{Config, ConfigError, ConfigFault, KeyRing, Locks, Security, WitnessUrl};
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString as _};
 use alloc::vec::Vec;
@@ -35,7 +35,7 @@ pub(super) const fn upper<const N: usize>(text: &str) -> [u8; N] {
 impl Config {
     /// Reads the settings from environment variables.
     ///
-    /// Each field has a variable with its name in capitals, such as `QUORATE_CLUSTER_SIZE` or `QUORATE_MAX_TTL`. A
+    /// Each field has a variable with its name in capitals, such as `QUORATE_SEEDS` or `QUORATE_MAX_TTL`. A
     /// field without a variable has its default. Other variables are ignored, because Kubernetes sets some with the
     /// same prefix for a service with the name `quorate`.
     ///
@@ -45,6 +45,8 @@ impl Config {
     /// | `role` | `voter` or `observer` |
     /// | durations | a whole number of `ms`, `s`, `m` or `h`: `500ms`, `15s` |
     /// | optional values | `none` for `None` |
+    ///
+    /// [`Locks`] lists the variables of `locks`. At most one of them may be set.
     ///
     /// `QUORATE_KEY_FILE` names a file with the keys, see [`KeyRing::parse`]. A key itself is never read from a
     /// variable, because other processes can often see it there. `QUORATE_INSECURE=true` chooses [`Config::insecure`].
@@ -76,6 +78,9 @@ impl Config {
         };
         let mut config = self;
         config.read_variables(&mut variables);
+        if let Some(locks) = variables.locks() {
+            config.locks = locks;
+        }
         match variables.security() {
             Security::Unset => {}
             security => config.security = security,
@@ -126,6 +131,50 @@ impl Variables {
         }
     }
 
+    /// Returns the setting for locks, if a variable chooses it. A variable that is empty or `false` chooses nothing.
+    fn locks(&mut self) -> Option<Locks> {
+        let switch = |locks: Locks| move |is_on: bool| is_on.then_some(locks);
+        let choices = [
+            self.choice("witness", variable!(witness), |url: WitnessUrl| {
+                Some(Locks::witness(url))
+            }),
+            self.choice("voters", variable!(voters), |names: Vec<String>| {
+                Some(Locks::voters(names))
+            }),
+            self.choice("cluster_size", variable!(cluster_size), |size| {
+                Some(Locks::cluster_size(size))
+            }),
+            self.choice(
+                "locks",
+                variable!(best_effort_locks),
+                switch(Locks::best_effort()),
+            ),
+            self.choice("locks", variable!(alone), switch(Locks::alone())),
+        ];
+        let mut choices = choices.into_iter().flatten();
+        let (first, locks) = choices.next()?;
+        for (other, _) in choices {
+            let allowed = alloc::format!("unset if {first} is set, because a node has one setting for locks");
+            self.fault(other, "(set)", allowed);
+        }
+        Some(locks)
+    }
+
+    fn choice<T: Text + Default>(
+        &mut self,
+        field: &'static str,
+        name: &'static str,
+        choose: impl FnOnce(T) -> Option<Locks>,
+    ) -> Option<(&'static str, Locks)> {
+        if self.values.get(OsStr::new(name))?.is_empty() {
+            return None;
+        }
+        let (mut value, faults) = (T::default(), self.faults.len());
+        self.read(field, name, &mut value);
+        let is_valid = self.faults.len() == faults;
+        Some((name, is_valid.then(|| choose(value))??))
+    }
+
     fn security(&mut self) -> Security {
         let mut insecure = false;
         self.read("insecure", INSECURE, &mut insecure);
@@ -174,7 +223,7 @@ impl Variables {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Duration, Key, Role};
+    use crate::{Duration, Role, SecretKey};
 
     fn read(variables: &[(&str, &str)]) -> Result<Config, ConfigError> {
         Config::default().with_variables(variables.iter().map(|(name, value)| (name.into(), value.into())))
@@ -219,9 +268,8 @@ mod tests {
             ("QUORATE_ROLE", "observer"),
             ("QUORATE_CLUSTER_SIZE", "3"),
             ("QUORATE_MAX_TTL", "15s"),
-            ("QUORATE_EXTERNAL_HOLDERS", "true"),
             ("QUORATE_REFRESH_INTERVAL", "none"),
-            ("QUORATE_GOSSIP_FANOUT", "4"),
+            ("QUORATE_MAX_MEMBERS", "40"),
             ("QUORATE_INSECURE", "true"),
         ])
         .unwrap();
@@ -232,23 +280,41 @@ mod tests {
         assert_eq!(config.metadata, b"http://10.0.0.1");
         assert_eq!(config.role, Role::Observer);
         assert_eq!(
-            (config.cluster_size, config.max_ttl),
+            (config.locks.fixed_voters(), config.max_ttl),
             (3, Duration::from_secs(15))
         );
-        assert!(config.external_holders);
         assert_eq!(config.tuning.refresh_interval, None);
-        assert_eq!(config.tuning.gossip_fanout, 4);
+        assert_eq!(config.tuning.max_members, 40);
         assert!(matches!(config.security, Security::Insecure));
     }
 
     #[test]
     fn settings_without_variable_stay() {
-        let before = Config::new("a.example").insecure().cluster_size(5).name("a");
+        let before = Config::new("a.example")
+            .insecure()
+            .locks(Locks::cluster_size(5))
+            .name("a");
         let variables = [("QUORATE_CLUSTER_SIZE".into(), "3".into())];
         let config = before.with_variables(variables).unwrap();
-        assert_eq!((config.cluster_size, config.name.as_str()), (3, "a"));
+        assert_eq!((config.locks.fixed_voters(), config.name.as_str()), (3, "a"));
         assert_eq!(config.seeds, ["a.example"]);
         assert!(matches!(config.security, Security::Insecure));
+    }
+
+    #[test]
+    fn variables_for_locks_are_refused_when_two_are_set() {
+        let unused = [("QUORATE_VOTERS", ""), ("QUORATE_BEST_EFFORT_LOCKS", "false")];
+        let config = read(&[unused[0], unused[1], ("QUORATE_ALONE", "true")]).unwrap();
+        assert_eq!((&config.locks, config.validate()), (&Locks::alone(), Ok(())));
+        let error = read(&[
+            ("QUORATE_WITNESS", "postgres://a:secret@b/c"),
+            ("QUORATE_ALONE", "true"),
+        ]);
+        let text = error.unwrap_err().to_string();
+        assert!(
+            text.contains("QUORATE_ALONE = (set): must be unset if QUORATE_WITNESS is set"),
+            "{text}"
+        );
     }
 
     #[test]
@@ -293,7 +359,7 @@ mod tests {
 
     #[test]
     fn keys_come_from_a_file_and_are_never_shown() {
-        let (old, new) = (Key::from_bytes([1; 32]), Key::from_bytes([2; 32]));
+        let (old, new) = (SecretKey::from_bytes([1; 32]), SecretKey::from_bytes([2; 32]));
         let text = [new.to_text().as_ref(), old.to_text().as_ref()].concat();
         let file = KeyFile::new("ring", &text);
         let config = read(&[("QUORATE_KEY_FILE", file.path()), ("QUORATE_INSECURE", "false")]).unwrap();

@@ -10,7 +10,7 @@ use zeroize::Zeroize as _;
 /// A 32-byte secret key that all members of a cluster share. It is wiped when it is dropped. `Debug` shows only its
 /// id.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Key([u8; 32]);
+pub struct SecretKey([u8; 32]);
 
 /// Id of a key: the first 8 bytes of its hash. It reveals nothing about the key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -49,7 +49,7 @@ pub enum KeyError {
     TooMany(usize),
 }
 
-impl Key {
+impl SecretKey {
     /// Creates a key from 32 secret bytes. Take them from the random generator of the operating system, never from a
     /// password.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
@@ -104,7 +104,7 @@ impl Key {
     ///
     /// ```no_run
     /// # fn main() -> std::io::Result<()> {
-    /// # let key = quorate_core::Key::from_bytes([7; 32]);
+    /// # let key = quorate_core::SecretKey::from_bytes([7; 32]);
     /// std::fs::write("/run/secrets/orders.key", key.to_text())?;
     /// # Ok(())
     /// # }
@@ -131,7 +131,7 @@ impl Key {
     }
 }
 
-impl FromStr for Key {
+impl FromStr for SecretKey {
     type Err = KeyError;
 
     fn from_str(text: &str) -> Result<Self, KeyError> {
@@ -139,15 +139,15 @@ impl FromStr for Key {
     }
 }
 
-impl Drop for Key {
+impl Drop for SecretKey {
     fn drop(&mut self) {
         self.0.zeroize();
     }
 }
 
-impl fmt::Debug for Key {
+impl fmt::Debug for SecretKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Key({})", self.id())
+        write!(f, "SecretKey({})", self.id())
     }
 }
 
@@ -177,11 +177,11 @@ impl fmt::Debug for KeyText {
 
 /// The 1 to 8 keys that a node accepts. The first one encrypts everything that the node sends.
 #[derive(Clone, PartialEq, Eq)]
-pub struct KeyRing(Vec<Key>);
+pub struct KeyRing(Vec<SecretKey>);
 
 impl KeyRing {
     /// Creates a ring with one key.
-    pub fn new(key: Key) -> Self {
+    pub fn new(key: SecretKey) -> Self {
         Self(alloc::vec![key])
     }
 
@@ -189,8 +189,8 @@ impl KeyRing {
     ///
     /// # Errors
     /// [`KeyError::Empty`] without a key, [`KeyError::TooMany`] with more than 8 different keys.
-    pub fn from_keys(keys: impl IntoIterator<Item = Key>) -> Result<Self, KeyError> {
-        let mut ring: Vec<Key> = Vec::new();
+    pub fn from_keys(keys: impl IntoIterator<Item = SecretKey>) -> Result<Self, KeyError> {
+        let mut ring: Vec<SecretKey> = Vec::new();
         for key in keys {
             if !ring.contains(&key) {
                 ring.push(key);
@@ -211,17 +211,17 @@ impl KeyRing {
     pub fn parse(text: &str) -> Result<Self, KeyError> {
         let lines = text.lines().enumerate().map(|(i, line)| (i + 1, line.trim()));
         let keys = lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-        let keys = keys.map(|(line, text)| Key::parse(text).map_err(|_| KeyError::Text { line }));
+        let keys = keys.map(|(line, text)| SecretKey::parse(text).map_err(|_| KeyError::Text { line }));
         Self::from_keys(keys.collect::<Result<Vec<_>, _>>()?)
     }
 
     /// Returns all keys. The first one encrypts.
-    pub fn keys(&self) -> &[Key] {
+    pub fn keys(&self) -> &[SecretKey] {
         &self.0
     }
 
     /// Returns the key that encrypts.
-    pub fn sealing(&self) -> &Key {
+    pub fn sealing(&self) -> &SecretKey {
         // Every constructor adds at least one key, and no method removes one.
         &self.0[0]
     }

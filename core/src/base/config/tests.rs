@@ -4,7 +4,7 @@ use alloc::string::ToString;
 use quickcheck::quickcheck;
 
 fn valid() -> Config {
-    Config::new("db.example:5001").key(Key::from_bytes([1; 32]))
+    Config::new("db.example:5001").key(SecretKey::from_bytes([1; 32]))
 }
 
 #[test]
@@ -13,9 +13,9 @@ fn presets_and_defaults_are_valid() {
         valid(),
         valid().local(),
         valid().wan(),
-        valid().cluster_size(15),
-        valid().voters(["a", "b"]).best_effort_locks(true),
-        valid().witness("kubernetes:orders"),
+        valid().locks(Locks::cluster_size(15)),
+        valid().locks(Locks::voters(["a", "b"])),
+        valid().locks(Locks::witness("kubernetes:orders")),
         Config::default().insecure(),
     ] {
         assert_eq!(config.validate(), Ok(()));
@@ -25,7 +25,7 @@ fn presets_and_defaults_are_valid() {
 #[test]
 fn validate_reports_all_faults_with_range() {
     let config = Config::new("host:0")
-        .cluster_size(16)
+        .locks(Locks::cluster_size(16))
         .max_seats(14)
         .tune(|tuning| tuning.heartbeat_interval(Duration::ZERO))
         .metadata(alloc::vec![0; 513])
@@ -41,13 +41,12 @@ fn validate_reports_all_faults_with_range() {
         "cluster_size",
         "max_seats",
         "heartbeat_interval",
-        "probe_timeout",
         "window_bytes",
     ];
     assert_eq!(fields, expected);
     let text = error.to_string();
     for part in [
-        "cluster_size = 16: must be 0 to 15",
+        "cluster_size = 16: must be 1 to 15",
         "metadata = 513 bytes: must be 0 to 512 bytes",
     ] {
         assert!(text.contains(part), "{text}");
@@ -126,24 +125,24 @@ fn seeds_are_parsed_in_all_forms() {
 
 #[test]
 fn keys_are_parsed_and_never_printed() {
-    let key = Key::from_bytes([0xab; 32]);
-    assert_eq!(Key::parse(&"ab".repeat(32)), Ok(key.clone()));
+    let key = SecretKey::from_bytes([0xab; 32]);
+    assert_eq!(SecretKey::parse(&"ab".repeat(32)), Ok(key.clone()));
     assert_eq!(
-        Key::parse(" q6urq6urq6urq6urq6urq6urq6urq6urq6urq6urq6s=\n"),
+        SecretKey::parse(" q6urq6urq6urq6urq6urq6urq6urq6urq6urq6urq6s=\n"),
         Ok(key.clone())
     );
     assert_eq!(
-        Key::parse("q6urq6urq6urq6urq6urq6urq6urq6urq6urq6urq6t="),
+        SecretKey::parse("q6urq6urq6urq6urq6urq6urq6urq6urq6urq6urq6t="),
         Err(KeyError::Text { line: 1 })
     );
-    assert_eq!(Key::from_slice(&[1; 31]), Err(KeyError::Length(31)));
+    assert_eq!(SecretKey::from_slice(&[1; 31]), Err(KeyError::Length(31)));
     let shown = format!("{key:?} {:?}", valid());
     assert!(!shown.contains("abab") && !shown.contains("171"), "{shown}");
 }
 
 #[test]
 fn key_text_can_be_parsed_and_is_hidden() {
-    let key = Key::from_bytes(core::array::from_fn(|i| i as u8 * 7));
+    let key = SecretKey::from_bytes(core::array::from_fn(|i| i as u8 * 7));
     let text = key.to_text();
     assert_eq!(core::str::from_utf8(text.as_ref()).unwrap().parse(), Ok(key));
     assert_eq!(format!("{text:?}"), "KeyText(..)");
@@ -152,7 +151,7 @@ fn key_text_can_be_parsed_and_is_hidden() {
 #[cfg(feature = "std")]
 #[test]
 fn generated_keys_differ() {
-    assert_ne!(Key::generate().unwrap(), Key::generate().unwrap());
+    assert_ne!(SecretKey::generate().unwrap(), SecretKey::generate().unwrap());
 }
 
 #[test]
@@ -182,14 +181,14 @@ fn key_file_errors_contain_line_number() {
     );
     let ring = KeyRing::parse(&file).unwrap();
     assert_eq!(ring.keys().len(), 2);
-    assert_eq!(ring.sealing(), &Key::from_bytes([1; 32]));
+    assert_eq!(ring.sealing(), &SecretKey::from_bytes([1; 32]));
     assert_eq!(KeyRing::parse("# none\n"), Err(KeyError::Empty));
     assert_eq!(
         KeyRing::parse(&format!("{}\nxyz", "01".repeat(32))),
         Err(KeyError::Text { line: 2 })
     );
     assert_eq!(
-        KeyRing::from_keys((0..9).map(|i| Key::from_bytes([i; 32]))),
+        KeyRing::from_keys((0..9).map(|i| SecretKey::from_bytes([i; 32]))),
         Err(KeyError::TooMany(9))
     );
 }
@@ -199,7 +198,7 @@ quickcheck! {
         let mut key = [0; 32];
         for (k, b) in key.iter_mut().zip(&bytes) { *k = *b; }
         let text: String = key.iter().map(|b| format!("{b:02X}")).collect();
-        Key::parse(&text) == Ok(Key::from_bytes(key))
+        SecretKey::parse(&text) == Ok(SecretKey::from_bytes(key))
     }
 
     fn any_text_is_a_seed_or_an_error(text: String) -> bool {
@@ -213,7 +212,7 @@ quickcheck! {
     fn validate_never_panics(a: u64, b: u8, c: usize, d: u16) -> bool {
         let config = Config::new("a").tune(|tuning| tuning
             .heartbeat_interval(Duration::from_nanos(a)))
-            .cluster_size(b)
+            .locks(Locks::cluster_size(b))
             .max_seats(b)
             .max_message_size(c)
             .drift_permille(d);
@@ -252,22 +251,30 @@ fn lock_settings_out_of_range_are_rejected() {
 }
 
 #[test]
-fn settings_for_locks_are_refused_when_they_contradict_each_other() {
+fn setting_for_locks_is_refused_when_its_value_is_invalid() {
     for (config, text) in [
         (
-            valid().voters(["a"]).cluster_size(1),
-            "cluster_size = 1: must be 0 if witness or voters is set",
+            valid().locks(Locks::cluster_size(0)),
+            "cluster_size = 0: must be 1 to 15",
         ),
         (
-            valid().voters(["a"]).witness("file:/a"),
-            "voters = [\"a\"]: must be empty if witness is set",
+            valid().locks(Locks::voters([""; 0])),
+            "voters = 0: must be 1 to 15 names",
         ),
         (
-            valid().voters(["a", "b", "a"]),
+            valid().locks(Locks::alone()).seed("a"),
+            "must be 0 entries with the setting alone",
+        ),
+        (
+            valid().locks(Locks::alone()).role(Role::Observer),
+            "role = observer: must be voter",
+        ),
+        (
+            valid().locks(Locks::voters(["a", "b", "a"])),
             "voters = \"a\": must be different names of 1 to 64 bytes",
         ),
         (
-            valid().witness("host=db password=secret"),
+            valid().locks(Locks::witness("host=db password=secret")),
             "witness = \"(hidden)\": must be a URL",
         ),
     ] {

@@ -1,7 +1,8 @@
 //! Validates a config. All faults are reported at once, each with the field, its value and the allowed range.
 
 use super::{
-    Config, DRIFT_PERMILLE, MAX_CLUSTER_SIZE, MAX_METADATA, MAX_NAME, MAX_TTL, Security, Seed, ms, secs,
+    Config, DRIFT_PERMILLE, LockMode, MAX_CLUSTER_SIZE, MAX_METADATA, MAX_NAME, MAX_TTL, Role, Security,
+    Seed, ms, secs,
 };
 use crate::base::{Duration, is_shareable};
 use alloc::format;
@@ -62,10 +63,10 @@ impl Display for ConfigError {
 
 impl core::error::Error for ConfigError {}
 
-struct Faults(Vec<ConfigFault>);
+pub(super) struct Faults(Vec<ConfigFault>);
 
 impl Faults {
-    fn add(&mut self, field: &'static str, value: impl Debug, allowed: impl Into<String>) {
+    pub(super) fn add(&mut self, field: &'static str, value: impl Debug, allowed: impl Into<String>) {
         self.0.push(ConfigFault {
             field,
             value: format!("{value:?}"),
@@ -73,7 +74,7 @@ impl Faults {
         });
     }
 
-    fn range<T: PartialOrd + Debug>(&mut self, field: &'static str, value: T, min: T, max: T) {
+    pub(super) fn range<T: PartialOrd + Debug>(&mut self, field: &'static str, value: T, min: T, max: T) {
         if value < min || value > max {
             self.add(field, value, format!("{min:?} to {max:?}"));
         }
@@ -123,7 +124,7 @@ impl Config {
                 faults.add("seeds", seed, error.to_string().trim_start_matches("must be "));
             }
         }
-        if matches!(self.security, Security::Unset) {
+        if matches!(self.security, Security::Unset) && self.locks.mode() != LockMode::Alone {
             faults.add(
                 "security",
                 "unset",
@@ -148,17 +149,19 @@ impl Config {
     }
 
     fn check_cluster(&self, faults: &mut Faults) {
-        faults.range("cluster_size", self.cluster_size, 0, MAX_CLUSTER_SIZE);
-        self.check_voters(faults);
-        if self.witness.is_set() && self.witness.kind().is_none() {
-            let allowed = "a URL such as kubernetes:orders, postgres://host/database or file:/path";
-            faults.add("witness", &self.witness, allowed);
-        }
-        if self.witness.is_set() && !self.voters.is_empty() {
-            faults.add("voters", &self.voters, "empty if witness is set");
-        }
-        if self.cluster_size > 0 && (self.witness.is_set() || !self.voters.is_empty()) {
-            faults.add("cluster_size", self.cluster_size, "0 if witness or voters is set");
+        self.locks.check(faults);
+        if self.locks.mode() == LockMode::Alone {
+            if !self.seeds.is_empty() {
+                let allowed = "0 entries with the setting alone, whose locks hold in one process only";
+                faults.add("seeds", self.seeds.len(), allowed);
+            }
+            if self.role != Role::Voter {
+                faults.add(
+                    "role",
+                    format_args!("{}", self.role),
+                    "voter with the setting alone",
+                );
+            }
         }
         // A group has one or two more seats while it replaces some.
         faults.range("max_seats", self.max_seats, 1, MAX_CLUSTER_SIZE - 2);
@@ -170,25 +173,6 @@ impl Config {
             *DRIFT_PERMILLE.start(),
             *DRIFT_PERMILLE.end(),
         );
-    }
-
-    fn check_voters(&self, faults: &mut Faults) {
-        if self.voters.len() > MAX_CLUSTER_SIZE.into() {
-            faults.add(
-                "voters",
-                self.voters.len(),
-                format!("at most {MAX_CLUSTER_SIZE} names"),
-            );
-        }
-        for (index, name) in self.voters.iter().enumerate() {
-            if !(1..=MAX_NAME).contains(&name.len()) || self.voters[..index].contains(name) {
-                faults.add(
-                    "voters",
-                    name,
-                    format!("different names of 1 to {MAX_NAME} bytes"),
-                );
-            }
-        }
     }
 
     fn check_timing(&self, faults: &mut Faults) {
@@ -209,12 +193,7 @@ impl Config {
             ms(150),
             secs(600),
         );
-        faults.range(
-            "probe_timeout",
-            self.tuning.probe_timeout,
-            ms(10),
-            interval.max(ms(10)),
-        );
+        faults.range("probe_timeout", self.tuning.probe_timeout, ms(10), secs(10));
         faults.range("gossip_interval", self.tuning.gossip_interval, ms(20), secs(10));
         faults.range("gossip_fanout", self.tuning.gossip_fanout, 1, 16);
         if let Some(refresh) = self.tuning.refresh_interval {

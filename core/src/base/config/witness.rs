@@ -25,16 +25,12 @@ pub struct WitnessUrl {
 impl WitnessUrl {
     /// Creates a URL that has no credentials, and so is its own [`name`](Self::name). A runtime replaces the setting by
     /// its normal form in this way, so that nodes compare exactly the parts that choose the record.
+    #[doc(hidden)]
     pub fn from_name(name: &str) -> Self {
         Self {
             is_name: true,
             ..name.into()
         }
-    }
-
-    /// Returns whether the URL is not empty.
-    pub fn is_set(&self) -> bool {
-        !self.url.is_empty()
     }
 
     /// Returns the whole URL. Do not log it.
@@ -56,7 +52,7 @@ impl WitnessUrl {
     /// different names quarantine each other, so a password can change in a rolling update, but the host cannot.
     pub fn name(&self) -> String {
         let Some(kind) = self.kind() else {
-            return String::from(if self.is_set() { "(hidden)" } else { "" });
+            return String::from(if self.url.is_empty() { "" } else { "(hidden)" });
         };
         if self.is_name {
             return String::clone(&self.url);

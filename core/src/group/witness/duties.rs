@@ -185,9 +185,14 @@ impl Participant {
         let will_write = view.locks.has_own_record() || view.locks.witness().is_empty() || may_take_over;
         let in_record = view.locks.witness().record().and_then(|record| record.group);
         self.witness.on_read(cx.now, open, has_changed, will_write);
+        let had_other_record = self.witness.has_other_record();
         self.witness
             .same_record
             .on_read(cx.now, in_record, cx.config.max_ttl);
+        // The leader must not choose this node as its successor.
+        if self.witness.has_other_record() != had_other_record {
+            self.announcer.announce_news(cx.now);
+        }
         // The wait for a takeover belongs to the record before.
         if has_changed {
             self.monitor.record_replaceable(cx.now, Duration::ZERO, false);

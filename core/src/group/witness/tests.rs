@@ -1,6 +1,7 @@
 use super::super::testing::{self, Tested};
 use super::super::view::view;
 use super::*;
+use crate::base::Locks;
 use crate::event::WitnessAnswer;
 use alloc::string::ToString as _;
 use alloc::vec::Vec;
@@ -15,7 +16,7 @@ struct Alone {
 impl Alone {
     fn new() -> Self {
         let config = Config::default()
-            .witness("test:")
+            .locks(Locks::witness("test:"))
             .max_ttl(Duration::from_secs(10));
         Self {
             node: Tested::with_config(1, config),

@@ -128,24 +128,8 @@ impl Client {
     }
 
     /// Revokes the lock with this token. The query fails with a timeout at `deadline`.
-    pub fn revoke(
-        &mut self,
-        now: Instant,
-        token: Token,
-        at_once: bool,
-        deadline: Instant,
-    ) -> Result<LockId, LockError> {
-        self.query(now, Some(deadline), |request| LockCall::Revoke {
-            request,
-            token,
-            at_once,
-        })
-    }
-
-    /// Releases all units of a held lock but one. The query fails with a timeout at `deadline`.
-    pub fn downgrade(&mut self, now: Instant, id: LockId, deadline: Instant) -> Result<LockId, LockError> {
-        let token = self.leases.token_of(id)?;
-        self.query(now, Some(deadline), |_| LockCall::Downgrade { token })
+    pub fn revoke(&mut self, now: Instant, token: Token, deadline: Instant) -> Result<LockId, LockError> {
+        self.query(now, Some(deadline), |request| LockCall::Revoke { request, token })
     }
 
     /// Reports changes of a lock until [`release`](Self::release) is called.

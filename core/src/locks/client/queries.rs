@@ -1,5 +1,4 @@
-//! Lists, revocations, downgrades, watches and reads of runs: calls that do not change the leases and requests of this
-//! client.
+//! Lists, revocations, watches and reads of runs: calls that do not change the leases and requests of this client.
 
 use super::{Actions, MAX_OPEN_REQUESTS, MAX_RESEND_AFTER, RESEND_AFTER};
 use crate::base::{Duration, Instant, WallTime};
@@ -116,16 +115,6 @@ impl Queries {
         Some(token)
     }
 
-    pub(super) fn on_downgraded(&mut self, token: Token, out: &mut Actions) {
-        self.0.retain(|&request, query| {
-            let is_answered = query.call == LockCall::Downgrade { token };
-            if is_answered {
-                out.events.push(LockEvent::Downgraded { id: request.id() });
-            }
-            !is_answered
-        });
-    }
-
     pub(super) fn on_watched(&mut self, request: RequestNumber, version: u64, out: &mut Actions) {
         let is_watch = |query: &&mut Query| matches!(query.call, LockCall::Watch { .. });
         let Some(watch) = self.0.get_mut(&request).filter(is_watch) else {
@@ -193,7 +182,6 @@ mod tests {
         queries.insert(at(0), &mut request, Some(at(5000)), read).unwrap();
         queries.on_revoked(request, true, &mut out);
         queries.on_page(request, &LockPage::default(), &mut out);
-        queries.on_downgraded(token, &mut out);
         queries.on_runs_listed(request, &[], &mut out);
         queries.on_watched(request, 1, &mut out);
         assert_eq!(out.events, []);

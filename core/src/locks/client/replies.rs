@@ -32,7 +32,6 @@ impl Client {
             LockReply::Stop { ref tokens } => self.on_stop(now, group, tokens, out),
             LockReply::Released { ref tokens } => self.releases.on_released(now, tokens, out),
             LockReply::Revoked { request, held } => self.queries.on_revoked(request, held, out),
-            LockReply::Downgraded { token } => self.queries.on_downgraded(token, out),
             LockReply::Page { request, ref page } => self.queries.on_page(request, page, out),
             LockReply::Watched { request, version } => self.queries.on_watched(request, version, out),
             LockReply::RunRead {
@@ -67,7 +66,6 @@ impl Client {
             | LockReply::Recorded { .. } => true,
             // A query takes its first answer.
             LockReply::Revoked { .. }
-            | LockReply::Downgraded { .. }
             | LockReply::Page { .. }
             | LockReply::Watched { .. }
             | LockReply::RunsListed { .. }

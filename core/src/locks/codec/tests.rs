@@ -60,7 +60,6 @@ fn change(g: &mut Gen) -> Change {
         RequestNumber(u64::arbitrary(g) % 4),
     );
     match u8::arbitrary(g) % 16 {
-        15 => Change::Downgrade { owner, token },
         14 => Change::HandedOver,
         13 => Change::Record {
             owner,
@@ -94,7 +93,6 @@ fn change(g: &mut Gen) -> Change {
         9 => Change::Revoke {
             by: owner.node,
             token,
-            at_once: bool::arbitrary(g),
         },
         10 => Change::DropWaiter {
             owner,
@@ -136,7 +134,6 @@ fn call(g: &mut Gen) -> LockCall {
             after: bool::arbitrary(g).then(|| key(g)),
         }),
         12 => LockCall::Run(RunCall::HandedOver),
-        11 => LockCall::Downgrade { token },
         10 => LockCall::Run(RunCall::Read { request, token }),
         9 => LockCall::Run(RunCall::Record {
             number: request.0,
@@ -174,11 +171,7 @@ fn call(g: &mut Gen) -> LockCall {
             request,
             lowest_open: RequestNumber(u64::arbitrary(g)),
         },
-        _ => LockCall::Revoke {
-            request,
-            token,
-            at_once: bool::arbitrary(g),
-        },
+        _ => LockCall::Revoke { request, token },
     }
 }
 
@@ -236,7 +229,6 @@ fn reply(g: &mut Gen) -> LockReply {
             request,
             runs: vec![(key(g), WallTime::from_unix_micros(sent_at.0))],
         },
-        14 => LockReply::Downgraded { token },
         13 => LockReply::RunRead {
             request,
             record: bool::arbitrary(g).then(|| record(g)),
@@ -328,7 +320,7 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         SentAt(1 << 32),
         20_000,
     );
-    let (by, node, at_once) = (owner.node, owner.node, true);
+    let (by, node) = (owner.node, owner.node);
     let changes = vec![
         Change::Acquire {
             owner,
@@ -345,7 +337,7 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
             lowest_open,
         },
         Change::Expire { token },
-        Change::Revoke { by, token, at_once },
+        Change::Revoke { by, token },
         Change::DropWaiter { owner, request },
         Change::DropOwner { node },
         Change::ForgetOwner { node },
@@ -355,7 +347,6 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
             room: 1 << 20,
             batch: sample_batch(),
         },
-        Change::Downgrade { owner, token },
         Change::HandedOver,
         Change::LiftTokens { floor: 1 << 40 },
         Change::LiftTokens { floor: 1 << 40 },
@@ -381,11 +372,7 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
             tokens: tokens.clone(),
         },
         LockCall::Cancel { request, lowest_open },
-        LockCall::Revoke {
-            request,
-            token,
-            at_once,
-        },
+        LockCall::Revoke { request, token },
         LockCall::List {
             request,
             filter: LockFilter::new()
@@ -410,7 +397,6 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
             batch: sample_batch(),
         }),
         LockCall::Run(RunCall::HandedOver),
-        LockCall::Downgrade { token },
         LockCall::Run(RunCall::List {
             request,
             after: Key::new("jobs"),
@@ -469,7 +455,6 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
             now: SAMPLE_DUE,
         },
         LockReply::Recorded { number: 3 },
-        LockReply::Downgraded { token },
         LockReply::Raised { token, ttl: 20_000 },
         LockReply::Raised { token, ttl: 20_000 },
         LockReply::RunsListed {
@@ -505,7 +490,6 @@ fn history(owner: RaftId) -> Vec<Change> {
     let revoke = Change::Revoke {
         by: owner.node,
         token: Token(0x1001),
-        at_once: false,
     };
     let release = Change::Release {
         owner,

@@ -8,7 +8,7 @@ use crate::locks::call::{Denial, LockCall, LockReply, LockSpec};
 use crate::locks::change::Change;
 use crate::locks::key::MAX_METADATA_BYTES;
 use crate::locks::numbers::{RequestNumber, SentAt, Token};
-use crate::locks::table::{Holder, Lock, MAX_COST, Table, cost};
+use crate::locks::table::{Lock, MAX_COST, Table, cost};
 use crate::raft::Round;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -96,21 +96,13 @@ impl Leases {
                 }
             }
             LockCall::Revoke { .. } | LockCall::List { .. } | LockCall::Watch { .. } if cx.cap.is_none() => {}
-            LockCall::Release { .. }
-            | LockCall::Cancel { .. }
-            | LockCall::Revoke { .. }
-            | LockCall::Downgrade { .. }
-                if log.full => {}
+            LockCall::Release { .. } | LockCall::Cancel { .. } | LockCall::Revoke { .. } if log.full => {}
             LockCall::Release { ref tokens } => self.release(cx, from, tokens, round, actions),
             LockCall::Cancel { request, lowest_open } => self.cancel(cx, from, request, lowest_open, actions),
-            LockCall::Revoke {
-                request,
-                token,
-                at_once,
-            } => {
-                self.revoke(cx, from, request, token, at_once, actions);
+            LockCall::Revoke { request, token } => {
+                self.revoke(cx, from, request, token, actions);
                 let query = Query::Revoke { request, token };
-                if cx.holder(token).is_none_or(|holder| holder.revoked && !at_once) {
+                if cx.holder(token).is_none_or(|holder| holder.revoked) {
                     self.defer_reply(round, from, query);
                 }
             }
@@ -127,12 +119,6 @@ impl Leases {
                 };
                 self.defer_reply(round, from, query);
             }
-            LockCall::Downgrade { token } => match cx.holder(token) {
-                Some(holder) if holder.owner == from && holder.units > 1 => {
-                    actions.changes.push(Change::Downgrade { owner: from, token });
-                }
-                _ => actions.replies.push((from, LockReply::Downgraded { token })),
-            },
             LockCall::Watch { request, ref key } => self.watches.watch(cx, from, request, key, actions),
             // The service answers these calls, because they concern no lease.
             LockCall::Run(_) => {}
@@ -326,27 +312,22 @@ impl Leases {
         from: RaftId,
         request: RequestNumber,
         token: Token,
-        at_once: bool,
         actions: &mut Actions,
     ) {
-        let is_revocable = |holder: &Holder| at_once || !holder.revoked;
-        if !cx.holder(token).is_some_and(is_revocable) {
+        if cx.holder(token).is_none_or(|holder| holder.revoked) {
             return;
         }
         let revokers = self.revokers.entry(token).or_default();
+        let is_first = revokers.is_empty();
         if revokers.len() < MAX_REVOKERS {
-            revokers.insert((from, request, at_once));
+            revokers.insert((from, request));
         }
-        // The client gets its reply when that end is applied.
-        if self.ended.contains_key(&token) {
+        // The client gets its reply when the earlier entry is applied.
+        if !is_first || self.ended.contains_key(&token) {
             return;
         }
         let by = from.node;
-        actions.changes.push(Change::Revoke { by, token, at_once });
-        if at_once {
-            self.end(cx, token);
-            self.grant_next_of(cx, token, actions);
-        }
+        actions.changes.push(Change::Revoke { by, token });
     }
 
     /// Releases locks. The reply for a token means that its end is committed.

@@ -167,7 +167,7 @@ impl Leases {
                 token,
             } => {
                 actions.confirm_release(owner, token);
-                for (to, request, _) in self.revokers.remove(&token).unwrap_or_default() {
+                for (to, request) in self.revokers.remove(&token).unwrap_or_default() {
                     let held = cx.table.was_revoked(token);
                     actions.replies.push((to, LockReply::Revoked { request, held }));
                 }
@@ -179,13 +179,6 @@ impl Leases {
             Effect::Raised { .. } => {}
             Effect::Recorded { owner, number } => {
                 actions.replies.push((owner, LockReply::Recorded { number }))
-            }
-            Effect::Downgraded { owner, token } => {
-                actions.replies.push((owner, LockReply::Downgraded { token }));
-                // If the end of this lease is appended, the waiters were granted with it.
-                if !self.ended.contains_key(&token) {
-                    self.grant_next_of(cx, token, actions);
-                }
             }
             Effect::Ended {
                 owner,
@@ -200,17 +193,10 @@ impl Leases {
                 }
             }
             Effect::Revoked { owner, token } => {
-                // A client that revokes a lock `at_once` gets its reply when the lock is free.
-                let (held, still_held) = (true, cx.holder(token).is_some());
-                let revokers = self.revokers.remove(&token).unwrap_or_default();
-                let (pending, answered): (BTreeSet<_>, BTreeSet<_>) = revokers
-                    .into_iter()
-                    .partition(|&(_, _, at_once)| at_once && still_held);
-                for (to, request, _) in answered {
-                    actions.replies.push((to, LockReply::Revoked { request, held }));
-                }
-                if !pending.is_empty() {
-                    self.revokers.insert(token, pending);
+                for (to, request) in self.revokers.remove(&token).unwrap_or_default() {
+                    actions
+                        .replies
+                        .push((to, LockReply::Revoked { request, held: true }));
                 }
                 self.send_revocation(cx, owner, token, actions);
             }

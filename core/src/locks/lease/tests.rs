@@ -244,7 +244,7 @@ fn renewal_is_answered_after_later_round() {
 
 #[test]
 fn lease_is_not_renewed_when_its_end_is_appended() {
-    for end in ["release", "expire", "revoke", "leave"] {
+    for end in ["release", "expire", "leave"] {
         let mut leader = Leader::new(0);
         leader.acquire(0, 1, 1, spec("a"));
         leader.commit(0);
@@ -254,15 +254,6 @@ fn lease_is_not_renewed_when_its_end_is_appended() {
         match end {
             "release" => leader.release(5000, 1, 101),
             "expire" => leader.timeout(20_000),
-            "revoke" => leader.call(
-                5000,
-                2,
-                &LockCall::Revoke {
-                    request: RequestNumber(1),
-                    token: Token(101),
-                    at_once: true,
-                },
-            ),
             _ => leader.with(5000, |leases, cx, actions| {
                 leases.owner_left(cx, raft_id(1).node, actions);
             }),
@@ -470,7 +461,6 @@ fn revoked_lock_is_granted_after_release_or_expiry() {
     let revoke = LockCall::Revoke {
         request: RequestNumber(1),
         token: Token(101),
-        at_once: false,
     };
     for stops in [true, false] {
         let mut leader = Leader::new(0);
@@ -507,86 +497,52 @@ fn revoked_lock_is_granted_after_release_or_expiry() {
 #[test]
 fn every_revocation_is_answered_when_there_are_many() {
     const MANY: u64 = 100;
-    for at_once in [false, true] {
-        let mut leader = Leader::new(0);
-        for request in 1..=MANY {
-            leader.acquire(0, 1, request, spec(&alloc::format!("{request}")));
-        }
-        leader.commit(0);
-        leader.replies();
-        for request in 1..=MANY {
-            let token = 100 + request;
-            leader.call(
-                1000,
-                3,
-                &LockCall::Revoke {
-                    request: RequestNumber(request),
-                    token: Token(token),
-                    at_once,
-                },
-            );
-        }
-        leader.commit(1000);
-        let replies = leader.replies();
-        let is_answered = |&request: &u64| {
-            replies.contains(&(
-                raft_id(3),
-                LockReply::Revoked {
-                    request: RequestNumber(request),
-                    held: true,
-                },
-            ))
-        };
-        assert_eq!((1..=MANY).filter(is_answered).count() as u64, MANY);
-        // A revocation `at_once` is answered when the lock is free, also if another client revoked the lock before.
-        let revoked = LockReply::Revoked {
-            request: RequestNumber(9),
-            held: true,
-        };
-        if !at_once {
-            leader.acquire(1000, 2, 1, spec("b"));
-            leader.commit(1000);
-            let token = leader.token_of(2, 1).unwrap();
-            let revoke = |at_once| LockCall::Revoke {
-                request: RequestNumber(9),
-                token: Token(token),
-                at_once,
-            };
-            leader.call(1100, 3, &revoke(false));
-            leader.call(1100, 4, &revoke(true));
-            leader.replies();
-            let later = leader.appended.split_off(1);
-            leader.commit(1100);
-            let replies = leader.replies();
-            assert!(
-                replies.contains(&(raft_id(3), revoked.clone()))
-                    && !replies.contains(&(raft_id(4), revoked.clone()))
-            );
-            leader.appended = later;
-            leader.commit(1100);
-            assert!(leader.replies().contains(&(raft_id(4), revoked)));
-        }
-        // A reply may be lost. Another copy of the call gets the same reply while the lock is held.
-        if !at_once {
-            leader.call(
-                1200,
-                3,
-                &LockCall::Revoke {
-                    request: RequestNumber(1),
-                    token: Token(101),
-                    at_once,
-                },
-            );
-            leader.round();
-            assert!(leader.replies().contains(&(
-                raft_id(3),
-                LockReply::Revoked {
-                    request: RequestNumber(1),
-                    held: true
-                }
-            )));
-        }
+    let mut leader = Leader::new(0);
+    for request in 1..=MANY {
+        leader.acquire(0, 1, request, spec(&alloc::format!("{request}")));
     }
+    leader.commit(0);
+    leader.replies();
+    for request in 1..=MANY {
+        let token = 100 + request;
+        leader.call(
+            1000,
+            3,
+            &LockCall::Revoke {
+                request: RequestNumber(request),
+                token: Token(token),
+            },
+        );
+    }
+    leader.commit(1000);
+    let replies = leader.replies();
+    let is_answered = |&request: &u64| {
+        replies.contains(&(
+            raft_id(3),
+            LockReply::Revoked {
+                request: RequestNumber(request),
+                held: true,
+            },
+        ))
+    };
+    assert_eq!((1..=MANY).filter(is_answered).count() as u64, MANY);
+    // A reply may be lost. Another copy of the call gets the same reply while the lock is held.
+    leader.call(
+        1200,
+        3,
+        &LockCall::Revoke {
+            request: RequestNumber(1),
+            token: Token(101),
+        },
+    );
+    leader.round();
+    assert!(leader.replies().contains(&(
+        raft_id(3),
+        LockReply::Revoked {
+            request: RequestNumber(1),
+            held: true
+        }
+    )));
 }
 
 /// Otherwise the leader would append the same refused grant again and again.
@@ -748,24 +704,14 @@ fn renewal_is_refused_when_sender_is_not_holder() {
 }
 
 #[test]
-fn revocation_and_downgrade_are_answered_when_the_release_is_appended() {
+fn revocation_is_answered_when_the_release_is_appended() {
     let mut leader = Leader::new(0);
     leader.acquire(0, 1, 1, spec("a"));
     leader.commit(0);
     leader.release(10, 1, 101);
-    let (request, token, at_once) = (RequestNumber(9), Token(101), false);
-    leader.call(
-        10,
-        2,
-        &LockCall::Revoke {
-            request,
-            token,
-            at_once,
-        },
-    );
-    leader.call(10, 1, &LockCall::Downgrade { token });
+    let (request, token) = (RequestNumber(9), Token(101));
+    leader.call(10, 2, &LockCall::Revoke { request, token });
     leader.commit(10);
     let replies = leader.replies();
     assert!(replies.contains(&(raft_id(2), LockReply::Revoked { request, held: false })));
-    assert!(replies.contains(&(raft_id(1), LockReply::Downgraded { token })));
 }

@@ -1,7 +1,7 @@
 //! The rules of the witness, for leaders of groups with one seat.
 
 use super::*;
-use crate::base::{Config, RaftId};
+use crate::base::{Config, Locks, RaftId};
 use crate::locks::{Actions, Key, LockCall, LockReply, LockSpec, RequestNumber, SentAt, Service, Token};
 use crate::raft::Rules;
 use alloc::vec::Vec;
@@ -22,7 +22,7 @@ struct Process {
 impl Process {
     fn new(name: u8, max_ttl: u64) -> Self {
         let config = Config::default()
-            .witness("test:")
+            .locks(Locks::witness("test:"))
             .max_ttl(Duration::from_secs(max_ttl));
         let raft = Replica::new(Rules::new(&config), NodeId::from_bytes([name; 16]), true);
         Self {

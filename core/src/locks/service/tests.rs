@@ -21,7 +21,7 @@ fn service(name: u8, cluster_size: u8) -> Service {
     let rules = Rules {
         cluster_size,
         mode: LockMode::ClusterSize,
-        grace: Duration::from_secs(30),
+        grace: Duration::ZERO,
         log_limit: LOG_LIMIT,
         snapshot_piece: 1024,
     };
@@ -128,8 +128,10 @@ fn tokens_begin_above_clock_and_known_tokens() {
 #[test]
 fn acquire_is_denied_during_grace() {
     let mut used = service(1, 1);
-    used.record_call();
-    bootstrap(&mut used, 0).unwrap();
+    step(&mut used, |raft, _| assert!(raft.start_bootstrap()));
+    used.create_group(NOW, WallTime::default(), &mut Actions::default())
+        .unwrap();
+    step(&mut used, Replica::flush);
     let (request, reason) = (RequestNumber(1), Denial::NotOpen);
     assert_eq!(
         call(&mut used, NOW, &acquire(1, "a")),
@@ -191,7 +193,6 @@ fn renewals_and_keepalives_work_when_log_is_full() {
         LockCall::Revoke {
             request: RequestNumber(9),
             token,
-            at_once: true,
         },
     ] {
         assert_eq!(send(ignored, false), []);
@@ -247,48 +248,6 @@ fn append_is_unreadable_when_change_is_unknown() {
         entries[0].command = Command::Data([u8::MAX].into());
     }
     assert!(!is_readable(&append));
-}
-
-#[test]
-fn downgrade_admits_readers_up_to_first_writer() {
-    let mut leader = leader(1);
-    for (request, units) in [(1, u32::MAX), (2, 1), (3, u32::MAX), (4, 1)] {
-        let mut sent = acquire(request, "a");
-        if let LockCall::Acquire { spec, .. } = &mut sent {
-            (spec.units, spec.capacity) = (units, u32::MAX);
-        }
-        call(&mut leader, NOW, &sent);
-    }
-    let token = Token(leader.table.last_token());
-    let downgrade = LockCall::Downgrade { token };
-    let before = leader.clone();
-    leader.handle_call(
-        NOW,
-        before.group.unwrap(),
-        raft_id(3),
-        &downgrade,
-        &mut Actions::default(),
-    );
-    assert_eq!(leader, before, "only the holder can downgrade");
-    // The second call is a retransmission.
-    for _ in 0..2 {
-        assert_eq!(
-            call(&mut leader, NOW, &downgrade),
-            [LockReply::Downgraded { token }]
-        );
-        step(&mut leader, Replica::flush);
-        let lock = leader.table.lock("a").unwrap();
-        let holders: Vec<_> = leader
-            .table
-            .holders_of(lock)
-            .map(|(token, holder)| (token.0, holder.request.0, holder.units))
-            .collect();
-        assert_eq!(
-            (holders, lock.waiting()),
-            (vec![(token.0, 1, 1), (token.0 + 1, 2, 1)], 2)
-        );
-    }
-    assert_eq!(Table::decode(&leader.table.encode()), Some(leader.table));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use crate::locks::numbers::{RequestNumber, Token};
 use crate::locks::runs::{RunBatch, Runs};
 use crate::wire::{Output, Reader, Wire, put_flags, read_flags, wire};
 
-wire! { struct Record { by, key, token, owner, at_once } }
+wire! { struct Record { by, key, token, owner } }
 wire! { struct Waiter { owner, request, spec } }
 
 impl Wire for Holder {

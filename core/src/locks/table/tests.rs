@@ -367,13 +367,12 @@ fn revoked_lock_is_held_until_holder_has_stopped() {
     let mut world = World::new();
     world.acquire(1, 1, spec("a"));
     let by = raft_id(9).node;
-    let revoke = |at_once| Change::Revoke {
+    let revoke = Change::Revoke {
         by,
         token: Token(101),
-        at_once,
     };
     assert!(matches!(
-        world.apply(revoke(false))[..],
+        world.apply(revoke.clone())[..],
         [Effect::Revoked {
             token: Token(101),
             ..
@@ -381,18 +380,11 @@ fn revoked_lock_is_held_until_holder_has_stopped() {
     ));
     assert_eq!(world.holders("a"), [101]);
     assert!(world.table.holder(Token(101)).unwrap().1.revoked);
-    assert!(matches!(
-        world.apply(revoke(true))[..],
-        [
-            Effect::Revoked { .. },
-            Effect::Freed {
-                token: Token(101),
-                ..
-            }
-        ]
-    ));
-    let records: Vec<_> = world.table.records().map(|record| record.at_once).collect();
-    assert_eq!(records, [false, true]);
+    world.apply(revoke);
+    assert_eq!(
+        (world.holders("a"), world.table.records().count()),
+        (vec![101], 1)
+    );
 }
 
 #[test]
@@ -512,8 +504,9 @@ fn newest_records_are_kept_and_lowest_open_ends_requests() {
     let by = raft_id(2).node;
     for request in 1..=MAX_RECORDS as u64 + 1 {
         world.acquire(1, request, spec("a"));
-        let (token, at_once) = (Token(100 + request), true);
-        world.apply(Change::Revoke { by, token, at_once });
+        let token = Token(100 + request);
+        world.apply(Change::Revoke { by, token });
+        world.apply(Change::Expire { token });
     }
     let tokens: Vec<u64> = world.table.records().map(|record| record.token.0).collect();
     assert_eq!(tokens, (102..=101 + MAX_RECORDS as u64).collect::<Vec<_>>());

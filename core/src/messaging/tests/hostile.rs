@@ -86,11 +86,7 @@ fn maximum_skip_harms_only_its_sender() {
         put(&mut net, &data(epoch, to.0, Some(10), true, &[1; 10]));
     }
     let peer = &mut net.peers[0];
-    assert!(
-        peer.messaging
-            .poll_message(net.now, Wanted::All, &mut peer.stats)
-            .is_some()
-    );
+    assert!(peer.messaging.poll_message(net.now, &mut peer.stats).is_some());
 }
 
 #[test]

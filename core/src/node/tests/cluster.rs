@@ -1,6 +1,7 @@
 //! Tests of nodes that gain, keep and lose members and their quorum.
 
 use super::*;
+use crate::base::Locks;
 
 /// Returns nodes at consecutive addresses, after 3 s in which all of them became members.
 fn cluster(size: u8, config: &Config) -> Vec<(SocketAddr, Node)> {
@@ -46,7 +47,7 @@ fn members_stay_when_dns_answer_lacks_them() {
 
 #[test]
 fn broadcast_is_delivered_when_quorum_is_reached() {
-    let config = config().cluster_size(3);
+    let config = config().locks(Locks::cluster_size(3));
     let mut nodes = vec![
         (addr(1), node(config.clone(), 1)),
         (addr(2), node(config.seed("10.0.0.1"), 2)),
@@ -59,7 +60,7 @@ fn broadcast_is_delivered_when_quorum_is_reached() {
 
 #[test]
 fn quorum_is_lost_when_member_fails() {
-    let mut nodes = cluster(2, &config().cluster_size(3));
+    let mut nodes = cluster(2, &config().locks(Locks::cluster_size(3)));
     assert!(nodes[0].1.has_quorum());
     nodes.truncate(1);
     run_from(&mut nodes, at(3_000), at(20_000));

@@ -1,7 +1,7 @@
 //! The memory use of a node stays below the limits of its config, and reaches them.
 
 use super::*;
-use crate::base::{Usage, UsageRow};
+use crate::base::{Locks, Usage, UsageRow};
 
 fn small() -> Config {
     config()
@@ -137,7 +137,12 @@ fn cancel(leader: &Node, number: u32, relayed: bool) -> Vec<u8> {
 /// Lets one of three members invent 3,000 owners of locks. Returns how many of them a follower stores, and the names
 /// of the exceeded limits.
 fn invent_owners(relayed: bool) -> (usize, Vec<&'static str>) {
-    let config = || config().cluster_size(3).seed("10.0.0.1").seed("10.0.0.2");
+    let config = || {
+        config()
+            .locks(Locks::cluster_size(3))
+            .seed("10.0.0.1")
+            .seed("10.0.0.2")
+    };
     let mut nodes: Vec<_> = (1..=3).map(|n| (addr(n), node(config(), n))).collect();
     run(&mut nodes, at(5_000));
     let leads = |(_, node): &(SocketAddr, Node)| node.replica().leadership().is_some();

@@ -112,7 +112,6 @@ fn message(g: &mut Gen) -> Message {
             index: number(g),
             matched: bool::arbitrary(g),
             round,
-            pristine: bool::arbitrary(g),
         },
         SNAPSHOT => Message::Snapshot {
             term,
@@ -454,12 +453,11 @@ fn frames_match_the_documented_vectors() {
     decisions.seats.apply(SeatChange::Fill(C));
     decisions.is_open = true;
     let decisions = decisions.encode();
-    let reply = |matched, pristine| Message::AppendReply {
+    let reply = |matched| Message::AppendReply {
         term,
         index: 9,
         matched,
         round,
-        pristine,
     };
     check(
         "consensus",
@@ -490,8 +488,8 @@ fn frames_match_the_documented_vectors() {
                 )),
             ),
             ("consensus.append", frame(append(last, entries))),
-            ("consensus.append_reply", frame(reply(true, true))),
-            ("consensus.append_refused", frame(reply(false, false))),
+            ("consensus.append_reply", frame(reply(true))),
+            ("consensus.append_refused", frame(reply(false))),
             (
                 "consensus.snapshot",
                 frame(Message::Snapshot {

@@ -181,7 +181,7 @@ impl Replica {
             term: 1,
             command: Command::Bootstrap(bootstrap.clone()),
         };
-        let mut state = GroupState::new(bootstrap, 1, self.is_pristine(), now);
+        let mut state = GroupState::new(bootstrap, 1, now);
         state.log.append(entry);
         state.role = RaftRole::Leader(Leadership::new(1, &state.seats, self.raft_id, 0));
         self.withdraw();
@@ -239,7 +239,7 @@ impl Replica {
                 }
                 self.withdraw();
                 self.incoming = None;
-                self.state = Some(GroupState::new(bootstrap.clone(), *term, self.is_pristine(), now));
+                self.state = Some(GroupState::new(bootstrap.clone(), *term, now));
                 self.on_append(from, &envelope.message, out);
             }
             Message::Snapshot { .. } => self.on_first_snapshot(now, envelope, restore, out),
@@ -258,6 +258,5 @@ pub(super) const fn empty_log_reply(term: Term) -> Message {
         index: 0,
         matched: false,
         round: 0,
-        pristine: false,
     }
 }

@@ -26,13 +26,11 @@ impl Replica {
             return;
         };
         let Some(state) = &mut self.state else { return };
-        let pristine = state.pristine;
         let reply = |state: &GroupState, index, matched, round| Message::AppendReply {
             term: state.term,
             index,
             matched,
             round,
-            pristine,
         };
         if *term < state.term {
             // The higher term in this reply makes the former leader step down.
@@ -84,7 +82,6 @@ impl Replica {
                 index: state.log.last().index,
                 matched: false,
                 round: 0,
-                pristine: state.pristine,
             };
             return self.send(from, message, out);
         }
@@ -111,7 +108,6 @@ impl Replica {
             index: last.index,
             matched: true,
             round: *round,
-            pristine: state.pristine,
         };
         self.send(from, message, out);
     }
@@ -159,7 +155,7 @@ impl Replica {
             return self.send_to(group, from, empty_log_reply(term), out);
         };
         self.withdraw();
-        let mut state = GroupState::new(decisions.bootstrap.clone(), term, self.is_pristine(), now);
+        let mut state = GroupState::new(decisions.bootstrap.clone(), term, now);
         state.become_follower(term, Some(from));
         state.install(last, decisions, data);
         self.state = Some(state);
@@ -168,7 +164,6 @@ impl Replica {
             index: last.index,
             matched: true,
             round,
-            pristine: self.is_pristine(),
         };
         self.send(from, message, out);
     }

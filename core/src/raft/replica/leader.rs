@@ -2,7 +2,7 @@
 
 use super::progress::{Flow, MAX_BURST};
 use super::{GroupState, Progress, RaftRole, Replica};
-use crate::base::{Instant, LockMode, RaftId};
+use crate::base::{Instant, RaftId};
 use crate::raft::codec::{MAX_DATA_BYTES, MAX_PIECE_BYTES};
 use crate::raft::entry::{Command, Entry, Index, Position, Round};
 use crate::raft::message::{Envelope, Message};
@@ -288,12 +288,11 @@ impl Replica {
                 index,
                 matched: true,
                 round,
-                pristine,
                 ..
             } if index <= last => {
                 progress.on_round(round.min(newest_round));
                 let was_probing = progress.is_probing();
-                progress.on_match(index, first, pristine);
+                progress.on_match(index, first);
                 if own_term_committed {
                     // Only a learner needs this round, to take a seat.
                     let caught_up_round = if seated { Round::MAX } else { newest_round + 1 };
@@ -354,7 +353,7 @@ impl Replica {
             return None;
         }
         // The creator of a group without fixed seats has waited for the witness, or promises nothing between groups.
-        if !self.rules.has_fixed_seats() || self.may_skip_grace() {
+        if !self.rules.has_fixed_seats() {
             return Some(Instant::ZERO);
         }
         Some(state.grace_start + self.rules.grace)
@@ -372,28 +371,6 @@ impl Replica {
         if let Some(state) = &mut self.state {
             state.grace_start = state.grace_start.max(now);
         }
-    }
-
-    /// **SAFETY (skip)** Whether the group may open without the grace, because no live process has a promise of an
-    /// earlier group. `Bootstrap` must name N replicas, and each must have stored it. Each must have been pristine then.
-    /// This holds only with `cluster_size`, where no other process may use the application.
-    fn may_skip_grace(&self) -> bool {
-        let (Some(state), Some(leadership)) = (&self.state, self.leadership()) else {
-            return false;
-        };
-        let rules = &self.rules;
-        if rules.mode != LockMode::ClusterSize {
-            return false;
-        }
-        state.bootstrap.seats.len() == rules.seats()
-            && state
-                .bootstrap
-                .seats
-                .iter()
-                .all(|seat| match leadership.peers.get(&seat) {
-                    Some(progress) => progress.matched() > 0 && progress.is_pristine(),
-                    None => seat == self.raft_id && state.pristine,
-                })
     }
 }
 

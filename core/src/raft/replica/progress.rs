@@ -35,8 +35,6 @@ pub struct Progress {
     matched: Index,
     /// The newest quorum round that the peer answered.
     round: Round,
-    /// The flag in its last [`Message::AppendReply`](super::Message::AppendReply).
-    pristine: bool,
     /// The first quorum round that began after the peer had caught up.
     caught_up_round: Option<Round>,
     /// Whether the leader still searches for the last entry that matches.
@@ -74,7 +72,6 @@ impl Progress {
             next: last + 1,
             matched: 0,
             round: 0,
-            pristine: false,
             caught_up_round: None,
             probing: true,
             refused_round: None,
@@ -118,10 +115,6 @@ impl Progress {
     /// Returns the next entry to send.
     pub(super) const fn next(&self) -> Index {
         self.next
-    }
-
-    pub(super) const fn is_pristine(&self) -> bool {
-        self.pristine
     }
 
     pub(super) const fn set_flow(&mut self, flow: Flow) {
@@ -189,8 +182,7 @@ impl Progress {
     }
 
     /// Handles a reply that the peer's log matches up to `index`. The leader's log begins at `first`.
-    pub(super) fn on_match(&mut self, index: Index, first: Index, pristine: bool) {
-        self.pristine = pristine;
+    pub(super) fn on_match(&mut self, index: Index, first: Index) {
         self.matched = self.matched.max(index);
         // While the leader probes, no later entries are in flight.
         let sent = if self.probing { 0 } else { self.next };
@@ -292,7 +284,7 @@ mod tests {
     fn entries_are_sent_only_while_path_has_credit() {
         for (credit, sends) in [(None, true), (Some(1), true), (Some(0), false)] {
             let mut peer = Progress::new(5);
-            peer.on_match(5, 1, false);
+            peer.on_match(5, 1);
             peer.set_flow(Flow {
                 credit,
                 repairs: true,

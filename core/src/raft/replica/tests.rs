@@ -82,9 +82,6 @@ traces! {
     grace,
     learner,
     log_repair,
-    no_skip,
-    no_skip_voters,
-    no_skip_unacknowledged,
     one,
     one_change,
     refill,
@@ -94,7 +91,7 @@ traces! {
     seat_rolled_back,
     snapshot_pieces,
     surplus_voters,
-        transfer,
+    transfer,
     votes,
 }
 

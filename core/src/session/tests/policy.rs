@@ -1,6 +1,7 @@
 //! Keys, cluster names and settings of peers.
 
 use super::*;
+use crate::base::Locks;
 use crate::event::ClusterEvent;
 
 fn rotate(net: &mut Net, side: usize, keys: &[u8]) {
@@ -42,7 +43,7 @@ fn dial_fails_and_reports_unknown_key() {
 #[test]
 fn dial_tries_next_key_of_ring() {
     let ring = KeyRing::from_keys([key(2), key(1)]).unwrap();
-    let mut net = Net::new([Config::default().keys(ring).cluster_size(3), base()]);
+    let mut net = Net::new([Config::default().keys(ring).locks(Locks::cluster_size(3)), base()]);
     net.dial(A, B);
     net.run_secs(3);
     net.assert_open();
@@ -85,7 +86,7 @@ fn session_is_rekeyed_when_sealing_key_changes() {
 #[test]
 fn session_is_rekeyed_or_closed_when_key_is_removed() {
     let both = KeyRing::from_keys([key(1), key(2)]).unwrap();
-    let mut net = Net::new([base(), Config::default().keys(both).cluster_size(3)]).open();
+    let mut net = Net::new([base(), Config::default().keys(both).locks(Locks::cluster_size(3))]).open();
     rotate(&mut net, A, &[2]);
     net.exchange_frames(9);
     assert_eq!(net.sides[A].sessions.key_usage()[0].peers, 1);
@@ -150,7 +151,12 @@ fn clusters_with_different_names_reject_each_other() {
 
 #[test]
 fn peer_with_other_settings_is_quarantined_until_silent() {
-    let mut net = Net::new([base(), base().cluster_size(5).max_ttl(Duration::from_secs(9))]);
+    let mut net = Net::new([
+        base(),
+        base()
+            .locks(Locks::cluster_size(5))
+            .max_ttl(Duration::from_secs(9)),
+    ]);
     net.dial(A, B);
     net.run_secs(1);
     let reasons = vec![
@@ -203,7 +209,7 @@ fn peer_with_other_settings_is_quarantined_until_silent() {
 
 #[test]
 fn quarantined_peer_is_not_dialled_on_request() {
-    let mut net = Net::new([base(), base().cluster_size(5)]);
+    let mut net = Net::new([base(), base().locks(Locks::cluster_size(5))]);
     net.dial(A, B);
     net.run_secs(1);
     let (id, addr, now, sent) = (net.id(B), net.sides[B].addr, net.now, net.log.len());
@@ -220,7 +226,7 @@ fn quarantined_peer_is_not_dialled_on_request() {
 
 #[test]
 fn frames_of_quarantined_peer_are_dropped() {
-    let mut net = Net::new([base(), base().cluster_size(5)]);
+    let mut net = Net::new([base(), base().locks(Locks::cluster_size(5))]);
     net.dial(A, B);
     net.run_secs(1);
     // B has quarantined A too. So it sends on its session directly.
@@ -236,7 +242,7 @@ fn frames_of_quarantined_peer_are_dropped() {
 #[test]
 fn number_of_quarantined_peers_is_bounded() {
     let mut configs = vec![base()];
-    configs.extend((0..80).map(|_| base().cluster_size(5)));
+    configs.extend((0..80).map(|_| base().locks(Locks::cluster_size(5))));
     let mut net = Net::new(configs);
     for other in 1..=80 {
         net.dial(other, A);

@@ -1,8 +1,8 @@
 //! Requests for several locks at once.
 
-use super::LockGuard;
+use super::{LockGuard, lock_key};
 use crate::cluster::{Cluster, unless};
-use crate::error::AcquireError;
+use crate::error::LockError;
 use alloc::boxed::Box;
 use alloc::collections::BTreeSet;
 use alloc::string::String;
@@ -10,7 +10,7 @@ use alloc::vec::Vec;
 use core::future::poll_fn;
 use core::pin::Pin;
 use core::task::Poll;
-use quorate_core::{Duration, LockError, LockKey};
+use quorate_core::Duration;
 
 impl Cluster {
     /// Prepares a request for the exclusive locks of all `keys`. A key that occurs several times is locked once.
@@ -51,7 +51,7 @@ pub struct LockAllBuilder {
 
 /// Awaiting the builder is the same as [`LockAllBuilder::acquire`].
 impl IntoFuture for LockAllBuilder {
-    type Output = Result<Vec<LockGuard>, AcquireError>;
+    type Output = Result<Vec<LockGuard>, LockError>;
     type IntoFuture = Pin<Box<dyn Future<Output = Self::Output> + Send>>;
 
     fn into_future(self) -> Self::IntoFuture {
@@ -81,7 +81,7 @@ impl LockAllBuilder {
     /// # Errors
     /// After an error, the locks are released as if their guards were dropped.
     ///
-    /// - [`LockError::Key`] if a key does not have 1 to 255 bytes. No lock was requested.
+    /// - [`LockError::Invalid`] if a key does not have 1 to 255 bytes. No lock was requested.
     /// - [`LockError::Timeout`] if the time set with [`wait`](Self::wait) has passed, or [`LockError::Held`] if no time
     ///   was left for a lock that is held.
     /// - The other errors of [`LockBuilder::acquire`](crate::LockBuilder::acquire).
@@ -92,14 +92,14 @@ impl LockAllBuilder {
     /// # Limits
     /// Each key costs one request to the group, whose first answer is awaited for `message_timeout` even if `wait` has
     /// passed. The earlier locks are held during the wait for a later lock.
-    pub async fn acquire(self) -> Result<Vec<LockGuard>, AcquireError> {
-        if let Some(key) = self.keys.iter().find(|key| LockKey::new(key).is_none()) {
-            return Err(LockError::Key { len: key.len() }.into());
+    pub async fn acquire(self) -> Result<Vec<LockGuard>, LockError> {
+        for key in &self.keys {
+            lock_key(key)?;
         }
-        let began = self.cluster.now();
+        let began = self.cluster.instant();
         let time_left = || {
             self.wait
-                .saturating_sub(self.cluster.now().saturating_since(began))
+                .saturating_sub(self.cluster.instant().saturating_since(began))
         };
         loop {
             let mut guards = Vec::with_capacity(self.keys.len());
@@ -117,7 +117,7 @@ impl LockAllBuilder {
                 return Ok(guards);
             }
             if time_left().is_zero() {
-                return Err(LockError::Timeout.into());
+                return Err(LockError::Timeout);
             }
         }
     }

@@ -1,10 +1,10 @@
 //! Elections: an election is a lock whose holder is the leader and publishes a value.
 
-use super::{Lease, LockBuilder, LockGuard, LockWatch};
+use super::{Lease, LockBuilder, LockGuard, LockRow, LockWatch};
 use crate::cluster::roles::Role;
 use crate::cluster::work::Work;
-use crate::cluster::{Cluster, Topic, lock};
-use crate::error::{AcquireError, ReleaseError, TopicError, WithLockError};
+use crate::cluster::{Cluster, RESTART_PAUSE, Topic, lock, unless};
+use crate::error::{Closed, LockError, MessageError, WorkError};
 use alloc::borrow::ToOwned;
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -13,7 +13,7 @@ use core::ops::Deref;
 use core::pin::{Pin, pin};
 use core::task::{Context, Poll, ready};
 use futures_core::Stream;
-use quorate_core::{Duration, LockError, LockRow, NodeId};
+use quorate_core::{Duration, NodeId};
 use std::sync::Mutex;
 
 /// Name of the leader's value in the metadata of the lock.
@@ -44,7 +44,7 @@ impl Cluster {
 /// An election, to campaign in or to observe. It can be cloned and used again. It is a [handle](crate::Cluster) that
 /// keeps the node running.
 #[derive(Clone, Debug)]
-#[must_use = "no campaign starts until `campaign` or `run` is awaited"]
+#[must_use = "no campaign starts until `campaign` or `lead` is awaited"]
 pub struct Election {
     cluster: Cluster,
     lock: LockBuilder,
@@ -85,7 +85,7 @@ impl Election {
     ///
     /// # Limits
     /// There is no time limit.
-    pub async fn campaign(self) -> Result<Leadership, AcquireError> {
+    pub async fn campaign(self) -> Result<Leadership, LockError> {
         let Self {
             cluster, lock, value, ..
         } = self;
@@ -94,57 +94,51 @@ impl Election {
         Ok(Leadership { role, guard, value })
     }
 
-    /// Campaigns, and runs `work` while this process is the leader. It works like [`LockBuilder::run`].
+    /// Campaigns, and runs `work` whenever this process is the leader, until the node shuts down. Then it returns `Ok`,
+    /// as all [loops](WorkError#loops) do.
+    ///
+    /// The work runs as in [`LockBuilder::run`]: it is dropped if the leadership is lost. If it returns by itself, this
+    /// process steps down, and campaigns again after 1 s. For one leadership only, use [`campaign`](Self::campaign).
     ///
     /// # Errors
-    /// Those of [`LockBuilder::run`].
+    /// [`WorkError::NotAcquired`] with an error that has no [`retry_after`](LockError::retry_after).
     ///
     /// # Cancel safety
     /// Dropping the future drops the work, then ends the leadership.
-    pub async fn run<F: Future>(self, work: impl FnOnce(Lease) -> F) -> Result<F::Output, WithLockError> {
-        let Self {
-            cluster, lock, value, ..
-        } = self;
-        let work = |lease: Lease| {
-            let (role, work) = (Role::new(&cluster, lease.clone()), work(lease));
-            async {
-                let output = work.await;
-                role.close().await;
-                output
-            }
-        };
-        lock.metadata(VALUE, value).run(work).await
-    }
-
-    /// Campaigns, and runs `work` while this process is the leader. If it loses the leadership, the work is dropped, and
-    /// it campaigns again. After a temporary refusal, it also tries again. Returns when `work` returns, even if the
-    /// lease has ended during its last step. But work that returns because [`Lease::should_finish`] has reported a loss
-    /// is not finished, and begins again with the next leadership. Before that it waits for [`Leadership::step_down`], and ignores its errors.
-    ///
-    /// # Errors
-    /// Those errors of [`LockBuilder::acquire`] that another attempt cannot correct: they have no
-    /// [`retry_after`](AcquireError::retry_after).
-    ///
-    /// # Cancel safety
-    /// Dropping the future drops the work, then ends the leadership.
-    pub async fn lead<F: Future>(self, mut work: impl FnMut(Lease) -> F) -> Result<F::Output, AcquireError> {
+    pub async fn lead<F: Future<Output = ()>>(
+        self,
+        mut work: impl FnMut(Lease) -> F,
+    ) -> Result<(), WorkError> {
+        let cluster = &self.cluster;
         loop {
-            let campaign = self.cluster.retry(|| self.clone().campaign());
-            let (_work, leadership) = Work::begin(&self.cluster.handle.shared, campaign).await?;
-            let leadership = leadership?;
-            let output = {
-                let work = pin!(work(leadership.lease()));
-                leadership.run(work).await
+            let campaign = cluster.retry(|| self.clone().campaign());
+            let (counted, leadership) = match Work::begin(&cluster.handle.shared, campaign).await {
+                Err(Closed) | Ok((_, Err(LockError::Closed))) => return Ok(()),
+                Ok((counted, leadership)) => (counted, leadership?),
             };
-            // Without an output the leadership is lost. If this node is leaving, the next campaign fails.
-            if let Some(output) = output
-                && !leadership.has_reported_loss()
-            {
-                // The work has finished, whatever the result of the release.
-                let _ = leadership.step_down().await;
-                return Ok(output);
+            if leadership.run(pin!(work(leadership.lease()))).await.is_none() {
+                continue;
+            }
+            let has_returned_early = !leadership.should_finish();
+            // The work has ended, whatever the result of the release.
+            let _ = leadership.step_down().await;
+            drop(counted);
+            if has_returned_early {
+                unless(cluster.leaving(), cluster.sleep(RESTART_PAUSE)).await;
             }
         }
+    }
+
+    /// Returns the lease of this node if it is the leader now. It only reads local state and the clock, so a handler of
+    /// requests can call it each time. The lease has the token for the writes of the leader.
+    pub fn lease(&self) -> Option<Lease> {
+        let permit = self
+            .cluster
+            .handle
+            .shared
+            .roles
+            .permit(self.lock.request.key.as_bytes());
+        permit.map(|permit| permit.lease)
     }
 
     /// Sends a request to the leader, which may be this node, and returns the reply of its handler for `topic`.
@@ -156,7 +150,7 @@ impl Election {
     /// The election and its clones remember the leader, so only their first request needs a round trip more.
     ///
     /// # Errors
-    /// Those of [`Topic::request`], [`TopicError::NoHolder`] and [`TopicError::Lookup`].
+    /// Those of [`Topic::request`], [`MessageError::NoHolder`] and [`MessageError::Lookup`].
     ///
     /// # Cancel safety
     /// The same as for [`Topic::request`].
@@ -178,28 +172,31 @@ impl Election {
         &'a self,
         topic: &'a Topic<Q, R>,
         request: &Q,
-    ) -> impl Future<Output = Result<R, TopicError>> + use<'a, Q, R> {
+    ) -> impl Future<Output = Result<R, MessageError>> + use<'a, Q, R> {
         let payload = topic.encode(true, &self.lock.request.key, request);
         let find = move |has_failed: bool| async move {
             let known = *lock(&self.last_leader);
             if known.is_some() && !has_failed {
                 return Ok(known);
             }
-            let leader = self.leader().await.map_err(TopicError::Lookup)?;
+            let leader = self.leader().await.map_err(MessageError::Lookup)?;
             let node = leader.map(|leader| leader.node);
             *lock(&self.last_leader) = node;
             Ok(node)
         };
         async move {
             let result = topic.request_holder(payload?, find).await;
-            if matches!(result, Err(TopicError::Send(_))) {
+            if matches!(
+                result,
+                Err(MessageError::Timeout | MessageError::Disconnected | MessageError::UnknownMember(_))
+            ) {
                 *lock(&self.last_leader) = None;
             }
             result
         }
     }
 
-    /// Returns the current leader.
+    /// Asks the coordinator for the current leader. [`lease`](Self::lease) is cheaper if only this node matters.
     ///
     /// # Errors
     /// Those of [`Cluster::lock_info`].
@@ -214,13 +211,13 @@ impl Election {
     /// Returns a stream of the current leader and each later one.
     ///
     /// # Errors
-    /// Those of [`Cluster::watch`].
+    /// Those of [`Cluster::watch_lock`].
     ///
     /// # Cancel safety
     /// Cancel safe: if the future is dropped before it completes, nothing is observed.
     pub async fn observe(&self) -> Result<Leaders, LockError> {
         Ok(Leaders {
-            watch: self.cluster.watch(&self.lock.request.key).await?,
+            watch: self.cluster.watch_lock(&self.lock.request.key).await?,
             last: None,
         })
     }
@@ -246,13 +243,13 @@ impl Leadership {
     /// [requests to the leader](Election::request), at most `message_timeout`. Then it works like [`LockGuard::release`].
     ///
     /// # Errors
-    /// - [`ReleaseError::Lost`] if the leadership was lost before.
-    /// - [`ReleaseError::Unconfirmed`] if the group has not confirmed the end within `message_timeout`. The next leader
+    /// - [`LockError::Lost`] if the leadership was lost before.
+    /// - [`LockError::Unconfirmed`] if the group has not confirmed the end within `message_timeout`. The next leader
     ///   may have to wait until the lease ends.
     ///
     /// # Cancel safety
     /// The leadership ends even if the future is dropped.
-    pub async fn step_down(self) -> Result<(), ReleaseError> {
+    pub async fn step_down(self) -> Result<(), LockError> {
         self.role.close().await;
         self.guard.release().await
     }
@@ -281,11 +278,10 @@ pub struct Leader {
 impl Leader {
     /// Reads a leader from a row of the lock table. Returns `None` if the row belongs to a candidate that waits.
     pub(crate) fn of(row: &LockRow) -> Option<Self> {
-        let value = row.metadata().find(|&(name, _)| name == VALUE);
         Some(Self {
-            node: row.owner.node,
+            node: row.owner,
             token: row.token?,
-            value: value.map_or("", |(_, value)| value).to_owned(),
+            value: row.get(VALUE).unwrap_or_default().to_owned(),
         })
     }
 }

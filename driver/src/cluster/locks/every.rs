@@ -3,22 +3,23 @@
 //! Each turn of the loop takes the lock of the job, and reads the record of the job and the time of the cluster. These
 //! two decide which run is due. The clocks of this node decide only when the next turn begins.
 
-use super::Lease;
-use super::once::run_job;
+use super::job::run_job;
+use super::{Job, Lease};
 use crate::cluster::slot::lock;
 use crate::cluster::work::Work;
 use crate::cluster::{Cluster, unless};
-use crate::error::{AcquireError, OnceError};
+use crate::error::{LockError, WorkError};
 use crate::log;
-use crate::schedule::{Schedule, ScheduleError, before, system_time};
+use crate::schedule::{Schedule, before, system_time};
 use alloc::format;
 use alloc::string::{String, ToString};
 use core::fmt::Display;
 use core::iter::successors;
-use quorate_core::{ClusterEvent, Duration, Instant, LockError, LockKey, Stats, WallTime};
+use quorate_core::{ClusterEvent, Duration, Instant, Stats, WallTime};
 use std::sync::Mutex;
 use std::time::SystemTime;
 
+const DEFAULT_MAX_DELAY: Duration = Duration::from_secs(3600);
 /// Minimum of all durations of a job.
 const SHORTEST: Duration = Duration::from_millis(1);
 /// Smallest difference between two wall times.
@@ -29,50 +30,6 @@ const MAX_PAUSE: Duration = Duration::from_secs(600);
 const CLOCK_CHECK: Duration = Duration::from_secs(1);
 /// Maximum number of missed runs that one turn counts. A jump of the clocks can pass millions of runs.
 const MAX_MISSED: u32 = 1000;
-
-impl Cluster {
-    /// Prepares a job that has one run for each time of a schedule. Each run is done by one of the replicas that call
-    /// [`Job::run`] with this `key`. Give all of them the same schedule.
-    ///
-    /// The schedule is a period, or a [`Schedule`] from a cron expression. The key is that of a lock, and has 1 to 255
-    /// bytes.
-    ///
-    /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn report(due: std::time::SystemTime, token: u64) -> std::io::Result<()> { Ok(()) }
-    /// use std::time::Duration;
-    ///
-    /// cluster
-    ///     .every("report", Duration::from_secs(3600))
-    ///     .max_delay(Duration::from_secs(600))
-    ///     .run(|due, lease| report(due, lease.token()))
-    ///     .await?;
-    /// # Ok(())
-    /// # }
-    /// ```
-    pub fn every(&self, key: impl Into<String>, schedule: impl Into<Schedule>) -> Job {
-        Job {
-            cluster: self.clone(),
-            key: key.into(),
-            schedule: schedule.into(),
-            max_delay: Duration::from_secs(3600),
-            first_backoff: Duration::from_secs(1),
-            longest_backoff: Duration::from_secs(300),
-        }
-    }
-}
-
-/// A job with a schedule, from [`Cluster::every`]. It is a [handle](Cluster) that keeps the node running.
-#[derive(Clone, Debug)]
-#[must_use = "no run begins until `run` is awaited"]
-pub struct Job {
-    cluster: Cluster,
-    key: String,
-    schedule: Schedule,
-    max_delay: Duration,
-    first_backoff: Duration,
-    longest_backoff: Duration,
-}
 
 /// The state that the loop keeps from turn to turn.
 struct Progress {
@@ -91,31 +48,21 @@ struct Retry {
     at: Instant,
 }
 
-impl Job {
-    /// Sets how long after its planned time a run may still begin: at least 1 ms, and 1 hour by default. So a first
-    /// deployment at noon does not do last night's run. With `Duration::MAX` it does.
-    ///
-    /// The limit applies to each attempt, and does not stop running work. If another replica has to repeat a long run
-    /// after a crash, choose more than the length of the work plus `lock_ttl`.
-    pub const fn max_delay(mut self, max_delay: Duration) -> Self {
-        self.max_delay = max_delay;
-        self
-    }
-
+impl Job<Schedule> {
     /// Sets how long this replica waits after a failed attempt at a run. The wait doubles from `first` (at least 1 ms;
     /// 1 s by default) up to `longest` (at least `first`; 5 min by default). Other replicas do not wait for it.
     ///
     /// With `Duration::MAX` for both, each replica makes at most one attempt at each run.
     pub const fn backoff(mut self, first: Duration, longest: Duration) -> Self {
-        self.first_backoff = first;
-        self.longest_backoff = longest;
+        self.backoff = (first, longest);
         self
     }
 
-    /// Does the runs of the job together with the other replicas, until the node shuts down. Then it returns `Ok`.
+    /// Does the runs of the job together with the other replicas, until the node shuts down. Then it returns `Ok`, as
+    /// all [loops](WorkError#loops) do.
     ///
     /// `work` gets the time for which the run is planned, and the lease of the job's lock. A run has the guarantees of
-    /// [`Cluster::once`]: runs never overlap, and a finished run is not repeated, **except in the cases listed there**.
+    /// [`Job::once`]: runs never overlap, and a finished run is not repeated, **except in the cases listed there**.
     ///
     /// - Only the latest run that is due can begin, and at most [`max_delay`](Job::max_delay) late. Earlier runs are not
     ///   made up for.
@@ -124,66 +71,66 @@ impl Job {
     /// - A run that has not finished by then is *missed*. A replica reports that when it next gets the lock. Runs from
     ///   before this call count only if the cluster remembers an earlier run of the job.
     /// - After [`Cluster::shutdown_within`], running work may finish, and no attempt begins. Work that stops
-    ///   early has to return an error, because `Ok` records the run as finished. That also holds if this
-    ///   call is a part of other work.
+    ///   early has to return an error, because `Ok` records the run as finished.
     ///
     /// The events [`RunFinished`](ClusterEvent::RunFinished), [`RunFailed`](ClusterEvent::RunFailed) and
     /// [`RunsMissed`](ClusterEvent::RunsMissed), the log and [`Cluster::stats`] report the outcomes.
-    /// [`Cluster::last_runs`] lists the last finished run of each job.
+    /// [`Cluster::list_jobs`] lists the last finished run of each job.
     ///
     /// # Clocks
     /// The median of the voters' wall clocks decides which run is due. If it jumps forward, the runs in between are
     /// missed. This node notices a jump within two seconds if its own clock jumps too, and otherwise within ten minutes.
-    /// If the clocks are set back, no run is repeated: attempts fail with [`LockError::RunInFuture`] until the time of
-    /// the last finished run has come again, or [`Cluster::remove_run`] is called.
+    /// If the clocks are set back, no run is repeated: attempts fail with [`WorkError::InFuture`] until the time of
+    /// the last finished run has come again, or [`Job::remove_run`] is called.
     ///
     /// # Errors
-    /// - [`ScheduleError::TooShort`] if the period, `max_delay` or `backoff` is out of range.
-    /// - [`ScheduleError::Refused`] if a request for the lock fails without a [`retry_after`](LockError::retry_after),
-    ///   for example because the key is invalid or the node may not take locks.
+    /// - [`WorkError::Invalid`] if the period, `max_delay` or `backoff` is out of range.
+    /// - [`WorkError::NotAcquired`] if a request for the lock fails without a [`retry_after`](LockError::retry_after),
+    ///   for example because the key is invalid or the node has no setting for locks.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work, then releases the lock. A panic of the work does the same, and reaches the
     /// caller. The other replicas continue the job.
-    pub async fn run<E, F>(self, mut work: impl FnMut(SystemTime, Lease) -> F) -> Result<(), ScheduleError>
+    pub async fn run<E, F>(self, mut work: impl FnMut(SystemTime, Lease) -> F) -> Result<(), WorkError>
     where
         E: Display,
         F: Future<Output = Result<(), E>>,
     {
         self.validate()?;
         let mut progress = Progress {
-            started: self.cluster.now(),
+            started: self.cluster.instant(),
             settled: None,
             retry: None,
         };
         loop {
             let pause = match self.turn(&mut progress, &mut work).await {
                 Ok(pause) => pause,
-                Err(AcquireError::Closed(_)) => return Ok(()),
-                Err(AcquireError::Refused(error)) => {
-                    let after = error.retry_after().ok_or(ScheduleError::Refused(error))?;
-                    Pause::begin(&self.cluster, after)
-                }
+                Err(LockError::Closed) => return Ok(()),
+                Err(error) => Pause::begin(&self.cluster, error.retry_after().ok_or(error)?),
             };
             pause.wait(&self.cluster).await;
         }
     }
 
-    fn validate(&self) -> Result<(), ScheduleError> {
+    fn validate(&self) -> Result<(), WorkError> {
+        let (first, longest) = self.backoff;
         let durations = [
             ("the period", self.schedule.period().unwrap_or(SHORTEST), SHORTEST),
-            ("max_delay", self.max_delay, SHORTEST),
-            ("the first backoff", self.first_backoff, SHORTEST),
-            ("the longest backoff", self.longest_backoff, self.first_backoff),
+            ("max_delay", self.limit(), SHORTEST),
+            ("the first backoff", first, SHORTEST),
+            ("the longest backoff", longest, first),
         ];
         match durations.into_iter().find(|(_, value, least)| value < least) {
-            Some((setting, value, least)) => Err(ScheduleError::TooShort {
-                setting,
-                value,
-                least,
-            }),
+            Some((name, value, least)) => Err(WorkError::Invalid(format!(
+                "{name} is {value:?}; it must be at least {least:?}"
+            ))),
             None => Ok(()),
         }
+    }
+
+    /// Returns how long after its planned time a run may still begin.
+    fn limit(&self) -> Duration {
+        self.max_delay.unwrap_or(DEFAULT_MAX_DELAY)
     }
 
     /// Takes the lock, and makes an attempt if a run is due. Returns the pause until the next turn.
@@ -191,12 +138,11 @@ impl Job {
         &self,
         progress: &mut Progress,
         work: impl FnOnce(SystemTime, Lease) -> F,
-    ) -> Result<Pause, AcquireError> {
+    ) -> Result<Pause, LockError> {
         let cluster = &self.cluster;
-        let (_work, locked) =
-            Work::begin(&cluster.handle.shared, cluster.lock(&self.key).acquire_job()).await?;
+        let (_work, locked) = Work::begin(&cluster.handle.shared, self.acquire(cluster.instant())).await?;
         let (guard, state) = locked?;
-        let key = guard.lock_key().clone();
+        let (key, max_delay) = (String::from(guard.key()), self.limit());
         let mut pause = Pause::begin(cluster, MAX_PAUSE);
         if let Some(next) = self.schedule.after(state.now) {
             pause.limit(next.saturating_since(state.now));
@@ -207,8 +153,8 @@ impl Job {
         };
 
         let delay = state.now.saturating_since(due);
-        let permission = state.check(due, self.max_delay);
-        let is_settled = delay > self.max_delay || permission == Err(LockError::RunFinished);
+        let permission = state.check(due, max_delay);
+        let is_settled = delay > max_delay || permission == Err(quorate_core::LockError::RunFinished);
         let settled = if is_settled { due } else { before(due, TICK) };
         let known = progress.settled.replace(settled).max(state.finished);
         let started = before(state.now, pause.began - progress.started);
@@ -230,52 +176,60 @@ impl Job {
             };
             let result = match permission {
                 Ok(()) => run_job(guard, due, work).await,
-                Err(error) => Err(AcquireError::from(error).into()),
+                Err(error) => Err(WorkError::of_run(error)),
             };
             let error = match result {
                 // The node keeps sending a record that was not confirmed in time.
-                Ok(()) | Err(OnceError::NotRecorded) => {
+                Ok(()) | Err(WorkError::NotRecorded) => {
                     progress.settled = Some(due);
-                    let took = cluster.now() - pause.began;
-                    self.report(ClusterEvent::RunFinished { key, due, took });
+                    let took = cluster.instant() - pause.began;
+                    self.report(ClusterEvent::RunFinished {
+                        key,
+                        due: planned,
+                        took,
+                    });
                     return Ok(pause);
                 }
                 Err(error) => error.to_string(),
             };
             retry.attempts = retry.attempts.saturating_add(1);
-            retry.at = cluster.now() + self.backoff_after(retry.attempts);
+            retry.at = cluster.instant() + self.backoff_after(retry.attempts);
             progress.retry = Some(retry);
             let attempt = retry.attempts;
             self.report(ClusterEvent::RunFailed {
                 key,
-                due,
+                due: planned,
                 attempt,
                 error,
             });
         }
         pause.limit(retry.at - pause.began);
         // If the backoff is too long, a turn at the end of `max_delay` reports the missed run.
-        pause.limit((self.max_delay - delay).saturating_add(SHORTEST));
+        pause.limit((max_delay - delay).saturating_add(SHORTEST));
         Ok(pause)
     }
 
     fn backoff_after(&self, attempts: u32) -> Duration {
         let factor = 2_u32.saturating_pow(attempts - 1);
-        self.first_backoff
-            .saturating_mul(factor)
-            .min(self.longest_backoff)
+        let (first, longest) = self.backoff;
+        first.saturating_mul(factor).min(longest)
     }
 
     /// Reports the runs after `known` and up to `until` as missed.
-    fn report_missed(&self, key: &LockKey, known: WallTime, until: WallTime) {
+    fn report_missed(&self, key: &str, known: WallTime, until: WallTime) {
         let Some(last) = self.schedule.latest(until).filter(|&last| last > known) else {
             return;
         };
         let runs = successors(self.schedule.after(known), |&run| self.schedule.after(run));
         let counted = runs.take_while(|&run| run <= last).zip(1..=MAX_MISSED).last();
         let count = counted.map_or(1, |(_, count)| count);
-        let key = key.clone();
-        self.report(ClusterEvent::RunsMissed { key, last, count });
+        if let Some(last) = system_time(last) {
+            self.report(ClusterEvent::RunsMissed {
+                key: key.into(),
+                last,
+                count,
+            });
+        }
     }
 
     fn report(&self, event: ClusterEvent) {
@@ -297,7 +251,7 @@ struct Pause {
 impl Pause {
     fn begin(cluster: &Cluster, length: Duration) -> Self {
         Self {
-            began: cluster.now(),
+            began: cluster.instant(),
             began_wall: cluster.handle.shared.wall(),
             length,
         }
@@ -311,7 +265,8 @@ impl Pause {
     async fn wait(self, cluster: &Cluster) {
         let shared = &cluster.handle.shared;
         loop {
-            let passed = (cluster.now() - self.began).max(shared.wall().saturating_since(self.began_wall));
+            let passed =
+                (cluster.instant() - self.began).max(shared.wall().saturating_since(self.began_wall));
             if passed >= self.length {
                 return;
             }

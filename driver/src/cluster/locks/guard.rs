@@ -4,12 +4,12 @@ use super::lease::{Hold, Lease};
 use crate::cluster::shared::{Command, Handle};
 use crate::cluster::slot::{Wake, Writer, slot};
 use crate::driver::LockCommand;
-use crate::error::{Closed, NotHeld, ReleaseError};
-use crate::schedule::wall_time;
+use crate::error::{Closed, LockError, WorkError};
 use alloc::sync::Arc;
 use core::future::poll_fn;
 use core::ops::Deref;
-use quorate_core::{Duration, FinishedRun, LockError, LostReason, RunState, WallTime};
+use quorate_core::LockError as Refusal;
+use quorate_core::{Duration, FinishedRun, LostReason, RunState, WallTime};
 use std::time::SystemTime;
 
 /// A lock that is held. It is renewed automatically, and released when the guard is dropped.
@@ -78,9 +78,9 @@ impl LockGuard {
     /// ```
     pub async fn lost(&self) -> LostReason {
         match self.hold.0.ended().await {
-            NotHeld::Lost(reason) => reason,
+            Some(reason) => reason,
             // Unreachable: only this guard can release the lock, and it is borrowed here.
-            NotHeld::Released => core::future::pending().await,
+            None => core::future::pending().await,
         }
     }
 
@@ -91,50 +91,31 @@ impl LockGuard {
     /// # Errors
     /// After an error, the lease is unchanged.
     ///
-    /// - [`LockError::Ttl`] if `ttl` is out of range.
-    /// - [`LockError::UnknownId`] if the lock is no longer held or renewed.
-    /// - [`LockError::Leaving`] if the node has left the cluster.
+    /// - [`LockError::Invalid`] if `ttl` is out of range, or after [`stop_renewing`](Self::stop_renewing).
+    /// - [`LockError::Lost`] if the lock is no longer held.
+    /// - [`LockError::Closed`] if the node has left the cluster.
     ///
     /// # Cancel safety
     /// If the future is dropped, the change may or may not be applied.
     pub async fn set_ttl(&self, ttl: Duration) -> Result<(), LockError> {
-        self.call(|slot| Command::Lock(LockCommand::SetTtl(self.hold.0.id(), ttl, slot)))
-            .await
-    }
-
-    /// Turns an exclusive lock into a read lock, without a gap in which a writer could get it. The token and the lease
-    /// stay. Waiting readers get the lock, up to the first waiting writer. Returns when the group has committed this.
-    ///
-    /// **Finish all writes first.** From the start of this call, readers may hold the lock too, whatever the result.
-    ///
-    /// The guard keeps one unit. So a read lock stays as it is, and a semaphore releases all other units.
-    ///
-    /// # Errors
-    /// An error does not release the lock.
-    ///
-    /// - [`LockError::Timeout`] without an answer within `message_timeout`. The call can be repeated.
-    /// - [`LockError::TooManyRequests`] if 1,024 lists, revocations and downgrades are open.
-    /// - [`LockError::UnknownId`] if the lock is no longer held.
-    /// - [`LockError::Leaving`] if the node leaves the cluster.
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the downgrade may or may not take effect.
-    pub async fn downgrade(&self) -> Result<(), LockError> {
-        self.call(|slot| Command::Lock(LockCommand::Downgrade(self.hold.0.id(), slot)))
-            .await?;
-        self.check().map(drop).map_err(|_| LockError::UnknownId)
+        let set = self.call(|slot| Command::Lock(LockCommand::SetTtl(self.hold.0.id(), ttl, slot)));
+        set.await.map_err(|refusal| match (refusal, self.check()) {
+            (Refusal::UnknownId, Err(lost)) => lost,
+            (Refusal::UnknownId, Ok(_)) => LockError::Invalid("the lock is no longer renewed".into()),
+            _ => refusal.into(),
+        })
     }
 
     async fn call<T>(
         &self,
-        command: impl FnOnce(Writer<Result<T, LockError>>) -> Command,
-    ) -> Result<T, LockError> {
+        command: impl FnOnce(Writer<Result<T, Refusal>>) -> Command,
+    ) -> Result<T, Refusal> {
         let (writer, mut reader) = slot(Wake::End);
         let sent = self.handle.submit(command(writer)).await;
-        sent.map_err(|Closed| LockError::Leaving)?;
+        sent.map_err(|Closed| Refusal::Leaving)?;
         match poll_fn(|cx| reader.poll_next(cx)).await {
             Some(Ok(result)) => result,
-            Some(Err(Closed)) | None => Err(LockError::Leaving),
+            Some(Err(Closed)) | None => Err(Refusal::Leaving),
         }
     }
 
@@ -149,7 +130,7 @@ impl LockGuard {
     }
 
     /// Reads what the cluster knows about the planned job of this lock. Cancel safe.
-    pub(super) async fn read_run(&self) -> Result<RunState, LockError> {
+    pub(super) async fn read_run(&self) -> Result<RunState, Refusal> {
         self.call(|slot| Command::Lock(LockCommand::ReadRun(self.hold.0.id(), slot)))
             .await
     }
@@ -168,25 +149,25 @@ impl LockGuard {
             .await
     }
 
-    /// Records that the run from [`LockBuilder::begin_run`](crate::LockBuilder::begin_run) has finished, and then
+    /// Records that the run from [`Job::begin_run`](crate::Job::begin_run) has finished, and then
     /// releases the lock. `due` is the time that `begin_run` has returned.
     ///
     /// # Errors
     /// After an error, this node keeps sending the record. Another replica may repeat the run before the record arrives.
     ///
-    /// - [`ReleaseError::Lost`] if another holder may have had the lock already.
-    /// - [`ReleaseError::Unconfirmed`] if the group has not committed the record before the lease ended.
+    /// - [`WorkError::Lost`] if another holder may have had the lock already.
+    /// - [`WorkError::NotRecorded`] if the group has not committed the record before the lease ended.
     ///
     /// # Cancel safety
     /// If the future is dropped, the lock is released, and the run may or may not be recorded.
     ///
     /// # Limits
     /// Without a quorum, the call returns when the lease ends.
-    pub async fn finish_run(self, due: SystemTime) -> Result<(), ReleaseError> {
+    pub async fn finish_run(self, due: SystemTime) -> Result<(), WorkError> {
         let held = self.hold.begin_release();
-        let is_recorded = self.write_run(Some(wall_time(due))).await;
-        held.map_err(ReleaseError::Lost)?;
-        is_recorded.then_some(()).ok_or(ReleaseError::Unconfirmed)
+        let is_recorded = self.write_run(Some(due.into())).await;
+        held.map_err(WorkError::Lost)?;
+        is_recorded.then_some(()).ok_or(WorkError::NotRecorded)
     }
 
     /// Passes the lock to the driver, and returns its answer; `false` if the driver has stopped. The node keeps running
@@ -203,12 +184,12 @@ impl LockGuard {
     /// Releases the lock, and waits until the group has confirmed the release.
     ///
     /// After `Ok`, this guard blocks no request on any node. So you can tell another replica to
-    /// [`try_lock`](crate::Cluster::try_lock) the key. If you do not need that, drop the guard, which does not wait.
+    /// [`try_acquire`](crate::LockBuilder::try_acquire) the key. If you do not need that, drop the guard, which does not wait.
     ///
     /// # Errors
-    /// - [`ReleaseError::Lost`], at once, if another holder may have had the lock already. Log this error: the work of
+    /// - [`LockError::Lost`], at once, if another holder may have had the lock already. Log this error: the work of
     ///   both holders may have overlapped.
-    /// - [`ReleaseError::Unconfirmed`] if the group has not answered in time or has ended, or if this node has left.
+    /// - [`LockError::Unconfirmed`] if the group has not answered in time or has ended, or if this node has left.
     ///   **The work under the lock is valid**, but the lock may stay taken until its lease ends.
     ///
     /// # Cancel safety
@@ -216,11 +197,11 @@ impl LockGuard {
     ///
     /// # Limits
     /// Takes as long as the request for a free lock, and at most `message_timeout` (5 s), even without a quorum.
-    pub async fn release(self) -> Result<(), ReleaseError> {
-        self.hold.begin_release().map_err(ReleaseError::Lost)?;
+    pub async fn release(self) -> Result<(), LockError> {
+        self.hold.begin_release().map_err(LockError::Lost)?;
         match self.hand_to_driver(LockCommand::Release).await {
             true => Ok(()),
-            false => Err(ReleaseError::Unconfirmed),
+            false => Err(LockError::Unconfirmed),
         }
     }
 }

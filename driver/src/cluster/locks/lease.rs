@@ -3,15 +3,14 @@
 use crate::cluster::shared::Shared;
 use crate::cluster::slot::{OpKey, lock};
 use crate::cluster::unless;
-use crate::cluster::work::Work;
-use crate::error::NotHeld;
+use crate::error::LockError;
 use alloc::sync::Arc;
 use core::fmt;
 use core::future::poll_fn;
 use core::mem;
 use core::pin::Pin;
 use core::sync::atomic::{AtomicU64, Ordering};
-use core::task::{Poll, ready};
+use core::task::Poll;
 use event_listener::{Event, EventListener};
 use quorate_core::{Duration, Instant, LockId, LockKey, LostReason};
 use std::sync::{Mutex, MutexGuard};
@@ -54,6 +53,13 @@ struct Inner {
     shared: Arc<Shared>,
 }
 
+/// Why a lock is no longer held.
+#[derive(Clone, Copy, Debug)]
+enum NotHeld {
+    Released,
+    Lost(LostReason),
+}
+
 #[derive(Debug, Default)]
 struct State {
     end_reason: Option<NotHeld>,
@@ -62,36 +68,37 @@ struct State {
     at_risk: bool,
     /// Whether the work should finish for a reason that concerns only this lock.
     should_finish: bool,
-    has_reported_loss: bool,
     renewals_stopped: bool,
     ttl: Duration,
 }
 
 /// The state of a lease, as a holder in another process has to know it.
 ///
-/// All instants are on the clock of the node, [`Cluster::now`](crate::Cluster::now).
+/// All times are on the clock of the node, [`Cluster::now`](crate::Cluster::now).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum LeaseState {
     /// The lock is held.
     Held {
         /// End of the lease, unless it is renewed.
-        until: Instant,
+        until: Duration,
     },
     /// The lock is held, and no renewal was answered for two thirds of the lease.
     AtRisk {
         /// End of the lease, unless it is renewed.
-        until: Instant,
+        until: Duration,
     },
     /// The holder has to stop and to release the lock, which is no longer renewed.
     Stopping {
         /// Why it has to stop.
         reason: LostReason,
-        /// End of the lease. No other holder gets the lock before this instant, unless the lock is released.
-        until: Instant,
+        /// End of the lease. No other holder gets the lock before this time, unless the lock is released.
+        until: Duration,
     },
-    /// The lock is free for the next holder.
-    Ended(NotHeld),
+    /// The lock was released.
+    Released,
+    /// The lock was lost, and is free for the next holder.
+    Lost(LostReason),
 }
 
 impl fmt::Display for LeaseState {
@@ -100,7 +107,8 @@ impl fmt::Display for LeaseState {
             Self::Held { .. } => f.write_str("the lock is held"),
             Self::AtRisk { .. } => f.write_str("the lock is at risk: its renewals are not answered"),
             Self::Stopping { reason, .. } => write!(f, "the holder has to stop: {reason}"),
-            Self::Ended(end) => write!(f, "{end}"),
+            Self::Released => LockError::Released.fmt(f),
+            Self::Lost(reason) => LockError::Lost(*reason).fmt(f),
         }
     }
 }
@@ -141,9 +149,7 @@ impl Lease {
     /// after the release or the end of the lease.
     ///
     /// This is a promise that stays valid if other nodes restart, and if the lock is reported as lost in the meantime.
-    /// It does not hold after [`revoke_unsafely`](crate::Cluster::revoke_unsafely), for best-effort locks, or if the
-    /// assumptions of `docs/design/safety.md` are broken. If the work can outlive this node, all voters need
-    /// [`external_holders`](crate::Config#structfield.external_holders).
+    /// It does not hold for best-effort locks, or if the assumptions of `docs/design/safety.md` are broken.
     ///
     /// A lock is renewed automatically after each third of its [`ttl`](Lease::ttl). If it was revoked or the node is
     /// shut down, it is not renewed: work under the lock has this much time to end.
@@ -166,8 +172,15 @@ impl Lease {
     /// Returns the token if the lock is held now.
     ///
     /// # Errors
-    /// [`NotHeld`] if the lock was released or lost. It is then never held again with this token.
-    pub fn check(&self) -> Result<u64, NotHeld> {
+    /// [`LockError::Lost`] or [`LockError::Released`]. The lock is then never held again with this token.
+    pub fn check(&self) -> Result<u64, LockError> {
+        self.held().map_err(|end| match end {
+            NotHeld::Released => LockError::Released,
+            NotHeld::Lost(reason) => LockError::Lost(reason),
+        })
+    }
+
+    fn held(&self) -> Result<u64, NotHeld> {
         // Read the deadline before the clock: a pause between the two then counts against the lease.
         let deadline = self.deadline();
         if self.0.shared.now() < deadline {
@@ -194,16 +207,19 @@ impl Lease {
         self.check().is_ok()
     }
 
-    /// Waits until the lock was released, was lost or has to be released, and returns the reason. Any number of tasks
-    /// can wait.
+    /// Waits until the lock was released, was lost or has to be released. Returns the reason of the loss, or `None` after a
+    /// release. Any number of tasks can wait.
     ///
     /// The driver wakes the waiting tasks, which can be late after a pause of the process. Call [`Lease::check`]
     /// before an action that must not come too late.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
-    pub async fn ended(&self) -> NotHeld {
-        self.wait(|lease| lease.check().err()).await
+    pub async fn ended(&self) -> Option<LostReason> {
+        match self.wait(|lease| lease.held().err()).await {
+            NotHeld::Lost(reason) => Some(reason),
+            NotHeld::Released => None,
+        }
     }
 
     /// Waits until no renewal was answered for two thirds of the lease, or the lock is no longer held. Returns the
@@ -224,15 +240,7 @@ impl Lease {
     /// Returns whether work under this lock should finish: the node [shuts down](crate::Cluster::shutdown_within), the
     /// shard of the lock moves to another replica, or the lock is no longer held.
     pub fn should_finish(&self) -> bool {
-        let is_held = self.is_held();
-        let mut state = lock(&self.0.state);
-        state.has_reported_loss |= !is_held;
-        state.should_finish || !is_held || self.0.shared.works.is_finishing()
-    }
-
-    /// Returns whether [`Lease::should_finish`] has returned true because the lock was lost.
-    pub(super) fn has_reported_loss(&self) -> bool {
-        lock(&self.0.state).has_reported_loss
+        !self.is_held() || lock(&self.0.state).should_finish || self.0.shared.works.is_finishing()
     }
 
     /// Waits until [`should_finish`](Lease::should_finish) is true.
@@ -249,12 +257,13 @@ impl Lease {
         // If the lease has ended, this check makes the end permanent.
         let _ = self.check();
         let state = lock(&self.0.state);
-        let until = Instant::from_nanos(self.0.free_at.load(Ordering::Acquire));
+        let until = Duration::from_nanos(self.0.free_at.load(Ordering::Acquire));
         match state.end_reason {
-            Some(NotHeld::Lost(reason)) if self.0.shared.now() < until => {
+            Some(NotHeld::Lost(reason)) if self.0.shared.now() - Instant::ZERO < until => {
                 LeaseState::Stopping { reason, until }
             }
-            Some(end_reason) => LeaseState::Ended(end_reason),
+            Some(NotHeld::Lost(reason)) => LeaseState::Lost(reason),
+            Some(NotHeld::Released) => LeaseState::Released,
             None if state.at_risk => LeaseState::AtRisk { until },
             None => LeaseState::Held { until },
         }
@@ -282,9 +291,7 @@ impl Lease {
                     return Poll::Ready(None);
                 }
                 if Pin::new(changed).poll(cx).is_pending() {
-                    return Poll::Ready(Some(ready!(Work::step(&self.0.shared, || work
-                        .as_mut()
-                        .poll(cx)))));
+                    return work.as_mut().poll(cx).map(Some);
                 }
                 listener = None;
             }
@@ -294,7 +301,7 @@ impl Lease {
 
     /// Returns why [`run`](Self::run) has stopped the work.
     pub(super) fn stop_reason(&self) -> LostReason {
-        match self.check() {
+        match self.held() {
             Err(NotHeld::Lost(reason)) => reason,
             // The work was stopped before the lease ended.
             _ => LostReason::Expired,
@@ -466,7 +473,7 @@ impl Hold {
     pub(super) fn begin_release(&self) -> Result<(), LostReason> {
         let lease = &self.0;
         let has_time_left = !lease.remaining().is_zero();
-        match lease.check() {
+        match lease.held() {
             // The other group may have granted the lock before the two groups met.
             Err(NotHeld::Lost(reason @ LostReason::Conflict)) => return Err(reason),
             // With time left, no other holder can have had the lock, even if this holder had to stop.

@@ -1,16 +1,18 @@
 //! Lists of locks, and revocation.
 
+use super::lock_key;
 use super::query::Query;
 use crate::cluster::Cluster;
 use crate::cluster::shared::Command;
 use crate::driver::LockCommand;
+use crate::error::LockError;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::future::poll_fn;
 use core::pin::Pin;
 use core::task::{Context, Poll, ready};
 use futures_core::Stream;
-use quorate_core::{LockCursor, LockError, LockFilter, LockKey, LockPage, LockRow, matches_pattern};
+use quorate_core::{Duration, LockCursor, LockFilter, LockPage, NodeId, matches_pattern};
 
 impl Cluster {
     /// Lists the holders and waiters of all locks that match a filter, page by page.
@@ -20,13 +22,13 @@ impl Cluster {
     /// # use quorate_driver as quorate;
     /// use quorate::locks::LockFilter;
     ///
-    /// for row in cluster.locks(LockFilter::new().key("jobs/*").held()).all().await? {
+    /// for row in cluster.list_locks(LockFilter::new().key("jobs/*").held()).all().await? {
     ///     println!("{}: {} since token {:?}", row.key, row.owner, row.token);
     /// }
     /// # Ok(())
     /// # }
     /// ```
-    pub fn locks(&self, filter: LockFilter) -> LockPages {
+    pub fn list_locks(&self, filter: LockFilter) -> LockPages {
         LockPages {
             cluster: self.clone(),
             filter,
@@ -42,20 +44,20 @@ impl Cluster {
     /// several pages, each from its own moment.
     ///
     /// # Errors
-    /// - [`LockError::Key`] if the key is empty or longer than 255 bytes.
+    /// - [`LockError::Invalid`] if the key is empty or longer than 255 bytes.
     /// - [`LockError::Timeout`] if the group does not answer in time.
-    /// - [`LockError::Observer`] if this node is an observer in a cluster with `cluster_size`.
     /// - [`LockError::TooManyRequests`] if this node already has 1,024 open lists and revocations.
-    /// - [`LockError::Leaving`] if the node is leaving or has left the cluster.
+    /// - [`LockError::Closed`] if the node is leaving or has left the cluster.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
     ///
     /// # Limits
     /// Takes at most `message_timeout` per page.
-    pub async fn lock_info(&self, key: &str) -> Result<LockInfo, LockError> {
-        let key = LockKey::new(key).ok_or(LockError::Key { len: key.len() })?;
-        let mut pages = self.locks(LockFilter::new().key(&key));
+    pub async fn lock_info(&self, key: impl Into<String>) -> Result<LockInfo, LockError> {
+        let key = key.into();
+        lock_key(&key)?;
+        let mut pages = self.list_locks(LockFilter::new().key(&key));
         let mut info = LockInfo::default();
         while let Some(rows) = pages.next().await {
             // A key can contain `*` and `?`, which the filter treats as wildcards.
@@ -81,7 +83,7 @@ impl Cluster {
     /// revocations. Returns `false` if no holder has this token.
     ///
     /// # Errors
-    /// Those of [`Cluster::lock_info`]. After [`LockError::Timeout`] or [`LockError::Leaving`], the lock may have
+    /// Those of [`Cluster::lock_info`]. After [`LockError::Timeout`] or [`LockError::Closed`], the lock may have
     /// been revoked anyway.
     ///
     /// # Cancel safety
@@ -90,30 +92,66 @@ impl Cluster {
     /// # Limits
     /// Takes at most `message_timeout`.
     pub async fn revoke(&self, token: u64) -> Result<bool, LockError> {
-        self.request_revocation(token, false).await
+        Ok(self
+            .call(|slot| Command::Lock(LockCommand::Revoke(token, slot)))
+            .await??)
+    }
+}
+
+/// A holder or a waiter of a lock.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct LockRow {
+    /// Key of the lock.
+    pub key: String,
+    /// Total units of the lock: those of a [semaphore](Cluster::semaphore), or `u32::MAX`.
+    pub capacity: u32,
+    /// Number of waiters for the lock.
+    pub waiting: u32,
+    /// The node that holds the lock or waits for it.
+    pub owner: NodeId,
+    /// Token of a holder; `None` for a waiter.
+    pub token: Option<u64>,
+    /// Held or requested units: 1 for a reader, and all units for an exclusive lock.
+    pub units: u32,
+    /// Length of the lease.
+    pub ttl: Duration,
+    /// Maximum remaining time of the current lease; `None` for a waiter.
+    pub left: Option<Duration>,
+    /// How long the lock has been held, or the request has waited. The age continues after a change of coordinator. It
+    /// is too low if the new coordinator has joined the cluster, or was cut off, after this time began.
+    pub age: Duration,
+    /// Whether the lock is revoked and its holder has not stopped yet.
+    pub revoked: bool,
+    /// The pairs of name and value from [`LockBuilder::metadata`](crate::LockBuilder::metadata).
+    pub metadata: Vec<(String, String)>,
+}
+
+impl LockRow {
+    fn new(row: &quorate_core::LockRow) -> Self {
+        let millis = |millis: u32| Duration::from_millis(millis.into());
+        Self {
+            key: String::from(&*row.key),
+            capacity: row.capacity,
+            waiting: row.waiting,
+            owner: row.owner.node,
+            token: row.token,
+            units: row.units,
+            ttl: millis(row.ttl_ms),
+            left: row.left_ms.map(millis),
+            age: millis(row.age_ms),
+            revoked: row.revoked,
+            metadata: row
+                .metadata()
+                .map(|(name, value)| (name.into(), value.into()))
+                .collect(),
+        }
     }
 
-    /// Revokes the lock that is held with this token and gives it to the next holder **at once**.
-    ///
-    /// **This is not safe: two holders can have the lock** until the former one is notified, at the latest until its
-    /// lease ends. Only a resource that checks tokens is protected. Use it only if the holder is known to be dead and
-    /// its lease is too long to wait for. Returns the same as [`Cluster::revoke`].
-    ///
-    /// # Errors
-    /// Those of [`Cluster::revoke`].
-    ///
-    /// # Cancel safety
-    /// If the future is dropped, the lock may or may not be revoked.
-    ///
-    /// # Limits
-    /// Takes at most `message_timeout`.
-    pub async fn revoke_unsafely(&self, token: u64) -> Result<bool, LockError> {
-        self.request_revocation(token, true).await
-    }
-
-    async fn request_revocation(&self, token: u64, at_once: bool) -> Result<bool, LockError> {
-        self.call(|slot| Command::Lock(LockCommand::Revoke { token, at_once, slot }))
-            .await?
+    /// Returns the first value with this name in the metadata.
+    pub fn get(&self, name: &str) -> Option<&str> {
+        let pair = self.metadata.iter().find(|(own, _)| own == name);
+        pair.map(|(_, value)| value.as_str())
     }
 }
 
@@ -171,7 +209,7 @@ impl LockPages {
 
     fn matches_owner(&self, row: &LockRow) -> bool {
         let Some(pattern) = &self.owner else { return true };
-        let owner = row.owner.node;
+        let owner = row.owner;
         if owner == self.cluster.id() {
             return matches_pattern(pattern, &self.cluster.config().name);
         }
@@ -183,7 +221,7 @@ impl LockPages {
     /// entries.
     ///
     /// # Errors
-    /// Those of [`Cluster::lock_info`], and [`LockError::Pattern`] if a pattern of the [`LockFilter`] is too short or
+    /// Those of [`Cluster::lock_info`], and [`LockError::Invalid`] if a pattern of the [`LockFilter`] is too short or
     /// too long. If the error has a [`retry_after`](LockError::retry_after), the next call requests the same page
     /// again. Any other error is the last item.
     ///
@@ -204,15 +242,15 @@ impl LockPages {
             let (cluster, filter, cursor) = (self.cluster.clone(), self.filter.clone(), cursor.clone());
             async move {
                 let page = cluster.call(|slot| Command::Lock(LockCommand::List(filter, cursor, slot)));
-                page.await?
+                Ok(page.await??)
             }
         };
         let page = ready!(self.query.poll(cx, begin));
         Poll::Ready(Some(match page {
-            Ok(mut page) => {
+            Ok(page) => {
                 self.next = page.next.map(Some);
-                page.rows.retain(|row| self.matches_owner(row));
-                Ok(page.rows)
+                let rows = page.rows.iter().map(LockRow::new);
+                Ok(rows.filter(|row| self.matches_owner(row)).collect())
             }
             Err(error) => {
                 if error.retry_after().is_none() {

@@ -1,26 +1,26 @@
 //! Notifications about changes of a lock.
 
-use super::LockInfo;
 use super::query::Query;
+use super::{LockInfo, lock_key};
 use crate::cluster::shared::Command;
 use crate::cluster::slot::Wake;
 use crate::cluster::{Call, Cluster};
 use crate::driver::LockCommand;
-use crate::error::Closed;
+use crate::error::{Closed, LockError};
+use alloc::string::String;
 use core::future::poll_fn;
 use core::pin::Pin;
 use core::task::{Context, Poll, Waker, ready};
 use futures_core::Stream;
-use quorate_core::{LockError, LockKey};
+use quorate_core::LockKey;
 
 impl Cluster {
     /// Watches a lock. The returned stream yields the holders and waiters of the lock now and after each change.
     ///
     /// # Errors
-    /// - [`LockError::Key`] if the key is empty or longer than 255 bytes.
-    /// - [`LockError::Observer`] if this node is an observer in a cluster with `cluster_size`.
+    /// - [`LockError::Invalid`] if the key is empty or longer than 255 bytes.
     /// - [`LockError::TooManyRequests`] if this node already has 1,024 watches.
-    /// - [`LockError::Leaving`] if the node is leaving or has left the cluster.
+    /// - [`LockError::Closed`] if the node is leaving or has left the cluster.
     ///
     /// # Cancel safety
     /// Cancel safe: if the future is dropped before it completes, nothing is watched.
@@ -29,7 +29,7 @@ impl Cluster {
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// let mut watch = cluster.watch("orders/export").await?;
+    /// let mut watch = cluster.watch_lock("orders/export").await?;
     /// while let Some(info) = watch.next().await {
     ///     match info.holders.first() {
     ///         Some(holder) => println!("held by {} under token {:?}", holder.owner, holder.token),
@@ -40,8 +40,8 @@ impl Cluster {
     /// # Ok(())
     /// # }
     /// ```
-    pub async fn watch(&self, key: &str) -> Result<LockWatch, LockError> {
-        let key = LockKey::new(key).ok_or(LockError::Key { len: key.len() })?;
+    pub async fn watch_lock(&self, key: impl Into<String>) -> Result<LockWatch, LockError> {
+        let key = lock_key(&key.into())?;
         let command = |slot| Command::Lock(LockCommand::Watch(key.clone(), slot));
         let mut call = Call::begin(&self.handle, Wake::Each, command).await?;
         match call.next().await {
@@ -58,7 +58,7 @@ impl Cluster {
     }
 }
 
-/// A stream of the holders and waiters of a lock: those at the call of [`Cluster::watch`], and those after each change.
+/// A stream of the holders and waiters of a lock: those at the call of [`Cluster::watch_lock`], and those after each change.
 ///
 /// It ends when the node leaves the cluster.
 /// Dropping it ends the watch. It is a [handle](crate::Cluster) that keeps the node running.
@@ -69,7 +69,7 @@ impl Cluster {
 #[derive(Debug)]
 pub struct LockWatch {
     /// `None` after the end of the stream.
-    call: Option<Call<Result<(), LockError>>>,
+    call: Option<Call<Result<(), quorate_core::LockError>>>,
     cluster: Cluster,
     key: LockKey,
     /// Whether the lock has changed since its state was last returned.
@@ -130,7 +130,7 @@ async fn lock_state(cluster: Cluster, key: LockKey) -> Option<LockInfo> {
     loop {
         // Listen before the query, so that the end of another one is not missed.
         let query_ended = cluster.handle.shared.query_ended.listen();
-        match cluster.lock_info(&key).await {
+        match cluster.lock_info(&*key).await {
             Ok(info) => return Some(info),
             Err(LockError::TooManyRequests) => query_ended.await,
             Err(error) if error.retry_after().is_some() => {}

@@ -4,10 +4,10 @@ use super::queues::{Queued, Reader};
 use super::{Format, Topic};
 use crate::cluster::concurrent::Tasks;
 use crate::cluster::shared::Shared;
-use crate::cluster::work::{Accepted, Work};
+use crate::cluster::work::Accepted;
 use crate::cluster::{Lease, ReplyPath, unless};
 use crate::envelope::encode_reply;
-use crate::error::TopicError;
+use crate::error::{MessageError, WorkError};
 use crate::log;
 use alloc::boxed::Box;
 use alloc::format;
@@ -38,42 +38,47 @@ pub struct Caller {
 }
 
 impl<Q, R> Topic<Q, R> {
-    /// Calls `handler` for each message and request of this topic, until the node has left or the future is dropped.
+    /// Calls `handler` for each message and request of this topic, until the node has left. Then it returns `Ok`, as all
+    /// [loops](WorkError#loops) do.
     ///
-    /// The topic is served from this call on, even before the future is polled. Handlers begin in the order of arrival.
+    /// The topic is served from this call on, even before the future is polled. Call it right after the start of the node:
+    /// for one second, messages wait for that, and later they fail with [`MessageError::NotServed`].
+    ///
+    /// Handlers begin in the order of arrival.
     /// They run concurrently in the task of this future, so they must not block. If a handler returns an error or
     /// panics, only its request fails. A request whose caller's time has passed is not handled.
     ///
     /// [`Cluster::shutdown_within`](crate::Cluster::shutdown_within) waits for all accepted messages. When all work under locks
-    /// has ended, other nodes get [`TopicError::NotServed`].
+    /// has ended, other nodes get [`MessageError::NotServed`].
     ///
     /// # Errors
-    /// [`TopicError::AlreadyServed`] or [`TopicError::Name`], at once.
+    /// [`WorkError::Invalid`], at once, if the name is out of range or this node serves the topic already.
     ///
     /// # Cancel safety
-    /// Dropping the future drops the running handlers, whose callers get [`TopicError::Dropped`]. The callers of
-    /// waiting requests get [`TopicError::NotServed`], and waiting messages are logged.
+    /// Dropping the future drops the running handlers, whose callers get [`MessageError::Dropped`]. The callers of
+    /// waiting requests get [`MessageError::NotServed`], and waiting messages are logged.
     ///
     /// # Limits
-    /// Up to 1,024 messages wait for a handler, with eight times `window_bytes` (8 MiB) in total. At most 512 of
-    /// them are requests of one sender. Further senders get [`TopicError::QueueFull`].
-    ///
-    /// Up to 64 times `window_bytes` of replies wait for the network. Beyond that, callers get
-    /// [`ReplyLost`](crate::messages::DeliveryError::ReplyLost).
-    pub fn serve<H, F>(
-        &self,
-        mut handler: H,
-    ) -> impl Future<Output = Result<(), TopicError>> + use<H, F, Q, R>
+    /// The queue of the topic has room for `message_queue_size` (256) messages, with eight times `window_bytes` (8 MiB)
+    /// in total. Further senders wait. Up to 64 times `window_bytes` of replies wait for the network. Beyond that,
+    /// callers get [`MessageError::BadReply`].
+    pub fn serve<H, F>(&self, mut handler: H) -> impl Future<Output = Result<(), WorkError>> + use<H, F, Q, R>
     where
         H: FnMut(Q, Caller) -> F,
         F: Future<Output = Result<R, HandlerError>>,
     {
-        let max_bytes = self.cluster.config().tuning.window_bytes * 8;
-        let open = || Reader::open(&self.cluster.handle.shared, &self.name, max_bytes);
-        let reader = self.check_name().and_then(|()| open());
+        let reader = self.check_name().and_then(|()| {
+            let reader = Reader::open(&self.cluster.handle.shared, &self.name, self.cluster.config());
+            reader.ok_or_else(|| {
+                format!(
+                    "this node already serves the topic {:?}",
+                    String::from_utf8_lossy(&self.name)
+                )
+            })
+        });
         let topic = self.clone();
         async move {
-            let reader = reader?;
+            let reader = reader.map_err(WorkError::Invalid)?;
             let Tasks(handlers) = &mut Tasks(FuturesUnordered::new());
             let serving = poll_fn(|cx| {
                 // The limit lets other tasks run during a flood of messages.
@@ -110,12 +115,11 @@ impl<Q, R> Topic<Q, R> {
         let Queued {
             from,
             envelope,
-            request,
+            path,
+            deadline,
             accepted,
         } = message;
-        if let Some((path, deadline)) = request
-            && deadline <= shared.now()
-        {
+        if envelope.is_request && deadline <= shared.now() {
             shared.close_request(path, None);
             return None;
         }
@@ -123,16 +127,16 @@ impl<Q, R> Topic<Q, R> {
             shared: Arc::clone(shared),
             topic: envelope.topic,
             from,
-            path: request.map(|(path, _)| path),
-            result: Err(TopicError::Dropped),
+            path: envelope.is_request.then_some(path),
+            result: Err(MessageError::Dropped),
             _accepted: accepted,
         };
         let call = || {
             let permit = match &*envelope.holder_of {
                 [] => None,
-                key => Some(shared.roles.permit(key).ok_or(TopicError::NoHolder)?),
+                key => Some(shared.roles.permit(key).ok_or(MessageError::NoHolder)?),
             };
-            let value = (self.requests.read)(envelope.value).map_err(TopicError::BadRequest)?;
+            let value = (self.requests.read)(envelope.value).map_err(MessageError::BadRequest)?;
             let lease = permit.as_ref().map(|permit| permit.lease.clone());
             Ok((handler(value, Caller { from, lease }), permit))
         };
@@ -149,15 +153,19 @@ impl<Q, R> Topic<Q, R> {
                 let mut work = pin!(async {
                     let reply = future
                         .await
-                        .map_err(|error| TopicError::Failed(error.to_string()))?;
+                        .map_err(|error| MessageError::Failed(error.to_string()))?;
                     write_reply(format, max_size, &reply)
                 });
                 let steps = pin!(poll_fn(|cx| {
-                    let step = catch_panic(|| Work::step(&responder.shared, || work.as_mut().poll(cx)));
+                    let step = catch_panic(|| work.as_mut().poll(cx));
                     step.unwrap_or_else(|panic| Poll::Ready(Err(panic)))
                 }));
                 match &permit {
-                    Some(permit) => permit.lease.run(steps).await.unwrap_or(Err(TopicError::Dropped)),
+                    Some(permit) => permit
+                        .lease
+                        .run(steps)
+                        .await
+                        .unwrap_or(Err(MessageError::Dropped)),
                     None => steps.await,
                 }
             };
@@ -166,22 +174,22 @@ impl<Q, R> Topic<Q, R> {
     }
 }
 
-fn write_reply<R>(format: Format<R>, max_size: usize, reply: &R) -> Result<Bytes, TopicError> {
-    let bytes = (format.write)(reply).map_err(TopicError::BadReply)?;
+fn write_reply<R>(format: Format<R>, max_size: usize, reply: &R) -> Result<Bytes, MessageError> {
+    let bytes = (format.write)(reply).map_err(MessageError::BadReply)?;
     // The status needs one byte.
     match bytes.len() + 1 {
         size if size <= max_size => Ok(bytes),
-        size => Err(TopicError::BadReply(format!(
+        size => Err(MessageError::BadReply(format!(
             "it has {size} bytes; the limit is max_message_size = {max_size}"
         ))),
     }
 }
 
-fn catch_panic<T>(call: impl FnOnce() -> T) -> Result<T, TopicError> {
+fn catch_panic<T>(call: impl FnOnce() -> T) -> Result<T, MessageError> {
     std::panic::catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-        TopicError::Panicked(text.unwrap_or("no message").into())
+        MessageError::Panicked(text.unwrap_or("no message").into())
     })
 }
 
@@ -192,12 +200,12 @@ struct Responder {
     from: NodeId,
     /// `None` if the sender does not wait for the result.
     path: Option<ReplyPath>,
-    result: Result<Bytes, TopicError>,
+    result: Result<Bytes, MessageError>,
     _accepted: Accepted,
 }
 
 impl Responder {
-    fn finish(mut self, result: Result<Bytes, TopicError>) {
+    fn finish(mut self, result: Result<Bytes, MessageError>) {
         self.result = result;
     }
 }

@@ -5,13 +5,12 @@ mod requests;
 
 use super::*;
 use crate::locks::{LockFilter, LockInfo};
-use crate::{
-    AcquireError, ClusterEvent, Lease, LockError, LockGuard, LostReason, NotHeld, ReleaseError, WithLockError,
-};
+use crate::{ClusterEvent, Lease, LockError, LockGuard, LostReason, WorkError};
 use alloc::boxed::Box;
 use core::panic::AssertUnwindSafe;
 use core::sync::atomic::AtomicBool;
-use quorate_core::LockEvent;
+use quorate_core::LockError as Refusal;
+use quorate_core::{LockEvent, Locks};
 use std::panic::catch_unwind;
 
 const TTL: Duration = Duration::from_secs(15);
@@ -25,7 +24,7 @@ struct TestNode {
 
 impl TestNode {
     fn new() -> Self {
-        Self::alone(Self::config(1))
+        Self::alone(Config::default().locks(Locks::alone()))
     }
 
     /// Creates the only member of a cluster, and waits until it grants locks.
@@ -45,7 +44,10 @@ impl TestNode {
     }
 
     fn config(cluster_size: u8) -> Config {
-        Config::default().insecure().local().cluster_size(cluster_size)
+        Config::default()
+            .insecure()
+            .local()
+            .locks(Locks::cluster_size(cluster_size))
     }
 
     fn start(config: Config) -> Self {
@@ -116,7 +118,7 @@ impl TestNode {
 
     /// Returns the number of holders and waiters in the lock table.
     fn rows(&mut self) -> usize {
-        let rows = self.cluster.locks(LockFilter::new());
+        let rows = self.cluster.list_locks(LockFilter::new());
         self.run(rows.all()).unwrap().len()
     }
 }
@@ -162,16 +164,19 @@ fn waiter_acquires_lock_when_holder_releases_it() {
         poll_now(second.as_mut()).is_none(),
         "the first lock is renewed meanwhile"
     );
-    let Err(AcquireError::Refused(LockError::Held { token, waiting, .. })) = node.run(cluster.try_lock("k"))
-    else {
+    let Err(LockError::Held { token, waiting, .. }) = node.run(cluster.lock("k").try_acquire()) else {
         panic!("the lock should be held");
     };
     assert_eq!((token, waiting), (first.token(), 1));
     let waited = node.run(cluster.lock("k").wait(Duration::from_millis(200)).acquire());
-    assert_eq!(waited.unwrap_err(), AcquireError::Refused(LockError::Timeout));
+    assert_eq!(waited.unwrap_err(), LockError::Timeout);
     let lease = first.lease();
     drop(first);
-    assert_eq!(lease.check(), Err(NotHeld::Released), "before the driver has run");
+    assert_eq!(
+        lease.check(),
+        Err(LockError::Released),
+        "before the driver has run"
+    );
     let second = node.run(second).unwrap();
     assert!(second.token() > token);
     // The first lease of a waiter is short until its renewal.
@@ -190,13 +195,13 @@ fn first_check_reports_loss_after_pause() {
     node.pause(left - Duration::from_nanos(1));
     assert!(guard.is_held());
     node.pause(Duration::from_nanos(1));
-    assert_eq!(guard.check(), Err(NotHeld::Lost(LostReason::Expired)));
+    assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Expired)));
     assert_eq!(guard.remaining(), Duration::ZERO);
     assert_eq!(poll_now(pin!(guard.lost())), Some(LostReason::Expired));
     node.advance(Duration::from_secs(1));
     assert_eq!(
         guard.check(),
-        Err(NotHeld::Lost(LostReason::Expired)),
+        Err(LockError::Lost(LostReason::Expired)),
         "a lost lock stays lost"
     );
     let received = core::iter::from_fn(|| block_on(poll_once(events.next())).flatten());
@@ -204,7 +209,7 @@ fn first_check_reports_loss_after_pause() {
     assert_eq!(matching.count(), 1);
     assert_eq!(
         node.run(guard.release()),
-        Err(ReleaseError::Lost(LostReason::Expired))
+        Err(LockError::Lost(LostReason::Expired))
     );
     assert_eq!(node.rows(), 0);
 }
@@ -221,7 +226,7 @@ fn holder_is_woken_when_lock_is_revoked() {
     assert_eq!(node.run(lost), LostReason::Revoked);
     assert!(node.run(at_risk) > Duration::ZERO, "until its lease ends");
     assert_eq!(node.run(cluster.revoke(token)), Ok(true), "as before");
-    let never = node.run(cluster.revoke_unsafely(token + 1));
+    let never = node.run(cluster.revoke(token + 1));
     assert_eq!(never, Ok(false), "no lock has this token");
 }
 
@@ -229,10 +234,10 @@ fn holder_is_woken_when_lock_is_revoked() {
 fn dropped_guard_releases_lock_without_running_driver() {
     let mut node = TestNode::new();
     let guard = node.acquire("k");
-    block_on(async { while poll_once(node.cluster.refresh()).await.is_some() {} });
+    block_on(async { while poll_once(node.cluster.refresh_seeds()).await.is_some() {} });
     let lease = guard.lease();
     std::thread::spawn(move || drop(guard)).join().unwrap();
-    assert_eq!(lease.check(), Err(NotHeld::Released));
+    assert_eq!(lease.check(), Err(LockError::Released));
     node.process_due();
     assert_eq!(node.rows(), 0);
 }
@@ -243,14 +248,14 @@ fn lock_is_released_when_release_is_dropped_before_driver_receives_it() {
         let mut node = TestNode::new();
         let guard = node.acquire("k");
         if is_queue_full {
-            block_on(async { while poll_once(node.cluster.refresh()).await.is_some() {} });
+            block_on(async { while poll_once(node.cluster.refresh_seeds()).await.is_some() {} });
         }
         let lease = guard.lease();
         let mut release = Box::pin(guard.release());
         assert_eq!(poll_now(pin!(&mut release)), None);
         assert_eq!(
             (lease.check(), lease.remaining()),
-            (Err(NotHeld::Released), Duration::ZERO)
+            (Err(LockError::Released), Duration::ZERO)
         );
         drop(release);
         assert_eq!((node.rows(), node.item_count()), (0, 0));
@@ -263,7 +268,7 @@ fn release_is_unconfirmed_when_driver_stops_first() {
     let mut release = pin!(node.acquire("k").release());
     assert_eq!(poll_now(release.as_mut()), None);
     node.driver = None;
-    assert_eq!(poll_now(release), Some(Err(ReleaseError::Unconfirmed)));
+    assert_eq!(poll_now(release), Some(Err(LockError::Unconfirmed)));
 }
 
 #[test]
@@ -345,7 +350,7 @@ fn work_is_dropped_before_lease_ends_without_driver() {
     let mut steps = 0;
     let seen: Arc<Mutex<Option<Lease>>> = Arc::default();
     let (on_drop, lease_out) = (Dropped(Arc::clone(&dropped)), Arc::clone(&seen));
-    let mut work = pin!(cluster.with_lock("k", |lease| async move {
+    let mut work = pin!(cluster.lock("k").run(|lease| async move {
         let _on_drop = on_drop;
         *lease_out.lock().unwrap() = Some(lease);
         poll_fn(|_| {
@@ -365,12 +370,9 @@ fn work_is_dropped_before_lease_ends_without_driver() {
     let left = lease.remaining();
     node.pause(left - left / 20);
     assert!(lease.is_held(), "part of the lease remains");
-    assert_eq!(
-        poll_now(work),
-        Some(Err(WithLockError::Lost(LostReason::Expired)))
-    );
+    assert_eq!(poll_now(work), Some(Err(WorkError::Lost(LostReason::Expired))));
     assert!(dropped.load(Ordering::SeqCst), "the work is dropped");
-    assert_eq!(lease.check(), Err(NotHeld::Released));
+    assert_eq!(lease.check(), Err(LockError::Released));
     assert_eq!(node.rows(), 0);
 }
 
@@ -378,7 +380,7 @@ fn work_is_dropped_before_lease_ends_without_driver() {
 fn driver_wakes_work_before_lease_ends() {
     let mut node = TestNode::new();
     let cluster = node.cluster.clone();
-    let mut work = pin!(cluster.with_lock("k", |lease| async move {
+    let mut work = pin!(cluster.lock("k").run(|lease| async move {
         core::future::pending::<()>().await;
         lease
     }));
@@ -402,11 +404,11 @@ fn driver_wakes_work_before_lease_ends() {
 fn lock_is_released_when_work_ends_or_panics() {
     let mut node = TestNode::new();
     let cluster = node.cluster.clone();
-    let token = node.run(cluster.with_lock("k", |lease| async move { lease.token() }));
+    let token = node.run(cluster.lock("k").run(|lease| async move { lease.token() }));
     assert!(token.unwrap() > 0);
     assert_eq!(node.rows(), 0);
 
-    let mut panics = Box::pin(cluster.with_lock("k", |_| async { panic!("on purpose") }));
+    let mut panics = Box::pin(cluster.lock("k").run(|_| async { panic!("on purpose") }));
     let panicked = catch_unwind(AssertUnwindSafe(|| {
         let _: Result<(), _> = node.run(&mut panics);
     }));
@@ -415,7 +417,7 @@ fn lock_is_released_when_work_ends_or_panics() {
     node.process_due();
     assert_eq!(node.rows(), 0);
 
-    let mut dropped = Box::pin(cluster.with_lock("k", |_| core::future::pending::<()>()));
+    let mut dropped = Box::pin(cluster.lock("k").run(|_| core::future::pending::<()>()));
     for _ in 0..10 {
         assert!(poll_now(dropped.as_mut()).is_none());
         node.advance(Duration::from_millis(5));
@@ -444,10 +446,11 @@ fn shorter_ttl_applies_before_renewal() {
     let too_long = node.run(guard.set_ttl(Duration::from_secs(31)));
     assert_eq!(
         too_long,
-        Err(LockError::Ttl {
+        Err(Refusal::Ttl {
             ttl_ms: 31_000,
             max_ms: 30_000
-        })
+        }
+        .into())
     );
     assert!(guard.is_held());
     let token = guard.token();
@@ -456,7 +459,7 @@ fn shorter_ttl_applies_before_renewal() {
     assert_eq!(node.run(guard.lost()), LostReason::Revoked);
     assert_eq!(
         node.run(guard.set_ttl(Duration::from_secs(5))),
-        Err(LockError::UnknownId)
+        Err(LockError::Lost(LostReason::Revoked))
     );
 }
 
@@ -487,7 +490,7 @@ fn local_lease_never_outlasts_leader_lease() {
             node.process_due();
             // The time has not advanced since the call.
             let info = poll_now(info).expect("this node is the leader").unwrap();
-            let leader = Duration::from_millis(info.holders[0].left_ms.unwrap().into());
+            let leader = info.holders[0].left.unwrap();
             let left = guard.remaining();
             assert!(
                 left > Duration::ZERO && left <= leader,
@@ -517,24 +520,21 @@ fn guards_and_calls_fail_when_driver_ends() {
         } else {
             node.driver = None;
         }
-        assert_eq!(guard.check(), Err(NotHeld::Lost(LostReason::Leaving)));
-        assert!(matches!(
-            poll_now(waiter),
-            Some(Err(AcquireError::Closed(Closed)))
-        ));
+        assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Leaving)));
+        assert!(matches!(poll_now(waiter), Some(Err(LockError::Closed))));
         assert_eq!(poll_now(watch), Some(()));
-        assert_eq!(poll_now(pin!(guard.set_ttl(TTL))), Some(Err(LockError::Leaving)));
+        assert_eq!(poll_now(pin!(guard.set_ttl(TTL))), Some(Err(LockError::Closed)));
         assert_eq!(
             poll_now(pin!(guard.release())),
-            Some(Err(ReleaseError::Lost(LostReason::Leaving)))
+            Some(Err(LockError::Lost(LostReason::Leaving)))
         );
         assert!(matches!(
-            poll_now(pin!(cluster.try_lock("k"))),
-            Some(Err(AcquireError::Closed(_)))
+            poll_now(pin!(cluster.lock("k").try_acquire())),
+            Some(Err(LockError::Closed))
         ));
         assert!(matches!(
             poll_now(pin!(cluster.lock_info("k"))),
-            Some(Err(LockError::Leaving))
+            Some(Err(LockError::Closed))
         ));
     }
 }
@@ -578,7 +578,7 @@ fn lock_survives_change_to_much_longer_ttl() {
 }
 
 /// Checks a lease when the driver is woken.
-struct LeaseChecks(Lease, Mutex<Vec<Result<u64, NotHeld>>>);
+struct LeaseChecks(Lease, Mutex<Vec<Result<u64, LockError>>>);
 
 impl Wake for LeaseChecks {
     fn wake(self: Arc<Self>) {
@@ -597,7 +597,7 @@ fn local_lease_ends_before_driver_processes_release() {
     assert!(driver.pass(&mut Context::from_waker(&waker)).is_pending());
     assert_eq!(*checks.1.lock().unwrap(), []);
     drop(guard);
-    assert_eq!(*checks.1.lock().unwrap(), [Err(NotHeld::Released)]);
+    assert_eq!(*checks.1.lock().unwrap(), [Err(LockError::Released)]);
 }
 
 #[test]
@@ -612,7 +612,7 @@ fn expired_lease_stays_lost_when_renewal_arrives() {
     let driver = node.driver.as_mut().unwrap();
     let renewed = LockEvent::Renewed { id, until: later };
     driver.locks.handle(&mut driver.node, before, renewed);
-    assert_eq!(guard.check(), Err(NotHeld::Lost(LostReason::Expired)));
+    assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Expired)));
     node.process_due();
     assert_eq!(node.rows(), 0);
 }
@@ -635,7 +635,7 @@ fn subscriber_is_notified_when_lock_is_at_risk() {
     let matching: Vec<ClusterEvent> = received
         .filter(|event| matches!(event, ClusterEvent::LockAtRisk { .. }))
         .collect();
-    let key = crate::locks::LockKey::new("k").unwrap();
+    let key = "k".into();
     let (token, left) = (guard.token(), guard.remaining());
     assert_eq!(matching, [ClusterEvent::LockAtRisk { key, token, left }]);
     // A later renewal is answered.
@@ -672,7 +672,7 @@ fn release_precedes_later_request_in_same_pass() {
     let other = node.cluster.clone();
     node.io.world().hook = Some(Box::new(move || {
         drop(guard);
-        let mut request = Box::pin(async move { other.try_lock("k").await });
+        let mut request = Box::pin(async move { other.lock("k").try_acquire().await });
         assert!(poll_now(request.as_mut().as_mut()).is_none());
         sender.send(request).unwrap();
     }));

@@ -57,7 +57,7 @@ pub(super) struct Hosts<'a> {
 
 impl<'a> Hosts<'a> {
     pub(super) fn new(args: &'a Args, history: History) -> anyhow::Result<Self> {
-        write(KEY_FILE.as_ref(), quorate::Key::generate()?.to_text())?;
+        write(KEY_FILE.as_ref(), quorate::SecretKey::generate()?.to_text())?;
         let agent = args.quorate.as_ref().context("--quorate is missing")?;
         let other = args.other_quorate.as_ref().unwrap_or(agent);
         for (command, copy) in [agent, other].into_iter().zip(AGENTS) {

@@ -12,7 +12,7 @@ pub(super) async fn run(process: usize, args: &Args) -> anyhow::Result<()> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let mut terminate = signal(SignalKind::terminate())?;
     // Other voters are agents, whose clients outlive them.
-    let cluster = quorate::start(Config::from_env()?.external_holders(true)).await?;
+    let cluster = quorate::start(Config::from_env()?).await?;
     let leave = async {
         tokio::select! {
             _ = terminate.recv() => cluster.shutdown().await,

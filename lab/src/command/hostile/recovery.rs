@@ -3,8 +3,8 @@
 use crate::forged::{ForgedFrame, ReceivedFrame, forge, is_forged, record_frames, recorded_frames};
 use quorate_core::{Config, Duration, Event, LockEvent, LockId, LockRequest, NodeId};
 use quorate_sim::{
-    Command, FaultKind, Host, NodeIndex, Observer, Schedule, Sim, SimEvent, Users, Violation, World,
-    await_recovery, build_with_users, check_operations,
+    FaultKind, Host, NodeIndex, Observer, Schedule, Sim, SimEvent, Users, Violation, World, await_recovery,
+    build_with_users, check_operations,
 };
 
 /// The lock that each process requests and never releases.
@@ -164,13 +164,6 @@ impl Observer for Damage {
                     return Err("members reply to each other endlessly".to_owned());
                 }
             }
-            // The users also call `revoke_unsafely` for locks that they have listed. It does not wait for the holder.
-            SimEvent::Command {
-                command: &Command::RevokeLock {
-                    token, at_once: true, ..
-                },
-                ..
-            } => self.holders.retain(|&(.., held)| held != token),
             SimEvent::Event {
                 node,
                 event: Event::Lock(event),

@@ -5,7 +5,7 @@ mod locks;
 mod membership;
 mod restarts;
 
-use quorate_core::{Event, LockEvent};
+use quorate_core::{Event, LockEvent, Locks};
 use quorate_sim::{App, Builder, Config, Cx, Duration, Sim, Stage, config};
 
 /// Longer than any trial.
@@ -81,7 +81,9 @@ fn lease(ttl: Duration) -> Duration {
 }
 
 fn voter(size: usize) -> Config {
-    config().cluster_size(size as u8).seed("cluster.sim")
+    config()
+        .locks(Locks::cluster_size(size as u8))
+        .seed("cluster.sim")
 }
 
 /// Returns the builder of a run. Tests use the checkers. The command does not, because it runs many more seeds.

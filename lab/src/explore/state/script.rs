@@ -22,6 +22,7 @@ impl Space {
                 }
                 ScriptStep::Between(one, other) => self.settle(&mut state, &[one, other], trace)?,
                 ScriptStep::Write(host, purpose) => self.write(&mut state, host, purpose, trace)?,
+                ScriptStep::Open(host) => self.open(&mut state, host, trace)?,
                 _ => {
                     let step = self.step_of(&state, script_step);
                     let has_changed = self.take_step(&mut state, step, trace)?;
@@ -42,11 +43,10 @@ impl Space {
         match script_step {
             ScriptStep::StartBootstrap(host) => Step::Action(host, Action::StartBootstrap),
             ScriptStep::CreateGroup(host) => Step::Action(host, Action::CreateGroup(self.wall(state))),
-            ScriptStep::Settle | ScriptStep::Between(..) | ScriptStep::Write(..) => {
+            ScriptStep::Settle | ScriptStep::Between(..) | ScriptStep::Open(_) | ScriptStep::Write(..) => {
                 unreachable!("not a single step")
             }
             ScriptStep::Heartbeat(host) => Step::Action(host, Action::Heartbeat),
-            ScriptStep::Open(host) => Step::Action(host, Action::Open),
             ScriptStep::Crash(host) => Step::Crash(host),
             ScriptStep::Tick => Step::Tick,
             ScriptStep::Lock(host, leader) => {
@@ -72,6 +72,18 @@ impl Space {
                 Step::Action(host, Action::Learn(self.raft_ids.intern(raft_id)))
             }
         }
+    }
+
+    /// Lets the clock advance until a leader has waited for the grace, and lets it open its group.
+    fn open(&mut self, state: &mut State, host: usize, trace: &mut Vec<String>) -> Result<(), String> {
+        // The grace is at most twice the longest lease.
+        for _ in 0..=2 * self.config.ttl {
+            if self.take_step(state, Step::Action(host, Action::Open), trace)? {
+                return Ok(());
+            }
+            self.take_step(state, Step::Tick, trace)?;
+        }
+        panic!("the script of {} stops at: {trace:#?}", self.config.name);
     }
 
     /// Lets a process read the record and send a write, which lands and is confirmed.

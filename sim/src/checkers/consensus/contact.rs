@@ -6,8 +6,8 @@ mod tests;
 
 use super::ObservedReplica;
 use super::view::{ReplicaRole, ReplicaSummary};
+use crate::checkers::ensure;
 use crate::checkers::truth::Truth;
-use crate::checkers::{ensure, fixed_voters};
 use crate::world::{NodeIndex, World};
 use quorate_core::raft::{Leadership, Progress, Seats};
 use quorate_core::{Config, Duration, Instant, Node, RaftId, Role};
@@ -197,7 +197,7 @@ pub(super) fn check_abandoned(world: &World, truth: &Truth, node: NodeIndex) -> 
         votes && other != node && truth.path(other, node).opened_at >= since
     });
     let ready = voters.count() + 1;
-    let needed = config.quorum_size();
+    let needed = config.locks.quorum_size();
     ensure(
         ready >= needed || !truth.undisturbed_since(node, since - SLACK),
         || {
@@ -225,7 +225,7 @@ pub(super) fn check_patience(
 /// Checks that the first group of a process has all seats filled, or that the process has waited for more voters.
 pub(super) fn check_wait(config: &Config, uptime: Duration, filled: usize) -> Result<(), String> {
     let wait = config.tuning.bootstrap_delay + config.tuning.bootstrap_wait;
-    let is_full = filled >= fixed_voters(config);
+    let is_full = filled >= config.locks.fixed_voters();
     ensure(is_full || uptime >= wait, || {
         format!(
             "a group begins with {filled} seats {uptime:?} after the start of its creator: must wait for {wait:?}"

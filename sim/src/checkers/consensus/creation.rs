@@ -3,7 +3,7 @@
 use super::ledger::{Ledger, Rules};
 use super::view::{ReplicaSummary, View};
 use super::{Consensus, between, contact};
-use crate::checkers::{describe_id, ensure, fixed_voters};
+use crate::checkers::{describe_id, ensure};
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
 use quorate_core::{Config, Duration, LockMode, Role};
@@ -21,10 +21,14 @@ impl Consensus {
         view: &View<'_>,
     ) -> Result<(), String> {
         let config = &world.process(node).config;
-        let floor = if config.witness.is_set() { 0 } else { before.floor };
+        let floor = if config.locks.witness_url().is_some() {
+            0
+        } else {
+            before.floor
+        };
         let rules = Rules {
-            mode: config.lock_mode(),
-            seats: fixed_voters(config),
+            mode: config.locks.mode(),
+            seats: config.locks.fixed_voters(),
             grace: grace(config),
         };
         let mut ledger = Ledger::new(view, rules, world.now())?;

@@ -57,7 +57,7 @@ pub(super) struct Moment {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RareEvent {
     Elected,
-    Opened { skipped: bool },
+    Opened,
     SeatEmptied,
     SeatFilled,
     SnapshotInstalled,
@@ -115,8 +115,6 @@ struct CommittedEntry {
 #[derive(Debug)]
 struct ReplicaInfo {
     joined: Moment,
-    /// Whether it had requested a token before it joined.
-    has_requested: bool,
     /// The last term in which it became leader, with the time.
     last_leadership: Option<(Term, Moment)>,
 }
@@ -252,7 +250,6 @@ impl Ledger {
     ) -> Result<ReplicaDiff, String> {
         let mut diff = ReplicaDiff::default();
         let summary = &view.summary;
-        let has_requested = before.raft_id == summary.raft_id && before.has_requested;
         // Its earlier state in this group.
         let before =
             Some(before).filter(|before| before.group == summary.group && before.raft_id == summary.raft_id);
@@ -264,7 +261,6 @@ impl Ledger {
         })?;
         self.replicas.entry(summary.raft_id).or_insert(ReplicaInfo {
             joined: at,
-            has_requested,
             last_leadership: None,
         });
         self.check_vote(summary)?;
@@ -448,7 +444,6 @@ impl Ledger {
                     at: appended,
                     committed_at: at.now,
                     expired_by: leader.filter(|_| matches!(change, Change::Expire { .. })),
-                    revoked_at_once: matches!(change, Change::Revoke { at_once: true, .. }),
                 };
                 self.apply_change((index, term), &change, end, state.is_open, diff)?;
                 state.counter = self.table.last_token();

@@ -25,7 +25,6 @@ fn summary() -> ReplicaSummary {
         applied: 4,
         last: Position { term: 3, index: 5 },
         base: Position::default(),
-        has_requested: true,
         floor: 9,
     }
 }

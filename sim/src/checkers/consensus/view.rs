@@ -28,8 +28,6 @@ pub(super) struct ReplicaSummary {
     pub(super) applied: Index,
     pub(super) last: Position,
     pub(super) base: Position,
-    /// Whether this replica has ever requested a token.
-    pub(super) has_requested: bool,
     pub(super) floor: u64,
 }
 
@@ -72,7 +70,6 @@ impl ReplicaSummary {
             applied: replica.applied(),
             last: replica.last(),
             base: replica.log().map_or_else(Position::default, Log::base),
-            has_requested: !replica.is_pristine(),
             floor: replica.floor(),
         }
     }

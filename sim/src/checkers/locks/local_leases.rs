@@ -136,7 +136,6 @@ impl<'a> Judge<'a> {
             })
         };
         process.is_live()
-            && !super::is_barred(process)
             && group.map_or_else(has_timely_news, |group| group == ledger.group)
             && is_fast(leader)
             && is_fast(node)
@@ -186,7 +185,6 @@ impl<'a> Judge<'a> {
         let ended = self.lease(local_lease).and_then(|lease| lease.end);
         let expired_by = ended.and_then(|end| Some((end.at, world.find(end.expired_by?.node)?)));
         !self.consensus.is_split()
-            && ended.is_none_or(|end| !end.revoked_at_once)
             && self.clock_is_right(host, group, world.now(), local_lease.requested_at)
             && expired_by.is_none_or(|(at, expired_by)| {
                 self.clock_is_right(world.process(expired_by).host, group, at, Instant::ZERO)

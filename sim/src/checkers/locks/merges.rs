@@ -48,7 +48,7 @@ impl Locks {
                     .groups()
                     .get(&group)
                     .and_then(|ledger| ledger.lease(local_lease.token));
-                // If this group had the lock, `revoke_unsafely` or a wrong clock has ended it. The holder may learn that
+                // If this group had the lock, a wrong clock has ended it. The holder may learn that
                 // only from its next renewal.
                 let has_ended = lease.is_some_and(|lease| lease.end.is_some());
                 // The notice is the reply to a renewal.

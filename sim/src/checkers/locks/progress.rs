@@ -37,9 +37,6 @@ enum Kind {
     Query,
     /// A read or a list of runs, which may wait for the records of all members.
     Read,
-    Downgrade {
-        lock: LockId,
-    },
     Watch,
     Hold {
         token: Token,
@@ -321,13 +318,6 @@ impl Client {
                 self.begin(now, id, Kind::Read)
             }
             Command::WatchLock { result: Ok(id), .. } => self.begin(now, id, Kind::Watch),
-            Command::DowngradeLock {
-                id: lock,
-                result: Ok(id),
-            } => {
-                self.overlap(lock, Overlap::Downgrade, Some(Overlapped::Downgrading), tally);
-                self.begin(now, id, Kind::Downgrade { lock });
-            }
             Command::Unlock {
                 id, result: Ok(()), ..
             } => {
@@ -378,7 +368,7 @@ impl Client {
         };
         // A lease is renewed when two thirds of it remain, less the drift. Without fixed seats, it can be shorter than its ttl.
         let renewal = |until: Instant, ttl: Duration| {
-            let lease = if process.config.quorum_size() == 0 {
+            let lease = if process.config.locks.quorum_size() == 0 {
                 ttl.min(until - now)
             } else {
                 ttl
@@ -437,24 +427,15 @@ impl Client {
             | LockEvent::Listed { id, .. }
             | LockEvent::Revoked { id, .. }
             | LockEvent::RunRead { id, .. }
-            | LockEvent::RunsListed { id, .. }
-            | LockEvent::Downgraded { id } => match self
-                .operations
-                .remove(&id.number())
-                .map(|operation| operation.kind)
-            {
-                Some(Kind::Acquire { .. }) => self.begin(now, id, Kind::Cancel { owner }),
-                Some(Kind::Downgrade { lock }) => {
-                    if let Some(Operation {
-                        kind: Kind::Hold { state, .. },
-                        ..
-                    }) = self.operations.get_mut(&lock.number())
-                    {
-                        state.take_if(|state| *state == Overlapped::Downgrading);
-                    }
+            | LockEvent::RunsListed { id, .. } => {
+                if let Some(Operation {
+                    kind: Kind::Acquire { .. },
+                    ..
+                }) = self.operations.remove(&id.number())
+                {
+                    self.begin(now, id, Kind::Cancel { owner });
                 }
-                _ => {}
-            },
+            }
             _ => {}
         }
     }
@@ -483,7 +464,6 @@ impl Client {
                 now,
                 |kind| matches!(kind, Kind::Hold { token, .. } if token == raised),
             ),
-            LockCall::Downgrade { .. } => self.record(now, |kind| matches!(kind, Kind::Downgrade { .. })),
             // A release waits for the record of its run, and for room among the other releases.
             LockCall::Release { .. } | LockCall::Cancel { .. } | LockCall::Run(_) => {
                 self.record(now, |kind| {

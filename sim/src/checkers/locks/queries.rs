@@ -1,7 +1,7 @@
-//! Rules for listings, downgrades, confirmed releases and revocations of locks.
+//! Rules for listings, confirmed releases and revocations of locks.
 
 use super::local_leases::Judge;
-use super::{Client, Locks, SLACK, UNDISTURBED, filters, is_barred};
+use super::{Client, Locks, SLACK, UNDISTURBED, filters};
 use crate::checkers::{ago, describe, ensure};
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
@@ -23,16 +23,12 @@ pub(super) struct Query {
 pub(super) enum Subject {
     /// `None` if the first pages were not observed.
     List(Option<Box<Listing>>),
-    Downgrade {
-        token: u64,
-    },
     Run {
         lock: LockId,
     },
     Runs,
     Revoke {
         token: u64,
-        at_once: bool,
     },
 }
 
@@ -171,7 +167,6 @@ impl Locks {
         let is_correct = match error {
             LockError::Leaving => process.leaving.is_some(),
             LockError::Timeout => local >= query.deadline,
-            LockError::Observer => is_barred(process),
             LockError::UnknownId => {
                 let is_held = |lock| {
                     self.clients
@@ -241,27 +236,6 @@ impl Locks {
         })
     }
 
-    /// A downgrade is confirmed only after it is committed.
-    pub(super) fn on_downgraded(&mut self, world: &World, node: NodeIndex, id: LockId) -> Result<(), String> {
-        let Subject::Downgrade { token } = self.take_query(world, node, id)?.subject else {
-            return Err(format!("{} requested no downgrade", describe(world, node)));
-        };
-        self.tally.count(Situation::LockDowngraded);
-        let consensus = self.consensus.borrow();
-        let ledger = Judge::new(world, &consensus).group_of(node);
-        let holder = ledger.and_then(|ledger| ledger.table().holder(Token(token)));
-        let own = world.process(node).node().map(|node| node.replica().id());
-        ensure(
-            holder.is_none_or(|(_, holder)| holder.units == 1 || Some(holder.owner) != own),
-            || {
-                format!(
-                    "{} has downgraded token {token}, but the log has {holder:?}",
-                    describe(world, node)
-                )
-            },
-        )
-    }
-
     /// **Confirmed release** The committed log no longer has the holder.
     pub(super) fn on_release_confirmed(
         &self,
@@ -289,13 +263,13 @@ impl Locks {
         revoked: bool,
     ) -> Result<(), String> {
         let query = self.take_query(world, node, id)?;
-        let Subject::Revoke { token, at_once } = query.subject else {
+        let Subject::Revoke { token } = query.subject else {
             return Err(format!("{} requested a list, not a lock", describe(world, node)));
         };
-        self.tally.count(match (revoked, at_once) {
-            (false, _) => Situation::RevokedLockWasFree,
-            (true, false) => Situation::LockRevokedGracefully,
-            (true, true) => Situation::LockRevokedAtOnce,
+        self.tally.count(if revoked {
+            Situation::HeldLockRevoked
+        } else {
+            Situation::RevokedLockWasFree
         });
         // A token that is not held can no longer be revoked. So the record is older than the answer.
         let consensus = self.consensus.borrow();

@@ -1,6 +1,6 @@
 //! Rules for lock requests: only allowed ones are accepted, and each has one outcome that fits it.
 
-use super::{Locks, PendingRequest, is_barred};
+use super::{Locks, PendingRequest};
 use crate::checkers::{describe, ensure};
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
@@ -24,7 +24,6 @@ impl Locks {
             Ok(id) => id,
             Err(error) => {
                 let is_correct = match error {
-                    LockError::Observer => is_barred(process),
                     LockError::Units { .. } => !has_valid_units,
                     LockError::Ttl { .. } => !has_valid_ttl,
                     LockError::Key { .. } => !(1..=MAX_KEY_BYTES).contains(&request.key.len()),
@@ -106,7 +105,6 @@ impl Locks {
                     || self.reported_tokens.len() > 1_000
             }
             LockError::TooManyRequests => true,
-            LockError::Observer => is_barred(process),
             _ => false,
         };
         ensure(is_correct, || {

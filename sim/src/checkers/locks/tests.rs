@@ -749,12 +749,8 @@ fn reply_is_reported_when_wrong_or_missing() {
     let revoked = true;
     type LockCall = fn(&mut TestCluster, LockId);
     let revoke: LockCall = |cluster, id| {
-        let (token, at_once, result) = (7, false, Ok(id));
-        let command = Command::RevokeLock {
-            token,
-            at_once,
-            result,
-        };
+        let (token, result) = (7, Ok(id));
+        let command = Command::RevokeLock { token, result };
         cluster.show_command(A, &command);
     };
     let pending = |send: &dyn Fn(&mut TestCluster, LockId)| {
@@ -903,19 +899,11 @@ fn list_is_reported_when_row_is_missing() {
 fn revocation_is_reported_when_denied_later() {
     let mut cluster = TestCluster::new();
     let (.., token, _) = cluster.acquire(A, request_a());
-    let at_once = true;
-    cluster.0.with(B, |cx| cx.revoke_lock(token, at_once)).unwrap();
+    cluster.0.with(B, |cx| cx.revoke_lock(token)).unwrap();
     cluster.0.run_for(secs(1));
     let [id, ..] = foreign_ids(&mut cluster);
     let result = Ok(id);
-    cluster.show_command(
-        A,
-        &Command::RevokeLock {
-            token,
-            at_once,
-            result,
-        },
-    );
+    cluster.show_command(A, &Command::RevokeLock { token, result });
     let revoked = false;
     cluster.expect_event_violation(A, LockEvent::Revoked { id, revoked }, "which was held");
 }
@@ -935,32 +923,9 @@ fn watch_is_reported_when_change_is_missing() {
 }
 
 #[test]
-fn lock_revoked_at_once_may_have_two_holders() {
-    let mut cluster = TestCluster::new();
-    let (.., token, _) = cluster.acquire(A, request_a());
-    // A does not receive the revocation.
-    cluster.0.cut(A, B);
-    cluster.0.cut(A, NodeIndex(2));
-    let at_once = true;
-    cluster.0.with(B, |cx| cx.revoke_lock(token, at_once)).unwrap();
-    cluster.0.run_for(secs(3));
-    let id = cluster
-        .0
-        .with(B, |cx| cx.lock(request_a().wait(secs(9))))
-        .unwrap();
-    cluster.0.run_for(secs(1));
-    assert_eq!(cluster.0.violations(), []);
-    let granted = cluster.0.events(B).iter().any(
-        |(_, event)| matches!(event, Event::Lock(LockEvent::Granted { id: event_id, .. }) if *event_id == id),
-    );
-    let locks = |cluster: &TestCluster| cluster.with_judge(|_, locks| locks.clients[&A].held.len());
-    assert!(granted && locks(&cluster) == 1, "both have a local lease");
-}
-
-#[test]
 fn refusal_is_reported_when_request_is_valid() {
     let errors = [
-        LockError::Observer,
+        LockError::NotConfigured,
         LockError::Key { len: 1 },
         LockError::Units {
             units: 1,

@@ -82,7 +82,7 @@ impl Locks {
             };
             let tuning = &process.config.tuning;
             let since = world.now() - 4 * tuning.election_timeout - 2 * tuning.heartbeat_timeout;
-            let is_isolated = process.config.quorum_size() > 1
+            let is_isolated = process.config.locks.quorum_size() > 1
                 && truth.undisturbed_since(index, since)
                 && world
                     .processes()

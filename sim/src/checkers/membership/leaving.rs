@@ -1,7 +1,7 @@
 //! Rules for leaving: a process leaves only on request, after its goodbye, and in time.
 
 use super::super::truth::Truth;
-use super::super::{describe, ensure, fixed_voters};
+use super::super::{describe, ensure};
 use super::SLACK;
 use crate::world::{NodeIndex, World};
 use quorate_core::{Config, Duration, Instant, LockMode, Role};
@@ -76,8 +76,8 @@ impl Leaving {
     /// Returns the maximum time that leaving may take.
     fn max_duration(&self, config: &Config) -> Duration {
         let is_needed = config.role == Role::Voter
-            && config.lock_mode() != LockMode::Off
-            && !matches!(fixed_voters(config), 1 | 2);
+            && config.locks.mode() != LockMode::Off
+            && !matches!(config.locks.fixed_voters(), 1 | 2);
         if is_needed || self.may_await_commit || self.unconfirmed > 0 {
             config.max_leave_duration()
         } else {

@@ -6,7 +6,7 @@ use crate::fault::{Difference, Host};
 use crate::observe::{Command, Datagram, SimEvent};
 use crate::sim::Sim;
 use crate::world::NodeIndex;
-use quorate_core::{ClusterEvent, Duration, Event, LeaveReason, NodeId, QuarantineReason};
+use quorate_core::{ClusterEvent, Duration, Event, LeaveReason, Locks, NodeId, QuarantineReason};
 
 #[test]
 fn impossible_member_is_reported() {
@@ -161,7 +161,10 @@ fn pair_with(cluster_size: u8) -> (Sim, CheckerSet) {
     let started = |seed| {
         let builder = Sim::builder().seed(seed).hosts(2).checkers(false);
         let mut sim = builder
-            .config(move |_, config| config.cluster_size(cluster_size))
+            .config(move |_, config| match cluster_size {
+                0 => config,
+                size => config.locks(Locks::cluster_size(size)),
+            })
             .build();
         sim.run_for(secs(5));
         sim
@@ -240,7 +243,9 @@ fn new_member_is_reported_when_source_did_not_list_it() {
     sim.crash(C);
     sim.run_for(secs(60));
     // According to this event, a new process learns of C from A, which removed C long ago.
-    let config = crate::config().cluster_size(3).seed(sim.addr(A).to_string());
+    let config = crate::config()
+        .locks(Locks::cluster_size(3))
+        .seed(sim.addr(A).to_string());
     let mut dead = member(&sim);
     let newcomer = sim.start(config);
     sim.run_for(secs(5));
@@ -479,7 +484,7 @@ fn wrong_details_are_reported_at_end() {
     sim.run_for(Duration::from_millis(2_300));
     checkers.expect_violation_at_end(&sim, "membership", "as suspect");
     let (mut sim, mut checkers) = calm_pair();
-    let key = |byte| quorate_core::Key::from_bytes([byte; 32]);
+    let key = |byte| quorate_core::SecretKey::from_bytes([byte; 32]);
     let ring = quorate_core::KeyRing::from_keys([key(9), key(7)]).expect("two keys");
     sim.with(A, |cx| cx.node_mut(|node, now| node.set_keys(now, ring)));
     checkers.expect_violation_at_end(&sim, "membership", "use a key that does not seal");

@@ -269,12 +269,7 @@ impl Lessor {
                     })?;
                     token
                 }
-                Some(
-                    Change::Release { token, .. }
-                    | Change::Revoke {
-                        token, at_once: true, ..
-                    },
-                ) => token,
+                Some(Change::Release { token, .. }) => token,
                 Some(Change::DropOwner { node }) => {
                     let owner = now.world.find(node).map(|index| now.world.process(index));
                     ensure(owner.is_none_or(|owner| owner.leaving.is_some()), || {
@@ -300,10 +295,6 @@ pub(super) struct Holder {
 }
 
 impl Holder {
-    pub(super) fn has_lease(&self, local: Instant) -> bool {
-        self.held.values().any(|&(_, until)| until > local)
-    }
-
     pub(super) fn on_reply(&mut self, now: &Now<'_>, reply: &LockReply) {
         for Promise {
             token,

@@ -34,7 +34,6 @@ fn reply_is_reported_when_nothing_justifies_it() {
         index,
         matched: true,
         round,
-        pristine: false,
     };
     for (message, rule) in [
         (

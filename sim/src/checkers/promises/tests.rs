@@ -17,10 +17,9 @@ struct Scene {
 }
 
 impl Scene {
-    fn new(external_holders: bool) -> Self {
+    fn new() -> Self {
         let schedule = Schedule {
             cluster_size: 3,
-            external_holders,
             ..Schedule::calm(7, 3)
         };
         let mut sim = Sim::builder().schedule(schedule).build();
@@ -76,7 +75,7 @@ impl Scene {
 #[test]
 fn promise_counts_until_its_end_when_lock_is_reported_lost() {
     for (wait, is_violation) in [(9, true), (10, false)] {
-        let mut scene = Scene::new(false);
+        let mut scene = Scene::new();
         let (id, token, reason) = (scene.id, TOKEN, LostReason::Abandoned);
         scene.event(A, LockEvent::Lost { id, token, reason }).unwrap();
         scene.sim.run_for(secs(wait));
@@ -86,7 +85,7 @@ fn promise_counts_until_its_end_when_lock_is_reported_lost() {
 
 #[test]
 fn promise_counts_longer_when_it_is_renewed() {
-    let mut scene = Scene::new(false);
+    let mut scene = Scene::new();
     let (id, until) = (scene.id, scene.sim.world().now() + secs(20));
     scene.event(A, LockEvent::Renewed { id, until }).unwrap();
     scene.sim.run_for(secs(15));
@@ -94,20 +93,17 @@ fn promise_counts_longer_when_it_is_renewed() {
 }
 
 #[test]
-fn promise_outlives_node_only_when_holders_are_external() {
-    for external_holders in [false, true] {
-        let mut scene = Scene::new(external_holders);
-        scene.show(&SimEvent::Stopped { node: A });
-        assert_eq!(scene.grant(B, TOKEN + 1).is_err(), external_holders);
-    }
+fn promise_outlives_node() {
+    let mut scene = Scene::new();
+    scene.show(&SimEvent::Stopped { node: A });
+    expect_error(scene.grant(B, TOKEN + 1), "promised to too many holders");
 }
 
 #[test]
-fn promise_ends_when_released_or_revoked_unsafely() {
-    let id = Scene::new(false).id;
-    let revoke = |at_once| Command::RevokeLock {
+fn promise_ends_when_released_but_not_when_revoked() {
+    let id = Scene::new().id;
+    let revoke = Command::RevokeLock {
         token: TOKEN,
-        at_once,
         result: Ok(id),
     };
     let release = Command::Unlock {
@@ -115,8 +111,8 @@ fn promise_ends_when_released_or_revoked_unsafely() {
         confirms: false,
         result: Ok(()),
     };
-    for (command, has_ended) in [(release, true), (revoke(true), true), (revoke(false), false)] {
-        let mut scene = Scene::new(false);
+    for (command, has_ended) in [(release, true), (revoke, false)] {
+        let mut scene = Scene::new();
         scene.command(A, &command);
         assert_eq!(scene.grant(B, TOKEN + 1).is_ok(), has_ended, "{command:?}");
     }
@@ -125,7 +121,7 @@ fn promise_ends_when_released_or_revoked_unsafely() {
 #[test]
 fn promise_is_void_only_when_drift_exceeds_bound() {
     for (ppm, is_void) in [(10_000, false), (10_001, true)] {
-        let mut scene = Scene::new(false);
+        let mut scene = Scene::new();
         let kind = FaultKind::Drift { host: Host(2), ppm };
         scene.show(&SimEvent::FaultBegan { number: 0, kind });
         assert_eq!(scene.grant(B, TOKEN + 1).is_ok(), is_void, "{ppm}");

@@ -6,6 +6,7 @@ use crate::fault::Difference;
 use crate::observe::{Datagram, Fate, Provenance, SimEvent};
 use crate::sim::Sim;
 use crate::world::NodeIndex;
+use quorate_core::Locks;
 
 #[test]
 fn opened_datagram_is_reported_when_not_authentic_or_new() {
@@ -76,7 +77,7 @@ fn replay_window_covers_its_size_exactly() {
 #[test]
 fn sealed_datagram_is_reported_when_peer_proved_nothing() {
     let mut sim = cluster();
-    let stranger = sim.start(crate::config().cluster_size(3));
+    let stranger = sim.start(crate::config().locks(Locks::cluster_size(3)));
     let mut datagram = datagram(&sim);
     (datagram.sender, datagram.from) = (Some(stranger), sim.addr(stranger));
     let sim_event = SimEvent::Sent {
@@ -135,7 +136,7 @@ fn answer_is_reported_when_challenge_is_old_or_stolen() {
 #[test]
 fn repeated_unknown_key_event_is_reported() {
     let mut sim = cluster();
-    let (addr, key) = (sim.addr(B), quorate_core::Key::from_bytes([1; 32]).id());
+    let (addr, key) = (sim.addr(B), quorate_core::SecretKey::from_bytes([1; 32]).id());
     let event = quorate_core::Event::Cluster(quorate_core::ClusterEvent::UnknownKey { addr, key });
     let sim_event = SimEvent::Event {
         node: A,
@@ -212,7 +213,7 @@ fn storm_of_handshakes_is_reported() {
     let mut checkers = CheckerSet::new(&sim);
     let (mut last, addr) = (B, sim.addr(B));
     let config = sim.world().process(B).config.clone();
-    let config = config.key(quorate_core::Key::from_bytes([7; 32]));
+    let config = config.key(quorate_core::SecretKey::from_bytes([7; 32]));
     while sim.node_of(A).stats().handshakes < 200 {
         sim.crash(last);
         last = sim.start_at(addr, config.clone());

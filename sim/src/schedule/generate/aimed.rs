@@ -16,7 +16,7 @@ const STEPS: &[&str] = &[
     "bootstrap-request", "bootstrap-vote", "pre-vote", "pre-vote-reply", "request-vote", "vote", "new-term", "new-term",
     "timeout-now", "timeout-now", "seat", "seat", "entries", "append-reply", "snapshot", "snapshot-reply", "kept",
     "join", "leave", "relay", "acquire", "wait", "renew", "raise", "release", "cancel", "revoke", "record-run",
-    "downgrade", "granted", "queued", "renewed", "stop",
+    "granted", "queued", "renewed", "stop",
 ];
 
 /// The name of the frame at which faults begin, their duration, and the faults.

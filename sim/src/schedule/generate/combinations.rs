@@ -13,8 +13,8 @@ const CRASHES_ONE_IN: u64 = 8;
 const MAX_DRIFT_ONE_IN: u64 = 6;
 /// In one run in `QUORUM_LOSS_ONE_IN`, two events in a row can cost a group its quorum.
 const QUORUM_LOSS_ONE_IN: u64 = 12;
-/// In one run in `RESTARTS_ONE_IN` of those that can skip the grace, most voters restart together.
-const RESTARTS_ONE_IN: u64 = 2;
+/// In one run in `RESTARTS_ONE_IN` of those with fixed seats, most voters restart together.
+const RESTARTS_ONE_IN: u64 = 3;
 /// Time after the start in which a group bootstraps, in milliseconds.
 const BOOTSTRAP_TIME: u64 = 4_000;
 
@@ -151,12 +151,11 @@ fn draw_quorum_losses(run: &Schedule) -> Vec<Fault> {
     faults
 }
 
-/// Draws restarts that end a group: all voters crash together, or all but one, and return at once. This is critical if
-/// the next group may open without a grace, so only such runs have them.
+/// Draws restarts that end a group: all voters crash together, or all but one, and return at once. Only the grace then
+/// keeps the leases of the old group exclusive, if the seats are fixed.
 fn draw_restarts(run: &Schedule) -> Vec<Fault> {
     let mut random = Random::new(run.seed, "restarts", 0);
-    let may_skip = run.cluster_size > 0 && !run.voters;
-    if !may_skip || !random.one_in(RESTARTS_ONE_IN) {
+    if run.cluster_size == 0 || !random.one_in(RESTARTS_ONE_IN) {
         return Vec::new();
     }
     let mut faults = Vec::new();

@@ -5,7 +5,6 @@ use super::{Draw, excludes};
 use crate::fault::{Fault, FaultKind, Host, HostSet};
 use crate::frame::FrameType;
 use crate::random::Random;
-use crate::recovery::fixed_voters;
 use crate::schedule::Schedule;
 use quorate_core::{Config, DEFAULT_LOCK_TTL, Duration, LockMode};
 use std::ops::RangeInclusive;
@@ -16,7 +15,9 @@ const MAX_WALL_ERROR: i64 = 100;
 
 /// Returns the smallest number of replicas with which a run may begin and end: all fixed seats are taken if possible.
 pub(crate) fn min_hosts(config: &Config, replicas: &RangeInclusive<usize>) -> usize {
-    fixed_voters(config)
+    config
+        .locks
+        .fixed_voters()
         .clamp(*replicas.start(), *replicas.end())
         .max(1)
 }
@@ -64,11 +65,10 @@ impl Schedule {
             hosts: self.hosts,
             chaos: self.chaos,
             faults: self.faults,
-            cluster_size: fixed_voters(config) as u8,
-            voters: config.lock_mode() == LockMode::Voters,
-            witness: config.lock_mode() == LockMode::Witness,
+            cluster_size: config.locks.fixed_voters() as u8,
+            voters: config.locks.mode() == LockMode::Voters,
+            witness: config.locks.mode() == LockMode::Witness,
             max_ttl: config.max_ttl,
-            external_holders: config.external_holders,
             ..Self::default()
         }
     }
@@ -174,6 +174,7 @@ fn within_guarantees(fault: Fault, config: &Config) -> Option<Fault> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use quorate_core::Locks;
     use std::collections::BTreeSet;
 
     /// Returns the numbers of replicas that the platform runs in the course of a schedule.
@@ -191,7 +192,9 @@ mod tests {
 
     #[test]
     fn schedules_use_whole_range_and_only_harmless_faults() {
-        let config = crate::config().witness(crate::WITNESS).drift_permille(2);
+        let config = crate::config()
+            .locks(Locks::witness(crate::WITNESS))
+            .drift_permille(2);
         let mut seen = BTreeSet::new();
         for seed in 0..300 {
             let schedule = Schedule::draw_for_service(seed, &config, &(2..=8), Duration::from_secs(90));

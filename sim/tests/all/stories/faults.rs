@@ -250,7 +250,7 @@ pub(super) fn grant_is_ignored_when_revocation_arrives_first() {
             .first()
             .copied()
             .ok_or("no lock was granted")?;
-        let result = cluster.with(leader, |cx| cx.revoke_lock(token, false));
+        let result = cluster.with(leader, |cx| cx.revoke_lock(token));
         result.map_err(|error| format!("{leader} cannot revoke a lock: {error}"))?;
         cluster.await_cleanup(KEY, SOON)?;
         assert!(cluster.grant(a, id).is_none(), "the grant was not late");

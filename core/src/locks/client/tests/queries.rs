@@ -6,7 +6,7 @@ use super::*;
 fn queries_end_with_reply_or_timeout() {
     let mut client = client();
     let list = client.list(at(0), LockFilter::new(), None, at(5000)).unwrap();
-    let revoke = client.revoke(at(0), Token(7), false, at(5000)).unwrap();
+    let revoke = client.revoke(at(0), Token(7), at(5000)).unwrap();
     assert_eq!(timeout(&mut client, 0).calls.len(), 2);
     // A reply of another kind has no effect.
     let held = true;
@@ -82,7 +82,7 @@ fn watches_do_not_count_as_queries() {
     }
     assert_eq!(client.watch(at(0), key()), Err(LockError::TooManyRequests));
     for token in 1..=MAX_OPEN_REQUESTS as u64 {
-        client.revoke(at(0), Token(token), false, at(5000)).unwrap();
+        client.revoke(at(0), Token(token), at(5000)).unwrap();
     }
     let list = |client: &mut Client| client.list(at(0), LockFilter::new(), None, at(5000));
     assert_eq!(list(&mut client), Err(LockError::TooManyRequests));
@@ -95,7 +95,7 @@ fn cancelled_queries_make_room_for_new_ones() {
     let mut client = client();
     let mut ids = Vec::new();
     for token in 1..=MAX_OPEN_REQUESTS as u64 {
-        ids.push(client.revoke(at(0), Token(token), false, at(5000)).unwrap());
+        ids.push(client.revoke(at(0), Token(token), at(5000)).unwrap());
     }
     assert_eq!(timeout(&mut client, 0).calls.len(), MAX_OPEN_REQUESTS);
     let list = |client: &mut Client| client.list(at(0), LockFilter::new(), None, at(5000));

@@ -307,17 +307,9 @@ fn calls_that_wait_for_one_revocation_are_limited() {
     let mut leader = Leader::new(0);
     leader.acquire(0, 1, 1, spec("a"));
     leader.commit(0);
-    let (token, at_once) = (Token(101), true);
+    let token = Token(101);
     for request in (1..=1000).map(RequestNumber) {
-        leader.call(
-            0,
-            2,
-            &LockCall::Revoke {
-                request,
-                token,
-                at_once,
-            },
-        );
+        leader.call(0, 2, &LockCall::Revoke { request, token });
     }
     assert_eq!(leader.leases.revokers[&token].len(), calls::MAX_REVOKERS);
     assert_eq!(leader.appended.len(), 1);

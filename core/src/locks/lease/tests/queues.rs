@@ -164,7 +164,6 @@ fn new_leader_repeats_revocation_to_holder() {
     let revoke = LockCall::Revoke {
         request: RequestNumber(9),
         token: Token(101),
-        at_once: false,
     };
     leader.call(0, 2, &revoke);
     leader.commit(0);
@@ -212,7 +211,6 @@ fn no_state_remains_when_all_requests_have_ended() {
     let revoke = LockCall::Revoke {
         request: RequestNumber(9),
         token: Token(101),
-        at_once: false,
     };
     leader.call(0, 4, &revoke);
     leader.commit(0);
@@ -227,12 +225,8 @@ fn no_state_remains_when_all_requests_have_ended() {
 #[test]
 fn revocation_is_repeated_until_holder_has_stopped() {
     let mut leader = contested(&[]);
-    let (request, token, at_once) = (RequestNumber(9), Token(101), false);
-    let revoke = LockCall::Revoke {
-        request,
-        token,
-        at_once,
-    };
+    let (request, token) = (RequestNumber(9), Token(101));
+    let revoke = LockCall::Revoke { request, token };
     leader.call(0, 2, &revoke);
     leader.commit(0);
     leader.replies();

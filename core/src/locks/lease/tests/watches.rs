@@ -74,12 +74,8 @@ fn revocation_is_reported_before_holder_has_stopped() {
     leader.commit(0);
     watch(&mut leader, 0, 7, "a");
     let before = notifications(&mut leader);
-    let (request, token, at_once) = (RequestNumber(9), Token(101), false);
-    let revoke = LockCall::Revoke {
-        request,
-        token,
-        at_once,
-    };
+    let (request, token) = (RequestNumber(9), Token(101));
+    let revoke = LockCall::Revoke { request, token };
     leader.call(100, 2, &revoke);
     leader.commit(100);
     let after = notifications(&mut leader);

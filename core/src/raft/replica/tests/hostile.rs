@@ -156,22 +156,3 @@ quickcheck! {
         })
     }
 }
-
-#[test]
-fn grace_applies_when_member_is_not_pristine() {
-    for was_used in [false, true] {
-        let mut replicas: Vec<Counter> = (1..=3).map(|name| replica(name, 3)).collect();
-        let mut out = Vec::new();
-        if was_used {
-            replicas[2].set_used();
-        }
-        replicas[0].start_bootstrap();
-        for name in 2..=3 {
-            replicas[0].request_bootstrap_vote(raft_id(name), &mut out);
-        }
-        deliver_all(&mut replicas, &mut out);
-        replicas[0].create_group(NOW, 0, &mut out).unwrap();
-        deliver_all(&mut replicas, &mut out);
-        assert_eq!(replicas[0].opens_at() == Some(Instant::ZERO), !was_used);
-    }
-}

@@ -85,7 +85,6 @@ fn replies_to_earlier_terms_do_not_count() {
         index: 2,
         matched: true,
         round: 1,
-        pristine: true,
     };
     deliver(&mut leader, 3, reply(1));
     assert_eq!((leader.commit(), leader.completed_round()), (0, 0));
@@ -234,7 +233,6 @@ fn reply_is_ignored_when_it_confirms_more_than_the_log_has() {
             index,
             matched: true,
             round: 1,
-            pristine: false,
         };
         deliver(&mut leader, 3, reply);
         assert_eq!(leader.commit(), commit);

@@ -17,7 +17,7 @@
 //! | `request a [b..]` | `a` requests bootstrap votes, from all others if none is named |
 //! | `retract a b` | `a` removes the bootstrap vote of `b` |
 //! | `found a` | `a` creates its group |
-//! | `floor a N`, `used a` | raises the floor of `a`, makes `a` no longer pristine |
+//! | `floor a N` | raises the floor of `a` |
 //! | `busy b`, `fresh b` | `b` may not, or may, vote for bootstrap candidates |
 //! | `heard b`, `unheard b` | `b` is, or is not, in contact with a leader |
 //! | `precampaign a`, `campaign a` | `a` starts a pre-vote or an election |
@@ -185,11 +185,9 @@ fn message(message: &Message) -> String {
             index,
             matched,
             round,
-            pristine,
         } => {
             let matched = if *matched { "matched" } else { "try after" };
-            let pristine = if *pristine { " pristine" } else { "" };
-            format!("term {term} {matched} {index} round {round}{pristine}")
+            format!("term {term} {matched} {index} round {round}")
         }
         Message::Snapshot {
             term,
@@ -462,7 +460,6 @@ impl World {
             "crash" => assert!(self.processes.remove(&names[0]).is_some()),
             "tick" => self.now += Duration::from_millis(numbers[0]),
             "floor" => self.process(names[0]).replica.raise_floor(numbers[0]),
-            "used" => self.process(names[0]).replica.set_used(),
             "busy" => self.process(names[0]).observed.fresh = false,
             "fresh" => self.process(names[0]).observed.fresh = true,
             "heard" => self.process(names[0]).observed.leader_contact = true,

@@ -16,7 +16,7 @@ fn rules(cluster_size: u8) -> Rules {
     Rules {
         cluster_size,
         mode: crate::LockMode::ClusterSize,
-        grace: Duration::from_secs(30),
+        grace: Duration::ZERO,
         log_limit: 2,
         snapshot_piece: 20,
     }
@@ -458,7 +458,6 @@ fn name_has_at_most_one_vote_and_one_seat() {
                 index: 1,
                 matched: true,
                 round,
-                pristine: false,
             };
             leader.on_reply(peer, &reply, out);
         }

@@ -19,7 +19,7 @@ fn work_is_dropped_when_lock_is_lost() {
         let dropped = Arc::new(AtomicBool::new(false));
         let seen: Arc<Mutex<Option<Lease>>> = Arc::default();
         let (on_drop, lease_out) = (Dropped(Arc::clone(&dropped)), Arc::clone(&seen));
-        let mut work = pin!(cluster.with_lock("k", |lease| async move {
+        let mut work = pin!(cluster.lock("k").run(|lease| async move {
             let _on_drop = on_drop;
             *lease_out.lock().unwrap() = Some(lease);
             core::future::pending::<()>().await;
@@ -34,7 +34,7 @@ fn work_is_dropped_when_lock_is_lost() {
             node.driver = None;
             LostReason::Leaving
         };
-        assert_eq!(poll_now(work), Some(Err(WithLockError::Lost(reason))));
+        assert_eq!(poll_now(work), Some(Err(WorkError::Lost(reason))));
         assert!(dropped.load(Ordering::SeqCst));
     }
 }
@@ -43,12 +43,12 @@ fn work_is_dropped_when_lock_is_lost() {
 fn work_fails_when_it_ends_after_lease() {
     let mut node = TestNode::new();
     let (cluster, io) = (node.cluster.clone(), node.io.clone());
-    let late = node.run(cluster.with_lock("k", |lease| async move {
+    let late = node.run(cluster.lock("k").run(|lease| async move {
         // The work blocks its thread.
         let left = lease.remaining();
         io.world().now += left;
     }));
-    assert_eq!(late, Err(WithLockError::Lost(LostReason::Expired)));
+    assert_eq!(late, Err(WorkError::Lost(LostReason::Expired)));
 }
 
 /// Records whether the lock is held when this is dropped.
@@ -66,17 +66,14 @@ fn work_is_dropped_before_lock_is_released() {
     let cluster = node.cluster.clone();
     let held_on_drop: Arc<Mutex<Option<bool>>> = Arc::default();
     let held_out = Arc::clone(&held_on_drop);
-    let mut work = pin!(cluster.with_lock("k", |lease| async move {
+    let mut work = pin!(cluster.lock("k").run(|lease| async move {
         let _on_drop = HeldOnDrop(lease, held_out);
         core::future::pending::<()>().await;
     }));
     poll_until_locked(&mut node, work.as_mut());
     let alarm = node.driver.as_ref().unwrap().locks.first_alarm().unwrap();
     node.io.world().now = alarm;
-    assert_eq!(
-        poll_now(work),
-        Some(Err(WithLockError::Lost(LostReason::Expired)))
-    );
+    assert_eq!(poll_now(work), Some(Err(WorkError::Lost(LostReason::Expired))));
     assert_eq!(*held_on_drop.lock().unwrap(), Some(true));
 }
 
@@ -89,7 +86,7 @@ fn lock_is_released_when_check_finds_lease_expired() {
     node.pass();
     assert_eq!(poll_now(set), Some(Ok(())));
     node.pause(guard.remaining());
-    assert_eq!(guard.check(), Err(NotHeld::Lost(LostReason::Expired)));
+    assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Expired)));
     node.advance(Duration::from_secs(1));
     assert_eq!((node.rows(), node.item_count()), (0, 0));
 }
@@ -128,7 +125,7 @@ fn lock_is_kept_while_work_blocks_its_thread() {
         let cluster = node.borrow().cluster.clone();
         let mut next = Box::pin(cluster.lock("k").acquire());
         let (steps, reasons) = (Cell::new(0), Cell::new(None));
-        let mut work = Box::pin(cluster.with_lock("k", |lease| {
+        let mut work = Box::pin(cluster.lock("k").run(|lease| {
             let (node, steps, reasons, next) = (&node, &steps, &reasons, &mut next);
             poll_fn(move |_| {
                 steps.set(steps.get() + 1);
@@ -140,7 +137,7 @@ fn lock_is_kept_while_work_blocks_its_thread() {
                 let reason = stop_holder(&mut node, revoked.then(|| lease.token()));
                 node.advance(Duration::from_secs(5));
                 assert!(node.driver.is_some(), "the node has not left");
-                assert_eq!(lease.check(), Err(NotHeld::Lost(reason)));
+                assert_eq!(lease.check(), Err(LockError::Lost(reason)));
                 assert!(lease.remaining() > Duration::from_secs(4));
                 if revoked {
                     assert!(poll_now(next.as_mut()).is_none());
@@ -155,7 +152,7 @@ fn lock_is_kept_while_work_blocks_its_thread() {
             }
             node.borrow_mut().advance(Duration::from_millis(5));
         };
-        assert_eq!(done, Err(WithLockError::Lost(reasons.get().unwrap())));
+        assert_eq!(done, Err(WorkError::Lost(reasons.get().unwrap())));
         assert_eq!(steps.get(), 1, "the next step has not started");
         drop(work);
         let mut node = node.into_inner();
@@ -171,8 +168,8 @@ fn shutdown_from_work_ends_work_and_node() {
     let mut node = TestNode::new();
     let cluster = node.cluster.clone();
     let start = node.io.now();
-    let done = node.run(cluster.with_lock("k", |_| cluster.shutdown()));
-    assert_eq!(done, Err(WithLockError::Lost(LostReason::Leaving)));
+    let done = node.run(cluster.lock("k").run(|_| cluster.shutdown()));
+    assert_eq!(done, Err(WorkError::Lost(LostReason::Leaving)));
     node.run(cluster.closed()).unwrap();
     assert!(node.io.now() < start + Duration::from_secs(2));
 }
@@ -201,7 +198,7 @@ fn lock_lasts_until_lease_ends_without_renewal() {
     node.advance(left - Duration::from_millis(50));
     assert!(guard.is_held());
     node.advance(Duration::from_millis(50));
-    assert_eq!(guard.check(), Err(NotHeld::Lost(LostReason::Expired)));
+    assert_eq!(guard.check(), Err(LockError::Lost(LostReason::Expired)));
     assert_eq!(node.rows(), 0);
 }
 
@@ -225,38 +222,40 @@ fn stats_have_times_of_locks_and_present_values() {
 }
 
 #[test]
-fn lead_returns_output_when_work_finishes_after_lease() {
+fn lead_begins_again_when_work_finishes_after_lease() {
     let mut node = TestNode::new();
     let (cluster, io) = (node.cluster.clone(), node.io.clone());
-    let starts = Cell::new(0);
-    let output = node.run(cluster.elect("boss").lead(|lease| {
-        let (io, starts) = (io.clone(), &starts);
+    let tokens = RefCell::new(Vec::new());
+    let mut lead = pin!(cluster.elect("boss").lead(|lease| {
+        let (io, tokens) = (io.clone(), &tokens);
         async move {
-            // The first run blocks its thread until the lease has ended.
-            if starts.replace(starts.get() + 1) == 0 {
-                let left = lease.remaining();
-                io.world().now += left;
+            tokens.borrow_mut().push(lease.token());
+            if tokens.borrow().len() > 1 {
+                core::future::pending::<()>().await;
             }
-            starts.get()
+            // The first run blocks its thread until the lease has ended.
+            let left = lease.remaining();
+            io.world().now += left;
         }
     }));
-    assert_eq!(output, Ok(1));
+    for _ in 0..10 {
+        assert!(poll_now(lead.as_mut()).is_none());
+        node.advance(Duration::from_millis(500));
+    }
+    assert!(matches!(tokens.borrow()[..], [first, second] if first < second));
 }
 
 #[test]
 fn release_fails_after_stop_only_when_another_group_may_have_granted_lock() {
     for (reason, result) in [
         (LostReason::Abandoned, Ok(())),
-        (
-            LostReason::Conflict,
-            Err(ReleaseError::Lost(LostReason::Conflict)),
-        ),
+        (LostReason::Conflict, Err(LockError::Lost(LostReason::Conflict))),
     ] {
         let mut node = TestNode::new();
         let guard = node.acquire("k");
         let (id, until) = (guard.lease().id(), node.io.now() + guard.remaining());
         node.handle_event(LockEvent::Stop { id, reason, until });
-        assert_eq!(guard.check(), Err(NotHeld::Lost(reason)));
+        assert_eq!(guard.check(), Err(LockError::Lost(reason)));
         assert!(guard.remaining() > TTL / 2);
         assert_eq!(node.run(guard.release()), result);
     }

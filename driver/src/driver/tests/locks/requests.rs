@@ -7,51 +7,40 @@ fn invalid_lock_request_fails_at_once() {
     let mut node = TestNode::new();
     let cluster = node.cluster.clone();
     let mut refused = |lock: crate::LockBuilder| match node.run(lock.acquire()) {
-        Err(AcquireError::Refused(error)) => error,
+        Err(error) => error,
         other => panic!("{other:?}"),
     };
-    assert_eq!(refused(cluster.lock("")), LockError::Key { len: 0 });
-    assert_eq!(
-        refused(cluster.lock("x".repeat(256))),
-        LockError::Key { len: 256 }
-    );
-    let ttl = Duration::from_millis(999);
-    assert_eq!(
-        refused(cluster.lock("k").ttl(ttl)),
-        LockError::Ttl {
-            ttl_ms: 999,
-            max_ms: 30_000
-        }
-    );
-    assert_eq!(refused(cluster.lock("k").units(2)), LockError::NotDivisible);
-    assert_eq!(
-        refused(cluster.semaphore("k", 0)),
-        LockError::Units {
-            units: 1,
-            capacity: 0
-        }
-    );
-    assert!(matches!(
-        refused(cluster.lock("k").metadata("", "x")),
-        LockError::Metadata { .. }
-    ));
+    for (lock, part) in [
+        (cluster.lock(""), "0 bytes"),
+        (cluster.lock("x".repeat(256)), "256 bytes"),
+        (cluster.lock("k").ttl(Duration::from_millis(999)), "999"),
+        (cluster.lock("k").units(2), "units"),
+        (cluster.semaphore("k", 0), "capacity"),
+        (cluster.lock("k").metadata("", "x"), "metadata"),
+    ] {
+        let error = refused(lock);
+        assert!(
+            matches!(&error, LockError::Invalid(text) if text.contains(part)),
+            "{error:?}"
+        );
+    }
 }
 
 #[test]
 fn readers_share_lock_and_semaphore_counts_units() {
     let mut node = TestNode::new();
     let cluster = node.cluster.clone();
-    let first = node.run(cluster.read("d").acquire()).unwrap();
-    let second = node.run(cluster.read("d").acquire()).unwrap();
+    let first = node.run(cluster.lock_shared("d").acquire()).unwrap();
+    let second = node.run(cluster.lock_shared("d").acquire()).unwrap();
     assert!(node.run(cluster.lock("d").try_acquire()).is_err());
     assert_eq!(
         node.run(cluster.semaphore("d", 2).try_acquire()).unwrap_err(),
-        AcquireError::Refused(LockError::OtherCapacity(u32::MAX))
+        LockError::OtherCapacity(u32::MAX)
     );
     drop((first, second));
     node.process_due();
     let writer = node.run(cluster.lock("d").try_acquire()).unwrap();
-    assert!(node.run(cluster.read("d").try_acquire()).is_err());
+    assert!(node.run(cluster.lock_shared("d").try_acquire()).is_err());
     drop(writer);
 
     let two = node.run(cluster.semaphore("s", 3).units(2).acquire()).unwrap();
@@ -75,7 +64,7 @@ fn list_returns_each_lock_once_in_order() {
             node.run(lock.acquire()).unwrap()
         })
         .collect();
-    let mut pages = cluster.locks(LockFilter::new().key("job/*"));
+    let mut pages = cluster.list_locks(LockFilter::new().key("job/*"));
     let (mut rows, mut count) = (Vec::new(), 0);
     while let Some(page) = node.run(pages.next()) {
         rows.extend(page.unwrap());
@@ -93,7 +82,7 @@ fn list_returns_each_lock_once_in_order() {
     let info = node.run(cluster.lock_info("job/*")).unwrap();
     assert_eq!((info.holders.len(), info.waiters.len()), (1, 0));
     assert_eq!(info.holders[0].token, Some(star.token()));
-    assert!(info.holders[0].metadata().eq([("who", "me")]));
+    assert_eq!(info.holders[0].get("who"), Some("me"));
     assert!(!info.is_free() && node.run(cluster.lock_info("job/999")).unwrap().is_free());
     assert!(node.run(cluster.lock_info("")).is_err());
 }
@@ -102,8 +91,8 @@ fn list_returns_each_lock_once_in_order() {
 fn watch_returns_lock_state_after_changes() {
     let mut node = TestNode::new();
     let cluster = node.cluster.clone();
-    assert!(node.run(cluster.watch("")).is_err());
-    let mut watch = node.run(cluster.watch("k")).unwrap();
+    assert!(node.run(cluster.watch_lock("")).is_err());
+    let mut watch = node.run(cluster.watch_lock("k")).unwrap();
     assert_eq!(node.run(watch.next()), Some(LockInfo::default()));
     let first = node.acquire("k");
     let info = node.run(watch.next()).expect("the node runs");
@@ -130,7 +119,7 @@ fn locks_are_found_by_owner_name() {
     let _held = node.acquire("k");
     let name = cluster.config().name.clone();
     for (pattern, found) in [(&*name, 1), ("*", 1), ("somebody-else", 0)] {
-        let rows = node.run(cluster.locks(LockFilter::new()).owner_name(pattern).all());
+        let rows = node.run(cluster.list_locks(LockFilter::new()).owner_name(pattern).all());
         assert_eq!(rows.unwrap().len(), found, "{pattern}");
     }
 }
@@ -234,7 +223,7 @@ fn leader_stream_waits_when_node_has_no_room() {
     assert_eq!(node.item_count(), 1_025, "its query is one of them");
 
     // The stream continues after a timeout. It ends if this node may not send queries.
-    for (error, ends) in [(LockError::Timeout, false), (LockError::Observer, true)] {
+    for (error, ends) in [(Refusal::Timeout, false), (Refusal::NotConfigured, true)] {
         let id = node.driver.as_ref().unwrap().locks.newest().unwrap();
         node.handle_event(LockEvent::Failed { id, error });
         let polled = next.as_mut().poll(&mut Context::from_waker(&waker));
@@ -268,11 +257,11 @@ fn guards_and_futures_can_cross_threads() {
     sync_stream::<crate::locks::LockWatch>();
     let (cluster, _driver, _io) = node();
     send(cluster.lock("k").acquire());
-    send(cluster.try_lock("k"));
-    send(cluster.with_lock("k", |lease| async move { drop(lease) }));
+    send(cluster.lock("k").try_acquire());
+    send(cluster.lock("k").run(|lease| async move { drop(lease) }));
     send(cluster.elect("k").campaign());
     send(cluster.elect("k").observe());
-    send(cluster.locks(LockFilter::new()).all());
+    send(cluster.list_locks(LockFilter::new()).all());
     send(cluster.lock_info("k"));
     send(cluster.revoke(1));
 }
@@ -282,12 +271,12 @@ fn watch_cancelled_in_queue_frees_its_slot() {
     let mut node = TestNode::member_of(3);
     let cluster = node.cluster.clone();
     for _ in 0..1_100 {
-        let mut watch = Box::pin(cluster.watch("k"));
+        let mut watch = Box::pin(cluster.watch_lock("k"));
         assert!(poll_now(watch.as_mut()).is_none());
         drop(watch);
         node.pass();
     }
-    assert!(node.run(cluster.watch("k")).is_ok());
+    assert!(node.run(cluster.watch_lock("k")).is_ok());
 }
 
 #[test]
@@ -303,7 +292,7 @@ fn page_is_requested_again_after_cancellation_or_failure() {
     let mut node = TestNode::new();
     let cluster = node.cluster.clone();
     let _held = node.acquire("k");
-    let mut pages = cluster.locks(LockFilter::new());
+    let mut pages = cluster.list_locks(LockFilter::new());
     {
         let mut next = pin!(pages.next());
         assert!(poll_now(next.as_mut()).is_none());
@@ -313,12 +302,12 @@ fn page_is_requested_again_after_cancellation_or_failure() {
     assert_eq!(node.run(pages.next()), None);
 
     let mut node = TestNode::member_of(3);
-    let mut pages = node.cluster.clone().locks(LockFilter::new());
+    let mut pages = node.cluster.clone().list_locks(LockFilter::new());
     for _ in 0..2 {
         assert_eq!(node.run(pages.next()), Some(Err(LockError::Timeout)));
     }
     // A list that cannot continue ends after the error.
-    let mut pages = node.cluster.clone().locks(LockFilter::new().key(""));
+    let mut pages = node.cluster.clone().list_locks(LockFilter::new().key(""));
     assert!(matches!(node.run(pages.next()), Some(Err(_))));
     assert_eq!(node.run(pages.next()), None);
 }
@@ -327,7 +316,7 @@ fn page_is_requested_again_after_cancellation_or_failure() {
 fn lock_info_combines_several_pages() {
     let mut node = TestNode::new();
     let cluster = node.cluster.clone();
-    let read = |node: &mut TestNode| node.run(cluster.read("d").acquire()).unwrap();
+    let read = |node: &mut TestNode| node.run(cluster.lock_shared("d").acquire()).unwrap();
     let readers: Vec<LockGuard> = (0..30).map(|_| read(&mut node)).collect();
     let mut writers: Vec<_> = (0..30).map(|_| Box::pin(cluster.lock("d").acquire())).collect();
     for writer in &mut writers {
@@ -372,8 +361,13 @@ fn candidate_campaigns_again_after_temporary_refusal() {
     }
     node.advance(Duration::from_millis(100));
     let refused = node.run(cluster.lock("boss").acquire()).unwrap_err();
-    assert_eq!(refused, AcquireError::Refused(LockError::TooManyWaiters(100)));
-    let lead = || cluster.elect("boss").lead(|lease| async move { lease.token() });
+    assert_eq!(refused, LockError::TooManyWaiters(100));
+    let led = &core::cell::Cell::new(0);
+    let lead = || {
+        cluster
+            .elect("boss")
+            .lead(|lease| async move { led.set(lease.token()) })
+    };
     {
         let mut lead = pin!(lead());
         for _ in 0..3 {
@@ -382,24 +376,33 @@ fn candidate_campaigns_again_after_temporary_refusal() {
         }
         let token = guard.token();
         drop((guard, waiters));
-        assert!(node.run(lead).unwrap() > token);
+        for _ in 0..5 {
+            assert!(poll_now(lead.as_mut()).is_none());
+            node.advance(Duration::from_millis(700));
+        }
+        assert!(led.get() > token);
     }
     let _other = node.run(cluster.semaphore("boss", 3).acquire()).unwrap();
     let refused = node.run(lead());
-    assert_eq!(refused, Err(AcquireError::Refused(LockError::OtherCapacity(3))));
+    assert_eq!(refused, Err(LockError::OtherCapacity(3).into()));
 }
 
 #[test]
-fn leader_value_is_visible_while_work_runs() {
+fn leader_and_its_lease_are_visible_while_it_leads() {
     let mut node = TestNode::new();
     let cluster = node.cluster.clone();
     let observer = cluster.elect("boss");
     let election = cluster.elect("boss").value("a:1");
-    let work = election.run(|lease| async move { (lease.token(), observer.leader().await) });
-    let (token, leader) = node.run(work).unwrap();
-    let leader = leader.unwrap().expect("there is a leader");
+    assert!(observer.lease().is_none());
+    let leadership = node.run(election.campaign()).unwrap();
+    let token = leadership.token();
+    assert_eq!(observer.lease().map(|lease| lease.token()), Some(token));
+    assert!(cluster.elect("other").lease().is_none());
+    let leader = node.run(observer.leader()).unwrap().expect("there is a leader");
     assert_eq!(
         (&*leader.value, leader.token, leader.node),
         ("a:1", token, cluster.id())
     );
+    node.run(leadership.step_down()).unwrap();
+    assert!(observer.lease().is_none());
 }

@@ -2,7 +2,7 @@
 //! a free lock.
 
 use super::{Client, FOREVER, Outcome, Trial, builder, lease, recovery_bound, start_voters, voter};
-use quorate_core::{ConsensusProblem, GroupId, LockRequest};
+use quorate_core::{ConsensusProblem, GroupId, LockRequest, Locks};
 use quorate_sim::{Config, Duration, FaultKind, Host, Instant, Link, NodeIndex, WITNESS, config};
 
 type Stage = quorate_sim::Stage<Client>;
@@ -411,7 +411,7 @@ fn isolation(seed: u64, size: usize) -> Result<Outcome, String> {
 /// Measures from the start of a rolling update until the group grants a lock to one of the new processes.
 fn rolling_update(seed: u64, size: usize, surge: bool, slow: bool) -> Result<Outcome, String> {
     let settings = if surge {
-        voter(0).witness(WITNESS)
+        voter(0).locks(Locks::witness(WITNESS))
     } else {
         voter(size)
     };

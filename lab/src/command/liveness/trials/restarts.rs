@@ -128,7 +128,10 @@ fn longest_gap(stage: &mut Stage, since: Instant) -> Duration {
 /// Waits until a process has ended, then starts another one at its address.
 fn replace(stage: &mut Stage, node: NodeIndex) -> Result<(), String> {
     stage.wait_until("it has ended", WAIT_BOUND, |stage| !stage.is_running(node))?;
-    let (addr, size) = (stage.addr(node), stage.world().process(node).config.cluster_size);
+    let (addr, size) = (
+        stage.addr(node),
+        stage.world().process(node).config.locks.fixed_voters(),
+    );
     stage.start_at(addr, voter(size.into()));
     Ok(())
 }

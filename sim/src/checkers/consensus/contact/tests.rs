@@ -7,6 +7,7 @@ use crate::checkers::testing::{A, B, C, cluster, expect_error, secs};
 use crate::schedule::Schedule;
 use crate::sim::Sim;
 use crate::world::Process;
+use quorate_core::Locks;
 use quorate_core::raft::Position;
 
 /// Runs an open group of three with and without the bug. Expects a violation that contains `expected` only with it.
@@ -111,7 +112,7 @@ fn vote_is_reported_when_candidate_did_not_campaign_or_lacks_entries() {
 
 #[test]
 fn small_group_is_reported_when_its_creator_did_not_wait() {
-    let config = crate::config().cluster_size(3);
+    let config = crate::config().locks(Locks::cluster_size(3));
     expect_error(check_wait(&config, secs(3), 2), "must wait for 3.2s");
     assert_eq!(check_wait(&config, secs(4), 2), Ok(()));
     assert_eq!(check_wait(&config, secs(1), 3), Ok(()));
@@ -142,7 +143,9 @@ fn round_is_reported_when_answered_without_bootstrap() {
         // That checker would report the answer first, if it can read the frames.
         sim.remove_checker("premises");
         let [_, one, other] = leader_first(sim);
-        let config = crate::config().cluster_size(3).seed(sim.addr(one).to_string());
+        let config = crate::config()
+            .locks(Locks::cluster_size(3))
+            .seed(sim.addr(one).to_string());
         sim.crash(other);
         sim.start(config);
         sim.run_for(secs(30));

@@ -4,7 +4,7 @@ use super::{Ledger, Moment, RareEvent, ReplicaDiff, StoredEntry};
 use crate::checkers::consensus::view::{ReplicaSummary, View};
 use crate::checkers::ensure;
 use quorate_core::raft::{Command, Index, SeatChange, Term};
-use quorate_core::{Instant, LockMode, MAX_CLUSTER_SIZE};
+use quorate_core::{LockMode, MAX_CLUSTER_SIZE};
 
 impl Ledger {
     /// Records and checks the new entries of a log.
@@ -160,7 +160,7 @@ impl Ledger {
         })
     }
 
-    /// Checks that a group opens only when all locks of other groups have ended, or if no live process can hold one.
+    /// Checks that a group opens only when all locks of other groups have ended.
     fn check_open(&self, at: Moment, view: &View<'_>, diff: &mut ReplicaDiff) -> Result<(), String> {
         let Some(info) = self.replicas.get(&view.summary.raft_id) else {
             return Ok(());
@@ -170,38 +170,16 @@ impl Ledger {
             return Ok(());
         }
         let waited = at.local.saturating_since(info.joined.local);
-        let skipped = waited < self.rules.grace;
-        diff.rare_events.push(RareEvent::Opened { skipped });
-        diff.opened_since = Some(if skipped { Instant::ZERO } else { info.joined.now });
-        match self.grace_reason().filter(|_| skipped) {
-            None => Ok(()),
-            Some(reason) => Err(format!(
-                "{} opens the group {} after {:.3} s instead of {:.3} s, though {reason}",
+        diff.rare_events.push(RareEvent::Opened);
+        diff.opened_since = Some(info.joined.now);
+        ensure(waited >= self.rules.grace, || {
+            format!(
+                "{} opens the group {} after {:.3} s instead of {:.3} s",
                 view.summary.raft_id,
                 self.group,
                 waited.as_secs_f64(),
                 self.rules.grace.as_secs_f64()
-            )),
-        }
-    }
-
-    /// Returns why the grace may not be skipped. `None` if it may.
-    fn grace_reason(&self) -> Option<String> {
-        let rules = &self.rules;
-        if rules.mode == LockMode::Voters {
-            return Some("observers may hold locks".to_owned());
-        }
-        let named = self.bootstrap.seats.len();
-        if named < rules.seats {
-            return Some(format!("it names only {named} of {} seats", rules.seats));
-        }
-        self.bootstrap
-            .seats
-            .iter()
-            .find_map(|seat| match self.replicas.get(&seat) {
-                None => Some(format!("{seat} has not stored the bootstrap entry")),
-                Some(info) if info.has_requested => Some(format!("{seat} had requested a lock before")),
-                Some(_) => None,
-            })
+            )
+        })
     }
 }

@@ -32,8 +32,6 @@ pub(in crate::checkers) struct LeaseEnd {
     pub(in crate::checkers) committed_at: Instant,
     /// The leader that ended the lease because its deadline had passed. `None` if the lease ended for another reason.
     pub(in crate::checkers) expired_by: Option<RaftId>,
-    /// Whether the lock was revoked at once, without waiting until its holder has stopped.
-    pub(in crate::checkers) revoked_at_once: bool,
 }
 
 impl Ledger {
@@ -65,12 +63,7 @@ impl Ledger {
                     owner: by,
                     token: named,
                 } => (by, named) == (owner, token),
-                Change::Expire { token: named }
-                | Change::Revoke {
-                    token: named,
-                    at_once: true,
-                    ..
-                } => named == token,
+                Change::Expire { token: named } => named == token,
                 Change::Cancel { owner: by, .. } => by == owner,
                 Change::DropOwner { node } => node == owner.node,
                 _ => false,
@@ -96,11 +89,8 @@ impl Ledger {
             Change::Cancel { owner, request, .. } => table.has_ended(owner, request),
             Change::Release { owner, token } => held(owner, token).is_none(),
             Change::Raise { owner, token, ttl } => held(owner, token).is_none_or(|holder| holder.ttl >= ttl),
-            Change::Downgrade { owner, token } => held(owner, token).is_none_or(|holder| holder.units == 1),
             Change::Expire { token } => table.holder(token).is_none(),
-            Change::Revoke { token, at_once, .. } => table
-                .holder(token)
-                .is_none_or(|(_, holder)| holder.revoked && !at_once),
+            Change::Revoke { token, .. } => table.holder(token).is_none_or(|(_, holder)| holder.revoked),
             Change::DropWaiter { owner, request } => table.waits_for(owner, request).is_none(),
             Change::DropOwner { node } => !table.contains_node(node),
             Change::LiftTokens { floor } => table.last_token() >= floor,
@@ -131,10 +121,10 @@ impl Ledger {
             {
                 self.changed.insert(key.clone(), now);
             }
-            if let Effect::Revoked { token, .. } | Effect::Downgraded { token, .. } = effect
+            if let Effect::Revoked { token, .. } = effect
                 && let Some(lease) = self.leases.get_mut(&token.0)
             {
-                lease.is_revoked |= matches!(effect, Effect::Revoked { .. });
+                lease.is_revoked = true;
                 self.changed.insert(lease.key.clone(), now);
             }
             self.check_effect(change, &effect, open)?;

@@ -65,7 +65,6 @@ impl FakeReplica {
                 applied: 0,
                 last: Position::default(),
                 base: Position::default(),
-                has_requested: false,
                 floor: 0,
             },
             seats: bootstrap.seats.clone(),
@@ -245,11 +244,12 @@ pub(in crate::checkers) fn acquire(owner: RaftId) -> Command {
 #[test]
 fn correct_group_is_accepted() {
     let (mut test, [mut a, _, mut c]) = bootstrapped_group(RULES);
-    // The grace is skipped, then a lock is granted.
+    // The grace passes, then a lock is granted.
+    test.now = at(11);
     a.append(Command::Open);
     a.append(acquire(raft_id(3)));
     let diff = test.check(&a).unwrap();
-    assert_eq!(diff.rare_events, [RareEvent::Opened { skipped: true }]);
+    assert_eq!(diff.rare_events, [RareEvent::Opened]);
     let mut b = a.follower(2);
     test.check(&b).unwrap();
     a.commit(3);
@@ -497,40 +497,15 @@ fn seat_change_is_reported_when_previous_is_pending() {
 }
 
 #[test]
-fn open_is_reported_when_grace_may_not_be_skipped() {
-    // The grace may not be skipped, but it has passed.
-    let voters = Rules {
-        mode: LockMode::Voters,
-        ..RULES
-    };
-    let (mut test, [mut a, ..]) = bootstrapped_group(voters);
+fn open_is_reported_when_grace_has_not_passed() {
+    let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
     test.now = at(11);
     a.append(Command::Open);
-    let diff = test.check(&a).unwrap();
-    assert_eq!(diff.opened_since, Some(at(1)));
-    let (mut test, [mut a, ..]) = bootstrapped_group(voters);
+    assert_eq!(test.check(&a).unwrap().opened_since, Some(at(1)));
+    let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
     test.now = at(10);
     a.append(Command::Open);
-    test.expect_violation(&a, "observers may hold locks");
-    // `Bootstrap` names two of three seats. Then: two of three replicas have stored it. Then: one had requested a
-    // token before.
-    let mut a = FakeReplica::creator(1, &[1, 2], 100);
-    let mut test = TestLedger::new(&a, RULES, at(1));
-    test.check_all(&[&a, &a.follower(2)]);
-    a.append(Command::Open);
-    test.expect_violation(&a, "it names only 2 of 3 seats");
-    let mut a = FakeReplica::creator(1, &[1, 2, 3], 100);
-    let mut test = TestLedger::new(&a, RULES, at(1));
-    test.check_all(&[&a, &a.follower(2)]);
-    a.append(Command::Open);
-    test.expect_violation(&a, "has not stored the bootstrap entry");
-    let mut a = FakeReplica::creator(1, &[1, 2, 3], 100);
-    let mut test = TestLedger::new(&a, RULES, at(1));
-    let mut requester = a.follower(3);
-    requester.summary.has_requested = true;
-    test.check_all(&[&a, &a.follower(2), &requester]);
-    a.append(Command::Open);
-    test.expect_violation(&a, "had requested a lock before");
+    test.expect_violation(&a, "after 9.000 s instead of 10.000 s");
 }
 
 #[test]
@@ -547,6 +522,7 @@ fn seats_are_reported_when_they_do_not_follow_from_log() {
 fn open_group_does_not_yield_to_one_that_never_opened() {
     let group = |commands: &[Command]| {
         let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
+        test.now = at(11);
         for command in commands {
             a.append(command.clone());
         }

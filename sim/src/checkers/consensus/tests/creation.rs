@@ -3,8 +3,8 @@
 use super::*;
 use crate::checkers::consensus::ObservedReplica;
 use crate::checkers::testing::member;
-use quorate_core::ClusterEvent;
 use quorate_core::raft::Seats;
+use quorate_core::{ClusterEvent, Locks};
 
 /// A cluster of three and its checker, in which no process has a group yet.
 struct BootstrapTest {
@@ -118,7 +118,7 @@ fn bootstrap_is_reported_when_creator_saw_objection() {
     for (others, is_refused) in [(&[B, C][..], false), (&[B, C, NodeIndex(3)], true)] {
         let mut test = BootstrapTest::new();
         test.observed(A).must_not_bootstrap = true;
-        test.sim.start(crate::config().cluster_size(3));
+        test.sim.start(crate::config().locks(Locks::cluster_size(3)));
         for &other in others {
             let mut listed = member(&test.sim);
             listed.id = test.sim.id(other);

@@ -1,0 +1,191 @@
+//! The setting that decides how locks are granted.
+
+use super::{MAX_CLUSTER_SIZE, MAX_NAME, WitnessUrl, validate::Faults};
+use alloc::format;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::fmt;
+
+/// How a cluster makes sure that a lock has one holder. All replicas of a service have the same value.
+///
+/// | setting | for | your promise | variable |
+/// |---|---|---|---|
+/// | [`witness`](Self::witness) | any number of replicas | all replicas use the same witness | `QUORATE_WITNESS` |
+/// | [`voters`](Self::voters) | replicas with fixed names | at most one live process has each name | `QUORATE_VOTERS` |
+/// | [`cluster_size`](Self::cluster_size) | a fixed number of replicas | no more voters are alive | `QUORATE_CLUSTER_SIZE` |
+/// | [`best_effort`](Self::best_effort) | caches | none, and a lock can have two holders | `QUORATE_BEST_EFFORT_LOCKS=true` |
+/// | [`alone`](Self::alone) | development and tests | no other process needs the locks | `QUORATE_ALONE=true` |
+///
+/// With the default, a node has members and messages, and its lock requests fail.
+///
+/// In a file of settings, the value is `{ witness = "URL" }`, `{ voters = ["a", "b", "c"] }`, `{ cluster_size = 3 }`,
+/// `"best_effort"` or `"alone"`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(feature = "serde", derive(serde::Deserialize), serde(transparent))]
+pub struct Locks(Choice);
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(
+    feature = "serde",
+    derive(serde::Deserialize),
+    serde(rename_all = "snake_case")
+)]
+enum Choice {
+    #[default]
+    Off,
+    Witness(#[cfg_attr(feature = "serde", serde(deserialize_with = "super::file::setting"))] WitnessUrl),
+    Voters(Vec<String>),
+    ClusterSize(u8),
+    BestEffort,
+    Alone,
+}
+
+/// The kind of a [`Locks`] setting, without its value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[cfg_attr(feature = "serde", derive(serde::Serialize), serde(rename_all = "snake_case"))]
+#[non_exhaustive]
+pub enum LockMode {
+    /// No setting: the node has members and messages, but no locks.
+    Off,
+    /// [`Locks::cluster_size`].
+    ClusterSize,
+    /// [`Locks::voters`].
+    Voters,
+    /// [`Locks::witness`].
+    Witness,
+    /// [`Locks::best_effort`].
+    BestEffort,
+    /// [`Locks::alone`]: the locks hold in this process only.
+    Alone,
+}
+
+impl fmt::Display for LockMode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Off => "none",
+            Self::ClusterSize => "cluster_size",
+            Self::Voters => "voters",
+            Self::Witness => "witness",
+            Self::BestEffort => "best_effort_locks",
+            Self::Alone => "alone",
+        })
+    }
+}
+
+impl Locks {
+    /// Uses a witness: a small record in another system, which makes locks safe with any number of replicas.
+    /// [`WitnessUrl`] lists the forms of the URL.
+    ///
+    /// The coordinator rewrites the record ten times in each `max_ttl`. The record has the address of the coordinator,
+    /// so `seeds` are optional. **All locks are lost** if the witness is away for longer than 0.9 times `max_ttl`, or
+    /// while the coordinator crashes.
+    pub fn witness(url: impl Into<WitnessUrl>) -> Self {
+        Self(Choice::Witness(url.into()))
+    }
+
+    /// Lets the processes with these names vote: 1 to 15 different values of the setting `name`. All other processes
+    /// are observers. Broadcasts and locks need a majority of the names. After a start of that majority, locks wait for
+    /// `max_ttl`.
+    ///
+    /// Never run two processes with one of these names at the same time, paused ones included: two groups could then
+    /// grant the same lock.
+    pub fn voters(names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        Self(Choice::Voters(names.into_iter().map(Into::into).collect()))
+    }
+
+    /// Works like [`voters`](Self::voters) without names: the cluster has `size` voters, 1 to 15.
+    ///
+    /// Never run more voters at the same time, paused ones included: two groups could then grant the same lock.
+    pub const fn cluster_size(size: u8) -> Self {
+        Self(Choice::ClusterSize(size))
+    }
+
+    /// Grants locks with any number of replicas, and without a witness. A lock can have two holders after a network
+    /// failure, or after half of the replicas that vote have failed.
+    pub const fn best_effort() -> Self {
+        Self(Choice::BestEffort)
+    }
+
+    /// Runs a node without a cluster, which grants locks at once. **Its locks hold in this process only.**
+    ///
+    /// The node needs no key, ignores `bind`, and receives nothing from other processes. It must have no `seeds`.
+    pub const fn alone() -> Self {
+        Self(Choice::Alone)
+    }
+
+    /// Returns the kind of this setting.
+    pub const fn mode(&self) -> LockMode {
+        match self.0 {
+            Choice::Off => LockMode::Off,
+            Choice::Witness(_) => LockMode::Witness,
+            Choice::Voters(_) => LockMode::Voters,
+            Choice::ClusterSize(_) => LockMode::ClusterSize,
+            Choice::BestEffort => LockMode::BestEffort,
+            Choice::Alone => LockMode::Alone,
+        }
+    }
+
+    /// Returns the URL of the witness, if there is a witness.
+    pub const fn witness_url(&self) -> Option<&WitnessUrl> {
+        match &self.0 {
+            Choice::Witness(url) => Some(url),
+            _ => None,
+        }
+    }
+
+    /// Returns the names of [`voters`](Self::voters). The list is empty with any other setting.
+    pub fn voter_names(&self) -> &[String] {
+        match &self.0 {
+            Choice::Voters(names) => names,
+            _ => &[],
+        }
+    }
+
+    /// Returns the number of voters with [`voters`](Self::voters) or [`cluster_size`](Self::cluster_size), else 0.
+    pub fn fixed_voters(&self) -> usize {
+        match self.0 {
+            Choice::ClusterSize(size) => size.into(),
+            _ => self.voter_names().len(),
+        }
+    }
+
+    /// Returns the majority of the [fixed voters](Self::fixed_voters), or 0 if their number is not fixed.
+    pub fn quorum_size(&self) -> usize {
+        match self.fixed_voters() {
+            0 => 0,
+            voters => voters / 2 + 1,
+        }
+    }
+
+    /// Returns the position of `name` among the sorted voters; `None` if it is not one of them.
+    pub(crate) fn voter_index(&self, name: &str) -> Option<u8> {
+        let names = || self.voter_names().iter().map(String::as_str);
+        let before = names().filter(|&voter| voter < name).count();
+        names().any(|voter| voter == name).then_some(before as u8)
+    }
+
+    pub(super) fn check(&self, faults: &mut Faults) {
+        match &self.0 {
+            Choice::Witness(url) if url.kind().is_none() => {
+                let allowed = "a URL such as kubernetes:orders, postgres://host/database or file:/path";
+                faults.add("witness", url, allowed);
+            }
+            Choice::Voters(names) => {
+                if !(1..=MAX_CLUSTER_SIZE.into()).contains(&names.len()) {
+                    faults.add("voters", names.len(), format!("1 to {MAX_CLUSTER_SIZE} names"));
+                }
+                for (index, name) in names.iter().enumerate() {
+                    if !(1..=MAX_NAME).contains(&name.len()) || names[..index].contains(name) {
+                        faults.add(
+                            "voters",
+                            name,
+                            format!("different names of 1 to {MAX_NAME} bytes"),
+                        );
+                    }
+                }
+            }
+            &Choice::ClusterSize(size) => faults.range("cluster_size", size, 1, MAX_CLUSTER_SIZE),
+            Choice::Off | Choice::Witness(_) | Choice::BestEffort | Choice::Alone => {}
+        }
+    }
+}

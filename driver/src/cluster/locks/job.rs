@@ -1,0 +1,401 @@
+//! Planned jobs, whose runs one replica does.
+
+use super::{Lease, LockBuilder, LockGuard, lock_key};
+use crate::cluster::shared::Command;
+use crate::cluster::work::Work;
+use crate::cluster::{Cluster, unless};
+use crate::driver::LockCommand;
+use crate::error::{LockError, WorkError};
+use crate::schedule::{Schedule, before, system_time};
+use alloc::collections::BTreeMap;
+use alloc::string::String;
+use alloc::vec::Vec;
+use core::pin::pin;
+use quorate_core::LockError as Refusal;
+use quorate_core::{Duration, Instant, LockKey, RunState, WallTime};
+use std::time::SystemTime;
+
+/// Maximum time between two attempts at a run that is not due yet. The voters' clocks can jump in the meantime.
+const MAX_PAUSE: Duration = Duration::from_secs(10);
+
+impl Cluster {
+    /// Prepares a planned job: work that one of the replicas does for each planned time. The key is that of a lock, and
+    /// has 1 to 255 bytes.
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn report(due: std::time::SystemTime, token: u64) -> std::io::Result<()> { Ok(()) }
+    /// let hourly = cluster.job("reports/hourly").every(std::time::Duration::from_secs(3600));
+    /// hourly.run(|due, lease| report(due, lease.token())).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn job(&self, key: impl Into<String>) -> Job {
+        Job {
+            cluster: self.clone(),
+            lock: self.lock(key),
+            max_delay: None,
+            backoff: (Duration::from_secs(1), Duration::from_secs(300)),
+            schedule: (),
+        }
+    }
+
+    /// Returns the key of each [job](Cluster::job), with the time for which its last finished run was planned. Every
+    /// node that has a setting for locks gets the same list, also if it runs no job.
+    ///
+    /// A job is missing if none of its runs has finished, or if its record was removed or lost, see [`Job::once`].
+    /// During a change of coordinator, the list can lack the newest runs. [`Cluster::lock_info`] shows a run in progress.
+    ///
+    /// # Errors
+    /// Those of [`Cluster::lock_info`]. After a start of most voters, the cluster answers only when each member has sent
+    /// its records or has failed.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future has no effect.
+    ///
+    /// # Limits
+    /// The list arrives in pages of 3 to 80 jobs, each from its own moment. A page takes at most `message_timeout`.
+    pub async fn list_jobs(&self) -> Result<BTreeMap<String, SystemTime>, LockError> {
+        self.list_runs(None, None).await
+    }
+
+    /// Lists the jobs whose keys are above `after`, at least up to the key `until`.
+    async fn list_runs(
+        &self,
+        mut after: Option<LockKey>,
+        until: Option<LockKey>,
+    ) -> Result<BTreeMap<String, SystemTime>, LockError> {
+        let mut runs = BTreeMap::new();
+        while until.is_none() || after < until {
+            let list = |slot| Command::Lock(LockCommand::ListRuns(after.clone(), slot));
+            let page: Vec<_> = self.call(list).await??;
+            let last = page.last().map(|(key, _)| key.clone());
+            // The list ends with an empty page, or when a broken leader repeats a page.
+            if last <= after {
+                break;
+            }
+            after = last;
+            let convert = |(key, due): (LockKey, _)| Some((String::from(&*key), system_time(due)?));
+            runs.extend(page.into_iter().filter_map(convert));
+        }
+        Ok(runs)
+    }
+}
+
+/// A planned job, from [`Cluster::job`]. It can be cloned, and is a [handle](Cluster) that keeps the node running.
+///
+/// [`every`](Job::every) gives it a schedule, and [`run`](Job::run) then does all runs. [`once`](Job::once) does one run
+/// whose time the caller knows.
+#[derive(Clone, Debug)]
+#[must_use = "no run begins until `run` or `once` is awaited"]
+pub struct Job<S = ()> {
+    pub(super) cluster: Cluster,
+    lock: LockBuilder,
+    pub(super) max_delay: Option<Duration>,
+    /// The first and the longest wait after a failed attempt.
+    pub(super) backoff: (Duration, Duration),
+    pub(super) schedule: S,
+}
+
+/// The run that [`Job::begin_run`] begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RunPlan {
+    /// The run that is planned for this time. It is skipped if a run for this time or a later time has finished.
+    At(SystemTime),
+    /// A run that is planned for the moment at which it begins, by the time of the cluster. It is skipped if a finished
+    /// run was planned for at most this long before the request, or for a later time.
+    UnlessWithin(Duration),
+}
+
+impl RunPlan {
+    /// Returns the `due` of the run if the run may begin. The request was made the time `waited` ago.
+    fn check(self, state: &RunState, waited: Duration, max_delay: Duration) -> Result<SystemTime, Refusal> {
+        match self {
+            Self::At(due) => state.check(due.into(), max_delay).map(|()| due),
+            Self::UnlessWithin(span) => {
+                // The span ends at the request. Otherwise each waiter would repeat a run that takes longer than the span.
+                let earliest = before(state.now, span.saturating_add(waited));
+                state.check(earliest, Duration::MAX)?;
+                // Whole milliseconds, so that a client in another language can name this run exactly.
+                let due = WallTime::from_unix_micros(state.now.as_unix_micros() / 1000 * 1000);
+                Ok(system_time(due).unwrap_or(SystemTime::UNIX_EPOCH))
+            }
+        }
+    }
+}
+
+impl<S> Job<S> {
+    /// Sets how long after its planned time a run may still begin, by the time of the cluster. With a schedule, it is at
+    /// least 1 ms, and 1 hour by default. So a first deployment at noon does not do last night's run. A single run has no
+    /// limit by default.
+    ///
+    /// The limit applies to each attempt, and does not stop running work. If another replica has to repeat a long run
+    /// after a crash, choose more than the length of the work plus the `ttl`.
+    pub const fn max_delay(mut self, max_delay: Duration) -> Self {
+        self.max_delay = Some(max_delay);
+        self
+    }
+
+    /// Sets the length of the lease, as [`LockBuilder::ttl`] does. If a replica dies during a run, the next one waits this long.
+    pub fn ttl(mut self, ttl: Duration) -> Self {
+        self.lock = self.lock.ttl(ttl);
+        self
+    }
+
+    /// Sets the maximum time to wait for the lock of the job, as [`LockBuilder::wait`] does. Reading the record of the
+    /// job can take `message_timeout` more.
+    pub fn wait(mut self, at_most: Duration) -> Self {
+        self.lock = self.lock.wait(at_most);
+        self
+    }
+
+    /// Sets the priority of this replica, as [`LockBuilder::priority`] does.
+    pub fn priority(mut self, priority: u8) -> Self {
+        self.lock = self.lock.priority(priority);
+        self
+    }
+
+    /// Adds a name and a value to the lock of the job, as [`LockBuilder::metadata`] does.
+    pub fn metadata(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.lock = self.lock.metadata(name, value);
+        self
+    }
+
+    /// Returns the time for which the last finished run was planned. `None` if the cluster knows no such run.
+    ///
+    /// # Errors
+    /// Those of [`Cluster::list_jobs`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future has no effect.
+    pub async fn last_run(&self) -> Result<Option<SystemTime>, LockError> {
+        let key = &self.lock.request.key;
+        // Each prefix of a key precedes the key.
+        let prefix = key
+            .char_indices()
+            .last()
+            .and_then(|(end, _)| LockKey::new(&key[..end]));
+        Ok(self
+            .cluster
+            .list_runs(prefix, Some(lock_key(key)?))
+            .await?
+            .remove(key))
+    }
+
+    /// Removes the record of the job, so that its runs can be done again. This repairs a job after
+    /// [`WorkError::InFuture`]. Returns the time of the removed run, or `None` if the job had no record.
+    ///
+    /// The call takes the lock of the job, so it waits for a run that is in progress. Runs that fail with
+    /// [`WorkError::Forgotten`] still fail afterwards.
+    ///
+    /// # Errors
+    /// Those of [`LockBuilder::acquire`]. [`LockError::Timeout`] if the cluster has not confirmed the removal before the
+    /// lease ended. The record may still be removed then.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the record may or may not be removed.
+    pub async fn remove_run(&self) -> Result<Option<SystemTime>, LockError> {
+        let (guard, state) = self.acquire(self.cluster.instant()).await?;
+        if !guard.write_run(None).await {
+            return Err(LockError::Timeout);
+        }
+        Ok(state.finished.and_then(system_time))
+    }
+
+    /// Takes the lock of the job, and reads its record. The first attempt of the caller was at `began`.
+    pub(super) async fn acquire(&self, began: Instant) -> Result<(LockGuard, RunState), LockError> {
+        loop {
+            let guard = self.lock.clone().wait(self.wait_left(began)).acquire().await?;
+            let read = guard.run(pin!(guard.read_run())).await;
+            let error = match read {
+                Some(Ok(state)) => return Ok((guard, state)),
+                // The lock was lost before the work began, so it is requested again.
+                None | Some(Err(Refusal::UnknownId)) => continue,
+                Some(Err(error)) => error,
+            };
+            drop(guard);
+            let pause = self.pause_after(error, began).ok_or(error)?;
+            self.cluster.sleep(pause).await?;
+        }
+    }
+
+    fn wait_left(&self, began: Instant) -> Duration {
+        match self.lock.request.wait.unwrap_or_default() {
+            Duration::MAX => Duration::MAX,
+            wait => wait.saturating_sub(self.cluster.instant() - began),
+        }
+    }
+
+    /// Returns the time until the next attempt; `None` if an attempt cannot help, or if no time is left.
+    fn pause_after(&self, error: Refusal, began: Instant) -> Option<Duration> {
+        let left = self.wait_left(began);
+        let pause = error.retry_after()?.min(left).min(MAX_PAUSE);
+        (!left.is_zero()).then_some(pause)
+    }
+}
+
+impl Job {
+    /// Gives the job one run for each time of a schedule: a period, or a [`Schedule`] from a cron expression. Give all
+    /// replicas the same schedule.
+    pub fn every(self, schedule: impl Into<Schedule>) -> Job<Schedule> {
+        Job {
+            cluster: self.cluster,
+            lock: self.lock,
+            max_delay: self.max_delay,
+            backoff: self.backoff,
+            schedule: schedule.into(),
+        }
+    }
+
+    /// Returns the latest multiple of `period` since 1970-01-01 UTC, for [`Job::once`]. Replicas whose clocks agree get
+    /// the same time. With a period of one day, that is the last midnight in UTC.
+    ///
+    /// A period counts in whole microseconds. A period of zero returns the present time.
+    pub fn due(&self, period: Duration) -> SystemTime {
+        let now = self.cluster.system_time();
+        let latest = Schedule::from(period).latest(now.into());
+        latest.and_then(system_time).unwrap_or(now)
+    }
+
+    /// Does one run, unless another replica has done it. All replicas call this with the same `due`: the time for which
+    /// the run is planned, for example from [`Job::due`].
+    ///
+    /// The call waits for the lock of the job. Then it returns `None` if a run for `due` or a later time has finished,
+    /// however long ago. Otherwise it does `work` under the lock, as [`LockBuilder::run`] does, and the cluster records
+    /// `due` before the lock is released. If this process dies, or `work` returns an error, nothing is recorded, and the
+    /// next replica does the run.
+    ///
+    /// Work that stops early, for example after [`Lease::should_finish`], has to return an error.
+    ///
+    /// A finished run is not repeated while a process that knows of it is alive and reachable. **So a run can be done
+    /// twice**: if its process dies or is cut off before the record, and if all processes that know the record have
+    /// ended or are cut off. A job for which that matters also stores `due` in its database, in the transaction of its
+    /// result.
+    ///
+    /// # Errors
+    /// Any [`WorkError`] but `Invalid`. After each error but [`NotRecorded`](WorkError::NotRecorded), the run is not done.
+    ///
+    /// # Cancel safety
+    /// Dropping the future drops the work, then releases the lock. If the work was finished, the run may still be
+    /// recorded.
+    ///
+    /// # Limits
+    /// At the first start and after a restart of most voters, runs wait until each member has sent its records or has
+    /// failed. They wait 30 s (ten times `heartbeat_timeout`) for a member that cannot reach the coordinator.
+    ///
+    /// The cluster keeps the last run of each key, in at most a quarter of `max_lock_bytes`. That is about 13,000 keys
+    /// by default. Beyond that, the record with the oldest `due` is dropped. So use one key for each job, not one for
+    /// each run.
+    ///
+    /// # Examples
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn report(token: u64) -> std::io::Result<u32> { Ok(0) }
+    /// let job = cluster.job("jobs/nightly");
+    /// let midnight = job.due(std::time::Duration::from_secs(24 * 3600));
+    /// match job.once(midnight, |lease| report(lease.token())).await? {
+    ///     Some(rows) => println!("wrote {rows} rows"),
+    ///     None => println!("another replica has done it"),
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn once<T, E, F>(
+        self,
+        due: SystemTime,
+        work: impl FnOnce(Lease) -> F,
+    ) -> Result<Option<T>, WorkError<E>>
+    where
+        F: Future<Output = Result<T, E>>,
+    {
+        let (guard, state) = self.acquire(self.cluster.instant()).await?;
+        let _work = Work::new(&self.cluster.handle.shared);
+        match state.check(due.into(), self.max_delay.unwrap_or(Duration::MAX)) {
+            Ok(()) => run_job(guard, due.into(), work).await.map(Some),
+            Err(Refusal::RunFinished) => Ok(None),
+            Err(refusal) => Err(WorkError::of_run(refusal)),
+        }
+    }
+
+    /// Begins a run whose work is not a future of this process. Returns the guard of the job's lock, and the time for
+    /// which the run is planned; `None` if the run is skipped.
+    ///
+    /// Call [`LockGuard::finish_run`] after the work. If the guard is dropped instead, the next replica does the run.
+    /// [`Job::once`] describes the guarantees.
+    ///
+    /// A run that is more than 5 s ahead of the time of the cluster waits without the lock. That time counts towards
+    /// [`wait`](Job::wait).
+    ///
+    /// # Errors
+    /// The errors of [`Job::once`] after which the work has not begun.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future cancels the request, or releases the lock.
+    pub async fn begin_run(self, plan: RunPlan) -> Result<Option<(LockGuard, SystemTime)>, WorkError> {
+        let (cluster, began) = (&self.cluster, self.cluster.instant());
+        loop {
+            let (guard, state) = self.acquire(began).await?;
+            let max_delay = self.max_delay.unwrap_or(Duration::MAX);
+            let refusal = match plan.check(&state, cluster.instant() - began, max_delay) {
+                Ok(due) => return Ok(Some((guard, due))),
+                Err(refusal) => refusal,
+            };
+            // The caller may start the next request at once, and that request has to find the lock free.
+            let _ = guard.release().await;
+            if refusal == Refusal::RunFinished {
+                return Ok(None);
+            }
+            let pause = self
+                .pause_after(refusal, began)
+                .ok_or_else(|| WorkError::of_run(refusal))?;
+            if unless(cluster.leaving(), cluster.sleep(pause)).await != Some(Ok(())) {
+                return Err(LockError::Closed.into());
+            }
+        }
+    }
+}
+
+/// Does a run under the lock of its job, and records the run before the lock is released.
+pub(super) async fn run_job<T, E, F>(
+    guard: LockGuard,
+    due: WallTime,
+    work: impl FnOnce(Lease) -> F,
+) -> Result<T, WorkError<E>>
+where
+    F: Future<Output = Result<T, E>>,
+{
+    let result = {
+        let work = pin!(work(guard.lease()));
+        guard.run(work).await
+    };
+    match result {
+        Some(Ok(output)) => match guard.write_run(Some(due)).await {
+            true => Ok(output),
+            false => Err(WorkError::NotRecorded),
+        },
+        Some(Err(error)) => Err(WorkError::Failed(error)),
+        None => Err(WorkError::Lost(guard.stop_reason())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn span_counts_from_request_when_request_has_waited() {
+        let hours = |hours: u64| Duration::from_secs(hours * 3600);
+        let at = |hour| SystemTime::UNIX_EPOCH + hours(hour);
+        let mut state = RunState::default();
+        state.finished = Some(at(10).into());
+        state.now = at(13).into();
+        let plan = RunPlan::UnlessWithin(hours(2));
+        assert_eq!(plan.check(&state, Duration::ZERO, Duration::MAX), Ok(at(13)));
+        assert_eq!(
+            plan.check(&state, hours(2), Duration::MAX),
+            Err(Refusal::RunFinished)
+        );
+    }
+}

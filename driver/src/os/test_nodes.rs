@@ -1,0 +1,48 @@
+//! A cluster in one process, for tests.
+
+use super::{Udp, prepare};
+use crate::cluster::Cluster;
+use crate::error::StartError;
+use crate::runtime::Setup;
+use alloc::format;
+use alloc::string::ToString as _;
+use alloc::vec::Vec;
+use quorate_core::{Config, Locks, Role, SecretKey};
+use quorate_witness::Memory;
+
+/// Starts the nodes of a runtime's `start_test_nodes`. `launch` runs one node on that runtime.
+///
+/// # Errors
+/// Those of [`prepare`] and of `launch`.
+pub async fn start_test_nodes(
+    config: Config,
+    count: usize,
+    launch: impl Fn(Setup, Udp) -> Result<Cluster, StartError>,
+) -> Result<Vec<Cluster>, StartError> {
+    let key = SecretKey::generate().map_err(|error| StartError::System {
+        what: "random key",
+        error,
+    })?;
+    let config = config
+        .key(key)
+        .locks(Locks::witness("memory:"))
+        .role(Role::Voter)
+        .bind("127.0.0.1:0")
+        .advertise(None);
+    let witness = Memory::released();
+    let mut nodes: Vec<Cluster> = Vec::new();
+    for number in 0..count {
+        let mut config = config.clone().name(format!("node-{number}"));
+        config.seeds = nodes
+            .first()
+            .map(|first| first.local_addr().to_string())
+            .into_iter()
+            .collect();
+        let (setup, udp) = prepare(config)?;
+        nodes.push(launch(setup.witness(witness.clone()), udp)?);
+    }
+    for node in &nodes {
+        node.wait_until_complete(count).await;
+    }
+    Ok(nodes)
+}
