@@ -4,7 +4,8 @@
 //!
 //! [`Participant`] owns the parts. A part keeps its own state, reads all other state through a [`View`](view::View),
 //! and returns the steps that it wants the replica to take. The participant takes these steps. This file has its
-//! inputs, `duties.rs` its timed steps, and `locks.rs` the path of lock calls.
+//! inputs, `duties.rs` its timed steps, `locks.rs` the path of lock calls, and `witness/duties.rs` its calls to the
+//! witness.
 
 mod announce;
 mod announcement;
@@ -12,8 +13,9 @@ mod bootstrap;
 mod conflict;
 mod doubt;
 mod duties;
+mod failover;
 mod flight;
-mod hints;
+mod founding;
 mod leader;
 mod leaving;
 mod locks;
@@ -48,7 +50,8 @@ use announce::Announcer;
 use announcement::Announcement;
 use bootstrap::Search;
 use core::net::SocketAddr;
-use doubt::Doubt;
+use failover::{Failover, Stance};
+use founding::Founding;
 use leader::Leader;
 use leaving::Leaving;
 use monitor::Monitor;
@@ -118,18 +121,16 @@ pub(crate) struct Participant {
     /// The address for the record of the witness, unless `advertise` is set.
     local_addr: Option<SocketAddr>,
     leaving: Option<Leaving>,
-    /// State of the replica at the last call of `handle_changes`. The next four fields belong to that state.
+    /// State of the replica at the last call of `handle_changes`. The next five fields belong to that state.
     last_state: ReplicaState,
     monitor: Monitor,
+    founding: Founding,
     phase: Phase,
     repair: Repair,
     transfer: Transfer,
     /// When this replica campaigns, or becomes a bootstrap candidate.
     election_at: Instant,
-    /// The check of the leader that the last hint has begun.
-    doubt: Option<Doubt>,
-    /// Whether the leader in `doubt` has to be probed.
-    has_probe: bool,
+    failover: Failover,
     /// Whether a heartbeat of Raft was just sent or answered.
     has_heartbeat: bool,
     /// Whether the wait for `Open` began in the last `handle_timeout`.
@@ -152,7 +153,7 @@ fn election_timeout(rng: &mut Rng, base: Duration) -> Duration {
 impl Participant {
     pub(crate) fn new(me: NodeId, config: &Config, seed: &[u8; 32], now: Instant, wall: WallTime) -> Self {
         let (rules, limits) = (Rules::new(config), LockLimits::new(config));
-        let is_eligible = config.role == Role::Voter && rules.mode != LockMode::Off;
+        let is_eligible = config.role == Role::Voter && config.locks.mode() != LockMode::Off;
         let raft = Replica::new(rules, me, is_eligible);
         Self {
             locks: Service::new(raft, limits, now, wall),
@@ -176,12 +177,12 @@ impl Participant {
             leaving: None,
             last_state: ReplicaState::default(),
             monitor: Monitor::without_group(now),
+            founding: Founding::new(config.locks.mode()),
             phase: Phase::Searching(Search::default()),
             repair: Repair::default(),
             transfer: Transfer::default(),
             election_at: now,
-            doubt: None,
-            has_probe: false,
+            failover: Failover::default(),
             has_heartbeat: false,
             wait_began: false,
             wake_now: false,
@@ -231,6 +232,23 @@ impl Participant {
             self.monitor.record_departure(id);
         }
         self.wake_now |= reason.is_final();
+    }
+
+    /// Handles a hint that a datagram could not be delivered to a member.
+    pub(crate) fn handle_hint(&mut self, cx: &Context<'_>, id: NodeId) {
+        self.failover.on_hint(view!(self, cx), id);
+    }
+
+    /// Handles a datagram of a peer, before its frames.
+    pub(crate) fn peer_heard(&mut self, cx: &Context<'_>, id: NodeId) {
+        if self.failover.on_datagram(cx.now, cx.config, id) {
+            self.restart_election_timer(cx);
+        }
+    }
+
+    /// Returns the leader if it has to be probed now, and the other seats, which have to probe it too.
+    pub(crate) fn take_probe(&mut self, now: Instant, config: &Config) -> Option<(NodeId, Vec<NodeId>)> {
+        self.failover.take_probe(view!(self, now, config))
     }
 
     /// Updates the view of the cluster, and the time of the next `handle_timeout`. The node calls this once after each
@@ -293,7 +311,7 @@ impl Participant {
             return;
         }
         let from = announcement.raft_id;
-        if self.locks.raft().rules().mode == LockMode::BestEffort {
+        if cx.config.locks.mode() == LockMode::BestEffort {
             self.locks.raise_floor(announcement.floor);
         }
         if let Some((sighting, age)) = announcement.sighting {
@@ -318,7 +336,7 @@ impl Participant {
             self.monitor.record_sighting(newest.confirmed);
         }
         // The leader has dropped the calls that arrived before its mandate.
-        if self.locks.raft().rules().mode == LockMode::Witness && before != Some(newest.leader) {
+        if cx.config.locks.mode() == LockMode::Witness && before != Some(newest.leader) {
             self.client.resend(cx.now);
             self.wake_now = true;
         }
@@ -336,22 +354,18 @@ impl Participant {
         if !plausible::is_plausible_message(view, envelope) {
             return cx.stats.drop(DropReason::ImplausibleNumber);
         }
-        let is_recent = |at| cx.now - at < cx.config.tuning.election_timeout;
-        let goes_first = self.goes_first(cx, envelope);
-        let is_silent = self.doubt.as_ref().is_some_and(Doubt::is_silent);
+        let stance = self.failover.stance(view, envelope);
         let observed = Observations {
             fresh: envelope.message == Message::BootstrapRequest
                 && matches!(&self.phase, Phase::Searching(search) if search.would_vote_for(view, envelope.from)),
-            leader_contact: goes_first
-                || (!is_silent && self.monitor.leader_contact().is_some_and(is_recent)),
+            leader_contact: stance.defends_leader(view),
         };
         let term_before = view.raft.term();
         let mut actions = Actions::default();
         self.locks.receive(cx.now, envelope, observed, &mut actions);
-        if goes_first {
+        if stance == Stance::GoesFirst {
             self.election_at = cx.now;
-        } else if is_silent && self.locks.raft().term() > term_before {
-            // The rest of a short timeout would end before the votes arrive.
+        } else if stance.restarts_timer(self.locks.raft().term() > term_before, &actions.sends) {
             self.restart_election_timer(cx);
         }
         let raft = self.locks.raft();
@@ -361,7 +375,7 @@ impl Participant {
                 if is_ours && raft.leader() == Some(envelope.from) =>
             {
                 self.monitor.record_leader_contact(cx.now);
-                self.doubt.take_if(|doubt| doubt.leader() != envelope.from.node);
+                self.failover.on_leader_contact(envelope.from.node);
                 self.has_heartbeat |= flight::content(&envelope.message).is_none();
                 self.restart_election_timer(cx);
             }
@@ -381,9 +395,6 @@ impl Participant {
             match (&sent.message, &mut self.phase) {
                 (Message::BootstrapVote { .. }, Phase::Searching(search)) => {
                     search.on_vote_sent(cx.now, sent.to)
-                }
-                (Message::PreVoteReply { granted: true, .. }, _) if is_silent => {
-                    self.restart_election_timer(cx)
                 }
                 (Message::Vote { granted: true, .. }, _) => self.restart_election_timer(cx),
                 (reply, _) => self.repair.keep_if_early(cx, self.locks.raft(), envelope, reply),
@@ -428,6 +439,7 @@ impl Participant {
                 ),
                 None => Monitor::without_group(cx.now),
             };
+            self.founding = Founding::new(cx.config.locks.mode());
             self.restart_election_timer(cx);
         }
         if !state.has_phase_of(&before) {
@@ -461,7 +473,8 @@ impl Participant {
 
     fn restart_election_timer(&mut self, cx: &Context<'_>) {
         let base = self
-            .short_election_timeout(cx)
+            .failover
+            .short_election_timeout(view!(self, cx))
             .unwrap_or(cx.config.tuning.election_timeout);
         self.election_at = cx.now + election_timeout(&mut self.rng, base);
     }
@@ -481,14 +494,14 @@ impl Participant {
         };
         // These instants stay after they have passed, if something else prevents a new group.
         let replace_at = [
-            self.monitor.replace_at(),
+            self.founding.poll_timeout(),
             self.locks.takeover_at().filter(|_| !view.is_served()),
         ];
         let deadlines = [
             phase,
             opens_at.map(|at| at.max(now)),
             self.monitor.poll_timeout(),
-            self.doubt.as_ref().and_then(Doubt::poll_timeout),
+            self.failover.poll_timeout(),
             replace_at
                 .into_iter()
                 .flatten()
@@ -541,8 +554,8 @@ impl Participant {
     /// Returns whether a voter has fully joined its cluster, see [`Node::is_settled`](crate::Node::is_settled).
     pub(crate) fn is_settled(&self) -> bool {
         let raft = self.locks.raft();
-        match raft.rules().mode {
-            LockMode::Witness => self.witness.has_joined() || !raft.is_eligible(),
+        match self.founding {
+            Founding::Witness { .. } => self.witness.has_joined() || !raft.is_eligible(),
             _ => status::is_settled(raft, &self.peers),
         }
     }

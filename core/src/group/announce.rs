@@ -10,7 +10,7 @@ use super::announcement::{AnnouncedLog, Announcement};
 use super::leader::Leader;
 use super::sightings::{Sighting, Sightings};
 use super::view::View;
-use super::{bootstrap, lost, witness};
+use super::{founding, lost, witness};
 use crate::base::{Config, GroupId, Instant, LockMode, NodeId, Role, SMALL_CLUSTER};
 use crate::outbox::Context;
 use crate::wire::kind;
@@ -133,7 +133,7 @@ impl Announcer {
     pub(super) fn announcement(&self, view: &View<'_>, leader: Option<&Leader>) -> Announcement {
         let own = leader.and_then(|leader| leader.sighting(view));
         let sighting = own.or_else(|| self.sighting_to_pass_on(view));
-        let (fresh, lost) = (bootstrap::is_fresh(view), lost::is_lost(view));
+        let (fresh, lost) = (founding::is_fresh(view), lost::is_lost(view));
         debug_assert!(
             !(fresh && lost),
             "a group is lost only if its nodes have to abandon it first"

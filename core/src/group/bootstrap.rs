@@ -1,60 +1,13 @@
-//! Decides when a node without a group bootstraps one, and which candidate it votes for.
+//! The bootstrap of a group with fixed seats: when a fresh node becomes a candidate, and which candidate it votes for.
 
 use super::election_timeout;
+use super::founding::{fresh_peers, is_fresh};
 use super::view::View;
-use crate::base::{BootstrapRefusal, Instant, LockMode, RaftId};
+use crate::base::{Instant, RaftId};
 use crate::crypto::Rng;
 use crate::raft::Replica;
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
-
-/// Returns whether this node is ready for a new group: it has searched for a leader without success, and nothing
-/// forbids a new group. A bootstrap by votes also needs an empty log.
-pub(super) fn is_fresh(view: &View<'_>) -> bool {
-    (view.raft.group().is_none() || !view.has_fixed_seats())
-        && needs_group(view)
-        && view.now - view.started >= view.config.tuning.bootstrap_delay
-        && view.takes_part()
-        && refusal(view).is_none()
-}
-
-/// Returns whether this node is a voter that stays, has tried all seeds, and has heard of no leader.
-pub(super) fn needs_group(view: &View<'_>) -> bool {
-    view.raft.is_eligible()
-        && !view.is_leaving
-        && view.cluster.ready
-        && !view.is_served()
-        && !view.has_sighting()
-}
-
-/// Returns the reason why no group may be bootstrapped, if there is one.
-pub(super) fn refusal(view: &View<'_>) -> Option<BootstrapRefusal> {
-    if let Some(id) = view.cluster.quarantined {
-        return Some(BootstrapRefusal::OtherSettings { id });
-    }
-    let (seen, allowed) = too_many_voters(view)?;
-    Some(BootstrapRefusal::TooManyVoters { seen, allowed })
-}
-
-/// Returns the number of voters present and its maximum, if there are too many.
-pub(super) fn too_many_voters(view: &View<'_>) -> Option<(usize, usize)> {
-    let allowed = match view.mode() {
-        LockMode::ClusterSize => view.raft.rules().seats(),
-        LockMode::Voters => {
-            let me = view.raft.is_eligible().then_some(view.raft.id().node);
-            let voters = view.peers.voters().iter().copied().chain(me);
-            voters.map(|id| id.voter_index()).collect::<BTreeSet<_>>().len()
-        }
-        LockMode::Off | LockMode::Witness | LockMode::BestEffort | LockMode::Alone => return None,
-    };
-    (view.cluster.voters > allowed).then_some((view.cluster.voters, allowed))
-}
-
-/// Returns the peers that can take part in a bootstrap.
-pub(super) fn fresh_peers(view: &View<'_>) -> impl Iterator<Item = RaftId> {
-    let fresh = view.connected_voters().filter(|voter| voter.fresh);
-    fresh.map(|voter| voter.raft_id)
-}
 
 /// A step that a [`Search`] wants the replica to take.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -4,7 +4,7 @@ use super::leader::{self, Leader};
 use super::leaving::{self, Leaving};
 use super::sightings::Sighting;
 use super::view::{ReplicaState, View, view};
-use super::{Participant, Phase, bootstrap, conflict, lost};
+use super::{Participant, Phase, bootstrap, conflict, founding, lost};
 use crate::base::LockMode;
 use crate::event::{AbandonReason, ClusterEvent};
 use crate::locks::Actions;
@@ -34,15 +34,17 @@ impl Participant {
             self.reports.update_refusal(cx, view!(self, cx));
         }
         debug_assert!(ReplicaState::of(view!(self, cx)).has_phase_of(&self.last_state));
-        self.doubt_due(now);
+        if self.failover.handle_timeout(now) && matches!(self.phase, Phase::Following) {
+            self.election_at = now;
+        }
         match self.phase {
             Phase::Searching(_) => self.search(cx),
             Phase::Following => self.follow(cx),
             Phase::Leading(_) => self.lead(cx),
         }
         self.resolve_conflicts(cx);
-        self.abandon_if_lost(cx);
-        self.create_best_effort_group_if_due(cx);
+        self.abandon_if_superseded(cx);
+        self.replace_group_if_due(cx);
         // A node that is alone opens its group within this instant. A request that does not wait must not fail before.
         if view!(self, cx).mode() != LockMode::Alone
             || self.locks.raft().has_opened()
@@ -62,7 +64,7 @@ impl Participant {
     /// Runs the bootstrap of a node without a group.
     fn search(&mut self, cx: &mut Context<'_>) {
         let view = view!(self, cx);
-        if !view.has_fixed_seats() || !bootstrap::is_fresh(view) {
+        if !view.has_fixed_seats() || !founding::is_fresh(view) {
             return self.withdraw(cx);
         }
         // `handle_changes` first has to announce that this node is fresh, and to start its election timer.
@@ -208,7 +210,7 @@ impl Participant {
     /// Resolves conflicts with all other groups that have a quorum.
     fn resolve_conflicts(&mut self, cx: &mut Context<'_>) {
         let view = view!(self, cx);
-        // A group without a quorum is not in conflict: `abandon_if_lost` handles it. With a witness, the sighting of
+        // A group without a quorum is not in conflict: `replace_group_if_due` handles it. With a witness, the sighting of
         // another group is only late.
         let (Some(ours), false) = (
             view.raft.group(),
@@ -225,53 +227,38 @@ impl Participant {
         }
     }
 
-    /// Creates a best-effort group if no leader is known, and this node has the lowest id of the voters that are ready.
-    fn create_best_effort_group_if_due(&mut self, cx: &mut Context<'_>) {
-        let view = view!(self, cx);
-        let is_due = match view.mode() {
-            LockMode::Alone => view.raft.group().is_none() && !view.is_leaving,
-            LockMode::BestEffort => {
-                let is_lowest = bootstrap::is_fresh(view)
-                    && bootstrap::fresh_peers(view).all(|peer| view.raft.id() < peer);
-                // The wait lets nodes that start together, or that have lost their leader together, find each other.
-                let wait = cx.config.tuning.election_timeout;
-                self.monitor.record_replaceable(cx.now, wait, is_lowest)
-            }
-            _ => false,
-        };
-        if !is_due {
+    /// Abandons a lost group, or creates a group that needs neither votes nor a witness.
+    fn replace_group_if_due(&mut self, cx: &mut Context<'_>) {
+        // The monitor does not yet belong to a group that this node has bootstrapped in the same pass.
+        if self.locks.raft().group() != self.last_state.group {
             return;
         }
+        let Some(step) = self
+            .founding
+            .handle_timeout(view!(self, cx), self.client.is_holder())
+        else {
+            return;
+        };
         self.abandon(cx, AbandonReason::QuorumLost);
-        let mut actions = Actions::default();
-        match self.locks.create_best_effort_group(cx.now, &mut actions) {
-            Ok(()) => cx.stats.groups_bootstrapped += 1,
-            Err(_) => self.reports.report_exhausted_tokens(cx),
+        if step == founding::Step::Create {
+            let mut actions = Actions::default();
+            match self.locks.create_best_effort_group(cx.now, &mut actions) {
+                Ok(()) => cx.stats.groups_bootstrapped += 1,
+                Err(_) => self.reports.report_exhausted_tokens(cx),
+            }
+            self.apply(cx, actions);
+            self.handle_changes(cx);
         }
-        self.apply(cx, actions);
-        self.handle_changes(cx);
     }
 
-    /// Abandons the group if another group has replaced it, or if it is lost and enough voters are ready for a new one.
-    fn abandon_if_lost(&mut self, cx: &mut Context<'_>) {
+    /// Abandons the group if another group has replaced it.
+    fn abandon_if_superseded(&mut self, cx: &mut Context<'_>) {
         let view = view!(self, cx);
-        // The monitor does not yet belong to a group that this node has created in the same pass.
-        if view.raft.group().is_none() || view.raft.group() != self.last_state.group {
-            return;
-        }
-        if lost::is_superseded(view) {
-            return self.abandon(cx, AbandonReason::Superseded);
-        }
-        if !view.has_fixed_seats() {
-            return;
-        }
-        let is_outnumbered = lost::is_outnumbered(view);
-        let is_replaceable = lost::is_lost(view) && lost::is_replaceable(view);
-        let wait = cx.config.tuning.heartbeat_timeout * 2;
-        let has_waited = self.monitor.record_replaceable(cx.now, wait, is_replaceable);
-        // A holder would have to stop before the end of its lease.
-        if !self.client.is_holder() && (has_waited || is_outnumbered) {
-            self.abandon(cx, AbandonReason::QuorumLost);
+        if view.raft.group().is_some()
+            && view.raft.group() == self.last_state.group
+            && lost::is_superseded(view)
+        {
+            self.abandon(cx, AbandonReason::Superseded);
         }
     }
 

@@ -1,5 +1,6 @@
 //! The timed duties of a leader: heartbeats, the check for a quorum, learners and seats.
 
+mod plan;
 mod seats;
 
 use super::rounds::Rounds;

@@ -1,6 +1,7 @@
 //! Connects lock clients with the service of their leader. Only the participant knows which node leads, and which
 //! nodes may call.
 
+use super::founding::Founding;
 use super::leader::Leader;
 use super::sightings::Sighting;
 use super::view::{View, view};
@@ -197,7 +198,7 @@ impl Participant {
 
     /// Checks that this node may send new requests.
     pub(crate) fn check_access(&self) -> Result<(), LockError> {
-        if self.locks.raft().rules().mode == LockMode::Off {
+        if matches!(self.founding, Founding::Never) {
             return Err(LockError::NotConfigured);
         }
         if self.leaving.is_some() {

@@ -1,7 +1,7 @@
 //! The rules by which a node finds that its group is lost, and that a new group could replace it.
 
 use super::announcement::AnnouncedLog;
-use super::bootstrap;
+use super::founding;
 use super::view::View;
 use crate::base::RaftId;
 use alloc::vec::Vec;
@@ -38,11 +38,11 @@ pub(super) fn is_superseded(view: &View<'_>) -> bool {
 /// alive, so fewer than Q seats remain, and waiting for them is useless.
 pub(super) fn is_outnumbered(view: &View<'_>) -> bool {
     // If too many voters are present, some of the voters without a log may have ended.
-    if !view.is_leaderless() || bootstrap::refusal(view).is_some() {
+    if !view.is_leaderless() || founding::refusal(view).is_some() {
         return false;
     }
     // A replica that `Bootstrap` names can still join the group.
-    let outsiders = bootstrap::fresh_peers(view).filter(|&replica| !view.is_seated(replica));
+    let outsiders = founding::fresh_peers(view).filter(|&replica| !view.is_seated(replica));
     outsiders.count() > view.raft.rules().seats() - view.raft.quorum()
 }
 

@@ -34,8 +34,6 @@ pub(super) struct Monitor {
     leader_contact: Option<Instant>,
     /// Processes with a seat that left or were replaced.
     departed: BTreeSet<NodeId>,
-    /// When this node gives the group up for a new group, if that stays possible until then.
-    replace_at: Option<Instant>,
     /// Other groups, each with the time of its first detection.
     other_groups: BTreeMap<GroupId, Instant>,
 }
@@ -141,20 +139,6 @@ impl Monitor {
 
     pub(super) fn departed_count(&self) -> usize {
         self.departed.len()
-    }
-
-    /// Records whether a new group could replace this group now. Returns whether that has been so for the time `wait`.
-    pub(super) fn record_replaceable(&mut self, now: Instant, wait: Duration, is_replaceable: bool) -> bool {
-        if !is_replaceable {
-            self.replace_at = None;
-            return false;
-        }
-        *self.replace_at.get_or_insert(now + wait) <= now
-    }
-
-    /// Returns when the wait of [`record_replaceable`](Self::record_replaceable) ends.
-    pub(super) const fn replace_at(&self) -> Option<Instant> {
-        self.replace_at
     }
 
     /// Reports another group when it is first detected. Returns the time of that detection.

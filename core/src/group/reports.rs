@@ -2,7 +2,7 @@
 
 use super::surplus::Surplus;
 use super::view::{ReplicaState, View};
-use super::{bootstrap, witness};
+use super::{founding, witness};
 use crate::base::{BootstrapRefusal, ConsensusProblem, Duration, RaftId};
 use crate::event::{ClusterEvent, CoordinatorLostReason, Event};
 use crate::outbox::Context;
@@ -51,8 +51,8 @@ impl Reports {
 
     /// Reports why no group may be bootstrapped, if this node could otherwise take part in a bootstrap.
     pub(super) fn update_refusal(&mut self, cx: &mut Context<'_>, view: &View<'_>) {
-        let refusal = if bootstrap::needs_group(view) {
-            bootstrap::refusal(view)
+        let refusal = if founding::needs_group(view) {
+            founding::refusal(view)
         } else {
             None
         };
@@ -79,7 +79,7 @@ impl Reports {
 
     /// Reports surplus voters once they have stayed for long. This needs no timer: a node announces itself regularly.
     pub(super) fn report_surplus(&mut self, cx: &mut Context<'_>, view: &View<'_>) {
-        let too_many = bootstrap::too_many_voters(view);
+        let too_many = founding::too_many_voters(view);
         if self.surplus.update(cx.now, too_many.is_some())
             && let Some((seen, allowed)) = too_many
         {

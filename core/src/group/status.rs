@@ -3,7 +3,7 @@
 use super::peers::Peers;
 use super::reports::Reports;
 use super::view::View;
-use super::{Phase, bootstrap, lost, witness};
+use super::{Phase, founding, lost, witness};
 use crate::base::{
     ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, GroupId, LockCounts, LockMode, NodeId,
     RaftId, Replication,
@@ -31,7 +31,7 @@ pub(super) fn status(
             .map_or(Duration::ZERO, |leader| leader.silence(view.now, raft_id)),
     });
     let surplus = if reports.has_lasting_surplus() {
-        bootstrap::too_many_voters(view)
+        founding::too_many_voters(view)
     } else {
         None
     };
@@ -152,7 +152,7 @@ fn problem(view: &View<'_>, reports: &Reports) -> Option<ConsensusProblem> {
         return None;
     }
     if !view.has_fixed_seats() && !view.is_served() {
-        let refusal = reports.refusal().or_else(|| bootstrap::refusal(view));
+        let refusal = reports.refusal().or_else(|| founding::refusal(view));
         let grace = || {
             grace_left(view)
                 .filter(|left| !left.is_zero())
@@ -167,10 +167,10 @@ fn problem(view: &View<'_>, reports: &Reports) -> Option<ConsensusProblem> {
         if view.has_sighting() {
             return grace_left(view).map(|_| ConsensusProblem::Grace);
         }
-        if let Some(refusal) = reports.refusal().or_else(|| bootstrap::refusal(view)) {
+        if let Some(refusal) = reports.refusal().or_else(|| founding::refusal(view)) {
             return Some(ConsensusProblem::Refused(refusal));
         }
-        let ready = bootstrap::fresh_peers(view).count() + usize::from(bootstrap::is_fresh(view));
+        let ready = founding::fresh_peers(view).count() + usize::from(founding::is_fresh(view));
         let needed = rules.bootstrap_quorum();
         if ready < needed {
             return Some(ConsensusProblem::TooFewVoters { ready, needed });

@@ -5,7 +5,7 @@ use super::monitor::Monitor;
 use super::peers::Peers;
 use super::sightings::{Sighting, Sightings, max_age};
 use super::witness::WitnessCalls;
-use super::{ClusterView, bootstrap, conflict};
+use super::{ClusterView, conflict, founding};
 use crate::base::{Config, GroupId, Instant, LockMode, NodeId, RaftId, SMALL_CLUSTER};
 use crate::locks::Service;
 use crate::raft::{Replica, Term};
@@ -23,6 +23,8 @@ pub(super) struct View<'a> {
     pub(super) raft: &'a Replica,
     pub(super) peers: &'a Peers,
     pub(super) sightings: &'a Sightings,
+    /// When this node may take the record of the witness over, if nothing forbids that until then.
+    pub(super) takeover_at: Option<Instant>,
     pub(super) monitor: &'a Monitor,
     pub(super) witness: &'a WitnessCalls,
 }
@@ -43,6 +45,7 @@ macro_rules! view {
             raft: $participant.locks.raft(),
             peers: &$participant.peers,
             sightings: &$participant.sightings,
+            takeover_at: $participant.founding.takeover_at(),
             monitor: &$participant.monitor,
             witness: &$participant.witness,
         }
@@ -52,7 +55,7 @@ pub(super) use view;
 
 impl<'a> View<'a> {
     pub(super) const fn mode(&self) -> LockMode {
-        self.raft.rules().mode
+        self.config.locks.mode()
     }
 
     pub(super) const fn has_fixed_seats(&self) -> bool {
@@ -185,7 +188,7 @@ impl ReplicaState {
             serves: view.raft.log().and_then(|log| log.term(view.raft.commit())) == Some(view.raft.term()),
             is_open: view.raft.has_opened(),
             has_mandate: view.locks.has_mandate(view.now),
-            fresh: bootstrap::is_fresh(view),
+            fresh: founding::is_fresh(view),
             seated: view.raft.is_seated(),
         }
     }

@@ -140,6 +140,11 @@ impl WitnessCalls {
         self.same_record.differs()
     }
 
+    /// Returns whether this node is sure enough that it has the record of the leaders that it has heard of.
+    pub(super) fn allows_takeover(&self, now: Instant, config: &Config) -> bool {
+        self.same_record.allows_takeover(now, config.max_ttl)
+    }
+
     /// Returns whether this voter has been ready for its application, see [`Node::is_settled`](crate::Node::is_settled).
     pub(super) const fn has_joined(&self) -> bool {
         self.has_joined
@@ -170,7 +175,7 @@ impl WitnessCalls {
             return Some((self.missed_at + self.pause(view, watches), Step::Read));
         };
         let next_read = known_at + READ_INTERVAL;
-        let may_take_over = watches && view.monitor.replace_at().is_some_and(|at| at <= now);
+        let may_take_over = watches && view.takeover_at.is_some_and(|at| at <= now);
         Some(if !view.raft.is_eligible() {
             // All observers may look for a leader at once, and for a long time.
             let unchanged_for = known_at - view.locks.witness().arrived().unwrap_or(view.started);

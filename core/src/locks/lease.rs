@@ -40,6 +40,8 @@ pub struct LockLimits {
     pub max_locks: u32,
     /// Maximum size of the table in bytes, as [`Table::bytes`] counts.
     pub max_bytes: u32,
+    /// Whether leases and tokens are limited by a mandate from a witness.
+    pub needs_mandate: bool,
     /// Number of tokens that one write to the witness allows.
     pub tokens_per_write: u64,
 }
@@ -70,6 +72,7 @@ impl LockLimits {
         // Every duration that the configuration allows fits.
         let millis = |duration: Duration| u32::try_from(duration.as_millis()).unwrap_or(u32::MAX);
         Self {
+            needs_mandate: config.locks.witness_url().is_some(),
             max_ttl: millis(config.max_ttl),
             drift_permille: config.drift_permille,
             waiter_ttl: millis(config.waiter_ttl),

@@ -12,7 +12,7 @@ use super::lease::{LeaseContext, Leases, LockLimits, LogState};
 use super::mandate::WitnessState;
 use super::table::Table;
 use super::{Actions, tokens};
-use crate::base::{GroupId, Instant, LockMode, NodeId, RaftId, WallTime};
+use crate::base::{GroupId, Instant, NodeId, RaftId, WallTime};
 use crate::raft::{Bootstrap, BootstrapError, Envelope, Flow, Leadership, Observations, Replica, Term};
 use crate::wire::Wire as _;
 use alloc::boxed::Box;
@@ -243,7 +243,7 @@ impl Service {
             self.group = self.raft.group();
             self.leases = None;
         }
-        if self.raft.rules().mode == LockMode::Witness {
+        if self.limits.needs_mandate {
             self.witness.notice_campaign(now, &self.raft);
         }
         self.leases

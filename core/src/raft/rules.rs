@@ -1,13 +1,13 @@
 //! The settings of consensus, and the quorums that follow from them.
 
 use super::codec::MAX_PIECE_BYTES;
-use crate::base::{Config, Duration, LockMode, MAX_CLUSTER_SIZE, RaftId, Settings};
+use crate::base::{Config, Duration, MAX_CLUSTER_SIZE, RaftId, Settings};
 
-/// The settings that consensus needs. All voters have the same `mode` and `cluster_size`.
+/// The settings that consensus needs. All voters have the same `has_names` and `cluster_size`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct Rules {
-    /// How the cluster keeps its groups apart.
-    pub mode: LockMode,
+    /// Whether each seat belongs to a name, which the id of a node contains.
+    pub has_names: bool,
     /// The fixed number of seats N, 1 to 15; 0 if the seats follow the number of replicas.
     pub cluster_size: u8,
     /// Time that a bootstrapped group waits before it opens: the longest promise of a group, extended by the maximum
@@ -27,7 +27,7 @@ impl Rules {
     pub(crate) fn new(config: &Config) -> Self {
         let settings = Settings::of(config);
         Self {
-            mode: settings.locks,
+            has_names: !config.locks.voter_names().is_empty(),
             cluster_size: settings.cluster_size,
             grace: with_drift(config.max_ttl, config.drift_permille),
             log_limit: config.tuning.log_entries,
@@ -70,7 +70,7 @@ impl Rules {
     /// **SAFETY (names)** Returns whether two replicas claim the same name of the setting `voters`. Only one of them
     /// may have a bootstrap vote or a seat.
     pub fn have_same_name(&self, one: RaftId, other: RaftId) -> bool {
-        self.mode == LockMode::Voters && one.node.voter_index() == other.node.voter_index()
+        self.has_names && one.node.voter_index() == other.node.voter_index()
     }
 }
 

@@ -110,12 +110,13 @@ pub(super) fn rules(config: &Config, host: usize) -> (Rules, LockLimits) {
     });
     let rules = Rules {
         cluster_size: config.seats,
-        mode: config.mode,
+        has_names: config.mode == LockMode::Voters,
         grace: Duration::from_millis(u64::from(max_ttl) * (1000 + u64::from(config.drift)) / 1000),
         log_limit: config.compact,
         snapshot_piece: 1024,
     };
     let limits = LockLimits {
+        needs_mandate: config.mode == LockMode::Witness,
         max_ttl,
         drift_permille: config.drift,
         waiter_ttl: millis(config.waiter_ttl),

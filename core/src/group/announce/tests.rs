@@ -42,7 +42,7 @@ fn join(leader: &mut Tested, learner: &mut Tested) {
 fn voter_joins_no_bootstrap_while_leader_is_known() {
     let mut newcomer = Tested::new(2, 1);
     newcomer.hear(NOW, announcement_of(&Tested::leader(1), NOW));
-    let is_fresh = |now| bootstrap::is_fresh(view!(newcomer.state, now, &newcomer.config));
+    let is_fresh = |now| founding::is_fresh(view!(newcomer.state, now, &newcomer.config));
     assert!(!is_fresh(NOW) && is_fresh(NOW + max_age(&newcomer.config)));
 }
 
@@ -54,7 +54,7 @@ fn voter_of_lost_group_needs_no_group_while_another_leader_is_known() {
         .locks
         .drive(NOW, &mut Actions::default(), |raft, _| raft.step_down());
     let later = NOW + 2 * max_age(&former.config);
-    let needs_group = |node: &Tested| bootstrap::needs_group(view!(node.state, later, &node.config));
+    let needs_group = |node: &Tested| founding::needs_group(view!(node.state, later, &node.config));
     assert!(needs_group(&former));
     let announcement = Announcement {
         sighting: Some((testing::sighting(testing::group_of(2), 1), Duration::ZERO)),

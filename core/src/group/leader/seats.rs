@@ -1,5 +1,6 @@
 //! Which replicas a leader sends the log to, and which replicas get a seat.
 
+use super::plan::{self, Learners, Seat};
 use super::{Leader, MAX_LEARNERS, Step};
 use crate::base::{Instant, RaftId};
 use crate::group::view::View;
@@ -101,51 +102,40 @@ impl Leader {
         replaced.or(leaving.map(|(seat, _)| seat)).map(Step::EmptySeat)
     }
 
-    /// Moves towards the largest odd number of seats that is at most `max_seats`, and at most the number of replicas
-    /// that stay. An even number would survive no more failures than one seat less, and more seats could fail.
+    /// Returns the next step of the [plan](plan::plan) for seats that follow the number of replicas.
     fn follow_replicas(&mut self, view: &View<'_>) -> Option<Step> {
-        let me = view.raft.id();
-        let count =
-            |is_counted: &dyn Fn(RaftId) -> bool| view.seats().filter(|&seat| is_counted(seat)).count();
-        let is_useful = |seat| !is_leaving(view, seat) && self.answers(view, seat);
-        // A short silence lets a learner take the seat, but it does not make the group smaller.
-        let is_gone = |seat| {
-            seat != me
-                && (view.has_ended(seat)
-                    || self.silence(view.now, seat) >= view.config.tuning.heartbeat_timeout)
+        let tuning = &view.config.tuning;
+        let seat = |id| {
+            let is_leader = id == view.raft.id();
+            let has_failed = || view.has_ended(id) || self.silence(view.now, id) >= tuning.heartbeat_timeout;
+            Seat {
+                id,
+                is_leader,
+                is_leaving: is_leaving(view, id),
+                answers: self.answers(view, id),
+                is_gone: !is_leader && has_failed(),
+            }
         };
-        let is_spare = |&learner: &RaftId| {
+        let seats: Vec<Seat> = view.seats().map(seat).collect();
+        let is_spare = |&&learner: &&RaftId| {
             !view.is_seated(learner)
                 && self.is_responsive(view, learner)
                 && progress(view, learner).is_some_and(Progress::is_caught_up)
         };
-        let staying = count(&|seat| !is_leaving(view, seat) && !is_gone(seat))
-            + self.learners.keys().filter(|learner| is_spare(learner)).count();
-        let target = largest_odd(staying.min(view.config.max_seats.into()));
-        // A leaving leader keeps its seat until its successor empties it.
-        let filled = view.seats().count() - usize::from(is_leaving(view, me));
-        let least_useful = view
-            .seats()
-            .filter(|&seat| seat != me && filled > target && self.can_spare(view, seat, 0))
-            .max_by_key(|&seat| (!self.answers(view, seat), is_leaving(view, seat), seat));
         // With two seats, the group ends if the new seat never answers. So that learner must have answered just now.
-        let learner = self
+        let ready = self
             .ready_learners(view)
-            .filter(|&(_, learner)| self.silence(view.now, learner) <= view.config.tuning.consensus_heartbeat)
-            .min();
-        let lacks_seats = count(&is_useful) < target;
-        let step = match (least_useful, learner) {
-            (Some(seat), _) if !is_useful(seat) => Some(Step::EmptySeat(seat)),
-            (_, Some((_, learner))) if lacks_seats => Some(Step::FillSeat(learner)),
-            // A useful seat goes only after all others, which may have to answer a round first. A leaving leader keeps
-            // it, because its successor would otherwise depend on the leader's vote.
-            (Some(seat), _) if !is_leaving(view, me) && count(&is_useful) == filled => {
-                Some(Step::EmptySeat(seat))
-            }
-            _ => None,
+            .filter(|&(_, learner)| self.silence(view.now, learner) <= tuning.consensus_heartbeat);
+        let learners = Learners {
+            count: self.learners.len(),
+            spare: self.learners.keys().filter(is_spare).count(),
+            next: ready.min().map(|(_, learner)| learner),
         };
-        self.awaits_seat_change = filled != target || (lacks_seats && !self.learners.is_empty());
-        step
+        let plan = plan::plan(&seats, learners, view.config.max_seats.into(), |seat| {
+            self.can_spare(view, seat, 0)
+        });
+        self.awaits_seat_change = plan.awaits_change;
+        plan.step
     }
 
     /// Records the round in which the leader noticed that a seat leaves. The next round begins at once. It shows
@@ -196,13 +186,4 @@ fn is_leaving(view: &View<'_>, seat: RaftId) -> bool {
         return view.is_leaving || witness::yields(view);
     }
     view.peers.is_leaving(seat.node)
-}
-
-/// Returns the largest odd number up to `limit`, or 0 if `limit` is 0.
-const fn largest_odd(limit: usize) -> usize {
-    if limit.is_multiple_of(2) {
-        limit.saturating_sub(1)
-    } else {
-        limit
-    }
 }

@@ -3,15 +3,12 @@
 use super::{OpenCall, Step, Transfer, may_join, patience, timeout};
 use crate::base::{Duration, GroupId, LockMode};
 use crate::event::{AbandonReason, WitnessAnswer, WitnessCall, WitnessCallId};
+use crate::group::founding::Founding;
 use crate::group::view::{View, view};
-use crate::group::{Participant, Phase, bootstrap};
+use crate::group::{Participant, Phase};
 use crate::locks::{Actions, Purpose, Signature};
 use crate::outbox::Context;
 use alloc::format;
-
-/// Additional time before the takeover by a node that has no member, although its seeds name other addresses. Nodes
-/// that reach each other are the better group.
-const CUT_OFF_WAIT: Duration = Duration::from_secs(2);
 
 /// Returns the group of the newest leader that this node hears of, and whether that leader renews its mandate.
 fn newest_leader(view: &View<'_>) -> Option<(GroupId, bool)> {
@@ -27,7 +24,7 @@ fn newest_leader(view: &View<'_>) -> Option<(GroupId, bool)> {
 impl Participant {
     /// Gives up a call without an answer, and begins the call that is due.
     pub(in crate::group) fn witness_due(&mut self, cx: &mut Context<'_>) {
-        if self.locks.raft().rules().mode != LockMode::Witness {
+        if cx.config.locks.mode() != LockMode::Witness {
             return;
         }
         self.check_open_call(cx);
@@ -36,19 +33,7 @@ impl Participant {
             // Without a mandate the leader grants and renews nothing, so the table becomes empty.
             self.locks.end_mandate();
         }
-        let view = view!(self, cx);
-        let may_take_over = bootstrap::is_fresh(view)
-            && view.locks.takeover_at().is_some_and(|at| at <= cx.now)
-            && self
-                .witness
-                .same_record
-                .allows_takeover(cx.now, cx.config.max_ttl);
-        let wait = if self.cluster.is_cut_off {
-            CUT_OFF_WAIT
-        } else {
-            Duration::ZERO
-        };
-        self.monitor.record_replaceable(cx.now, wait, may_take_over);
+        self.founding.plan_takeover(view!(self, cx));
         if self.witness.open.is_none()
             && let Some((at, step)) = self.witness.plan(view!(self, cx), self.leaving.as_ref())
             && at <= cx.now
@@ -195,7 +180,7 @@ impl Participant {
         }
         // The wait for a takeover belongs to the record before.
         if has_changed {
-            self.monitor.record_replaceable(cx.now, Duration::ZERO, false);
+            self.founding = Founding::new(LockMode::Witness);
         }
     }
 

@@ -20,7 +20,7 @@ fn raft_id(name: u8) -> RaftId {
 fn service(name: u8, cluster_size: u8) -> Service {
     let rules = Rules {
         cluster_size,
-        mode: LockMode::ClusterSize,
+        has_names: false,
         grace: Duration::ZERO,
         log_limit: LOG_LIMIT,
         snapshot_piece: 1024,

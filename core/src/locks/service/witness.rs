@@ -1,7 +1,7 @@
 //! The witness in the lock service: the writes that a replica may send, and the effects of their answers.
 
 use super::Service;
-use crate::base::{Duration, Instant, LockMode};
+use crate::base::{Duration, Instant};
 use crate::event::WitnessCall;
 use crate::locks::mandate::{Allowance, Claim, Purpose, Signature, WitnessState};
 use crate::locks::{Actions, Leases};
@@ -14,9 +14,9 @@ impl Service {
     }
 
     pub(super) fn mandate(&self, now: Instant) -> Allowance {
-        match self.raft.rules().mode {
-            LockMode::Witness => self.witness.allowance(now, &self.raft),
-            _ => Allowance::UNLIMITED,
+        match self.limits.needs_mandate {
+            true => self.witness.allowance(now, &self.raft),
+            false => Allowance::UNLIMITED,
         }
     }
 
@@ -31,7 +31,7 @@ impl Service {
 
     /// Returns the rest of the mandate, if this replica leads a group with a witness.
     pub fn mandate_left(&self, now: Instant) -> Option<Duration> {
-        let needs_mandate = self.raft.rules().mode == LockMode::Witness && self.raft.leadership().is_some();
+        let needs_mandate = self.limits.needs_mandate && self.raft.leadership().is_some();
         needs_mandate.then(|| Duration::from_millis(self.cap(now).unwrap_or(0).into()))
     }
 
@@ -83,7 +83,7 @@ impl Service {
         purpose: Purpose,
         signature: Signature<'_>,
     ) -> Option<WitnessCall> {
-        if self.raft.rules().mode != LockMode::Witness || !self.raft.is_eligible() {
+        if !self.limits.needs_mandate || !self.raft.is_eligible() {
             return None;
         }
         let own = || Claim {

@@ -289,7 +289,7 @@ impl World {
             now: Instant::from_millis(1000),
             rules: Rules {
                 cluster_size: 0,
-                mode: crate::LockMode::ClusterSize,
+                has_names: false,
                 grace: Duration::from_secs(30),
                 log_limit: 100,
                 snapshot_piece: 1024,
@@ -447,7 +447,7 @@ impl World {
             "nodes" => {
                 self.rules.cluster_size = numbers[0] as u8;
                 if words.contains(&"voters") {
-                    self.rules.mode = crate::LockMode::Voters;
+                    self.rules.has_names = true;
                 }
                 self.rules.log_limit = option("log").unwrap_or(self.rules.log_limit);
                 self.rules.snapshot_piece = option("piece").unwrap_or(self.rules.snapshot_piece);

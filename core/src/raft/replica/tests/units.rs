@@ -15,7 +15,7 @@ pub(super) const NOW: Instant = Instant::from_millis(1000);
 fn rules(cluster_size: u8) -> Rules {
     Rules {
         cluster_size,
-        mode: crate::LockMode::ClusterSize,
+        has_names: false,
         grace: Duration::ZERO,
         log_limit: 2,
         snapshot_piece: 20,
@@ -438,7 +438,7 @@ fn committed_entries_name_gate_and_own_term() {
 fn name_has_at_most_one_vote_and_one_seat() {
     let named = |number: u8, name: u8| RaftId::first(raft_id(number).node.with_voter_index(name));
     let rules = Rules {
-        mode: crate::LockMode::Voters,
+        has_names: true,
         ..rules(3)
     };
     let (mut leader, out) = (Replica::new(rules, named(1, 0).node, true), &mut Vec::new());
