@@ -28,7 +28,7 @@ const MAX_WAIT: Duration = Duration::from_secs(86_400);
 /// key, they get one. The URL of a witness is not opened: it stands for a simulated witness.
 ///
 /// ```
-/// use quorate_sim::{Config, Duration, simulate};
+/// use quorate_sim::{Config, Duration, quorate::Locks, simulate};
 /// use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 ///
 /// /// The highest token that has written.

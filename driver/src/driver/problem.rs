@@ -65,6 +65,8 @@ impl ProblemLog {
         let locks = &status.consensus.locks;
         // An observer does not know each problem of the group. It only notices that no answer comes.
         let calls = match problem {
+            // The grace is a normal wait, and has its own line.
+            Some(ConsensusProblem::Grace) => 0,
             Some(_) => locks.own_waiting,
             None => locks.own_unanswered,
         };

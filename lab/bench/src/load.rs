@@ -130,8 +130,14 @@ pub(crate) async fn requests(
 ) -> anyhow::Result<Slice> {
     let window = Window::start(load.millis);
     let payload = Bytes::from(vec![0x5a; load.size]);
-    let tasks = (0..load.in_flight)
-        .map(|_| runtime.spawn(request_loop(cluster.byte_topic(ECHO).timeout(REQUEST_TIMEOUT), to, payload.clone(), window)));
+    let tasks = (0..load.in_flight).map(|_| {
+        runtime.spawn(request_loop(
+            cluster.byte_topic(ECHO).timeout(REQUEST_TIMEOUT),
+            to,
+            payload.clone(),
+            window,
+        ))
+    });
     Tally::sum(window, &join_all(tasks).await).slice()
 }
 
@@ -144,7 +150,10 @@ async fn request_loop(echo: Topic<Bytes, Bytes>, to: NodeId, payload: Bytes, win
             Err(error) => {
                 tally.errors += 1;
                 // These errors are returned at once. Further attempts would be a busy loop.
-                if !matches!(error, MessageError::Timeout | MessageError::Full | MessageError::Disconnected) {
+                if !matches!(
+                    error,
+                    MessageError::Timeout | MessageError::Full | MessageError::Disconnected
+                ) {
                     break;
                 }
             }

@@ -87,8 +87,8 @@ impl Worker {
                     .bind(bind.map_or("127.0.0.1:0".into(), |addr| addr.to_string()))
                     .cluster_name("quorate-bench")
                     .locks(Locks::cluster_size(cluster_size))
-// The first lock waits for this time.
-.max_ttl(Duration::from_secs(3))
+                    // The first lock waits for this time.
+                    .max_ttl(core::time::Duration::from_secs(3))
                     .key(key.parse()?);
                 config.seeds = seeds.iter().map(ToString::to_string).collect();
                 let cluster = self.runtime.start(config, &self.loss).await?;
@@ -133,7 +133,9 @@ impl Worker {
 
 /// Answers each request with its own payload, and counts the broadcasts. Ends with the node.
 async fn answer(cluster: Cluster, received: Arc<AtomicU64>) -> Result<((), ()), WorkError> {
-    let echo = cluster.byte_topic(load::ECHO).serve(|payload, _| async { Ok(payload) });
+    let echo = cluster
+        .byte_topic(load::ECHO)
+        .serve(|payload, _| async { Ok(payload) });
     let news = cluster.byte_topic(load::NEWS).serve(|_, _| {
         received.fetch_add(1, Ordering::Relaxed);
         async { Ok(Bytes::new()) }

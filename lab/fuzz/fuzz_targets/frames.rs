@@ -15,7 +15,9 @@ fuzz_target!(|data: &[u8]| {
     // Without checkers, because they would treat the forged frames as real events.
     let mut stage = Stage::from(Sim::builder().seed(1).checkers(false));
     stage.capture(RECENT);
-    let config = Config::default().key(SecretKey::from_bytes([7; 32])).locks(Locks::cluster_size(3));
+    let config = Config::default()
+        .key(SecretKey::from_bytes([7; 32]))
+        .locks(Locks::cluster_size(3));
     let voters = stage.join_all(3, config);
     stage.settle().expect("the voters form a group");
     let mut locks = Vec::new();

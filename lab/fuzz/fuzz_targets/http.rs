@@ -31,7 +31,10 @@ fuzz_target!(|data: &[u8]| {
 async fn serve(text: &str) {
     let env = Env::current();
     let config = Config::default().key(quorate_core::SecretKey::from_bytes([7; 32]));
-    let cluster = env.start(config.locks(Locks::witness(quorate_sim::RELEASED_WITNESS))).await.expect("valid settings");
+    let cluster = env
+        .start(config.locks(Locks::witness(quorate_sim::RELEASED_WITNESS)))
+        .await
+        .expect("valid settings");
     cluster.ready().await.expect("the node runs");
     let socket = quorate_http::api(&cluster, Access::unix_socket()).on_one_machine("");
     let (mut streams, mut granted) = (Vec::new(), Value::Null);

@@ -6,7 +6,7 @@
 mod secrets;
 
 use libfuzzer_sys::fuzz_target;
-use quorate_core::{Config, Instant, SecretKey, KeyRing, Node, WallTime};
+use quorate_core::{Config, Instant, KeyRing, Node, SecretKey, WallTime};
 
 fuzz_target!(|text: &str| {
     if let Err(error) = KeyRing::parse(text) {

@@ -16,7 +16,8 @@ pub(crate) enum Wall {
     Stopped,
 }
 
-/// Bounds of a search. Limits on terms, rounds, ticks and the log include the script. All others start after it.
+/// Bounds of a search. Limits on terms, rounds, ticks and the log include the script, except for its wait
+/// for the grace. All others start after it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Config {
     /// Name of the config.

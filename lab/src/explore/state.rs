@@ -73,6 +73,8 @@ pub(super) struct Space {
     config: Config,
     /// Bounds that the script has used.
     script_counts: StepCounts,
+    /// The ticks that the script has waited for the grace. They do not count towards the limit.
+    grace_ticks: u8,
     histories: Pool<History>,
     processes: Pool<Process>,
     messages: Pool<Frame>,
@@ -133,6 +135,7 @@ impl Space {
         Self {
             config: config.clone(),
             script_counts: StepCounts::default(),
+            grace_ticks: 0,
             histories: Pool::default(),
             processes: Pool::default(),
             messages: Pool::default(),
@@ -335,7 +338,7 @@ impl Space {
             }
         }
         self.witness_steps(state, steps);
-        if now < ticks {
+        if now < ticks + self.grace_ticks {
             steps.push(Step::Tick);
         }
     }

@@ -23,7 +23,7 @@ pub(super) fn cluster() -> Sim {
         ..Schedule::calm(7, 3)
     };
     let mut sim = Sim::builder().schedule(schedule).collect_violations().build();
-    sim.run_for(secs(10));
+    sim.run_for(secs(40));
     assert_eq!(sim.violations(), []);
     assert!((0..3).all(|i| sim.node_of(NodeIndex(i)).members().count() == 2));
     sim

@@ -112,7 +112,7 @@ fn page_has_lock_bands_with_tokens() {
     };
     let builder = Sim::builder().schedule(schedule).observer(Recording::new(1_000));
     let mut sim = builder.build_with(|_| Recorder::default());
-    sim.run_for(Duration::from_secs(5));
+    sim.run_for(Duration::from_secs(35));
     let [a, b] = [NodeIndex(0), NodeIndex(1)];
     let request = LockRequest::new(NASTY).wait(Duration::from_secs(9));
     let first = sim.with(a, |cx| cx.lock(request.clone())).unwrap();

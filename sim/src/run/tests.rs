@@ -199,7 +199,7 @@ fn recovered(seed: u64) -> (Sim<Users>, Schedule) {
     };
     let builder = Sim::builder().schedule(schedule.clone()).collect_violations();
     let mut sim = build_with_users(&schedule, builder);
-    sim.run_for(Duration::from_secs(5));
+    sim.run_for(Duration::from_secs(35));
     (sim, schedule)
 }
 

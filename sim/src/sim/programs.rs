@@ -42,7 +42,7 @@ impl<A: App> Sim<A> {
     /// continues until it returns, or until another process starts on its host.
     ///
     /// ```
-    /// use quorate_sim::{Duration, Sim};
+    /// use quorate_sim::{Duration, Sim, quorate::Locks};
     ///
     /// let mut sim = Sim::builder().seed(1).config(|_, config| config.locks(Locks::cluster_size(3))).build();
     /// for _ in 0..3 {

@@ -27,7 +27,10 @@ fn start(seed: u64, count: u8, voter: Config) -> Stage {
 /// Returns a cluster with an open group.
 fn open(seed: u64, size: u8) -> Stage {
     let mut stage = start(seed, size, voter(size));
-    assert!(stage.run_until(secs(10), is_open), "seed {seed}: no group");
+    assert!(
+        stage.run_until(GRACE + secs(10), is_open),
+        "seed {seed}: no group"
+    );
     stage
 }
 
@@ -89,25 +92,24 @@ fn lock(stage: &mut Stage, holder: NodeIndex) -> Result<u64, LockError> {
     Ok(grant.token)
 }
 
-/// A new group opens once the last voter has stored its first entry. It does not wait for the next heartbeat.
+/// A new group opens at the end of the grace. It does not wait for the next heartbeat.
 #[test]
-fn group_opens_when_all_have_stored_first_entry() {
+fn group_opens_when_grace_ends() {
     for seed in 0..30 {
         let mut cluster = start(seed, 3, voter(3));
         assert!(cluster.run_until(secs(2), is_seated), "seed {seed}");
         let seated_at = cluster.now();
-        assert!(cluster.run_until(secs(2), is_open), "seed {seed}");
+        assert!(cluster.run_until(GRACE + secs(2), is_open), "seed {seed}");
         let waited = cluster.now().saturating_since(seated_at);
         // This is less than the interval between two heartbeats.
-        assert!(waited <= ms(40), "seed {seed}: {waited:?}");
+        assert!(waited.abs_diff(GRACE) <= ms(40), "seed {seed}: {waited:?}");
     }
 }
 
 /// All processes are paused at once, as on a suspended machine. A voter that has stored the first entry of the group
-/// may not have learned yet that the entry is committed. It must not abandon the group for that: a group whose replicas
-/// differ from those at its bootstrap waits for the grace.
+/// may not have learned yet that the entry is committed. It must not abandon the group for that.
 #[test]
-fn pause_during_bootstrap_costs_no_grace() {
+fn pause_during_bootstrap_costs_no_group() {
     for seed in 0..10 {
         let local = || start(seed, 3, voter(3).local());
         let mut observed = local();
@@ -131,8 +133,10 @@ fn pause_during_bootstrap_costs_no_grace() {
                 for node in cluster.voters() {
                     cluster.resume(node);
                 }
+                cluster.run_for(secs(5));
+                let abandons = |&node: &NodeIndex| cluster.node_of(node).stats().groups_abandoned > 0;
                 assert!(
-                    cluster.run_until(secs(5), is_open),
+                    is_seated(&cluster) && !cluster.voters().iter().any(abandons),
                     "seed {seed}, {early} ms, {pause} ms"
                 );
             }
@@ -490,7 +494,7 @@ fn too_many_voters_bootstrap_no_group() {
     }
     let surplus = cluster.voters()[0];
     leave(&mut cluster, surplus);
-    assert!(cluster.run_until(secs(5), is_open));
+    assert!(cluster.run_until(GRACE + secs(5), is_open));
 }
 
 #[test]
@@ -562,7 +566,7 @@ fn two_groups_become_one_when_they_meet() {
         let right = [(); 3].map(|()| cluster.start(voter(3).seed(&first)));
         cluster.partition(&left, &right);
         let [ours, theirs] = [&left[..], &right].map(|side| {
-            assert!(cluster.run_until(secs(10), |cluster| are_open(cluster, side)));
+            assert!(cluster.run_until(GRACE + secs(10), |cluster| are_open(cluster, side)));
             let group = cluster.replica(side[0]).group();
             (group, lock(&mut cluster, side[2]).expect("the lock is granted"))
         });
@@ -571,15 +575,13 @@ fn two_groups_become_one_when_they_meet() {
         // One node has to know both sides.
         cluster.join(voter(3).seed(&first).role(Role::Observer));
         let is_reported = |cluster: &Stage| {
-            cluster.voters().into_iter().all(|node| {
-                let mut events = cluster.events(node).iter();
-                events
-                    .any(|(_, event)| matches!(event, Event::Cluster(ClusterEvent::ConflictDetected { .. })))
-            })
+            let has_reported = |&node: &NodeIndex| cluster.node_of(node).stats().conflicts > 0;
+            // The last voter of the group that yields may lose its leader before it hears of the other group.
+            cluster.voters().into_iter().filter(has_reported).count() >= 5
         };
         assert!(
             cluster.run_until(secs(60), is_reported),
-            "seed {seed}: all nodes report the conflict"
+            "seed {seed}: both groups report the conflict"
         );
         assert!(
             cluster.run_until(secs(60), has_leader),

@@ -166,9 +166,9 @@ fn missed_runs_are_counted_when_process_was_paused() {
 fn attempts_end_when_run_is_too_late() {
     let job = |cluster: &Cluster| hourly(cluster).max_delay(secs(200)).backoff(secs(20), secs(50));
     let mut service = Service::start(&[0], job, Err("no disk"));
-    // The attempts begin about 0, 25, 70, 125 and 180 s after the first grant.
+    // The attempts begin about 0, 25, 70 and 125 s after the first grant, which follows the grace of 30 s.
     let log = service.run_for(149);
-    assert_eq!((log.errors.len(), log.missed), (5, vec![]));
+    assert_eq!((log.errors.len(), log.missed), (4, vec![]));
     assert_eq!(service.run_for(2).missed, [(0, 1)]);
     let log = service.run_for(700);
     assert_eq!((log.begun, log.missed), (vec![], vec![]));

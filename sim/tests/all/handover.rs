@@ -211,7 +211,8 @@ fn leaving_voter_votes_until_holders_stop() {
     block_on(0, async {
         let env = Env::current();
         let nodes = start_three(&env).await;
-        let guard = nodes[1].lock("k").acquire().await.unwrap();
+        // This lock has no queue, so its first lease has the whole length.
+        let guard = nodes[1].lock("free").acquire().await.unwrap();
         let work = async {
             env.sleep(Duration::from_secs(10)).await;
             drop(guard);

@@ -7,7 +7,7 @@ use quorate_sim::{Duration, Link, NodeIndex, Stage, config};
 /// Returns a leader and its only follower, so that each entry needs the link between them.
 fn two_voters(seed: u64) -> (Stage, NodeIndex, NodeIndex) {
     let (mut sim, _) = Stage::with_members(seed, 3, config().locks(Locks::cluster_size(3)));
-    sim.run_for(ms(5_000));
+    sim.run_for(ms(35_000));
     let (leader, [follower, third]) = (sim.leader().unwrap(), sim.followers().unwrap());
     sim.crash(third);
     sim.run_for(ms(10_000));

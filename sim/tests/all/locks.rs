@@ -29,7 +29,7 @@ fn waiters_are_granted_lock_in_turn() {
         ..Schedule::calm(7, 3)
     };
     let mut sim = Stage::build(Sim::builder().schedule(schedule), |_| ShortHolder::default());
-    sim.run_for(Duration::from_secs(10));
+    sim.run_for(Duration::from_secs(40));
     let request = LockRequest::new("a")
         .wait(Duration::from_secs(5))
         .ttl(Duration::from_secs(1));

@@ -161,7 +161,7 @@ fn scenario(log: &Log) {
         })
     });
     let node = sim.id(nodes[0]).to_string();
-    sim.run_for(Duration::from_secs(20));
+    sim.run_for(Duration::from_secs(50));
 
     log.only(&node, Level::INFO, CLUSTER, "this node starts");
     let joined = log.find(&node, "a process became a member");
@@ -173,7 +173,7 @@ fn scenario(log: &Log) {
     // The span of a request ends before the lock is released.
     let granted = log.find(&node, "a lock was granted");
     assert_eq!((granted.len(), &*granted[0].fields["key"]), (2, "released"));
-    assert!(granted[0].number("waited_ms") < 10_000);
+    assert!((29_000..40_000).contains(&granted[0].number("waited_ms")));
     let span = granted[0].span;
     let request = log.0.lock().unwrap()[span.unwrap() as usize - 1].clone();
     assert_eq!((request.target, &*request.fields["key"]), (LOCKS, "released"));

@@ -50,7 +50,7 @@ fn replace() -> (Option<Duration>, [u64; 2]) {
     let mut sim = Stage::build(builder, |_| User::default());
     let voter = config().wan().locks(Locks::cluster_size(3));
     sim.join_all(3, voter.clone());
-    sim.run_for(TIME);
+    sim.run_for(voter.max_ttl + TIME);
     let (leader, [follower, replaced]) = (sim.leader().unwrap(), sim.followers().unwrap());
     let users = [leader, follower];
     for user in users {

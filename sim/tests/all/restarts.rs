@@ -154,14 +154,15 @@ fn survivor_abandons_at_once_when_too_few_seats_can_be_alive() {
             });
         };
         (0..3).for_each(|_| add_voter(&mut sim));
-        sim.run_for(secs(10));
+        sim.run_for(secs(40));
         for host in [Host(1), Host(2)] {
             sim.inject(FaultKind::Crash { host }, secs(1000));
         }
         sim.run_for(secs(5));
         is_granted.set(false);
         (0..2).for_each(|_| add_voter(&mut sim));
-        sim.run_for(secs(3));
+        // Only the grace passes, not `max_ttl` before it.
+        sim.run_for(secs(34));
         assert!(is_granted.get(), "seed {seed}");
     }
 }

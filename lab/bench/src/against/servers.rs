@@ -144,7 +144,10 @@ impl<'a> Servers<'a> {
             });
         }
         if matches!(program, Program::Agent(_)) {
-            fs::write(sandbox.folder.join(KEY_FILE), quorate::SecretKey::generate()?.to_text())?;
+            fs::write(
+                sandbox.folder.join(KEY_FILE),
+                quorate::SecretKey::generate()?.to_text(),
+            )?;
         }
         if !cfg!(target_os = "linux") {
             reservations.clear();

@@ -82,6 +82,7 @@ impl Space {
                 return Ok(());
             }
             self.take_step(state, Step::Tick, trace)?;
+            self.grace_ticks += 1;
         }
         panic!("the script of {} stops at: {trace:#?}", self.config.name);
     }

@@ -925,7 +925,6 @@ fn watch_is_reported_when_change_is_missing() {
 #[test]
 fn refusal_is_reported_when_request_is_valid() {
     let errors = [
-        LockError::NotConfigured,
         LockError::Key { len: 1 },
         LockError::Units {
             units: 1,

@@ -114,7 +114,7 @@ fn expect_rule(rule: &str, distort: fn(&Content) -> Option<Content>) {
         .observer(blind)
         .collect_violations()
         .build();
-    sim.run_for(secs(5));
+    sim.run_for(secs(35));
     if sim.violations().is_empty() {
         sim.with(roles(&sim).1, |cx| cx.lock(LockRequest::new("a").ttl(secs(1))))
             .unwrap();

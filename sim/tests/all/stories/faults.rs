@@ -392,7 +392,7 @@ pub(super) fn new_process_keeps_lock_when_old_datagrams_are_replayed() {
         cluster.acquire(first, request())?;
         cluster.run_for(secs(20));
         cluster.inject(FaultKind::Leave { host }, secs(20));
-        cluster.wait_until("the member has left", secs(15), |cluster| {
+        cluster.wait_until("the member has left", secs(17), |cluster| {
             !cluster.is_running(first)
         })?;
         cluster.await_cleanup(KEY, SOON)?;

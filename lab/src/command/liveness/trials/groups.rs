@@ -468,10 +468,14 @@ mod tests {
         Duration::from_secs(secs)
     }
 
+    fn grace() -> Duration {
+        lease(config().max_ttl)
+    }
+
     #[test]
-    fn group_opens_within_seconds_when_all_start() {
+    fn group_opens_right_after_grace_when_all_start() {
         for size in 1..=7 {
-            assert_recovers(20, secs(2), |seed| cold_start(seed, size, 0, 0));
+            assert_recovers(20, grace() + secs(2), |seed| cold_start(seed, size, 0, 0));
         }
     }
 
@@ -484,13 +488,17 @@ mod tests {
 
     #[test]
     fn bootstrap_succeeds_when_candidate_crashes() {
-        assert_recovers(10, secs(10), |seed| candidate_killed(seed, 3, Step::NoVotes));
+        assert_recovers(10, grace() + secs(10), |seed| {
+            candidate_killed(seed, 3, Step::NoVotes)
+        });
     }
 
     #[test]
     fn tokens_rise_after_total_restart() {
         for size in 1..=5 {
-            assert_recovers(1, secs(20), |seed| kill(seed, size, Victims::Any(size), size));
+            assert_recovers(1, grace() + secs(20), |seed| {
+                kill(seed, size, Victims::Any(size), size)
+            });
         }
     }
 

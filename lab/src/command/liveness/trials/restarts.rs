@@ -85,7 +85,7 @@ pub(super) fn rows() -> Vec<Trial> {
 fn outcome(seed: u64, size: usize, bound: Duration, run: Run) -> Result<Outcome, String> {
     // Without checkers, so that tests show that the trial itself detects deliberate bugs.
     let mut stage = start_voters(builder(seed).checkers(false), size, voter(size), User);
-    stage.run_for(Duration::from_secs(5));
+    stage.run_for(super::lease(voter(size).max_ttl) + Duration::from_secs(5));
     let moment = stage.random_time(Duration::from_secs(1));
     stage.run_for(moment);
     let before = stage.replica(leader(&stage)?).group();
@@ -132,7 +132,7 @@ fn replace(stage: &mut Stage, node: NodeIndex) -> Result<(), String> {
         stage.addr(node),
         stage.world().process(node).config.locks.fixed_voters(),
     );
-    stage.start_at(addr, voter(size.into()));
+    stage.start_at(addr, voter(size));
     Ok(())
 }
 

@@ -459,6 +459,7 @@ fn state_is_reported_when_log_implies_another() {
     ];
     for corrupt in corruptions {
         let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
+        test.now = at(11);
         a.append(Command::Open);
         a.append(acquire(raft_id(1)));
         test.check_all(&[&a, &a.follower(2)]);
