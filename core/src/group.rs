@@ -235,12 +235,12 @@ impl Participant {
     }
 
     /// Handles a hint that a datagram could not be delivered to a member.
-    pub(crate) fn handle_hint(&mut self, cx: &Context<'_>, id: NodeId) {
-        self.failover.on_hint(view!(self, cx), id);
+    pub(crate) fn handle_hint(&mut self, now: Instant, config: &Config, id: NodeId) {
+        self.failover.on_hint(view!(self, now, config), id);
     }
 
     /// Handles a datagram of a peer, before its frames.
-    pub(crate) fn peer_heard(&mut self, cx: &Context<'_>, id: NodeId) {
+    pub(crate) fn peer_heard(&mut self, cx: &mut Context<'_>, id: NodeId) {
         if self.failover.on_datagram(cx.now, cx.config, id) {
             self.restart_election_timer(cx);
         }

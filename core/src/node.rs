@@ -377,7 +377,7 @@ impl Node {
             .member_at(to)
             .filter(|_| self.state != State::Left)
         {
-            self.participant.handle_hint(context!(self, now), member);
+            self.participant.handle_hint(now, &self.config, member);
             self.settle(now);
         }
     }

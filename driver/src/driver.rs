@@ -391,7 +391,7 @@ impl<I: Io> Driver<I> {
 
     fn cancel(&mut self, key: OpKey) {
         match key {
-            OpKey::Message(number) => self.outgoing.cancel(&mut self.node, number),
+            OpKey::Message(number) => self.outgoing.cancel(number),
             OpKey::Lock(id) => self.locks.cancel(&mut self.node, self.io.now(), id),
             OpKey::Renewals(id) => {
                 // If the lock is lost already, there is nothing to stop.

@@ -224,7 +224,8 @@ impl From<Closed> for LockError {
 /// # Loops
 /// [`Job::run`](crate::Job::run), [`Election::lead`](crate::Election::lead), [`Shards::run`](crate::Shards::run) and
 /// [`Topic::serve`](crate::Topic::serve) all end in the same way, so they fit into one `try_join!`. They return `Ok(())`
-/// when the node shuts down and their work has ended. They return this error only if no further attempt could help.
+/// when the node shuts down and their work has ended. They return this error only if no further attempt could help, for example
+/// [`Aborted`](Self::Aborted).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum WorkError<E = Infallible> {
@@ -279,6 +280,9 @@ pub enum WorkError<E = Infallible> {
     /// The work of a job is complete, but the cluster has not recorded it in time. Another replica may do it again.
     #[error("the work is done, but the cluster may not have recorded it: another replica may do it again")]
     NotRecorded,
+    /// The node has stopped without a shutdown. The text is that of its [`DriverError`].
+    #[error("{0}")]
+    Aborted(String),
 }
 
 impl<E> WorkError<E> {

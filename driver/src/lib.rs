@@ -20,9 +20,8 @@
 //!
 //! # Cancellation
 //!
-//! Futures do nothing before they are first polled. Dropping a future early cancels its operation: a message that was
-//! not transmitted yet is not sent, and the reply to a request is ignored. Data that was already transmitted may
-//! still arrive. Some methods document further effects.
+//! Futures do nothing before they are first polled. Dropping a future early cancels its operation: a message that still
+//! waits for room is not sent, and the reply to a request is ignored. Some methods document further effects.
 //!
 //! # Logs
 //!

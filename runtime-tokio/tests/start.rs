@@ -86,7 +86,7 @@ fn node_ends_when_runtime_shuts_down() {
 /// Checks that a shutdown of this runtime ends all calls that wait for its nodes.
 fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
     use quorate_driver::status::DriverError;
-    use quorate_driver::{Closed, MessageError, ReadyError};
+    use quorate_driver::{Closed, MessageError, ReadyError, WorkError};
 
     // The calls are made on another runtime, which also runs the other node.
     let other_runtime = tokio::runtime::Runtime::new().unwrap();
@@ -142,7 +142,10 @@ fn check_calls_end_with(runtime: tokio::runtime::Runtime) {
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }, Err(ReadyError::Closed));
-    wait!("serve", node of cluster, topic(node).serve(|bytes, _| async { Ok(bytes) }).await, Ok(()));
+    wait!("serve", node of cluster, topic(node).serve(|bytes, _| async { Ok(bytes) }).await, Err(WorkError::Aborted(_)));
+    wait!("lead", node of without_quorum, node.elect("e").lead(async |_| ()).await, Err(WorkError::Aborted(_)));
+    wait!("job", node of without_quorum, node.job("j").every(long).run(async |_, _| Ok::<_, &str>(())).await, Err(WorkError::Aborted(_)));
+    wait!("shards", node of without_quorum, node.shards("s", 1).run(async |_, _| ()).await, Err(WorkError::Aborted(_)));
     wait!("events", node of cluster, {
         let mut events = node.events();
         while events.next().await.is_some() {}

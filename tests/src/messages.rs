@@ -17,6 +17,7 @@ scenarios! {
     undeliverable_messages_are_refused,
     request_fails_when_peer_leaves_or_crashes,
     slow_reader_delays_only_its_topic,
+    cancelled_requests_leave_room_for_other_topics,
 }
 
 scenarios! {
@@ -268,7 +269,9 @@ async fn slow_reader_delays_only_its_topic(rt: Runtime) {
     let sent = &core::cell::Cell::new(0);
     let send = async {
         for n in 0..COUNT {
-            assert_eq!(topic.cast(slow, &n).await, Ok(()));
+            // A cast that has departed outlasts its time limit.
+            let limit = if n < 256 { SHORT / 3 } else { TIMEOUT };
+            assert_eq!(topic.clone().timeout(limit).cast(slow, &n).await, Ok(()));
             sent.set(n + 1);
         }
     };
@@ -292,5 +295,27 @@ async fn slow_reader_delays_only_its_topic(rt: Runtime) {
         }
     };
     finish(rt, "all messages", zip(send, receive)).await;
+    shutdown(rt, nodes).await;
+}
+
+/// A request that was sent keeps its place at the receiver, so it has to keep its place in the window of its topic.
+async fn cancelled_requests_leave_room_for_other_topics(rt: Runtime) {
+    let nodes = cluster(rt, 2, config).await;
+    let (to, empty) = (nodes[1].id(), Bytes::new());
+    echo(rt, &nodes[1]);
+    let mut unpolled = Vec::new();
+    for name in ["first", "second"] {
+        unpolled.push(nodes[1].byte_topic(name).serve(|_, _| pending()));
+        let topic = nodes[0].byte_topic(name).timeout(20 * TIMEOUT);
+        for _ in 0..8 {
+            let mut requests: Vec<_> = (0..100).map(|_| Box::pin(topic.request(to, &empty))).collect();
+            for request in &mut requests {
+                assert!(poll_once(request.as_mut()).await.is_pending());
+            }
+            rt.sleep(SHORT / 10).await;
+        }
+    }
+    assert_eq!(nodes[0].byte_topic("echo").request(to, &empty).await, Ok(empty));
+    drop(unpolled);
     shutdown(rt, nodes).await;
 }

@@ -8,7 +8,7 @@ mod plan;
 
 use super::concurrent::Tasks;
 use super::roles::Role;
-use super::work::Work;
+use super::work::{Work, end_of_loop};
 use super::{
     Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockRow, LockWatch, RESTART_PAUSE, Topic, lock, unless,
 };
@@ -147,7 +147,8 @@ impl Shards {
         let Tasks(shards) = &mut Tasks((0..self.count).map(run_shard).collect());
         match select(pin!(self.take_part(&assigned)), shards.try_collect()).await {
             Either::Left((error, _)) => Err(error.into()),
-            Either::Right((result, _)) => Ok(result?),
+            Either::Right((Ok(()), _)) => end_of_loop(&self.cluster.handle.shared).await,
+            Either::Right((Err(error), _)) => Err(error.into()),
         }
     }
 

@@ -183,7 +183,7 @@ impl<Q, R> Topic<Q, R> {
     /// Any [`MessageError`] that does not come from the handler.
     ///
     /// # Cancel safety
-    /// Dropping the future cancels the message if it was not transmitted yet.
+    /// Dropping the future cancels the message if it still waits for room.
     pub fn send<'a>(
         &'a self,
         to: NodeId,
@@ -194,7 +194,8 @@ impl<Q, R> Topic<Q, R> {
     }
 
     /// Sends a message to a node, and waits only until the topic has room for it here. So one task can have many
-    /// messages in flight. If a message fails later, only [`Stats::messages_refused`](crate::status::Stats) counts it.
+    /// messages in flight. The message then has no time limit. If its receiver fails or does not serve the topic, only
+    /// [`Stats::messages_refused`](crate::status::Stats) counts it.
     ///
     /// # Errors
     /// The errors after which nothing was sent, such as [`MessageError::UnknownMember`] and [`MessageError::Full`].
@@ -221,7 +222,7 @@ impl<Q, R> Topic<Q, R> {
     /// request again.
     ///
     /// # Cancel safety
-    /// Dropping the future cancels the request if it was not transmitted yet. A handler that has begun continues.
+    /// Dropping the future cancels the request if it still waits for room. A handler that has begun continues.
     pub fn request<'a>(
         &'a self,
         to: NodeId,
@@ -242,7 +243,7 @@ impl<Q, R> Topic<Q, R> {
     /// answer. For example, an agent answers [`MessageError::NotServed`].
     ///
     /// # Cancel safety
-    /// Dropping the future cancels the message for each node to which it was not transmitted yet.
+    /// Dropping the future cancels the message if it still waits for room.
     pub fn broadcast<'a>(
         &'a self,
         message: &Q,
@@ -277,7 +278,7 @@ impl<Q, R> Topic<Q, R> {
     /// Those of [`Topic::broadcast`].
     ///
     /// # Cancel safety
-    /// Dropping the future cancels the request for each node to which it was not transmitted yet.
+    /// Dropping the future cancels the request if it still waits for room.
     pub fn request_all<'a>(
         &'a self,
         request: &Q,
@@ -292,7 +293,7 @@ impl<Q, R> Topic<Q, R> {
     /// Those of [`Topic::broadcast`].
     ///
     /// # Cancel safety
-    /// Dropping the future or the stream cancels the request for each node to which it was not transmitted yet.
+    /// Dropping the future or the stream cancels the request if it still waits for room.
     ///
     /// # Examples
     ///

@@ -3,8 +3,9 @@
 use super::shared::Shared;
 use super::slot::lock;
 use super::unless;
-use crate::error::Closed;
+use crate::error::{Closed, WorkError};
 use alloc::boxed::Box;
+use alloc::string::ToString as _;
 use alloc::sync::Arc;
 use quorate_core::Instant;
 use std::sync::Mutex;
@@ -70,6 +71,16 @@ fn count_down(shared: &Shared, change: impl FnOnce(&mut State)) {
     drop(state);
     if is_awaited {
         shared.doorbell.ring();
+    }
+}
+
+/// Returns the result of a loop whose node leaves or has stopped.
+pub(crate) async fn end_of_loop(shared: &Shared) -> Result<(), WorkError> {
+    // A call can fail with `Closed` just before the reason is known.
+    shared.leaving().await;
+    match &shared.view().stopped {
+        Some(Err(error)) => Err(WorkError::Aborted(error.to_string())),
+        Some(Ok(())) | None => Ok(()),
     }
 }
 

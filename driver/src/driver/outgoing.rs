@@ -223,6 +223,13 @@ impl Outgoing {
             deadline,
             slot,
         } = waiting;
+        // The caller of a cast would not learn of a timeout. So the message stays in the window until it is in the queue
+        // of its topic, and later casts wait.
+        let deadline = if message.awaited == Awaited::Departure {
+            Instant::FAR_FUTURE
+        } else {
+            deadline
+        };
         let target = match message.to {
             Recipients::Node(to) if to == self.id => None,
             Recipients::Node(to) => Some(Target::Node(to)),
@@ -329,9 +336,11 @@ impl Outgoing {
         }
     }
 
-    /// Ends a sent message. Returns its request if a peer has not answered.
-    fn finish(&mut self, number: u64) -> Option<RequestId> {
-        let mut sent = self.sent.remove(&number)?;
+    /// Ends a sent message.
+    fn finish(&mut self, number: u64) {
+        let Some(mut sent) = self.sent.remove(&number) else {
+            return;
+        };
         for &to in &sent.unanswered {
             free_room(&mut self.lanes, to, &sent);
         }
@@ -340,7 +349,6 @@ impl Outgoing {
             slot.finish(None);
         }
         debug_assert!(!self.sent.is_empty() || self.lanes.is_empty());
-        sent.request
     }
 
     fn take_waiting(&mut self, number: u64) -> Option<Waiting> {
@@ -360,14 +368,10 @@ impl Outgoing {
         Some(waiting)
     }
 
-    /// Ends a message whose caller no longer waits.
-    pub(super) fn cancel(&mut self, node: &mut Node, number: u64) {
-        if self.take_waiting(number).is_none()
-            && let Some(request) = self.finish(number)
-        {
-            self.requests.remove(&request);
-            node.cancel_request(request);
-        }
+    /// Ends a message whose caller no longer waits, unless it was sent. A sent message keeps its place in the window,
+    /// because it keeps its place at the receiver.
+    pub(super) fn cancel(&mut self, number: u64) {
+        self.take_waiting(number);
     }
 
     pub(super) fn handle_timeout(&mut self, node: &Node, now: Instant) {

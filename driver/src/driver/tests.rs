@@ -288,7 +288,7 @@ fn waiting_calls_end_when_driver_is_dropped() {
         assert_eq!(status.await, Err(Closed));
         assert_eq!(send.await, Err(MessageError::Closed));
         assert!(events.next().await.is_none());
-        assert_eq!(serving.await, Ok(()));
+        assert!(matches!(serving.await, Err(crate::WorkError::Aborted(_))));
         assert!(cluster.events().next().await.is_none());
         assert!(matches!(cluster.closed().await, Err(DriverError::Aborted)));
         assert_eq!(cluster.wait_for_quorum().await, Err(Closed));

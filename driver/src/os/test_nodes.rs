@@ -29,6 +29,10 @@ pub async fn start_test_nodes(
         .role(Role::Voter)
         .bind("127.0.0.1:0")
         .advertise(None);
+    let config = config.tune(|tuning| {
+        let max_members = tuning.max_members.max(count);
+        tuning.max_members(max_members)
+    });
     let witness = Memory::released();
     let mut nodes: Vec<Cluster> = Vec::new();
     for number in 0..count {

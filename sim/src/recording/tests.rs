@@ -356,7 +356,7 @@ fn texts_are_short_and_name_processes() {
 
 #[test]
 fn label_says_what_happened_when_event_is_rare() {
-    use quorate_core::{ClusterEvent, LockKey, LostReason};
+    use quorate_core::{ClusterEvent, LostReason};
     let describe = |event| text::event(&Event::Cluster(event), |_| unreachable!("no process is named"));
     let lost = ClusterEvent::LockLost {
         key: "report".into(),

@@ -5,7 +5,7 @@ use crate::observe::{Datagram, Provenance};
 use crate::schedule::Schedule;
 use crate::world::home_of;
 use quorate_core::ClusterEvent;
-use quorate_core::{LeaveReason, SecretKey, Target};
+use quorate_core::{LeaveReason, Target};
 
 const fn secs(n: u64) -> Duration {
     Duration::from_secs(n)

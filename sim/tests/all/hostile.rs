@@ -1,6 +1,6 @@
 //! One faulty member: a frame with an absurd number must cost no more than a crash of its sender.
 
-use quorate_core::{GroupId, LockRequest, Locks};
+use quorate_core::{GroupId, LockRequest};
 use quorate_sim::{Config, Duration, NodeIndex, Sim, Stage, config};
 
 const VOTE: u8 = 0x45;

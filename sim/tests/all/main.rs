@@ -56,9 +56,9 @@ const fn secs(secs: u64) -> Duration {
 }
 
 /// Returns the setting for this number of voters, or best-effort locks for 0.
-fn locks_of(cluster_size: u8) -> quorate_core::Locks {
+fn locks_of(cluster_size: u8) -> Locks {
     match cluster_size {
-        0 => quorate_core::Locks::best_effort(),
-        size => quorate_core::Locks::cluster_size(size),
+        0 => Locks::best_effort(),
+        size => Locks::cluster_size(size),
     }
 }

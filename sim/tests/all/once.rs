@@ -2,7 +2,7 @@
 
 use crate::{VOTERS, secs};
 use quorate_core::Locks;
-use quorate_sim::quorate::{Config, LockError, Role, WorkError};
+use quorate_sim::quorate::{Config, Role, WorkError};
 use quorate_sim::{Cluster, Duration, Env, FaultKind, Host, HostSet, NodeIndex, Sim};
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};

@@ -79,6 +79,14 @@ impl Config {
         let mut config = self;
         config.read_variables(&mut variables);
         if let Some(locks) = variables.locks() {
+            // Otherwise one forgotten variable would let each replica of a service hold every lock.
+            if locks == Locks::alone() && ![Locks::default(), Locks::alone()].contains(&config.locks) {
+                let allowed = alloc::format!(
+                    "unset, because the program or its file has set locks to {}",
+                    config.locks.mode()
+                );
+                variables.fault(variable!(alone), "true", allowed);
+            }
             config.locks = locks;
         }
         match variables.security() {
@@ -314,6 +322,17 @@ mod tests {
         assert!(
             text.contains("QUORATE_ALONE = (set): must be unset if QUORATE_WITNESS is set"),
             "{text}"
+        );
+    }
+
+    #[test]
+    fn alone_is_refused_when_program_has_chosen_witness() {
+        let variables = [("QUORATE_ALONE".into(), "true".into())];
+        let config = Config::default().locks(Locks::witness("file:/a"));
+        let error = config.with_variables(variables).unwrap_err().to_string();
+        assert!(
+            error.contains("QUORATE_ALONE") && error.contains("witness"),
+            "{error}"
         );
     }
 

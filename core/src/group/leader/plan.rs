@@ -3,7 +3,7 @@
 use super::Step;
 use crate::base::RaftId;
 
-/// What a leader knows about one seat.
+/// One seat, as its leader sees it.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Seat {
     pub(super) id: RaftId,
@@ -21,7 +21,7 @@ impl Seat {
     }
 }
 
-/// What a leader knows about its learners.
+/// The learners of a leader.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Learners {
     pub(super) count: usize,

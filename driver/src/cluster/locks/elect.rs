@@ -2,7 +2,7 @@
 
 use super::{Lease, LockBuilder, LockGuard, LockRow, LockWatch};
 use crate::cluster::roles::Role;
-use crate::cluster::work::Work;
+use crate::cluster::work::{Work, end_of_loop};
 use crate::cluster::{Cluster, RESTART_PAUSE, Topic, lock, unless};
 use crate::error::{Closed, LockError, MessageError, WorkError};
 use alloc::borrow::ToOwned;
@@ -113,7 +113,9 @@ impl Election {
         loop {
             let campaign = cluster.retry(|| self.clone().campaign());
             let (counted, leadership) = match Work::begin(&cluster.handle.shared, campaign).await {
-                Err(Closed) | Ok((_, Err(LockError::Closed))) => return Ok(()),
+                Err(Closed) | Ok((_, Err(LockError::Closed))) => {
+                    return end_of_loop(&cluster.handle.shared).await;
+                }
                 Ok((counted, leadership)) => (counted, leadership?),
             };
             if leadership.run(pin!(work(leadership.lease()))).await.is_none() {

@@ -6,7 +6,7 @@
 use super::job::run_job;
 use super::{Job, Lease};
 use crate::cluster::slot::lock;
-use crate::cluster::work::Work;
+use crate::cluster::work::{Work, end_of_loop};
 use crate::cluster::{Cluster, unless};
 use crate::error::{LockError, WorkError};
 use crate::log;
@@ -105,7 +105,7 @@ impl Job<Schedule> {
         loop {
             let pause = match self.turn(&mut progress, &mut work).await {
                 Ok(pause) => pause,
-                Err(LockError::Closed) => return Ok(()),
+                Err(LockError::Closed) => return end_of_loop(&self.cluster.handle.shared).await,
                 Err(error) => Pause::begin(&self.cluster, error.retry_after().ok_or(error)?),
             };
             pause.wait(&self.cluster).await;

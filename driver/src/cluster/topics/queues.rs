@@ -17,8 +17,8 @@ use core::task::{Context, Poll, Waker};
 use quorate_core::{Config, Instant, NodeId, ReplyTo};
 use std::sync::Mutex;
 
-/// Maximum number of messages of one sender that wait in front of a queue. That is twice the window of the sender, which
-/// does not count the messages that it has cancelled.
+/// Maximum number of messages of one sender that wait in front of a queue. That is twice the window of the sender, whose
+/// time limits end a little earlier than here.
 const MAX_WAITING: usize = 512;
 
 /// The way back to the sender of a message.

@@ -4,7 +4,7 @@ use super::queues::{Queued, Reader};
 use super::{Format, Topic};
 use crate::cluster::concurrent::Tasks;
 use crate::cluster::shared::Shared;
-use crate::cluster::work::Accepted;
+use crate::cluster::work::{Accepted, end_of_loop};
 use crate::cluster::{Lease, ReplyPath, unless};
 use crate::envelope::encode_reply;
 use crate::error::{MessageError, WorkError};
@@ -42,7 +42,7 @@ impl<Q, R> Topic<Q, R> {
     /// [loops](WorkError#loops) do.
     ///
     /// The topic is served from this call on, even before the future is polled. Call it right after the start of the node:
-    /// for one second, messages wait for that, and later they fail with [`MessageError::NotServed`].
+    /// for one second, the messages of other nodes wait for that, and later they fail with [`MessageError::NotServed`].
     ///
     /// Handlers begin in the order of arrival.
     /// They run concurrently in the task of this future, so they must not block. If a handler returns an error or
@@ -96,7 +96,7 @@ impl<Q, R> Topic<Q, R> {
                 Poll::Pending
             });
             unless(topic.cluster.closed(), serving).await;
-            Ok(())
+            end_of_loop(&topic.cluster.handle.shared).await
         }
     }
 
