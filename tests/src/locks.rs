@@ -76,13 +76,13 @@ async fn group_of(rt: Runtime, config: impl Fn() -> Config) -> Vec<Cluster> {
     nodes
 }
 
-/// Waits until all nodes can take locks, and know at least three seats.
+/// Waits until all nodes can take locks. Of three nodes, each also has a seat then.
 pub(crate) async fn wait_for_locks(rt: Runtime, nodes: &[Cluster]) {
     for node in nodes {
         finish(rt, "readiness", node.ready()).await.expect("ready");
         wait_until_async(rt, "the node's group grants locks", async || {
             let seats = node.status().await.expect("the node runs").consensus.seats;
-            seats.len() >= 3 && node.health().await.expect("the node runs").can_lock()
+            (nodes.len() > 3 || seats.len() == 3) && node.health().await.expect("the node runs").can_lock()
         })
         .await;
     }

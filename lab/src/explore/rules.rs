@@ -41,7 +41,6 @@ const RULES: &[(&str, &str)] = &[
     ("mandate-outlives-term", "witness-deposed"),
     ("mandate-ignores-drift", "witness-drift"),
     ("inherited-mandate-from-arrival", "witness-inherited"),
-    ("inherited-mandate-ignores-drift", "witness-inherited"),
     ("mandate-inherited-after-release", "witness-inherited"),
     ("mandate-skips-a-term", "witness-skipped"),
     ("lease-outlasts-mandate", "witness-takeover"),

@@ -4,7 +4,7 @@ use super::{LONG, SHORT, group, group_with_faulty_node};
 use crate::{Runtime, TIMEOUT, finish, shutdown, spawn_until_dropped, wait_until, wait_until_async};
 use core::future::pending;
 use core::time::Duration;
-use quorate::{Cluster, Lease, LockError, Locks, MessageError, NodeId};
+use quorate::{Cluster, Lease, LockError, MessageError, NodeId};
 use smol::future::zip;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -285,7 +285,7 @@ async fn shards_report_wrong_numbers(rt: Runtime) {
 /// Ten replicas with 1,000 shards are replaced one by one. This measures time, so it is only for the simulator.
 #[cfg(feature = "simulated")]
 async fn shards_pause_briefly_when_replicas_are_replaced(rt: Runtime) {
-    let config = || crate::config().locks(Locks::best_effort());
+    let config = || crate::config().locks(quorate::Locks::best_effort());
     let (mut nodes, board) = (crate::cluster(rt, 10, config).await, Board::default());
     let ttl = config().max_ttl;
     super::wait_for_locks(rt, &nodes).await;

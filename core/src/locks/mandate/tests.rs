@@ -249,3 +249,16 @@ fn invalid_record_is_never_replaced() {
         );
     }
 }
+
+/// The leader before may allow for less drift than this process. The search gives all processes the same bound.
+#[test]
+fn inherited_mandate_counts_from_campaign_and_allows_for_drift() {
+    let creator = RaftId::first(NodeId::from_bytes([1; 16]));
+    let (group, term, began) = (GroupId { creator, attempt: 1 }, 2, Some(at(500)));
+    let mut state = WitnessState {
+        campaign: Some(Campaign { group, term, began }),
+        ..WitnessState::default()
+    };
+    state.inherit(group, term, 10_000, 7, LockLimits::default());
+    assert_eq!(state.mandate.map(|mandate| mandate.until), Some(at(500 + 9_900)));
+}

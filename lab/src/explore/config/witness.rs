@@ -134,11 +134,8 @@ pub(super) const ALL: &[Config] = &[
     },
     Config {
         name: "witness-inherited",
-        about: "three seats: a candidate with a slow clock inherits the mandate, grants a lock, and releases the record",
+        about: "three seats: a candidate inherits the mandate, grants a lock, and releases the record",
         spares: 3,
-        ttl: 3,
-        drift: 500,
-        slow_leaders: &[0, 1],
         script: three_seats![],
         terms: 2,
         candidates: &[1],
