@@ -322,9 +322,17 @@ mod tests {
     #[test]
     fn file_has_settings_and_name_of_key_file() {
         let text = "seeds = ['a.example']\ncluster_size = 3\nmax_ttl = '15s'\nkey_file = '/run/key'";
-        let ConfigFile { config, key_file, .. } = parse(text).expect("valid");
+        let ConfigFile {
+            config,
+            key_file,
+            locks,
+            ..
+        } = parse(text).expect("valid");
         assert_eq!(
-            (config.seeds, config.locks),
+            (
+                config.seeds,
+                choose_locks(locks.into_iter()).expect("one setting")
+            ),
             (vec!["a.example".to_owned()], Locks::cluster_size(3))
         );
         assert_eq!(config.max_ttl.as_secs(), 15);

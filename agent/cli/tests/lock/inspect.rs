@@ -103,7 +103,7 @@ fn state_of_node_is_shown() {
     let agent = Agent::dev(&folder);
     let status = output(&agent, &["status"]);
     assert!(
-        status.contains("1 of 1, a quorum needs 1") && status.contains("coordinator"),
+        status.contains("voters       1\n") && status.contains("coordinator"),
         "{status}"
     );
     assert_eq!(

@@ -107,24 +107,27 @@ fn doctor_reports_options_and_name_when_agent_has_not_started() {
 }
 
 #[test]
-fn agent_is_not_ok_when_its_settings_allow_no_locks() {
+fn observer_takes_locks_only_when_it_has_setting_for_locks() {
     let folder = Folder::new();
     let voter = start(&folder, "a", &["--voter", "--cluster-size=1"]);
     let seed = format!("--seed={}", voter.addr_after("node at "));
-    for (name, flags, remedy) in [
-        ("b", &[&*seed][..], "--voters"),
-        ("c", &[&seed, "--cluster-size=1"], "--voter."),
-    ] {
-        let observer = start(&folder, name, flags);
-        wait_until("the reason is shown", || {
-            let (code, text) = ask(&observer, &["check"]);
-            code == Some(2) && text.contains("takes no locks")
-        });
-        assert!(!is_ready(&observer));
-        assert_eq!(ask(&observer, &["doctor", "--bind=127.0.0.1:0"]).0, Some(1));
-        let (code, text) = ask(&observer, &["lock", "--try", "k", "--", "true"]);
-        assert!(code == Some(69) && text.contains(remedy), "{text}");
-    }
+    let observer = start(&folder, "b", &[&seed]);
+    wait_until("the reason is shown", || {
+        let (code, text) = ask(&observer, &["check"]);
+        code == Some(2) && text.contains("takes no locks")
+    });
+    assert!(!is_ready(&observer));
+    assert_eq!(ask(&observer, &["doctor", "--bind=127.0.0.1:0"]).0, Some(1));
+    let (code, text) = ask(&observer, &["lock", "--try", "k", "--", "true"]);
+    assert!(code == Some(69) && text.contains("--voters"), "{text}");
+
+    let observer = start(&folder, "c", &[&seed, "--cluster-size=1"]);
+    wait_until("locks work", || is_ready(&observer));
+    let (code, text) = ask(
+        &observer,
+        &["lock", "--ttl=3s", "--kill-after=500ms", "k", "--", "true"],
+    );
+    assert_eq!(code, Some(0), "{text}");
 }
 
 #[test]
