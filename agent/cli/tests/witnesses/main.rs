@@ -7,7 +7,7 @@ mod trouble;
 mod urls;
 
 use quorate::status::ConsensusProblem;
-use quorate::{Cluster, Config, SecretKey};
+use quorate::{Cluster, Config, Locks, SecretKey};
 use quorate_proxy::{Admission, Proxy};
 use quorate_witness::{AnyWitness, Error, Witness as _, suite};
 use std::env;

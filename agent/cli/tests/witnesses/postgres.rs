@@ -5,6 +5,7 @@ use crate::{
     PATIENCE, RELEASED, behind_proxy, database, doctor, lock_without_tokio, reported_error, run_service,
     run_suite_through, sql, start, variable,
 };
+use quorate::Locks;
 use quorate_proxy::Admission;
 use quorate_witness::{AnyWitness, Error, Witness as _, suite};
 use std::process::{Command, Stdio};
