@@ -17,7 +17,8 @@ fuzz_target!(|data: &[u8]| {
     stage.capture(RECENT);
     let config = Config::default()
         .key(SecretKey::from_bytes([7; 32]))
-        .locks(Locks::cluster_size(3));
+        .locks(Locks::cluster_size(3))
+        .max_ttl(Duration::from_secs(3));
     let voters = stage.join_all(3, config);
     stage.settle().expect("the voters form a group");
     let mut locks = Vec::new();

@@ -36,7 +36,7 @@ async fn serve(text: &str) {
         .await
         .expect("valid settings");
     cluster.ready().await.expect("the node runs");
-    let socket = quorate_http::api(&cluster, Access::unix_socket()).on_one_machine("");
+    let socket = quorate_http::api(&cluster, Access::unix_socket());
     let (mut streams, mut granted) = (Vec::new(), Value::Null);
     for text in text.split("\n---\n").take(MAX_REQUESTS) {
         let field = |name| granted[name].as_str().unwrap_or("0");
