@@ -64,10 +64,18 @@ const LAST_CHECKED: usize = 11;
 /// random.
 const MARGIN: Duration = Duration::from_secs(4);
 
+/// The setting for locks in a run of the story.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Setting {
+    ClusterSize,
+    BestEffort,
+    Witness,
+}
+
 /// One frame with one forged number.
 #[derive(Clone, Copy, Debug)]
 struct Case {
-    cluster_size: u8,
+    setting: Setting,
     frame: ForgedFrame,
     receiver: NodeId,
     kind: &'static str,
@@ -98,10 +106,13 @@ pub(crate) fn run(args: &args::Hostile, out: &mut dyn Write) -> anyhow::Result<V
         None => STORY.parse::<Schedule>()?,
     };
     let (mut cases, mut sent) = (Vec::new(), BTreeSet::new());
-    for cluster_size in [3, 0] {
-        let frames = record(&story, cluster_size)?;
+    for setting in [Setting::ClusterSize, Setting::BestEffort, Setting::Witness] {
+        let frames = record(&story, setting)?;
+        let mut of_setting = cases_of(setting, &frames);
+        // Only this frame needs a witness.
+        of_setting.retain(|case| setting != Setting::Witness || case.kind == "MANDATE");
         sent.extend(frames.iter().map(|frame| frame.kind));
-        cases.extend(cases_of(cluster_size, &frames));
+        cases.extend(of_setting);
     }
     let never_sent = FRAME_KINDS
         .iter()
@@ -150,7 +161,7 @@ pub(crate) fn run(args: &args::Hostile, out: &mut dyn Write) -> anyhow::Result<V
 /// Returns the first lasting damage that a frame of this type does only with the bug.
 pub(super) fn detect(frame: &str, bug: &'static str) -> anyhow::Result<Option<String>> {
     let story: Schedule = STORY.parse()?;
-    let mut cases = cases_of(3, &record(&story, 3)?);
+    let mut cases = cases_of(Setting::ClusterSize, &record(&story, Setting::ClusterSize)?);
     cases.retain(|case| case.kind == frame);
     // High values do the most damage.
     cases.sort_by_key(|case| std::cmp::Reverse(case.frame.change.map(|(_, value)| value)));
@@ -180,20 +191,21 @@ fn print(summary: &Summary, out: &mut dyn Write) -> anyhow::Result<()> {
 }
 
 /// Returns all frames that nodes receive in a run of the story.
-fn record(story: &Schedule, cluster_size: u8) -> anyhow::Result<Vec<ReceivedFrame>> {
-    let frames = panics::catch(|| frames_of(&with_size(story, cluster_size)));
+fn record(story: &Schedule, setting: Setting) -> anyhow::Result<Vec<ReceivedFrame>> {
+    let frames = panics::catch(|| frames_of(&with_setting(story, setting)));
     frames.map_err(|panic| anyhow::anyhow!("the story fails without a forged frame: {panic}"))
 }
 
-fn with_size(story: &Schedule, cluster_size: u8) -> Schedule {
+fn with_setting(story: &Schedule, setting: Setting) -> Schedule {
     Schedule {
-        cluster_size,
+        cluster_size: if setting == Setting::ClusterSize { 3 } else { 0 },
+        witness: setting == Setting::Witness,
         ..story.clone()
     }
 }
 
 /// Returns the cases: the first frame of each shape, with each of its numbers replaced by absurd values.
-fn cases_of(cluster_size: u8, frames: &[ReceivedFrame]) -> Vec<Case> {
+fn cases_of(setting: Setting, frames: &[ReceivedFrame]) -> Vec<Case> {
     let mut shapes = BTreeMap::new();
     for (place, frame) in frames.iter().enumerate() {
         let shape: Vec<_> = frame
@@ -227,7 +239,7 @@ fn cases_of(cluster_size: u8, frames: &[ReceivedFrame]) -> Vec<Case> {
                 change: Some(change),
             };
             cases.push(Case {
-                cluster_size,
+                setting,
                 frame: forged,
                 receiver: frame.by,
                 kind,
@@ -254,7 +266,7 @@ fn absurd_values(old: &[u8]) -> Vec<u64> {
 /// Runs a case, and the same run without the forged number. Returns a violation, or a recovery that took longer
 /// than without the forged number.
 fn run_case(story: &Schedule, case: &Case) -> Option<String> {
-    let schedule = with_size(story, case.cluster_size);
+    let schedule = with_setting(story, case.setting);
     let run = |frame| {
         let result = panics::catch(|| run_forged(&schedule, frame, case.receiver, case.leaves))?;
         result.map_err(|violation| violation.to_string())
@@ -283,7 +295,7 @@ fn run_case(story: &Schedule, case: &Case) -> Option<String> {
 impl std::fmt::Display for Case {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let Self {
-            cluster_size,
+            setting,
             frame,
             kind,
             leaves,
@@ -293,7 +305,7 @@ impl std::fmt::Display for Case {
         let sender_end = if *leaves { "leaves" } else { "crashes" };
         write!(
             f,
-            "{kind} (frame {}, cluster_size {cluster_size}) with {value:#x} as number {number}, then its sender {sender_end}",
+            "{kind} (frame {}, {setting:?}) with {value:#x} as number {number}, then its sender {sender_end}",
             frame.place
         )
     }

@@ -81,7 +81,7 @@ fn begin(schedule: &Schedule, frame: Option<ForgedFrame>) -> Sim<Users> {
             _ => config,
         })
         .observer(Damage {
-            exclusive: schedule.cluster_size > 0,
+            exclusive: schedule.cluster_size > 0 || schedule.witness,
             ..Damage::default()
         });
     let mut sim = build_with_users(schedule, builder);
