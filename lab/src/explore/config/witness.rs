@@ -1,6 +1,6 @@
 //! Configs with a witness: one record, and groups that take over from each other.
 
-use super::ScriptStep::{Between, Campaign, Fill, Heartbeat, Learn, Lock, Settle, Write};
+use super::ScriptStep::{Between, Campaign, Fill, Heartbeat, Learn, Lock, Settle, Tick, Write};
 use super::{Config, NO_STEPS, Wall};
 use quorate_core::LockMode;
 use quorate_core::locks::Purpose::{Release, Renew, TakeOver};
@@ -136,14 +136,15 @@ pub(super) const ALL: &[Config] = &[
         name: "witness-inherited",
         about: "three seats: a candidate inherits the mandate, grants a lock, and releases the record",
         spares: 3,
-        script: three_seats![],
+        // No heir takes more than `max_ttl`, so a part of the mandate has to be used up.
+        script: three_seats![Tick],
         terms: 2,
         candidates: &[1],
         writes: 1,
         writers: &[1],
         locks: 1,
         owners: &[1],
-        ticks: 1,
+        ticks: 2,
         steps: 12,
         ..WITNESS
     },
