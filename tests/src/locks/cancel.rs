@@ -134,7 +134,7 @@ async fn queries_can_be_cancelled_at_any_poll(rt: Runtime) {
         ));
         let refused = finish(
             rt,
-            "a `try_lock` call",
+            "a `try_acquire` call",
             poll_up_to(polls, nodes[1].lock("k").try_acquire()),
         )
         .await;

@@ -64,7 +64,7 @@ async fn disconnected_holder_loses_lock_before_next_grant(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// If the lock is lost, `with_lock` drops the work and returns an error.
+/// If the lock is lost, `run` drops the work and returns an error.
 async fn work_is_dropped_when_lock_is_lost(rt: Runtime) {
     struct SetOnDrop(Arc<AtomicBool>);
     impl Drop for SetOnDrop {
