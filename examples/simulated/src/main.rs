@@ -4,8 +4,8 @@
 //!     cargo run --release -p simulated
 //!
 //! ```text
-//! 40 runs: 204 nights have a report, and none has two
-//! 3 late calls of former holders were refused
+//! 40 runs: 255 nights have a report, and none has two
+//! 11 late calls of former holders were refused
 //! ```
 //!
 //! With `-- --forget`, the database accepts late calls. The simulator finds a night that was done twice, searches for a
@@ -23,8 +23,9 @@ use tokio::time::sleep;
 const REPORTS: &str = "reports written";
 const REFUSED: &str = "late calls refused";
 
-/// Calls reach the database after up to this time.
-const DELAY_MS: u64 = 2_000;
+/// A call reaches the database after one of these delays. The slow call outlasts a lease, so the calls of the next
+/// holder can overtake it.
+const DELAYS_MS: [u64; 4] = [10, 20, 50, 8_000];
 
 /// Changes the database, so that it accepts all tokens.
 const FORGET: &str =
@@ -60,7 +61,8 @@ impl Outside for Simulated {
     ) -> Result<T, job::Error> {
         let env = self.0.clone();
         let call = async move {
-            sleep(Duration::from_millis(env.random() % DELAY_MS)).await;
+            let delay = DELAYS_MS[env.random() as usize % DELAYS_MS.len()];
+            sleep(Duration::from_millis(delay)).await;
             let result = with_database(&env, transaction);
             if matches!(result, Err(job::Error::Stale(_))) {
                 env.cover(REFUSED);
@@ -113,8 +115,10 @@ fn run(forget: bool) -> Result<Summary, Box<Failure>> {
     let config = Config::new("reports.svc.local")
         .locks(Locks::cluster_size(3))
         .max_ttl(Duration::from_secs(2));
+    // Few runs have a late call at the wrong moment. The search ends with the first of them.
+    let runs = if forget { 400 } else { 40 };
     simulate(config)
-        .seeds(0..40)
+        .seeds(0..runs)
         .calm(Duration::from_secs(15))
         .run(move |cluster, env| replica(cluster, env, forget))
         .try_finally(check_reports)
