@@ -45,8 +45,9 @@ pub(super) struct Witness {
     released: BTreeSet<(Option<GroupId>, Term)>,
     /// For each writer, when its last write that landed was sent, and the end of all leases under it in true time.
     mandates: BTreeMap<NodeIndex, (Instant, Instant)>,
-    /// For each group and term, the write behind the last mandate of its leader, and the writer. A release removes it.
-    sources: BTreeMap<(Option<GroupId>, Term), (Write, NodeIndex)>,
+    /// For each group and term, the write behind the last mandate of its leader, and the processes that have had that
+    /// mandate, the writer first. A release removes it.
+    sources: BTreeMap<(Option<GroupId>, Term), (Write, Vec<NodeIndex>)>,
 }
 
 impl Observer for Witness {
@@ -212,8 +213,8 @@ impl Witness {
         let own = self.callers.get(&node).and_then(|caller| caller.landed.as_ref());
         let own = own.filter(|write| (write.record.group, write.record.term) == (group, term));
         let before = self.sources.get(&(group, term - 1));
-        let (write, writer) = match (own, before) {
-            (Some(own), _) => (own.clone(), node),
+        let (write, mut owners) = match (own, before) {
+            (Some(own), _) => (own.clone(), Vec::new()),
             (None, Some(before)) if !self.released.contains(&(group, term)) => before.clone(),
             _ => {
                 return Err(
@@ -221,18 +222,20 @@ impl Witness {
                 );
             }
         };
+        owners.push(node);
+        let writer = owners[0];
         let clocks = self.consensus.borrow();
-        let is_exact = |node| {
+        let is_exact = |&node: &NodeIndex| {
             clocks
                 .clocks()
                 .within_bound_since(world.process(node).host, write.sent)
         };
-        let length = match writer == node {
+        let length = match owners.iter().all(|&owner| owner == node) {
             true => {
                 write.sent_local + config.max_ttl * u32::from(1000 - config.drift_permille) / 1000 - local
             }
             // This clock may be fast, and the mandate then ends earlier than it shows.
-            false if is_exact(node) && is_exact(writer) => {
+            false if owners.iter().all(is_exact) => {
                 let rest = write.sent + world.process(writer).config.max_ttl - world.now();
                 rest * (1000 + u32::from(config.drift_permille)) / 1000
             }
@@ -242,7 +245,7 @@ impl Witness {
         if own.is_none() && !self.sources.contains_key(&(group, term)) {
             self.tally.count(Situation::MandateInherited);
         }
-        self.sources.insert((group, term), (write.clone(), writer));
+        self.sources.insert((group, term), (write.clone(), owners));
         ensure(left <= allowed, || {
             format!("has a mandate for {left:?}, but its last write allows {allowed:?}")
         })?;
