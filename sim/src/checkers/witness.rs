@@ -265,7 +265,11 @@ impl Witness {
                 .clocks()
                 .within_bound_since(world.process(node).host, since)
         };
+        let has_wrong_heir = |(write, owners): &(Write, Vec<NodeIndex>)| {
+            owners[1..].iter().any(|&heir| !is_exact(heir, write.sent))
+        };
         if !is_exact(node, process.started)
+            || self.sources.values().any(has_wrong_heir)
             || self
                 .mandates
                 .iter()
