@@ -179,7 +179,8 @@ impl Participant {
         // The message also goes through a relay if the direct path may be broken.
         let relay = match envelope.message {
             LockMessage::Call(_) if self.client.needs_relay(cx.now) => {
-                relay::choose(&self.peers, &mut self.rng, group, to.node)
+                let known = self.routes.relay_for(cx.now, to.node);
+                known.or_else(|| relay::choose(&self.peers, &mut self.rng, group, to.node))
             }
             LockMessage::Call(_) => None,
             LockMessage::Reply(_) => self.routes.relay_for(cx.now, to.node),

@@ -14,12 +14,12 @@ use crate::wire::{Reader, Tagged as _, kind};
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
-/// How long a leader sends its replies also through the member that relayed a client's last call.
+/// How long a leader or a client keeps using the member that has relayed the last message of the other side.
 const ROUTE_TTL: Duration = Duration::from_secs(2);
 /// Maximum number of clients with a recorded relay.
 const MAX_ROUTES: usize = 256;
 
-/// The last relay of each client.
+/// The last relay of each client, and of the leader.
 #[derive(Debug, Default)]
 pub(super) struct Routes {
     relays: BTreeMap<NodeId, (NodeId, Instant)>,
@@ -36,13 +36,13 @@ impl Routes {
         debug_assert!(self.relays.len() <= MAX_ROUTES);
     }
 
-    /// Returns the relay for replies to a client, if the client has recently needed a relay.
+    /// Returns the member that has recently relayed a message of a client, or of the leader.
     pub(super) fn relay_for(&self, now: Instant, client: NodeId) -> Option<NodeId> {
         let &(relay, at) = self.relays.get(&client)?;
         (now - at < ROUTE_TTL).then_some(relay)
     }
 
-    /// Unpacks a message that another member relayed, and records the relay of a call. Returns `None` for a call
+    /// Unpacks a message that another member relayed, and records that relay. Returns `None` for a call
     /// that is dropped.
     pub(super) fn on_relayed(
         &mut self,
@@ -59,8 +59,8 @@ impl Routes {
             if !known {
                 return Ok(None);
             }
-            self.learn(view.now, origin, relay);
         }
+        self.learn(view.now, origin, relay);
         Ok(Some(envelope))
     }
 
@@ -70,7 +70,7 @@ impl Routes {
     }
 }
 
-/// Selects a relay for a call: a voter of the group that may reach its leader. The choice is random: round-robin could
+/// Selects a relay for a call, if none is known to work: a voter of the group that may reach its leader. The choice is random: round-robin could
 /// send every renewal to a relay that cannot reach the leader.
 pub(super) fn choose(peers: &Peers, rng: &mut Rng, group: GroupId, leader: NodeId) -> Option<NodeId> {
     let is_in_group = |id| {
@@ -140,8 +140,9 @@ fn read(body: &[u8]) -> Option<(NodeId, u8, &[u8])> {
 mod tests {
     use super::super::announcement::Announcement;
     use super::super::testing::{NOW, Tested, announcement, group_of, log, node, replica};
+    use super::super::view::view;
     use super::*;
-    use crate::locks::{LockCall, RequestNumber};
+    use crate::locks::{LockCall, LockReply, RequestNumber};
     use crate::raft::Position;
     use crate::wire::vectors::check;
 
@@ -191,6 +192,22 @@ mod tests {
         assert_eq!(routes.relay_for(at(3), node(0)), None);
         routes.learn(at(3), node(300), node(999));
         assert_eq!(routes.relays.len(), 1);
+    }
+
+    #[test]
+    fn client_keeps_relay_that_has_brought_a_reply() {
+        let (client, mut routes) = (Tested::new(1, 0), Routes::default());
+        let envelope = Envelope {
+            group: group_of(9),
+            from: replica(9),
+            to: replica(1),
+            message: LockMessage::Reply(LockReply::Elsewhere),
+        };
+        let mut body = Vec::new();
+        put_body(&mut body, node(9), &envelope);
+        let relayed = routes.on_relayed(view!(client.state, NOW, &client.config), node(2), &body);
+        assert_eq!(relayed.ok().flatten(), Some(envelope));
+        assert_eq!(routes.relay_for(NOW, node(9)), Some(node(2)));
     }
 
     #[test]
