@@ -196,8 +196,15 @@ impl Discovery {
 
     /// Sets the writer of the record, while this node hears no leader. Each new writer is dialled at once.
     pub(crate) fn set_writer(&mut self, config: &Config, now: Instant, writer: Option<Writer>) {
-        if core::mem::replace(&mut self.writer, writer) == writer {
+        let before = core::mem::replace(&mut self.writer, writer);
+        if before == writer {
             return;
+        }
+        // Only the present writer may exceed the limit. An earlier writer would stay if a seed names its address.
+        if let Some(Writer { addr, .. }) = before
+            && self.contacts.len() > config.tuning.max_candidates
+        {
+            self.contacts.remove(&addr);
         }
         if let Some(Writer { addr, .. }) = writer
             && self.contacts.insert(addr, Contact::Dialing) != Some(Contact::Dialing)
