@@ -29,6 +29,7 @@ mod reports;
 mod rounds;
 mod runs;
 mod sightings;
+mod standby;
 mod status;
 mod surplus;
 #[cfg(test)]
@@ -60,6 +61,7 @@ use relay::Routes;
 use repair::Repair;
 use reports::Reports;
 use sightings::{Sighting, Sightings};
+use standby::Probation;
 use view::{ReplicaState, View, view};
 use witness::{Transfer, WitnessCalls};
 
@@ -118,6 +120,7 @@ pub(crate) struct Participant {
     routes: Routes,
     reports: Reports,
     witness: WitnessCalls,
+    probation: Probation,
     /// The address for the record of the witness, unless `advertise` is set.
     local_addr: Option<SocketAddr>,
     leaving: Option<Leaving>,
@@ -173,6 +176,7 @@ impl Participant {
             routes: Routes::default(),
             reports: Reports::default(),
             witness: WitnessCalls::default(),
+            probation: Probation::default(),
             local_addr: None,
             leaving: None,
             last_state: ReplicaState::default(),
@@ -236,7 +240,8 @@ impl Participant {
 
     /// Handles a hint that a datagram could not be delivered to a member.
     pub(crate) fn handle_hint(&mut self, now: Instant, config: &Config, id: NodeId) {
-        self.failover.on_hint(view!(self, now, config), id);
+        self.failover
+            .on_hint(view!(self, now, config), self.phase.leader(), id);
     }
 
     /// Handles a datagram of a peer, before its frames.
@@ -507,7 +512,8 @@ impl Participant {
                 .flatten()
                 .filter(|&at| at > self.handled_at)
                 .min(),
-            self.witness.poll_timeout(view, self.leaving.as_ref()),
+            self.witness
+                .poll_timeout(view, self.phase.leader(), self.leaving.as_ref()),
             self.client.poll_timeout(),
             self.leases_timeout(now),
             self.repair.poll_timeout().map(|at| at.max(now)),

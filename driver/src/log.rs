@@ -104,6 +104,9 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
             let reason = reason.map(tracing::field::display);
             log!(info, term, reason, "the group has no known coordinator");
         }
+        ClusterEvent::Promoted { term, reason } => {
+            log!(warn, term, %reason, "this node was the standby, and has replaced the coordinator");
+        }
         ClusterEvent::SeatChanged { voter, has_seat } => {
             log!(info, %voter, has_seat, "a seat of the group has changed");
         }

@@ -17,6 +17,7 @@ mod premises;
 mod promises;
 mod runs;
 mod session;
+mod standby;
 #[cfg(test)]
 mod testing;
 mod timers;
@@ -52,6 +53,7 @@ pub fn all() -> Vec<Box<dyn Observer>> {
         Box::new(runs::Runs::new(consensus.clone(), tally.clone())),
         Box::new(locks::Locks::new(truth.clone(), consensus.clone(), tally.clone())),
         Box::new(witness::Witness::new(consensus.clone(), tally.clone())),
+        Box::new(standby::Standby::new(tally.clone())),
         Box::new(premises::Premises::new(consensus.clone())),
         Box::new(locks::Progress::new(truth.clone(), consensus, tally.clone())),
         Box::new(Coverage::new(tally)),

@@ -144,6 +144,11 @@ situations! {
     TakeoverRepeated "takeover-repeated-after-lost-answer",
     RecordReleased "witness-released",
     MandateInherited "mandate-inherited",
+    StandbyNamed "standby-named",
+    StandbyGivenUp "standby-given-up",
+    StandbyPromoted "standby-promoted",
+    PromotionRepeated "promotion-repeated-after-lost-answer",
+    PromotionRefused "promotion-lost-race-with-leader",
     AbandonedForConflict "group-abandoned-in-conflict",
 }
 

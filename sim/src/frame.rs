@@ -17,6 +17,9 @@ impl FrameType {
     /// The names of all types. An `append` is also a `round` if it has no entries, and `entries` otherwise. It is a
     /// `seat` if it changes a seat, and a `new-term` if it has the first entry of an elected leader. A relayed call or
     /// reply is only a `relay` or `relayed`.
+    ///
+    /// The last three names are no frames, but writes to the witness. Only [aimed](crate::Fault::on) faults use them. The
+    /// recipient of such a write is the other one of two seats.
     #[rustfmt::skip]
     pub const NAMES: &'static [&'static str] = &[
         // Sessions, membership and messaging.
@@ -34,6 +37,8 @@ impl FrameType {
         "handed-over",
         "granted", "queued", "denied", "unknown", "renewed", "raised", "not-held", "stop", "released", "cancelled", "revoked",
         "page", "watched", "elsewhere", "run-read", "recorded",
+        // Writes that name a standby, remove that name, or promote the standby.
+        "naming", "unnaming", "promotion",
     ];
 
     /// Returns the type with one of the [`NAMES`](Self::NAMES).

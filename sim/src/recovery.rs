@@ -3,7 +3,7 @@
 use crate::app::App;
 use crate::sim::Sim;
 use crate::world::{NodeIndex, Process, World};
-use quorate_core::{Config, ConsensusProblem, Duration, GroupId, LockMode, NodeId, Role};
+use quorate_core::{Config, ConsensusProblem, Duration, GroupId, LockMode, NodeId, Role, WitnessRecord};
 use std::collections::BTreeSet;
 
 /// Interval between two checks in the calm phase.
@@ -11,6 +11,9 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of bootstraps or elections that fail before one succeeds.
 const TRIALS: u32 = 8;
+
+/// Maximum time for which a replica has to keep up before it gets the second of two seats.
+pub(crate) const MAX_PROBATION: Duration = Duration::from_secs(60);
 
 /// Returns the maximum time from the end of the last fault until every member lists all others.
 ///
@@ -34,10 +37,16 @@ pub fn recovery_bound(config: &Config) -> Duration {
 ///   timeout for each candidate.
 /// - A bootstrap candidate waits for `bootstrap_delay` and `bootstrap_wait`, and a new group for its grace.
 ///   With a witness, the same time passes before a takeover.
+/// - With a witness, a replica keeps up for up to a minute before it gets the second of two seats.
 /// - A node that is still leaving needs up to `max_ttl`, `leave_wait` and `leave_timeout`.
 pub fn group_bound(config: &Config) -> Duration {
     let grace = config.max_ttl + config.max_ttl * u32::from(config.drift_permille) / 1000;
+    let probation = config
+        .locks
+        .witness_url()
+        .map_or(Duration::ZERO, |_| MAX_PROBATION);
     recovery_bound(config)
+        + probation
         + config.tuning.leave_wait
         + config.tuning.leave_timeout
         + 2 * config.max_ttl
@@ -169,9 +178,18 @@ pub(crate) fn unmet_requirement<A: App>(sim: &Sim<A>) -> Option<String> {
         seated_count == voters.len()
     } else {
         let limit = voters.len().min(config.max_seats.into());
-        let largest_odd = limit - usize::from(limit.is_multiple_of(2));
-        seated_count == largest_odd && seats.len() == largest_odd
+        let keeps_two = limit == 2 && config.locks.mode() == LockMode::Witness;
+        let target = limit - usize::from(limit.is_multiple_of(2) && !keeps_two);
+        seated_count == target && seats.len() == target
     };
+    if is_complete && seats.len() == 2 && config.locks.mode() == LockMode::Witness {
+        let named = sim
+            .record()
+            .and_then(WitnessRecord::parse)
+            .and_then(|record| record.standby);
+        return (named != replica.other_seat())
+            .then(|| format!("the group {group} has two seats, and no standby"));
+    }
     (!is_complete).then(|| {
         let (filled, live) = (seats.len(), voters.len());
         format!("the group {group} has {filled} seats, and {seated_count} of {live} live voters have one")

@@ -19,7 +19,7 @@ use tokio::task::{self, AbortHandle, JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
 /// Time without a call after which a connection is closed. Most replicas call only at their start, and a database allows
-/// few connections.
+/// few connections. A standby reads at least every 2 s, and so keeps its connection.
 const MAX_IDLE: Duration = Duration::from_secs(3);
 /// The same for a connection that has written, which is that of a coordinator. It writes at least every 30 s.
 const MAX_IDLE_OF_WRITER: Duration = Duration::from_secs(60);

@@ -107,10 +107,30 @@ async fn status(view: &View) -> anyhow::Result<()> {
     } else {
         row("coordinator", coordinator);
     }
+    if status.witness.is_some()
+        && let Some(standby) = standby(&status, &members)
+    {
+        row("standby", standby);
+    }
     for warning in &status.warnings {
         row("warning", warning.to_string());
     }
     Ok(table.print(&mut io::stdout())?)
+}
+
+/// Returns whether a standby covers a crash of the coordinator. `None` if more than two seats make it unnecessary.
+fn standby(status: &Status, members: &[Member]) -> Option<String> {
+    let mut others = members.iter().filter(|member| member.seat && !member.leader);
+    match (others.next(), others.next(), status.health.has_standby) {
+        (Some(standby), None, true) => Some(standby.to_string()),
+        (_, _, true) => Some("is named".to_owned()),
+        (_, Some(_), false) => None,
+        // A node of a large cluster may not know the seats.
+        (None, _, false) if status.status.voters_present > 2 && status.status.consensus.group.is_none() => {
+            None
+        }
+        (_, None, false) => Some("none: a crash of the coordinator ends all locks".to_owned()),
+    }
 }
 
 /// Returns the number of voters, and of those that are needed.

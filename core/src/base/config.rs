@@ -188,8 +188,8 @@ config! {
     role: Role = Role::Voter,
 
     /// Maximum number of replicas that vote about locks, with a witness or best effort, 1 to 13. The group keeps
-    /// an odd number of seats, and goes on at once if less than half of them fail. The value of the coordinator counts.
-    /// Default 5.
+    /// an odd number of seats, and goes on at once if less than half of them fail. With a witness it also keeps two seats,
+    /// and goes on if either of them fails. The value of the coordinator counts. Default 5.
     max_seats: u8 = 5,
     /// Maximum length of a lease, 1 s to 5 min. A new group may have to wait as long before it grants locks, because
     /// leases of an earlier group may still be valid. With `voters` or `cluster_size`, all nodes need the same value.

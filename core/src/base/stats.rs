@@ -191,6 +191,8 @@ stats! {
     groups_bootstrapped: Counter in groups,
     /// Groups that this node abandoned.
     groups_abandoned: Counter in groups,
+    /// Times that this node was the standby and replaced the coordinator. Each is also an event, `Promoted`.
+    promotions: Counter in groups,
     /// Other groups that this node met. Each is also an event, `ConflictDetected`.
     conflicts: Counter in groups,
     /// Reads of the witness that this node has begun.
@@ -234,6 +236,8 @@ stats! {
     has_quorum: Gauge in boolean,
     /// 1 if the group can decide about locks, as far as this node knows, otherwise 0.
     can_decide: Gauge in boolean,
+    /// 1 if the group has two seats and the witness names a standby, so that either seat may crash. Otherwise 0.
+    has_standby: Gauge in boolean,
     /// Number of live voters above the number that the settings allow, once there have been too many for a minute.
     surplus_voters: Gauge in members,
     /// 1 if the witness fails for this node or for the coordinator, otherwise 0.

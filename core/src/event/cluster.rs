@@ -101,6 +101,13 @@ pub enum ClusterEvent {
         /// Why no coordinator is known. `None` if there is a coordinator.
         reason: Option<CoordinatorLostReason>,
     },
+    /// This node was the standby in a group of two, and has replaced its coordinator through the witness. All locks stay.
+    Promoted {
+        /// The term in which this node coordinates the group.
+        term: u64,
+        /// Why it has replaced the coordinator.
+        reason: CoordinatorLostReason,
+    },
     /// A voter got a seat of the group, or lost it. Not reported for the seats that the group has when this node joins
     /// it: `status` returns all seats.
     SeatChanged {
@@ -295,6 +302,12 @@ impl fmt::Display for ClusterEvent {
                 write!(f, "the group has no known coordinator in term {term}")?;
                 reason.map_or(Ok(()), |reason| write!(f, ": {reason}"))
             }
+            Self::Promoted { term, reason } => {
+                write!(
+                    f,
+                    "this node was the standby, and coordinates the group in term {term}: {reason}"
+                )
+            }
             Self::SeatChanged {
                 voter,
                 has_seat: true,
@@ -408,6 +421,8 @@ pub enum CoordinatorLostReason {
     Election,
     /// This node has abandoned the group, see [`ClusterEvent::GroupAbandoned`].
     Abandoned,
+    /// The coordinator answers, but cannot renew locks: it does not hear its standby, or cannot write to the witness.
+    Stalled,
 }
 
 impl fmt::Display for CoordinatorLostReason {
@@ -418,6 +433,7 @@ impl fmt::Display for CoordinatorLostReason {
             Self::NoQuorum => "this node was the coordinator, and too few voters answered it",
             Self::Election => "another voter has begun an election",
             Self::Abandoned => "this node has abandoned the group",
+            Self::Stalled => "the coordinator does not hear this node, or cannot write to the witness",
         })
     }
 }

@@ -147,6 +147,7 @@ impl Announcer {
             reaches_witness: witness::could_lead(view),
             has_other_record: view.witness.has_other_record(),
             has_outage: witness::has_outage(view),
+            can_stand_by: witness::can_stand_by(view),
             floor: if view.mode() == LockMode::BestEffort {
                 view.raft.floor()
             } else {

@@ -43,6 +43,8 @@ pub(super) struct Announcement {
     pub(super) has_other_record: bool,
     /// Whether the witness fails for the sender's leader, and no other replica can take its place.
     pub(super) has_outage: bool,
+    /// Whether the sender's last call to the witness has succeeded, it may write, and the record names its group.
+    pub(super) can_stand_by: bool,
     /// The floor of the sender in a best-effort cluster, otherwise 0.
     pub(super) floor: u64,
     pub(super) log: Option<AnnouncedLog>,
@@ -101,6 +103,7 @@ impl Announcement {
             reaches_witness,
             has_other_record: false,
             has_outage: false,
+            can_stand_by: false,
             floor: if has_floor { reader.u64()? } else { 0 },
             round_trip: if has_round_trip {
                 Some(Duration::from_micros(reader.u32()?.into()))
@@ -109,7 +112,11 @@ impl Announcement {
             },
         };
         // The last byte is left out if it is 0.
-        [announcement.has_other_record, announcement.has_outage] = known_flags(reader.u8().unwrap_or(0));
+        [
+            announcement.has_other_record,
+            announcement.has_outage,
+            announcement.can_stand_by,
+        ] = known_flags(reader.u8().unwrap_or(0));
         Some(announcement)
     }
 
@@ -139,6 +146,7 @@ impl Announcement {
                     sighting.is_open,
                     sighting.mandate_left.is_some(),
                     sighting.awaits_runs,
+                    sighting.has_standby,
                 ],
                 buf,
             );
@@ -155,8 +163,9 @@ impl Announcement {
         if let Some(round_trip) = self.round_trip {
             u32::try_from(round_trip.as_micros()).unwrap_or(u32::MAX).put(buf);
         }
-        if self.has_other_record || self.has_outage {
-            put_flags([self.has_other_record, self.has_outage], buf);
+        let last_flags = [self.has_other_record, self.has_outage, self.can_stand_by];
+        if last_flags.contains(&true) {
+            put_flags(last_flags, buf);
         }
     }
 }
@@ -165,7 +174,7 @@ fn read_sighting(reader: &mut Reader<'_>) -> Option<(Sighting, Duration)> {
     let duration = |millis: u32| Duration::from_millis(millis.into());
     let (group, leader, term) = Wire::read(reader)?;
     let (age, token_base) = Wire::read(reader)?;
-    let [is_open, witness_fails, awaits_runs] = known_flags(reader.u8()?);
+    let [is_open, witness_fails, awaits_runs, has_standby] = known_flags(reader.u8()?);
     let sighting = Sighting {
         group,
         leader,
@@ -175,6 +184,7 @@ fn read_sighting(reader: &mut Reader<'_>) -> Option<(Sighting, Duration)> {
         is_open,
         opens_after: duration(if is_open { 0 } else { reader.u32()? }),
         awaits_runs,
+        has_standby,
         mandate_left: if witness_fails {
             Some(duration(reader.u32()?))
         } else {
@@ -205,6 +215,7 @@ mod tests {
             reaches_witness: false,
             has_other_record: false,
             has_outage: false,
+            can_stand_by: false,
             floor: 0,
             log: None,
             sighting: None,
@@ -233,6 +244,15 @@ mod tests {
             has_other_record: true,
             ..bare.clone()
         };
+        let named = Sighting {
+            has_standby: true,
+            ..sighting(group, 0)
+        };
+        let standby = Announcement {
+            can_stand_by: true,
+            sighting: Some((named, Duration::ZERO)),
+            ..bare.clone()
+        };
         let mut vectors = Vec::new();
         for (name, announcement) in [("announcement.full", full), ("announcement.bare", bare)] {
             let mut buf = Vec::new();
@@ -244,10 +264,15 @@ mod tests {
             }
             vectors.push((name, buf));
         }
-        let mut buf = Vec::new();
-        troubled.put(&mut buf);
-        assert_eq!(Announcement::read(sender.node, &buf), Some(troubled));
-        vectors.push(("announcement.other_record", buf));
+        for (name, announcement) in [
+            ("announcement.other_record", troubled),
+            ("announcement.standby", standby),
+        ] {
+            let mut buf = Vec::new();
+            announcement.put(&mut buf);
+            assert_eq!(Announcement::read(sender.node, &buf), Some(announcement));
+            vectors.push((name, buf));
+        }
         crate::wire::vectors::check("announcement", &vectors);
     }
 }

@@ -1,5 +1,7 @@
 //! The check of a leader after a hint: the operating system has reported that a datagram could not be delivered to it.
 //!
+//! The leader of two seats checks its standby in the same way. Here, "leader" then stands for that standby.
+//!
 //! Anybody can forge a hint. So a hint only causes probes, and the first datagram of the leader ends the check.
 
 use crate::base::{Config, Duration, Instant, NodeId};

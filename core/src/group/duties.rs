@@ -4,12 +4,12 @@ use super::leader::{self, Leader};
 use super::leaving::{self, Leaving};
 use super::sightings::Sighting;
 use super::view::{ReplicaState, View, view};
-use super::{Participant, Phase, bootstrap, conflict, founding, lost};
+use super::{Participant, Phase, bootstrap, conflict, founding, lost, standby};
 use crate::base::LockMode;
 use crate::event::{AbandonReason, ClusterEvent};
 use crate::locks::Actions;
 use crate::outbox::Context;
-use crate::raft::{BootstrapError, Envelope, Replica};
+use crate::raft::{BootstrapError, Replica, SeatChange};
 use alloc::vec::Vec;
 
 impl Participant {
@@ -169,8 +169,8 @@ impl Participant {
             match step {
                 leader::Step::AddLearner(id) => self.drive(cx, |raft, out| raft.add_learner(id, out)),
                 leader::Step::RemoveLearner(id) => self.drive(cx, |raft, _| raft.remove_learner(id)),
-                leader::Step::FillSeat(id) => self.change_seat(cx, |raft, _| raft.fill_seat(id)),
-                leader::Step::EmptySeat(id) => self.change_seat(cx, |raft, out| raft.empty_seat(id, out)),
+                leader::Step::FillSeat(id) => self.change_seat(cx, SeatChange::Fill(id)),
+                leader::Step::EmptySeat(id) => self.change_seat(cx, SeatChange::Empty(id)),
                 leader::Step::LiftTokens(floor) => self.locks.lift_tokens(floor),
                 leader::Step::EndHandover => self.locks.end_handover(),
                 leader::Step::ResendSnapshots => self.drive(cx, |raft, _| raft.resend_snapshots()),
@@ -179,15 +179,18 @@ impl Participant {
         }
     }
 
-    fn change_seat(
-        &mut self,
-        cx: &mut Context<'_>,
-        change: impl FnOnce(&mut Replica, &mut Vec<Envelope>) -> bool,
-    ) {
-        // The next change has to wait until the new seats have answered a round.
-        if self.drive(cx, change) {
+    fn change_seat(&mut self, cx: &mut Context<'_>, change: SeatChange) {
+        let gives_up = standby::other_seat(view!(self, cx))
+            .is_some_and(|other| change == SeatChange::Empty(other) && !self.peers.is_leaving(other.node));
+        let mut actions = Actions::default();
+        if self.locks.change_seat(cx.now, change, &mut actions) {
+            // The next change has to wait until the new seats have answered a round.
             self.expedite_round(cx);
+            if gives_up {
+                self.probation.record_failure(cx.now);
+            }
         }
+        self.apply(cx, actions);
     }
 
     fn begin_round(&mut self, cx: &mut Context<'_>) {

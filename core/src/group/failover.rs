@@ -1,7 +1,10 @@
 //! The fast failover: after a hint, a node checks its leader with a [`Doubt`], and replaces a silent leader early.
+//! The leader of two seats checks its standby in the same way.
 
 use super::doubt::{Doubt, Step};
+use super::leader::Leader;
 use super::locks::leader_for_calls;
+use super::standby;
 use super::view::View;
 use crate::base::{Config, Duration, Instant, NodeId};
 use crate::raft::{Envelope, Message, Seats};
@@ -50,24 +53,37 @@ impl Stance {
 
 impl Failover {
     /// Handles a hint that a datagram could not be delivered to a member.
-    pub(super) fn on_hint(&mut self, view: &View<'_>, id: NodeId) {
-        let leader = leader_for_calls(view).map(|(_, leader)| leader.node);
-        if leader != Some(id)
-            || self
-                .doubt
-                .as_ref()
-                .is_some_and(|doubt| doubt.covers(view.now, id))
-        {
+    pub(super) fn on_hint(&mut self, view: &View<'_>, leader: Option<&Leader>, id: NodeId) {
+        let (needed, round_trip) = match leader {
+            Some(leader) => (standby::other_seat(view), leader.round_trip()),
+            None => (
+                leader_for_calls(view).map(|(_, leader)| leader),
+                view.announcement_of(id)
+                    .and_then(|announced| announced.round_trip),
+            ),
+        };
+        let is_covered = self
+            .doubt
+            .as_ref()
+            .is_some_and(|doubt| doubt.covers(view.now, id));
+        if needed.map(|needed| needed.node) != Some(id) || is_covered {
             return;
         }
-        let announced = view.peers.recent_announcement(view.now, view.config, id);
-        let round_trip = match announced.and_then(|announced| announced.round_trip) {
+        let round_trip = match round_trip {
             Some(round_trip) => round_trip.min(view.config.tuning.election_timeout),
             // A seat has to know how long to wait. Other nodes only pass the hint on.
             None if view.raft.is_seated() => return,
             None => Duration::ZERO,
         };
         self.doubt = Some(Doubt::new(view.now, id, round_trip));
+    }
+
+    /// Returns the node that has answered no probe.
+    pub(super) fn silent(&self) -> Option<NodeId> {
+        self.doubt
+            .as_ref()
+            .filter(|doubt| doubt.is_silent())
+            .map(Doubt::leader)
     }
 
     /// Handles a datagram of any peer. Returns whether it comes from a leader that was silent.
@@ -121,7 +137,7 @@ impl Failover {
             && (raft.last(), envelope.from) > (last, raft.id())
         {
             Stance::GoesFirst
-        } else if self.doubt.as_ref().is_some_and(Doubt::is_silent) {
+        } else if self.silent().is_some() {
             Stance::Supports
         } else {
             Stance::Ordinary

@@ -7,7 +7,7 @@ use super::rounds::Rounds;
 use super::runs::Handover;
 use super::sightings::{Sighting, max_age};
 use super::view::View;
-use super::witness;
+use super::{standby, witness};
 use crate::base::{Duration, Instant, LockMode, RaftId};
 use crate::raft::{Leadership, Round};
 use alloc::collections::BTreeMap;
@@ -32,6 +32,14 @@ pub(super) enum Step {
     BeginRound,
 }
 
+/// The replies of a follower or learner.
+#[derive(Clone, Copy, Debug)]
+struct Contact {
+    /// Start of the present series of replies. A silence of `election_timeout` ends a series.
+    since: Instant,
+    last: Instant,
+}
+
 /// The state of a node while it leads one group in one term.
 #[derive(Debug)]
 pub(super) struct Leader {
@@ -39,14 +47,15 @@ pub(super) struct Leader {
     rounds: Rounds,
     /// When lost snapshot pieces are retransmitted.
     resend_at: Instant,
-    /// When the last reply of each follower and learner arrived.
-    last_contact: BTreeMap<RaftId, Instant>,
+    contacts: BTreeMap<RaftId, Contact>,
     /// When each learner was added.
     learners: BTreeMap<RaftId, Instant>,
     /// For each seat that leaves, the newest round at the time when the leader noticed it.
     leaving: BTreeMap<RaftId, Round>,
     /// Whether a change of seats only waits for replies.
     awaits_seat_change: bool,
+    /// The replica that the record of the witness should name as the standby.
+    standby: Option<RaftId>,
     /// Whether the group could use more learners than the leader has found.
     lacks_learners: bool,
     /// The last number that the tokens were lifted above.
@@ -64,10 +73,11 @@ impl Leader {
             since: view.now,
             resend_at: rounds.poll_timeout(),
             rounds,
-            last_contact: BTreeMap::new(),
+            contacts: BTreeMap::new(),
             learners: BTreeMap::new(),
             leaving: BTreeMap::new(),
             awaits_seat_change: false,
+            standby: None,
             lacks_learners: false,
             lifted: 0,
             sweep_at: view.now,
@@ -103,7 +113,8 @@ impl Leader {
 
     /// Returns for how long a follower or learner has not replied.
     pub(super) fn silence(&self, now: Instant, peer: RaftId) -> Duration {
-        let last = self.last_contact.get(&peer).or_else(|| self.learners.get(&peer));
+        let last = self.contacts.get(&peer).map(|contact| &contact.last);
+        let last = last.or_else(|| self.learners.get(&peer));
         now - *last.unwrap_or(&self.since)
     }
 
@@ -129,6 +140,7 @@ impl Leader {
             is_open: decisions.is_open,
             opens_after: view.raft.opens_at().map_or(Duration::ZERO, |at| at - confirmed),
             awaits_runs: self.awaits_runs(),
+            has_standby: self.standby.is_some() && view.locks.has_confirmed_standby(self.standby),
             mandate_left: mandate_left.map(|left| left + (view.now - confirmed)),
         })
     }
@@ -142,7 +154,18 @@ impl Leader {
 
     /// Handles the reply of a follower or learner. If the reply completes a round, returns when that round began.
     pub(super) fn on_reply(&mut self, view: &View<'_>, from: RaftId) -> Option<Instant> {
-        self.last_contact.insert(from, view.now);
+        let series = self
+            .contacts
+            .get(&from)
+            .filter(|_| self.is_responsive(view, from));
+        let since = series.map_or(view.now, |contact| contact.since);
+        self.contacts.insert(
+            from,
+            Contact {
+                since,
+                last: view.now,
+            },
+        );
         if let Some(leadership) = view.raft.leadership()
             && leadership
                 .peers()
@@ -163,14 +186,23 @@ impl Leader {
         self.awaits_seat_change
     }
 
+    /// Returns the replica that the record of the witness should name as the standby.
+    pub(super) const fn standby(&self) -> Option<RaftId> {
+        self.standby
+    }
+
     pub(super) const fn lacks_learners(&self) -> bool {
         self.lacks_learners
     }
 
     /// Check-quorum (Ongaro 2014, section 6.2): a leader that no quorum follows steps down and serves no clients.
+    ///
+    /// A leader of two seats stays while only the witness keeps it from emptying the other seat. As a follower it could
+    /// be neither elected nor promoted.
     pub(super) fn has_lost_quorum(&self, view: &View<'_>) -> bool {
         let silence = view.now - self.rounds.confirmed().unwrap_or(self.since);
-        silence >= view.config.tuning.election_timeout * 2 && view.raft.quorum() > 1
+        let can_go_on_alone = standby::other_seat(view).is_some() && view.raft.has_settled_seats();
+        silence >= view.config.tuning.election_timeout * 2 && view.raft.quorum() > 1 && !can_go_on_alone
     }
 
     /// Keeps the tokens of a best-effort group above those of all other groups that its nodes have heard of. The holders
@@ -202,15 +234,14 @@ impl Leader {
 
     /// Drops the records of replicas that are no longer followers or learners.
     pub(super) fn prune(&mut self, leadership: &Leadership) {
-        self.last_contact
-            .retain(|&peer, _| leadership.peer(peer).is_some());
+        self.contacts.retain(|&peer, _| leadership.peer(peer).is_some());
         self.learners.retain(|&peer, _| leadership.peer(peer).is_some());
         self.leaving.retain(|&peer, _| leadership.peer(peer).is_some());
     }
 
     #[cfg(feature = "simulation")]
     pub(super) fn follower_count(&self) -> usize {
-        self.last_contact.len().max(self.learners.len())
+        self.contacts.len().max(self.learners.len())
     }
 }
 

@@ -106,7 +106,11 @@ impl Leaving {
         let awaits_write = has_time && witness::is_renewing(view);
         self.hands_over = leads && can_replace_seats(view) && !successors.is_empty() && !awaits_write;
         let needs_successor = leads && !view.has_fixed_seats();
-        self.closes = needs_successor && !self.hands_over && !may_any_voter_stay(view);
+        // A closing leader renews nothing, so it removes the name of a standby before.
+        self.closes = needs_successor
+            && !self.hands_over
+            && !may_any_voter_stay(view)
+            && (view.seats().count() == 1 || !view.locks.may_have_standby());
         if holds {
             return None;
         }

@@ -58,6 +58,11 @@ impl Rounds {
         self.confirmed
     }
 
+    /// Returns when the oldest round began that no quorum has answered.
+    pub(super) fn incomplete_since(&self) -> Option<Instant> {
+        self.incomplete.front().map(|&(_, began)| began)
+    }
+
     pub(super) const fn round_trip(&self) -> Option<Duration> {
         self.round_trip
     }

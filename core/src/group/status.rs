@@ -2,6 +2,7 @@
 
 use super::peers::Peers;
 use super::reports::Reports;
+use super::sightings::Sighting;
 use super::view::View;
 use super::{Phase, founding, lost, witness};
 use crate::base::{
@@ -64,6 +65,7 @@ pub(super) fn status(
         last: raft.last().index,
         commit: raft.commit(),
         applied: raft.applied(),
+        has_standby: has_standby(view, phase),
         open: raft.has_opened(),
         grace_left: if is_grace_useless { None } else { grace_left(view) },
         mandate_left: view.locks.mandate_left(view.now),
@@ -84,6 +86,20 @@ pub(super) fn status(
         surplus_voters: surplus.map_or(0, |(seen, allowed)| seen - allowed),
         problem: problem.or(surplus.map(|(seen, allowed)| ConsensusProblem::SurplusVoters { seen, allowed })),
     }
+}
+
+/// Returns whether this node's leader has named a standby.
+fn has_standby(view: &View<'_>, phase: &Phase) -> bool {
+    let is_relevant = |sighting: &&Sighting| {
+        view.raft
+            .group()
+            .is_none_or(|ours| ours == sighting.group && sighting.term >= view.raft.term())
+    };
+    let sighting = match phase.leader() {
+        Some(leader) => leader.sighting(view),
+        None => view.preferred(view.live_sightings().filter(is_relevant)).copied(),
+    };
+    sighting.is_some_and(|sighting| sighting.has_standby)
 }
 
 /// Returns the seats in the newest log of a group that a voter has lately announced.

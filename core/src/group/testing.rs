@@ -38,6 +38,7 @@ pub(super) fn announcement(name: u8) -> Announcement {
         reaches_witness: false,
         has_other_record: false,
         has_outage: false,
+        can_stand_by: false,
         floor: 0,
         log: None,
         sighting: None,
@@ -62,6 +63,7 @@ pub(super) fn sighting(group: GroupId, token_base: u64) -> Sighting {
         is_open: false,
         opens_after: Duration::ZERO,
         awaits_runs: false,
+        has_standby: false,
         mandate_left: None,
     }
 }

@@ -4,6 +4,7 @@ use super::announcement::Announcement;
 use super::monitor::Monitor;
 use super::peers::Peers;
 use super::sightings::{Sighting, Sightings, max_age};
+use super::standby::Probation;
 use super::witness::WitnessCalls;
 use super::{ClusterView, conflict, founding};
 use crate::base::{Config, GroupId, Instant, LockMode, NodeId, RaftId, SMALL_CLUSTER};
@@ -27,6 +28,9 @@ pub(super) struct View<'a> {
     pub(super) takeover_at: Option<Instant>,
     pub(super) monitor: &'a Monitor,
     pub(super) witness: &'a WitnessCalls,
+    pub(super) probation: &'a Probation,
+    /// The node that has answered no probe after a hint.
+    pub(super) silent: Option<NodeId>,
 }
 
 /// Borrows the [`View`] of a participant. Unlike a method, it leaves the other fields free to be changed.
@@ -48,6 +52,8 @@ macro_rules! view {
             takeover_at: $participant.founding.takeover_at(),
             monitor: &$participant.monitor,
             witness: &$participant.witness,
+            probation: &$participant.probation,
+            silent: $participant.failover.silent(),
         }
     };
 }

@@ -9,8 +9,10 @@ mod same_record;
 mod tests;
 mod transfer;
 
+use super::leader::Leader;
 use super::leaving::Leaving;
 use super::sightings::max_age;
+use super::standby::{self, Watch};
 use super::view::View;
 use crate::base::{Config, Duration, Instant, LockMode};
 use crate::event::{WitnessCall, WitnessCallId};
@@ -22,6 +24,8 @@ pub(super) use transfer::{Transfer, could_lead, yields};
 
 /// Interval between the reads of a node that knows no leader with a mandate.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum interval between the reads of a standby. The clients of witnesses close a connection after 3 s without a call.
+const STANDBY_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum time that a call waits for its answer.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause of a leader after its first call without success. It doubles with each further one, up to [`READ_INTERVAL`].
@@ -157,16 +161,50 @@ impl WitnessCalls {
     }
 
     /// Returns when the open call is overdue or given up, or when the next call is due.
-    pub(super) fn poll_timeout(&self, view: &View<'_>, leaving: Option<&Leaving>) -> Option<Instant> {
+    pub(super) fn poll_timeout(
+        &self,
+        view: &View<'_>,
+        leader: Option<&Leader>,
+        leaving: Option<&Leaving>,
+    ) -> Option<Instant> {
         match self.open {
             Some(open) if open.is_overdue => Some(open.sent_at + timeout(view.config)),
             Some(open) => Some(open.sent_at + patience(view.config)),
-            None => self.plan(view, leaving).map(|(at, _)| at.max(view.now)),
+            None => self.plan(view, leader, leaving).map(|(at, _)| at.max(view.now)),
         }
     }
 
     /// Returns the next call and its time.
-    fn plan(&self, view: &View<'_>, leaving: Option<&Leaving>) -> Option<(Instant, Step)> {
+    fn plan(
+        &self,
+        view: &View<'_>,
+        leader: Option<&Leader>,
+        leaving: Option<&Leaving>,
+    ) -> Option<(Instant, Step)> {
+        let calls = self
+            .plan_as_standby(view)
+            .into_iter()
+            .chain(self.plan_routine(view, leader, leaving));
+        calls.min_by_key(|&(at, _)| at.max(view.now))
+    }
+
+    /// Returns the next call of the seat that does not lead a group of two.
+    fn plan_as_standby(&self, view: &View<'_>) -> Option<(Instant, Step)> {
+        let (watch, known_at) = (Watch::of(view)?, self.known_at?);
+        let next_read = known_at + write_interval(view.config).min(STANDBY_INTERVAL);
+        Some(match watch.promotes_at {
+            _ if known_at < watch.heard_at => (next_read.min(watch.suspects_at), Step::Read),
+            Some(at) if at <= next_read => (at, Step::Write(Purpose::Promote)),
+            _ => (next_read, Step::Read),
+        })
+    }
+
+    fn plan_routine(
+        &self,
+        view: &View<'_>,
+        leader: Option<&Leader>,
+        leaving: Option<&Leaving>,
+    ) -> Option<(Instant, Step)> {
         let (now, watches) = (view.now, needs_record(view));
         if view.mode() != LockMode::Witness || !(view.raft.is_eligible() || watches) {
             return None;
@@ -192,11 +230,17 @@ impl WitnessCalls {
             can_release.then_some((now, Step::Write(Purpose::Release)))?
         } else if view.locks.witness().is_empty() {
             (now, Step::Write(Purpose::Fill))
-        } else if view.locks.has_own_record() && view.locks.has_mandate(now) {
-            let at = self.written_at.map_or(now, |at| at + write_interval(view.config));
-            (at, Step::Write(Purpose::Renew))
-        } else if view.locks.has_own_record() {
-            (now, Step::Write(Purpose::Renew))
+        } else if view.locks.has_own_record() && !standby::needs_own_name(view) {
+            let standby = leader.and_then(Leader::standby);
+            let can_wait = view.locks.has_mandate(now) && view.locks.has_confirmed_standby(standby);
+            let at = match self.written_at {
+                Some(at) if can_wait => at + write_interval(view.config),
+                _ => now,
+            };
+            (
+                at,
+                Step::Write(standby.map_or(Purpose::Renew, |_| Purpose::NameStandby)),
+            )
         } else if may_take_over && now < next_read {
             (now, Step::Write(Purpose::TakeOver))
         } else if !self.may_write {
@@ -370,6 +414,12 @@ fn may_join(view: &View<'_>) -> bool {
     });
     let is_agreed = calls.same_record.awaited_since().is_none();
     calls.may_write && is_agreed && (view.is_served() || has_no_leader)
+}
+
+/// Returns whether this node could replace its leader through the witness, as far as it can tell.
+pub(super) fn can_stand_by(view: &View<'_>) -> bool {
+    let group = view.locks.witness().record().and_then(|record| record.group);
+    view.witness.may_write && !view.witness.is_failing() && group.is_some() && group == view.raft.group()
 }
 
 /// Returns whether a leaving leader should finish a write before it hands over. Its successor then inherits a fresh

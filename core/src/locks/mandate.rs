@@ -10,7 +10,7 @@ mod tests;
 
 use super::lease::LockLimits;
 use super::tokens::{MAX_CLOCK_BASE, is_plausible_token};
-use crate::base::{Duration, GroupId, Instant, NodeId, WallTime};
+use crate::base::{Duration, GroupId, Instant, NodeId, RaftId, WallTime};
 use crate::event::WitnessCall;
 use crate::raft::{Message, RaftRole, Replica, Term, with_drift};
 use alloc::boxed::Box;
@@ -25,8 +25,12 @@ pub enum Purpose {
     /// **SAFETY (empty witness)** Gives an empty witness a record of no group. The record may have been deleted while
     /// leases run, so the first group waits for this record as for any other.
     Fill,
-    /// Gives the leader a new mandate.
+    /// Gives the leader a new mandate, and names no standby.
     Renew,
+    /// Gives the leader a new mandate, and names the other one of two seats as the standby.
+    NameStandby,
+    /// Names a later term, in which the standby leads when the write is confirmed.
+    Promote,
     /// Lets the next group begin at once, because no lease is left.
     Release,
     /// Names a new group, which this process creates when the write is confirmed.
@@ -48,12 +52,20 @@ pub struct Signature<'a> {
     pub addr: Option<SocketAddr>,
 }
 
-/// The group and the term that a write names, and the last token or the token base of that group.
+/// The group, the term and the standby that a write names, and the last token or the token base of that group.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Claim {
     pub(super) group: Option<GroupId>,
     pub(super) term: Term,
+    pub(super) standby: Option<RaftId>,
     pub(super) token: u64,
+}
+
+/// The step of the replica that a confirmed write allows.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Permission {
+    Create { group: GroupId, token_base: u64 },
+    Promote { standby: RaftId, term: Term },
 }
 
 /// The limits of the promises of a leader at one instant.
@@ -119,6 +131,14 @@ struct Mandate {
     ceiling: u64,
 }
 
+/// The standby in a confirmed write of a leader, or its absence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Naming {
+    group: GroupId,
+    term: Term,
+    standby: Option<RaftId>,
+}
+
 /// An election in which this process is a candidate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Campaign {
@@ -135,6 +155,8 @@ pub struct WitnessState {
     write: Option<Box<OpenWrite>>,
     mandate: Option<Mandate>,
     campaign: Option<Campaign>,
+    /// The standby in the last confirmed write, until this process sends a write that differs in that field.
+    naming: Option<Naming>,
     /// Number of takeovers that this process has sent. Each names a group with this number as its `attempt`.
     attempts: u64,
     /// The `attempt` of the last group that this process has created.
@@ -192,6 +214,14 @@ impl WitnessState {
             }
             _ => Allowance::default(),
         }
+    }
+
+    /// **SAFETY (named seats stay)** Returns whether the last confirmed write is of the replica's group and term and
+    /// has this standby, and whether all later writes have the same standby. A write that was given up can still land.
+    pub(super) fn has_confirmed(&self, raft: &Replica, standby: Option<RaftId>) -> bool {
+        self.naming.is_some_and(|naming| {
+            Some(naming.group) == raft.group() && naming.term == raft.term() && naming.standby == standby
+        })
     }
 
     /// Records the start of a campaign of the replica. `now` must be read before its requests for votes are sent.
@@ -326,6 +356,7 @@ impl WitnessState {
             hold = Duration::ZERO;
         }
         self.attempts += u64::from(purpose == Purpose::TakeOver);
+        self.naming.take_if(|naming| naming.standby != claim.standby);
         let record = WitnessRecord {
             group: claim.group,
             term: claim.term,
@@ -335,6 +366,7 @@ impl WitnessState {
             leader: WitnessRecord::printable(signature.name),
             cluster_name: WitnessRecord::printable(signature.cluster_name),
             addr: signature.addr,
+            standby: claim.standby,
         };
         let new = record.to_string();
         // SAFETY (mandate): the mandate counts from before the write is sent, on a clock that may be slow.
@@ -355,21 +387,24 @@ impl WitnessState {
     pub(super) fn end_mandate(&mut self) {
         self.mandate = None;
         self.refuse_inheritance();
-        self.write.take_if(|write| write.purpose == Purpose::Renew);
+        self.write
+            .take_if(|write| matches!(write.purpose, Purpose::Renew | Purpose::NameStandby));
     }
 
-    /// Handles the confirmation of the open write. Returns the group and its token base if the write is a takeover.
-    pub(super) fn confirm_write(&mut self, now: Instant) -> Option<(GroupId, u64)> {
+    /// Handles the confirmation of the open write. Returns the step that a takeover or a promotion allows.
+    pub(super) fn confirm_write(&mut self, now: Instant) -> Option<Permission> {
         let OpenWrite {
             purpose,
             record,
             token,
             until,
         } = *self.write.take()?;
-        let group = record.group;
+        let (group, term, standby) = (record.group, record.term, record.standby);
+        self.naming = group.map(|group| Naming { group, term, standby });
         // This process may have led again since it sent the write, and have inherited a mandate.
         let is_later = |mandate: &Mandate| Some(mandate.group) == group && mandate.term > record.term;
-        if let (Purpose::Renew | Purpose::TakeOver, Some(group)) = (purpose, group)
+        if let Some(group) = group
+            && purpose != Purpose::Release
             && !self.mandate.as_ref().is_some_and(is_later)
         {
             self.refuse_inheritance();
@@ -385,7 +420,17 @@ impl WitnessState {
             record,
             arrived: now,
         }));
-        (purpose == Purpose::TakeOver).then_some((group?, token))
+        match purpose {
+            Purpose::TakeOver => Some(Permission::Create {
+                group: group?,
+                token_base: token,
+            }),
+            Purpose::Promote => Some(Permission::Promote {
+                standby: standby?,
+                term,
+            }),
+            Purpose::Fill | Purpose::Renew | Purpose::NameStandby | Purpose::Release => None,
+        }
     }
 
     /// Records that this process has created the group of its takeover.

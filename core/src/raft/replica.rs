@@ -349,6 +349,14 @@ impl Replica {
         self.seats().is_some_and(|seats| seats.contains(self.raft_id))
     }
 
+    /// Returns the other seat, if this replica has one of exactly two seats.
+    pub fn other_seat(&self) -> Option<RaftId> {
+        let seats = self
+            .seats()
+            .filter(|seats| seats.len() == 2 && self.is_seated())?;
+        seats.iter().find(|&seat| seat != self.raft_id)
+    }
+
     /// Returns the decisions of the group up to the last applied entry.
     pub fn decisions(&self) -> Option<&Decisions> {
         self.state.as_ref().map(|state| &state.decisions)

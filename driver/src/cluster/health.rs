@@ -25,6 +25,9 @@ pub struct Health {
     /// The address of the coordinator, if the coordinator is a member. If this node is the coordinator, its own address, which it knows from
     /// `advertise` or from other members.
     pub coordinator_addr: Option<SocketAddr>,
+    /// Whether exactly two replicas vote, and the witness names the second one as the standby of the coordinator. If
+    /// either of them crashes, the other one then goes on and keeps its locks. Three or more voters need no standby.
+    pub has_standby: bool,
     /// The most urgent problem of the group. `None` if no problem is known.
     pub problem: Option<ConsensusProblem>,
     /// Time until the group grants locks, while it waits for the leases of an earlier group to end.
@@ -72,6 +75,7 @@ impl Health {
             has_quorum: status.has_quorum,
             coordinator: group.coordinator,
             coordinator_addr: group.coordinator.and_then(addr),
+            has_standby: group.has_standby,
             problem: obstacle_of(status).or_else(|| group.problem.clone()),
             grace_left: group.grace_left,
             lock_mode: status.settings.locks,

@@ -14,6 +14,7 @@ impl<I: Io> Driver<I> {
         stats.voters_present = status.voters_present as u64;
         stats.has_quorum = status.has_quorum.into();
         stats.can_decide = obstacle_of(&status).is_none().into();
+        stats.has_standby = status.consensus.has_standby.into();
         stats.surplus_voters = status.consensus.surplus_voters as u64;
         if let Some(ConsensusProblem::WitnessFails { locks_lost_in, .. }) = status.consensus.problem {
             stats.witness_fails = 1;

@@ -56,6 +56,9 @@ struct Args {
     /// and `postgres`. This program and the command need the feature `postgres`.
     #[arg(long, value_name = "FOLDER")]
     postgres: Option<PathBuf>,
+    /// With --postgres: only hosts 0 and 1 vote, and faults hit them first. The other hosts are observers.
+    #[arg(long, requires = "postgres")]
+    two_voters: bool,
     /// Print the summary as one line of JSON.
     #[arg(long)]
     json: bool,
@@ -172,6 +175,10 @@ fn inject_faults(args: &Args, hosts: &mut Hosts<'_>, history: &History) -> anyho
         }
         if args.ignore_loss {
             fault.target = faults::Target::Holder;
+        }
+        if args.two_voters {
+            fault.aim_at_two_voters();
+            hosts.await_standby();
         }
         fault.inject(hosts, history)?;
     }

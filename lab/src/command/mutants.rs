@@ -38,6 +38,7 @@ const FILES: &[&str] = &[
     include_str!("../../mutants/messaging.toml"),
     include_str!("../../mutants/groups.toml"),
     include_str!("../../mutants/witness.toml"),
+    include_str!("../../mutants/standby.toml"),
     include_str!("../../mutants/locks.toml"),
     include_str!("../../mutants/runs.toml"),
     include_str!("../../mutants/driver.toml"),

@@ -1,6 +1,7 @@
 //! Configs of the search: the steps before it, and its bounds.
 
 mod locks;
+mod standby;
 mod witness;
 
 use quorate_core::LockMode;
@@ -52,6 +53,8 @@ pub(crate) struct Config {
     pub(crate) fills: Option<u8>,
     /// Maximum number of writes to the witness.
     pub(crate) writes: u8,
+    /// Purposes that these writes may have.
+    pub(crate) purposes: &'static [Purpose],
     /// Hosts that may use the witness.
     pub(crate) writers: &'static [usize],
     /// Maximum number of deletions of the record.
@@ -147,6 +150,8 @@ pub(crate) enum ScriptStep {
     Learn(usize, usize),
     /// Crashes. A new process starts on the host.
     Crash(usize),
+    /// Abandons its group.
+    Abandon(usize),
     /// Requests the lock from the leader on the second host.
     Lock(usize, usize),
     /// Releases the lock at the leader on the second host.
@@ -181,6 +186,7 @@ pub(super) const NO_STEPS: Config = Config {
     changes: 0,
     fills: None,
     writes: 0,
+    purposes: &[Purpose::Fill, Purpose::Renew, Purpose::Release, Purpose::TakeOver],
     writers: ANYWHERE,
     deletions: 0,
     stale_reads: false,
@@ -425,5 +431,9 @@ const CONSENSUS: &[Config] = &[
 
 /// Returns all configs.
 pub(crate) fn configs() -> impl Iterator<Item = &'static Config> {
-    CONSENSUS.iter().chain(locks::ALL).chain(witness::ALL)
+    CONSENSUS
+        .iter()
+        .chain(locks::ALL)
+        .chain(witness::ALL)
+        .chain(standby::ALL)
 }

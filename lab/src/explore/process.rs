@@ -6,7 +6,9 @@ use super::state::rules;
 use quorate_core::locks::{
     Actions, Change, Client, LockId, LockMessage, LockReply, Purpose, Service, Signature,
 };
-use quorate_core::raft::{Command, Entry, Envelope, Message, Observations, RaftRole, Replica, Term};
+use quorate_core::raft::{
+    Command, Entry, Envelope, Message, Observations, RaftRole, Replica, SeatChange, Term,
+};
 use quorate_core::{GroupId, Instant, NodeId, RaftId, WallTime, WitnessCall};
 
 /// Time in ticks of the search.
@@ -251,6 +253,14 @@ impl Process {
                     self.route(now, envelope, &mut actions, &mut effects);
                 }
             }
+            (Action::Fill(_), &Target::Peer(peer)) => {
+                self.locks
+                    .change_seat(clock, SeatChange::Fill(peer), &mut actions);
+            }
+            (Action::Empty(_), &Target::Peer(peer)) => {
+                self.locks
+                    .change_seat(clock, SeatChange::Empty(peer), &mut actions);
+            }
             (Action::Due, _) => self.locks.handle_timeout(clock, &mut actions),
             (Action::Wake(tick), _) => self.leases.retain(|lease| lease.until > tick),
             _ => self
@@ -266,8 +276,6 @@ impl Process {
                     (Action::Heartbeat, _) => _ = raft.heartbeat(out),
                     (Action::Open, _) => _ = raft.open(clock),
                     (Action::Learn(_), &Target::Peer(peer)) => raft.add_learner(peer, out),
-                    (Action::Fill(_), &Target::Peer(peer)) => _ = raft.fill_seat(peer),
-                    (Action::Empty(_), &Target::Peer(peer)) => _ = raft.empty_seat(peer, out),
                     _ => unreachable!("{action:?} has another kind of target"),
                 }),
         }
@@ -426,10 +434,10 @@ pub(super) fn entry_name(entry: &Entry) -> String {
             format!("Bootstrap[{}]", seats.join(" "))
         }
         Command::Noop => "Noop".to_owned(),
-        Command::Seat(quorate_core::raft::SeatChange::Fill(raft_id)) => {
+        Command::Seat(SeatChange::Fill(raft_id)) => {
             format!("Fill[{}]", name(*raft_id))
         }
-        Command::Seat(quorate_core::raft::SeatChange::Empty(raft_id)) => {
+        Command::Seat(SeatChange::Empty(raft_id)) => {
             format!("Empty[{}]", name(*raft_id))
         }
         Command::Open => "Open".to_owned(),

@@ -59,6 +59,19 @@ const RULES: &[(&str, &str)] = &[
     ("token-above-ceiling", "witness-tokens"),
     ("ceiling-ignored", "witness-tokens"),
     ("half-is-quorum", "witness-growth"),
+    ("standby-among-three", "standby-growth"),
+    ("standby-before-commit", "standby-growth"),
+    ("named-seats-change", "standby-partition"),
+    ("elected-leader-changes-seats", "standby-election"),
+    ("unconfirmed-naming-ignored", "standby-growth"),
+    ("name-removed-when-sent", "standby-partition"),
+    ("promoted-leader-changes-seats", "standby-promoted"),
+    ("write-of-earlier-term-counts", "standby-reelected"),
+    ("write-of-other-group-counts", "standby-regrouped"),
+    ("any-seat-is-promoted", "standby-partition"),
+    ("promoted-before-confirmation", "standby-partition"),
+    ("promoted-despite-vote", "standby-election"),
+    ("later-replica-promoted", "standby-abandoned"),
 ];
 
 /// Returns the config in which a search shows this bug. `None` if no search can show it, see lab/README.md.

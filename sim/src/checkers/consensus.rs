@@ -23,7 +23,7 @@ use crate::world::{NodeIndex, Process, World};
 use learners::Learners;
 use ledger::{Ledger, Moment, RareEvent, ReplicaDiff};
 use quorate_core::locks::Service;
-use quorate_core::raft::{Position, Replica, Term};
+use quorate_core::raft::{Index, Position, Replica, Term};
 use quorate_core::{
     AbandonReason, BootstrapRefusal, ClusterEvent, Config, Duration, Event, GroupId, Instant, LockMode,
     NodeId, RaftId, Role,
@@ -48,6 +48,8 @@ struct ObservedReplica {
     /// Since when it leads with the present seats, and the learners that could get one.
     leads_since: Instant,
     learners: Learners,
+    /// While it leads: its first entry in this term, or its last entry that changed a seat.
+    seats_index: Index,
     /// The last term in which it campaigned, and the end of its log at that time.
     campaign: (Term, Position),
     /// Groups with which it reported a conflict.
@@ -67,6 +69,7 @@ impl ObservedReplica {
             must_not_bootstrap: false,
             leads_since: Instant::ZERO,
             learners: Learners::default(),
+            seats_index: 0,
             campaign: (0, Position::default()),
             conflicting_groups: Vec::new(),
             witness_failures: 0,
@@ -304,6 +307,7 @@ impl Consensus {
         if summary.leads() && !(before.leads() && before.term == summary.term) {
             observed.leads_since = world.now();
             observed.learners = Learners::default();
+            observed.seats_index = before.last.index + 1;
             observed.rounds.clear();
             observed.newest_round = None;
         }
@@ -371,6 +375,7 @@ impl Consensus {
                 |rare: &RareEvent| matches!(rare, RareEvent::SeatEmptied | RareEvent::SeatFilled);
             if diff.rare_events.iter().any(seats_change) {
                 observed.leads_since = world.now();
+                observed.seats_index = before.last.index + 1;
             }
             let learners = &observed.learners;
             diff.filled

@@ -9,7 +9,7 @@ use super::{await_recovery, content, groups};
 use crate::fault::{FaultKind, Host, HostSet, WitnessFault};
 use crate::frame::FrameType;
 use crate::random::Random;
-use crate::recovery::{current_group, unmet_requirement};
+use crate::recovery::{MAX_PROBATION, current_group, unmet_requirement};
 use crate::schedule::Schedule;
 use crate::sim::Sim;
 use crate::workload::Users;
@@ -100,6 +100,7 @@ pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule, number: u8) {
     };
     let config = &cluster.config;
     let case = match random.below(18) {
+        _ if cluster.voters.len() == 2 => Some(cluster.draw_case_of_two(sim, &mut random)),
         0 | 6 if config.locks.witness_url().is_some() => Some(cluster.draw_witness_case(sim, &mut random)),
         _ if config.locks.mode() == LockMode::BestEffort => Some(cluster.planned_case(sim)),
         0 => {
@@ -142,7 +143,12 @@ impl Cluster {
         let voters: Vec<_> = sim.apps().map(|(index, _)| index).filter(is_seated).collect();
         let config = sim.config_of(leader).clone();
         let is_complete = voters.len() >= config.locks.fixed_voters();
-        if voters.len() < 3 || !is_complete || !sim.violations().is_empty() {
+        let needed = if config.locks.witness_url().is_some() {
+            2
+        } else {
+            3
+        };
+        if voters.len() < needed || !is_complete || !sim.violations().is_empty() {
             return None;
         }
         let followers: Vec<_> = voters.iter().copied().filter(|&index| index != leader).collect();
@@ -201,6 +207,30 @@ impl Cluster {
             each_term: (hits_leader && !is_delayed).then_some(Duration::ZERO),
             lasts: self.config.max_ttl * 3 / 2,
             ..Case::new(vec![FaultKind::Witness { hosts, how }], HostSet::NONE)
+        }
+    }
+
+    /// One of two seats leaves or fails. The witness lets the other seat go on alone.
+    fn draw_case_of_two(&self, sim: &Sim<Users>, random: &mut Random) -> Case {
+        let (victim, timeouts) = random.choose(&[(self.leader, 2), (self.follower, 1)]);
+        let host = sim.world().process(victim).host;
+        let one = HostSet::of([host.0]);
+        let failure = random.choose(&[
+            FaultKind::Leave { host },
+            FaultKind::Crash { host },
+            FaultKind::Pause { host },
+        ]);
+        let tuning = &self.config.tuning;
+        let wait = match failure {
+            FaultKind::Leave { .. } => Duration::ZERO,
+            _ => tuning.election_timeout * timeouts + tuning.consensus_heartbeat,
+        };
+        // Observers learn of a promoted leader from announcements.
+        let each_term = if wait.is_zero() { wait } else { STEP };
+        Case {
+            outage: 2 * AT_ONCE + wait,
+            each_term: (victim == self.leader).then_some(each_term),
+            ..Case::new(vec![failure], one)
         }
     }
 
@@ -390,7 +420,12 @@ fn measure(sim: &mut Sim<Users>, cluster: &Cluster, case: &Case) {
         }
     }
     // A voter that returns gets its seat back at once, and does not depose the leader.
-    let limit = cluster.discovery + config.tuning.bootstrap_delay + REPEATED;
+    let probation = if cluster.voters.len() == 2 {
+        MAX_PROBATION + REPEATED
+    } else {
+        Duration::ZERO
+    };
+    let limit = cluster.discovery + config.tuning.bootstrap_delay + REPEATED + probation;
     let restarts = matches!(
         case.faults[..],
         [FaultKind::Leave { .. } | FaultKind::Crash { .. }]

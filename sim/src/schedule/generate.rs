@@ -90,14 +90,18 @@ impl Schedule {
     /// of them, and one in 16 has several times as many. One in 8 also has crashes of several hosts at the same time.
     ///
     /// All faults end no later than the chaos. Unless [`Draw::beyond`] is set, there are never more living voters than
-    /// fixed seats. Three runs in eight have a witness, and a platform that scales and replaces their members.
+    /// fixed seats. Three runs in eight have a witness, and a platform that scales and replaces their members. A third
+    /// of these runs begin with two voters, so that the group has a standby.
     pub fn draw(seed: u64, options: &Draw) -> Self {
         let high = (*options.hosts.end()).clamp(1, MAX_HOSTS);
         let low = (*options.hosts.start()).clamp(1, high);
         let hosts = Random::new(seed, "hosts", 0).between(low as u64, high as u64) as usize;
-        let observers = draw_observers(seed, hosts);
+        let mut observers = draw_observers(seed, hosts);
         let cluster_size = draw_cluster_size(seed, hosts - observers, options.beyond);
         let witness = cluster_size == 0 && !Random::new(seed, "witness-setting", 0).one_in(4);
+        if witness && hosts >= 2 && Random::new(seed, "two voters", 0).one_in(3) {
+            observers = hosts - 2;
+        }
         let mut schedule = Self {
             seed,
             hosts,

@@ -4,6 +4,7 @@ use super::Sim;
 use super::witness::InTransit;
 use crate::app::App;
 use crate::fault::{Difference, Fault, FaultKind, Host, WitnessFault};
+use crate::frame::FrameType;
 use crate::observe::{Datagram, Provenance, SimEvent};
 use crate::program::Lookup;
 use crate::schedule::MAX_HOSTS;
@@ -223,20 +224,22 @@ impl<A: App> Sim<A> {
         }
     }
 
-    /// Schedules the faults that wait for a frame of this datagram.
-    pub(super) fn aim_faults(&mut self, datagram: &Datagram, payload: &[u8]) {
+    /// Schedules the faults that wait for a frame that has just been sent.
+    pub(super) fn aim_faults(
+        &mut self,
+        sender: NodeIndex,
+        recipient: NodeIndex,
+        is_sent: impl Fn(FrameType) -> bool,
+    ) {
         if self.agenda.aimed.is_empty() {
             return;
         }
-        let (Some(sender), Some(recipient)) = (datagram.sender, datagram.recipient) else {
-            return;
-        };
         let [sender, recipient] = [sender, recipient].map(|index| self.world.process(index).host);
         // A set of hosts cannot name any others.
         if sender.max(recipient).0 >= MAX_HOSTS {
             return;
         }
-        let is_due = |fault: &mut Fault| fault.on.is_some_and(|frame| frame.is_in(payload));
+        let is_due = |fault: &mut Fault| fault.on.is_some_and(&is_sent);
         for fault in self.agenda.aimed.extract_if(.., is_due).collect::<Vec<_>>() {
             let kind = fault.kind.aimed_at(sender, recipient);
             self.agenda

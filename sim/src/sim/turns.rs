@@ -230,7 +230,9 @@ impl<A: App> Sim<A> {
             provenance: Provenance::Original,
         };
         self.report_frames(sender, datagram.recipient.unwrap_or(sender), payload, true);
-        self.aim_faults(&datagram, payload);
+        if let Some(recipient) = datagram.recipient {
+            self.aim_faults(sender, recipient, |frame| frame.is_in(payload));
+        }
         let path = (Some(self.world.process(sender).host), self.host_at(to));
         if lost {
             self.network.fates.push((datagram, Fate::Lost));

@@ -6,7 +6,7 @@ use crate::fault::WitnessFault;
 use crate::network::below;
 use crate::observe::SimEvent;
 use crate::world::NodeIndex;
-use quorate_core::{Duration, WitnessAnswer, WitnessCall, WitnessCallId};
+use quorate_core::{Duration, WitnessAnswer, WitnessCall, WitnessCallId, WitnessRecord};
 use quorate_driver::witness::{Error, RELEASED};
 use rand_chacha::ChaCha8Rng;
 use std::collections::VecDeque;
@@ -184,6 +184,7 @@ impl<A: App> Sim<A> {
 
     fn send_to_witness(&mut self, node: NodeIndex, caller: Caller, call: WitnessCall) {
         self.notify(&SimEvent::WitnessCalled { node, call: &call });
+        self.aim_at_write(node, &call);
         let fault = self.witness_fault(node);
         let mut delay = self.witness.delay(fault);
         let next = match fault {
@@ -209,6 +210,28 @@ impl<A: App> Sim<A> {
             _ => InTransit::Call(caller, call, Duration::ZERO),
         };
         self.agenda.witness(self.world.now + delay, node, next);
+    }
+
+    /// Schedules the faults that wait for this call, if it is a write that changes the standby or promotes it.
+    fn aim_at_write(&mut self, writer: NodeIndex, call: &WitnessCall) {
+        let WitnessCall::Swap { old: Some(old), new } = call else {
+            return;
+        };
+        let other = self
+            .world
+            .process(writer)
+            .node()
+            .and_then(|node| node.replica().other_seat());
+        let Some(other) = other.and_then(|other| self.world.find(other.node)) else {
+            return;
+        };
+        let name = match [old, new].map(|text| WitnessRecord::parse(text).and_then(|record| record.standby)) {
+            [_, Some(standby)] if standby.node == self.world.process(writer).id => "promotion",
+            [before, after] if before == after => return,
+            [_, Some(_)] => "naming",
+            [_, None] => "unnaming",
+        };
+        self.aim_faults(writer, other, |frame| frame.name() == name);
     }
 
     /// Handles a call that reaches the witness, or an answer that reaches its process.

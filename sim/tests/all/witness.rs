@@ -2,6 +2,7 @@
 //! for locks. All timers have their default values.
 
 mod seedless;
+mod standby;
 mod trouble;
 
 use crate::{ms, named, secs};
@@ -112,7 +113,7 @@ fn first_start_waits_for_max_ttl() {
 #[test]
 fn eight_replicas_get_locks_at_once_after_clean_stop() {
     for seed in SEEDS {
-        for count in [1, 3, 8] {
+        for count in [1, 2, 3, 8] {
             let mut sim = start(seed, count);
             let old = sim.voters();
             let before = hold(&mut sim, old[count - 1]);

@@ -45,6 +45,8 @@ pub(crate) struct Status {
 pub(crate) struct Health {
     pub(crate) leaving: bool,
     pub(crate) has_quorum: bool,
+    #[serde(default)]
+    pub(crate) has_standby: bool,
     pub(crate) problem: Option<Problem>,
     pub(crate) grace_left: Option<IgnoredAny>,
     /// The setting for locks, such as `witness`.

@@ -405,6 +405,49 @@ fn all_agents_take_locks_when_they_have_same_settings() {
 }
 
 #[test]
+fn standby_is_shown_and_keeps_its_lock_when_coordinator_is_killed() {
+    let folder = Folder::new();
+    fs::write(folder.path("witness"), quorate_witness::RELEASED).expect("a file");
+    let setting = format!("--witness=file:{}", folder.path("witness").display());
+    let start = |name: &str| {
+        let mut command = quorate();
+        command.env("QUORATE_KEY_FILE", key_file(&folder));
+        // On a busy machine, shorter timeouts would give a living replica up.
+        command.env("QUORATE_ELECTION_TIMEOUT", "2s");
+        let args = ["--bind", "127.0.0.1:0", "--name", name, &setting];
+        let agent = Agent::start_with(command, folder.path(&format!("{name}.sock")), &args);
+        agent.wait_until_ready();
+        agent
+    };
+    let standby_of = |agent: &Agent| {
+        let status = output(agent, &["status"]);
+        let row = status.lines().find_map(|line| line.strip_prefix("standby"));
+        row.unwrap_or_default().trim().to_owned()
+    };
+    let first = start("first");
+    assert!(standby_of(&first).starts_with("none"));
+    let second = start("second");
+    wait_until("the standby is named", || standby_of(&second).contains("second"));
+    assert!(
+        second
+            .request("GET", "/metrics", "")
+            .contains("quorate_has_standby 1")
+    );
+    let _held = crate::connection::hold(&second, "kept", std::time::Duration::from_secs(30));
+
+    first.signal("KILL");
+    wait_until("the log names the promotion", || {
+        second.has_printed("this node was the standby")
+    });
+    assert_eq!(
+        run(&mut second.lock(&["--wait=20s", "free", "--", "true"])).0,
+        Some(0)
+    );
+    assert_eq!(second.count("kept", "holders"), 1);
+    assert!(standby_of(&second).starts_with("none"));
+}
+
+#[test]
 fn commands_show_time_until_loss_when_witness_hangs() {
     let folder = Folder::new();
     let setting = format!("--witness=file:{}", folder.path("witness").display());

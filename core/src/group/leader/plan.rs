@@ -31,35 +31,58 @@ pub(super) struct Learners {
     pub(super) next: Option<RaftId>,
 }
 
+/// The settings that bound the number of seats.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct SeatLimit {
+    pub(super) max_seats: usize,
+    pub(super) has_witness: bool,
+}
+
+impl SeatLimit {
+    /// Returns the number of seats for so many replicas. It is odd, because an even number would survive no more
+    /// failures than one seat less, and more seats could fail. But with a witness, either of two seats can go on alone.
+    pub(super) fn target(self, replicas: usize) -> usize {
+        match replicas.min(self.max_seats) {
+            2 if self.has_witness => 2,
+            even if even.is_multiple_of(2) => even.saturating_sub(1),
+            odd => odd,
+        }
+    }
+}
+
 #[derive(Debug)]
 pub(super) struct Plan {
     pub(super) step: Option<Step>,
     /// Whether a change may become possible with the next reply.
     pub(super) awaits_change: bool,
+    /// Whether the group has a witness and two seats, and this leader plans no change.
+    pub(super) keeps_two_seats: bool,
 }
 
-/// Moves towards the largest odd number of seats that is at most `max_seats`, and at most the number of replicas that
-/// stay. An even number would survive no more failures than one seat less, and more seats could fail.
+/// Moves towards the [target](SeatLimit::target) for the replicas that stay.
 ///
 /// `can_spare` returns whether a quorum answers without a seat.
 pub(super) fn plan(
     seats: &[Seat],
     learners: Learners,
-    max_seats: usize,
+    limit: SeatLimit,
     can_spare: impl Fn(RaftId) -> bool,
 ) -> Plan {
+    let is_pair = limit.has_witness && seats.len() == 2;
     let staying = seats
         .iter()
         .filter(|seat| !seat.is_leaving && !seat.is_gone)
         .count();
-    let target = largest_odd((staying + learners.spare).min(max_seats));
+    let target = limit.target(staying + learners.spare);
     let useful = seats.iter().filter(|seat| seat.is_useful()).count();
     // A leaving leader keeps its seat until its successor empties it.
     let leader_leaves = seats.iter().any(|seat| seat.is_leader && seat.is_leaving);
     let filled = seats.len() - usize::from(leader_leaves);
     let surplus = seats
         .iter()
-        .filter(|seat| filled > target && !seat.is_leader && can_spare(seat.id))
+        // Nothing is decided while one of two seats is silent, so that seat goes at once.
+        .filter(|seat| filled > target || (is_pair && !seat.answers))
+        .filter(|seat| !seat.is_leader && can_spare(seat.id))
         .max_by_key(|seat| (!seat.answers, seat.is_leaving, seat.id));
     let step = match (surplus, learners.next) {
         (Some(seat), _) if !seat.is_useful() => Some(Step::EmptySeat(seat.id)),
@@ -72,15 +95,7 @@ pub(super) fn plan(
     Plan {
         step,
         awaits_change: filled != target || (useful < target && learners.count > 0),
-    }
-}
-
-/// Returns the largest odd number up to `limit`, or 0 if `limit` is 0.
-const fn largest_odd(limit: usize) -> usize {
-    if limit.is_multiple_of(2) {
-        limit.saturating_sub(1)
-    } else {
-        limit
+        keeps_two_seats: is_pair && step.is_none() && target == filled && useful == filled,
     }
 }
 
@@ -90,50 +105,88 @@ mod tests {
     use crate::group::testing::replica;
     use alloc::vec::Vec;
 
+    /// Each letter is a seat, the leader first: it is useful, leaving, silent or gone.
+    fn plan_for(letters: &str, spare: usize, has_witness: bool, can_spare: bool) -> Plan {
+        let seat = |(number, letter)| Seat {
+            id: replica(number),
+            is_leader: number == 0,
+            is_leaving: letter == 'l',
+            answers: matches!(letter, 'u' | 'l'),
+            is_gone: letter == 'g',
+        };
+        let seats: Vec<Seat> = (0..).zip(letters.chars()).map(seat).collect();
+        let learners = Learners {
+            count: spare,
+            spare,
+            next: (spare > 0).then_some(replica(9)),
+        };
+        let limit = SeatLimit {
+            max_seats: 5,
+            has_witness,
+        };
+        plan(&seats, learners, limit, |_| can_spare)
+    }
+
+    fn fill() -> Option<Step> {
+        Some(Step::FillSeat(replica(9)))
+    }
+
+    fn empty(seat: u8) -> Option<Step> {
+        Some(Step::EmptySeat(replica(seat)))
+    }
+
     #[test]
     fn seats_move_towards_largest_odd_number() {
-        let (fill, empty) = (Some(Step::FillSeat(replica(9))), |seat| {
-            Some(Step::EmptySeat(replica(seat)))
-        });
-        // Each letter is a seat, the leader first: it is useful, leaving, silent or gone.
         for (letters, spare, expected) in [
             ("u", 1, None),
-            ("u", 2, fill),
-            ("uu", 1, fill),
+            ("u", 2, fill()),
+            ("uu", 1, fill()),
             ("uu", 0, empty(1)),
             ("uuu", 1, None),
-            ("uuu", 2, fill),
+            ("uuu", 2, fill()),
             ("uuuuu", 2, None),
             ("usu", 0, None),
-            ("usu", 1, fill),
+            ("usu", 1, fill()),
             ("usuu", 0, empty(1)),
             ("ugu", 0, empty(1)),
             ("ulu", 0, empty(1)),
-            ("ulu", 1, fill),
+            ("ulu", 1, fill()),
             ("uslu", 0, empty(1)),
-            ("l", 1, fill),
+            ("l", 1, fill()),
             ("luu", 0, None),
         ] {
-            let seat = |(number, letter)| Seat {
-                id: replica(number),
-                is_leader: number == 0,
-                is_leaving: letter == 'l',
-                answers: matches!(letter, 'u' | 'l'),
-                is_gone: letter == 'g',
-            };
-            let seats: Vec<Seat> = (0..).zip(letters.chars()).map(seat).collect();
-            let learners = Learners {
-                count: spare,
-                spare,
-                next: (spare > 0).then_some(replica(9)),
-            };
             assert_eq!(
-                plan(&seats, learners, 5, |_| true).step,
+                plan_for(letters, spare, false, true).step,
                 expected,
                 "{letters} {spare}"
             );
-            let needed = plan(&seats, learners, 5, |_| false).step;
+            let needed = plan_for(letters, spare, false, false).step;
             assert!(!matches!(needed, Some(Step::EmptySeat(_))), "{letters} {spare}");
+        }
+    }
+
+    #[test]
+    fn two_seats_stay_with_witness_while_both_answer() {
+        for (letters, spare, step, keeps_two_seats) in [
+            ("u", 1, fill(), false),
+            ("uu", 0, None, true),
+            ("lu", 0, None, true),
+            ("uu", 1, fill(), false),
+            ("us", 0, empty(1), false),
+            ("us", 1, empty(1), false),
+            ("ls", 0, empty(1), false),
+            ("ul", 0, empty(1), false),
+            ("ul", 1, fill(), false),
+            ("usu", 0, None, false),
+            ("ugu", 0, empty(1), false),
+            ("uuu", 1, None, false),
+        ] {
+            let plan = plan_for(letters, spare, true, true);
+            assert_eq!(
+                (plan.step, plan.keeps_two_seats),
+                (step, keeps_two_seats),
+                "{letters} {spare}"
+            );
         }
     }
 }

@@ -1,10 +1,10 @@
 //! Which replicas a leader sends the log to, and which replicas get a seat.
 
-use super::plan::{self, Learners, Seat};
+use super::plan::{self, Learners, Seat, SeatLimit};
 use super::{Leader, MAX_LEARNERS, Step};
-use crate::base::{Instant, RaftId};
+use crate::base::{Instant, LockMode, RaftId};
 use crate::group::view::View;
-use crate::group::witness;
+use crate::group::{standby, witness};
 use crate::raft::{Leadership, Progress, Round};
 use alloc::collections::btree_map::Entry;
 use alloc::vec::Vec;
@@ -25,7 +25,7 @@ impl Leader {
         for (peer, _) in view.raft.leadership().into_iter().flat_map(Leadership::peers) {
             if !view.is_seated(peer) && !desired.contains(&peer) {
                 self.learners.remove(&peer);
-                self.last_contact.remove(&peer);
+                self.contacts.remove(&peer);
                 steps.push(Step::RemoveLearner(peer));
             }
         }
@@ -112,7 +112,10 @@ impl Leader {
                 id,
                 is_leader,
                 is_leaving: is_leaving(view, id),
-                answers: self.answers(view, id),
+                answers: match standby::other_seat(view) {
+                    Some(other) if other == id => !self.gives_up(view, other),
+                    _ => self.answers(view, id),
+                },
                 is_gone: !is_leader && has_failed(),
             }
         };
@@ -122,20 +125,51 @@ impl Leader {
                 && self.is_responsive(view, learner)
                 && progress(view, learner).is_some_and(Progress::is_caught_up)
         };
+        let spare = self.learners.keys().filter(is_spare).count();
+        let limit = SeatLimit {
+            max_seats: view.config.max_seats.into(),
+            has_witness: view.mode() == LockMode::Witness,
+        };
+        let seeks_standby = limit.has_witness
+            && matches!(seats[..], [only] if !only.is_leaving)
+            && limit.target(1 + spare) == 2;
         // With two seats, the group ends if the new seat never answers. So that learner must have answered just now.
-        let ready = self
-            .ready_learners(view)
-            .filter(|&(_, learner)| self.silence(view.now, learner) <= tuning.consensus_heartbeat);
+        let ready = self.ready_learners(view).filter(|&(_, learner)| {
+            self.silence(view.now, learner) <= tuning.consensus_heartbeat
+                && (!seeks_standby || self.has_passed_probation(view, learner))
+        });
         let learners = Learners {
             count: self.learners.len(),
-            spare: self.learners.keys().filter(is_spare).count(),
+            spare,
             next: ready.min().map(|(_, learner)| learner),
         };
-        let plan = plan::plan(&seats, learners, view.config.max_seats.into(), |seat| {
-            self.can_spare(view, seat, 0)
-        });
+        let plan = plan::plan(&seats, learners, limit, |seat| self.can_spare(view, seat, 0));
         self.awaits_seat_change = plan.awaits_change;
+        // A leaving leader keeps its standby for the handover, but does not wait for a write that names one.
+        let is_wanted = |&other: &RaftId| {
+            let is_due = !is_leaving(view, view.raft.id()) || view.locks.has_confirmed_standby(Some(other));
+            plan.keeps_two_seats && is_due && can_stand_by(view, other)
+        };
+        self.standby = view.locks.possible_standby().filter(is_wanted);
         plan.step
+    }
+
+    /// Returns whether a leader of two seats should go on without the other seat.
+    fn gives_up(&self, view: &View<'_>, other: RaftId) -> bool {
+        // After a pause of this process, the other seat first gets the time to answer a heartbeat.
+        let unanswered_for = self.rounds.incomplete_since().map(|since| view.now - since);
+        let was_asked = unanswered_for.is_some_and(|time| time >= view.config.tuning.election_timeout / 2);
+        standby::is_down(view, other) || (was_asked && !self.is_responsive(view, other))
+    }
+
+    /// Returns whether a learner may become the second of two seats. Only a reply ends the probation, so the learner
+    /// was alive just before it gets the seat.
+    fn has_passed_probation(&self, view: &View<'_>, learner: RaftId) -> bool {
+        let kept_up = self
+            .contacts
+            .get(&learner)
+            .map(|contact| contact.last - contact.since);
+        kept_up >= Some(view.probation.length(view.now, view.config)) && can_stand_by(view, learner)
     }
 
     /// Records the round in which the leader noticed that a seat leaves. The next round begins at once. It shows
@@ -178,6 +212,11 @@ impl Leader {
 
 fn progress<'a>(view: &View<'a>, peer: RaftId) -> Option<&'a Progress> {
     view.raft.leadership()?.peer(peer)
+}
+
+fn can_stand_by(view: &View<'_>, replica: RaftId) -> bool {
+    let last = view.announcement_of(replica.node);
+    last.is_some_and(|last| last.raft_id == replica && last.can_stand_by)
 }
 
 /// Returns whether a seat has to be replaced. That includes a leader that yields to a replica which reaches the witness.

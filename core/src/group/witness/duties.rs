@@ -2,8 +2,11 @@
 
 use super::{OpenCall, Step, Transfer, may_join, patience, timeout};
 use crate::base::{Duration, GroupId, LockMode};
-use crate::event::{AbandonReason, WitnessAnswer, WitnessCall, WitnessCallId};
+use crate::event::{
+    AbandonReason, ClusterEvent, CoordinatorLostReason, WitnessAnswer, WitnessCall, WitnessCallId,
+};
 use crate::group::founding::Founding;
+use crate::group::standby::Watch;
 use crate::group::view::{View, view};
 use crate::group::{Participant, Phase};
 use crate::locks::{Actions, Purpose, Signature};
@@ -35,7 +38,9 @@ impl Participant {
         }
         self.founding.plan_takeover(view!(self, cx));
         if self.witness.open.is_none()
-            && let Some((at, step)) = self.witness.plan(view!(self, cx), self.leaving.as_ref())
+            && let Some((at, step)) =
+                self.witness
+                    .plan(view!(self, cx), self.phase.leader(), self.leaving.as_ref())
             && at <= cx.now
         {
             self.call_witness(cx, step);
@@ -167,7 +172,9 @@ impl Participant {
         let view = view!(self, cx);
         let has_changed = view.locks.witness().record().map(|record| record.nonce) != before;
         let may_take_over = !view.is_served() && view.locks.takeover_at().is_some_and(|at| at <= cx.now);
-        let will_write = view.locks.has_own_record() || view.locks.witness().is_empty() || may_take_over;
+        let may_promote = Watch::of(view).and_then(|watch| watch.promotes_at) == Some(cx.now);
+        let will_write =
+            view.locks.has_own_record() || view.locks.witness().is_empty() || may_take_over || may_promote;
         let in_record = view.locks.witness().record().and_then(|record| record.group);
         self.witness.on_read(cx.now, open, has_changed, will_write);
         let had_other_record = self.witness.has_other_record();
@@ -191,9 +198,17 @@ impl Participant {
         }
         // A leader that has begun to close has given its write up, so it does not know the record.
         let is_known = self.locks.witness().open_write().is_some();
+        let term_before = self.locks.raft().term();
+        let reason = Watch::of(view!(self, cx)).map_or(CoordinatorLostReason::Silent, |watch| watch.reason);
         let mut actions = Actions::default();
         self.locks.confirm_write(cx.now, &mut actions);
         self.apply(cx, actions);
+        let term = self.locks.raft().term();
+        if open.step == Step::Write(Purpose::Promote) && term > term_before {
+            self.probation.record_failure(cx.now);
+            cx.stats.promotions += 1;
+            cx.emit(ClusterEvent::Promoted { term, reason });
+        }
         cx.stats.groups_bootstrapped += u64::from(takes_over && self.locks.raft().group().is_some());
         self.witness.on_success(cx.now, open);
         if !is_known {

@@ -175,5 +175,5 @@ fn invalid_record_is_read_rarely_when_another_node_leads() {
     let view = view!(alone.node.state, alone.now, &alone.node.config);
     assert!(!needs_record(view));
     let read_at = view.witness.known_at.unwrap() + spread(view, Duration::from_secs(1));
-    assert_eq!(view.witness.plan(view, None), Some((read_at, Step::Read)));
+    assert_eq!(view.witness.plan(view, None, None), Some((read_at, Step::Read)));
 }

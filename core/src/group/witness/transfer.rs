@@ -3,7 +3,7 @@
 //! The successor inherits the rest of the mandate. So a handover costs no lock, even if the successor cannot write
 //! either.
 
-use super::{MAX_MISSES, READ_INTERVAL, error};
+use super::{MAX_MISSES, READ_INTERVAL, can_stand_by, error};
 use crate::base::{Instant, RaftId};
 use crate::group::leader::Leader;
 use crate::group::leaving;
@@ -17,14 +17,12 @@ const REST: u32 = 4;
 pub(in crate::group) fn could_lead(view: &View<'_>) -> bool {
     let calls = view.witness;
     let has_just_read = calls.known_at.is_some_and(|at| view.now - at < READ_INTERVAL * 2);
-    let group = view.locks.witness().record().and_then(|record| record.group);
     // If commits hang, the checks of all replicas succeed and their writes fail. Each replica then leads once in
     // `max_ttl`.
     let has_tried = calls
         .write_failed_at
         .is_some_and(|at| view.now - at < view.config.max_ttl);
-    let is_able = calls.may_write && !calls.is_failing() && !has_tried;
-    is_able && has_just_read && group.is_some() && group == view.raft.group()
+    can_stand_by(view) && has_just_read && !has_tried
 }
 
 /// Returns whether this node leads with a witness, and has less than half of a mandate.

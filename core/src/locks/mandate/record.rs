@@ -31,6 +31,8 @@ pub struct WitnessRecord {
     pub cluster_name: String,
     /// The address of that node, if the record has a usable one.
     pub addr: Option<SocketAddr>,
+    /// The replica that may promote itself to the leader of a later term, if the group has two seats.
+    pub standby: Option<RaftId>,
 }
 
 impl WitnessRecord {
@@ -59,6 +61,7 @@ impl WitnessRecord {
                 .and_then(|addr| addr.parse().ok())
                 .map(canonical)
                 .filter(is_usable),
+            standby: optional("standby=").and_then(parse_replica),
         })
     }
 
@@ -69,14 +72,18 @@ impl WitnessRecord {
     }
 }
 
+fn parse_replica(text: &str) -> Option<RaftId> {
+    let (node, generation) = text.split_once('.')?;
+    Some(RaftId {
+        node: node.parse().ok()?,
+        generation: generation.parse().ok()?,
+    })
+}
+
 fn parse_group(text: &str) -> Option<GroupId> {
     let (creator, attempt) = text.split_once('/')?;
-    let (node, generation) = creator.split_once('.')?;
     Some(GroupId {
-        creator: RaftId {
-            node: node.parse().ok()?,
-            generation: generation.parse().ok()?,
-        },
+        creator: parse_replica(creator)?,
         attempt: attempt.parse().ok()?,
     })
 }
@@ -99,7 +106,11 @@ impl fmt::Display for WitnessRecord {
         if !self.cluster_name.is_empty() {
             write!(f, " cluster={}", self.cluster_name)?;
         }
-        self.addr.map_or(Ok(()), |addr| write!(f, " addr={addr}"))
+        if let Some(addr) = self.addr {
+            write!(f, " addr={addr}")?;
+        }
+        self.standby
+            .map_or(Ok(()), |standby| write!(f, " standby={standby}"))
     }
 }
 
@@ -131,6 +142,18 @@ mod tests {
             let record = WitnessRecord::parse(&format!("{TEXT} addr={addr}")).unwrap();
             assert_eq!(record.addr, None, "{addr}");
         }
+    }
+
+    #[test]
+    fn standby_round_trips_and_is_dropped_when_malformed() {
+        let named = format!("{TEXT} standby={}.7", "02".repeat(16));
+        let record = WitnessRecord::parse(&named).unwrap();
+        assert_eq!(record.standby.map(|standby| standby.generation), Some(7));
+        assert_eq!(record.to_string(), named);
+        assert_eq!(
+            WitnessRecord::parse(&named.replace(".7", "")).unwrap().standby,
+            None
+        );
     }
 
     #[test]

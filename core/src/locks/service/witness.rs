@@ -1,11 +1,15 @@
 //! The witness in the lock service: the writes that a replica may send, and the effects of their answers.
 
 use super::Service;
-use crate::base::{Duration, Instant};
+use crate::base::{Duration, Instant, RaftId};
 use crate::event::WitnessCall;
-use crate::locks::mandate::{Allowance, Claim, Purpose, Signature, WitnessState};
+use crate::locks::mandate::{Allowance, Claim, Permission, Purpose, Signature, WitnessState};
 use crate::locks::{Actions, Leases};
-use crate::raft::{Envelope, Message};
+use crate::raft::{Envelope, Message, SeatChange, Term};
+
+/// Maximum distance from the term of a standby to the term of its record. Only promotions whose answers were lost make
+/// it larger. The limit keeps a damaged record from using up the terms.
+const MAX_TERM_LEAD: Term = 1 << 20;
 
 impl Service {
     /// Returns what this process knows about the witness.
@@ -70,6 +74,42 @@ impl Service {
             && self.table.tokens().next().is_none()
     }
 
+    /// **SAFETY (naming)** Returns the replica that this leader may name as its standby: the other one of exactly two
+    /// seats, once these seats and an entry of the leader's term are committed.
+    pub fn possible_standby(&self) -> Option<RaftId> {
+        self.raft.other_seat().filter(|_| self.raft.has_settled_seats())
+    }
+
+    /// Returns whether this leader has written this standby, or that it has none, and no write in flight changes that.
+    pub fn has_confirmed_standby(&self, standby: Option<RaftId>) -> bool {
+        self.witness.has_confirmed(&self.raft, standby)
+    }
+
+    /// **SAFETY (named seats stay)** Returns whether a record can name a standby of this leader, now or later. The
+    /// leader then changes no seat, so each commit, round and election needs that standby.
+    pub fn may_have_standby(&self) -> bool {
+        let seats = self.raft.seats().map_or(0, |seats| seats.len());
+        self.limits.needs_mandate && seats < 3 && !self.has_confirmed_standby(None)
+    }
+
+    /// Fills or empties a seat. Returns whether the change was appended; after `false` the caller may try again later.
+    pub fn change_seat(&mut self, now: Instant, change: SeatChange, actions: &mut Actions) -> bool {
+        !self.may_have_standby()
+            && self.drive(now, actions, |raft, out| match change {
+                SeatChange::Fill(replica) => raft.fill_seat(replica),
+                SeatChange::Empty(replica) => raft.empty_seat(replica, out),
+            })
+    }
+
+    /// **SAFETY (promotion)** Returns the term that this replica may promote itself to, if the record names it as the
+    /// standby. That term is above the term of the record, and above the replica's own term.
+    pub fn promotion_term(&self) -> Option<Term> {
+        let record = self.witness.record()?;
+        let is_named = record.standby == Some(self.raft.id()) && record.group == self.raft.group();
+        let is_plausible = record.term <= self.raft.term() + MAX_TERM_LEAD;
+        (is_named && is_plausible).then(|| record.term.max(self.raft.term()) + 1)
+    }
+
     /// Returns when this process may replace the record that it has read; `None` if it has no record to replace.
     pub fn takeover_at(&self) -> Option<Instant> {
         self.witness.takeover_at(self.raft.id().node, self.limits)
@@ -89,19 +129,32 @@ impl Service {
         let own = || Claim {
             group: self.raft.group(),
             term: self.raft.term(),
+            standby: None,
             token: self.table.last_token(),
         };
         let claim = match purpose {
             Purpose::Fill if self.witness.is_empty() => Claim {
                 group: None,
                 term: 0,
+                standby: None,
                 token: self.raft.floor(),
             },
             Purpose::Renew if self.has_own_record() => own(),
+            Purpose::NameStandby if self.has_own_record() => Claim {
+                standby: Some(self.possible_standby()?),
+                ..own()
+            },
+            // The standby stays named, so that it can repeat a promotion whose answer is lost.
+            Purpose::Promote => Claim {
+                term: self.promotion_term()?,
+                standby: Some(self.raft.id()),
+                ..own()
+            },
             Purpose::Release if self.has_own_record() && self.may_release_witness() => own(),
             Purpose::TakeOver if self.takeover_at().is_some_and(|at| at <= now) => Claim {
                 group: Some(self.raft.next_group(self.witness.next_attempt())),
                 term: 1,
+                standby: None,
                 // SAFETY (ceiling): the tokens of a new group begin above those that the old group could grant.
                 token: self
                     .token_base(signature.wall, self.witness.record()?.ceiling)
@@ -127,10 +180,17 @@ impl Service {
     /// [takes over](WitnessState::is_taking_over), the caller first abandons the present group.
     pub fn confirm_write(&mut self, now: Instant, actions: &mut Actions) {
         let had_mandate = self.has_mandate(now);
-        if let Some((group, token_base)) = self.witness.confirm_write(now)
-            && self.raft.create_alone(now, group, token_base, &mut actions.sends)
-        {
-            self.witness.on_group_created(group);
+        match self.witness.confirm_write(now) {
+            Some(Permission::Create { group, token_base })
+                if self.raft.create_alone(now, group, token_base, &mut actions.sends) =>
+            {
+                self.witness.on_group_created(group);
+            }
+            // SAFETY (promotion): a later replica of this process may lack committed entries.
+            Some(Permission::Promote { standby, term }) if standby == self.raft.id() => {
+                self.raft.promote(term, &mut actions.sends);
+            }
+            _ => {}
         }
         self.resume(now, had_mandate, actions);
     }

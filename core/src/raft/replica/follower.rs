@@ -8,7 +8,7 @@ use crate::raft::decisions::Decisions;
 use crate::raft::entry::{Bootstrap, Command, Entry, Index, Position, Term};
 use crate::raft::log::Snapshot;
 use crate::raft::message::{Envelope, Message};
-use crate::raft::seats::Seats;
+use crate::raft::seats::{SeatChange, Seats};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -361,20 +361,42 @@ impl Replica {
         if let RaftRole::Candidate { granted } = &state.role
             && granted.len() >= self.quorum()
         {
-            self.become_leader(out);
+            self.become_leader(Command::Noop, out);
         }
     }
 
-    fn become_leader(&mut self, out: &mut Vec<Envelope>) {
+    /// **SAFETY (promotion)** Becomes the leader of a later term without an election, and the only seat. The caller
+    /// has the confirmation of the witness for that term. Returns whether this replica leads now.
+    ///
+    /// If this replica has reached `term` meanwhile, it may have voted for another leader of that term.
+    pub(crate) fn promote(&mut self, term: Term, out: &mut Vec<Envelope>) -> bool {
+        let (raft_id, other) = (self.raft_id, self.other_seat());
+        let is_only_seat = self.is_seated() && self.quorum() == 1;
+        let Some(state) = self.state.as_mut().filter(|state| state.term < term) else {
+            return false;
+        };
+        let first = match other {
+            Some(other) => Command::Seat(SeatChange::Empty(other)),
+            None if is_only_seat => Command::Noop,
+            // A named standby has other seats only if the witness has undone a write.
+            None => return false,
+        };
+        state.term = term;
+        state.vote = Some(raft_id);
+        self.become_leader(first, out);
+        true
+    }
+
+    /// Begins to lead in the current term, and appends the first entry of that term.
+    fn become_leader(&mut self, first: Command, out: &mut Vec<Envelope>) {
         let raft_id = self.raft_id;
         let Some(state) = &mut self.state else { return };
         let last = state.log.last().index;
-        state.role = RaftRole::Leader(Leadership::new(last + 1, &state.seats, raft_id, last));
-        let entry = Entry {
+        state.append(Entry {
             term: state.term,
-            command: Command::Noop,
-        };
-        state.append(entry);
+            command: first,
+        });
+        state.role = RaftRole::Leader(Leadership::new(last + 1, &state.seats, raft_id, last));
         self.heartbeat(out);
         self.advance_commit();
     }

@@ -442,7 +442,7 @@ impl Replica {
 
     /// Gives an empty seat to a learner. Returns whether the change was appended; after `false` the caller may try
     /// again later.
-    pub fn fill_seat(&mut self, raft_id: RaftId) -> bool {
+    pub(crate) fn fill_seat(&mut self, raft_id: RaftId) -> bool {
         let full = self.seats().is_none_or(|seats| seats.len() >= self.rules.seats());
         !full
             && self.seat_with_name_of(raft_id).is_none()
@@ -458,7 +458,7 @@ impl Replica {
 
     /// Empties the seat of a replica that left, was replaced, or failed. Returns whether the change was appended; after
     /// `false` the caller may try again later. A quorum of seats always stays filled, and the leader keeps its own.
-    pub fn empty_seat(&mut self, raft_id: RaftId, out: &mut Vec<Envelope>) -> bool {
+    pub(crate) fn empty_seat(&mut self, raft_id: RaftId, out: &mut Vec<Envelope>) -> bool {
         let enough = self
             .seats()
             .is_some_and(|seats| seats.contains(raft_id) && seats.len() > self.rules.bootstrap_quorum());
@@ -473,14 +473,15 @@ impl Replica {
         true
     }
 
-    /// **SAFETY (one change)** Appends a seat change if the leader has committed an entry of its own term (Ongaro, "bug
-    /// in single-server membership changes", raft-dev 2015), if the previous change is committed, and if a quorum of
-    /// the current seats has answered a round.
     fn change_seat(&mut self, change: SeatChange) -> bool {
+        self.has_settled_seats() && self.append(Command::Seat(change)).is_some()
+    }
+
+    /// **SAFETY (one change)** Returns whether this replica may append a seat change: it leads and has committed an
+    /// entry of its own term (Ongaro, "bug in single-server membership changes", raft-dev 2015), the previous change is
+    /// committed, and a quorum of the current seats has answered a round.
+    pub(crate) fn has_settled_seats(&self) -> bool {
         let Some(state) = &self.state else { return false };
-        state.has_committed_own_term()
-            && state.seats_index <= state.commit
-            && self.completed_round() > 0
-            && self.append(Command::Seat(change)).is_some()
+        state.has_committed_own_term() && state.seats_index <= state.commit && self.completed_round() > 0
     }
 }

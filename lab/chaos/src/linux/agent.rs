@@ -124,7 +124,9 @@ impl Node for Agent {
         struct Health {
             ready: bool,
             has_quorum: bool,
-            leader: Option<String>,
+            #[serde(default)]
+            has_standby: bool,
+            coordinator: Option<String>,
         }
         #[derive(Deserialize)]
         struct Member {
@@ -138,9 +140,10 @@ impl Node for Agent {
         let entry = |member: Member| (member.id, member.state == "suspect");
         Ok(View {
             id: this.pop().context("the agent does not list itself")?.id,
-            leader: health.leader,
+            leader: health.coordinator,
             ready: health.ready,
             has_quorum: health.has_quorum,
+            has_standby: health.has_standby,
             members: others.into_iter().map(entry).collect(),
         })
     }

@@ -134,6 +134,14 @@ impl Kind {
 }
 
 impl Fault {
+    /// Lets the fault hit hosts 0 and 1 before the others.
+    pub(super) fn aim_at_two_voters(&mut self) {
+        self.order.sort_by_key(|&host| host >= 2);
+        if self.target == Target::Holder {
+            self.target = Target::Any;
+        }
+    }
+
     /// Injects the fault, heals it, and waits until the next one is due.
     pub(super) fn inject(mut self, hosts: &mut Hosts<'_>, history: &History) -> anyhow::Result<()> {
         let target = match self.target {

@@ -69,6 +69,7 @@ pub(super) struct View {
     pub(super) leader: Option<String>,
     pub(super) ready: bool,
     pub(super) has_quorum: bool,
+    pub(super) has_standby: bool,
     /// Ids of the other members, each with whether it is suspected.
     pub(super) members: Vec<(String, bool)>,
 }

@@ -100,12 +100,14 @@ impl<'a> Hosts<'a> {
         } = *self.args;
         let socket = format!("/run/agent-{process}.sock");
         let mut command = self.command(host, ip)?;
+        let is_observer = self.args.two_voters && host >= 2;
+        command.env("QUORATE_ROLE", if is_observer { "observer" } else { "voter" });
         if has_agent(host) {
             let agent = AGENTS[self.starts[host] % 2];
             self.starts[host] += 1;
             writeln!(self.logs[host], "== runs {agent}")?;
             command
-                .args([agent, "agent", "--voter", "--socket", &socket])
+                .args([agent, "agent", "--socket", &socket])
                 .stdout(Stdio::null());
         } else {
             command.args([
@@ -337,6 +339,15 @@ impl<'a> Hosts<'a> {
             thread::sleep(POLL);
         }
         Ok(())
+    }
+
+    /// Waits briefly for a standby, so that most faults meet one. After many failures it is named later than that.
+    pub(super) fn await_standby(&self) {
+        let end = Instant::now() + Duration::from_secs(8);
+        let is_named = || (0..2).all(|host| self.view(host).is_some_and(|view| view.has_standby));
+        while !is_named() && Instant::now() < end {
+            thread::sleep(POLL * 5);
+        }
     }
 
     fn view(&self, host: usize) -> Option<View> {

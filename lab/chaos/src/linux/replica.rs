@@ -39,6 +39,7 @@ impl Node for Cluster {
             leader: health.coordinator.map(|id| id.to_string()),
             ready: health.ready,
             has_quorum: health.has_quorum,
+            has_standby: health.has_standby,
             members: self.members().into_iter().map(entry).collect(),
         })
     }

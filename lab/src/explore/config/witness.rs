@@ -6,7 +6,7 @@ use quorate_core::LockMode;
 use quorate_core::locks::Purpose::{Release, Renew, TakeOver};
 
 /// Common bounds: two hosts, and a `max_ttl` of two ticks. Host 0 has created a group.
-const WITNESS: Config = Config {
+pub(super) const WITNESS: Config = Config {
     mode: LockMode::Witness,
     seats: 0,
     spares: 2,

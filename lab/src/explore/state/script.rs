@@ -48,6 +48,7 @@ impl Space {
             }
             ScriptStep::Heartbeat(host) => Step::Action(host, Action::Heartbeat),
             ScriptStep::Crash(host) => Step::Crash(host),
+            ScriptStep::Abandon(host) => Step::Action(host, Action::Abandon),
             ScriptStep::Tick => Step::Tick,
             ScriptStep::Lock(host, leader) => {
                 let (leader, action) = (state.hosts[leader].process, LockAction::Lock);

@@ -28,8 +28,8 @@ impl Space {
                 steps.push(Step::Action(host, Action::ReadWitness(content)));
             }
             if may_write {
-                let purposes = [Purpose::Fill, Purpose::Renew, Purpose::Release, Purpose::TakeOver];
-                steps.extend(purposes.map(|purpose| self.write_step(state, host, purpose)));
+                let purposes = self.config.purposes.iter();
+                steps.extend(purposes.map(|&purpose| self.write_step(state, host, purpose)));
             }
         }
     }

@@ -43,7 +43,10 @@ pub(super) fn check_leader(
 ) -> Result<(), String> {
     let config = &world.process(node).config;
     let since = world.now() - contact_timeout(config);
-    if observed.leads_since >= since || !truth.undisturbed_since(node, since - SLACK) {
+    // Such a leader waits for the witness to let it go on alone.
+    let is_one_of_two = config.locks.witness_url().is_some() && seats.len() == 2;
+    let may_go_on = is_one_of_two && observed.summary.commit >= observed.seats_index;
+    if may_go_on || observed.leads_since >= since || !truth.undisturbed_since(node, since - SLACK) {
         return Ok(());
     }
     let contacted = count_contacted(world, truth, node, seats, since);

@@ -4,7 +4,7 @@
 //! of its recipient (host 1), however rare that state is: a `vote` goes to a candidate, and a `raise` comes from a
 //! holder whose lease is changing.
 
-use crate::fault::{Fault, FaultKind, Host, HostSet};
+use crate::fault::{Fault, FaultKind, Host, HostSet, WitnessFault};
 use crate::frame::FrameType;
 use crate::random::Random;
 use crate::schedule::Schedule;
@@ -26,7 +26,8 @@ type Aim = (&'static str, Duration, Vec<FaultKind>);
 ///
 /// - two moments at which authority passes, because the datagrams of the leader are held back;
 /// - one leader that leaves, as in each deployment;
-/// - five faults at other steps.
+/// - five faults at other steps;
+/// - with a witness, two faults at the writes about a standby, or six if there are two voters.
 ///
 /// A crowd among the `others` gets three more faults while it lasts.
 pub(super) fn draw(run: &Schedule, others: &[Fault]) -> Vec<Fault> {
@@ -79,6 +80,15 @@ pub(super) fn draw(run: &Schedule, others: &[Fault]) -> Vec<Fault> {
             vec![strike(random)],
         )
     });
+    if run.witness {
+        add(if run.hosts - run.observers == 2 { 12 } else { 4 }, &|random| {
+            (
+                random.choose(&["naming", "unnaming", "promotion", "promotion"]),
+                random.scaled_millis(100, 6_000),
+                strike_at_write(random),
+            )
+        });
+    }
     for crowd in others
         .iter()
         .filter(|fault| matches!(fault.kind, FaultKind::Crowd { .. }))
@@ -145,4 +155,17 @@ fn strike(random: &mut Random) -> FaultKind {
         FaultKind::Clog { from: one, to: other },
         FaultKind::OneWay { from: one, to: other },
     ])
+}
+
+/// Draws a fault of the writer or of the other seat, and mostly also a fault of the witness for one of them.
+fn strike_at_write(random: &mut Random) -> Vec<FaultKind> {
+    let witness = FaultKind::Witness {
+        hosts: HostSet::of([random.below(2) as usize]),
+        how: random.choose(WitnessFault::ALL),
+    };
+    match random.below(4) {
+        0 => vec![strike(random)],
+        1 => vec![witness],
+        _ => vec![strike(random), witness],
+    }
 }

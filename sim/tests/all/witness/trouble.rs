@@ -143,7 +143,6 @@ fn no_lock_is_lost_when_leaders_leave_while_witness_is_away() {
     }
 }
 
-/// Of two replicas only the leader has a seat, so it first has to seat the other replica.
 #[test]
 fn leader_hands_over_when_only_it_cannot_write() {
     for seed in SEEDS {

@@ -1,0 +1,213 @@
+//! The rules of the standby (docs/design/safety.md), checked against the true record and the writes that can still land.
+
+use super::{describe, ensure};
+use crate::coverage::{Situation, Tally};
+use crate::observe::{Observer, SimEvent};
+use crate::world::{NodeIndex, World};
+use quorate_core::raft::{Seats, Term};
+use quorate_core::{GroupId, RaftId, WitnessAnswer, WitnessCall, WitnessRecord};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Checks each promotion, and the seats of each leader while a standby is named.
+#[derive(Debug)]
+pub(super) struct Standby {
+    tally: Tally,
+    record: Option<WitnessRecord>,
+    /// The writes that name a standby and can replace `record`.
+    in_flight: Vec<WitnessRecord>,
+    /// The promotions that the witness has stored.
+    promotions: BTreeSet<(Option<GroupId>, Term, RaftId)>,
+    /// The processes whose last write is a promotion.
+    promoting: BTreeSet<NodeIndex>,
+    /// The replicas that have had one of two seats after their last input, and their terms.
+    pairs: BTreeMap<NodeIndex, (RaftId, Term)>,
+}
+
+impl Observer for Standby {
+    fn name(&self) -> &'static str {
+        "standby"
+    }
+
+    fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String> {
+        let (node, result) = match *sim_event {
+            SimEvent::WitnessCalled {
+                node,
+                call: WitnessCall::Swap { old, new },
+            } => (node, self.on_write(world, node, old.as_deref(), new)),
+            SimEvent::Settled { node } if self.record.is_some() => (node, self.check_replica(world, node)),
+            SimEvent::RecordStored { node, record } => {
+                self.on_stored(world, node, WitnessRecord::parse(record));
+                return Ok(());
+            }
+            SimEvent::RecordDeleted => {
+                self.record = None;
+                self.in_flight.clear();
+                self.pairs.clear();
+                return Ok(());
+            }
+            SimEvent::WitnessAnswered {
+                node,
+                answer: WitnessAnswer::Swapped(false),
+            } if self.promoting.contains(&node) => {
+                self.tally.count(Situation::PromotionRefused);
+                return Ok(());
+            }
+            _ => return Ok(()),
+        };
+        result.map_err(|what| format!("{} {what}", describe(world, node)))
+    }
+}
+
+impl Standby {
+    pub(super) const fn new(tally: Tally) -> Self {
+        Self {
+            tally,
+            record: None,
+            in_flight: Vec::new(),
+            promotions: BTreeSet::new(),
+            promoting: BTreeSet::new(),
+            pairs: BTreeMap::new(),
+        }
+    }
+
+    fn on_write(
+        &mut self,
+        world: &World,
+        node: NodeIndex,
+        old: Option<&str>,
+        new: &str,
+    ) -> Result<(), String> {
+        self.promoting.remove(&node);
+        let Some(new) = WitnessRecord::parse(new).filter(|new| new.standby.is_some()) else {
+            return Ok(());
+        };
+        let old = old.and_then(WitnessRecord::parse);
+        let process = world.process(node);
+        let is_promotion = new.standby.is_some_and(|standby| standby.node == process.id);
+        check_write(old.as_ref(), &new, is_promotion).map_err(|what| format!("{what}: {new}"))?;
+        if is_promotion {
+            self.promoting.insert(node);
+            let own_term = process.node().map(|node| node.replica().term());
+            if old.as_ref().map(|old| old.term) > own_term {
+                self.tally.count(Situation::PromotionRepeated);
+            }
+        }
+        if old == self.record {
+            self.in_flight.push(new);
+        }
+        Ok(())
+    }
+
+    fn on_stored(&mut self, world: &World, writer: NodeIndex, record: Option<WitnessRecord>) {
+        let before = self.record.as_ref().and_then(|record| record.standby);
+        if let Some(record) = &record
+            && let Some(standby) = record.standby
+        {
+            if standby.node == world.process(writer).id {
+                self.promotions.insert((record.group, record.term, standby));
+            } else if before != Some(standby) {
+                self.tally.count(Situation::StandbyNamed);
+            }
+        }
+        self.record = record;
+        self.in_flight.clear();
+    }
+
+    fn check_replica(&mut self, world: &World, node: NodeIndex) -> Result<(), String> {
+        let Some(replica) = world.process(node).node().map(|node| node.replica()) else {
+            return Ok(());
+        };
+        let (id, term) = (replica.id(), replica.term());
+        let before = match replica.other_seat() {
+            Some(_) => self.pairs.insert(node, (id, term)),
+            None => self.pairs.remove(&node),
+        };
+        let (Some(seats), Some(_)) = (replica.seats(), replica.leadership()) else {
+            return Ok(());
+        };
+        match before.filter(|&(earlier, _)| earlier == id && seats.len() == 1) {
+            Some((_, earlier)) if earlier == term => self.tally.count(Situation::StandbyGivenUp),
+            Some(_) => {
+                self.tally.count(Situation::StandbyPromoted);
+                ensure(self.promotions.contains(&(replica.group(), term, id)), || {
+                    format!(
+                        "begins term {term} as the only seat, but the witness has stored no such promotion"
+                    )
+                })?;
+            }
+            None => {}
+        }
+        let mut records = self.record.iter().chain(&self.in_flight);
+        let is_binding = |record: &WitnessRecord| record.group == replica.group() && record.term <= term;
+        match records.find(|record| is_binding(record) && !needs_standby(seats, record)) {
+            Some(record) => Err(format!(
+                "leads with the seats {seats:?}, but the record is or can become {record}"
+            )),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns whether each quorum of these seats includes the standby of a record, if the record names one.
+fn needs_standby(seats: &Seats, record: &WitnessRecord) -> bool {
+    record
+        .standby
+        .is_none_or(|standby| seats.len() <= 2 && seats.contains(standby))
+}
+
+/// Checks a write that names a standby.
+fn check_write(
+    old: Option<&WitnessRecord>,
+    new: &WitnessRecord,
+    is_promotion: bool,
+) -> Result<(), &'static str> {
+    let Some(old) = old.filter(|old| old.group == new.group && !new.hold.is_zero()) else {
+        return Err("names a standby in a release, a takeover or a first record");
+    };
+    match is_promotion {
+        true if old.standby != new.standby => Err("promotes itself although the record does not name it"),
+        true if new.term <= old.term => Err("promotes itself without a later term"),
+        _ => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(term: u8, hold_ms: u32, standby: u8) -> WitnessRecord {
+        let group = format!("{:032x}.0/1", 1);
+        let fields =
+            format!("term={term} write=1 hold_ms={hold_ms} ceiling=1 leader= standby={standby:032x}.0");
+        WitnessRecord::parse(&format!("quorate/1 group={group} {fields}")).unwrap()
+    }
+
+    #[test]
+    fn promotion_is_refused_when_it_breaks_a_rule() {
+        let old = record(2, 1_000, 7);
+        assert_eq!(check_write(Some(&old), &record(3, 1_000, 7), true), Ok(()));
+        for (new, expected) in [
+            (record(3, 1_000, 8), "does not name"),
+            (record(2, 1_000, 7), "later term"),
+            (record(3, 0, 7), "release"),
+        ] {
+            assert!(
+                check_write(Some(&old), &new, true).is_err_and(|error| error.contains(expected)),
+                "{new}"
+            );
+        }
+    }
+
+    #[test]
+    fn standby_is_needed_only_by_one_or_two_seats_that_include_it() {
+        let seats = |names: &[u8]| {
+            names
+                .iter()
+                .filter_map(|&name| record(1, 1, name).standby)
+                .collect()
+        };
+        let cases: [&[u8]; 4] = [&[7], &[7, 8], &[8], &[7, 8, 9]];
+        let needed = cases.map(|names| needs_standby(&seats(names), &record(1, 1, 7)));
+        assert_eq!(needed, [true, true, false, false]);
+    }
+}
