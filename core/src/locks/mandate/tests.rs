@@ -262,3 +262,16 @@ fn inherited_mandate_counts_from_campaign_and_allows_for_drift() {
     state.inherit(group, term, 10_000, 7, LockLimits::default());
     assert_eq!(state.mandate.map(|mandate| mandate.until), Some(at(500 + 9_900)));
 }
+
+#[test]
+fn standby_is_not_promoted_when_record_has_absurd_term() {
+    let mut process = Process::new(1, 10);
+    let released = "quorate/1 group=none term=0 write=0 hold_ms=0 ceiling=0 leader=".into();
+    process.read(0, Some(&released));
+    let record = process.write(0, Purpose::TakeOver);
+    let named = alloc::format!("{record} standby={}", process.service.raft().id());
+    for (term, expected) in [(5, Some(6)), (1 << 21, None), (u64::MAX, None)] {
+        process.read(1, Some(&named.replace("term=1", &alloc::format!("term={term}"))));
+        assert_eq!(process.service.promotion_term(), expected);
+    }
+}
