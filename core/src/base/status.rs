@@ -402,7 +402,7 @@ pub struct ConsensusStatus {
     /// The seats in the group of `announced_coordinator`. Empty if no node of that group has lately announced them to
     /// this node, which is usual in a cluster of more than 24 members.
     pub announced_seats: Vec<RaftId>,
-    /// Whether the record of the witness names a standby, according to the coordinator. A group with two seats survives
+    /// Whether the record of the witness names a standby that can use the witness. A group with two seats survives
     /// the crash of its coordinator only then.
     pub has_standby: bool,
     /// Whether the group grants locks.

@@ -140,7 +140,10 @@ impl Leader {
             is_open: decisions.is_open,
             opens_after: view.raft.opens_at().map_or(Duration::ZERO, |at| at - confirmed),
             awaits_runs: self.awaits_runs(),
-            has_standby: self.standby.is_some() && view.locks.has_confirmed_standby(self.standby),
+            has_standby: view.locks.has_confirmed_standby(self.standby)
+                && self
+                    .standby
+                    .is_some_and(|standby| seats::can_stand_by(view, standby)),
             mandate_left: mandate_left.map(|left| left + (view.now - confirmed)),
         })
     }

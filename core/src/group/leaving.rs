@@ -2,6 +2,7 @@
 //! The last leader of a group with a witness releases the record, so that the next group need not wait.
 
 use super::leader::Leader;
+use super::standby::Watch;
 use super::view::View;
 use super::witness;
 use crate::base::{Instant, RaftId};
@@ -156,6 +157,10 @@ fn may_any_voter_stay(view: &View<'_>) -> bool {
 /// leave too and the remaining voters cannot form a quorum of fixed seats, the group ends in any case, and this node need not stay.
 fn is_seat_needed(view: &View<'_>) -> bool {
     let me = view.raft.id();
+    // Only the standby can hand over the group of a dead leader, or release its record.
+    if Watch::of(view).is_some_and(|watch| watch.promotes_at.is_some()) {
+        return true;
+    }
     if !can_replace_seats(view) || !view.raft.is_seated() || view.is_leaderless() {
         return false;
     }

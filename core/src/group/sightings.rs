@@ -22,7 +22,7 @@ pub(super) struct Sighting {
     pub(super) opens_after: Duration,
     /// Whether the leader waits for the members to hand over their records of planned runs.
     pub(super) awaits_runs: bool,
-    /// Whether the record of the witness names a standby.
+    /// Whether the record of the witness names a standby, and that standby can use the witness.
     pub(super) has_standby: bool,
     /// Time from `confirmed` until the mandate ends, while the witness fails for the leader.
     pub(super) mandate_left: Option<Duration>,

@@ -78,9 +78,9 @@ pub(super) struct Watch {
 }
 
 impl Watch {
-    /// Returns the timers, if this replica is such a seat and stays.
+    /// Returns the timers, if this replica is such a seat.
     pub(super) fn of(view: &View<'_>) -> Option<Self> {
-        let other = other_seat(view).filter(|_| !view.is_leaving && view.locks.leases().is_none())?;
+        let other = other_seat(view).filter(|_| view.locks.leases().is_none())?;
         let (now, timeout) = (view.now, view.config.tuning.election_timeout);
         let heard_at = view.monitor.leader_contact()?;
         let silent_at = heard_at + timeout * 2;
@@ -94,8 +94,13 @@ impl Watch {
         } else {
             (silent_at.max(now), CoordinatorLostReason::Silent)
         };
-        // A database can forget the removal of the name when it fails over, which mostly takes longer than this time.
-        let is_recent = due_at - heard_at <= (view.config.max_ttl / 3).max(timeout * 4);
+        // A database can forget the removal of the name when it fails over, which mostly takes longer than a third of
+        // `max_ttl`. A witness that has answered each call has only been slow.
+        let limit = match view.witness.has_failed_since(heard_at) {
+            true => view.config.max_ttl / 3,
+            false => view.config.max_ttl,
+        };
+        let is_recent = due_at - heard_at <= limit.max(timeout * 4);
         let record = view.locks.witness().record();
         let is_repeated = record.is_some_and(|record| record.term > view.raft.term());
         let may_promote = view.locks.promotion_term().is_some() && (is_recent || is_repeated);

@@ -116,8 +116,12 @@ pub(super) struct WitnessCalls {
     misses: u32,
     missed_at: Instant,
     failure: Option<Failure>,
+    /// When a call last ended with an error, or was given up.
+    failed_at: Option<Instant>,
     /// Whether the witness has failed for a leader, and there was no sign of a successful write since.
     has_leader_failed: bool,
+    /// When this node last believed that its leader renews its mandate.
+    leader_renewed_at: Instant,
     same_record: SameRecord,
     has_joined: bool,
 }
@@ -138,6 +142,10 @@ impl WitnessCalls {
 
     pub(super) const fn is_failing(&self) -> bool {
         self.failure.is_some()
+    }
+
+    pub(super) fn has_failed_since(&self, since: Instant) -> bool {
+        self.failed_at >= Some(since)
     }
 
     pub(super) const fn has_other_record(&self) -> bool {
@@ -181,8 +189,12 @@ impl WitnessCalls {
         leader: Option<&Leader>,
         leaving: Option<&Leaving>,
     ) -> Option<(Instant, Step)> {
-        let calls = self
-            .plan_as_standby(view)
+        // A promotion just before the departure would depose a leader that may be alive.
+        let as_standby = match leaving.is_some_and(Leaving::is_done) {
+            true => None,
+            false => self.plan_as_standby(view),
+        };
+        let calls = as_standby
             .into_iter()
             .chain(self.plan_routine(view, leader, leaving));
         calls.min_by_key(|&(at, _)| at.max(view.now))
@@ -248,8 +260,8 @@ impl WitnessCalls {
         } else if watches {
             (next_read, Step::Read)
         } else if let Some(since) = self.same_record.awaited_since() {
-            // The read for readiness cannot wait for its turn.
-            let is_first = !self.has_joined && known_at < since;
+            // The read for readiness cannot wait for its turn, and neither can that of a replica which may be the standby.
+            let is_first = known_at < since && (!self.has_joined || view.raft.group().is_some());
             let interval = if is_first {
                 Duration::ZERO
             } else {
@@ -261,12 +273,13 @@ impl WitnessCalls {
         })
     }
 
-    /// Returns the pause after the last call without success. A leader tries again soon, and so does a node that has
-    /// only lost a race. The other nodes call the less often, the longer the witness fails.
+    /// Returns the pause after the last call without success. A leader tries again soon. So do a standby that
+    /// has to promote itself, and a node that has only lost a race. The other nodes call the less often, the longer the witness fails.
     fn pause(&self, view: &View<'_>, watches: bool) -> Duration {
         let second = READ_INTERVAL.min(write_interval(view.config));
         match &self.failure {
             _ if self.misses == 0 => Duration::ZERO,
+            Some(_) if Watch::of(view).is_some_and(|watch| watch.promotes_at == Some(view.now)) => second,
             Some(_) if !watches => routine_interval(view),
             Some(failure) if view.raft.leadership().is_none() => {
                 let longest = match view.raft.is_seated() {
@@ -348,6 +361,7 @@ impl WitnessCalls {
         self.missed_at = now;
         self.known_at = None;
         if error.is_some() {
+            self.failed_at = Some(now);
             self.may_write &= step == Step::Read;
             match step {
                 Step::Read => self.write_failed_at = None,

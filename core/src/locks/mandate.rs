@@ -131,7 +131,7 @@ struct Mandate {
     ceiling: u64,
 }
 
-/// The standby in a confirmed write of a leader, or its absence.
+/// The standby of a leader, or its absence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Naming {
     group: GroupId,
@@ -155,7 +155,7 @@ pub struct WitnessState {
     write: Option<Box<OpenWrite>>,
     mandate: Option<Mandate>,
     campaign: Option<Campaign>,
-    /// The standby in the last confirmed write, until this process sends a write that differs in that field.
+    /// The standby that this process is sure of, until it sends a write that differs in that field.
     naming: Option<Naming>,
     /// Number of takeovers that this process has sent. Each names a group with this number as its `attempt`.
     attempts: u64,
@@ -222,6 +222,13 @@ impl WitnessState {
         self.naming.is_some_and(|naming| {
             Some(naming.group) == raft.group() && naming.term == raft.term() && naming.standby == standby
         })
+    }
+
+    /// **SAFETY (named seats stay)** Records that this leader has three or more seats. That proves as much as a confirmed
+    /// write without a standby, because no leader gets a third seat while a standby is named.
+    pub(super) fn notice_third_seat(&mut self, raft: &Replica) {
+        let (term, standby) = (raft.term(), None);
+        self.naming = raft.group().map(|group| Naming { group, term, standby });
     }
 
     /// Records the start of a campaign of the replica. `now` must be read before its requests for votes are sent.

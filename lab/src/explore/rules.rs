@@ -68,6 +68,7 @@ const RULES: &[(&str, &str)] = &[
     ("promoted-leader-changes-seats", "standby-promoted"),
     ("write-of-earlier-term-counts", "standby-reelected"),
     ("write-of-other-group-counts", "standby-regrouped"),
+    ("third-seat-outlasts-naming", "standby-shrinking"),
     ("any-seat-is-promoted", "standby-partition"),
     ("promoted-before-confirmation", "standby-partition"),
     ("promoted-despite-vote", "standby-election"),

@@ -480,11 +480,12 @@ fn problem(
     if let Some(error) = probe.error() {
         return Some(format!("a request of {index} fails: {error}"));
     }
-    // Two thirds of a lease remain when it is renewed. With a witness, the `max_ttl` of the leader limits each lease.
+    // Two thirds of a lease remain when it is renewed. With a witness, the `max_ttl` of the leader limits each lease,
+    // also if that leader has crashed since.
     let max_ttl = sim
         .apps()
         .map(|(other, _)| sim.world().process(other).config.max_ttl)
-        .min()?;
+        .fold(config.max_ttl, Duration::min);
     let reason = probe.loss().filter(|_| bound < max_ttl / 2)?;
     Some(format!("{index} loses its lock: {reason}"))
 }

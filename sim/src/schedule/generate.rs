@@ -99,7 +99,7 @@ impl Schedule {
         let mut observers = draw_observers(seed, hosts);
         let cluster_size = draw_cluster_size(seed, hosts - observers, options.beyond);
         let witness = cluster_size == 0 && !Random::new(seed, "witness-setting", 0).one_in(4);
-        if witness && hosts >= 2 && Random::new(seed, "two voters", 0).one_in(3) {
+        if witness && hosts >= 2 && !options.beyond && Random::new(seed, "two voters", 0).one_in(3) {
             observers = hosts - 2;
         }
         let mut schedule = Self {

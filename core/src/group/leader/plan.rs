@@ -39,7 +39,7 @@ pub(super) struct SeatLimit {
 }
 
 impl SeatLimit {
-    /// Returns the number of seats for so many replicas. It is odd, because an even number would survive no more
+    /// Returns the number of seats for this number of replicas. It is odd, because an even number would survive no more
     /// failures than one seat less, and more seats could fail. But with a witness, either of two seats can go on alone.
     pub(super) fn target(self, replicas: usize) -> usize {
         match replicas.min(self.max_seats) {

@@ -145,10 +145,11 @@ impl Leader {
         };
         let plan = plan::plan(&seats, learners, limit, |seat| self.can_spare(view, seat, 0));
         self.awaits_seat_change = plan.awaits_change;
-        // A leaving leader keeps its standby for the handover, but does not wait for a write that names one.
+        // A write that names a standby forbids all seat changes until a later write is confirmed.
+        let may_name = !is_leaving(view, view.raft.id()) && !view.witness.is_failing();
+        let named = view.locks.witness().record().and_then(|record| record.standby);
         let is_wanted = |&other: &RaftId| {
-            let is_due = !is_leaving(view, view.raft.id()) || view.locks.has_confirmed_standby(Some(other));
-            plan.keeps_two_seats && is_due && can_stand_by(view, other)
+            plan.keeps_two_seats && (named == Some(other) || (may_name && can_stand_by(view, other)))
         };
         self.standby = view.locks.possible_standby().filter(is_wanted);
         plan.step
@@ -214,7 +215,8 @@ fn progress<'a>(view: &View<'a>, peer: RaftId) -> Option<&'a Progress> {
     view.raft.leadership()?.peer(peer)
 }
 
-fn can_stand_by(view: &View<'_>, replica: RaftId) -> bool {
+/// Returns whether a replica reports that it could promote itself.
+pub(super) fn can_stand_by(view: &View<'_>, replica: RaftId) -> bool {
     let last = view.announcement_of(replica.node);
     last.is_some_and(|last| last.raft_id == replica && last.can_stand_by)
 }

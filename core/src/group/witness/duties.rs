@@ -85,6 +85,9 @@ impl Participant {
             self.witness.has_leader_failed |= self.witness.misses > 0 && self.witness.is_failing();
         } else if let Some((_, renews)) = leader {
             self.witness.has_leader_failed = !renews;
+            if renews {
+                self.witness.leader_renewed_at = cx.now;
+            }
         }
         if !self.locks.raft().is_eligible() {
             return;

@@ -22,7 +22,9 @@ pub(in crate::group) fn could_lead(view: &View<'_>) -> bool {
     let has_tried = calls
         .write_failed_at
         .is_some_and(|at| view.now - at < view.config.max_ttl);
-    can_stand_by(view) && has_just_read && !has_tried
+    // A standby reads all the time, so its last read may be from before an outage that hits both seats.
+    let is_outdated = view.raft.other_seat().is_some() && calls.known_at <= Some(calls.leader_renewed_at);
+    can_stand_by(view) && has_just_read && !has_tried && !is_outdated
 }
 
 /// Returns whether this node leads with a witness, and has less than half of a mandate.

@@ -94,11 +94,16 @@ impl Service {
 
     /// Fills or empties a seat. Returns whether the change was appended; after `false` the caller may try again later.
     pub fn change_seat(&mut self, now: Instant, change: SeatChange, actions: &mut Actions) -> bool {
-        !self.may_have_standby()
+        let had_third_seat = self.raft.seats().is_some_and(|seats| seats.len() >= 3);
+        let is_appended = !self.may_have_standby()
             && self.drive(now, actions, |raft, out| match change {
                 SeatChange::Fill(replica) => raft.fill_seat(replica),
                 SeatChange::Empty(replica) => raft.empty_seat(replica, out),
-            })
+            });
+        if is_appended && had_third_seat && self.limits.needs_mandate {
+            self.witness.notice_third_seat(&self.raft);
+        }
+        is_appended
     }
 
     /// **SAFETY (promotion)** Returns the term that this replica may promote itself to, if the record names it as the

@@ -119,6 +119,34 @@ pub(super) const ALL: &[Config] = &[
         ..STANDBY
     },
     Config {
+        name: "standby-shrinking",
+        about: "a new leader goes from 3 seats to 2 without a write, and names a standby or changes seats again",
+        spares: 3,
+        script: two_seats![
+            Learn(0, 2),
+            Settle,
+            Heartbeat(0),
+            Settle,
+            Fill(0, 2),
+            Settle,
+            Campaign(1),
+            Settle,
+            Empty(1, 0),
+            Settle,
+            Heartbeat(1),
+            Settle
+        ],
+        purposes: &[NameStandby, Promote],
+        writes: 2,
+        writers: &[1, 2],
+        changes: 1,
+        terms: 4,
+        candidates: &[1, 2],
+        rounds: 3,
+        steps: 11,
+        ..STANDBY
+    },
+    Config {
         name: "standby-scaling",
         about: "the seats have gone from 1 to 2, 3 and 2, and go to 1 while the standby renews its lease",
         spares: 3,

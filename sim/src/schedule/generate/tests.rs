@@ -215,7 +215,8 @@ fn cluster_settings_have_expected_shares() {
     assert!(is_near(count(|run| run.crypto == Crypto::Real), 1.0 / 16.0));
     assert!(is_near(count(|run| run.fast), 0.5));
     assert!(is_near(count(|run| run.by_name), 0.375 + 0.625 * 0.75));
-    assert!(is_near(count(|run| run.observers > 0), 0.25));
+    assert!(is_near(count(|run| run.observers > 0), 0.125 + 0.875 * 0.25));
+    assert!(count(|run| run.witness && run.hosts - run.observers == 2) > 0.1);
     assert!(is_near(count(|run| run.cluster_size == 0), 0.5));
     assert!(is_near(count(|run| run.witness), 0.375));
     assert!(is_near(

@@ -266,6 +266,97 @@ fn healthy_replica_keeps_its_lock_when_other_replica_keeps_crashing() {
     }
 }
 
+/// The first promotion is often refused, because the last write of the leader lands after the read of the standby.
+#[test]
+fn standby_is_promoted_when_each_request_takes_5_seconds() {
+    for seed in 0..20 {
+        let (mut sim, nodes) = start_two(seed);
+        sim.inject(witness_away(WitnessFault::Delayed), secs(100));
+        sim.run_for(secs(20) + ms(seed * 370));
+        sim.crash(nodes[0]);
+        sim.run_for(secs(22));
+        assert_eq!(promotions(&sim, nodes[1]).len(), 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn standby_stays_named_through_outage_unless_it_recovers_first() {
+    for seed in SEEDS {
+        let (mut sim, nodes) = start_two(seed);
+        sim.inject(witness_away(WitnessFault::Error), secs(4));
+        assert!(
+            !sim.run_until(secs(4), |sim| sim.leader() != Ok(nodes[0])),
+            "seed {seed}"
+        );
+        let is_unnamed = sim.run_until(secs(10), |sim| standby(sim).is_none());
+        assert!(!is_unnamed || sim.leader() == Ok(nodes[1]), "seed {seed}");
+    }
+}
+
+#[test]
+fn standby_is_promoted_when_leader_crashes_early_in_brief_outage() {
+    for seed in SEEDS {
+        let (mut sim, nodes) = start_two(seed);
+        sim.inject(witness_away(WitnessFault::Error), ms(8_600));
+        sim.run_for(ms(seed * 1_500));
+        sim.crash(nodes[0]);
+        sim.run_for(secs(10));
+        assert_eq!(promotions(&sim, nodes[1]).len(), 1, "seed {seed}");
+    }
+}
+
+#[test]
+fn next_start_needs_no_wait_when_standby_leaves_just_after_crash_of_leader() {
+    for seed in SEEDS {
+        let (mut sim, nodes) = start_two(seed);
+        sim.crash(nodes[0]);
+        leave(&mut sim, &nodes[1..]);
+        assert!(
+            sim.run_until(secs(11), |sim| sim.apps().count() == 0),
+            "seed {seed}"
+        );
+        let (began, next) = (sim.now(), sim.join(replica()));
+        let waited = hold(&mut sim, next).at - began;
+        assert!(waited < secs(5), "seed {seed}: {waited:?}");
+    }
+}
+
+#[test]
+fn standby_is_named_soon_after_first_start() {
+    for seed in SEEDS {
+        let mut sim = Stage::new(seed);
+        let nodes = sim.join_all(2, replica());
+        hold(&mut sim, nodes[0]);
+        assert!(
+            sim.run_until(secs(2), |sim| standby(sim).is_some()),
+            "seed {seed}"
+        );
+    }
+}
+
+/// The group has two seats for a moment, but has never named a standby.
+#[test]
+fn three_replicas_keep_locks_in_rollout_when_witness_is_away() {
+    for seed in SEEDS {
+        let mut sim = start(seed, 3);
+        let observer = sim.join(replica().role(Role::Observer));
+        let (kept, old) = (hold(&mut sim, observer), seats(&sim));
+        sim.inject(witness_away(WitnessFault::Error), secs(20));
+        sim.run_for(secs(4));
+        for node in old {
+            leave(&mut sim, &[node]);
+            assert!(
+                sim.run_until(PAUSE_BOUND, |sim| !sim.is_running(node)),
+                "seed {seed}"
+            );
+            sim.join(replica());
+            sim.run_for(secs(3));
+            assert_eq!(seats(&sim).len(), 3, "seed {seed}");
+        }
+        assert_kept(&mut sim, kept, seed);
+    }
+}
+
 #[test]
 fn only_leader_has_a_seat_when_max_seats_is_1() {
     let mut sim = Stage::new(1);
