@@ -211,6 +211,7 @@ impl WitnessCalls {
         })
     }
 
+    /// Returns the next call that this node makes for any other reason.
     fn plan_routine(
         &self,
         view: &View<'_>,
@@ -260,7 +261,7 @@ impl WitnessCalls {
         } else if watches {
             (next_read, Step::Read)
         } else if let Some(since) = self.same_record.awaited_since() {
-            // The read for readiness cannot wait for its turn, and neither can that of a replica which may be the standby.
+            // The first read cannot wait for its turn if readiness depends on it, or if this node may become the standby.
             let is_first = known_at < since && (!self.has_joined || view.raft.group().is_some());
             let interval = if is_first {
                 Duration::ZERO
@@ -273,8 +274,9 @@ impl WitnessCalls {
         })
     }
 
-    /// Returns the pause after the last call without success. A leader tries again soon. So do a standby that
-    /// has to promote itself, and a node that has only lost a race. The other nodes call the less often, the longer the witness fails.
+    /// Returns the pause after the last call without success. A leader tries again soon. So do a standby that has to
+    /// promote itself, and a node that has only lost a race. The longer the witness fails, the less often the other nodes
+    /// call it.
     fn pause(&self, view: &View<'_>, watches: bool) -> Duration {
         let second = READ_INTERVAL.min(write_interval(view.config));
         match &self.failure {
