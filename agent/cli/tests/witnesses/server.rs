@@ -193,8 +193,10 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         for mut child in self.processes.get_mut().unwrap().drain(..) {
-            // This signal ends both servers at once, with all their processes.
-            let _ = kill(Pid::from_raw(child.id().cast_signed()), Signal::SIGQUIT);
+            // SIGQUIT ends both servers at once. But an older PgBouncer ignores it in a background job of a shell.
+            for signal in [Signal::SIGQUIT, Signal::SIGTERM] {
+                let _ = kill(Pid::from_raw(child.id().cast_signed()), signal);
+            }
             let _ = child.wait();
         }
     }
