@@ -213,6 +213,11 @@ impl Peers {
             return;
         };
         self.last_join = self.last_join.wrapping_add(1);
+        // The report of a move also introduces this node, and is the only way in which the peer may learn its address.
+        let purpose = match (peer.join.as_ref().map(|pending| pending.purpose), purpose) {
+            (Some(Purpose::ReportMove), Purpose::Introduce) => Purpose::ReportMove,
+            _ => purpose,
+        };
         peer.join = Some(Pending {
             number: self.last_join,
             tries: 0,

@@ -70,6 +70,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "addresses-swapped",
     "seeds-swapped",
     "late-first-grant",
+    "move-reported-late",
     "moved-unseen",
     "groups-meet-in-grace",
     "dns-dead-from-start",

@@ -214,7 +214,8 @@ impl Membership {
     }
 }
 
-/// A process must list a member at its present address if the two have exchanged datagrams for some time.
+/// A process must list a member at its present address if it has listed that member for some time, and the two have
+/// exchanged datagrams all that time. A new entry can come from gossip with an old address.
 fn check_addr(world: &World, truth: &Truth, node: NodeIndex, member: &Member) -> Result<(), String> {
     let Some(subject) = world.find(member.id) else {
         return Ok(());
@@ -224,6 +225,11 @@ fn check_addr(world: &World, truth: &Truth, node: NodeIndex, member: &Member) ->
     let is_outdated = member.addr != peer.config.advertise.unwrap_or(peer.addr)
         && truth.node(subject).addr == peer.addr
         && truth.node(subject).addr_since < since
+        && truth
+            .node(node)
+            .members
+            .get(&subject)
+            .is_some_and(|listed| listed.since < since)
         && truth.connected_since(world, node, subject, since);
     ensure(!is_outdated, || {
         format!(
