@@ -35,9 +35,11 @@ pub(super) enum Step {
 /// The replies of a follower or learner.
 #[derive(Clone, Copy, Debug)]
 struct Contact {
-    /// Start of the present series of replies. A silence of `election_timeout` ends a series.
+    /// Since when it has kept up: no reply was missing or late by `election_timeout`.
     since: Instant,
     last: Instant,
+    /// A round that it has to answer next, and an instant at which that round had begun.
+    awaited: (Round, Instant),
 }
 
 /// The state of a node while it leads one group in one term.
@@ -157,18 +159,7 @@ impl Leader {
 
     /// Handles the reply of a follower or learner. If the reply completes a round, returns when that round began.
     pub(super) fn on_reply(&mut self, view: &View<'_>, from: RaftId) -> Option<Instant> {
-        let series = self
-            .contacts
-            .get(&from)
-            .filter(|_| self.is_responsive(view, from));
-        let since = series.map_or(view.now, |contact| contact.since);
-        self.contacts.insert(
-            from,
-            Contact {
-                since,
-                last: view.now,
-            },
-        );
+        self.record_contact(view, from);
         if let Some(leadership) = view.raft.leadership()
             && leadership
                 .peers()
@@ -177,6 +168,27 @@ impl Leader {
             self.rounds.on_answered_by_all(view.now, view.config);
         }
         self.rounds.complete(view.now, view.raft.completed_round())
+    }
+
+    fn record_contact(&mut self, view: &View<'_>, peer: RaftId) {
+        let (now, leadership) = (view.now, view.raft.leadership());
+        let newest = (leadership.map_or(0, Leadership::round), now);
+        let contact = self.contacts.entry(peer).or_insert(Contact {
+            since: now,
+            last: now,
+            awaited: newest,
+        });
+        contact.last = now;
+        let (round, begun_at) = contact.awaited;
+        if now - begun_at >= view.config.tuning.election_timeout {
+            contact.since = now;
+        }
+        if leadership
+            .and_then(|it| it.peer(peer))
+            .is_some_and(|progress| progress.round() >= round)
+        {
+            contact.awaited = newest;
+        }
     }
 
     /// Returns the time in which a quorum answers, once a round has measured it.

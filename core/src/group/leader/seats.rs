@@ -155,12 +155,20 @@ impl Leader {
         plan.step
     }
 
-    /// Returns whether a leader of two seats should go on without the other seat.
+    /// Returns whether a leader of two seats should go on without the other seat: it is down, silent or slow.
     fn gives_up(&self, view: &View<'_>, other: RaftId) -> bool {
-        // After a pause of this process, the other seat first gets the time to answer a heartbeat.
-        let unanswered_for = self.rounds.incomplete_since().map(|since| view.now - since);
-        let was_asked = unanswered_for.is_some_and(|time| time >= view.config.tuning.election_timeout / 2);
-        standby::is_down(view, other) || (was_asked && !self.is_responsive(view, other))
+        let timeout = view.config.tuning.election_timeout;
+        // After a pause of this process, even a seat that seems silent first gets the time to answer a heartbeat.
+        let limit = if self.is_responsive(view, other) {
+            timeout
+        } else {
+            timeout / 2
+        };
+        let is_overdue = self
+            .rounds
+            .incomplete_since()
+            .is_some_and(|since| view.now - since >= limit);
+        standby::is_down(view, other) || is_overdue
     }
 
     /// Returns whether a learner may become the second of two seats. Only a reply ends the probation, so the learner

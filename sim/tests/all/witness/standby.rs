@@ -3,7 +3,9 @@
 use super::{MAX_TTL, PAUSE_BOUND, SEEDS, hold, leave, longest_pause, replica, seats, start, witness_away};
 use crate::{ms, secs};
 use quorate_core::{CoordinatorLostReason, Role, WitnessRecord};
-use quorate_sim::{ClusterEvent, Duration, Event, FaultKind, Grant, HostSet, NodeIndex, Stage, WitnessFault};
+use quorate_sim::{
+    ClusterEvent, Duration, Event, FaultKind, FrameType, Grant, HostSet, NodeIndex, Stage, WitnessFault,
+};
 
 /// Bounds on the pause when the leader falls silent, and when its standby does.
 const SILENT_LEADER: Duration = ms(1_200);
@@ -154,6 +156,29 @@ fn standby_goes_on_when_leader_hears_neither_it_nor_witness() {
         assert_eq!(
             promotions(&sim, nodes[1]),
             [CoordinatorLostReason::Stalled],
+            "seed {seed}"
+        );
+    }
+}
+
+/// The standby is never silent, but would delay each grant and each renewal.
+#[test]
+fn leader_goes_on_alone_while_standby_answers_late() {
+    for seed in SEEDS {
+        let (mut sim, nodes) = start_two(seed);
+        let (from, to) = (hosts(&sim, nodes[1]), HostSet::ALL);
+        let frame = FrameType::named("append-reply").unwrap();
+        // The delay grows in steps, so that no gap between two replies is long.
+        for by in [ms(200), ms(400), ms(600), ms(800)] {
+            sim.inject(FaultKind::DelayFrames { from, to, frame, by }, secs(100));
+            sim.run_for(secs(1));
+        }
+        for _ in 0..8 {
+            assert!(longest_pause(&mut sim, nodes[0]) < ms(50), "seed {seed}");
+        }
+        sim.heal();
+        assert!(
+            sim.run_until(secs(10), |sim| standby(sim).is_some()),
             "seed {seed}"
         );
     }
