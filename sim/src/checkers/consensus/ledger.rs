@@ -150,6 +150,8 @@ pub(in crate::checkers) struct Ledger {
     table: Table,
     /// When an entry was last committed more than [`SLOW_COMMIT`] after it was appended.
     pub(in crate::checkers) last_slow_commit: Option<Instant>,
+    /// When a seat change was last committed that left one seat.
+    pub(in crate::checkers) last_shrunk_to_one: Instant,
     leases: BTreeMap<u64, Lease>,
     /// When the holders or waiters of each lock last changed.
     changed: BTreeMap<Key, Instant>,
@@ -190,6 +192,7 @@ impl Ledger {
         Ok(Self {
             table: Table::new(bootstrap.token_base),
             last_slow_commit: None,
+            last_shrunk_to_one: Instant::ZERO,
             group,
             bootstrap: bootstrap.clone(),
             rules,
@@ -433,6 +436,9 @@ impl Ledger {
             Command::Seat(change) => {
                 let mut seats = self.seats[state.seats].clone();
                 seats.apply(change);
+                if seats.len() == 1 {
+                    self.last_shrunk_to_one = at.now;
+                }
                 self.seats.push(seats);
                 state.seats = self.seats.len() - 1;
             }

@@ -140,6 +140,8 @@ impl<'a> Judge<'a> {
             && is_fast(leader)
             && is_fast(node)
             && seats.filter(is_present).count() >= replica.quorum()
+            // Until one of two seats was emptied, the quorum included that seat.
+            && ledger.last_shrunk_to_one < since
     }
 
     pub(super) fn newest_term(&self, group: GroupId) -> Term {
