@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn probation_doubles_up_to_a_minute_and_begins_anew_after_quiet_time() {
+    fn probation_doubles_up_to_a_minute_and_is_reset_after_quiet_time() {
         let (config, mut probation) = (Config::default(), Probation::default());
         let now = Instant::from_millis(5_000);
         for seconds in [1, 2, 4, 8, 16, 32].into_iter().chain([60; 40]) {

@@ -120,7 +120,7 @@ pub(super) struct WitnessCalls {
     failed_at: Option<Instant>,
     /// Whether the witness has failed for a leader, and there was no sign of a successful write since.
     has_leader_failed: bool,
-    /// When this node last believed that its leader renews its mandate.
+    /// The last instant at which the newest sighting showed a leader that renews its mandate.
     leader_renewed_at: Instant,
     same_record: SameRecord,
     has_joined: bool,
