@@ -262,6 +262,9 @@ impl Node {
     }
 
     fn route_frame(&mut self, now: Instant, peer: NodeId, frame: Frame<'_>) {
+        if !matches!(frame.kind, kind::JOIN..=kind::DETAILS) {
+            self.membership.peer_heard(context!(self, now), peer);
+        }
         let handled = match frame.kind {
             kind::JOIN..=kind::DETAILS => {
                 let handled = self

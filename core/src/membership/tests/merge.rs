@@ -135,3 +135,18 @@ fn silent_member_leaves_after_reported_departure() {
     net.run(ms(1_550));
     assert_eq!(reasons(&net, 0), [LeaveReason::Left]);
 }
+
+#[test]
+fn halves_merge_at_once_when_another_part_uses_their_session() {
+    let mut net = formed(4);
+    (0..4).for_each(|n| net.config(n).tuning.heal_interval = secs(600));
+    net.partition(2);
+    net.run(secs(8));
+    net.partition(0);
+    net.run(secs(2));
+    assert_eq!(net.membership(0).member_count(), 1);
+    let peer = net.id(3);
+    net.with(0, |m, cx| m.peer_heard(cx, peer));
+    net.run(secs(2));
+    assert!(net.membership(0).get(peer).is_some() && net.membership(3).get(net.id(0)).is_some());
+}
