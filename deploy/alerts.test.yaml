@@ -92,3 +92,30 @@ tests:
           - exp_labels: { job: quorate, instance: alpha, severity: warning }
             exp_annotations:
               summary: "alpha often renews its locks late. Look for load and packet loss."
+
+  - name: a job counts as done if any host knows of its success
+    interval: 1m
+    input_series:
+      - { series: 'quorate_job_last_success_timestamp_seconds{job="quorate", instance="alpha", key="backup"}', values: 0x1700 }
+      - { series: 'quorate_job_last_success_timestamp_seconds{job="quorate", instance="beta", key="backup"}', values: 3600x1700 }
+    alert_rule_test:
+      - { alertname: QuorateJobHasNotSucceeded, eval_time: 27h }
+      - alertname: QuorateJobHasNotSucceeded
+        eval_time: 28h
+        exp_alerts:
+          - exp_labels: { job: quorate, key: backup, severity: critical }
+            exp_annotations:
+              summary: "backup has not succeeded in time. `quorate jobs` shows how its last run has ended."
+
+  - name: a run that is late for a moment is no alert
+    interval: 1m
+    input_series:
+      - { series: 'quorate_runs_late{job="quorate", instance="alpha"}', values: 1 1 0 1x6 }
+    alert_rule_test:
+      - { alertname: QuorateJobHangs, eval_time: 7m }
+      - alertname: QuorateJobHangs
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, severity: warning }
+            exp_annotations:
+              summary: "A run on alpha has not ended, and a later run is due. The log has the key."

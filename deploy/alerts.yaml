@@ -47,3 +47,18 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.instance }} often renews its locks late. Look for load and packet loss."
+
+      # 26 hours fit a nightly job. Copy the rule for jobs with another period, and select them with key=~"..".
+      - alert: QuorateJobHasNotSucceeded
+        expr: time() - max by (job, key) (quorate_job_last_success_timestamp_seconds) > 26 * 3600
+        for: 15m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.key }} has not succeeded in time. `quorate jobs` shows how its last run has ended."
+
+      - alert: QuorateJobHangs
+        expr: quorate_runs_late > 0
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          summary: "A run on {{ $labels.instance }} has not ended, and a later run is due. The log has the key."

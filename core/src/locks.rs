@@ -41,7 +41,7 @@ pub use numbers::{RequestNumber, SentAt, Token};
 pub use outcome::{LockError, LockEvent, LockId, LostReason};
 pub use request::{FinishedRun, LockRequest};
 pub(crate) use runs::median;
-pub use runs::{MAX_EARLY_START, RunBatch, RunRecord, RunState};
+pub use runs::{Attempt, MAX_EARLY_START, RunBatch, RunOutcome, RunRecord, RunState};
 pub use service::Service;
 pub use table::{Holder, Lock, Place, Record, Table, Waiter};
 #[cfg(test)]

@@ -25,8 +25,8 @@ use core::task::Poll;
 pub use events::Events;
 pub use health::Health;
 pub use locks::{
-    Election, Job, Leader, Leaders, Leadership, Lease, LeaseState, LockAllBuilder, LockBuilder, LockGuard,
-    LockInfo, LockPages, LockRow, LockWatch, RunPlan,
+    Election, Job, LastRun, Leader, Leaders, Leadership, Lease, LeaseState, LockAllBuilder, LockBuilder,
+    LockGuard, LockInfo, LockPages, LockRow, LockWatch, RunPlan,
 };
 use quorate_core::{Config, Duration, Instant, KeyRing, Member, NodeId, Security, Stats, Status};
 pub use shards::Shards;
@@ -162,8 +162,9 @@ impl Cluster {
         self.call(Command::Stats).await
     }
 
-    /// Waits for this time on the clock of the node.
-    async fn sleep(&self, time: Duration) -> Result<(), Closed> {
+    /// Waits for this time on the clock of the node. It is public for `quorate-http`, which has no runtime of its own.
+    #[doc(hidden)]
+    pub async fn sleep(&self, time: Duration) -> Result<(), Closed> {
         self.call(|slot| Command::Sleep(time, slot)).await
     }
 

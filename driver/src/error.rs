@@ -270,6 +270,21 @@ pub enum WorkError<E = Infallible> {
         /// When the newest of the dropped runs was planned.
         forgotten: SystemTime,
     },
+    /// The run has failed in an earlier attempt, whose caller has declared that it is not repeated. The command and the
+    /// client for Python do that by default. The work has not begun.
+    #[error("the run for {} has failed in an earlier attempt, and is not repeated", WallTime::from(*due))]
+    FailedBefore {
+        /// When the failed run was planned. It is this run, or a later one.
+        due: SystemTime,
+    },
+    /// The run has waited for at least 1 s, and a later run of the job is due and waits on this node. The work has not
+    /// begun.
+    #[error("the run still waited when a later run of the job was due, which now waits in its place")]
+    Replaced,
+    /// The work of a job has exceeded its [`timeout`](crate::Job::timeout), and was dropped. Another replica can do the
+    /// run.
+    #[error("the work was stopped after its time limit of {0:?}")]
+    TimedOut(Duration),
     /// The lock was lost, or was not renewed until shortly before its lease ended. The work was dropped before it was
     /// complete, or finished too late.
     #[error("the work was stopped: the lock was lost: {0}")]

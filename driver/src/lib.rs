@@ -85,10 +85,12 @@ pub mod witness {
     pub use quorate_witness::{Error, RELEASED, Witness};
 }
 
-/// Lists and watches of locks, and requests for several locks.
+/// Lists and watches of locks, requests for several locks, and the runs of jobs.
 pub mod locks {
-    pub use crate::cluster::{Leaders, LockAllBuilder, LockInfo, LockPages, LockRow, LockWatch, RunPlan};
-    pub use quorate_core::LockFilter;
+    pub use crate::cluster::{
+        LastRun, Leaders, LockAllBuilder, LockInfo, LockPages, LockRow, LockWatch, RunPlan,
+    };
+    pub use quorate_core::{LockFilter, RunOutcome};
 }
 
 /// The answers to messages and requests.

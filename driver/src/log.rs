@@ -129,12 +129,13 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
             );
         }
         ClusterEvent::WitnessFailed(problem) => log!(warn, %problem, "the witness fails"),
+        ClusterEvent::WitnessFull => log!(warn, "{event}"),
         ClusterEvent::WitnessRecovered => log!(info, "the witness works again"),
         ClusterEvent::ClockSkewed { id, by } => {
             log!(warn, peer = %id, by_ms = ms(*by), "the wall clock of a peer differs by more than an hour");
         }
         ClusterEvent::RunFinished { key, due, took } => {
-            info!(target: JOBS, %node, key = &**key, due = %WallTime::from(*due), took_ms = ms(*took), "a run has finished");
+            info!(target: JOBS, %node, key = &**key, due = %WallTime::from(*due), took_ms = ms(*took), "a run has succeeded");
         }
         ClusterEvent::RunFailed {
             key,
@@ -144,6 +145,12 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
         } => {
             let error = error.as_str();
             warn!(target: JOBS, %node, key = &**key, due = %WallTime::from(*due), attempt, error, "an attempt at a run has failed");
+        }
+        ClusterEvent::RunInterrupted { key, due } => {
+            warn!(target: JOBS, %node, key = &**key, due = %WallTime::from(*due), "a run was interrupted");
+        }
+        ClusterEvent::RunOverdue { key, due } => {
+            warn!(target: JOBS, %node, key = &**key, due = %WallTime::from(*due), "a run has not ended, and a later run is due");
         }
         ClusterEvent::RunsMissed { key, last, count } => {
             warn!(target: JOBS, %node, key = &**key, last = %WallTime::from(*last), count, "runs were missed");

@@ -126,6 +126,7 @@ situations! {
     LocksListed "locks-listed",
     RunDone "run-done",
     RunHandedOver "run-known-from-an-earlier-group",
+    RunFromWitness "run-known-only-from-the-witness",
     RunRemoved "run-record-removed",
     LockQueryTimedOut "lock-listing-or-taking-timed-out",
     LockTtlRaised "lock-lease-made-longer",

@@ -40,7 +40,9 @@ use std::time::Duration;
 const HELD: u8 = 1;
 const USAGE: u8 = 64;
 const UNAVAILABLE: u8 = 69;
+const FAILED_BEFORE: u8 = 70;
 const LOST: u8 = 75;
+const TIMED_OUT: u8 = 124;
 const NOT_EXECUTABLE: u8 = 126;
 const NOT_FOUND: u8 = 127;
 
@@ -51,6 +53,7 @@ const NOT_FOUND: u8 = 127;
   64   wrong arguments
   69   no agent, no quorum, or leases that are too short
   75   the lock was lost
+  124  the command has exceeded --timeout
   126  the command cannot be executed
   127  the command was not found"
 )]
@@ -91,8 +94,8 @@ pub(crate) fn run(args: &Lock) -> ExitCode {
     let wait = args.try_once.then_some(Duration::ZERO).or(args.wait);
     exit(&args.job, args.conflict_exit_code, async {
         let mut held = acquire(&args.job, || json!({ "mode": mode }), wait).await?;
-        let outcome = held.run(&[]).await?;
-        Ok(held.release(outcome).await)
+        let outcome = held.run(&[], "").await?;
+        Ok(held.release(outcome, "").await)
     })
 }
 
@@ -114,6 +117,10 @@ pub(crate) fn exit(
                     let text = text.unwrap_or_else(|| format!("{:?} was not free: {error:#}", job.key));
                     note(format_args!("quorate: {text}"));
                 }
+                Ok(End::Code(conflict_code))
+            }
+            Err(error) if Problem::kind_of(&error) == Some("replaced") => {
+                note(format_args!("quorate: {:?} was not run: {error:#}", job.key));
                 Ok(End::Code(conflict_code))
             }
             end => end,
@@ -141,6 +148,7 @@ fn exit_code(error: &anyhow::Error) -> u8 {
     }
     match Problem::kind_of(error) {
         Some("bad-request" | "other-mode") => USAGE,
+        Some("failed") => FAILED_BEFORE,
         _ => UNAVAILABLE,
     }
 }

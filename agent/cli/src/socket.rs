@@ -6,7 +6,7 @@ pub(crate) use search::connect;
 
 use anyhow::{Context as _, bail};
 use nix::sys::stat::{Mode, umask};
-use nix::unistd::{Gid, Uid, chown, geteuid};
+use nix::unistd::{AccessFlags, Gid, Uid, access, chown, geteuid};
 use std::fs::{self, DirBuilder, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
@@ -116,9 +116,10 @@ fn create_private(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
         _ => {}
     }
-    // In a folder for all users, another one could have created it.
+    // In a folder for all users, another one could have created it. The volume of a container belongs to root.
     let found = fs::symlink_metadata(dir)?;
-    if !found.is_dir() || Uid::from_raw(found.uid()) != geteuid() {
+    let is_volume = dir == Path::new(SYSTEM) && found.uid() == 0 && access(dir, AccessFlags::W_OK).is_ok();
+    if !found.is_dir() || !(is_volume || Uid::from_raw(found.uid()) == geteuid()) {
         return Err(io::Error::new(
             ErrorKind::PermissionDenied,
             "it belongs to another user",

@@ -31,16 +31,17 @@ enum Scope {
 impl Access {
     /// For a Unix socket: every process that can open it may do everything. The permissions of the file decide.
     ///
-    /// If the connection of a lock is closed, the lock is released at once. Only on a Unix socket does a closed
-    /// connection prove that no process has it open any longer.
+    /// If the connection of a lock is closed, its lease is no longer renewed. A client may ask for a release instead,
+    /// because on a Unix socket a closed connection proves that no process has it open any longer.
     ///
     /// **The server must keep a response until its client has closed both directions**, as `quorate agent` does. By
-    /// default, hyper and axum drop it when the client closes its sending side, and that releases the lock.
+    /// default, hyper and axum drop it when the client closes its sending side, and that releases the lock of such a client.
     pub fn unix_socket() -> Self {
         Self::new(Scope::Socket)
     }
 
     /// For TCP: requests may do everything if they have the header `Authorization: Bearer` with this token.
+    /// Without it, `/livez` and `/readyz` answer with their status alone.
     ///
     /// The traffic is not encrypted. If the connection of a lock breaks, its lease is no longer renewed.
     pub fn token(token: impl Into<String>) -> Self {
@@ -75,7 +76,7 @@ impl Access {
         self.scope == Scope::Probes
     }
 
-    /// Returns whether the end of a connection proves that no client uses it any longer.
+    /// Returns whether the end of a connection proves that its peer has closed it, and not the network.
     pub(crate) fn ends_are_reliable(&self) -> bool {
         self.scope == Scope::Socket
     }

@@ -4,11 +4,14 @@ use crate::Api;
 use crate::body::{self, Body};
 use crate::jobs;
 use crate::problem::Problem;
+use async_lock::OnceCell;
 use bytes::Bytes;
-use futures_lite::{Stream, StreamExt as _, stream};
+use core::future::pending;
+use futures_lite::{Stream, StreamExt as _, future, stream};
 use http::header::CONNECTION;
 use http::{HeaderValue, Response, StatusCode};
-use quorate_driver::{Lease, LeaseState, LockError, LockGuard, LostReason, WorkError};
+use quorate_driver::locks::RunOutcome;
+use quorate_driver::{Cluster, Lease, LeaseState, LockError, LockGuard, LostReason, WorkError};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,12 +27,74 @@ struct Held {
     guard: LockGuard,
     /// Known only to the client. The token cannot protect the lock, because lists of locks show it.
     secret: String,
-    /// The time for which the run is planned, if the lock is that of a run.
-    due: Option<SystemTime>,
+    is_run: bool,
+    offer: Arc<Offer>,
     /// Number of open connections that hold the lock.
     connections: usize,
     /// Whether a connection has ended in a way that does not prove the end of its client.
     may_be_in_use: bool,
+}
+
+/// The first deadline of a lock. The client learns of no later deadline until it has confirmed the grant.
+struct Offer {
+    /// `Duration::MAX` if the client has not asked for such a deadline.
+    until: Duration,
+    confirmed: OnceCell<()>,
+}
+
+impl Offer {
+    fn is_open(&self) -> bool {
+        self.until != Duration::MAX && !self.confirmed.is_initialized()
+    }
+
+    fn confirm(&self) {
+        // It fails only if it was called before. It does not block, because all calls hold the table of leases.
+        let _ = self.confirmed.set_blocking(());
+    }
+
+    /// Returns a state as the client may learn it.
+    fn limit(&self, state: LeaseState) -> LeaseState {
+        let limit = if self.is_open() { self.until } else { Duration::MAX };
+        match state {
+            LeaseState::Held { until } => LeaseState::Held {
+                until: until.min(limit),
+            },
+            LeaseState::AtRisk { until } => LeaseState::AtRisk {
+                until: until.min(limit),
+            },
+            LeaseState::Stopping { reason, until } => LeaseState::Stopping {
+                reason,
+                until: until.min(limit),
+            },
+            state => state,
+        }
+    }
+}
+
+/// How a client wants its lock to be held.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Terms {
+    pub(crate) clock: ClientClock,
+    pub(crate) on_close: OnClose,
+    /// Time from the grant to the first deadline, if the client will confirm the grant.
+    pub(crate) confirm_within: Option<Duration>,
+}
+
+/// What a client says about its work when it releases its lock.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Report {
+    pub(crate) outcome: Option<RunOutcome>,
+    /// Whether the client has stopped its work, because it saw no renewal in time.
+    pub(crate) is_lost: bool,
+}
+
+/// The effect of the end of a connection that holds a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OnClose {
+    /// The client has promised that its work has ended by then.
+    Release,
+    /// The client may work until its deadline. A time limit of its HTTP library or a forwarder can close the connection.
+    StopRenewing,
 }
 
 impl Leases {
@@ -37,17 +102,23 @@ impl Leases {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps a lock for a client, and returns the response whose lines report its state. The lock is held as long as
+    /// Keeps a lock for a client, and returns the response whose lines report its state. The lock is renewed as long as
     /// the body of that response lives.
     pub(crate) fn hold(
         self: Arc<Self>,
         guard: LockGuard,
         due: Option<SystemTime>,
-        clock: ClientClock,
+        terms: Terms,
         api: &Api,
     ) -> Result<Response<Body>, Problem> {
         let lease = guard.lease();
-        let secret = new_secret()?;
+        let (secret, clock) = (new_secret()?, terms.clock);
+        let offer = Arc::new(Offer {
+            until: terms
+                .confirm_within
+                .map_or(Duration::MAX, |time| api.cluster.now() + time),
+            confirmed: OnceCell::new(),
+        });
         // The first line is always `granted`. Any other state needs a line of its own.
         let until = match lease.state() {
             LeaseState::Held { until }
@@ -55,46 +126,49 @@ impl Leases {
             | LeaseState::Stopping { until, .. } => until,
             _ => clock.arrived,
         };
-        let state = LeaseState::Held { until };
+        let state = offer.limit(LeaseState::Held { until });
         let first = body::line(&Line {
             event: "granted",
             secret: Some(&secret),
             due_ms: due.map(jobs::unix_ms),
             warning: api.warning.as_deref(),
-            ..Line::new(&lease, state, clock)
+            ..Line::new(&lease, state, clock, &api.cluster)
         });
         let mut held = Held {
             guard,
             secret,
-            due,
+            is_run: due.is_some(),
+            offer,
             connections: 0,
             may_be_in_use: false,
         };
-        let connection = Connection::new(&self, &mut held, api);
+        let connection = Connection::new(&self, &mut held, terms.on_close);
         let mut locks = self.locks();
         // Locks whose connection was lost stay here until their leases have ended.
         locks.retain(|_, held| !has_ended(held.guard.state()));
         locks.insert(lease.token(), held);
         drop(locks);
-        let changes = stream::unfold((connection, state), move |(connection, known)| async move {
+        let start = (connection, api.cluster.clone(), state);
+        let changes = stream::unfold(start, move |(connection, cluster, known)| async move {
             if has_ended(known) {
                 return None;
             }
-            let state = connection.lease.changed(known).await;
-            let line = body::line(&Line::new(&connection.lease, state, clock));
-            Some((line, (connection, state)))
+            let state = connection.changed(known, &cluster).await;
+            let line = body::line(&Line::new(&connection.lease, state, clock, &cluster));
+            Some((line, (connection, cluster, state)))
         });
         Ok(last_response(stream::once(first).chain(changes)))
     }
 
-    /// Returns a further response that holds a lock. Its body is empty, and ends with the lease.
+    /// Returns a further response that holds a lock, and confirms the grant. The body is empty, and ends with the lease.
     pub(crate) fn share(
         self: &Arc<Self>,
         token: u64,
         secret: Option<&str>,
-        api: &Api,
+        on_close: OnClose,
     ) -> Result<Response<Body>, Problem> {
-        let connection = Connection::new(self, find(&mut self.locks(), token, secret)?, api);
+        let connection = Connection::new(self, find(&mut self.locks(), token, secret)?, on_close);
+        self.confirm(token, secret)?;
         Ok(last_response(stream::unfold(
             connection,
             |connection| async move {
@@ -113,36 +187,60 @@ impl Leases {
         matches!(state, Some(LeaseState::Held { .. } | LeaseState::AtRisk { .. }))
     }
 
-    pub(crate) fn state(&self, token: u64, clock: ClientClock) -> Result<Response<Body>, Problem> {
-        let lease = self.locks().get(&token).map(|held| held.guard.lease());
-        let lease = lease.ok_or_else(|| unknown(token))?;
-        let line = Line::new(&lease, lease.state(), clock);
+    pub(crate) fn state(
+        &self,
+        token: u64,
+        clock: ClientClock,
+        cluster: &Cluster,
+    ) -> Result<Response<Body>, Problem> {
+        let locks = self.locks();
+        let Held { guard, offer, .. } = locks.get(&token).ok_or_else(|| unknown(token))?;
+        let line = Line::new(guard, offer.limit(guard.state()), clock, cluster);
         Ok(body::json(StatusCode::OK, "application/json", &line))
     }
 
-    /// Removes a lock from the table, if the secret is right. Only the lock of a run can be `is_finished`.
-    fn take(&self, token: u64, secret: Option<&str>, is_finished: bool) -> Result<Held, Problem> {
+    /// Lifts the first deadline of a lock, if the secret is right.
+    pub(crate) fn confirm(&self, token: u64, secret: Option<&str>) -> Result<(), Problem> {
+        find(&mut self.locks(), token, secret)?.offer.confirm();
+        Ok(())
+    }
+
+    fn take_unconfirmed(&self, token: u64) -> Option<Held> {
         let mut locks = self.locks();
-        if find(&mut locks, token, secret)?.due.is_none() && is_finished {
+        let is_open = locks.get(&token)?.offer.is_open();
+        is_open.then(|| locks.remove(&token))?
+    }
+
+    /// Removes a lock from the table, if the secret is right. Only the lock of a run can have an outcome.
+    fn take(&self, token: u64, secret: Option<&str>, report: Report) -> Result<Held, Problem> {
+        let mut locks = self.locks();
+        if !find(&mut locks, token, secret)?.is_run && report.outcome.is_some() {
             return Err(Problem::bad_request(
-                "finished=true needs a lock that was taken with due_ms or within_ms",
+                "outcome and finished=true need a lock that was taken with due_ms or within_ms",
             ));
         }
         locks.remove(&token).ok_or_else(|| unknown(token))
     }
 
     /// Releases a lock, and waits for the confirmation. An error means that another holder may have had it already.
-    /// With `is_finished`, the run of the lock is recorded first.
+    /// The outcome of a run is recorded first.
     pub(crate) async fn release(
         &self,
         token: u64,
         secret: Option<&str>,
-        is_finished: bool,
+        report: Report,
     ) -> Result<Response<Body>, Problem> {
-        let Held { guard, due, .. } = self.take(token, secret, is_finished)?;
-        let released = match due {
-            Some(due) if is_finished => guard.finish_run(due).await,
-            _ => guard.release().await.map_err(WorkError::from),
+        let Held {
+            guard, is_run, offer, ..
+        } = self.take(token, secret, report)?;
+        if report.is_lost {
+            guard.give_up();
+        }
+        // A client that has not confirmed the grant has not begun its run.
+        let default = (is_run && !offer.is_open()).then_some(RunOutcome::Interrupted);
+        let released = match report.outcome.or(default) {
+            Some(outcome) => guard.finish_run(outcome).await,
+            None => guard.release().await.map_err(WorkError::from),
         };
         let confirmed = match released {
             Ok(()) => true,
@@ -214,21 +312,57 @@ fn last_response(lines: impl Stream<Item = Bytes> + Send + 'static) -> Response<
     response
 }
 
-/// A connection that holds a lock. After the last one has ended, the lock is released if all were Unix sockets.
+/// A connection that holds a lock. After the last one has ended, the lock is released if each asked for that.
 /// Otherwise it is held until its lease ends.
 struct Connection {
     leases: Arc<Leases>,
     lease: Lease,
-    ends_are_reliable: bool,
+    offer: Arc<Offer>,
+    on_close: OnClose,
 }
 
 impl Connection {
-    fn new(leases: &Arc<Leases>, held: &mut Held, api: &Api) -> Self {
+    fn new(leases: &Arc<Leases>, held: &mut Held, on_close: OnClose) -> Self {
         held.connections += 1;
         Self {
             leases: Arc::clone(leases),
             lease: held.guard.lease(),
-            ends_are_reliable: api.access.ends_are_reliable(),
+            offer: Arc::clone(&held.offer),
+            on_close,
+        }
+    }
+
+    /// Waits until the state for the client is not `known`, and returns it. Releases the lock when the first deadline
+    /// passes without a confirmation.
+    async fn changed(&self, known: LeaseState, cluster: &Cluster) -> LeaseState {
+        loop {
+            let (is_open, state) = (self.offer.is_open(), self.lease.state());
+            if self.offer.limit(state) != known {
+                return self.offer.limit(state);
+            }
+            let offer_ends = async {
+                if !is_open {
+                    pending::<()>().await;
+                }
+                let confirmed = async { _ = self.offer.confirmed.wait().await };
+                let left = self.offer.until.saturating_sub(cluster.now());
+                let expired = async {
+                    // After the end of the node, the lease ends too.
+                    if cluster.sleep(left).await.is_err() {
+                        pending::<()>().await;
+                    }
+                };
+                future::or(confirmed, expired).await;
+            };
+            future::or(async { _ = self.lease.changed(state).await }, offer_ends).await;
+            if self.offer.until <= cluster.now()
+                && let Some(held) = self.leases.take_unconfirmed(self.lease.token())
+            {
+                let (key, token) = (self.lease.key(), self.lease.token());
+                tracing::warn!(target: "quorate::locks", key, token, "a lock is released, because its client has not confirmed the grant");
+                let _ = held.guard.release().await;
+                return LeaseState::Lost(LostReason::Expired);
+            }
         }
     }
 }
@@ -241,7 +375,7 @@ impl Drop for Connection {
             return;
         };
         held.connections -= 1;
-        held.may_be_in_use |= !self.ends_are_reliable;
+        held.may_be_in_use |= self.on_close == OnClose::StopRenewing;
         if held.connections > 0 {
             return;
         }
@@ -301,7 +435,7 @@ struct Line<'a> {
 }
 
 impl<'a> Line<'a> {
-    fn new(lease: &'a Lease, state: LeaseState, clock: ClientClock) -> Self {
+    fn new(lease: &'a Lease, state: LeaseState, clock: ClientClock, cluster: &Cluster) -> Self {
         let (event, reason, until) = match state {
             LeaseState::Held { until } => ("renewed", None, Some(until)),
             LeaseState::AtRisk { until } => ("at_risk", None, Some(until)),
@@ -309,6 +443,7 @@ impl<'a> Line<'a> {
             LeaseState::Lost(reason) => ("lost", Some(reason), None),
             _ => ("released", None, None),
         };
+        let left = until.unwrap_or_default().saturating_sub(cluster.now());
         Self {
             event,
             key: lease.key(),
@@ -318,7 +453,7 @@ impl<'a> Line<'a> {
             reason,
             detail: reason.map(|reason| reason.to_string()),
             deadline_ms: until.and_then(|until| clock.convert(until)),
-            left_ms: u64::try_from(lease.remaining().as_millis()).unwrap_or(u64::MAX),
+            left_ms: u64::try_from(left.as_millis()).unwrap_or(u64::MAX),
             warning: None,
         }
     }

@@ -15,14 +15,14 @@
 //!
 //! | request | answer |
 //! |---|---|
-//! | `POST /v1/locks/{key}` | takes a lock, and holds it as long as the connection is open |
-//! | `GET /v1/leases/{token}` | the state of such a lock |
+//! | `POST /v1/locks/{key}` | takes a lock, and renews it as long as the connection is open |
+//! | `GET /v1/leases/{token}`, `PUT /v1/leases/{token}?secret=` | the state of such a lock; the same, and it confirms the grant |
 //! | `DELETE /v1/leases/{token}?secret=`, `POST /v1/leases/{token}?secret=` | its release; a further connection that holds it |
 //! | `GET /v1/locks`, `GET /v1/locks/{key}` | holders and waiters |
 //! | `GET /v1/locks/{key}?watch` | the same for one lock, now and after each change |
 //! | `DELETE /v1/locks/{key}?token=` | revokes a lock |
-//! | `POST /v1/locks/{key}` with `due_ms` or `within_ms` | takes the lock for a run of a planned job; a release with `finished=true` records the run |
-//! | `GET /v1/jobs`, `DELETE /v1/jobs/{key}` | the last finished run of each job; the removal of such a record |
+//! | `POST /v1/locks/{key}` with `due_ms` or `within_ms` | takes the lock for a run of a planned job; the release records its `outcome` |
+//! | `GET /v1/jobs`, `DELETE /v1/jobs/{key}` | the last run of each job; the removal of such a record |
 //! | `GET /v1/status`, `/v1/members`, `/v1/events` | the state of the node, the members, a stream of events |
 //! | `GET /livez`, `/readyz`, `/metrics` | probes, and metrics in the text format of Prometheus |
 //! | `GET /` | a page for people; with `#token=..` at the end of the URL if the server needs a token |
@@ -40,6 +40,7 @@ mod locks;
 mod node;
 mod problem;
 mod status;
+mod waiters;
 
 pub use access::Access;
 pub use body::Body;
@@ -54,7 +55,7 @@ use core::time::Duration;
 use http::header::{ALLOW, CONTENT_SECURITY_POLICY};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
-use leases::{ClientClock, Leases};
+use leases::{ClientClock, Leases, OnClose, Report};
 use percent_encoding::percent_decode_str;
 use problem::Problem;
 use quorate_driver::Cluster;
@@ -65,7 +66,7 @@ use tower_service::Service;
 const MAX_BODY: usize = 16 << 10;
 
 /// Returns a service with the probes `/livez` and `/readyz`, and with `/metrics`. It changes nothing and names no lock.
-/// It answers every client, whereas the probes of [`api`] follow the rules of its [`Access`].
+/// It answers every client. Its metrics lack the gauge with the last success of each job, which [`api`] has.
 pub fn health(cluster: &Cluster) -> Api {
     api(cluster, Access::probes())
 }
@@ -85,6 +86,7 @@ pub fn api(cluster: &Cluster, access: Access) -> Api {
         leases: Arc::default(),
         draining: Arc::default(),
         ping: Arc::default(),
+        waiters: Arc::default(),
     }
 }
 
@@ -101,6 +103,7 @@ pub struct Api {
     /// Set by [`Api::drain`].
     draining: Arc<OnceCell<()>>,
     ping: Arc<status::Ping>,
+    waiters: Arc<waiters::Waiters>,
 }
 
 impl Api {
@@ -120,6 +123,25 @@ impl Api {
         }
     }
 
+    /// Returns the effect of the end of the connection on which a request for a lock has arrived.
+    fn on_close(&self, query: &Query<'_>, caller: Option<&Caller>) -> Result<OnClose, Problem> {
+        let asks = match query.text("release_on_close")?.as_deref() {
+            None | Some("false") => false,
+            Some("true") => true,
+            Some(text) => {
+                let name = text.strip_prefix('@').ok_or_else(|| {
+                    let allowed = "true, false, or @ and the abstract name of the client's socket";
+                    Problem::bad_request(format!("release_on_close is {text:?}; it must be {allowed}"))
+                })?;
+                caller.is_some_and(|caller| caller.has_socket_name(name))
+            }
+        };
+        Ok(match asks && self.access.ends_are_reliable() {
+            true => OnClose::Release,
+            false => OnClose::StopRenewing,
+        })
+    }
+
     async fn answer<B: http_body::Body>(
         self,
         arrived: Duration,
@@ -134,13 +156,25 @@ impl Api {
         // The page contains no data. It reads them with requests of its own, which have the token.
         let is_page = is_get && path == "/";
         self.access.check_site(&head.headers)?;
+        let rights = self.access.check_rights(&head.method, &head.headers);
+        if is_get && matches!(path, "/livez" | "/readyz") {
+            let answer = match path {
+                "/livez" => node::live(&self.cluster).await,
+                _ => status::ready(&self).await,
+            };
+            // A client without the token learns only the status, which is all that the probe of a platform needs.
+            let status = answer
+                .as_ref()
+                .map_or_else(|problem| problem.status, Response::status);
+            return rights.map_or_else(|_| Ok(body::text(status, node::TEXT, "")), |()| answer);
+        }
         if !is_page {
-            self.access.check_rights(&head.method, &head.headers)?;
+            rights?;
         }
         match path {
-            "/livez" if is_get => return node::live(&self.cluster).await,
-            "/readyz" if is_get => return status::ready(&self).await,
-            "/metrics" if is_get => return node::metrics(&self.cluster).await,
+            "/metrics" if is_get => {
+                return node::metrics(&self.cluster, !self.access.has_only_probes()).await;
+            }
             _ if self.access.has_only_probes() => {
                 return Err(Problem::not_found("there are only probes here"));
             }
@@ -159,7 +193,8 @@ impl Api {
                         Problem::bad_request(format!("the body is not readable: {error}"))
                     })?;
                     let body = body.to_bytes();
-                    let request = locks::acquire(&self, arrived, &key, &body);
+                    let on_close = self.on_close(&query, head.extensions.get())?;
+                    let request = locks::acquire(&self, arrived, &key, &body, on_close);
                     self.unless_sent_away(query.text("holding")?, request).await
                 }
                 Method::DELETE => {
@@ -172,16 +207,27 @@ impl Api {
             let token = number("token", token)?;
             let secret = query.text("secret")?;
             return match head.method {
-                Method::GET => {
+                Method::GET | Method::PUT => {
                     let now_ms = query.number("now_ms")?;
-                    self.leases.state(token, ClientClock { arrived, now_ms })
+                    if head.method == Method::PUT {
+                        self.leases.confirm(token, secret.as_deref())?;
+                    }
+                    self.leases
+                        .state(token, ClientClock { arrived, now_ms }, &self.cluster)
                 }
-                Method::POST => self.leases.share(token, secret.as_deref(), &self),
+                Method::POST => {
+                    let on_close = self.on_close(&query, head.extensions.get())?;
+                    self.leases.share(token, secret.as_deref(), on_close)
+                }
                 Method::DELETE => {
-                    let is_finished = query.flag("finished")?;
-                    self.leases.release(token, secret.as_deref(), is_finished).await
+                    let (name, is_finished) = (query.text("outcome")?, query.flag("finished")?);
+                    let report = Report {
+                        outcome: jobs::outcome(name.as_deref(), is_finished, self.is_draining())?,
+                        is_lost: query.flag("lost")?,
+                    };
+                    self.leases.release(token, secret.as_deref(), report).await
                 }
-                _ => Err(Problem::method("GET, POST, DELETE")),
+                _ => Err(Problem::method("GET, PUT, POST, DELETE")),
             };
         }
         if let Some(key) = path.strip_prefix("/v1/jobs/") {

@@ -2,7 +2,7 @@
 
 use crate::body::{self, Body};
 use crate::jobs;
-use crate::leases::ClientClock;
+use crate::leases::{ClientClock, OnClose, Terms};
 use crate::node::Nodes;
 use crate::problem::Problem;
 use crate::{Api, Caller};
@@ -14,8 +14,14 @@ use quorate_driver::locks::{LockFilter, LockInfo, LockPages, LockRow};
 use quorate_driver::{Cluster, Job, LockBuilder, LockError, WorkError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
+
+/// The range of `confirm_ms`.
+const CONFIRM_MS: RangeInclusive<u64> = 100..=300_000;
+/// The name in the metadata of a request that only records the end of a run.
+const LATE_RECORD: &str = "late_record";
 
 /// Returns why this node can hold no locks for clients, whatever the state of its cluster.
 pub(crate) fn wrong_setting(cluster: &Cluster) -> Option<&'static str> {
@@ -37,6 +43,8 @@ struct LockRequest {
     /// Maximum time in the queue. Without it, the request waits as long as the connection is open.
     wait_ms: Option<u64>,
     ttl_ms: Option<u64>,
+    /// Time from the grant to the first deadline, which is extended when the client confirms the grant.
+    confirm_ms: Option<u64>,
     mode: Mode,
     priority: u8,
     metadata: BTreeMap<String, String>,
@@ -78,6 +86,7 @@ pub(crate) async fn acquire(
     arrived: Duration,
     key: &str,
     body: &[u8],
+    on_close: OnClose,
 ) -> Result<Response<Body>, Problem> {
     if let Some(reason) = wrong_setting(&api.cluster) {
         return Err(Problem::new(
@@ -91,13 +100,19 @@ pub(crate) async fn acquire(
         body => serde_json::from_slice(body)
             .map_err(|error| Problem::bad_request(format!("the body: {error}")))?,
     };
-    let plan = jobs::plan(request.due_ms, request.within_ms)?;
+    if let Some(confirm_ms) = request.confirm_ms.filter(|time| !CONFIRM_MS.contains(time)) {
+        let (least, most) = CONFIRM_MS.into_inner();
+        let detail = format!("confirm_ms is {confirm_ms}; it must be {least} to {most}");
+        return Err(Problem::bad_request(detail));
+    }
+    let has_ended = request.metadata.contains_key(LATE_RECORD);
+    let plan = jobs::plan(request.due_ms, request.within_ms, has_ended)?;
     if plan.is_some() && !matches!(request.mode, Mode::Exclusive) {
         return Err(Problem::bad_request(
             "with due_ms or within_ms, the mode must be exclusive",
         ));
     }
-    let cluster = &api.cluster;
+    let (cluster, _waiter) = (&api.cluster, api.waiters.enter(key)?);
     let ttl = request.ttl_ms.map(Duration::from_millis);
     let wait = request.wait_ms.map_or(Duration::MAX, Duration::from_millis);
     let metadata = request.metadata.into_iter();
@@ -111,10 +126,11 @@ pub(crate) async fn acquire(
                 return Err(Problem::new(
                     StatusCode::CONFLICT,
                     "finished",
-                    "this run, or a later one, has finished",
+                    "this run, or a later one, has succeeded",
                 ));
             }
             Err(WorkError::NotAcquired(error)) => Err(error),
+            Err(WorkError::FailedBefore { due }) => return Err(jobs::failure(cluster, key, due).await),
             Err(error) => return Err(Problem::of_run(&error)),
         }
     } else {
@@ -134,8 +150,12 @@ pub(crate) async fn acquire(
         Err(error) => return Err(refusal(cluster, key, error, !wait.is_zero()).await),
     };
     let now_ms = request.now_ms;
-    let clock = ClientClock { arrived, now_ms };
-    Arc::clone(&api.leases).hold(guard, due, clock, api)
+    let terms = Terms {
+        clock: ClientClock { arrived, now_ms },
+        on_close,
+        confirm_within: request.confirm_ms.map(Duration::from_millis),
+    };
+    Arc::clone(&api.leases).hold(guard, due, terms, api)
 }
 
 /// Explains why a lock was not granted. `waits` is whether the request could wait in the queue.

@@ -1,6 +1,7 @@
 //! Requests about the node and its members.
 
 use crate::body::{self, Body};
+use crate::jobs;
 use crate::problem::Problem;
 use bytes::Bytes;
 use core::net::SocketAddr;
@@ -22,9 +23,13 @@ pub(crate) async fn live(cluster: &Cluster) -> Result<Response<Body>, Problem> {
     Ok(body::text(StatusCode::OK, TEXT, "the node runs\n"))
 }
 
-pub(crate) async fn metrics(cluster: &Cluster) -> Result<Response<Body>, Problem> {
+/// Returns the metrics. `names_jobs` is whether the client may learn the keys of the jobs.
+pub(crate) async fn metrics(cluster: &Cluster, names_jobs: bool) -> Result<Response<Body>, Problem> {
     let stats = cluster.stats().await?;
-    let text: String = stats.iter().map(|metric| format!("{metric}\n")).collect();
+    let mut text: String = stats.iter().map(|metric| format!("{metric}\n")).collect();
+    if names_jobs {
+        text.push_str(&jobs::gauge(&stats));
+    }
     Ok(body::text(StatusCode::OK, METRICS, text))
 }
 

@@ -139,6 +139,7 @@ impl Problem {
     pub(crate) fn of_run(error: &WorkError) -> Self {
         let (kind, detail) = match *error {
             WorkError::TooEarly { .. } => ("too-early", error.to_string()),
+            WorkError::Replaced => ("replaced", error.to_string()),
             WorkError::Forgotten { .. } => ("forgotten", error.to_string()),
             // The text of this error names a method of the library.
             WorkError::InFuture { finished, now } => {

@@ -173,6 +173,12 @@ pub(crate) async fn status(api: &Api) -> Result<Response<Body>, Problem> {
     warnings.dedup();
     let State { health, status } = state;
     warnings.extend(warnings_about_members(cluster, &health, &status));
+    let late = cluster.stats().await?.runs_late;
+    if late > 0 {
+        warnings.push(format!(
+            "jobs whose run has not ended although a later run is due: {late}. The log names them, and `quorate locks` shows their holders"
+        ));
+    }
     let answer = Answer {
         warnings,
         ready,

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Any
 
 from . import _once, aio
 from ._connection import Agent
-from ._errors import CancelledError, DeadlockError, Error, HeldError, Holder, LostError, UnavailableError
+from ._errors import CancelledError, DeadlockError, Error, FailedError, HeldError, Holder, LostError, UnavailableError
 from ._lease import Lease, Options, Request, RunOptions
 from ._waiter import Waiter, block_on
 
@@ -37,6 +37,7 @@ __all__ = [
     "CancelledError",
     "DeadlockError",
     "Error",
+    "FailedError",
     "HeldError",
     "Holder",
     "Lock",
@@ -146,6 +147,7 @@ def once(
     due: datetime | float | None = None,
     within: float | None = None,
     retry: bool = False,
+    timeout: float | None = None,
     cancel: threading.Event | None = None,
     **options: Unpack[RunOptions],
 ) -> bool:
@@ -154,26 +156,32 @@ def once(
     - `due`: the time for which the run is planned, as a `datetime` or in seconds since 1970. All hosts give the same
       time. Default: the present minute.
     - `within`: instead of `due`, skip the run if a finished run began less than this many seconds before the call.
-    - `retry`: with `True`, the next host repeats the run if `work` raises an exception.
+    - `retry`: with `True`, the next host or the next attempt repeats the run if it fails.
+    - `timeout`: seconds after which the run fails. `lock.check()` then raises `TimeoutError`. In the main thread, the
+      work gets that exception wherever it is, unless the program has a handler for SIGALRM.
     - `wait`, `cancel`, `ttl`, `priority`, `metadata`, `inherit`, `agent`: as for `lock`.
 
-    The run is recorded when `work` returns or raises. It is not recorded, and the next host repeats it, if this process
-    dies, if `KeyboardInterrupt` ends the work, if `lock.check()` has raised, or if `work` raises after the loss of the
-    lock. If the cluster does not confirm the record, there is a `RuntimeWarning`.
+    The run has succeeded if `work` returns or calls `sys.exit(0)`, and has failed after another exception. It is
+    interrupted, and the next host repeats it, if this process dies, after `KeyboardInterrupt` or `sys.exit` in a signal
+    handler, if `lock.check()` has raised `LostError`, or if `work` raises after the loss of the lock. If the cluster does
+    not confirm the record, there is a `RuntimeWarning`.
 
-    Raises the exception of `work`, the errors of `lock`, and `LostError` if the lock was lost.
+    Raises the exception of `work`, the errors of `lock`, `LostError` if the lock was lost, and `FailedError` if the run
+    has failed before and is not repeated. So `False` means that this run or a later one has succeeded.
     """
 
     async def call(held: Lock) -> None:
-        if inspect.isawaitable(work(held)):
+        with _once.alarm(held, timeout):
+            result = work(held)
+        if inspect.isawaitable(result):
             raise _once.NotStartedError("`work` is asynchronous: use `quorate_client.aio.once`")
 
-    plan = _once.to_plan(due, within)
+    plan = _once.to_plan(due, within, timeout)
     held = Lock(Request(key, **options))
     try:
         if not block_on(_once.begin(held, Waiter(cancel), plan)):
             return False
-        block_on(_once.run(held, Waiter(), call, retry))
+        block_on(_once.run(held, Waiter(), call, retry, timeout))
         return True
     finally:
         held._close()

@@ -129,7 +129,7 @@ def _check_owner(what: str, owner: int) -> None:
 
 
 class Connection:
-    """The connection for one request. Closing it cancels the request, or releases its lock.
+    """The connection for one request. Closing it cancels the request, or ends its lock.
 
     It uses HTTP/1.0, whose answers have no chunks. Each body of the agent consists of lines of JSON.
     """
@@ -141,6 +141,8 @@ class Connection:
         """The path or address of the agent, after `connect`."""
         self.has_answer = False
         """Whether any byte has arrived since the last call of `connect`."""
+        self.release_on_close = "false"
+        """The parameter with which the end of this connection releases its lock, unless a forwarder is in between."""
         self._agent = agent
         self._socket: socket.socket | None = None
         self._end = math.inf  # The time limit for the answer, on `time.monotonic`.
@@ -222,6 +224,13 @@ class Connection:
         stream.setblocking(False)
         if family == socket.AF_UNIX and len(os.fsencode(peer)) > _MAX_PATH:
             raise OSError(errno.ENAMETOOLONG, f"the path has more than {_MAX_PATH} bytes")
+        # The agent recognises a direct connection by this name. Only Linux has abstract names.
+        if family == socket.AF_UNIX and sys.platform == "linux":
+            name = f"quorate-{os.urandom(16).hex()}"
+            self.release_on_close = f"@{name}"
+            # If this fails, the agent merely keeps a lock until its deadline after a crash.
+            with suppress(OSError):
+                stream.bind(f"\0{name}")
         # A Unix socket reports EAGAIN while its queue of new connections is full.
         while (code := stream.connect_ex(peer)) == errno.EAGAIN:
             await waiter.wait(min(self._time_left(), 0.01))

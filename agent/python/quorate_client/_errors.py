@@ -24,7 +24,7 @@ class Holder(NamedTuple):
 
 
 class HeldError(Error):
-    """Another holder kept the lock."""
+    """Another holder kept the lock: for longer than `wait`, or until the next run of a job was due (kind `replaced`)."""
 
     holder: Holder | None = None
     """The holder. `None` if it has just released the lock."""
@@ -36,6 +36,10 @@ class UnavailableError(Error):
 
 class LostError(Error):
     """The lock is no longer held, and another holder may have it."""
+
+
+class FailedError(Error):
+    """The run of a job has failed in an earlier attempt, and is not repeated (kind `failed`)."""
 
 
 class CancelledError(Error):
@@ -68,5 +72,9 @@ def to_error(problem: dict[str, Any]) -> Error:
         if holder:
             error.holder = Holder(holder["node"], holder.get("name"), to_number(holder["token"]))
         return error
+    if kind == "replaced":
+        return HeldError(detail, kind)
+    if kind == "failed":
+        return FailedError(detail, kind)
     classes = {410: LostError, 503: UnavailableError}
     return classes.get(problem["status"], Error)(detail, kind)

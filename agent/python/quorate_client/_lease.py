@@ -26,6 +26,8 @@ from ._waiter import Waiter, block_on
 _ANSWER_TIME = 15.0
 # The same for the state of a lock, which the agent knows itself.
 _STATE_TIME = 2.0
+# Milliseconds in which this process confirms a grant. A paused waiter blocks the lock for that long.
+_CONFIRM_MS = 4000
 # Seconds between two attempts to reach the next agent.
 RETRY_TIME = 0.2
 # The name in the metadata of a request that only records a finished run.
@@ -101,6 +103,7 @@ class Request:
             "now_ms": now_ms(),
             "wait_ms": None if self.limit == math.inf else round(self.limit * 1000) - waited_ms,
             "ttl_ms": None if self.ttl is None else round(self.ttl * 1000),
+            "confirm_ms": _CONFIRM_MS,
             "mode": self.mode if self.capacity is None else {"units": self.units, "capacity": self.capacity},
             "priority": self.priority,
             "metadata": {"command": command, "pid": str(os.getpid()), **(self.metadata or {})},
@@ -137,6 +140,8 @@ class Lease:
         self._deadline_ms = 0
         self._end: str | None = None  # Why the holder has to stop.
         self._has_reported_loss = False
+        self._time_limit_ms = math.inf
+        self._has_timed_out = False
         self._is_released = threading.Lock()  # The first release acquires it for good.
         self._finalizer = weakref.finalize(self, _release_forgotten, self._connection, self.key, self._process)
         self._finalizer.atexit = False
@@ -149,7 +154,8 @@ class Lease:
         a renewal.
 
         Raises `LostError` if the lock was lost, or if the holder has to stop, for example after a revocation. In a
-        forked process it always raises, unless the lock was taken with `inherit=True`.
+        forked process it always raises, unless the lock was taken with `inherit=True`. In the work of `once`, it raises
+        `TimeoutError` after the `timeout`, and its result is at most the time until then.
         """
         return block_on(self._check(Waiter()))
 
@@ -167,7 +173,13 @@ class Lease:
         if self._end or left_ms <= 0:
             self._has_reported_loss = True
             raise self._loss()
-        return left_ms / 1000
+        if self._time_limit_ms <= now_ms():
+            raise self._timeout()
+        return min(left_ms, self._time_limit_ms - now_ms()) / 1000
+
+    def _timeout(self) -> TimeoutError:
+        self._has_timed_out = True
+        return TimeoutError(f"the run of {self.key!r} has exceeded its timeout")
 
     def _loss(self) -> LostError:
         self._end = self._end or "its lease was not renewed"
@@ -177,18 +189,6 @@ class Lease:
         """Waits for the lock. After any exception, the caller has to call `_close`."""
         self._task = waiter.task()
         granted = await self._request_until_answered(waiter, plan or {})
-        if granted.get("event") != "granted":
-            raise unavailable("its answer is not a grant")
-        with expect_form():
-            self.token = to_number(granted["token"])
-            self._secret = quote(str(granted.get("secret", "")))
-            if plan:
-                self._due_ms = to_number(granted["due_ms"])
-                self.due = datetime.fromtimestamp(self._due_ms / 1000, timezone.utc)
-        if self._options.agent.address is None:
-            self._update(granted)
-        else:
-            await self._ask(waiter)
         with state_lock:
             self._connection.is_inheritable = self._options.inherit
             _held.add(self)
@@ -202,19 +202,46 @@ class Lease:
         while True:
             try:
                 answer = await self._request(waiter, plan, waited_ms)
+                self._read_grant(answer, plan)
                 if plan and now_ms() - began_ms - waited_ms >= _QUEUE_TIME * 1000 and await self._must_give_way(waiter):
-                    self._connection.close()
+                    await self._answer_grant(waiter, "DELETE")
                     raise UnavailableError("another host records a finished run", "leaving")
+                self._update(await self._answer_grant(waiter, "PUT"))
                 return answer
             except UnavailableError as error:
                 # A path at which no agent has ever listened is more likely wrong.
                 has_ended = self._connection.peer is not None and not self._connection.has_answer
                 if not (has_ended or error.kind == "leaving"):
                     raise
+                self._connection.close()
                 await waiter.wait(max(0, min(RETRY_TIME, self._options.limit - (now_ms() - began_ms) / 1000)))
                 waited_ms = now_ms() - began_ms
                 if waited_ms + 1 >= self._options.limit * 1000:
                     raise
+
+    def _read_grant(self, granted: dict[str, Any], plan: Mapping[str, int]) -> None:
+        if granted.get("event") != "granted":
+            raise unavailable("its answer is not a grant")
+        with expect_form():
+            self.token = to_number(granted["token"])
+            self._secret = quote(str(granted.get("secret", "")))
+            if plan:
+                self._due_ms = to_number(granted["due_ms"])
+                self.due = datetime.fromtimestamp(self._due_ms / 1000, timezone.utc)
+        # The deadline of an earlier grant that was not confirmed says nothing about this one.
+        self._deadline_ms = 0
+        self._update(granted, trusts_deadline=self._options.agent.address is None)
+
+    async def _answer_grant(self, waiter: Waiter, method: str) -> dict[str, Any]:
+        """Confirms the grant with `PUT`, or declines it with `DELETE`."""
+        path = f"/v1/leases/{self.token}?secret={self._secret}&now_ms={now_ms()}"
+        try:
+            return await request(self._options.agent, waiter, method, path, _ANSWER_TIME)
+        except Error as error:
+            # This process was paused beyond the first deadline, or the agent has ended. The caller asks again.
+            if error.kind in ("not-found", "lost") or isinstance(error, UnavailableError):
+                raise UnavailableError(f"the lock has ended before it was confirmed: {error}", "leaving") from error
+            raise
 
     async def _must_give_way(self, waiter: Waiter) -> bool:
         """Returns whether the lock that was just granted has to go to a host that records a finished run.
@@ -242,7 +269,9 @@ class Lease:
         tokens = re.findall("[0-9]{1,19}", os.environ.get("QUORATE_LOCK_TOKEN", ""))
         tokens += [str(lease.token) for lease in held if not lease._excludes(self)]
         del held  # The wait must not keep forgotten locks alive.
-        path = f"/v1/locks/{quote(self.key)}" + (f"?holding={','.join(tokens[:16])}" if tokens else "")
+        path = f"/v1/locks/{quote(self.key)}?release_on_close={self._connection.release_on_close}"
+        if tokens:
+            path += f"&holding={','.join(tokens[:16])}"
         fields = {**self._options.fields(waited_ms), **plan}
         if "within_ms" in plan:
             # The agent counts from the arrival of this request, and the caller from the first request.
@@ -297,8 +326,10 @@ class Lease:
                 with expect_form():
                     self._deadline_ms = max(self._deadline_ms, to_number(report["deadline_ms"]))
 
-    async def _release(self, waiter: Waiter, is_finished: bool = False) -> bool | None:
+    async def _release(self, waiter: Waiter, outcome: str = "") -> bool | None:
         """Returns whether the cluster has confirmed the release, or `None` if the agent has not received it.
+
+        `outcome` has the parameters with the outcome of a run.
 
         The caller has to call `_close` afterwards, also after an exception.
         """
@@ -310,7 +341,7 @@ class Lease:
             self._end = self._end or "its lease was not renewed"
         # The next holder can begin before the answer arrives, so `check` has to fail in all threads from now on.
         self._end = self._end or "it was released"
-        path = f"/v1/leases/{self.token}?secret={self._secret}" + ("&finished=true" if is_finished else "")
+        path = f"/v1/leases/{self.token}?secret={self._secret}{outcome}"
         try:
             answer = await request(self._options.agent, waiter, "DELETE", path, _ANSWER_TIME)
             return bool(answer.get("confirmed"))

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import os
+import signal
+import threading
 import time
+import traceback
 import warnings
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime
 from typing import TypeVar
@@ -19,14 +22,21 @@ L = TypeVar("L", bound=Lease)
 
 # Maximum seconds in the queue for a late record. A new cluster grants no locks for `max_ttl` (30 s).
 _RECORD_TIME = 60.0
+# The parameters with which a release records the outcome of a run.
+_SUCCEEDED = "&outcome=succeeded"
+_FAILED = "&outcome=failed&finished=true"
+_FAILED_WITH_RETRY = "&outcome=failed"
+_INTERRUPTED = "&outcome=interrupted"
 
 
 class NotStartedError(TypeError):
     """The work has the wrong type, and has not run."""
 
 
-def to_plan(due: datetime | float | None, within: float | None) -> dict[str, int]:
-    """Returns the fields of the request that name the run."""
+def to_plan(due: datetime | float | None, within: float | None, timeout: float | None) -> dict[str, int]:
+    """Checks the arguments of a run, and returns the fields of the request that name the run."""
+    if timeout is not None and not 0 < timeout <= 1e8:
+        raise ValueError(f"`timeout` is {timeout}; it must be above 0 and at most 100,000,000 seconds")
     if within is not None:
         if due is not None:
             raise ValueError("`due` and `within` cannot be combined")
@@ -37,7 +47,7 @@ def to_plan(due: datetime | float | None, within: float | None) -> dict[str, int
 
 
 async def begin(lease: Lease, waiter: Waiter, plan: dict[str, int]) -> bool:
-    """Waits for the lock of the job. Returns `False` if the run is skipped."""
+    """Waits for the lock of the job. Returns `False` if the run has succeeded already."""
     try:
         await lease._acquire(waiter, plan)
     except Error as error:
@@ -47,53 +57,112 @@ async def begin(lease: Lease, waiter: Waiter, plan: dict[str, int]) -> bool:
     return True
 
 
-async def run(lease: L, waiter: Waiter, work: Callable[[L], Awaitable[object]], retry: bool) -> None:
-    """Does the work, records the run if it counts as finished, and releases the lock."""
+async def run(
+    lease: L, waiter: Waiter, work: Callable[[L], Awaitable[object]], retry: bool, timeout: float | None
+) -> None:
+    """Does the work, records its outcome, and releases the lock."""
+    if timeout is not None:
+        lease._time_limit_ms = now_ms() + timeout * 1000
     try:
         await work(lease)
+        if lease._has_timed_out:
+            raise lease._timeout()
     except BaseException as error:
         # An error of the work is more important than the loss of the lock.
         with suppress(LostError):
             if not isinstance(error, GeneratorExit):
-                await _end(lease, waiter, _is_finished(error, retry), must_check=True)
+                await _end(lease, waiter, _outcome(error, retry), must_check=True)
         raise
-    await _end(lease, waiter, True, must_check=lease._options.inherit)
+    await _end(lease, waiter, _SUCCEEDED, must_check=lease._options.inherit)
 
 
-def _is_finished(error: BaseException, retry: bool) -> bool:
-    """Returns whether a run counts as finished after its work has raised `error`."""
-    if isinstance(error, SystemExit):
-        return not (retry and error.code)
-    # The other exceptions, such as a cancellation, have interrupted the work from outside.
-    return isinstance(error, Exception) and not isinstance(error, NotStartedError) and not retry
+@contextmanager
+def alarm(lease: Lease, timeout: float | None) -> Iterator[None]:
+    """Raises `TimeoutError` in blocking work after this time, if this is the main thread and SIGALRM is not in use."""
+    is_main = threading.current_thread() is threading.main_thread()
+    if timeout is None or not is_main or signal.getsignal(signal.SIGALRM) != signal.SIG_DFL:
+        yield
+        return
+
+    def on_alarm(*_: object) -> None:
+        raise lease._timeout()
+
+    signal.signal(signal.SIGALRM, on_alarm)
+    try:
+        signal.setitimer(signal.ITIMER_REAL, timeout)
+        yield
+    finally:
+        try:
+            signal.setitimer(signal.ITIMER_REAL, 0)
+        finally:
+            signal.signal(signal.SIGALRM, signal.SIG_DFL)
 
 
-async def _end(lease: Lease, waiter: Waiter, is_finished: bool, must_check: bool) -> None:
+def _outcome(error: BaseException, retry: bool) -> str:
+    """Returns the outcome of a run whose work has raised `error`."""
+    if _is_interruption(error):
+        return _INTERRUPTED
+    if isinstance(error, SystemExit) and error.code in (None, 0):
+        return _SUCCEEDED
+    return _FAILED_WITH_RETRY if retry or isinstance(error, NotStartedError) else _FAILED
+
+
+def _is_interruption(error: BaseException) -> bool:
+    """Returns whether the work was ended from outside. Its cleanup can have raised another exception since."""
+    seen: list[BaseException] = []
+    link: BaseException | None = error
+    while link is not None and not any(link is other for other in seen):
+        if isinstance(link, KeyboardInterrupt) or (isinstance(link, SystemExit) and _is_from_signal_handler(link)):
+            return True
+        seen.append(link)
+        link = link.__context__
+    # The other exceptions of this kind are cancellations.
+    return not isinstance(error, (Exception, SystemExit))
+
+
+def _is_from_signal_handler(error: BaseException) -> bool:
+    """Returns whether an exception has passed through a signal handler.
+
+    A handler receives the frame that it interrupts, which is also its caller. That finds a handler that has removed
+    itself, as those of Celery do.
+    """
+    handlers = [getattr(signal.getsignal(number), "__code__", None) for number in signal.valid_signals()]
+    caller = None
+    for frame, _ in traceback.walk_tb(error.__traceback__):
+        values = list(frame.f_locals.values())
+        values += [item for value in values if type(value) is tuple for item in value]
+        if frame.f_code in handlers or (caller is not None and any(value is caller for value in values)):
+            return True
+        caller = frame
+    return False
+
+
+async def _end(lease: Lease, waiter: Waiter, outcome: str, must_check: bool) -> None:
     """Ends a run. `must_check` is whether a loss can have ended the work without a call of `check` in this process.
 
     That happens if a store has refused the token, or if a forked process has called `check`.
     """
     if os.getpid() != lease._process:
         return
-    if is_finished and must_check:
-        with suppress(LostError):
+    if outcome != _INTERRUPTED and must_check:
+        with suppress(LostError, TimeoutError):
             await lease._check(waiter)
     if lease._has_reported_loss:
         # The work may have stopped early, even if it has returned normally.
-        await lease._release(waiter)
+        await lease._release(waiter, _INTERRUPTED)
         raise lease._loss()
-    is_recorded = await lease._release(waiter, is_finished)
-    if not is_finished:
+    is_recorded = await lease._release(waiter, outcome)
+    if outcome not in (_SUCCEEDED, _FAILED):
         return
     if is_recorded is None:
         lease._close()
-        is_recorded = await _record_late(lease, waiter)
+        is_recorded = await _record_late(lease, waiter, outcome)
     if not is_recorded:
         text = f"the run of {lease.key!r} has finished, but may not be recorded: another host may repeat it"
         warnings.warn(text, RuntimeWarning)
 
 
-async def _record_late(finished: Lease, waiter: Waiter) -> bool:
+async def _record_late(finished: Lease, waiter: Waiter, outcome: str) -> bool:
     """Records a run at the next agent, after the agent that held its lock has ended.
 
     The lock stays taken until its lease ends. A request with the highest priority then gets it before the other hosts.
@@ -104,8 +173,10 @@ async def _record_late(finished: Lease, waiter: Waiter) -> bool:
         try:
             if not await begin(lease, waiter, {"due_ms": finished._due_ms}):
                 return True
-            return bool(await lease._release(waiter, is_finished=True))
+            return bool(await lease._release(waiter, outcome))
         except Error as error:
+            if error.kind == "failed":
+                return True
             if not isinstance(error, UnavailableError) or finished._deadline_ms <= now_ms():
                 return False
         finally:

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 from . import _once
 from ._errors import LostError
-from ._lease import Lease, Options, Request, RunOptions
+from ._lease import Lease, Options, Request, RunOptions, now_ms
 from ._waiter import Waiter
 
 if TYPE_CHECKING:
@@ -95,18 +95,29 @@ async def once(
     due: datetime | float | None = None,
     within: float | None = None,
     retry: bool = False,
+    timeout: float | None = None,
     **options: Unpack[RunOptions],
 ) -> bool:
     """Awaits `work(lock)` unless another host has done this run, as `quorate_client.once` does.
 
-    A cancelled run is not recorded, so the next host repeats it.
+    A cancelled run is interrupted, so the next host repeats it. After the `timeout`, the work is cancelled, and the run
+    fails with `TimeoutError`.
     """
-    plan = _once.to_plan(due, within)
+
+    async def limited(held: Lock) -> None:
+        try:
+            await asyncio.wait_for(work(held), timeout)
+        except asyncio.TimeoutError as error:
+            if held._time_limit_ms <= now_ms() + 1:
+                raise held._timeout() from error
+            raise
+
+    plan = _once.to_plan(due, within, timeout)
     held = Lock(Request(key, **options))
     try:
         if not await _once.begin(held, _LoopWaiter(), plan):
             return False
-        await _once.run(held, _LoopWaiter(), work, retry)
+        await _once.run(held, _LoopWaiter(), limited, retry, timeout)
         return True
     finally:
         held._close()

@@ -39,6 +39,7 @@ from quorate_client import (  # noqa: E402
     CancelledError,
     DeadlockError,
     Error,
+    FailedError,
     HeldError,
     Lock,
     LostError,
@@ -161,6 +162,17 @@ class ClientTest(AgentTest):
         # Its lease lasts longer than this request waits.
         with quorate_client.lock("k", wait=15) as lock:
             self.assertGreater(lock.token, token)
+
+    def test_paused_waiter_passes_lock_on_and_asks_again(self) -> None:
+        with quorate_client.lock("k"):
+            client = start_client(self.agent.socket, "print(lock.check() > 4)")
+            wait_until(lambda: len(rows("k", "waiters")) == 1, "the client waits")
+            client.send_signal(signal.SIGSTOP)
+        try:
+            quorate_client.lock("k", wait=TIMEOUT).release()
+        finally:
+            client.send_signal(signal.SIGCONT)
+        self.assertEqual(client.communicate()[0], "True\n")
 
     def test_lock_is_renewed(self) -> None:
         self.wait_for_renewal(Agent())
@@ -470,7 +482,48 @@ class OnceTest(AgentTest):
             with self.subTest(error=error, retry=retry):
                 work = mock.Mock(side_effect=error)
                 self.assertRaises(error, quorate_client.once, "fails", work, due=due, retry=retry)
-                self.assertEqual(quorate_client.once("fails", Lock.check, due=due), is_repeated)
+                if is_repeated:
+                    self.assertTrue(quorate_client.once("fails", Lock.check, due=due))
+                else:
+                    self.assertRaises(FailedError, quorate_client.once, "fails", Lock.check, due=due)
+
+    def test_outcome_of_exit_depends_on_its_code_and_on_its_source(self) -> None:
+        def removes_itself(*_: object) -> None:
+            signal.signal(signal.SIGUSR1, signal.SIG_DFL)
+            sys.exit(0)
+
+        def raise_signal(_: Lock) -> None:
+            signal.raise_signal(signal.SIGUSR1)
+
+        self.addCleanup(signal.signal, signal.SIGUSR1, signal.SIG_DFL)
+        cases: list[tuple[Any, Any, str]] = [
+            (signal.SIG_DFL, lambda _: sys.exit(0), "succeeded"),
+            (signal.SIG_DFL, lambda _: sys.exit(2), "failed"),
+            (lambda number, frame: sys.exit(0), raise_signal, "interrupted"),
+            (removes_itself, raise_signal, "interrupted"),
+        ]
+        for due, (handler, work, outcome) in enumerate(cases):
+            signal.signal(signal.SIGUSR1, handler)
+            self.assertRaises(SystemExit, quorate_client.once, "exits", work, due=due)
+            self.assertEqual(json.loads(command("jobs", "ls", "exits", "--json"))["outcome"], outcome, due)
+
+    def test_run_fails_when_it_exceeds_its_time_limit(self) -> None:
+        def check_for_ever(lock: Lock) -> None:
+            while lock.check() <= 0.2:
+                time.sleep(0.01)
+
+        def in_thread(key: str) -> None:
+            with ThreadPoolExecutor() as pool:
+                pool.submit(quorate_client.once, key, check_for_ever, due=1, timeout=0.2).result()
+
+        calls: list[Callable[[str], object]] = [
+            lambda key: quorate_client.once(key, lambda _: time.sleep(1000), due=1, timeout=0.2),
+            lambda key: asyncio.run(aio.once(key, lambda _: asyncio.sleep(1000), due=1, timeout=0.2)),
+            in_thread,
+        ]
+        for number, call in enumerate(calls):
+            self.assertRaisesRegex(TimeoutError, "its timeout", call, f"slow {number}")
+            self.assertRaises(FailedError, quorate_client.once, f"slow {number}", Lock.check, due=1)
 
     def test_run_is_repeated_when_work_has_stopped_after_loss(self) -> None:
         def work(lock: Lock) -> None:

@@ -1,6 +1,8 @@
 //! Counters. Everything that a node drops is counted here, by reason.
 
 use super::Histogram;
+use alloc::collections::BTreeMap;
+use alloc::string::String;
 use core::fmt;
 
 macro_rules! drop_reasons {
@@ -125,6 +127,9 @@ macro_rules! stats {
         #[non_exhaustive]
         pub struct Stats {
             $($(#[doc = $doc])+ pub $name: stats!(@type $kind),)+
+            /// When each job last succeeded, as far as this node knows, in seconds since 1970. 0 stands for never. It
+            /// has the first 256 jobs by key, and is not a part of [`iter`](Self::iter).
+            pub job_successes: BTreeMap<String, u64>,
             drops: Drops,
         }
 
@@ -207,18 +212,22 @@ stats! {
     locks_renewed: Counter in leases,
     /// Locks that this node released.
     locks_released: Counter in locks,
-    /// Locks that this node lost, because the lease ended, the lock was revoked or the group ended. Also counts a
-    /// lock that was released in time if the node processed the release only after the end of the lease.
+    /// Locks that this node lost, because the lease ended, the lock was revoked or the group ended. Also counts the
+    /// locks whose work was stopped shortly before the end of the lease.
     locks_lost: Counter in locks,
     /// Times that a lease was not renewed for two thirds of its length.
     locks_at_risk: Counter in locks,
     /// Lock requests that were refused, timed out or were cancelled. Also counts lists and revocations of locks that
     /// timed out or were cancelled.
     lock_requests_failed: Counter in requests,
-    /// Runs of scheduled jobs that this node has finished.
+    /// Runs of jobs that have succeeded on this node.
     runs_finished: Counter in runs,
-    /// Attempts of this node at runs of scheduled jobs that failed or were stopped.
+    /// Attempts of this node at runs of jobs that failed.
     runs_failed: Counter in attempts,
+    /// Attempts of this node at runs of jobs that were interrupted.
+    runs_interrupted: Counter in attempts,
+    /// Runs that still worked or waited on this node when a later run was due.
+    runs_overdue: Counter in runs,
     /// Runs of scheduled jobs that no replica has finished in time. Several nodes can count the same run.
     runs_missed: Counter in runs,
     /// Times from the first transmission of a part of a message to its acknowledgement. Parts that were sent again do
@@ -248,6 +257,8 @@ stats! {
     locks_held: Gauge in locks,
     /// Number of open lock requests of this node.
     lock_requests_open: Gauge in requests,
+    /// Number of runs on this node that are overdue, or that wait in place of an overdue run.
+    runs_late: Gauge in runs,
 }
 
 /// One value of [`Stats::iter`].

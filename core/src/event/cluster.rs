@@ -158,6 +158,9 @@ pub enum ClusterEvent {
     WitnessFailed(ConsensusProblem),
     /// The witness works again.
     WitnessRecovered,
+    /// The cluster has more jobs than fit into the record of the witness. A stop of all replicas forgets the jobs with
+    /// the oldest runs. Only the coordinator reports this.
+    WitnessFull,
     /// The wall clock of a peer differs from the clock of this node by more than an hour.
     ///
     /// Only lock tokens and planned runs depend on wall clocks. Tokens can decrease if all voters stop and the first
@@ -191,7 +194,7 @@ pub enum ClusterEvent {
         /// Why the lock was lost.
         reason: LostReason,
     },
-    /// This node has finished a run of a job of `Cluster::every`.
+    /// A run of a job has succeeded on this node.
     #[cfg(feature = "std")]
     RunFinished {
         /// The key of the job.
@@ -203,8 +206,8 @@ pub enum ClusterEvent {
         #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::duration"))]
         took: Duration,
     },
-    /// An attempt of this node at a run of `Cluster::every` has failed: the work returned an error, the lock was lost,
-    /// or the record of the job forbids the run. The run is tried again until it is missed.
+    /// An attempt of this node at a run has failed: the work returned an error or exceeded its time limit. A schedule
+    /// also reports that the record of the job forbids the run.
     #[cfg(feature = "std")]
     RunFailed {
         /// The key of the job.
@@ -217,7 +220,26 @@ pub enum ClusterEvent {
         /// The text of the error.
         error: String,
     },
-    /// No replica has finished these runs of `Cluster::every`, and it is too late to begin them. Several replicas can
+    /// An attempt of this node at a run was interrupted: its lock was lost, or its process had to stop. Another replica
+    /// can repeat the run.
+    #[cfg(feature = "std")]
+    RunInterrupted {
+        /// The key of the job.
+        key: String,
+        /// When the run was planned.
+        #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::time"))]
+        due: SystemTime,
+    },
+    /// A run still works or waits on this node, although a later run of its job is due.
+    #[cfg(feature = "std")]
+    RunOverdue {
+        /// The key of the job.
+        key: String,
+        /// When the run was planned.
+        #[cfg_attr(feature = "serde", serde(serialize_with = "crate::serialize::time"))]
+        due: SystemTime,
+    },
+    /// No replica has finished these runs of a schedule, and it is too late to begin them. Several replicas can
     /// report the same run.
     #[cfg(feature = "std")]
     RunsMissed {
@@ -325,6 +347,9 @@ impl fmt::Display for ClusterEvent {
                 ConsensusProblem::SurplusVoters { seen, allowed }.fmt(f)
             }
             Self::WitnessFailed(problem) => problem.fmt(f),
+            Self::WitnessFull => f.write_str(
+                "the witness has no room for all jobs, so a stop of all replicas forgets the oldest runs: use fewer or shorter keys",
+            ),
             Self::WitnessRecovered => f.write_str("the witness works again"),
             Self::ClockSkewed { id, by } => write!(
                 f,
@@ -343,7 +368,7 @@ impl fmt::Display for ClusterEvent {
             Self::RunFinished { key, due, took } => {
                 write!(
                     f,
-                    "the run of {key:?} for {} has finished in {} ms",
+                    "the run of {key:?} for {} has succeeded in {} ms",
                     WallTime::from(*due),
                     took.as_millis()
                 )
@@ -361,6 +386,16 @@ impl fmt::Display for ClusterEvent {
                     WallTime::from(*due)
                 )
             }
+            #[cfg(feature = "std")]
+            Self::RunInterrupted { key, due } => {
+                write!(f, "the run of {key:?} for {} was interrupted", WallTime::from(*due))
+            }
+            #[cfg(feature = "std")]
+            Self::RunOverdue { key, due } => write!(
+                f,
+                "the run of {key:?} for {} has not ended, and a later run is due: check whether the job hangs, and give it a time limit",
+                WallTime::from(*due)
+            ),
             #[cfg(feature = "std")]
             Self::RunsMissed { key, last, count } => write!(
                 f,

@@ -111,6 +111,7 @@ impl Leaving {
         self.closes = needs_successor
             && !self.hands_over
             && !may_any_voter_stay(view)
+            && !witness::must_write_runs(view)
             && (view.seats().count() == 1 || !view.locks.may_have_standby());
         if holds {
             return None;

@@ -9,7 +9,8 @@ use super::{Participant, Phase, plausible, relay, runs};
 use crate::base::{DropReason, GroupId, Instant, LockMode, NodeId, RaftId};
 use crate::event::{AbandonReason, Event};
 use crate::locks::{
-    Actions, Client, LockCall, LockError, LockEvent, LockMessage, LockReply, LostReason, RunCall,
+    Actions, Client, Key, LockCall, LockError, LockEvent, LockMessage, LockReply, LostReason, RunCall,
+    RunRecord,
 };
 use crate::outbox::{BadFrame, Context};
 use crate::raft::{Envelope, codec};
@@ -190,6 +191,10 @@ impl Participant {
         }
         self.repair
             .repeat_if_granted(cx.now, self.locks.table(), envelope);
+    }
+
+    pub(crate) fn local_runs(&self, limit: usize) -> Vec<(Key, RunRecord)> {
+        self.locks.local_runs(&self.client, limit)
     }
 
     /// Returns the leader, which frees the locks of this node when it receives LEAVE.

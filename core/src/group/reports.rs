@@ -17,6 +17,7 @@ pub(super) struct Reports {
     surplus: Surplus,
     /// While the witness fails: whether the leader is affected, and if so, whether its mandate has ended.
     witness_failure: Option<Option<bool>>,
+    has_too_many_jobs: bool,
 }
 
 impl Reports {
@@ -87,7 +88,8 @@ impl Reports {
         }
     }
 
-    /// Reports that the witness has begun to fail, that the effect on locks has changed, or that it works again.
+    /// Reports that the witness has begun to fail, that the effect on locks has changed, or that it works again. Also
+    /// reports that it has no room for all jobs.
     pub(super) fn report_witness(&mut self, cx: &mut Context<'_>, view: &View<'_>) {
         let problem = witness::failure(view);
         let failure = match &problem {
@@ -98,6 +100,10 @@ impl Reports {
         };
         if core::mem::replace(&mut self.witness_failure, failure) != failure {
             cx.emit(problem.map_or(ClusterEvent::WitnessRecovered, ClusterEvent::WitnessFailed));
+        }
+        let has_too_many_jobs = view.locks.has_too_many_jobs();
+        if !core::mem::replace(&mut self.has_too_many_jobs, has_too_many_jobs) && has_too_many_jobs {
+            cx.emit(ClusterEvent::WitnessFull);
         }
     }
 

@@ -115,6 +115,7 @@ impl Handover {
         };
         let has_waited = view.now - *progress_at >= view.config.tuning.heartbeat_timeout * PATIENCE;
         let is_complete = view.cluster.ready
+            && view.locks.may_end_handover()
             && done.contains(&view.raft.id().node)
             && (has_waited || view.peers.members().is_subset(done));
         if is_complete {

@@ -26,6 +26,10 @@ pub(super) use transfer::{Transfer, could_lead, yields};
 const READ_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum interval between the reads of a standby. The clients of witnesses close a connection after 3 s without a call.
 const STANDBY_INTERVAL: Duration = Duration::from_secs(2);
+/// Minimum time from a write to a further write for the records of runs.
+const RUNS_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum duration of a write after which the witness gets further writes for the records of runs.
+const FAST_WRITE: Duration = Duration::from_millis(250);
 /// Minimum time that a call waits for its answer.
 const MIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause of a leader after its first call without success. It doubles with each further one, up to [`READ_INTERVAL`].
@@ -41,6 +45,19 @@ const MAX_ERROR_LEN: usize = 300;
 /// Returns the interval between the writes of a leader.
 fn write_interval(config: &Config) -> Duration {
     config.max_ttl / 10
+}
+
+/// Returns the time from the last write of a leader to its next write. The last write has taken the time `took`.
+///
+/// The records of runs only bring the routine write forward. A slow witness gets no further write, because an urgent
+/// write would have to wait for it.
+fn interval_after(view: &View<'_>, took: Duration) -> Duration {
+    let routine = write_interval(view.config);
+    if view.locks.has_unwritten_runs() && took <= FAST_WRITE {
+        routine.min(RUNS_INTERVAL)
+    } else {
+        routine
+    }
 }
 
 /// Returns the time after which a call is given up. A mandate lasts for that call, and for a read and a write after it.
@@ -247,7 +264,7 @@ impl WitnessCalls {
             let standby = leader.and_then(Leader::standby);
             let can_wait = view.locks.has_mandate(now) && view.locks.has_confirmed_standby(standby);
             let at = match self.written_at {
-                Some(at) if can_wait => at + write_interval(view.config),
+                Some(at) if can_wait => at + interval_after(view, known_at - at),
                 _ => now,
             };
             (
@@ -450,5 +467,12 @@ pub(super) fn is_renewing(view: &View<'_>) -> bool {
 pub(super) fn is_released(view: &View<'_>) -> bool {
     let is_held =
         view.locks.has_own_record() && view.locks.witness().record().is_some_and(|it| !it.hold.is_zero());
-    view.mode() != LockMode::Witness || (view.witness.known_at.is_some() && !is_held)
+    let is_done = view.witness.known_at.is_some() && !is_held && !view.locks.has_unwritten_runs();
+    view.mode() != LockMode::Witness || is_done
+}
+
+/// Returns whether the last leader should write the records of runs before it closes. Its release would carry them, but
+/// a holder that stays prevents the release.
+pub(super) fn must_write_runs(view: &View<'_>) -> bool {
+    view.locks.has_unwritten_runs() && !view.locks.may_release_witness() && error(view).is_none()
 }

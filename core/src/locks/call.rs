@@ -271,8 +271,8 @@ pub enum LockReply {
     RunsListed {
         /// Request number.
         request: RequestNumber,
-        /// Keys of jobs in ascending order, each with the `due` of its last finished run. Empty after the last page.
-        runs: Vec<(Key, WallTime)>,
+        /// Keys of jobs in ascending order, each with its record. Empty after the last page.
+        runs: Vec<(Key, RunRecord)>,
     },
     /// The group has committed a [`LockCall::Raise`]. It promises no time: only [`Renewed`](Self::Renewed) does.
     Raised {

@@ -21,7 +21,7 @@ use super::key::Key;
 use super::lease::LockLimits;
 use super::numbers::{RequestNumber, Token};
 use super::outcome::{LockError, LockId, LostReason};
-use super::runs::RunBatch;
+use super::runs::{RunBatch, Runs};
 use crate::base::{Duration, GroupId, Instant, NodeId, RaftId};
 use acquires::Acquires;
 pub(super) use acquires::Deadline;
@@ -158,6 +158,10 @@ impl Client {
     /// Keeps the records of a replica that ends, for the next group.
     pub(crate) fn keep_runs(&mut self, batches: &[RunBatch]) {
         self.records.keep(batches);
+    }
+
+    pub(super) const fn known_runs(&self) -> &Runs {
+        self.records.known()
     }
 
     /// Sets the group that receives the records of this process, and whether its leader waits for them.

@@ -7,7 +7,7 @@ mod tests;
 
 use super::key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
 use super::list::{LockCursor, LockFilter, LockPage, LockRow};
-use super::runs::{RunBatch, RunRecord};
+use super::runs::{Attempt, RunBatch, RunOutcome, RunRecord};
 use crate::wire::{Output, Reader, Wire, put_flags, read_flags, wire};
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -76,7 +76,23 @@ pub(super) mod list {
     }
 }
 
-wire! { struct RunRecord { due, token, removal } }
+/// An optional name of at most [`MAX_NAME`] bytes, so that each record fits into a batch.
+mod host {
+    use super::*;
+    use crate::base::MAX_NAME;
+
+    pub(super) fn put(host: &Option<Key>, out: &mut impl Output) {
+        host.put(out);
+    }
+
+    pub(super) fn read(reader: &mut Reader<'_>) -> Option<Option<Key>> {
+        Option::<Key>::read(reader).filter(|host| host.as_ref().is_none_or(|host| host.len() <= MAX_NAME))
+    }
+}
+
+wire! { struct RunRecord { due, token, removal, success, setback } }
+wire! { struct Attempt { due, outcome, ended, took_ms, host: host } }
+wire! { enum RunOutcome { 0 = Succeeded, 1 = Failed { retry }, 2 = Interrupted } }
 
 /// At most [`MAX_BATCH_BYTES`], so that the batch fits into a log entry.
 impl Wire for RunBatch {

@@ -348,6 +348,7 @@ impl WitnessState {
         now: Instant,
         purpose: Purpose,
         claim: Claim,
+        runs: String,
         signature: Signature<'_>,
         limits: LockLimits,
     ) -> Option<WitnessCall> {
@@ -374,6 +375,7 @@ impl WitnessState {
             cluster_name: WitnessRecord::printable(signature.cluster_name),
             addr: signature.addr,
             standby: claim.standby,
+            runs,
         };
         let new = record.to_string();
         // SAFETY (mandate): the mandate counts from before the write is sent, on a clock that may be slow.

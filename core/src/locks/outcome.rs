@@ -3,7 +3,7 @@
 use super::client::MAX_OPEN_REQUESTS;
 use super::key::Key;
 use super::list::LockPage;
-use super::runs::RunState;
+use super::runs::{RunRecord, RunState};
 use crate::base::{Duration, Instant, NodeId, WallTime};
 use alloc::vec::Vec;
 use core::fmt;
@@ -330,8 +330,8 @@ pub enum LockEvent {
     RunsListed {
         /// Id of the request.
         id: LockId,
-        /// Keys of jobs in ascending order, each with the `due` of its last finished run. Empty after the last page.
-        runs: Vec<(Key, WallTime)>,
+        /// Keys of jobs in ascending order, each with its record. Empty after the last page.
+        runs: Vec<(Key, RunRecord)>,
     },
     /// Result of [`Node::list_locks`](crate::Node::list_locks).
     Listed {

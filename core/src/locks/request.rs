@@ -4,7 +4,8 @@ use super::call::LockSpec;
 use super::client::Deadline;
 use super::key::{Key, MAX_METADATA_BYTES};
 use super::outcome::LockError;
-use crate::base::{Config, DEFAULT_LOCK_TTL, Duration, Instant, WallTime};
+use super::runs::Attempt;
+use crate::base::{Config, DEFAULT_LOCK_TTL, Duration, Instant};
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -132,15 +133,15 @@ impl LockRequest {
     }
 }
 
-/// A run that has finished under a lock, see [`Node::finish_run`](crate::Node::finish_run).
+/// The end of the work on a job, see [`Node::finish_run`](crate::Node::finish_run).
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct FinishedRun {
     /// Name of the lock, which is the name of the job.
     pub key: Key,
     /// Token of the lock.
     pub token: u64,
-    /// When the run was planned. `None` removes the record of the job.
-    pub due: Option<WallTime>,
+    /// How the run has ended. `None` removes the record of the job.
+    pub attempt: Option<Attempt>,
 }
 
 /// Encodes the metadata: the number of pairs, then each name with its length in one byte, and each value with its

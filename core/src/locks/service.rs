@@ -17,6 +17,7 @@ use crate::raft::{Bootstrap, BootstrapError, Envelope, Flow, Leadership, Observa
 use crate::wire::Wire as _;
 use alloc::boxed::Box;
 use alloc::vec::Vec;
+use runs::StoredRuns;
 
 /// The lock service of one node.
 ///
@@ -34,6 +35,7 @@ pub struct Service {
     /// entry of its own term. No call is answered without them.
     leases: Option<(Term, Box<Leases>)>,
     witness: WitnessState,
+    stored_runs: StoredRuns,
     /// The last reading of the wall clock, and its instant.
     clock: (Instant, WallTime),
 }
@@ -49,6 +51,7 @@ impl Service {
             ages: Ages::default(),
             leases: None,
             witness: WitnessState::default(),
+            stored_runs: StoredRuns::default(),
             clock: (now, wall),
         }
     }
@@ -265,11 +268,13 @@ impl Service {
         let (term, limits) = (self.raft.term(), self.limits);
         let mandate = self.mandate(now);
         let mut effects = Vec::new();
+        let mut has_runs = false;
         while let Some(entry) = self.raft.poll_committed() {
             effects.clear();
             // `is_readable` keeps unknown changes out of the log.
             if let Some(change) = entry.data.and_then(Change::from_entry) {
                 self.table.apply_into(&change, &mut effects);
+                has_runs |= matches!(change, Change::Record { .. });
             }
             for effect in &effects {
                 self.ages.record(now, effect);
@@ -290,6 +295,9 @@ impl Service {
                     leases.applied(&cx, effect, actions);
                 }
             }
+        }
+        if has_runs {
+            self.compare_runs();
         }
         self.raft
             .compact(self.table.locks().len(), |buf| self.table.put(buf));

@@ -5,9 +5,10 @@ use crate::base::{Duration, Instant};
 use crate::event::Event;
 use crate::locks::{
     Actions, Client, FinishedRun, Key, LockCursor, LockError, LockEvent, LockFilter, LockId, LockRequest,
-    Token,
+    RunRecord, Token,
 };
 use crate::outbox::Context;
+use alloc::vec::Vec;
 
 impl Node {
     /// Requests a lock. Exactly one event follows: [`LockEvent::Granted`] or
@@ -76,7 +77,7 @@ impl Node {
         self.with_client(now, |client, _| client.read_run(now, id, deadline))
     }
 
-    /// Requests a page of the last finished runs of all jobs. To get the next page, pass the last key of a page as
+    /// Requests a page of the records of all jobs. To get the next page, pass the last key of a page as
     /// `after`.
     ///
     /// [`LockEvent::RunsListed`] follows with the returned id. [`LockEvent::Failed`] follows instead if there is no
@@ -90,7 +91,12 @@ impl Node {
         self.with_client(now, |client, _| client.list_runs(now, after, deadline))
     }
 
-    /// Records a run that has finished under the lock `id`, and then releases the lock.
+    /// Returns the records of the first `limit` jobs by key, as far as this node knows them without asking the group.
+    pub fn local_runs(&self, limit: usize) -> Vec<(Key, RunRecord)> {
+        self.participant.local_runs(limit)
+    }
+
+    /// Records how a run has ended under the lock `id`, and then releases the lock.
     ///
     /// [`LockEvent::Released`] follows when the group has committed the record. [`LockEvent::Lost`] follows instead if
     /// the lease ends before that, and another node may then repeat the run. In both cases this node keeps the record,

@@ -8,6 +8,8 @@ mod job;
 mod lease;
 mod list;
 mod query;
+mod records;
+mod runs;
 mod watch;
 
 use super::shared::{Command, Handle};
@@ -30,8 +32,9 @@ pub use list::{LockInfo, LockPages, LockRow};
 use quorate_core::{Duration, LockKey, LockRequest};
 pub use watch::LockWatch;
 
-pub(crate) use every::RunCounts;
 pub(crate) use lease::Hold;
+pub use records::LastRun;
+pub(crate) use runs::Runs;
 
 /// # Locks
 ///

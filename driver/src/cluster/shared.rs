@@ -1,7 +1,7 @@
 //! State that the driver shares with all handles, and the commands that handles send to it.
 
 use super::events::{History, Subscriber};
-use super::locks::RunCounts;
+use super::locks::Runs;
 use super::roles::Roles;
 use super::slot::{OpKey, Reader, Writer, lock};
 use super::topics::{Queues, ReplyPath};
@@ -58,7 +58,7 @@ pub(crate) struct Shared {
     pub(crate) topics: Queues,
     pub(crate) roles: Roles,
     pub(crate) works: Works,
-    pub(crate) runs: RunCounts,
+    pub(crate) runs: Runs,
     pub(super) history: History,
     view: RwLock<View>,
     /// Notified after each change of the view.
@@ -89,7 +89,7 @@ impl Shared {
             topics: Queues::default(),
             roles: Roles::default(),
             works: Works::default(),
-            runs: RunCounts::default(),
+            runs: Runs::default(),
             history: History::default(),
             view: RwLock::new(view),
             changed: Event::new(),

@@ -7,13 +7,13 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use quorate_core::{
     ClusterEvent, Duration, FinishedRun, Histogram, Instant, LockCursor, LockError, LockEvent, LockFilter,
-    LockId, LockKey, LockPage, LockRequest, LostReason, NodeId, RisingMap, RisingSet, RunState, Stats,
-    WallTime,
+    LockId, LockKey, LockPage, LockRequest, LostReason, NodeId, RisingMap, RisingSet, RunRecord, RunState,
+    Stats,
 };
 use tracing::Span;
 
-/// Keys of jobs, each with the `due` of its last finished run.
-type RunPage = Vec<(LockKey, WallTime)>;
+/// Keys of jobs, each with its record.
+type RunPage = Vec<(LockKey, RunRecord)>;
 
 /// A lock operation of a handle, with the slot for its result.
 #[derive(Debug)]
@@ -72,6 +72,8 @@ pub(super) struct Locks {
     alarms: RisingSet<(Instant, LockId)>,
     waits: Histogram,
     holds: Histogram,
+    /// Number of locks that were reported as lost.
+    lost: u64,
 }
 
 impl Locks {
@@ -84,13 +86,15 @@ impl Locks {
             alarms: RisingSet::default(),
             waits: Histogram::default(),
             holds: Histogram::default(),
+            lost: 0,
         }
     }
 
-    /// Adds the times of all locks to the counters of the node.
-    pub(super) fn add_times(&self, stats: &mut Stats) {
+    /// Adds the times of all locks to the counters of the node, and the losses as the holders see them.
+    pub(super) fn add_to(&self, stats: &mut Stats) {
         stats.lock_waits.clone_from(&self.waits);
         stats.lock_holds.clone_from(&self.holds);
+        stats.locks_lost = self.lost;
     }
 
     pub(super) fn handle_command(&mut self, node: &mut Node, now: Instant, command: LockCommand) {
@@ -248,7 +252,9 @@ impl Locks {
     /// Releases a lock or cancels an operation that no handle needs any longer.
     pub(super) fn cancel(&mut self, node: &mut Node, now: Instant, id: LockId) {
         if let Some(entry) = self.remove(id) {
-            cancel(node, now, id);
+            if !record_run(node, now, &entry) {
+                cancel(node, now, id);
+            }
             self.end_lease(now, &entry, LostReason::Expired);
         }
     }
@@ -274,7 +280,8 @@ impl Locks {
         }
     }
 
-    fn emit_lost(&self, lease: &Lease, reason: LostReason, held: Duration) {
+    fn emit_lost(&mut self, lease: &Lease, reason: LostReason, held: Duration) {
+        self.lost += 1;
         log::lock_lost(self.node_id, lease, reason, held);
         let (key, token) = (lease.key().into(), lease.token());
         self.emit(ClusterEvent::LockLost { key, token, reason });
@@ -354,7 +361,10 @@ impl Locks {
             }
             LockEvent::Lost { id, reason, .. } => match self.entries.remove(&id) {
                 Some(Entry::FinishRun(slot)) => slot.finish(Some(false)),
-                Some(entry) => self.end_lease(now, &entry, reason),
+                Some(entry) => {
+                    self.end_lease(now, &entry, reason);
+                    record_run(node, now, &entry);
+                }
                 None => {}
             },
             LockEvent::Failed { id, error } => match self.remove(id) {
@@ -439,6 +449,15 @@ impl Locks {
     pub(super) fn first_alarm(&self) -> Option<Instant> {
         self.alarms.first().map(|(at, _)| at)
     }
+}
+
+/// Records the run under a lock that was dropped or lost. Returns whether the node then releases the lock.
+fn record_run(node: &mut Node, now: Instant, entry: &Entry) -> bool {
+    let Entry::Held { lease, .. } = entry else {
+        return false;
+    };
+    let run = lease.close_run();
+    run.is_some_and(|run| node.finish_run(now, lease.id(), &run).is_ok())
 }
 
 /// Releases a lock or cancels an operation. If the node has already removed it, nothing happens.

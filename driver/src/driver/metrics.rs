@@ -3,7 +3,11 @@
 use super::Driver;
 use crate::cluster::obstacle_of;
 use crate::io::Io;
+use alloc::string::String;
 use quorate_core::{ConsensusProblem, Instant, Stats};
+
+/// Maximum number of jobs in the statistics. Each is a time series in a monitoring system.
+const MAX_JOBS: usize = 256;
 
 impl<I: Io> Driver<I> {
     /// Returns the counters of the node, with the present values that it does not count.
@@ -23,8 +27,18 @@ impl<I: Io> Driver<I> {
         stats.locks_held = status.consensus.locks.own_held as u64;
         stats.lock_requests_open = status.consensus.locks.own_waiting as u64;
         stats.messages_refused += self.outgoing.unreported_failures() + self.messages_without_topic;
-        self.locks.add_times(&mut stats);
+        self.locks.add_to(&mut stats);
         self.shared.runs.add_to(&mut stats);
+        let records = self.node.local_runs(MAX_JOBS).into_iter();
+        stats.job_successes = records
+            .map(|(key, record)| {
+                let time = record.success.map(|success| success.ended.unwrap_or(success.due));
+                (
+                    String::from(&*key),
+                    time.map_or(0, |time| time.as_unix_micros() / 1_000_000),
+                )
+            })
+            .collect();
         stats
     }
 }

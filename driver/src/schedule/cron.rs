@@ -18,6 +18,9 @@ impl Schedule {
     /// the last day of a month, and `@daily` and its relatives work too. If both the day of the month and the weekday
     /// are given, one of them has to match.
     ///
+    /// Quartz counts the weekdays from 1 for Sunday. So an expression in its style, with a second or with `?`, must give
+    /// the weekdays by name.
+    ///
     /// `time_zone` is a name of the IANA database, such as `Europe/Berlin` or `UTC`. This call reads its rules from the
     /// system, or from a built-in copy if the system has no database. Replicas with different rules plan different runs.
     ///
@@ -28,7 +31,8 @@ impl Schedule {
     /// | with `*` or a step, as in `30 * * * *` | no run | a run in each pass |
     ///
     /// # Errors
-    /// - [`ScheduleError::Cron`] if the expression is invalid, or matches no date.
+    /// - [`ScheduleError::Cron`] if the expression is invalid, matches no date, or has a weekday that Quartz reads
+    ///   differently.
     /// - [`ScheduleError::TimeZone`] if the time zone is unknown.
     ///
     /// # Examples
@@ -59,11 +63,25 @@ impl Schedule {
                 .map_err(|error| invalid(error.to_string()))?,
             zone: TimeZone::get(time_zone).map_err(|_| ScheduleError::TimeZone(time_zone.into()))?,
         };
+        if has_ambiguous_weekday(expression) {
+            let reason = "Quartz counts weekdays from 1 for Sunday and cron from 0, so with a second or with ?, give them by name";
+            return Err(invalid(reason.into()));
+        }
         if cron.after(WallTime::default()).is_none() {
             return Err(invalid("it matches no date".into()));
         }
         Ok(Self(Kind::Cron(Box::new(cron))))
     }
+}
+
+/// Returns whether an expression has the style of Quartz, and a weekday as a number.
+fn has_ambiguous_weekday(expression: &str) -> bool {
+    let fields = || expression.split_whitespace();
+    let is_quartz = fields().count() > 5 || expression.contains('?');
+    // The numbers of a step and of the week in a month mean the same in both.
+    let days = fields().last().into_iter().flat_map(|field| field.split(','));
+    let mut days = days.filter_map(|days| days.split(['/', '#']).next());
+    is_quartz && days.any(|days| days.contains(|char: char| char.is_ascii_digit()))
 }
 
 /// A cron expression in a time zone.
@@ -136,6 +154,22 @@ mod tests {
         let start = midnight_utc(day);
         let minutes = runs_from(&schedule, start).map(|run| (run.as_unix_micros() - start) / 60_000_000);
         minutes.take_while(|&minute| minute < 180).collect()
+    }
+
+    #[test]
+    fn weekday_is_refused_when_quartz_reads_it_differently() {
+        for expression in [
+            "0 0 12 * * 2",
+            "0 12 ? * 2-6",
+            "0 0 12 ? * 6#3",
+            "0 0 12 * * MON,3",
+        ] {
+            let error = Schedule::cron(expression, "UTC").unwrap_err().to_string();
+            assert!(error.contains("Quartz"), "{expression}: {error}");
+        }
+        for expression in ["0 12 * * 2", "0 0 12 ? * FRI#3", "0 0 12 1 * ?", "0 0 12 * * */2"] {
+            assert!(Schedule::cron(expression, "UTC").is_ok(), "{expression}");
+        }
     }
 
     #[test]

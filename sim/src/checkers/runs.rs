@@ -3,6 +3,8 @@
 //! - **Not repeated.** A run is not done again in a group that has confirmed its record. It is not done in a new group
 //!   either, if a process knew of it before that group was created, is still alive, and was a member for its leader.
 //!   The exception is a handover that has reached the leader's time limit while there were faults.
+//! - **Kept by the witness.** While all jobs fit, a write keeps the runs of the record that it replaces, and no later
+//!   group repeats a run that the witness has stored.
 //! - **Recorded before the release.** A run is not done again because its holder has released the lock. This applies
 //!   only to a run that has finished before the end of its lease.
 //! - **Not invented.** A holder reads only runs that have finished.
@@ -19,8 +21,8 @@ use crate::fault::{FaultKind, Host};
 use crate::observe::{Command, Observer, SimEvent};
 use crate::world::{NodeIndex, Process, World};
 use quorate_core::{
-    Duration, Event, FinishedRun, GroupId, Instant, LockEvent, LockId, LockKey, MAX_EARLY_START, Role,
-    WallTime,
+    Attempt, Duration, Event, FinishedRun, GroupId, Instant, LockEvent, LockId, LockKey, MAX_EARLY_START,
+    Role, RunRecord, WallTime, WitnessCall, WitnessRecord,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -42,6 +44,8 @@ struct Job {
     /// The latest run that each live process knows and each group has confirmed, since the last removal.
     processes: BTreeMap<NodeIndex, Knowledge>,
     groups: BTreeMap<GroupId, Knowledge>,
+    /// The latest run that the witness has stored since the last removal, unless the witness has lost its record.
+    stored: Option<Knowledge>,
     /// The last holder that lost its lock after its run had finished: its process, its token and the run.
     unconfirmed: Option<(NodeIndex, u64, WallTime)>,
 }
@@ -139,6 +143,14 @@ impl Observer for Runs {
                     self.sample_tables(world);
                 }
             }
+            SimEvent::WitnessCalled {
+                node,
+                call: WitnessCall::Swap { old: Some(old), new },
+            } => return check_write(old, new).map_err(|what| format!("{} {what}", describe(world, node))),
+            SimEvent::RecordStored { record, .. } if has_room(record) => self.on_stored(world, record),
+            SimEvent::RecordStored { .. } | SimEvent::RecordDeleted => {
+                self.jobs.values_mut().for_each(|job| job.stored = None);
+            }
             SimEvent::Stopped { node } => {
                 for job in self.jobs.values_mut() {
                     job.processes.remove(&node);
@@ -169,6 +181,32 @@ impl Observer for Runs {
     }
 }
 
+/// Returns whether a record of the witness is so short that no job can have been left out.
+fn has_room(record: &str) -> bool {
+    record.len() < 2_500
+}
+
+fn runs_in(record: &str) -> BTreeMap<LockKey, RunRecord> {
+    WitnessRecord::parse(record).map_or_else(BTreeMap::new, |record| record.runs().collect())
+}
+
+/// Checks that a write has each run of the record that it replaces, or a later run, or a later removal.
+fn check_write(old: &str, new: &str) -> Result<(), String> {
+    let kept = runs_in(new);
+    runs_in(old).iter().try_for_each(|(key, old)| {
+        let is_kept = |new: &RunRecord| new.removal > old.removal || new.due >= old.due;
+        ensure(!has_room(new) || kept.get(key).is_some_and(is_kept), || {
+            format!("drops the record of {key} from the witness: {new}")
+        })
+    })
+}
+
+/// Returns the run that an attempt finishes. `None` for a removal, and for an attempt that is repeated.
+fn finished_due(run: &FinishedRun) -> Option<WallTime> {
+    let attempt = run.attempt.as_ref()?;
+    attempt.outcome.is_final().then_some(attempt.due)
+}
+
 /// Returns the group that has granted a token, and when that group was created.
 fn group_of(consensus: &Consensus, token: u64) -> Option<(GroupId, Instant)> {
     let ledger = consensus
@@ -193,6 +231,19 @@ impl Runs {
         }
     }
 
+    fn on_stored(&mut self, world: &World, record: &str) {
+        for (key, record) in runs_in(record) {
+            let job = self.jobs.entry(key).or_default();
+            if let Some(due) = record.due
+                && record.token > job.removed
+                && job.stored.is_none_or(|stored| stored.due < due)
+            {
+                let since = world.now();
+                job.stored = Some(Knowledge { due, since });
+            }
+        }
+    }
+
     fn on_command(&mut self, world: &World, node: NodeIndex, command: &Command) -> Result<(), String> {
         match *command {
             Command::ReadRun { id, result: Ok(read) } => {
@@ -207,7 +258,7 @@ impl Runs {
             Command::FinishRun { id, ref run, result } => {
                 // After an error, the lease had expired first, although `Lost` may still wait in the queue of events.
                 if let Some(held) = self.held.get_mut(&(node, id)).filter(|_| result.is_ok()) {
-                    held.finished = run.due;
+                    held.finished = finished_due(run);
                 }
                 self.on_finished(world, node, id, run)
             }
@@ -271,6 +322,11 @@ impl Runs {
             let handed_over = handed_over.map(|(_, known)| known.due).max();
             let released = job.released_run(world, &consensus, group);
             held.protected = confirmed.map(|known| known.due).max(handed_over).max(released);
+            let stored = job.stored.filter(|stored| stored.since < created);
+            if let Some(stored) = stored.filter(|stored| Some(stored.due) > held.protected) {
+                held.protected = Some(stored.due);
+                self.tally.count(Situation::RunFromWitness);
+            }
             if handed_over.is_some() {
                 self.tally.count(Situation::RunHandedOver);
             }
@@ -298,17 +354,20 @@ impl Runs {
     ) -> Result<(), String> {
         let job = self.jobs.entry(run.key.clone()).or_default();
         job.last_token = job.last_token.max(run.token);
-        let Some(due) = run.due else {
+        let Some(Attempt { due, outcome, .. }) = run.attempt else {
             self.tally.count(Situation::RunRemoved);
             job.removed = job.last_token;
             job.processes.clear();
             job.groups.clear();
+            job.stored = None;
             return Ok(());
         };
-        self.tally.count(Situation::RunDone);
-        job.finished.insert(due);
-        if run.token > job.removed {
-            learn(&mut job.processes, node, due, world.now());
+        if outcome.is_final() {
+            self.tally.count(Situation::RunDone);
+            job.finished.insert(due);
+            if run.token > job.removed {
+                learn(&mut job.processes, node, due, world.now());
+            }
         }
         if let Some(held) = self.held.get(&(node, id)) {
             ensure(held.protected < Some(due), || {

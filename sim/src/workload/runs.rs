@@ -3,11 +3,16 @@
 use crate::app::Cx;
 use crate::random::Random;
 use quorate_core::{
-    Duration, FinishedRun, Instant, LockError, LockEvent, LockId, LockRequest, RunState, WallTime,
+    Duration, FinishedRun, Instant, LockError, LockEvent, LockId, LockRequest, RunOutcome, RunState, WallTime,
 };
 
 /// The jobs, with their periods in seconds. The daily job has a single run, which each new group could repeat.
 const JOBS: &[(&str, u64)] = &[("job 0", 5), ("job 1", 60), ("job 2", 86_400)];
+const SETBACKS: &[RunOutcome] = &[
+    RunOutcome::Failed { retry: false },
+    RunOutcome::Failed { retry: true },
+    RunOutcome::Interrupted,
+];
 /// Maximum time between two attempts of a member, in milliseconds.
 const MAX_PAUSE: u64 = 4_000;
 /// Maximum time that an attempt waits for the lock.
@@ -116,7 +121,9 @@ impl Runs {
                 let run = FinishedRun {
                     key: key.clone(),
                     token,
-                    due: attempt.due,
+                    attempt: attempt
+                        .due
+                        .map(|due| quorate_core::Attempt::new(due, RunOutcome::Succeeded)),
                 };
                 match cx.node_mut(|node, now| node.read_run(now, id)) {
                     Ok(read) => attempt.step = Step::Read(read, run),
@@ -136,17 +143,19 @@ impl Runs {
     /// Begins the work if the run may begin. Some users remove a record that lies in the future, and a few remove any
     /// record.
     fn decide(&mut self, cx: &mut Cx<'_>, state: &RunState, mut run: FinishedRun) {
-        let Some(due) = run.due else {
+        let Some(attempt) = &mut run.attempt else {
             return self.cancel(cx);
         };
+        let due = attempt.due;
         match state.check(due, Duration::MAX) {
             Err(LockError::RunFinished) if state.finished < Some(due) => {
                 return cx.fail(format!("the run of {due:?} counts as finished with {state:?}"));
             }
-            // One run in ten fails.
-            Ok(()) if !self.random.one_in(10) => {}
-            Err(LockError::RunInFuture { .. }) if self.random.one_in(3) => run.due = None,
-            Err(LockError::RunFinished) if self.random.one_in(200) => run.due = None,
+            Ok(()) if !self.random.one_in(5) => {}
+            // The other half of these attempts ends without a record.
+            Ok(()) if self.random.one_in(2) => attempt.outcome = self.random.choose(SETBACKS),
+            Err(LockError::RunInFuture { .. }) if self.random.one_in(3) => run.attempt = None,
+            Err(LockError::RunFinished) if self.random.one_in(200) => run.attempt = None,
             _ => return self.cancel(cx),
         }
         let until = cx.now() + self.random.millis(0, 1_000);

@@ -4,6 +4,7 @@ use super::group;
 use crate::{Runtime, config, finish, shutdown, start, wait_until, wait_until_async};
 use core::cell::{Cell, RefCell};
 use core::time::Duration;
+use quorate::locks::{RunOutcome, RunPlan};
 use quorate::{Cluster, ClusterEvent, Events, Job, LockError, Schedule, WorkError};
 use smol::future::{or, zip};
 use std::collections::BTreeMap;
@@ -15,6 +16,8 @@ scenarios! {
     late_run_does_not_begin_when_max_delay_has_passed,
     job_returns_error_when_settings_are_invalid,
     all_nodes_list_last_runs,
+    hanging_run_is_reported_and_fails_at_its_time_limit,
+    run_is_interrupted_when_dropped_and_final_failure_is_no_success,
 }
 
 scenarios! {
@@ -145,6 +148,8 @@ async fn late_run_does_not_begin_when_max_delay_has_passed(rt: Runtime) {
     assert_eq!(counts(node).await, [0, 0, 0]);
 
     record(rt, node, "job", UNIX_EPOCH + MINUTE).await;
+    let event = next_outcome(rt, &mut events).await;
+    assert!(matches!(event, ClusterEvent::RunFinished { .. }), "{event:?}");
     let event = while_running(job.clone().run(work), next_outcome(rt, &mut events)).await;
     assert!(
         matches!(event, ClusterEvent::RunsMissed { count: 1, .. }),
@@ -154,7 +159,7 @@ async fn late_run_does_not_begin_when_max_delay_has_passed(rt: Runtime) {
 
     let job = job.max_delay(Duration::MAX);
     while_running(job.run(work), next_outcome(rt, &mut events)).await;
-    assert_eq!((runs.get(), counts(node).await), (1, [1, 0, 1]));
+    assert_eq!((runs.get(), counts(node).await), (1, [2, 0, 1]));
     shutdown(rt, nodes).await;
 }
 
@@ -204,7 +209,7 @@ async fn all_nodes_list_last_runs(rt: Runtime) {
     let mut expected = BTreeMap::new();
     assert_eq!(
         finish(rt, "a list", nodes[1].list_jobs()).await,
-        Ok(expected.clone())
+        Ok(BTreeMap::new())
     );
     for number in 0..20 {
         let (key, due) = (format!("{:0255}", number % 10), UNIX_EPOCH + number * MINUTE);
@@ -217,10 +222,61 @@ async fn all_nodes_list_last_runs(rt: Runtime) {
         Ok(Some(due))
     );
     for node in &nodes {
-        assert_eq!(
-            finish(rt, "a list", node.list_jobs()).await.as_ref(),
-            Ok(&expected)
-        );
+        let jobs = finish(rt, "a list", node.list_jobs()).await.expect("a list");
+        assert!(jobs.iter().map(|(key, run)| (key, &run.due)).eq(&expected));
+        for run in jobs.values() {
+            assert_eq!(run.outcome, RunOutcome::Succeeded);
+            assert_eq!(run.host.as_deref().unwrap_or_default(), nodes[0].config().name);
+            assert!(run.took.is_some() && run.last_success > Some(run.due), "{run:?}");
+        }
     }
+    shutdown(rt, nodes).await;
+}
+
+async fn hanging_run_is_reported_and_fails_at_its_time_limit(rt: Runtime) {
+    let nodes = group(rt).await;
+    let (node, period) = (&nodes[0], Duration::from_millis(200));
+    let mut events = node.events();
+    let job = node.job("job").every(period).timeout(period * 3);
+    let job = job.run(|_, _| core::future::pending::<Result<(), &str>>());
+    while_running(job, async {
+        let event = next_outcome(rt, &mut events).await;
+        assert!(
+            matches!(&event, ClusterEvent::RunFailed { error, .. } if error.contains("time limit")),
+            "{event:?}"
+        );
+        assert!(
+            finish(rt, "stats", node.stats())
+                .await
+                .expect("a node")
+                .runs_overdue
+                >= 1
+        );
+    })
+    .await;
+    shutdown(rt, nodes).await;
+}
+
+async fn run_is_interrupted_when_dropped_and_final_failure_is_no_success(rt: Runtime) {
+    let nodes = group(rt).await;
+    let due = UNIX_EPOCH + MINUTE;
+    let begin = async |node: usize| {
+        let run = finish(rt, "a run", nodes[node].job("job").begin_run(RunPlan::At(due))).await;
+        run.expect("a lock").expect("an open run").0
+    };
+    drop(begin(0).await);
+    let guard = begin(1).await;
+    let last = finish(rt, "a record", nodes[2].job("job").last_run()).await;
+    assert_eq!(
+        last.expect("a list").map(|run| run.outcome),
+        Some(RunOutcome::Interrupted)
+    );
+    let failed = guard.finish_run(RunOutcome::Failed { retry: false });
+    assert_eq!(finish(rt, "a record", failed).await, Ok(()));
+    let skipped = nodes[2].job("job").once(due, async |_| Ok::<_, ()>(()));
+    assert_eq!(
+        finish(rt, "a run", skipped).await,
+        Err(WorkError::FailedBefore { due })
+    );
     shutdown(rt, nodes).await;
 }

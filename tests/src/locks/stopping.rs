@@ -121,8 +121,8 @@ async fn schedule_ends_after_its_run_when_node_stops(rt: Runtime) {
         };
         assert_eq!(stop_during(rt, node, has_begun, call).await, Ok(()));
         let runs = finish(rt, "a list", nodes[1].list_jobs()).await.expect("a list");
-        assert_eq!(runs.get("job").copied(), planned.get());
-        assert_eq!(nodes[1].job("job").last_run().await, Ok(planned.get()));
+        assert_eq!(runs.get("job").map(|run| run.due), planned.get());
+        assert_eq!(nodes[1].job("job").last_run().await, Ok(runs.get("job").cloned()));
         assert_eq!(nodes[1].job("jo").last_run().await, Ok(None));
         shutdown(rt, nodes).await;
     }

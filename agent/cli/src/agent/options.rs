@@ -1,9 +1,10 @@
 //! The options of an agent that are not settings of its node. Each is a flag, and a field in the file of `--config`.
 
 use super::secrets::hide_keys;
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 use clap::{Args, ValueEnum};
 use nix::unistd::{Gid, Group};
+use quorate::SecretKey;
 use quorate_core::parse_duration;
 use quorate_http::Access;
 use serde::de::Error as _;
@@ -33,10 +34,10 @@ pub(crate) struct Options {
     /// Unix socket for clients. Default: /run/quorate/agent.sock, or a folder of this user.
     #[arg(long, value_name = "PATH", env = "QUORATE_SOCKET")]
     pub(crate) socket: Option<PathBuf>,
-    /// Also let this group use the socket.
+    /// Also let this group use the socket: its name or its number.
     #[arg(long, value_name = "GROUP")]
     socket_group: Option<String>,
-    /// Also serve HTTP at this address. Without a token it must be a loopback address, and is read only.
+    /// Also serve HTTP at this address. Without a token, a loopback address is read only, and others serve only probes.
     #[arg(long, value_name = "ADDR")]
     http: Option<SocketAddr>,
     /// File with the token that HTTP clients have to send.
@@ -104,6 +105,10 @@ impl Options {
         let Some(name) = &self.socket_group else {
             return Ok(None);
         };
+        // A container may have no /etc/group.
+        if let Ok(number) = name.parse() {
+            return Ok(Some(Gid::from_raw(number)));
+        }
         let find = || Group::from_name(name)?.context("there is no such group");
         let group = find().with_context(|| format!("--socket-group {name}"))?;
         Ok(Some(group.gid))
@@ -129,7 +134,8 @@ impl Options {
                 Access::token(token.trim())
             }
             None if addr.ip().is_loopback() => Access::read_only(),
-            None => bail!("--http {addr}: an address that other machines reach needs --http-token-file"),
+            // No client can know this token, and the probes need none.
+            None => Access::token(String::from_utf8_lossy(SecretKey::generate()?.to_text().as_ref())),
         };
         Ok(Some((addr, self.http_host.iter().fold(access, Access::host))))
     }

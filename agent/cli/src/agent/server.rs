@@ -21,7 +21,7 @@ use nix::sys::resource::{Resource, getrlimit};
 use quorate::Cluster;
 use quorate_http::{Api, Body, Caller};
 use slots::{NoSlot, Slot, Slots};
-use socket2::{SockRef, TcpKeepalive};
+use socket2::{SockAddr, SockRef, TcpKeepalive};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 use std::thread;
@@ -70,8 +70,12 @@ pub(super) async fn unix(listener: UnixListener, api: Api, cluster: Cluster) {
         Ok((Hangup::new(&stream)?, stream))
     };
     while let Some(((hangup, stream), slot)) = server.admit(accept).await {
-        let caller = describe_peer(&stream);
-        tokio::spawn(server.serve(stream, slot, &caller, Some(hangup)));
+        let mut caller = Caller::new(&describe_peer(&stream));
+        let peer = SockRef::from(&stream).peer_addr().ok();
+        if let Some(name) = peer.as_ref().and_then(SockAddr::as_abstract_namespace) {
+            caller = caller.with_socket_name(name);
+        }
+        tokio::spawn(server.serve(stream, slot, caller, Some(hangup)));
     }
     drop(listener);
     server.slots.all_free().await;
@@ -113,7 +117,7 @@ async fn tcp(listener: std::net::TcpListener, api: Api, cluster: Cluster) -> io:
         let _ = socket.set_tcp_keepalive(&TcpKeepalive::new().with_time(DEAD_CONNECTION / 3));
         #[cfg(target_os = "linux")]
         let _ = socket.set_tcp_user_timeout(Some(DEAD_CONNECTION));
-        tokio::spawn(server.serve(stream, slot, &addr.to_string(), None));
+        tokio::spawn(server.serve(stream, slot, Caller::new(&addr.to_string()), None));
     }
     drop(listener);
     server.slots.all_free().await;
@@ -171,7 +175,7 @@ impl Server {
         &self,
         stream: S,
         slot: Slot,
-        caller: &str,
+        caller: Caller,
         hangup: Option<Hangup>,
     ) -> impl Future<Output = ()> + use<S>
     where
@@ -180,7 +184,6 @@ impl Server {
         let (api, cluster, slot) = (self.api.clone(), self.cluster.clone(), Arc::new(slot));
         let service = service_fn({
             let slot = Arc::clone(&slot);
-            let caller = Caller::new(caller);
             move |mut request: Request<Incoming>| {
                 request.extensions_mut().insert(caller.clone());
                 let answer = answer(api.clone(), Arc::clone(&slot), request);

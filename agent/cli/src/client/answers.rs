@@ -166,11 +166,16 @@ pub(crate) struct LockRow {
 impl LockRow {
     /// Returns the age in its largest unit.
     pub(crate) fn age(&self) -> String {
-        match self.age_ms / 1000 {
-            seconds @ ..120 => format!("{seconds} s"),
-            seconds @ ..7200 => format!("{} min", seconds / 60),
-            seconds => format!("{} h", seconds / 3600),
-        }
+        describe_duration(self.age_ms.into())
+    }
+}
+
+/// Returns a duration in its largest useful unit.
+pub(crate) fn describe_duration(millis: u64) -> String {
+    match millis / 1000 {
+        seconds @ ..120 => format!("{seconds} s"),
+        seconds @ ..7200 => format!("{} min", seconds / 60),
+        seconds => format!("{} h", seconds / 3600),
     }
 }
 

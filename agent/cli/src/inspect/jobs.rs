@@ -2,7 +2,7 @@
 
 use super::View;
 use super::table::Table;
-use crate::client::answers::Text;
+use crate::client::answers::{Text, describe_duration};
 use crate::client::{encode, parse};
 use clap::{Args, Subcommand};
 use hyper::Method;
@@ -19,7 +19,7 @@ pub(crate) struct Jobs {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List the last finished run of each job. This is the default.
+    /// List the last run of each job, with its outcome. This is the default.
     Ls {
         /// Only keys that begin with this text.
         #[arg(default_value = "")]
@@ -32,11 +32,14 @@ enum Command {
     },
 }
 
-/// The last finished run of a job.
+/// The last attempt at a run of a job.
 #[derive(Debug, Deserialize)]
 struct Record {
     key: Text,
     due: Text,
+    outcome: Text,
+    host: Option<Text>,
+    took_ms: Option<u64>,
 }
 
 pub(super) async fn run(args: &Jobs) -> anyhow::Result<()> {
@@ -57,10 +60,16 @@ async fn list(view: &View, prefix: &str) -> anyhow::Result<()> {
     if lines.is_empty() {
         return Ok(writeln!(io::stdout(), "no run is recorded")?);
     }
-    let mut table = Table::with_header(&["key", "last finished run"]);
+    let mut table = Table::with_header(&["key", "last run", "outcome", "host", "took"]);
     for line in lines.split_inclusive(|&byte| byte == b'\n') {
         let record: Record = parse(line)?;
-        table.row(vec![record.key.to_string(), record.due.to_string()]);
+        table.row(vec![
+            record.key.to_string(),
+            record.due.to_string(),
+            record.outcome.to_string(),
+            record.host.map_or("-".to_owned(), |host| host.to_string()),
+            record.took_ms.map_or("-".to_owned(), describe_duration),
+        ]);
     }
     Ok(table.print(&mut io::stdout())?)
 }

@@ -16,6 +16,7 @@ use hyper::Method;
 use nix::sys::signal::Signal;
 use serde::Deserialize;
 use serde_json::Value;
+use socket2::{SockAddr, SockRef};
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
@@ -126,10 +127,12 @@ async fn ask<'a>(
     let connection = stream.as_fd().try_clone_to_owned()?;
     let path = job.path();
     // An agent that is about to stop serves only the jobs that hold a lock already.
-    let target = match outer_token() {
-        Some(token) => format!("{path}?holding={token}"),
-        None => path.clone(),
-    };
+    let holding = outer_token().map(|token| format!("&holding={token}"));
+    let target = format!(
+        "{path}?{}{}",
+        release_on_close(&stream),
+        holding.unwrap_or_default()
+    );
     let body = serde_json::to_vec(&job.request(fields, wait_ms))?;
     let asked_at = now_ms();
     let limit = wait_ms.map(|wait| Duration::from_millis(wait) + ANSWER);
@@ -138,10 +141,6 @@ async fn ask<'a>(
         never = wait::report(&job.client, &path, &job.key), if job.reports_wait() => match never {},
         () = sleep(limit.unwrap_or_default()), if limit.is_some() => bail!(NO_ANSWER),
     };
-    if job.gives_way && once::must_give_way(job, asked_at).await {
-        // Closing the connection releases the lock, and the caller asks again.
-        bail!(NoAgent("another host records a finished run".to_owned()));
-    }
     let mut lines = Lines::new(response);
     let granted: Value = next_line(job, &mut lines).await?;
     let (grant, line) = (Grant::deserialize(&granted)?, Line::deserialize(&granted)?);
@@ -153,6 +152,11 @@ async fn ask<'a>(
         note(format_args!("quorate: {warning}"));
     }
     let lease_path = format!("/v1/leases/{token}?secret={}", client::encode(&grant.secret));
+    if job.gives_way && once::must_give_way(job, asked_at).await {
+        // Without an answer, the first deadline ends the lock. The caller asks again.
+        let _ = timeout(ANSWER, job.client.read(Method::DELETE, &lease_path)).await;
+        bail!(NoAgent("another host records a finished run".to_owned()));
+    }
     let inherited = timeout(ANSWER, connect_for_command(job, &lease_path)).await;
     let inherited = inherited.ok().context(NO_ANSWER)??;
     let mut lease = Lease::new(&line, job);
@@ -168,6 +172,16 @@ async fn ask<'a>(
         inherited: Some(inherited),
         signals: None,
     })
+}
+
+/// Returns the parameter with which the end of this connection releases the lock, unless a forwarder is in between. A
+/// forwarder can close its connection to the agent while the command works.
+fn release_on_close(stream: &UnixStream) -> String {
+    let own = SockRef::from(stream).local_addr().ok();
+    match own.as_ref().and_then(SockAddr::as_abstract_namespace) {
+        Some(name) => format!("release_on_close=@{}", String::from_utf8_lossy(name)),
+        None => "release_on_close=false".to_owned(),
+    }
 }
 
 /// Returns the token of the lock under which this process runs.
@@ -186,11 +200,12 @@ fn lost_before_start() -> anyhow::Error {
         .into()
 }
 
-/// Opens the connection that the command inherits. It holds the lock, and can do nothing else.
+/// Opens the connection that the command inherits, which confirms the grant. It holds the lock, and can do nothing else.
 async fn connect_for_command(job: &Job, lease_path: &str) -> anyhow::Result<OwnedFd> {
     let stream = job.client.connect()?;
     let connection = stream.as_fd().try_clone_to_owned()?;
-    match client::send(stream, Method::POST, lease_path, Bytes::new()).await {
+    let target = format!("{lease_path}&{}", release_on_close(&stream));
+    match client::send(stream, Method::POST, &target, Bytes::new()).await {
         // Dropping the response closes only the sending side, which is no release.
         Ok(_) => Ok(connection),
         Err(error) if Problem::kind_of(&error) == Some("not-found") => Err(lost_before_start()),

@@ -2,6 +2,7 @@
 
 use super::job::Job;
 use super::processes::Processes;
+use super::signals::is_stop;
 use core::fmt;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::signal::{SigSet, Signal, killpg, raise};
@@ -68,6 +69,7 @@ pub(super) struct Command {
     pub(super) end: Option<End>,
     /// The signals that were forwarded to the group.
     forwarded: SigSet,
+    was_told_to_stop: bool,
 }
 
 impl Command {
@@ -106,6 +108,7 @@ impl Command {
             terminal: File::open("/dev/tty").ok(),
             end: None,
             forwarded: SigSet::empty(),
+            was_told_to_stop: false,
         };
         // In a pipeline, another program may need the terminal. The command then gets it when it reads from it.
         if io::stdin().is_terminal() && io::stdout().is_terminal() {
@@ -117,6 +120,7 @@ impl Command {
     /// Sends a signal to the group of the command, or after the end of that group to its other groups. Sending it to
     /// all at once would duplicate it, because a program such as timeout(1) forwards signals too.
     pub(super) fn forward(&mut self, signal: Signal) {
+        self.was_told_to_stop |= is_stop(signal);
         if self.processes.has_group(self.group) {
             self.forwarded.add(signal);
             let _ = killpg(self.group, signal);
@@ -153,7 +157,7 @@ impl Command {
     }
 
     /// Passes on the signals that have reached only the group of the command, after that group has ended.
-    fn hand_over_signals(&self, end: End) {
+    fn hand_over_signals(&mut self, end: End) {
         if self.forwarded.contains(Signal::SIGTERM) {
             self.processes.send(Signal::SIGTERM);
         }
@@ -164,6 +168,7 @@ impl Command {
             && had_terminal
             && !self.forwarded.contains(signal)
         {
+            self.was_told_to_stop = true;
             let _ = killpg(getpgrp(), signal);
         }
     }
@@ -203,6 +208,11 @@ impl Command {
             let _ = mask.thread_set_mask();
         }
         changed
+    }
+
+    /// Returns whether this process was told to stop: by a signal to it, or by Ctrl-C, which reaches only the command.
+    pub(super) const fn was_told_to_stop(&self) -> bool {
+        self.was_told_to_stop
     }
 
     /// Returns whether SIGTSTP was forwarded since the last call.

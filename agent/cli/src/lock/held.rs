@@ -1,6 +1,5 @@
 //! A lock that the agent holds for a command.
 
-use super::LOST;
 use super::command::{Command, End};
 use super::job::{Job, OnLost};
 use super::lease::{Lease, now_ms};
@@ -8,6 +7,7 @@ use super::processes::{Processes, TOKEN_VARIABLE};
 use super::signals::Signals;
 use super::supervisor::{Outcome, Supervisor};
 use super::watchdog::Watchdog;
+use super::{LOST, TIMED_OUT};
 use crate::client::{self, Lines, Problem};
 use crate::output::note;
 use anyhow::{Context as _, ensure};
@@ -28,7 +28,7 @@ pub(super) struct Released {
     pub(super) confirmed: bool,
 }
 
-/// A lock that is held. Dropping it closes its connections, which releases the lock without a confirmation.
+/// A lock that is held. Dropping it closes its connections, which ends the lock without a confirmation.
 pub(crate) struct Held<'a> {
     pub(super) job: &'a Job,
     /// The first line of the agent.
@@ -48,11 +48,12 @@ pub(crate) struct Held<'a> {
 }
 
 impl Held<'_> {
-    /// Runs the command with these further variables, and returns when none of its processes is left.
+    /// Runs the command with these further variables, and returns when none of its processes is left. `not_started`
+    /// has the parameters of the release if the command cannot be started.
     ///
     /// # Errors
     /// The command has not started, and the lock was released.
-    pub(crate) async fn run(&mut self, env: &[(&str, String)]) -> anyhow::Result<Outcome> {
+    pub(crate) async fn run(&mut self, env: &[(&str, String)], not_started: &str) -> anyhow::Result<Outcome> {
         let signals = self.signals.take().map_or_else(Signals::new, Ok)?;
         let mut watchdog = match self.job.on_lost {
             OnLost::Ignore => None,
@@ -67,7 +68,7 @@ impl Held<'_> {
                 if let Some(watchdog) = &mut watchdog {
                     watchdog.dismiss();
                 }
-                let _ = timeout(RELEASE, self.delete("")).await;
+                let _ = timeout(RELEASE, self.delete(not_started)).await;
                 Err(error)
             }
         }
@@ -98,10 +99,11 @@ impl Held<'_> {
         client::read(self.job.client.send(Method::DELETE, &path, Bytes::new()).await?).await
     }
 
-    /// Releases the lock, and returns how this process ends.
-    pub(crate) async fn release(self, outcome: Outcome) -> End {
+    /// Releases the lock, and returns how this process ends. `query` is as for [`delete`](Self::delete).
+    pub(crate) async fn release(self, outcome: Outcome, query: &str) -> End {
+        let query = format!("{query}&lost={}", outcome.lost);
         // If the agent has ended, the lock is free when its lease ends.
-        let answer = timeout(RELEASE, self.delete("")).await.ok();
+        let answer = timeout(RELEASE, self.delete(&query)).await.ok();
         if let Some(Ok(answer)) = &answer
             && let Ok(Released { confirmed: false }) = client::parse(answer)
         {
@@ -120,6 +122,9 @@ impl Held<'_> {
         };
         if self.job.on_lost != OnLost::Ignore && (outcome.lost || lost) {
             return End::Code(LOST);
+        }
+        if outcome.timed_out {
+            return End::Code(TIMED_OUT);
         }
         outcome.command
     }

@@ -10,6 +10,8 @@ use std::time::Duration;
 
 /// The default of `--kill-after`, if the lease is long enough.
 const KILL_AFTER: Duration = Duration::from_secs(5);
+/// Time in which this process confirms a grant, in milliseconds. A paused waiter blocks the lock for that long.
+const CONFIRM_MS: u64 = 4000;
 
 /// A command, the name of its lock, and how it is stopped.
 #[derive(Clone, Debug, Args)]
@@ -23,6 +25,9 @@ pub(crate) struct Job {
     /// Time between SIGTERM and SIGKILL after the loss of the lock. At most a third of --ttl. Default: 5s, or that third.
     #[arg(long, value_name = "TIME", value_parser = quorate_core::parse_duration)]
     kill_after: Option<Duration>,
+    /// Stop the command after this time, as after the loss of the lock, and exit with 124. Default: no limit.
+    #[arg(long, value_name = "TIME", value_parser = quorate_core::parse_duration)]
+    pub(super) timeout: Option<Duration>,
     /// Print only errors: nothing about waiting, or about another holder.
     #[arg(short, long)]
     pub(crate) quiet: bool,
@@ -91,6 +96,7 @@ impl Job {
         fields["metadata"]["command"] = program.into();
         fields["metadata"]["pid"] = std::process::id().to_string().into();
         fields["ttl_ms"] = millis(self.ttl).into();
+        fields["confirm_ms"] = CONFIRM_MS.into();
         fields["wait_ms"] = wait_ms.into();
         fields["now_ms"] = now_ms().into();
         fields

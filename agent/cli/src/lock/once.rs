@@ -15,8 +15,12 @@ use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::time::{sleep, timeout};
 
-/// The parameter with which a release records the run.
-const FINISHED: &str = "&finished=true";
+// The parameters with which a release records the outcome of the run.
+const SUCCEEDED: &str = "&outcome=succeeded";
+const FAILED: &str = "&outcome=failed&finished=true";
+const FAILED_WITH_RETRY: &str = "&outcome=failed";
+const INTERRUPTED: &str = "&outcome=interrupted";
+
 /// Maximum time in the queue for a late record. A new group grants no locks for `max_ttl` (30 s).
 const RECORD_WAIT: Duration = Duration::from_secs(60);
 /// The name in the metadata of a request that only records a finished run.
@@ -29,13 +33,16 @@ const RETRY: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 #[command(
     after_help = "Put the same line into the crontab of each host. One host runs the command, and the others \
-wait for its end. They repeat the run if that host dies or loses the lock. Otherwise they print nothing and exit with 0.
+wait for its end. They repeat the run if that host dies, loses the lock, or is told to stop before the command \
+has succeeded. After a success they print nothing and exit with 0.
 
 The host that runs the command exits with its code (128 + n if signal n has ended it). Other codes:
-  1    another holder kept the lock for longer than --wait
+  1    another holder kept the lock for longer than --wait, or until the next run was due
   64   wrong arguments
   69   no agent, no quorum, leases that are too short, or wrong clocks
+  70   the run has failed before, and is not repeated
   75   the lock was lost
+  124  the command has exceeded --timeout
   126  the command cannot be executed
   127  the command was not found"
 )]
@@ -47,7 +54,7 @@ pub(crate) struct Once {
     #[arg(long, value_name = "SECONDS", conflicts_with = "within")]
     #[arg(value_parser = clap::value_parser!(u64).range(..=253_402_300_799))]
     due: Option<u64>,
-    /// Let the next host repeat the run if the command fails.
+    /// If the command fails, let the next host or the next attempt repeat the run.
     #[arg(long)]
     retry: bool,
     /// Wait at most this long for the run of another host, and for an agent that restarts. Default: no limit.
@@ -75,27 +82,34 @@ pub(crate) fn run(args: &Once) -> ExitCode {
     job.waits_silently = true;
     job.gives_way = true;
     exit(&job, args.conflict_exit_code, async {
-        let Some(mut held) = unless_finished(acquire(&job, fields, args.wait).await)? else {
-            return Ok(End::Code(0));
+        let mut held = match acquire(&job, fields, args.wait).await {
+            Err(error) if Problem::kind_of(&error) == Some("finished") => return Ok(End::Code(0)),
+            held => held?,
         };
         let due_ms = held.granted["due_ms"].as_u64();
         let due_ms = due_ms.context("the agent has granted the lock without the time of the run")?;
         let env = [("QUORATE_RUN_DUE", (due_ms / 1000).to_string())];
-        let outcome = held.run(&env).await?;
-        let has_failed = !matches!(outcome.command, End::Code(0));
-        if outcome.lost || (has_failed && args.retry) {
-            return Ok(held.release(outcome).await);
-        }
-        Ok(finish(held, outcome, due_ms).await)
+        let outcome = held.run(&env, FAILED_WITH_RETRY).await?;
+        let query = match outcome {
+            Outcome { lost: true, .. } => INTERRUPTED,
+            Outcome {
+                command: End::Code(0),
+                timed_out: false,
+                ..
+            } => SUCCEEDED,
+            Outcome {
+                told_to_stop: true,
+                timed_out: false,
+                ..
+            } => INTERRUPTED,
+            _ if args.retry => FAILED_WITH_RETRY,
+            _ => FAILED,
+        };
+        Ok(match query {
+            SUCCEEDED | FAILED => finish(held, outcome, query, due_ms).await,
+            _ => held.release(outcome, query).await,
+        })
     })
-}
-
-/// Returns `None` in place of the error that the run has finished already.
-fn unless_finished(acquired: anyhow::Result<Held<'_>>) -> anyhow::Result<Option<Held<'_>>> {
-    match acquired {
-        Err(error) if Problem::kind_of(&error) == Some("finished") => Ok(None),
-        acquired => acquired.map(Some),
-    }
 }
 
 /// Returns whether the lock that was just granted has to go to a host that records a finished run.
@@ -116,20 +130,20 @@ pub(super) async fn must_give_way(job: &Job, asked_at: u64) -> bool {
 }
 
 /// Records the run, releases its lock, and returns how this process ends.
-async fn finish(held: Held<'_>, outcome: Outcome, due_ms: u64) -> End {
+async fn finish(held: Held<'_>, outcome: Outcome, query: &str, due_ms: u64) -> End {
     let mut end = held.end(outcome, None);
     let left_ms = |held: &Held<'_>| held.lease.left_and_needed(now_ms()).0;
     let record = async {
         // The end of this process would release the lock without a record, so a slow agent gets the whole lease.
         let limit = Duration::from_millis(left_ms(&held)) + RELEASE;
-        let answer = timeout(limit, held.delete(FINISHED)).await.ok();
+        let answer = timeout(limit, held.delete(query)).await.ok();
         end = held.end(outcome, answer.as_ref());
         match (answer, left_ms(&held)) {
             (Some(Ok(answer)), _) => is_confirmed(&answer),
             (Some(Err(error)), left_ms @ 1..) if Problem::kind_of(&error) != Some("lost") => {
                 let job = held.job;
                 drop(held);
-                matches!(record_late(job, due_ms, left_ms).await, Ok(true))
+                matches!(record_late(job, query, due_ms, left_ms).await, Ok(true))
             }
             _ => false,
         }
@@ -161,7 +175,7 @@ fn is_confirmed(answer: &[u8]) -> bool {
 ///
 /// The lock stays taken for the rest of its lease, `left_ms`. If the next agent starts in that time, a request with the
 /// highest priority gets the lock before the other hosts.
-async fn record_late(job: &Job, due_ms: u64, left_ms: u64) -> anyhow::Result<bool> {
+async fn record_late(job: &Job, query: &str, due_ms: u64, left_ms: u64) -> anyhow::Result<bool> {
     let give_up_at = now_ms().saturating_add(left_ms);
     let mut job = job.clone();
     job.quiet = true;
@@ -173,8 +187,9 @@ async fn record_late(job: &Job, due_ms: u64, left_ms: u64) -> anyhow::Result<boo
         sleep(RETRY).await;
     }
     let fields = || json!({ "due_ms": due_ms, "priority": u8::MAX, "metadata": { LATE_RECORD: "true" } });
-    let Some(held) = unless_finished(acquire(&job, fields, Some(RECORD_WAIT)).await)? else {
-        return Ok(true);
+    let held = match acquire(&job, fields, Some(RECORD_WAIT)).await {
+        Err(error) if matches!(Problem::kind_of(&error), Some("finished" | "failed")) => return Ok(true),
+        held => held?,
     };
-    Ok(is_confirmed(&timeout(RELEASE, held.delete(FINISHED)).await??))
+    Ok(is_confirmed(&timeout(RELEASE, held.delete(query)).await??))
 }

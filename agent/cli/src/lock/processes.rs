@@ -15,7 +15,7 @@ pub(super) const TOKEN_VARIABLE: &str = "QUORATE_LOCK_TOKEN";
 
 /// The process group of a command, and the groups that it has created, for example with timeout(1).
 ///
-/// Daemons have another session, and are left out. Without the `/proc` of Linux, only the first group is found.
+/// Daemons have another session, and are left out until the lock is lost. Without the `/proc` of Linux, only the first group is found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Processes {
     /// The process that starts the command. It adopts the orphans, so all processes descend from it while it lives.
@@ -29,6 +29,8 @@ pub(super) struct Processes {
     foreign: BTreeSet<i32>,
     /// Groups of the command, as of the last refresh.
     groups: BTreeSet<i32>,
+    /// Whether processes in other sessions count.
+    has_all_sessions: bool,
 }
 
 impl Processes {
@@ -41,10 +43,17 @@ impl Processes {
             token,
             foreign: BTreeSet::new(),
             groups: BTreeSet::new(),
+            has_all_sessions: true,
         };
         processes.foreign = processes.find_groups();
+        processes.has_all_sessions = false;
         processes.foreign.insert(getpgrp().as_raw());
         processes
+    }
+
+    /// Includes the processes in other sessions from now on. Programs such as su(1) start the work in a new session.
+    pub(super) const fn include_all_sessions(&mut self) {
+        self.has_all_sessions = true;
     }
 
     pub(super) fn add_group(&mut self, group: Pid) {
@@ -61,8 +70,7 @@ impl Processes {
 
     /// Returns whether a process can work now, because it is not stopped.
     pub(super) fn is_any_awake(&self) -> bool {
-        self.members(Process::in_session())
-            .any(|process| process.is_awake)
+        self.members(self.candidates()).any(|process| process.is_awake)
     }
 
     /// Adds the groups that are new, and removes those that have ended.
@@ -79,32 +87,43 @@ impl Processes {
 
     /// Returns the name and the id of each process.
     pub(super) fn names(&self) -> Vec<String> {
-        let members = self.members(Process::in_session());
+        let members = self.members(self.candidates());
         members
             .map(|process| format!("{} (pid {})", process.name, process.pid))
             .collect()
     }
 
     fn find_groups(&self) -> BTreeSet<i32> {
-        let session = Process::in_session();
+        let candidates = self.candidates();
         // `/proc` can be missing, or hide the processes of other users.
         let mut groups = self.groups.clone();
         groups.retain(|&group| {
-            !session.iter().any(|process| process.group == group)
+            !candidates.iter().any(|process| process.group == group)
                 && killpg(Pid::from_raw(group), None) != Err(Errno::ESRCH)
         });
-        groups.extend(self.members(session).map(|process| process.group));
+        groups.extend(self.members(candidates).map(|process| process.group));
         groups
     }
 
-    /// Returns the processes of the session that belong to the command.
-    fn members(&self, session: Vec<Process>) -> impl Iterator<Item = Process> {
+    /// Returns the processes in the session of this process, or in all sessions.
+    fn candidates(&self) -> Vec<Process> {
+        let session = getsid(None);
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        entries
+            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+            .filter(|&pid| self.has_all_sessions || getsid(Some(Pid::from_raw(pid))) == session)
+            .filter_map(Process::read)
+            .collect()
+    }
+
+    /// Returns the candidates that belong to the command.
+    fn members(&self, candidates: Vec<Process>) -> impl Iterator<Item = Process> {
         let own = getpid().as_raw();
         // The id of a wrapper that has ended can belong to another process.
         let has_wrapper = self.wrapper == own || self.wrapper == getppid().as_raw();
         let (number, name) = &self.connection;
         let variable = format!("{TOKEN_VARIABLE}={}", self.token);
-        let (mut family, mut others): (Vec<_>, Vec<_>) = session.into_iter().partition(|process| {
+        let (mut family, mut others): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|process| {
             (has_wrapper && process.pid == self.wrapper)
                 || self.groups.contains(&process.group)
                 || (self.wrapper != own && name.is_some() && open_file(process.pid, *number) == *name)
@@ -147,17 +166,6 @@ struct Process {
 }
 
 impl Process {
-    /// Returns the processes in the session of this process.
-    fn in_session() -> Vec<Self> {
-        let session = getsid(None);
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        entries
-            .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-            .filter(|&pid| getsid(Some(Pid::from_raw(pid))) == session)
-            .filter_map(Self::read)
-            .collect()
-    }
-
     fn read(pid: i32) -> Option<Self> {
         let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
         let stat = String::from_utf8_lossy(&stat);

@@ -20,6 +20,14 @@ const FORWARDED: [Signal; 8] = [
     Signal::SIGTSTP,
 ];
 
+/// Returns whether a signal tells a process to stop.
+pub(super) const fn is_stop(signal: Signal) -> bool {
+    matches!(
+        signal,
+        Signal::SIGINT | Signal::SIGTERM | Signal::SIGHUP | Signal::SIGQUIT
+    )
+}
+
 /// Returns whether this is the first process of a container. The kernel drops each signal that it does not handle.
 pub(super) fn is_init() -> bool {
     process::id() == 1
@@ -87,6 +95,11 @@ impl Signals {
             self.child.poll_recv(cx).map(|_| None)
         })
         .await
+    }
+
+    /// Waits for a signal that tells this process to stop.
+    pub(super) async fn stop(&mut self) {
+        while !self.next().await.is_some_and(is_stop) {}
     }
 
     /// Waits for a signal that would end a process without handlers, and meanwhile collects orphans that have ended.

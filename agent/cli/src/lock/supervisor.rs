@@ -1,11 +1,11 @@
 //! Stops the command before its lease can end, and otherwise waits for all of its processes.
 
-use super::Held;
 use super::command::{Command, End};
 use super::lease::{Line, now_ms};
 use super::plan::Plan;
 use super::signals::Signals;
 use super::watchdog::Watchdog;
+use super::{Held, millis};
 use crate::client::Problem;
 use crate::output::note;
 use core::future::pending;
@@ -19,6 +19,8 @@ const PATIENCE_MS: u64 = 5000;
 const MAX_NAMES: usize = 5;
 /// Maximum time to wait for an answer of the agent before a stopped command continues.
 const ANSWER: Duration = Duration::from_secs(1);
+/// Maximum time from the failure of the command to a signal to this process that counts as its cause.
+const SIGNAL_DELAY: Duration = Duration::from_millis(100);
 
 /// The reason for the loss of a lock that the watchdog has ended.
 const PAUSED: &str = "this process was paused for too long";
@@ -31,6 +33,10 @@ pub(crate) struct Outcome {
     pub(crate) lost: bool,
     /// Whether the command may have run beyond the last known deadline.
     pub(crate) late: bool,
+    /// Whether the command had to stop because of `--timeout`.
+    pub(crate) timed_out: bool,
+    /// Whether this process was told to stop before the command has ended, or at the same time.
+    pub(crate) told_to_stop: bool,
 }
 
 /// Watches the command and its lease.
@@ -42,6 +48,10 @@ pub(super) struct Supervisor<'a, 'job> {
     watchdog: Option<Watchdog>,
     /// The plan that has begun, after the loss of the lock.
     stopping: Option<Plan>,
+    /// The plan for `--timeout`. The lock is renewed while it runs.
+    time_limit: Plan,
+    /// Whether that plan has begun before the end of the command.
+    timed_out: bool,
     /// When the command has ended or began to be stopped.
     ending_since: Option<u64>,
     has_reported: bool,
@@ -54,7 +64,16 @@ impl<'a, 'job> Supervisor<'a, 'job> {
         signals: Signals,
         watchdog: Option<Watchdog>,
     ) -> Self {
+        let (limit_ms, notice_ms) = (
+            held.job.timeout.map_or(u64::MAX, millis),
+            millis(held.job.kill_after()),
+        );
         Self {
+            time_limit: Plan::new(
+                now_ms().saturating_add(limit_ms).saturating_add(notice_ms),
+                notice_ms,
+            ),
+            timed_out: false,
             held,
             command,
             signals,
@@ -71,11 +90,16 @@ impl<'a, 'job> Supervisor<'a, 'job> {
             if let Some(signal) = self.command.reap() {
                 self.pause(signal).await;
             }
+            // The watchdog may have stopped only a part of the work so far.
+            if self.was_paused() {
+                self.command.processes.include_all_sessions();
+            }
             if let Some(end) = self.command.check_end() {
                 break end;
             }
             self.instruct_watchdog();
             self.stop_if_due();
+            self.enforce_time_limit();
             self.report_remaining();
             self.wait().await;
         };
@@ -95,11 +119,38 @@ impl<'a, 'job> Supervisor<'a, 'job> {
             note(format_args!(
                 "quorate: stopped the command, because the lock is lost: {reason}"
             ));
+        } else if let Some(limit) = self.held.job.timeout.filter(|_| self.timed_out) {
+            note(format_args!(
+                "quorate: stopped the command after --timeout {limit:?}"
+            ));
         }
         Outcome {
             command: end,
             lost,
             late,
+            timed_out: self.timed_out,
+            told_to_stop: self.was_told_to_stop(end).await,
+        }
+    }
+
+    /// Returns whether this process was told to stop. At a shutdown, all processes get SIGTERM one after the other, so
+    /// the signal can arrive after the command has died of it.
+    async fn was_told_to_stop(&mut self, end: End) -> bool {
+        if self.command.was_told_to_stop() || end == End::Code(0) {
+            return self.command.was_told_to_stop();
+        }
+        tokio::time::timeout(SIGNAL_DELAY, self.signals.stop())
+            .await
+            .is_ok()
+    }
+
+    fn enforce_time_limit(&mut self) {
+        let now = now_ms();
+        if self.timed_out || self.time_limit.next_at() <= now {
+            self.timed_out = true;
+            self.ending_since.get_or_insert(now);
+            self.command.processes.include_all_sessions();
+            self.time_limit.enforce(now, &self.command.processes);
         }
     }
 
@@ -127,6 +178,7 @@ impl<'a, 'job> Supervisor<'a, 'job> {
             }
             self.held.lease.stop = Some(PAUSED.to_owned());
         }
+        self.command.processes.include_all_sessions();
         let mut plan = self.plan();
         plan.begin(now);
         // The agent can report at any time that the lease has ended.
@@ -143,7 +195,7 @@ impl<'a, 'job> Supervisor<'a, 'job> {
             return;
         }
         let since = *self.ending_since.get_or_insert_with(now_ms);
-        let is_silent = self.has_reported || self.held.job.quiet || self.stopping.is_some();
+        let is_silent = self.has_reported || self.held.job.quiet || self.stopping.is_some() || self.timed_out;
         if is_silent || now_ms().saturating_sub(since) < PATIENCE_MS {
             return;
         }
@@ -167,7 +219,9 @@ impl<'a, 'job> Supervisor<'a, 'job> {
 
     /// Waits until there may be something to do.
     async fn wait(&mut self) {
-        let sleep = self.plan().sleep(now_ms(), self.ending_since);
+        let [for_lease, for_limit] =
+            [self.plan(), self.time_limit].map(|plan| plan.sleep(now_ms(), self.ending_since));
+        let sleep = for_lease.min(for_limit);
         let line = async {
             match &mut self.held.lines {
                 Some(lines) => lines.next::<Line>().await,

@@ -152,8 +152,9 @@ pub(crate) fn watch(client: &Client) -> anyhow::Result<()> {
     // It fails if the wrapper was killed.
     let _ = (&input).write(b"!");
     stop(&mut order.plan, &mut order.processes);
+    let release = format!("{}&lost=true", order.lease_path);
     // Closing the connection is not enough, because a daemon can have inherited the other one.
-    let _ = client::block_on(client.read(Method::DELETE, &order.lease_path));
+    let _ = client::block_on(client.read(Method::DELETE, &release));
     note(format_args!(
         "quorate: stopped the command, because its `quorate` process {cause}"
     ));
@@ -194,6 +195,7 @@ fn await_failure(input: &UnixStream) -> (Option<Order>, &'static str) {
 fn stop(plan: &mut Plan, processes: &mut Processes) {
     let began = now_ms();
     plan.begin(began);
+    processes.include_all_sessions();
     // One search can miss a process that starts another one and ends.
     let mut empty_searches = 0;
     while empty_searches < 2 {

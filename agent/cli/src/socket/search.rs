@@ -3,11 +3,14 @@
 use super::{FILE, SYSTEM, defaults, in_shared_folder};
 use crate::client::NoAgent;
 use nix::unistd::geteuid;
+use socket2::{Domain, SockAddr, Socket, Type};
 use std::io::{self, ErrorKind};
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::{env, fs};
+use std::time::UNIX_EPOCH;
+use std::{env, fs, process};
 
 /// Connects to the agent at this socket, or else at the default ones.
 pub(crate) fn connect(socket: Option<&Path>) -> anyhow::Result<UnixStream> {
@@ -16,7 +19,7 @@ pub(crate) fn connect(socket: Option<&Path>) -> anyhow::Result<UnixStream> {
     for path in &paths {
         let is_trusted = socket.is_some() || path.parent() == Some(Path::new(SYSTEM));
         let stream = match is_trusted {
-            true => UnixStream::connect(path),
+            true => connect_with_name(path),
             false => connect_to_own(path),
         };
         match stream {
@@ -29,6 +32,18 @@ pub(crate) fn connect(socket: Option<&Path>) -> anyhow::Result<UnixStream> {
         errors.join("; ")
     ))
     .into())
+}
+
+/// Connects from a socket with a name of its own, by which the agent recognises a connection without a forwarder.
+fn connect_with_name(path: &Path) -> io::Result<UnixStream> {
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    // Only Linux has abstract names. Without a name, the agent merely keeps a lock until its deadline after a crash.
+    if cfg!(target_os = "linux") {
+        let time = UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
+        let _ = socket.bind(&SockAddr::unix(format!("\0quorate-{}-{time}", process::id()))?);
+    }
+    socket.connect(&SockAddr::unix(path)?)?;
+    Ok(OwnedFd::from(socket).into())
 }
 
 /// Returns the default sockets. The agent may have had other variables than this process: cron sets neither
@@ -55,7 +70,7 @@ fn connect_to_own(path: &Path) -> io::Result<UnixStream> {
     for file in path.parent().into_iter().chain([path]) {
         check_owner(fs::symlink_metadata(file)?.uid())?;
     }
-    let stream = UnixStream::connect(path)?;
+    let stream = connect_with_name(path)?;
     // The owner of a folder further up could have replaced the files in the meantime.
     #[cfg(target_os = "linux")]
     check_owner(rustix::net::sockopt::socket_peercred(&stream)?.uid.as_raw())?;

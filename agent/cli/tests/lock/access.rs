@@ -57,7 +57,7 @@ fn probes_follow_rules_of_access() {
     let folder = Folder::new();
     let (_agent, addr) = small_agent(&folder);
     let from_page = format!("{TOKEN}Origin: http://evil.example\r\n");
-    for (path, without_token) in [("/livez", 401), ("/readyz", 401), ("/metrics", 401), ("/", 200)] {
+    for (path, without_token) in [("/livez", 200), ("/readyz", 200), ("/metrics", 401), ("/", 200)] {
         let get = |host, headers| status(tcp(&addr), &format!("GET {path}"), host, headers);
         let answers = [
             get("localhost", TOKEN),
@@ -66,6 +66,36 @@ fn probes_follow_rules_of_access() {
             get("localhost", &from_page),
         ];
         assert_eq!(answers, [200, without_token, 403, 403], "{path}");
+    }
+}
+
+#[test]
+fn public_address_without_token_serves_only_status_of_probes() {
+    let folder = Folder::new();
+    let group = format!("--socket-group={}", nix::unistd::getegid());
+    // It finds no other voter, so it has a reason to hide.
+    let mut command = quorate();
+    command.env("QUORATE_INSECURE", "true");
+    let args = [
+        "--voter",
+        "--cluster-size=3",
+        "--bind=127.0.0.1:0",
+        "--http=0.0.0.0:0",
+        &group,
+    ];
+    let agent = Agent::start_with(command, folder.path("agent.sock"), &args);
+    let addr = agent.addr_after("http://").replace("0.0.0.0", "127.0.0.1");
+    for (path, expected) in [
+        ("/livez", "200"),
+        ("/readyz", "503"),
+        ("/metrics", "401"),
+        ("/v1/status", "401"),
+    ] {
+        let (mut stream, mut answer) = (tcp(&addr), String::new());
+        write!(stream, "GET {path} HTTP/1.0\r\nHost: 10.0.0.1\r\n\r\n").expect("a request");
+        stream.read_to_string(&mut answer).expect("an answer");
+        assert_eq!(&answer[9..12], expected, "{path}");
+        assert_eq!(answer.ends_with("\r\n\r\n"), expected != "401", "{answer}");
     }
 }
 

@@ -1,15 +1,18 @@
 //! The connection of a lock, the secret of its lease, and the log of revocations.
 
-use crate::agent::{Agent, Folder, TIMEOUT, wait_until};
+use crate::agent::{Agent, Folder, TIMEOUT, quorate, send_signal, wait_until};
 use crate::handover::revoke;
 use serde_json::Value;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::Shutdown;
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::path::Path;
+use std::sync::mpsc;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 const TTL: Duration = Duration::from_secs(6);
+const LONG_TTL: Duration = Duration::from_secs(30);
 
 /// Sends a request on a new connection, which it does not ask to close.
 fn send(agent: &Agent, method: &str, path: &str, body: &str) -> UnixStream {
@@ -27,10 +30,14 @@ fn first_line(stream: &UnixStream, start: &str) -> String {
     lines.find(|line| line.starts_with(start)).expect("an answer")
 }
 
-/// Takes a lock. Returns its connection, and the path of its lease with the secret.
+/// Takes a lock that ends with its connection. Returns that connection, and the path of the lease with the secret.
 pub(crate) fn hold(agent: &Agent, key: &str, ttl: Duration) -> (UnixStream, String) {
+    hold_with(agent, key, ttl, "release_on_close=true")
+}
+
+fn hold_with(agent: &Agent, key: &str, ttl: Duration, query: &str) -> (UnixStream, String) {
     let body = format!(r#"{{"ttl_ms":{}}}"#, ttl.as_millis());
-    let stream = send(agent, "POST", &format!("/v1/locks/{key}"), &body);
+    let stream = send(agent, "POST", &format!("/v1/locks/{key}?{query}"), &body);
     let granted: Value = serde_json::from_str(&first_line(&stream, "{")).expect("JSON");
     let [token, secret] = ["token", "secret"].map(|name| granted[name].as_str().expect("a grant"));
     (stream, format!("/v1/leases/{token}?secret={secret}"))
@@ -107,14 +114,143 @@ fn waiter_stays_until_close_when_its_socket_is_half_closed() {
 fn lock_is_held_until_last_close_when_it_is_shared() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
-    let (first, path) = hold(&agent, "k", TTL);
-    let second = send(&agent, "POST", &path, "");
+    let (first, path) = hold(&agent, "k", LONG_TTL);
+    let second = send(&agent, "POST", &format!("{path}&release_on_close=true"), "");
     assert_eq!(first_line(&second, "HTTP"), "HTTP/1.1 200 OK");
     drop(first);
     thread::sleep(Duration::from_millis(500));
     assert_eq!(agent.count("k", "holders"), 1);
     drop(second);
+    assert!(time_until_free(&agent) < LONG_TTL / 2);
+}
+
+fn time_until_free(agent: &Agent) -> Duration {
+    let began = Instant::now();
     wait_until("the lock is free", || agent.count("k", "holders") == 0);
+    began.elapsed()
+}
+
+#[test]
+fn lock_is_held_until_deadline_when_close_is_no_certain_release() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    for query in ["", "release_on_close=@another-socket"] {
+        let began = Instant::now();
+        drop(hold_with(&agent, "k", Duration::from_secs(3), query));
+        time_until_free(&agent);
+        assert!(began.elapsed() > Duration::from_millis(2_900), "{query}");
+    }
+    assert_eq!(status(&agent, "POST", "/v1/locks/k?release_on_close=yes"), "400");
+}
+
+#[test]
+fn lock_is_kept_beyond_first_deadline_only_when_grant_is_confirmed() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    let ask = |confirm_ms: u64| {
+        let body = format!(r#"{{"ttl_ms":30000,"now_ms":0,"confirm_ms":{confirm_ms}}}"#);
+        let stream = send(&agent, "POST", "/v1/locks/k", &body);
+        let granted: Value = serde_json::from_str(&first_line(&stream, "{")).expect("JSON");
+        assert!(granted["left_ms"].as_u64() <= Some(confirm_ms), "{granted}");
+        let [token, secret] = ["token", "secret"].map(|name| granted[name].as_str().expect("a grant"));
+        (stream, format!("/v1/leases/{token}?secret={secret}"))
+    };
+    let left_ms = |method, path: &str| {
+        let state: Value =
+            serde_json::from_str(&first_line(&send(&agent, method, path, ""), "{")).expect("JSON");
+        state["left_ms"].as_u64()
+    };
+    let began = Instant::now();
+    let (_stream, path) = ask(2000);
+    assert!(left_ms("GET", &path) <= Some(2000));
+    assert!(time_until_free(&agent) < LONG_TTL / 2 && began.elapsed() >= Duration::from_secs(2));
+    assert_eq!(status(&agent, "PUT", &path), "404");
+
+    let (_stream, path) = ask(4000);
+    assert_eq!(status(&agent, "PUT", &format!("{path}0")), "403");
+    assert!(left_ms("PUT", &path) > Some(4000));
+    thread::sleep(Duration::from_millis(4500));
+    assert_eq!(agent.count("k", "holders"), 1);
+}
+
+#[test]
+fn paused_waiter_passes_lock_on_and_asks_again() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    let holder = hold(&agent, "k", LONG_TTL);
+    let mut waiter = agent.lock(&["-q", "k", "--", "true"]).spawn().expect("a waiter");
+    wait_until("the command waits", || agent.count("k", "waiters") == 1);
+    send_signal("STOP", waiter.id().to_string());
+    drop(holder);
+    let third = agent.lock(&["-q", "--wait=50s", "k", "--", "true"]).status();
+    send_signal("CONT", waiter.id().to_string());
+    assert!(third.expect("a command").success() && waiter.wait().expect("an exit code").success());
+}
+
+/// Passes each connection to `path` on to the agent, as `ssh -L` does. Returns the connections to the agent.
+fn forward(agent: &Agent, path: &Path) -> mpsc::Receiver<UnixStream> {
+    let (listener, socket) = (UnixListener::bind(path).expect("a socket"), agent.socket.clone());
+    let (sender, receiver) = mpsc::sync_channel(16);
+    thread::spawn(move || {
+        for client in listener.incoming().map_while(Result::ok) {
+            let server = UnixStream::connect(&socket).expect("the agent listens");
+            for ends in [[&client, &server], [&server, &client]] {
+                let [mut from, mut to] = ends.map(|end| end.try_clone().expect("a socket"));
+                thread::spawn(move || std::io::copy(&mut from, &mut to));
+            }
+            let _ = sender.try_send(server);
+        }
+    });
+    receiver
+}
+
+#[test]
+fn command_has_ended_before_lock_is_free_when_forwarder_breaks() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    let connections = forward(&agent, &folder.path("far.sock"));
+    let script = "echo $$ > tmp; mv tmp pid; exec sleep 100";
+    let mut command = quorate();
+    command.args([
+        "lock",
+        "--socket=far.sock",
+        "--ttl=6s",
+        "--kill-after=1s",
+        "k",
+        "--",
+        "sh",
+        "-c",
+        script,
+    ]);
+    let mut wrapper = command.current_dir(&folder.0).spawn().expect("a holder");
+    wait_until("the work runs", || folder.path("pid").exists());
+    for connection in connections.try_iter() {
+        connection.shutdown(Shutdown::Both).expect("a socket");
+    }
+    time_until_free(&agent);
+    let pid = std::fs::read_to_string(folder.path("pid")).expect("written");
+    let pid = nix::unistd::Pid::from_raw(pid.trim().parse().expect("a number"));
+    assert!(nix::sys::signal::kill(pid, None).is_err(), "the work still runs");
+    assert_eq!(wrapper.wait().expect("a child").code(), Some(75));
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn lock_is_free_at_once_when_all_processes_of_direct_client_are_killed() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    // With this option there is no watchdog, which would send a release.
+    let options = [
+        "--ttl=30s",
+        "--on-lost=ignore",
+        "k",
+        "--",
+        "sh",
+        "-c",
+        "kill -9 $PPID",
+    ];
+    assert_eq!(agent.lock(&options).status().expect("a holder").code(), None);
+    assert!(time_until_free(&agent) < LONG_TTL / 2);
 }
 
 #[test]

@@ -44,6 +44,14 @@ fn work_ends_when_in_another_process_group() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn work_ends_when_in_another_session() {
+    for script in ["setsid --wait sh work; true", "setsid --fork sh work; sleep 100"] {
+        assert_work_ends(&[], script, |agent, _| crate::handover::revoke(agent));
+    }
+}
+
+#[test]
 fn work_ends_when_its_parent_is_paused() {
     assert_work_ends(&[], "sh work & kill -STOP $$; wait", |agent, _| {
         agent.signal("INT")

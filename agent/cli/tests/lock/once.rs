@@ -41,6 +41,7 @@ fn ran(code: i32) -> (Option<i32>, String) {
 }
 
 const SKIPPED: (Option<i32>, String) = (Some(0), String::new());
+const FAILED_BEFORE: (Option<i32>, String) = (Some(70), String::new());
 
 #[test]
 fn run_is_planned_for_present_minute_when_no_time_is_given() {
@@ -59,9 +60,9 @@ fn failed_run_is_repeated_only_when_retry_is_given_or_command_is_missing() {
     let agent = Agent::dev(&folder);
     assert_eq!(run(&agent, &["--due=60", "--retry"], "echo ran; exit 3"), ran(3));
     assert_eq!(run(&agent, &["--due=60"], "echo ran; exit 4"), ran(4));
-    assert_eq!(run(&agent, &["--due=60", "--retry"], "echo ran"), SKIPPED);
+    assert_eq!(run(&agent, &["--due=60", "--retry"], "echo ran"), FAILED_BEFORE);
     assert_eq!(run(&agent, &["--due=120"], "echo ran; kill -9 $$"), ran(137));
-    assert_eq!(run(&agent, &["--due=120"], "echo ran"), SKIPPED);
+    assert_eq!(run(&agent, &["--due=120"], "echo ran"), FAILED_BEFORE);
 
     let mut missing = quorate();
     missing.env("QUORATE_SOCKET", &agent.socket);
@@ -98,8 +99,12 @@ fn run_can_be_repeated_when_its_record_was_removed() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
     assert_eq!(run(&agent, &["--due=86460"], "echo ran"), ran(0));
-    let table = "key  last finished run\nk    1970-01-02 00:01:00 UTC\n";
-    assert_eq!(jobs(&agent, &[]), (Some(0), table.to_owned()));
+    let (_, table) = jobs(&agent, &[]);
+    let start = "k    1970-01-02 00:01:00 UTC  succeeded  ";
+    assert!(
+        table.starts_with("key  last run ") && table.contains(start) && table.ends_with(" s\n"),
+        "{table}"
+    );
     assert_eq!(jobs(&agent, &["ls", "other"]).1, "no run is recorded\n");
     assert_eq!(jobs(&agent, &["rm", "k"]).0, Some(0));
     assert_eq!(jobs(&agent, &["rm", "k"]).0, Some(1));
@@ -140,6 +145,122 @@ fn assert_only_first_ran(children: Vec<Child>) {
         let result = code_and_text(child.wait_with_output().expect("an exit code"));
         assert_eq!(result, if index == 0 { ran(0) } else { SKIPPED });
     }
+}
+
+fn metric(agent: &Agent, name: &str) -> u64 {
+    let metrics = agent.request("GET", "/metrics", "");
+    let value = metrics
+        .lines()
+        .find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.and_then(|value| value.parse().ok()).expect(name)
+}
+
+#[test]
+fn run_is_repeated_when_wrapper_is_told_to_stop_and_job_does_not_succeed() {
+    for (script, is_repeated) in [
+        ("", true),
+        ("trap 'exit 3' TERM;", true),
+        ("trap 'exit 0' TERM;", false),
+    ] {
+        let folder = Folder::new();
+        let agent = Agent::dev(&folder);
+        let script = format!("{script} touch began; while :; do sleep 0.05; done");
+        let mut first = once(&agent, &["--due=60"], &script).spawn().expect("a command");
+        wait_until("the job runs", || folder.path("began").exists());
+        send_signal("TERM", first.id().to_string());
+        assert_eq!(first.wait().expect("an exit code").success(), !is_repeated);
+        assert_eq!(jobs(&agent, &[]).1.contains("interrupted"), is_repeated);
+        let expected = if is_repeated { ran(0) } else { SKIPPED };
+        assert_eq!(run(&agent, &["--due=60"], "echo ran"), expected, "{script}");
+    }
+}
+
+#[test]
+fn run_is_interrupted_when_job_fails_while_agent_drains() {
+    let folder = Folder::new();
+    let agent = Agent::start(folder.path("agent.sock"), &["--dev", "--drain=5m"]);
+    agent.wait_until_ready();
+    let script = "touch began; until [ -e end ]; do sleep 0.05; done; exit 3";
+    let mut job = once(&agent, &[], script).spawn().expect("a command");
+    wait_until("the job runs", || folder.path("began").exists());
+    agent.signal("TERM");
+    wait_until("the agent drains", || agent.has_printed("waits up to"));
+    fs::write(folder.path("end"), "").expect("a file");
+    assert_eq!(job.wait().expect("an exit code").code(), Some(3));
+    wait_until("the log has the outcome", || {
+        agent.has_printed("a run was interrupted")
+    });
+}
+
+#[test]
+fn run_fails_when_it_exceeds_its_time_limit() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    for (due, script) in [("--due=60", "trap 'exit 0' TERM"), ("--due=120", "trap '' TERM")] {
+        let script = format!("{script}; while :; do sleep 0.05; done");
+        let flags = [due, "--timeout=500ms", "--kill-after=500ms"];
+        assert_eq!(run(&agent, &flags, &script).0, Some(124));
+        assert_eq!(run(&agent, &flags, "echo ran"), FAILED_BEFORE);
+    }
+}
+
+#[test]
+fn each_outcome_leaves_a_trace() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    let (before, gauge) = (
+        unix_seconds(),
+        r#"quorate_job_last_success_timestamp_seconds{key="k"}"#,
+    );
+    run(&agent, &["--due=60"], "exit 3");
+    assert_eq!(metric(&agent, gauge), 0);
+    run(&agent, &["--due=120"], "true");
+    run(&agent, &["--due=180"], "kill -9 $PPID; sleep 100");
+    for (counter, text) in [
+        ("runs_failed", "has failed"),
+        ("runs_finished", "has succeeded"),
+        ("runs_interrupted", "was interrupted"),
+        ("locks_lost", "was lost"),
+    ] {
+        wait_until(text, || agent.has_printed(text));
+        assert!(
+            agent.request("GET", "/v1/events?recent", "").contains(text),
+            "{text}"
+        );
+        assert_eq!(
+            metric(&agent, &format!("quorate_{counter}_total")),
+            1,
+            "{counter}"
+        );
+    }
+    assert!((before - 1..=unix_seconds()).contains(&metric(&agent, gauge)));
+}
+
+#[test]
+fn later_run_replaces_waiting_run_while_job_hangs() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    let mut children = begin_with_waiters(&agent, &folder, "15s", 1);
+    let [middle, last] = ["--due=120", "--due=180"].map(|due| once(&agent, &[due], "echo ran").spawn());
+    for replaced in [children.remove(1), middle.expect("a command")] {
+        let output = replaced.wait_with_output().expect("an exit code");
+        assert_eq!(code_and_text(output), (Some(1), String::new()));
+    }
+    let is_reported = || {
+        agent
+            .request("GET", "/v1/status", "")
+            .contains("a later run is due")
+    };
+    assert!(is_reported());
+    assert_eq!(metric(&agent, "quorate_runs_overdue_total"), 3);
+    fs::write(folder.path("end"), "").expect("a file");
+    for child in [children.remove(0), last.expect("a command")] {
+        assert_eq!(
+            code_and_text(child.wait_with_output().expect("an exit code")),
+            ran(0)
+        );
+    }
+    assert!(!is_reported());
 }
 
 /// Pauses a process, lets the job finish, and continues the process after this time.

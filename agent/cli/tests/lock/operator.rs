@@ -95,13 +95,13 @@ fn observer_reports_no_election_when_witness_has_no_voters() {
 #[test]
 fn doctor_reports_options_and_name_when_agent_has_not_started() {
     let folder = Folder::new();
-    let file = "socket_group = 'no-such-group'\nhttp = '0.0.0.0:1'\nvoters = ['a']\nname = 'a.example'";
+    let file = "socket_group = 'no-such-group'\nhttp_host = ['a']\nvoters = ['a']\nname = 'a.example'";
     fs::write(folder.path("agent.toml"), file).expect("a file");
     let mut command = quorate();
     command.args(["doctor", "--config=agent.toml", "--socket=none"]);
     let output = command.current_dir(&folder.0).output().expect("a command");
     let text = String::from_utf8_lossy(&output.stdout);
-    for part in ["no such group", "needs --http-token-file", "does not vote"] {
+    for part in ["no such group", "need --http", "does not vote"] {
         assert!(text.contains(part), "{part}: {text}");
     }
 }

@@ -137,9 +137,9 @@ fn removal_is_accepted_when_it_follows_the_highest_accepted_record() {
     let wall = leader.state.locks.wall(NOW);
     let accepts = |now, removal| {
         let record = RunRecord {
-            due: None,
             token: 1,
             removal,
+            ..RunRecord::default()
         };
         let reply = LockReply::RunRead {
             request: RequestNumber(1),

@@ -1,12 +1,13 @@
 //! Lists, revocations, watches and reads of runs: calls that do not change the leases and requests of this client.
 
 use super::{Actions, MAX_OPEN_REQUESTS, MAX_RESEND_AFTER, RESEND_AFTER};
-use crate::base::{Duration, Instant, WallTime};
+use crate::base::{Duration, Instant};
 use crate::locks::call::{LockCall, RunCall};
 use crate::locks::key::Key;
 use crate::locks::list::LockPage;
 use crate::locks::numbers::{RequestNumber, Token};
 use crate::locks::outcome::{LockError, LockEvent, LockId};
+use crate::locks::runs::RunRecord;
 use alloc::collections::BTreeMap;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -96,7 +97,7 @@ impl Queries {
     pub(super) fn on_runs_listed(
         &mut self,
         request: RequestNumber,
-        runs: &[(Key, WallTime)],
+        runs: &[(Key, RunRecord)],
         out: &mut Actions,
     ) {
         if let Some(LockCall::Run(RunCall::List { .. })) = self.call(request) {

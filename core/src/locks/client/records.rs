@@ -9,11 +9,9 @@ mod tests;
 use super::{Actions, MAX_RESEND_AFTER, RESEND_AFTER};
 use crate::base::{Duration, GroupId, Instant};
 use crate::locks::call::{LockCall, RunCall};
-use crate::locks::codec::MAX_BATCH_BYTES;
 use crate::locks::key::Key;
 use crate::locks::request::FinishedRun;
 use crate::locks::runs::{RunBatch, RunRecord, Runs};
-use crate::wire::Wire as _;
 use alloc::collections::BTreeMap;
 
 /// The records of this process. It sends one batch at a time, until the group has committed that batch.
@@ -42,18 +40,22 @@ impl Records {
         self.room = room;
     }
 
+    pub(super) const fn known(&self) -> &Runs {
+        &self.known
+    }
+
     /// Merges the record that a leader has sent, and returns the record that this process has now.
     pub(super) fn learn(&mut self, key: &Key, record: Option<RunRecord>) -> Option<RunRecord> {
         match record {
-            Some(record) => Some(self.known.insert(key, record, self.room)),
-            None => self.known.get(key),
+            Some(record) => Some(self.known.insert(key, &record, self.room)),
+            None => self.known.get(key).cloned(),
         }
     }
 
-    /// Adds the record of a run that this process has finished.
+    /// Adds the record of a run that has ended in this process.
     pub(super) fn finish(&mut self, now: Instant, run: &FinishedRun) {
-        let record = RunRecord::after(self.known.get(&run.key), run.token, run.due);
-        let record = self.known.insert(&run.key, record, self.room);
+        let record = RunRecord::after(self.known.get(&run.key), run.token, run.attempt.as_ref());
+        let record = self.known.insert(&run.key, &record, self.room);
         self.pending.insert(run.key.clone(), record);
         if self.in_flight.is_none() {
             self.resend(now);
@@ -133,19 +135,9 @@ impl Records {
 
     /// Returns as many pending records as fit into a log entry.
     fn next_batch(&self) -> RunBatch {
-        let mut batch = RunBatch {
-            forgotten: self.known.forgotten(),
-            ..RunBatch::default()
-        };
-        let mut bytes = batch.wire_len();
-        for (key, &record) in &self.pending {
-            bytes += key.wire_len() + record.wire_len();
-            if bytes > MAX_BATCH_BYTES {
-                break;
-            }
-            batch.records.push((key.clone(), record));
-        }
-        batch
+        let pending = self.pending.iter();
+        let pending = pending.map(|(key, record)| (key.clone(), record.clone()));
+        RunBatch::fill(self.known.forgotten(), &mut pending.peekable())
     }
 
     /// Returns when [`send_due`](Self::send_due) should be called next.

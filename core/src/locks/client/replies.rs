@@ -36,10 +36,10 @@ impl Client {
             LockReply::Watched { request, version } => self.queries.on_watched(request, version, out),
             LockReply::RunRead {
                 request,
-                record,
+                ref record,
                 forgotten,
                 now: cluster_time,
-            } => self.on_run_read(request, record, forgotten, cluster_time, out),
+            } => self.on_run_read(request, record.clone(), forgotten, cluster_time, out),
             LockReply::RunsListed { request, ref runs } => self.queries.on_runs_listed(request, runs, out),
             LockReply::Recorded { number } => self.on_recorded(now, group, number, out),
             LockReply::Elsewhere => {}
@@ -160,7 +160,8 @@ impl Client {
         // This process may know of a run whose record has not reached the group yet.
         let record = self.records.learn(key, record);
         let state = RunState {
-            finished: record.and_then(|record| record.due),
+            finished: record.as_ref().and_then(|record| record.due),
+            succeeded: record.and_then(|record| Some(record.success?.due)),
             forgotten,
             now,
         };

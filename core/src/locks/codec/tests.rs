@@ -107,11 +107,23 @@ fn due(g: &mut Gen) -> Option<WallTime> {
     Option::<u8>::arbitrary(g).map(|micros| WallTime::from_unix_micros(micros.into()))
 }
 
+fn attempt(g: &mut Gen, outcomes: &[RunOutcome]) -> Option<Attempt> {
+    Some(Attempt {
+        due: due(g)?,
+        ended: due(g),
+        outcome: *g.choose(outcomes)?,
+        host: bool::arbitrary(g).then(|| Key::new("host")).flatten(),
+        took_ms: Option::arbitrary(g),
+    })
+}
+
 fn record(g: &mut Gen) -> RunRecord {
     RunRecord {
         due: due(g),
         token: u64::arbitrary(g) % 8,
         removal: u64::arbitrary(g) % 4,
+        success: attempt(g, &[RunOutcome::Succeeded]),
+        setback: attempt(g, &[RunOutcome::Failed { retry: true }, RunOutcome::Interrupted]),
     }
 }
 
@@ -227,7 +239,7 @@ fn reply(g: &mut Gen) -> LockReply {
     match u8::arbitrary(g) % 16 {
         15 => LockReply::RunsListed {
             request,
-            runs: vec![(key(g), WallTime::from_unix_micros(sent_at.0))],
+            runs: vec![(key(g), record(g))],
         },
         13 => LockReply::RunRead {
             request,
@@ -450,7 +462,7 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         },
         LockReply::RunRead {
             request,
-            record: Some(sample_batch().records[0].1),
+            record: Some(sample_batch().records[0].1.clone()),
             forgotten: None,
             now: SAMPLE_DUE,
         },
@@ -459,7 +471,7 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         LockReply::Raised { token, ttl: 20_000 },
         LockReply::RunsListed {
             request,
-            runs: vec![(Key::new("jobs").unwrap(), SAMPLE_DUE)],
+            runs: sample_batch().records,
         },
     ]);
     (changes, calls, replies)
@@ -509,6 +521,14 @@ fn sample_batch() -> RunBatch {
         due: Some(SAMPLE_DUE),
         token: 0x1001,
         removal: 0,
+        success: None,
+        setback: Some(Attempt {
+            due: SAMPLE_DUE,
+            ended: Some(SAMPLE_DUE),
+            outcome: RunOutcome::Failed { retry: false },
+            host: Key::new("a"),
+            took_ms: Some(1500),
+        }),
     };
     RunBatch {
         forgotten: Some(WallTime::from_unix_micros(1 << 40)),
@@ -529,11 +549,11 @@ fn finished_run(owner: RaftId) -> [Change; 2] {
 
 #[test]
 fn batch_is_refused_when_it_does_not_fit_into_an_entry() {
-    let (_, record) = sample_batch().records[0];
+    let (_, record) = sample_batch().records.remove(0);
     for (count, fits) in [(2, true), (3, false)] {
         let batch = RunBatch {
             forgotten: None,
-            records: vec![(Key::new(&"k".repeat(MAX_KEY_BYTES)).unwrap(), record); count],
+            records: vec![(Key::new(&"k".repeat(MAX_KEY_BYTES)).unwrap(), record.clone()); count],
         };
         assert_eq!(RunBatch::decode(&batch.encode()).is_some(), fits);
     }
@@ -596,7 +616,14 @@ fn fault(table: &Table) -> Option<String> {
             "{waiting} requests wait, but the queues contain another number"
         ));
     }
-    bytes += table.runs().iter().map(|(key, _)| 64 + key.len()).sum::<usize>();
+    for (key, record) in table.runs().iter() {
+        let hosts = record
+            .success
+            .iter()
+            .chain(&record.setback)
+            .filter_map(|attempt| attempt.host.as_ref());
+        bytes += 64 + key.len() + hosts.map(|host| host.len()).sum::<usize>();
+    }
     (bytes != table.bytes()).then(|| format!("counts {} bytes of {bytes}", table.bytes()))
 }
 

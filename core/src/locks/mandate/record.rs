@@ -1,6 +1,8 @@
 //! The record of a witness, as one line of text (docs/design/wire.md).
 
 use crate::base::{Duration, GroupId, MAX_NAME, MAX_TTL, RaftId, canonical, is_shareable};
+use crate::locks::key::Key;
+use crate::locks::runs::{RunRecord, text};
 use crate::raft::Term;
 use alloc::string::String;
 use core::fmt;
@@ -8,7 +10,7 @@ use core::net::SocketAddr;
 
 /// The first word of a record. Later versions keep it, and only add fields at the end.
 const FORMAT: &str = "quorate/1";
-/// Maximum length of a record that is read, in bytes. A record of this version has less than 500.
+/// Maximum length of a record that is read, in bytes. The fields before `runs` have less than 600.
 const MAX_LEN: usize = 4096;
 
 /// The record that a witness stores.
@@ -33,6 +35,8 @@ pub struct WitnessRecord {
     pub addr: Option<SocketAddr>,
     /// The replica that may promote itself to the leader of a later term, if the group has two seats.
     pub standby: Option<RaftId>,
+    /// The records of jobs, as text.
+    pub(crate) runs: String,
 }
 
 impl WitnessRecord {
@@ -62,7 +66,13 @@ impl WitnessRecord {
                 .map(canonical)
                 .filter(is_usable),
             standby: optional("standby=").and_then(parse_replica),
+            runs: optional("runs=").unwrap_or_default().into(),
         })
+    }
+
+    /// Returns the records of jobs that this record carries.
+    pub fn runs(&self) -> impl Iterator<Item = (Key, RunRecord)> {
+        text::parse(&self.runs)
     }
 
     /// Returns a name as one word of ASCII that is safe in a log.
@@ -109,8 +119,13 @@ impl fmt::Display for WitnessRecord {
         if let Some(addr) = self.addr {
             write!(f, " addr={addr}")?;
         }
-        self.standby
-            .map_or(Ok(()), |standby| write!(f, " standby={standby}"))
+        if let Some(standby) = self.standby {
+            write!(f, " standby={standby}")?;
+        }
+        if !self.runs.is_empty() {
+            write!(f, " runs={}", self.runs)?;
+        }
+        Ok(())
     }
 }
 

@@ -15,13 +15,19 @@ fn key(name: &str) -> Key {
     Key::new(name).unwrap()
 }
 
+fn after(last: Option<&RunRecord>, token: u64, due: Option<u64>) -> RunRecord {
+    let attempt = due.map(|due| Attempt::new(secs(due), RunOutcome::Succeeded));
+    RunRecord::after(last, token, attempt.as_ref())
+}
+
 fn run(due: u64, token: u64) -> RunRecord {
-    RunRecord::after(None, token, Some(secs(due)))
+    after(None, token, Some(due))
 }
 
 fn state(finished: Option<u64>, forgotten: Option<u64>) -> RunState {
     RunState {
         finished: finished.map(secs),
+        succeeded: None,
         forgotten: forgotten.map(secs),
         now: secs(1000),
     }
@@ -29,29 +35,45 @@ fn state(finished: Option<u64>, forgotten: Option<u64>) -> RunState {
 
 #[test]
 fn later_due_wins_whatever_the_tokens() {
-    assert_eq!(run(20, 1).merge(run(10, 2)), run(20, 1));
-    assert_eq!(run(10, 1).merge(run(10, 2)), run(10, 2));
+    assert_eq!(run(20, 1).merge(&run(10, 2)), run(20, 1));
+    assert_eq!(run(10, 1).merge(&run(10, 2)), run(10, 2));
 }
 
 #[test]
 fn removal_cancels_only_records_with_lower_tokens() {
-    let removal = RunRecord::after(None, 5, None);
-    assert_eq!(run(99, 4).merge(removal).due, None);
-    assert_eq!(run(10, 6).merge(removal).due, Some(secs(10)));
+    let removal = after(None, 5, None);
+    assert_eq!(run(99, 4).merge(&removal), removal);
+    assert_eq!(run(10, 6).merge(&removal).due, Some(secs(10)));
     // The next run carries the removal, so the removed record loses although it has the later `due`.
-    let next = RunRecord::after(Some(removal), 6, Some(secs(10)));
-    assert_eq!(run(99, 4).merge(next), next);
+    let next = after(Some(&removal), 6, Some(10));
+    assert_eq!(run(99, 4).merge(&next), next);
 }
 
 #[test]
 fn removal_and_next_run_count_when_tokens_have_fallen() {
     let wrong = run(99, 1000);
-    let removal = RunRecord::after(Some(wrong), 5, None);
-    assert_eq!(wrong.merge(removal), removal);
-    let next = RunRecord::after(Some(removal), 6, Some(secs(10)));
-    assert_eq!(removal.merge(next).merge(wrong), next);
-    let again = RunRecord::after(Some(next), 7, None);
-    assert_eq!(next.merge(again), again);
+    let removal = after(Some(&wrong), 5, None);
+    assert_eq!(wrong.merge(&removal), removal);
+    let next = after(Some(&removal), 6, Some(10));
+    assert_eq!(removal.merge(&next).merge(&wrong), next);
+    let again = after(Some(&next), 7, None);
+    assert_eq!(next.merge(&again), again);
+}
+
+#[test]
+fn only_final_outcome_finishes_a_run_and_last_success_stays() {
+    let first = run(10, 1);
+    let end = |outcome| RunRecord::after(Some(&first), 2, Some(&Attempt::new(secs(20), outcome)));
+    let [interrupted, failed] = [RunOutcome::Interrupted, RunOutcome::Failed { retry: false }].map(end);
+    assert_eq!((interrupted.due, failed.due), (Some(secs(10)), Some(secs(20))));
+    assert_eq!(failed.success, first.success);
+    // A holder that has lost its lock sends its record late.
+    assert_eq!(interrupted.merge(&failed), failed);
+    assert_eq!(interrupted.merge(&run(20, 3)), run(20, 3));
+    assert_eq!(
+        interrupted.merge(&after(Some(&first), 1, None)).last_attempt(),
+        None
+    );
 }
 
 quickcheck! {
@@ -59,12 +81,13 @@ quickcheck! {
     fn last_record_wins_in_any_order(steps: Vec<(u8, bool)>, order: Vec<usize>) -> bool {
         let mut records = Vec::from([run(0, 1)]);
         for (number, (token, is_removal)) in (1..).zip(steps) {
-            let due = (!is_removal).then(|| secs(number));
-            records.push(RunRecord::after(records.last().copied(), token.into(), due));
+            let due = (!is_removal).then_some(number);
+            records.push(after(records.last(), token.into(), due));
         }
-        let last = records[records.len() - 1];
-        let earlier = order.iter().map(|index| records[index % records.len()]);
-        earlier.clone().fold(last, RunRecord::merge) == last && earlier.fold(records[0], RunRecord::merge).merge(last) == last
+        let last = records[records.len() - 1].clone();
+        let earlier = order.iter().map(|index| &records[index % records.len()]);
+        let merge = |merged: RunRecord, record| merged.merge(record);
+        earlier.clone().fold(last.clone(), merge) == last && earlier.fold(records[0].clone(), merge).merge(&last) == last
     }
 }
 
@@ -72,10 +95,10 @@ quickcheck! {
 fn oldest_due_is_dropped_when_room_is_short() {
     let mut runs = Runs::default();
     for (name, due) in [("a", 30), ("b", 10), ("c", 20), ("a", 40)] {
-        runs.insert(&key(name), run(due, 1), 3 * COST);
+        runs.insert(&key(name), &run(due, 1), 3 * COST);
     }
     assert_eq!((runs.bytes(), runs.forgotten()), (3 * COST, None));
-    runs.insert(&key("d"), run(50, 1), 3 * COST);
+    runs.insert(&key("d"), &run(50, 1), 3 * COST);
     assert_eq!((runs.get(&key("b")), runs.forgotten()), (None, Some(secs(10))));
     assert_eq!(runs.bytes(), 3 * COST);
 
@@ -140,13 +163,13 @@ fn pages_list_each_finished_run_once_when_keys_are_short_or_long() {
         let key = |number: u64| Key::new(&alloc::format!("{number:0width$}")).unwrap();
         let mut runs = Runs::default();
         for number in 0..300 {
-            runs.insert(&key(number), run(number, 1), 1 << 20);
+            runs.insert(&key(number), &run(number, 1), 1 << 20);
         }
         // More removals than a page has rows must not look like the end of the list.
         for number in 0..100 {
-            runs.insert(&key(number), RunRecord::after(None, 2, None), 1 << 20);
+            runs.insert(&key(number), &after(None, 2, None), 1 << 20);
         }
-        let mut listed: Vec<(Key, WallTime)> = Vec::new();
+        let mut listed: Vec<(Key, RunRecord)> = Vec::new();
         loop {
             let page = runs.page(listed.last().map(|(key, _)| key));
             assert!(page.iter().map(|run| run.wire_len()).sum::<usize>() <= MAX_PAGE_BYTES);
@@ -158,7 +181,7 @@ fn pages_list_each_finished_run_once_when_keys_are_short_or_long() {
         assert!(
             listed
                 .into_iter()
-                .eq((100..300).map(|number| (key(number), secs(number))))
+                .eq((100..300).map(|number| (key(number), run(number, 1))))
         );
     }
 }

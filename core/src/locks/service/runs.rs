@@ -3,13 +3,25 @@
 use super::Service;
 use crate::base::{RaftId, WallTime};
 use crate::locks::Actions;
+use crate::locks::Client;
 use crate::locks::call::LockReply;
 use crate::locks::change::Change;
 use crate::locks::key::Key;
 use crate::locks::numbers::{RequestNumber, Token};
-use crate::locks::runs::RunBatch;
+use crate::locks::runs::text::Carried;
+use crate::locks::runs::{RunBatch, RunRecord, Runs};
+use crate::locks::tokens::{MAX_CLOCK_BASE, is_plausible_token};
 use crate::raft::Command;
 use alloc::vec::Vec;
+
+/// How the records of jobs in the witness differ from those of a leader.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct StoredRuns {
+    /// Whether the next write would change them.
+    are_outdated: bool,
+    /// Whether a job does not fit.
+    is_full: bool,
+}
 
 impl Service {
     /// Answers the holder of `token` with the record of its job. `now` is the time of the cluster. There is no answer
@@ -40,7 +52,7 @@ impl Service {
         }
     }
 
-    /// Answers with one page of the last finished runs. There is no answer before the members have handed over their
+    /// Answers with one page of the records. There is no answer before the members have handed over their
     /// records. No lease depends on the answer, so it does not wait for a quorum round.
     pub(crate) fn list_runs(
         &self,
@@ -85,9 +97,80 @@ impl Service {
         }
     }
 
-    /// Appends that each member has handed over its records or has failed.
+    /// Returns whether this leader knows the records that earlier groups have left in the witness. Each record of its
+    /// own group has them.
+    pub(crate) fn may_end_handover(&self) -> bool {
+        !self.limits.needs_mandate || self.has_own_record()
+    }
+
+    /// Appends the records of the witness, and then that each member has handed over its records or has failed.
     pub(crate) fn end_handover(&mut self) {
+        let stored: Vec<_> = self.runs_in_witness().collect();
+        let mut stored = stored.into_iter().peekable();
+        while stored.peek().is_some() {
+            let change = Change::Record {
+                owner: self.raft.id(),
+                // No client waits for this number.
+                number: 0,
+                room: self.limits.room_for_runs(),
+                batch: RunBatch::fill(None, &mut stored),
+            };
+            self.raft.propose(&change.to_entry());
+        }
         self.raft.propose(&Change::HandedOver.to_entry());
+    }
+
+    fn runs_in_witness(&self) -> impl Iterator<Item = (Key, RunRecord)> {
+        let stored = self.witness.record().into_iter().flat_map(|record| record.runs());
+        stored.filter(|(_, run)| {
+            is_plausible_token(run.token.max(run.removal), self.raft.floor(), MAX_CLOCK_BASE)
+        })
+    }
+
+    /// Returns the records for the next write to the witness.
+    pub(super) fn carried_runs(&self) -> Carried {
+        Carried::new(self.table.runs(), self.runs_in_witness())
+    }
+
+    /// Compares the records in the table with those in the witness, after a change of either.
+    pub(super) fn compare_runs(&mut self) {
+        self.stored_runs = match self.witness.record() {
+            Some(record) if self.raft.leadership().is_some() => {
+                let Carried { text, is_full } = self.carried_runs();
+                let are_outdated = text != record.runs;
+                StoredRuns {
+                    are_outdated,
+                    is_full,
+                }
+            }
+            _ => StoredRuns::default(),
+        };
+    }
+
+    /// Returns whether this leader has a finished run or a removal that the witness lacks.
+    pub(crate) fn has_unwritten_runs(&self) -> bool {
+        self.stored_runs.are_outdated && self.has_own_record()
+    }
+
+    /// Returns whether this leader has more jobs than fit into the record of the witness.
+    pub(crate) const fn has_too_many_jobs(&self) -> bool {
+        self.stored_runs.is_full
+    }
+
+    /// Returns the records of the first jobs by key, from all sources that this process has.
+    pub(crate) fn local_runs(&self, client: &Client, limit: usize) -> Vec<(Key, RunRecord)> {
+        let (mut merged, sources) = (Runs::default(), [self.table.runs(), client.known_runs()]);
+        let stored = self.runs_in_witness();
+        let first = sources
+            .iter()
+            .flat_map(|runs| runs.with_attempts(None).take(limit));
+        for (key, record) in first.chain(stored) {
+            // Another source can have the removal of the record.
+            for record in sources.iter().filter_map(|runs| runs.get(&key)).chain([&record]) {
+                merged.insert(&key, record, usize::MAX);
+            }
+        }
+        merged.with_attempts(None).take(limit).collect()
     }
 
     /// Returns all records that this replica has. Those in unapplied entries count too: the run has finished, whether

@@ -43,6 +43,7 @@ impl Service {
     /// has replaced the group of this replica, which the caller then abandons.
     pub fn on_witness_read(&mut self, now: Instant, text: Option<&str>, actions: &mut Actions) -> bool {
         self.witness.on_read(now, text, self.raft.floor());
+        self.compare_runs();
         let (Some(record), Some(ours)) = (self.witness.record(), self.raft.bootstrap()) else {
             return false;
         };
@@ -167,8 +168,9 @@ impl Service {
             },
             _ => return None,
         };
+        let runs = self.carried_runs().text;
         self.witness
-            .begin_write(now, purpose, claim, signature, self.limits)
+            .begin_write(now, purpose, claim, runs, signature, self.limits)
     }
 
     /// Ignores the answer to the open write from now on. The write may still take effect.
@@ -198,6 +200,7 @@ impl Service {
             _ => {}
         }
         self.resume(now, had_mandate, actions);
+        self.compare_runs();
     }
 
     /// Passes the mandate to the sender of a request for a vote. The request then ends the leadership of this replica.

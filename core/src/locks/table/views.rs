@@ -145,7 +145,7 @@ impl Table {
 
     /// Returns the record of a planned job, if the table has one.
     pub fn run_record(&self, key: &Key) -> Option<RunRecord> {
-        self.runs.get(key)
+        self.runs.get(key).cloned()
     }
 
     /// Returns the records of all planned jobs.

@@ -3,20 +3,18 @@
 //! Each turn of the loop takes the lock of the job, and reads the record of the job and the time of the cluster. These
 //! two decide which run is due. The clocks of this node decide only when the next turn begins.
 
-use super::job::run_job;
+use super::runs::{OpenRun, Reporter};
 use super::{Job, Lease};
-use crate::cluster::slot::lock;
 use crate::cluster::work::{Work, end_of_loop};
 use crate::cluster::{Cluster, unless};
 use crate::error::{LockError, WorkError};
-use crate::log;
 use crate::schedule::{Schedule, before, system_time};
 use alloc::format;
 use alloc::string::{String, ToString};
 use core::fmt::Display;
+use core::future::pending;
 use core::iter::successors;
-use quorate_core::{ClusterEvent, Duration, Instant, Stats, WallTime};
-use std::sync::Mutex;
+use quorate_core::{ClusterEvent, Duration, Instant, LockKey, WallTime};
 use std::time::SystemTime;
 
 const DEFAULT_MAX_DELAY: Duration = Duration::from_secs(3600);
@@ -66,16 +64,18 @@ impl Job<Schedule> {
     ///
     /// - Only the latest run that is due can begin, and at most [`max_delay`](Job::max_delay) late. Earlier runs are not
     ///   made up for.
-    /// - If the work returns an error or its lock is lost, another replica tries at once, and this replica after its
-    ///   [`backoff`](Job::backoff). Attempts end when the run is too late, or the next run is due.
+    /// - If the work returns an error, exceeds its [`timeout`](Job::timeout) or loses its lock, another replica tries at
+    ///   once, and this replica after its [`backoff`](Job::backoff).
+    ///   Attempts end when the run is too late, or the next run is due.
     /// - A run that has not finished by then is *missed*. A replica reports that when it next gets the lock. Runs from
     ///   before this call count only if the cluster remembers an earlier run of the job.
     /// - After [`Cluster::shutdown_within`], running work may finish, and no attempt begins. Work that stops
     ///   early has to return an error, because `Ok` records the run as finished.
     ///
-    /// The events [`RunFinished`](ClusterEvent::RunFinished), [`RunFailed`](ClusterEvent::RunFailed) and
+    /// The events [`RunFinished`](ClusterEvent::RunFinished), [`RunFailed`](ClusterEvent::RunFailed),
+    /// [`RunInterrupted`](ClusterEvent::RunInterrupted), [`RunOverdue`](ClusterEvent::RunOverdue) and
     /// [`RunsMissed`](ClusterEvent::RunsMissed), the log and [`Cluster::stats`] report the outcomes.
-    /// [`Cluster::list_jobs`] lists the last finished run of each job.
+    /// [`Cluster::list_jobs`] lists the last attempt of each job.
     ///
     /// # Clocks
     /// The median of the voters' wall clocks decides which run is due. If it jumps forward, the runs in between are
@@ -156,6 +156,14 @@ impl Job<Schedule> {
         let permission = state.check(due, max_delay);
         let is_settled = delay > max_delay || permission == Err(quorate_core::LockError::RunFinished);
         let settled = if is_settled { due } else { before(due, TICK) };
+        if progress.settled < Some(due) && state.finished == Some(due) && state.succeeded < Some(due) {
+            self.report(ClusterEvent::RunFailed {
+                key: key.clone(),
+                due: planned,
+                attempt: 1,
+                error: WorkError::<&str>::FailedBefore { due: planned }.to_string(),
+            });
+        }
         let known = progress.settled.replace(settled).max(state.finished);
         let started = before(state.now, pause.began - progress.started);
         self.report_missed(&key, known.unwrap_or(started), settled);
@@ -174,34 +182,29 @@ impl Job<Schedule> {
                 // The error becomes text at once, so that this future is `Send` even if the error is not.
                 async move { work.await.map_err(|error| format!("{error:#}")) }
             };
-            let result = match permission {
-                Ok(()) => run_job(guard, due, work).await,
-                Err(error) => Err(WorkError::of_run(error)),
-            };
-            let error = match result {
+            retry.attempts = retry.attempts.saturating_add(1);
+            if let Err(refusal) = permission {
+                self.report(ClusterEvent::RunFailed {
+                    key,
+                    due: planned,
+                    attempt: retry.attempts,
+                    error: WorkError::<&str>::of_run(refusal).to_string(),
+                });
+            } else {
+                let key = guard.lock_key().clone();
+                let run = OpenRun::new(cluster, key.clone(), due..=due);
+                run.begin(&guard, due, Some(pause.began), retry.attempts);
+                let work = self.work(guard, work, |error| WorkError::Failed(error).to_string());
                 // The node keeps sending a record that was not confirmed in time.
-                Ok(()) | Err(WorkError::NotRecorded) => {
+                if let Some(Ok(()) | Err(WorkError::NotRecorded)) =
+                    unless(self.watch_next(&key, state.now), work).await
+                {
                     progress.settled = Some(due);
-                    let took = cluster.instant() - pause.began;
-                    self.report(ClusterEvent::RunFinished {
-                        key,
-                        due: planned,
-                        took,
-                    });
                     return Ok(pause);
                 }
-                Err(error) => error.to_string(),
-            };
-            retry.attempts = retry.attempts.saturating_add(1);
+            }
             retry.at = cluster.instant() + self.backoff_after(retry.attempts);
             progress.retry = Some(retry);
-            let attempt = retry.attempts;
-            self.report(ClusterEvent::RunFailed {
-                key,
-                due: planned,
-                attempt,
-                error,
-            });
         }
         pause.limit(retry.at - pause.began);
         // If the backoff is too long, a turn at the end of `max_delay` reports the missed run.
@@ -233,10 +236,17 @@ impl Job<Schedule> {
     }
 
     fn report(&self, event: ClusterEvent) {
-        let shared = &self.cluster.handle.shared;
-        shared.runs.count(&event);
-        log::cluster_event(self.cluster.id(), &event);
-        shared.publish(&event);
+        Reporter::of(&self.cluster).report(&event);
+    }
+
+    /// Reports the run that works now as overdue when the next run is due. Never returns.
+    async fn watch_next(&self, key: &LockKey, now: WallTime) {
+        if let Some(next) = self.schedule.after(now)
+            && self.cluster.sleep(next.saturating_since(now)).await.is_ok()
+        {
+            Reporter::of(&self.cluster).next_is_due(key, next);
+        }
+        pending().await
     }
 }
 
@@ -275,35 +285,5 @@ impl Pause {
                 return;
             }
         }
-    }
-}
-
-/// Counts the outcomes of all jobs of a node.
-#[derive(Debug, Default)]
-pub(crate) struct RunCounts(Mutex<Counts>);
-
-#[derive(Debug, Default)]
-struct Counts {
-    finished: u64,
-    failed: u64,
-    missed: u64,
-}
-
-impl RunCounts {
-    fn count(&self, event: &ClusterEvent) {
-        let mut counts = lock(&self.0);
-        match *event {
-            ClusterEvent::RunFinished { .. } => counts.finished += 1,
-            ClusterEvent::RunFailed { .. } => counts.failed += 1,
-            ClusterEvent::RunsMissed { count, .. } => counts.missed += u64::from(count),
-            _ => {}
-        }
-    }
-
-    pub(crate) fn add_to(&self, stats: &mut Stats) {
-        let counts = lock(&self.0);
-        stats.runs_finished = counts.finished;
-        stats.runs_failed = counts.failed;
-        stats.runs_missed = counts.missed;
     }
 }

@@ -8,9 +8,9 @@ use crate::error::{Closed, LockError, WorkError};
 use alloc::sync::Arc;
 use core::future::poll_fn;
 use core::ops::Deref;
+use core::pin::Pin;
 use quorate_core::LockError as Refusal;
-use quorate_core::{Duration, FinishedRun, LostReason, RunState, WallTime};
-use std::time::SystemTime;
+use quorate_core::{Attempt, Duration, LostReason, RunOutcome, RunState};
 
 /// A lock that is held. It is renewed automatically, and released when the guard is dropped.
 ///
@@ -135,37 +135,56 @@ impl LockGuard {
             .await
     }
 
-    /// Records the run that is planned for `due`, or removes the record with `None`. Then releases the lock. Returns
-    /// whether the group has committed the record before the lease ended.
+    /// Declares that the work was stopped for lack of a renewal. When the guard is released or dropped, the log, the event
+    /// [`LockLost`](crate::ClusterEvent::LockLost) and the counter `locks_lost` report a loss, although the lease has not
+    /// ended.
+    ///
+    /// Use this if the process holds the lock for another process. If the lock is lost already, nothing happens.
+    pub fn give_up(&self) {
+        self.hold.0.give_up();
+    }
+
+    /// Runs `work` until shortly before the end of the lease. Returns `None` and gives the lock up if the work was not
+    /// finished by then.
+    pub(crate) async fn run<F: Future>(&self, work: Pin<&mut F>) -> Option<F::Output> {
+        let output = self.hold.0.run(work).await;
+        if output.is_none() {
+            self.give_up();
+        }
+        output
+    }
+
+    /// Records an attempt, or removes the record with `None`. Then releases the lock. Returns whether the group has
+    /// committed the record before the lease ended.
     ///
     /// The lock is released even if the future is dropped.
-    pub(super) async fn write_run(self, due: Option<WallTime>) -> bool {
-        let run = FinishedRun {
-            key: self.lock_key().clone(),
-            token: self.token(),
-            due,
-        };
+    pub(super) async fn write_run(self, attempt: Option<Attempt>) -> bool {
+        let run = self.finished_run(attempt);
         self.hand_to_driver(|hold, slot| LockCommand::FinishRun(hold, run, slot))
             .await
     }
 
-    /// Records that the run from [`Job::begin_run`](crate::Job::begin_run) has finished, and then
-    /// releases the lock. `due` is the time that `begin_run` has returned.
+    /// Records the outcome of the run from [`Job::begin_run`](crate::Job::begin_run), and then releases the lock.
     ///
     /// # Errors
-    /// After an error, this node keeps sending the record. Another replica may repeat the run before the record arrives.
-    ///
+    /// - [`WorkError::Invalid`] if the guard is not from `begin_run`.
     /// - [`WorkError::Lost`] if another holder may have had the lock already.
     /// - [`WorkError::NotRecorded`] if the group has not committed the record before the lease ended.
     ///
+    /// After the last two errors, this node keeps sending the record. Another replica may repeat the run before the
+    /// record arrives.
+    ///
     /// # Cancel safety
-    /// If the future is dropped, the lock is released, and the run may or may not be recorded.
+    /// If the future is dropped, the lock is released, and the outcome may or may not be recorded.
     ///
     /// # Limits
     /// Without a quorum, the call returns when the lease ends.
-    pub async fn finish_run(self, due: SystemTime) -> Result<(), WorkError> {
+    pub async fn finish_run(self, outcome: RunOutcome) -> Result<(), WorkError> {
+        let run = self.open_run().take();
+        let mut run = run.ok_or_else(|| WorkError::Invalid("this lock is not the lock of a run".into()))?;
+        run.set_outcome(outcome, "the work has failed".into());
         let held = self.hold.begin_release();
-        let is_recorded = self.write_run(Some(due.into())).await;
+        let is_recorded = self.write_run(Some(run.to_attempt())).await;
         held.map_err(WorkError::Lost)?;
         is_recorded.then_some(()).ok_or(WorkError::NotRecorded)
     }
@@ -198,6 +217,9 @@ impl LockGuard {
     /// # Limits
     /// Takes as long as the request for a free lock, and at most `message_timeout` (5 s), even without a quorum.
     pub async fn release(self) -> Result<(), LockError> {
+        if let Some(run) = self.open_run().take() {
+            run.discard();
+        }
         self.hold.begin_release().map_err(LockError::Lost)?;
         match self.hand_to_driver(LockCommand::Release).await {
             true => Ok(()),

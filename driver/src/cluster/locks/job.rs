@@ -1,18 +1,17 @@
 //! Planned jobs, whose runs one replica does.
 
-use super::{Lease, LockBuilder, LockGuard, lock_key};
-use crate::cluster::shared::Command;
+use super::runs::{OpenRun, time};
+use super::{LastRun, Lease, LockBuilder, LockGuard, lock_key};
 use crate::cluster::work::Work;
 use crate::cluster::{Cluster, unless};
-use crate::driver::LockCommand;
 use crate::error::{LockError, WorkError};
 use crate::schedule::{Schedule, before, system_time};
-use alloc::collections::BTreeMap;
+use alloc::format;
 use alloc::string::String;
-use alloc::vec::Vec;
+use core::ops::RangeInclusive;
 use core::pin::pin;
 use quorate_core::LockError as Refusal;
-use quorate_core::{Duration, Instant, LockKey, RunState, WallTime};
+use quorate_core::{Duration, Instant, LockKey, RunOutcome, RunState, WallTime};
 use std::time::SystemTime;
 
 /// Maximum time between two attempts at a run that is not due yet. The voters' clocks can jump in the meantime.
@@ -35,50 +34,10 @@ impl Cluster {
             cluster: self.clone(),
             lock: self.lock(key),
             max_delay: None,
+            timeout: None,
             backoff: (Duration::from_secs(1), Duration::from_secs(300)),
             schedule: (),
         }
-    }
-
-    /// Returns the key of each [job](Cluster::job), with the time for which its last finished run was planned. Every
-    /// node that has a setting for locks gets the same list, also if it runs no job.
-    ///
-    /// A job is missing if none of its runs has finished, or if its record was removed or lost, see [`Job::once`].
-    /// During a change of coordinator, the list can lack the newest runs. [`Cluster::lock_info`] shows a run in progress.
-    ///
-    /// # Errors
-    /// Those of [`Cluster::lock_info`]. After a start of most voters, the cluster answers only when each member has sent
-    /// its records or has failed.
-    ///
-    /// # Cancel safety
-    /// Cancel safe: dropping the future has no effect.
-    ///
-    /// # Limits
-    /// The list arrives in pages of 3 to 80 jobs, each from its own moment. A page takes at most `message_timeout`.
-    pub async fn list_jobs(&self) -> Result<BTreeMap<String, SystemTime>, LockError> {
-        self.list_runs(None, None).await
-    }
-
-    /// Lists the jobs whose keys are above `after`, at least up to the key `until`.
-    async fn list_runs(
-        &self,
-        mut after: Option<LockKey>,
-        until: Option<LockKey>,
-    ) -> Result<BTreeMap<String, SystemTime>, LockError> {
-        let mut runs = BTreeMap::new();
-        while until.is_none() || after < until {
-            let list = |slot| Command::Lock(LockCommand::ListRuns(after.clone(), slot));
-            let page: Vec<_> = self.call(list).await??;
-            let last = page.last().map(|(key, _)| key.clone());
-            // The list ends with an empty page, or when a broken leader repeats a page.
-            if last <= after {
-                break;
-            }
-            after = last;
-            let convert = |(key, due): (LockKey, _)| Some((String::from(&*key), system_time(due)?));
-            runs.extend(page.into_iter().filter_map(convert));
-        }
-        Ok(runs)
     }
 }
 
@@ -92,6 +51,7 @@ pub struct Job<S = ()> {
     pub(super) cluster: Cluster,
     lock: LockBuilder,
     pub(super) max_delay: Option<Duration>,
+    timeout: Option<Duration>,
     /// The first and the longest wait after a failed attempt.
     pub(super) backoff: (Duration, Duration),
     pub(super) schedule: S,
@@ -106,21 +66,45 @@ pub enum RunPlan {
     /// A run that is planned for the moment at which it begins, by the time of the cluster. It is skipped if a finished
     /// run was planned for at most this long before the request, or for a later time.
     UnlessWithin(Duration),
+    /// The run for this time, whose work has ended under an earlier lock without a record. It is skipped as [`At`](Self::At)
+    /// is. No later run replaces it, and its record has no duration.
+    Ended(SystemTime),
 }
 
 impl RunPlan {
-    /// Returns the `due` of the run if the run may begin. The request was made the time `waited` ago.
-    fn check(self, state: &RunState, waited: Duration, max_delay: Duration) -> Result<SystemTime, Refusal> {
+    /// Returns the times of the runs that count as this run, if it is requested at `now`.
+    fn times(self, now: WallTime) -> RangeInclusive<WallTime> {
         match self {
-            Self::At(due) => state.check(due.into(), max_delay).map(|()| due),
+            Self::At(due) | Self::Ended(due) => due.into()..=due.into(),
+            Self::UnlessWithin(span) => before(now, span)..=now,
+        }
+    }
+
+    /// Returns the `due` of the run if the run may begin, and `None` if it has succeeded. The request was made the time
+    /// `waited` ago.
+    fn check<E>(
+        self,
+        state: &RunState,
+        waited: Duration,
+        max_delay: Duration,
+    ) -> Result<Option<WallTime>, WorkError<E>> {
+        let (earliest, due, max_delay) = match self {
+            Self::At(due) | Self::Ended(due) => (due.into(), due.into(), max_delay),
             Self::UnlessWithin(span) => {
                 // The span ends at the request. Otherwise each waiter would repeat a run that takes longer than the span.
                 let earliest = before(state.now, span.saturating_add(waited));
-                state.check(earliest, Duration::MAX)?;
                 // Whole milliseconds, so that a client in another language can name this run exactly.
                 let due = WallTime::from_unix_micros(state.now.as_unix_micros() / 1000 * 1000);
-                Ok(system_time(due).unwrap_or(SystemTime::UNIX_EPOCH))
+                (earliest, due, Duration::MAX)
             }
+        };
+        match state.check(earliest, max_delay) {
+            Ok(()) => Ok(Some(due)),
+            Err(Refusal::RunFinished) if state.succeeded >= Some(earliest) => Ok(None),
+            Err(Refusal::RunFinished) => Err(WorkError::FailedBefore {
+                due: time(state.finished.unwrap_or(due)),
+            }),
+            Err(refusal) => Err(WorkError::of_run(refusal)),
         }
     }
 }
@@ -134,6 +118,13 @@ impl<S> Job<S> {
     /// after a crash, choose more than the length of the work plus the `ttl`.
     pub const fn max_delay(mut self, max_delay: Duration) -> Self {
         self.max_delay = Some(max_delay);
+        self
+    }
+
+    /// Sets the time limit of the work in [`run`](Job::run) and [`once`](Job::once). Work that takes longer is dropped,
+    /// and the attempt counts as failed. There is no limit by default.
+    pub const fn timeout(mut self, limit: Duration) -> Self {
+        self.timeout = Some(limit);
         self
     }
 
@@ -162,14 +153,14 @@ impl<S> Job<S> {
         self
     }
 
-    /// Returns the time for which the last finished run was planned. `None` if the cluster knows no such run.
+    /// Returns the last attempt at a run of the job. `None` if the cluster knows no attempt.
     ///
     /// # Errors
     /// Those of [`Cluster::list_jobs`].
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
-    pub async fn last_run(&self) -> Result<Option<SystemTime>, LockError> {
+    pub async fn last_run(&self) -> Result<Option<LastRun>, LockError> {
         let key = &self.lock.request.key;
         // Each prefix of a key precedes the key.
         let prefix = key
@@ -184,7 +175,7 @@ impl<S> Job<S> {
     }
 
     /// Removes the record of the job, so that its runs can be done again. This repairs a job after
-    /// [`WorkError::InFuture`]. Returns the time of the removed run, or `None` if the job had no record.
+    /// [`WorkError::InFuture`]. Returns the time of the last finished run, or `None` if no run had finished.
     ///
     /// The call takes the lock of the job, so it waits for a run that is in progress. Runs that fail with
     /// [`WorkError::Forgotten`] still fail afterwards.
@@ -215,9 +206,51 @@ impl<S> Job<S> {
                 Some(Err(error)) => error,
             };
             drop(guard);
-            let pause = self.pause_after(error, began).ok_or(error)?;
+            let pause = self.pause_after(error.retry_after(), began).ok_or(error)?;
             self.cluster.sleep(pause).await?;
         }
+    }
+
+    /// Does the work of a run under the lock of its job, and records the outcome before the lock is released. `describe`
+    /// returns the text of an error for the log.
+    pub(super) async fn work<T, E, F>(
+        &self,
+        guard: LockGuard,
+        work: impl FnOnce(Lease) -> F,
+        describe: impl FnOnce(&E) -> String,
+    ) -> Result<T, WorkError<E>>
+    where
+        F: Future<Output = Result<T, E>>,
+    {
+        let result = {
+            let work = pin!(work(guard.lease()));
+            match self.timeout {
+                Some(limit) => self.cluster.within(limit, guard.run(work)).await.ok_or(limit),
+                None => Ok(guard.run(work).await),
+            }
+        };
+        let (text, error) = match result {
+            Ok(Some(Ok(output))) => {
+                return match guard.finish_run(RunOutcome::Succeeded).await {
+                    Ok(()) => Ok(output),
+                    Err(_) => Err(WorkError::NotRecorded),
+                };
+            }
+            Ok(Some(Err(error))) => (describe(&error), WorkError::Failed(error)),
+            Err(limit) if guard.is_held() => (
+                format!("{}", WorkError::<&str>::TimedOut(limit)),
+                WorkError::TimedOut(limit),
+            ),
+            Ok(None) | Err(_) => return Err(WorkError::Lost(guard.stop_reason())),
+        };
+        // Work that stops early for a shutdown returns an error too.
+        if !self.cluster.handle.shared.works.is_finishing()
+            && let Some(run) = &mut *guard.open_run()
+        {
+            run.set_outcome(RunOutcome::Failed { retry: true }, text);
+        }
+        // The driver records the outcome when the guard is dropped, so that the caller need not wait for a quorum.
+        Err(error)
     }
 
     fn wait_left(&self, began: Instant) -> Duration {
@@ -228,9 +261,9 @@ impl<S> Job<S> {
     }
 
     /// Returns the time until the next attempt; `None` if an attempt cannot help, or if no time is left.
-    fn pause_after(&self, error: Refusal, began: Instant) -> Option<Duration> {
+    fn pause_after(&self, retry_after: Option<Duration>, began: Instant) -> Option<Duration> {
         let left = self.wait_left(began);
-        let pause = error.retry_after()?.min(left).min(MAX_PAUSE);
+        let pause = retry_after?.min(left).min(MAX_PAUSE);
         (!left.is_zero()).then_some(pause)
     }
 }
@@ -243,6 +276,7 @@ impl Job {
             cluster: self.cluster,
             lock: self.lock,
             max_delay: self.max_delay,
+            timeout: self.timeout,
             backoff: self.backoff,
             schedule: schedule.into(),
         }
@@ -261,16 +295,22 @@ impl Job {
     /// Does one run, unless another replica has done it. All replicas call this with the same `due`: the time for which
     /// the run is planned, for example from [`Job::due`].
     ///
-    /// The call waits for the lock of the job. Then it returns `None` if a run for `due` or a later time has finished,
+    /// The call waits for the lock of the job. Then it returns `None` if a run for `due` or a later time has succeeded,
     /// however long ago. Otherwise it does `work` under the lock, as [`LockBuilder::run`] does, and the cluster records
-    /// `due` before the lock is released. If this process dies, or `work` returns an error, nothing is recorded, and the
-    /// next replica does the run.
+    /// the [outcome](RunOutcome) before the lock is released. The next replica repeats the run unless it has succeeded.
+    ///
+    /// | end of the work | outcome |
+    /// |---|---|
+    /// | it returns `Ok` | succeeded |
+    /// | it returns an error, or exceeds the [`timeout`](Job::timeout) | failed |
+    /// | the same while the node shuts down; the lock is lost; the future is dropped | interrupted |
     ///
     /// Work that stops early, for example after [`Lease::should_finish`], has to return an error.
     ///
     /// A finished run is not repeated while a process that knows of it is alive and reachable. **So a run can be done
     /// twice**: if its process dies or is cut off before the record, and if all processes that know the record have
-    /// ended or are cut off. A job for which that matters also stores `due` in its database, in the transaction of its
+    /// ended or are cut off. A witness keeps the records of about 50 jobs through a stop of all
+    /// replicas, except for the last seconds before a crash. A job for which that matters also stores `due` in its database, in the transaction of its
     /// result.
     ///
     /// # Errors
@@ -284,7 +324,7 @@ impl Job {
     /// At the first start and after a restart of most voters, runs wait until each member has sent its records or has
     /// failed. They wait 30 s (ten times `heartbeat_timeout`) for a member that cannot reach the coordinator.
     ///
-    /// The cluster keeps the last run of each key, in at most a quarter of `max_lock_bytes`. That is about 13,000 keys
+    /// The cluster keeps the last run of each key, in at most a quarter of `max_lock_bytes`. That is about 11,000 keys
     /// by default. Beyond that, the record with the oldest `due` is dropped. So use one key for each job, not one for
     /// each run.
     ///
@@ -310,20 +350,25 @@ impl Job {
     where
         F: Future<Output = Result<T, E>>,
     {
-        let (guard, state) = self.acquire(self.cluster.instant()).await?;
+        let (plan, began) = (RunPlan::At(due), self.cluster.instant());
+        let run = self.open(plan)?;
+        let acquired = unless(run.replaced(&self.cluster), self.acquire(began)).await;
+        let (guard, state) = acquired.ok_or(WorkError::Replaced)??;
         let _work = Work::new(&self.cluster.handle.shared);
-        match state.check(due.into(), self.max_delay.unwrap_or(Duration::MAX)) {
-            Ok(()) => run_job(guard, due.into(), work).await.map(Some),
-            Err(Refusal::RunFinished) => Ok(None),
-            Err(refusal) => Err(WorkError::of_run(refusal)),
-        }
+        let Some(due) = plan.check(&state, Duration::ZERO, self.max_delay.unwrap_or(Duration::MAX))? else {
+            return Ok(None);
+        };
+        run.begin(&guard, due, Some(self.cluster.instant()), 1);
+        let describe = |_: &E| "the work has returned an error".into();
+        self.work(guard, work, describe).await.map(Some)
     }
 
     /// Begins a run whose work is not a future of this process. Returns the guard of the job's lock, and the time for
-    /// which the run is planned; `None` if the run is skipped.
+    /// which the run is planned; `None` if the run is skipped, because it has succeeded.
     ///
-    /// Call [`LockGuard::finish_run`] after the work. If the guard is dropped instead, the next replica does the run.
-    /// [`Job::once`] describes the guarantees.
+    /// Call [`LockGuard::finish_run`] after the work. If the guard is dropped instead, or its lock is lost, the run is
+    /// interrupted. [`LockGuard::release`] records nothing, for work that has not begun. [`Job::once`] describes the
+    /// guarantees.
     ///
     /// A run that is more than 5 s ahead of the time of the cluster waits without the lock. That time counts towards
     /// [`wait`](Job::wait).
@@ -334,49 +379,47 @@ impl Job {
     /// # Cancel safety
     /// Cancel safe: dropping the future cancels the request, or releases the lock.
     pub async fn begin_run(self, plan: RunPlan) -> Result<Option<(LockGuard, SystemTime)>, WorkError> {
+        let (run, has_ended) = (self.open(plan)?, matches!(plan, RunPlan::Ended(_)));
+        let acquired = match has_ended {
+            true => Some(self.acquire_when_due(plan).await),
+            false => unless(run.replaced(&self.cluster), self.acquire_when_due(plan)).await,
+        };
+        let Some((guard, due)) = acquired.ok_or(WorkError::Replaced)?? else {
+            return Ok(None);
+        };
+        run.begin(&guard, due, (!has_ended).then(|| self.cluster.instant()), 1);
+        Ok(Some((guard, time(due))))
+    }
+
+    fn open(&self, plan: RunPlan) -> Result<OpenRun, LockError> {
+        let times = plan.times(self.cluster.handle.shared.wall());
+        Ok(OpenRun::new(
+            &self.cluster,
+            lock_key(&self.lock.request.key)?,
+            times,
+        ))
+    }
+
+    /// Takes the lock when the run may begin, and returns the `due` of the run. `None` if the run has succeeded.
+    async fn acquire_when_due(&self, plan: RunPlan) -> Result<Option<(LockGuard, WallTime)>, WorkError> {
         let (cluster, began) = (&self.cluster, self.cluster.instant());
         loop {
             let (guard, state) = self.acquire(began).await?;
             let max_delay = self.max_delay.unwrap_or(Duration::MAX);
             let refusal = match plan.check(&state, cluster.instant() - began, max_delay) {
-                Ok(due) => return Ok(Some((guard, due))),
-                Err(refusal) => refusal,
+                Ok(Some(due)) => return Ok(Some((guard, due))),
+                refusal => refusal,
             };
             // The caller may start the next request at once, and that request has to find the lock free.
             let _ = guard.release().await;
-            if refusal == Refusal::RunFinished {
+            let Err(error) = refusal else {
                 return Ok(None);
-            }
-            let pause = self
-                .pause_after(refusal, began)
-                .ok_or_else(|| WorkError::of_run(refusal))?;
+            };
+            let pause = self.pause_after(error.retry_after(), began).ok_or(error)?;
             if unless(cluster.leaving(), cluster.sleep(pause)).await != Some(Ok(())) {
                 return Err(LockError::Closed.into());
             }
         }
-    }
-}
-
-/// Does a run under the lock of its job, and records the run before the lock is released.
-pub(super) async fn run_job<T, E, F>(
-    guard: LockGuard,
-    due: WallTime,
-    work: impl FnOnce(Lease) -> F,
-) -> Result<T, WorkError<E>>
-where
-    F: Future<Output = Result<T, E>>,
-{
-    let result = {
-        let work = pin!(work(guard.lease()));
-        guard.run(work).await
-    };
-    match result {
-        Some(Ok(output)) => match guard.write_run(Some(due)).await {
-            true => Ok(output),
-            false => Err(WorkError::NotRecorded),
-        },
-        Some(Err(error)) => Err(WorkError::Failed(error)),
-        None => Err(WorkError::Lost(guard.stop_reason())),
     }
 }
 
@@ -392,10 +435,13 @@ mod tests {
         state.finished = Some(at(10).into());
         state.now = at(13).into();
         let plan = RunPlan::UnlessWithin(hours(2));
-        assert_eq!(plan.check(&state, Duration::ZERO, Duration::MAX), Ok(at(13)));
+        let check = |state: &RunState, waited| plan.check::<()>(state, waited, Duration::MAX);
+        assert_eq!(check(&state, Duration::ZERO), Ok(Some(at(13).into())));
         assert_eq!(
-            plan.check(&state, hours(2), Duration::MAX),
-            Err(Refusal::RunFinished)
+            check(&state, hours(2)),
+            Err(WorkError::FailedBefore { due: at(10) })
         );
+        state.succeeded = state.finished;
+        assert_eq!(check(&state, hours(2)), Ok(None));
     }
 }

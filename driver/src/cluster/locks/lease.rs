@@ -1,5 +1,6 @@
 //! The holder's view of its lock, based on the clock of this process.
 
+use super::runs::OpenRun;
 use crate::cluster::shared::Shared;
 use crate::cluster::slot::{OpKey, lock};
 use crate::cluster::unless;
@@ -12,7 +13,7 @@ use core::pin::Pin;
 use core::sync::atomic::{AtomicU64, Ordering};
 use core::task::Poll;
 use event_listener::{Event, EventListener};
-use quorate_core::{Duration, Instant, LockId, LockKey, LostReason};
+use quorate_core::{Attempt, Duration, FinishedRun, Instant, LockId, LockKey, LostReason};
 use std::sync::{Mutex, MutexGuard};
 
 /// Maximum time between the stop of work under a lock and the end of its lease. The actual time is a tenth of the
@@ -48,6 +49,8 @@ struct Inner {
     stop_at: AtomicU64,
     /// Locked while the deadline changes, so that a lease that has ended is never extended.
     state: Mutex<State>,
+    /// The run that works under this lock.
+    run: Mutex<Option<OpenRun>>,
     /// Notified when waiting tasks have to check the lease again.
     changed: Event,
     shared: Arc<Shared>,
@@ -70,6 +73,17 @@ struct State {
     should_finish: bool,
     renewals_stopped: bool,
     ttl: Duration,
+    /// Whether the work was stopped for lack of a renewal, so that the release counts as a loss.
+    is_given_up: bool,
+}
+
+impl State {
+    fn reason_after_release(&self) -> NotHeld {
+        self.end_reason.unwrap_or(match self.is_given_up {
+            true => NotHeld::Lost(LostReason::Expired),
+            false => NotHeld::Released,
+        })
+    }
 }
 
 /// The state of a lease, as a holder in another process has to know it.
@@ -127,6 +141,7 @@ impl Lease {
             free_at: AtomicU64::new(0),
             stop_at: AtomicU64::new(0),
             state: Mutex::new(state),
+            run: Mutex::default(),
             changed: Event::new(),
             shared,
         }))
@@ -352,6 +367,10 @@ impl Lease {
         }
     }
 
+    pub(super) fn give_up(&self) {
+        lock(&self.0.state).is_given_up = true;
+    }
+
     /// Makes [`Lease::should_finish`] true.
     pub(crate) fn request_finish(&self) {
         lock(&self.0.state).should_finish = true;
@@ -363,13 +382,34 @@ impl Lease {
         let state = lock(&self.0.state);
         let is_kept = !state.free;
         if is_kept {
-            let end_reason = state.end_reason.unwrap_or(NotHeld::Released);
+            let end_reason = state.reason_after_release();
             self.free(state, end_reason);
         }
         is_kept
     }
 
+    pub(super) fn open_run(&self) -> MutexGuard<'_, Option<OpenRun>> {
+        lock(&self.0.run)
+    }
+
+    pub(super) fn finished_run(&self, attempt: Option<Attempt>) -> FinishedRun {
+        FinishedRun {
+            key: self.0.key.clone(),
+            token: self.0.token,
+            attempt,
+        }
+    }
+
     // Methods for the driver.
+
+    /// Reports the end of the run under this lock, if there is a run, and returns its record. The guard can still give
+    /// the run another outcome.
+    pub(crate) fn close_run(&self) -> Option<FinishedRun> {
+        let mut run = self.open_run();
+        let run = run.as_mut()?;
+        run.close();
+        Some(self.finished_run(Some(run.to_attempt())))
+    }
 
     pub(crate) fn id(&self) -> LockId {
         self.0.id
@@ -481,7 +521,7 @@ impl Hold {
             _ => {}
         }
         let state = lock(&lease.0.state);
-        let end_reason = state.end_reason.unwrap_or(NotHeld::Released);
+        let end_reason = state.reason_after_release();
         lease.0.free_at.store(0, Ordering::Release);
         lease.finish(state, end_reason);
         Ok(())

@@ -372,8 +372,10 @@ fn work_is_dropped_before_lease_ends_without_driver() {
     assert!(lease.is_held(), "part of the lease remains");
     assert_eq!(poll_now(work), Some(Err(WorkError::Lost(LostReason::Expired))));
     assert!(dropped.load(Ordering::SeqCst), "the work is dropped");
-    assert_eq!(lease.check(), Err(LockError::Released));
+    assert_eq!(lease.check(), Err(LockError::Lost(LostReason::Expired)));
     assert_eq!(node.rows(), 0);
+    let cluster = node.cluster.clone();
+    assert_eq!(node.run(cluster.stats()).unwrap().locks_lost, 1);
 }
 
 #[test]

@@ -100,7 +100,11 @@ impl Node for Agent {
     async fn acquire(&self, key: &str) -> anyhow::Result<impl Guard> {
         let body = json!({"now_ms": now().as_millis(), "ttl_ms": TTL.as_millis()});
         let mut response = self
-            .request("POST", &format!("/v1/locks/{key}"), body.to_string())
+            .request(
+                "POST",
+                &format!("/v1/locks/{key}?release_on_close=true"),
+                body.to_string(),
+            )
             .await?;
         let grant = response.line().await?;
         let deadline_ms = Arc::new(AtomicU64::new(grant.work_deadline_ms()));

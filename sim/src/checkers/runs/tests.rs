@@ -3,7 +3,7 @@
 use crate::checkers::testing::{A, B, C, cluster, expect_error, secs};
 use crate::sim::Sim;
 use crate::world::NodeIndex;
-use quorate_core::{Duration, Event, FinishedRun, LockEvent, LockRequest, WallTime};
+use quorate_core::{Attempt, Duration, Event, FinishedRun, LockEvent, LockRequest, RunOutcome, WallTime};
 
 /// Takes the lock of a job, reads its record, and finishes the run for `due` in any case.
 fn force_run(sim: &mut Sim, node: NodeIndex, due: Option<WallTime>) -> Result<(), String> {
@@ -16,7 +16,7 @@ fn force_run(sim: &mut Sim, node: NodeIndex, due: Option<WallTime>) -> Result<()
         }) if id == lock => Some(FinishedRun {
             key: key.clone(),
             token,
-            due,
+            attempt: due.map(|due| Attempt::new(due, RunOutcome::Succeeded)),
         }),
         _ => None,
     });

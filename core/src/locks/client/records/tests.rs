@@ -2,6 +2,9 @@
 
 use super::*;
 use crate::base::{NodeId, RaftId, WallTime};
+use crate::locks::codec::MAX_BATCH_BYTES;
+use crate::locks::{Attempt, RunOutcome};
+use crate::wire::Wire as _;
 use alloc::vec::Vec;
 
 const NOW: Instant = Instant::ZERO;
@@ -15,7 +18,10 @@ fn finish(records: &mut Records, job: usize, due: u64) {
     let run = FinishedRun {
         key: Key::new(&alloc::format!("job {job}")).unwrap(),
         token: due,
-        due: Some(WallTime::from_unix_micros(due)),
+        attempt: Some(Attempt::new(
+            WallTime::from_unix_micros(due),
+            RunOutcome::Succeeded,
+        )),
     };
     records.finish(NOW, &run);
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::base::WallTime;
-use crate::locks::{FinishedRun, RunCall, RunRecord};
+use crate::locks::{Attempt, FinishedRun, RunCall, RunOutcome, RunRecord};
 
 const DUE: WallTime = WallTime::from_unix_micros(1000);
 
@@ -18,7 +18,7 @@ fn run() -> FinishedRun {
     FinishedRun {
         key: Key::new("a").unwrap(),
         token: 101,
-        due: Some(DUE),
+        attempt: Some(Attempt::new(DUE, RunOutcome::Succeeded)),
     }
 }
 
@@ -79,7 +79,7 @@ fn read_returns_own_record_when_the_group_has_an_older_one() {
     let older = RunRecord {
         due: Some(WallTime::from_unix_micros(999)),
         token: 100,
-        removal: 0,
+        ..RunRecord::default()
     };
     let reply = LockReply::RunRead {
         request: RequestNumber(read.0),

@@ -1,0 +1,126 @@
+# The agent beside an application in any language, with a Lease as the witness. The application finds the agent at
+# /run/quorate/agent.sock, which is the default of all clients. First create the key that the agents share:
+#
+#     kubectl create secret generic worker --from-literal=key="$(openssl rand -hex 32)"
+#     kubectl apply -f deploy/kubernetes-sidecar.yaml
+#
+# It needs Kubernetes 1.29 or later. The agents create the Lease, and find each other through it.
+
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: worker
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: worker-witness
+rules:
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    resourceNames: [worker]
+    verbs: [get, update]
+  # Kubernetes cannot limit this verb to one name.
+  - apiGroups: [coordination.k8s.io]
+    resources: [leases]
+    verbs: [create]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: worker-witness
+roleRef:
+  apiGroup: rbac.authorization.k8s.io
+  kind: Role
+  name: worker-witness
+subjects:
+  - kind: ServiceAccount
+    name: worker
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: worker
+spec:
+  replicas: 3
+  selector:
+    matchLabels:
+      app: worker
+  template:
+    metadata:
+      labels:
+        app: worker
+    spec:
+      serviceAccountName: worker
+      # The application stops first. The agent then needs up to 12 s to leave the cluster.
+      terminationGracePeriodSeconds: 45
+      securityContext:
+        runAsNonRoot: true
+        # All containers get this group, and so may open the socket.
+        fsGroup: 1000
+      initContainers:
+        - name: quorate
+          # A sidecar starts before the application, and stops after it.
+          restartPolicy: Always
+          image: registry.example.com/quorate:0.1.0
+          # Without a token, this address serves only the probes.
+          args: [agent, --socket-group=1000, "--http=[::]:5080"]
+          env:
+            - name: QUORATE_BIND
+              value: "[::]:5000"
+            - name: QUORATE_KEY_FILE
+              value: /run/secrets/quorate/key
+            - name: QUORATE_WITNESS
+              value: kubernetes:worker
+          resources:
+            requests:
+              cpu: 50m
+          ports:
+            - name: quorate
+              containerPort: 5000
+              protocol: UDP
+            - name: quorate-probes
+              containerPort: 5080
+          # The application starts when the socket exists.
+          startupProbe:
+            httpGet:
+              path: /livez
+              port: quorate-probes
+            periodSeconds: 1
+            failureThreshold: 30
+          livenessProbe:
+            httpGet:
+              path: /livez
+              port: quorate-probes
+            failureThreshold: 6
+          # A rollout goes on when locks work. Remove this probe if the application is of use without locks.
+          readinessProbe:
+            httpGet:
+              path: /readyz
+              port: quorate-probes
+            periodSeconds: 2
+            timeoutSeconds: 5
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+          volumeMounts:
+            - name: socket
+              mountPath: /run/quorate
+            - name: key
+              mountPath: /run/secrets/quorate
+              readOnly: true
+      containers:
+        - name: worker
+          image: registry.example.com/worker:1.0.0
+          securityContext:
+            runAsUser: 10001
+            allowPrivilegeEscalation: false
+          volumeMounts:
+            - name: socket
+              mountPath: /run/quorate
+      volumes:
+        - name: socket
+          emptyDir: {}
+        - name: key
+          secret:
+            secretName: worker
