@@ -341,7 +341,7 @@ fn record_in_the_future_is_an_error_until_it_is_removed() {
 
 #[test]
 fn oldest_run_is_refused_when_its_record_was_dropped() {
-    // A quarter of the table has room for 14 of these records.
+    // A quarter of the table has room for 13 of these records.
     let mut hosts = Hosts::start(3, |_, config| {
         config.locks(Locks::cluster_size(3)).max_lock_bytes(4096)
     });
@@ -355,8 +355,8 @@ fn oldest_run_is_refused_when_its_record_was_dropped() {
         }
         for job in 10..30 {
             match hosts.once(1, &format!("job {job}"), due(job)) {
-                Err(WorkError::Forgotten { .. }) => assert!(job < 16, "{job}"),
-                result => assert_eq!((result, job >= 16), (Ok(false), true), "{job}"),
+                Err(WorkError::Forgotten { .. }) => assert!(job < 17, "{job}"),
+                result => assert_eq!((result, job >= 17), (Ok(false), true), "{job}"),
             }
         }
     }
