@@ -239,6 +239,10 @@ impl Leases {
         // A client that has not confirmed the grant has not begun its run.
         let default = (is_run && !offer.is_open()).then_some(RunOutcome::Interrupted);
         let released = match report.outcome.or(default) {
+            // The loss of the lock may be the cause of the failure.
+            Some(RunOutcome::Failed { .. }) if report.is_lost || !guard.is_held() => {
+                guard.finish_run(RunOutcome::Interrupted).await
+            }
             Some(outcome) => guard.finish_run(outcome).await,
             None => guard.release().await.map_err(WorkError::from),
         };
@@ -360,6 +364,7 @@ impl Connection {
             {
                 let (key, token) = (self.lease.key(), self.lease.token());
                 tracing::warn!(target: "quorate::locks", key, token, "a lock is released, because its client has not confirmed the grant");
+                held.guard.give_up();
                 let _ = held.guard.release().await;
                 return LeaseState::Lost(LostReason::Expired);
             }

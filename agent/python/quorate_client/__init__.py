@@ -175,6 +175,8 @@ def once(
             result = work(held)
         if inspect.isawaitable(result):
             raise _once.NotStartedError("`work` is asynchronous: use `quorate_client.aio.once`")
+        if inspect.isgenerator(result) or inspect.isasyncgen(result):
+            raise _once.NotStartedError("`work` is a generator, whose body has not run")
 
     plan = _once.to_plan(due, within, timeout)
     held = Lock(Request(key, **options))

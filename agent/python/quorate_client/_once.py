@@ -64,16 +64,29 @@ async def run(
     if timeout is not None:
         lease._time_limit_ms = now_ms() + timeout * 1000
     try:
-        await work(lease)
-        if lease._has_timed_out:
-            raise lease._timeout()
+        try:
+            await work(lease)
+        except SystemExit as error:
+            # The work may have caught the error that has ended it early.
+            if _outcome(error, retry) == _SUCCEEDED:
+                _check_time_limit(lease)
+            raise
+        _check_time_limit(lease)
     except BaseException as error:
         # An error of the work is more important than the loss of the lock.
         with suppress(LostError):
             if not isinstance(error, GeneratorExit):
                 await _end(lease, waiter, _outcome(error, retry), must_check=True)
+        # After a loss, `sys.exit(0)` must not report a success.
+        if _outcome(error, retry) == _SUCCEEDED and lease._has_reported_loss and os.getpid() == lease._process:
+            raise lease._loss() from None
         raise
     await _end(lease, waiter, _SUCCEEDED, must_check=lease._options.inherit)
+
+
+def _check_time_limit(lease: Lease) -> None:
+    if lease._has_timed_out or lease._time_limit_ms <= now_ms():
+        raise lease._timeout()
 
 
 @contextmanager

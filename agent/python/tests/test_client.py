@@ -512,6 +512,11 @@ class OnceTest(AgentTest):
             while lock.check() <= 0.2:
                 time.sleep(0.01)
 
+        def exit_after_error(_: Lock) -> None:
+            with suppress(TimeoutError):
+                time.sleep(1000)
+            sys.exit(0)
+
         def in_thread(key: str) -> None:
             with ThreadPoolExecutor() as pool:
                 pool.submit(quorate_client.once, key, check_for_ever, due=1, timeout=0.2).result()
@@ -520,6 +525,7 @@ class OnceTest(AgentTest):
             lambda key: quorate_client.once(key, lambda _: time.sleep(1000), due=1, timeout=0.2),
             lambda key: asyncio.run(aio.once(key, lambda _: asyncio.sleep(1000), due=1, timeout=0.2)),
             in_thread,
+            lambda key: quorate_client.once(key, exit_after_error, due=1, timeout=0.2),
         ]
         for number, call in enumerate(calls):
             self.assertRaisesRegex(TimeoutError, "its timeout", call, f"slow {number}")
@@ -532,6 +538,16 @@ class OnceTest(AgentTest):
 
         self.assertRaises(LostError, quorate_client.once, "lost", work, due=1)
         self.assertTrue(quorate_client.once("lost", Lock.check, due=1))
+
+    def test_no_success_is_reported_when_work_exits_after_loss_or_is_a_generator(self) -> None:
+        def work(lock: Lock) -> None:
+            command("locks", "revoke", lock.key)
+            wait_for_loss(lock)
+            sys.exit(0)
+
+        self.assertRaises(LostError, quorate_client.once, "hidden", work, due=1)
+        self.assertRaises(TypeError, quorate_client.once, "hidden", lambda _: (row for row in "a"), due=1)
+        self.assertTrue(quorate_client.once("hidden", Lock.check, due=1))
 
     def test_run_is_repeated_when_work_has_failed_after_loss_without_check(self) -> None:
         def work(lock: Lock) -> None:

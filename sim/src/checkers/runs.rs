@@ -195,9 +195,11 @@ fn check_write(old: &str, new: &str) -> Result<(), String> {
     let kept = runs_in(new);
     runs_in(old).iter().try_for_each(|(key, old)| {
         let is_kept = |new: &RunRecord| new.removal > old.removal || new.due >= old.due;
-        ensure(!has_room(new) || kept.get(key).is_some_and(is_kept), || {
-            format!("drops the record of {key} from the witness: {new}")
-        })
+        let decides_nothing = old.due.is_none() && old.removal == 0;
+        ensure(
+            decides_nothing || !has_room(new) || kept.get(key).is_some_and(is_kept),
+            || format!("drops the record of {key} from the witness: {new}"),
+        )
     })
 }
 

@@ -70,6 +70,8 @@ pub(super) struct Command {
     /// The signals that were forwarded to the group.
     forwarded: SigSet,
     was_told_to_stop: bool,
+    /// The signal that has told the remaining processes to stop, after the end of the command.
+    pub(super) late_signal: Option<Signal>,
 }
 
 impl Command {
@@ -109,6 +111,7 @@ impl Command {
             end: None,
             forwarded: SigSet::empty(),
             was_told_to_stop: false,
+            late_signal: None,
         };
         // In a pipeline, another program may need the terminal. The command then gets it when it reads from it.
         if io::stdin().is_terminal() && io::stdout().is_terminal() {
@@ -121,6 +124,9 @@ impl Command {
     /// all at once would duplicate it, because a program such as timeout(1) forwards signals too.
     pub(super) fn forward(&mut self, signal: Signal) {
         self.was_told_to_stop |= is_stop(signal);
+        if is_stop(signal) && self.end.is_some() {
+            self.late_signal = Some(signal);
+        }
         if self.processes.has_group(self.group) {
             self.forwarded.add(signal);
             let _ = killpg(self.group, signal);
@@ -152,6 +158,10 @@ impl Command {
         self.processes.refresh();
         if had_group && !self.processes.has_group(self.group) {
             self.hand_over_signals(end);
+        }
+        // This is not a normal end, so the next holder would repeat work that still runs.
+        if self.was_told_to_stop && end != End::Code(0) {
+            self.processes.stop_other_sessions();
         }
         self.processes.is_empty().then_some(end)
     }

@@ -89,7 +89,11 @@ pub(crate) fn run(args: &Once) -> ExitCode {
         let due_ms = held.granted["due_ms"].as_u64();
         let due_ms = due_ms.context("the agent has granted the lock without the time of the run")?;
         let env = [("QUORATE_RUN_DUE", (due_ms / 1000).to_string())];
-        let outcome = held.run(&env, FAILED_WITH_RETRY).await?;
+        let mut outcome = held.run(&env, FAILED_WITH_RETRY).await?;
+        // The exit code says nothing about the processes that the signal has ended, such as the last one of a pipeline.
+        if let (End::Code(0), Some(signal)) = (outcome.command, outcome.late_signal) {
+            outcome.command = End::Code(128 + signal as u8);
+        }
         let query = match outcome {
             Outcome { lost: true, .. } => INTERRUPTED,
             Outcome {

@@ -15,7 +15,8 @@ pub(super) const TOKEN_VARIABLE: &str = "QUORATE_LOCK_TOKEN";
 
 /// The process group of a command, and the groups that it has created, for example with timeout(1).
 ///
-/// Daemons have another session, and are left out until the lock is lost. Without the `/proc` of Linux, only the first group is found.
+/// Daemons have another session, and are left out until the command has to stop. Without the `/proc` of Linux, only the
+/// first group is found.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Processes {
     /// The process that starts the command. It adopts the orphans, so all processes descend from it while it lives.
@@ -54,6 +55,19 @@ impl Processes {
     /// Includes the processes in other sessions from now on. Programs such as su(1) start the work in a new session.
     pub(super) const fn include_all_sessions(&mut self) {
         self.has_all_sessions = true;
+    }
+
+    /// Includes the processes in other sessions, and sends SIGTERM to them. They have not received a forwarded signal.
+    pub(super) fn stop_other_sessions(&mut self) {
+        if self.has_all_sessions {
+            return;
+        }
+        let known = self.groups.clone();
+        self.include_all_sessions();
+        self.refresh();
+        for &group in self.groups.difference(&known) {
+            let _ = killpg(Pid::from_raw(group), Signal::SIGTERM);
+        }
     }
 
     pub(super) fn add_group(&mut self, group: Pid) {

@@ -98,8 +98,13 @@ impl Signals {
     }
 
     /// Waits for a signal that tells this process to stop.
-    pub(super) async fn stop(&mut self) {
-        while !self.next().await.is_some_and(is_stop) {}
+    pub(super) async fn stop(&mut self) -> Signal {
+        loop {
+            match self.next().await {
+                Some(signal) if is_stop(signal) => return signal,
+                _ => {}
+            }
+        }
     }
 
     /// Waits for a signal that would end a process without handlers, and meanwhile collects orphans that have ended.

@@ -37,6 +37,8 @@ pub(crate) struct Outcome {
     pub(crate) timed_out: bool,
     /// Whether this process was told to stop before the command has ended, or at the same time.
     pub(crate) told_to_stop: bool,
+    /// The signal that has told the remaining processes to stop, after the end of the command.
+    pub(crate) late_signal: Option<Signal>,
 }
 
 /// Watches the command and its lease.
@@ -124,24 +126,30 @@ impl<'a, 'job> Supervisor<'a, 'job> {
                 "quorate: stopped the command after --timeout {limit:?}"
             ));
         }
+        self.await_stop_signal(end).await;
         Outcome {
             command: end,
             lost,
             late,
             timed_out: self.timed_out,
-            told_to_stop: self.was_told_to_stop(end).await,
+            told_to_stop: self.command.was_told_to_stop(),
+            late_signal: self.command.late_signal,
         }
     }
 
-    /// Returns whether this process was told to stop. At a shutdown, all processes get SIGTERM one after the other, so
-    /// the signal can arrive after the command has died of it.
-    async fn was_told_to_stop(&mut self, end: End) -> bool {
-        if self.command.was_told_to_stop() || end == End::Code(0) {
-            return self.command.was_told_to_stop();
+    /// Waits for a signal to this process that may have ended the work. At a shutdown, all processes get SIGTERM one after
+    /// the other, so the signal can arrive after the work has died of it.
+    async fn await_stop_signal(&mut self, end: End) {
+        let remained_ms = self
+            .ending_since
+            .map_or(0, |since| now_ms().saturating_sub(since));
+        let may_be_cause = end != End::Code(0) || remained_ms > millis(SIGNAL_DELAY);
+        if may_be_cause
+            && !self.command.was_told_to_stop()
+            && let Ok(signal) = tokio::time::timeout(SIGNAL_DELAY, self.signals.stop()).await
+        {
+            self.command.forward(signal);
         }
-        tokio::time::timeout(SIGNAL_DELAY, self.signals.stop())
-            .await
-            .is_ok()
     }
 
     fn enforce_time_limit(&mut self) {

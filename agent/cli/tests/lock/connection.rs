@@ -174,6 +174,18 @@ fn lock_is_kept_beyond_first_deadline_only_when_grant_is_confirmed() {
 }
 
 #[test]
+fn failure_counts_as_interruption_when_lock_was_lost() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    let stream = send(&agent, "POST", "/v1/locks/k", r#"{"due_ms":1}"#);
+    let granted: Value = serde_json::from_str(&first_line(&stream, "{")).expect("JSON");
+    let [token, secret] = ["token", "secret"].map(|name| granted[name].as_str().expect("a grant"));
+    let release = format!("/v1/leases/{token}?secret={secret}&outcome=failed&finished=true&lost=true");
+    assert_eq!(status(&agent, "DELETE", &release), "200");
+    assert!(agent.request("GET", "/v1/jobs", "").contains("interrupted"));
+}
+
+#[test]
 fn paused_waiter_passes_lock_on_and_asks_again() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);

@@ -176,6 +176,23 @@ fn run_is_repeated_when_wrapper_is_told_to_stop_and_job_does_not_succeed() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn stop_signal_ends_all_work_and_is_no_success_when_work_runs_beside_command() {
+    for script in ["sh work &", "setsid --wait sh work; true"] {
+        let folder = Folder::new();
+        let agent = Agent::dev(&folder);
+        let work = "sleep 1; echo $$ > tmp; mv tmp pid; exec sleep 100";
+        fs::write(folder.path("work"), work).expect("a file");
+        let mut first = once(&agent, &["--due=60"], script).spawn().expect("a command");
+        wait_until("the job runs", || folder.path("pid").exists());
+        send_signal("TERM", first.id().to_string());
+        assert_eq!(first.wait().expect("an exit code").code(), Some(143), "{script}");
+        let next = "kill -0 $(cat pid) || echo ran";
+        assert_eq!(run(&agent, &["--due=60"], next), ran(0), "{script}");
+    }
+}
+
+#[test]
 fn run_is_interrupted_when_job_fails_while_agent_drains() {
     let folder = Folder::new();
     let agent = Agent::start(folder.path("agent.sock"), &["--dev", "--drain=5m"]);

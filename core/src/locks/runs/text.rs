@@ -30,13 +30,20 @@ impl Carried {
             let record = table.get(&key).map_or(given.clone(), |known| known.merge(&given));
             merged.insert(&key, &record, usize::MAX);
         }
+        let all: String = merged
+            .newest_first()
+            .map(|(key, record)| encode(key, record, true))
+            .collect();
+        if all.len() <= ROOM {
+            return Self {
+                text: all,
+                is_full: false,
+            };
+        }
+        // An attempt that did not finish its run decides nothing, so those attempts are left out first.
         let mut text = String::new();
         for (key, record) in merged.newest_first() {
-            // An attempt that did not finish its run decides nothing.
-            if record.due.is_none() && record.removal == 0 {
-                continue;
-            }
-            let entry = encode(key, record);
+            let entry = encode(key, record, false);
             if text.len() + entry.len() > ROOM {
                 let is_full = record.due.is_some();
                 return Self { text, is_full };
@@ -47,26 +54,50 @@ impl Carried {
     }
 }
 
-fn encode(key: &Key, record: &RunRecord) -> String {
+/// Returns the entry of a job, which is empty if there is nothing to keep.
+fn encode(key: &Key, record: &RunRecord, with_setback: bool) -> String {
     let escape = |byte: u8| match byte.is_ascii_graphic() && !b"%,;".contains(&byte) {
         true => String::from(char::from(byte)),
         false => format!("%{byte:02x}"),
     };
-    let hex = |number: Option<u64>| number.map(|number| format!("{number:x}")).unwrap_or_default();
+    let setback = match record
+        .setback
+        .as_ref()
+        .map(|setback| (setback.outcome, setback.due))
+    {
+        Some((RunOutcome::Failed { retry: true }, due)) if with_setback => {
+            format!(",f{}", encode_time(Some(due)))
+        }
+        Some((RunOutcome::Interrupted, due)) if with_setback => format!(",i{}", encode_time(Some(due))),
+        _ if record.due.is_none() && record.removal == 0 => return String::new(),
+        _ => String::new(),
+    };
     let success = record.success.as_ref();
     let succeeded = match success.map(|success| success.due) {
         due if due.is_some() && due == record.due => "+".into(),
-        due => hex(due.map(WallTime::as_unix_micros)),
+        due => encode_time(due),
     };
-    let ended = success.and_then(|success| success.ended);
+    let whole_seconds = |time: WallTime| {
+        WallTime::from_unix_micros(time.as_unix_micros() / MICROS_PER_SECOND * MICROS_PER_SECOND)
+    };
     format!(
-        "{},{},{:x},{:x},{succeeded},{};",
+        "{},{},{:x},{:x},{succeeded},{}{setback};",
         key.bytes().map(escape).collect::<String>(),
-        hex(record.due.map(WallTime::as_unix_micros)),
+        encode_time(record.due),
         record.token,
         record.removal,
-        hex(ended.map(|ended| ended.as_unix_micros() / MICROS_PER_SECOND)),
+        encode_time(success.and_then(|success| success.ended).map(whole_seconds)),
     )
+}
+
+fn encode_time(time: Option<WallTime>) -> String {
+    let Some(micros) = time.map(WallTime::as_unix_micros) else {
+        return String::new();
+    };
+    match (micros / MICROS_PER_SECOND, micros % MICROS_PER_SECOND) {
+        (seconds, 0) => format!("{seconds:x}"),
+        (seconds, rest) => format!("{seconds:x}.{rest:x}"),
+    }
 }
 
 /// Returns the records in a text. It skips malformed entries, and the fields that later versions add to an entry.
@@ -76,30 +107,41 @@ pub(crate) fn parse(text: &str) -> impl Iterator<Item = (Key, RunRecord)> {
 
 fn decode(entry: &str) -> Option<(Key, RunRecord)> {
     let number = |text: &str| u64::from_str_radix(text, 16).ok();
-    let time = |text: &str, unit: u64| match text {
-        "" => Some(None),
-        text => Some(Some(WallTime::from_unix_micros(number(text)?.checked_mul(unit)?))),
+    let time = |text: &str| {
+        if text.is_empty() {
+            return Some(None);
+        }
+        let (seconds, rest) = text.split_once('.').unwrap_or((text, "0"));
+        let micros = number(seconds)?
+            .checked_mul(MICROS_PER_SECOND)?
+            .checked_add(number(rest)?)?;
+        Some(Some(WallTime::from_unix_micros(micros)))
     };
     let mut fields = entry.split(',');
     let key = unescape(fields.next()?)?;
-    let due = time(fields.next()?, 1)?;
+    let due = time(fields.next()?)?;
     let (token, removal) = (number(fields.next()?)?, number(fields.next()?)?);
     let succeeded = match fields.next()? {
         "+" => due,
-        text => time(text, 1)?.min(due),
+        text => time(text)?.min(due),
     };
-    let ended = time(fields.next()?, MICROS_PER_SECOND)?;
+    let ended = time(fields.next()?)?;
     let success = succeeded.map(|due| Attempt {
         ended,
         ..Attempt::new(due, RunOutcome::Succeeded)
     });
-    let failed = due.filter(|_| succeeded < due);
+    let setback = match fields.next().and_then(|text| text.split_at_checked(1)) {
+        Some(("f", text)) => Some(Attempt::new(time(text)??, RunOutcome::Failed { retry: true })),
+        Some(("i", text)) => Some(Attempt::new(time(text)??, RunOutcome::Interrupted)),
+        _ if succeeded < due => Some(Attempt::new(due?, RunOutcome::Failed { retry: false })),
+        _ => None,
+    };
     let record = RunRecord {
         due,
         token,
         removal,
         success,
-        setback: failed.map(|due| Attempt::new(due, RunOutcome::Failed { retry: false })),
+        setback,
     };
     Some((key, record))
 }
@@ -136,8 +178,8 @@ mod tests {
             finished(0, RunOutcome::Succeeded, None),
         );
         assert_eq!(
-            encode(&key, &record),
-            "a%20job,6651728988000,1000000000000000,0,+,6b49d200;"
+            encode(&key, &record, true),
+            "a%20job,6b49d200,1000000000000000,0,+,6b49d200;"
         );
     }
 
@@ -158,9 +200,27 @@ mod tests {
     }
 
     #[test]
+    fn thirty_six_jobs_fit_when_each_has_its_longest_entry() {
+        let time = WallTime::from_unix_micros(1_800_000_000_999_999);
+        let record = RunRecord {
+            due: Some(time.after(core::time::Duration::from_secs(1))),
+            token: 1 << 62,
+            removal: 1 << 62,
+            success: Some(Attempt {
+                ended: Some(time),
+                ..Attempt::new(time, RunOutcome::Succeeded)
+            }),
+            setback: Some(Attempt::new(time, RunOutcome::Interrupted)),
+        };
+        let jobs = (0..36).map(|job| (Key::new(&format!("{job:020}")).unwrap(), record.clone()));
+        let carried = Carried::new(&Runs::default(), jobs);
+        assert!(parse(&carried.text).map(|(_, job)| job.due).eq([record.due; 36]));
+    }
+
+    #[test]
     fn stored_run_is_kept_unless_table_has_its_removal() {
         let (key, record) = (Key::new("a").unwrap(), finished(0, RunOutcome::Succeeded, None));
-        let (stored, mut table) = (encode(&key, &record), Runs::default());
+        let (stored, mut table) = (encode(&key, &record, true), Runs::default());
         assert_eq!(Carried::new(&table, parse(&stored)).text, stored);
         let removal = RunRecord::after(Some(&record), 5, None);
         table.insert(&key, &removal, usize::MAX);
@@ -168,14 +228,15 @@ mod tests {
     }
 
     quickcheck! {
-        fn record_round_trips(key: String, successes: Vec<bool>) -> bool {
+        fn record_round_trips(key: String, outcomes: Vec<usize>) -> bool {
             let Some(key) = Key::new(&key) else { return true };
             let mut record = RunRecord::after(None, 7, None);
-            for (due, is_success) in (0..).zip(successes) {
-                let outcome = if is_success { RunOutcome::Succeeded } else { RunOutcome::Failed { retry: false } };
+            let [failed, retried] = [false, true].map(|retry| RunOutcome::Failed { retry });
+            for (due, outcome) in (0..).zip(outcomes) {
+                let outcome = [RunOutcome::Succeeded, RunOutcome::Interrupted, failed, retried][outcome % 4];
                 record = finished(due, outcome, Some(&record));
             }
-            let text = encode(&key, &record);
+            let text = encode(&key, &record, true);
             text.bytes().all(|byte| byte.is_ascii_graphic()) && parse(&text).eq([(key, record)])
         }
 
