@@ -80,7 +80,7 @@ pub(crate) struct Terms {
     pub(crate) confirm_within: Option<Duration>,
 }
 
-/// What a client says about its work when it releases its lock.
+/// The report of a client about its work, when it releases its lock.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Report {
     pub(crate) outcome: Option<RunOutcome>,

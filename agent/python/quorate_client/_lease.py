@@ -228,7 +228,7 @@ class Lease:
             if plan:
                 self._due_ms = to_number(granted["due_ms"])
                 self.due = datetime.fromtimestamp(self._due_ms / 1000, timezone.utc)
-        # The deadline of an earlier grant that was not confirmed says nothing about this one.
+        # The deadline of an earlier grant that was not confirmed does not apply to this grant.
         self._deadline_ms = 0
         self._update(granted, trusts_deadline=self._options.agent.address is None)
 

@@ -69,8 +69,8 @@ pub(super) struct Command {
     pub(super) end: Option<End>,
     /// The signals that were forwarded to the group.
     forwarded: SigSet,
-    was_told_to_stop: bool,
-    /// The signal that has told the remaining processes to stop, after the end of the command.
+    was_asked_to_stop: bool,
+    /// The signal that has asked the remaining processes to stop, after the end of the command.
     pub(super) late_signal: Option<Signal>,
 }
 
@@ -110,7 +110,7 @@ impl Command {
             terminal: File::open("/dev/tty").ok(),
             end: None,
             forwarded: SigSet::empty(),
-            was_told_to_stop: false,
+            was_asked_to_stop: false,
             late_signal: None,
         };
         // In a pipeline, another program may need the terminal. The command then gets it when it reads from it.
@@ -123,7 +123,7 @@ impl Command {
     /// Sends a signal to the group of the command, or after the end of that group to its other groups. Sending it to
     /// all at once would duplicate it, because a program such as timeout(1) forwards signals too.
     pub(super) fn forward(&mut self, signal: Signal) {
-        self.was_told_to_stop |= is_stop(signal);
+        self.was_asked_to_stop |= is_stop(signal);
         if is_stop(signal) && self.end.is_some() {
             self.late_signal = Some(signal);
         }
@@ -160,7 +160,7 @@ impl Command {
             self.hand_over_signals(end);
         }
         // This is not a normal end, so the next holder would repeat work that still runs.
-        if self.was_told_to_stop && end != End::Code(0) {
+        if self.was_asked_to_stop && end != End::Code(0) {
             self.processes.stop_other_sessions();
         }
         self.processes.is_empty().then_some(end)
@@ -178,7 +178,7 @@ impl Command {
             && had_terminal
             && !self.forwarded.contains(signal)
         {
-            self.was_told_to_stop = true;
+            self.was_asked_to_stop = true;
             let _ = killpg(getpgrp(), signal);
         }
     }
@@ -220,9 +220,9 @@ impl Command {
         changed
     }
 
-    /// Returns whether this process was told to stop: by a signal to it, or by Ctrl-C, which reaches only the command.
-    pub(super) const fn was_told_to_stop(&self) -> bool {
-        self.was_told_to_stop
+    /// Returns whether this process was asked to stop: by a signal to it, or by Ctrl-C, which reaches only the command.
+    pub(super) const fn was_asked_to_stop(&self) -> bool {
+        self.was_asked_to_stop
     }
 
     /// Returns whether SIGTSTP was forwarded since the last call.

@@ -33,7 +33,7 @@ const RETRY: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 #[command(
     after_help = "Put the same line into the crontab of each host. One host runs the command, and the others \
-wait for its end. They repeat the run if that host dies, loses the lock, or is told to stop before the command \
+wait for its end. They repeat the run if that host dies, loses the lock, or is asked to stop before the command \
 has succeeded. After a success they print nothing and exit with 0.
 
 The host that runs the command exits with its code (128 + n if signal n has ended it). Other codes:
@@ -90,7 +90,7 @@ pub(crate) fn run(args: &Once) -> ExitCode {
         let due_ms = due_ms.context("the agent has granted the lock without the time of the run")?;
         let env = [("QUORATE_RUN_DUE", (due_ms / 1000).to_string())];
         let mut outcome = held.run(&env, FAILED_WITH_RETRY).await?;
-        // The exit code says nothing about the processes that the signal has ended, such as the last one of a pipeline.
+        // The exit code does not cover the processes that the signal has ended, such as the last one of a pipeline.
         if let (End::Code(0), Some(signal)) = (outcome.command, outcome.late_signal) {
             outcome.command = End::Code(128 + signal as u8);
         }
@@ -102,7 +102,7 @@ pub(crate) fn run(args: &Once) -> ExitCode {
                 ..
             } => SUCCEEDED,
             Outcome {
-                told_to_stop: true,
+                asked_to_stop: true,
                 timed_out: false,
                 ..
             } => INTERRUPTED,

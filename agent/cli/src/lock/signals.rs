@@ -20,7 +20,7 @@ const FORWARDED: [Signal; 8] = [
     Signal::SIGTSTP,
 ];
 
-/// Returns whether a signal tells a process to stop.
+/// Returns whether a signal asks a process to stop.
 pub(super) const fn is_stop(signal: Signal) -> bool {
     matches!(
         signal,
@@ -97,7 +97,7 @@ impl Signals {
         .await
     }
 
-    /// Waits for a signal that tells this process to stop.
+    /// Waits for a signal that asks this process to stop.
     pub(super) async fn stop(&mut self) -> Signal {
         loop {
             match self.next().await {

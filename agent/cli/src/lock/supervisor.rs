@@ -35,9 +35,9 @@ pub(crate) struct Outcome {
     pub(crate) late: bool,
     /// Whether the command had to stop because of `--timeout`.
     pub(crate) timed_out: bool,
-    /// Whether this process was told to stop before the command has ended, or at the same time.
-    pub(crate) told_to_stop: bool,
-    /// The signal that has told the remaining processes to stop, after the end of the command.
+    /// Whether this process was asked to stop before the command has ended, or at the same time.
+    pub(crate) asked_to_stop: bool,
+    /// The signal that has asked the remaining processes to stop, after the end of the command.
     pub(crate) late_signal: Option<Signal>,
 }
 
@@ -132,7 +132,7 @@ impl<'a, 'job> Supervisor<'a, 'job> {
             lost,
             late,
             timed_out: self.timed_out,
-            told_to_stop: self.command.was_told_to_stop(),
+            asked_to_stop: self.command.was_asked_to_stop(),
             late_signal: self.command.late_signal,
         }
     }
@@ -145,7 +145,7 @@ impl<'a, 'job> Supervisor<'a, 'job> {
             .map_or(0, |since| now_ms().saturating_sub(since));
         let may_be_cause = end != End::Code(0) || remained_ms > millis(SIGNAL_DELAY);
         if may_be_cause
-            && !self.command.was_told_to_stop()
+            && !self.command.was_asked_to_stop()
             && let Ok(signal) = tokio::time::timeout(SIGNAL_DELAY, self.signals.stop()).await
         {
             self.command.forward(signal);

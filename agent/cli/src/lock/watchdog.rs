@@ -198,13 +198,17 @@ fn stop(plan: &mut Plan, processes: &mut Processes) {
     processes.include_all_sessions();
     // One search can miss a process that starts another one and ends.
     let mut empty_searches = 0;
-    while empty_searches < 2 {
+    loop {
         processes.refresh();
-        if processes.is_empty() {
-            empty_searches += 1;
+        empty_searches = if processes.is_empty() {
+            empty_searches + 1
         } else {
-            empty_searches = 0;
-            plan.enforce(now_ms(), processes);
+            0
+        };
+        match empty_searches {
+            0 => plan.enforce(now_ms(), processes),
+            1 => {}
+            _ => return,
         }
         thread::sleep(plan.sleep(now_ms(), Some(began)));
     }

@@ -156,7 +156,7 @@ fn metric(agent: &Agent, name: &str) -> u64 {
 }
 
 #[test]
-fn run_is_repeated_when_wrapper_is_told_to_stop_and_job_does_not_succeed() {
+fn run_is_repeated_when_wrapper_is_asked_to_stop_and_job_does_not_succeed() {
     for (script, is_repeated) in [
         ("", true),
         ("trap 'exit 3' TERM;", true),

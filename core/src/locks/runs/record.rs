@@ -123,7 +123,7 @@ impl RunRecord {
             RunOutcome::Succeeded => &mut self.success,
             RunOutcome::Failed { .. } | RunOutcome::Interrupted => &mut self.setback,
         };
-        // The attempt that has finished a run is its last one, whatever the clocks of the hosts say.
+        // The attempt that has finished a run is its last one, even if the clocks of the hosts differ.
         let rank = |attempt: &Attempt| (attempt.due, attempt.outcome.is_final());
         if slot
             .as_ref()

@@ -193,7 +193,7 @@ mod tests {
             assert!(job >= 50 || !carried.is_full);
             assert_eq!(carried.is_full, parse(&carried.text).count() <= job as usize);
             assert_eq!(parse(&carried.text).next().unwrap().0, key);
-            // Otherwise a leader would write once a second for ever.
+            // Otherwise a leader would write once a second forever.
             assert_eq!(Carried::new(&table, parse(&carried.text)).text, carried.text);
         }
         assert!(Carried::new(&table, parse("")).is_full);
