@@ -7,7 +7,7 @@ use core::fmt;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::signal::{SigSet, Signal, killpg, raise};
 use nix::unistd::{Pid, getegid, getgid, getpgrp, getppid, getsid, setgid, tcgetpgrp, tcsetpgrp};
-use rustix::process::{WaitOptions, WaitStatus};
+use rustix::process::{WaitId, WaitIdOptions, WaitOptions, WaitStatus, waitid};
 use std::fs::File;
 use std::io::{self, IsTerminal as _};
 use std::os::fd::OwnedFd;
@@ -56,6 +56,12 @@ pub(super) fn next_child() -> Option<(Pid, WaitStatus)> {
     // The `waitpid` of nix loses the status of a process that a real-time signal has ended.
     let (pid, status) = rustix::process::wait(WaitOptions::NOHANG | WaitOptions::UNTRACED).ok()??;
     Some((Pid::from_raw(pid.as_raw_nonzero().get()), status))
+}
+
+/// Returns whether this process has children, which it has inherited through `exec`.
+pub(super) fn has_children() -> bool {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+    !matches!(waitid(WaitId::All, options), Err(rustix::io::Errno::CHILD))
 }
 
 /// A running command in its own process group.

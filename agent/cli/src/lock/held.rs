@@ -1,6 +1,6 @@
 //! A lock that the agent holds for a command.
 
-use super::command::{Command, End};
+use super::command::{Command, End, has_children};
 use super::job::{Job, OnLost};
 use super::lease::{Lease, now_ms};
 use super::processes::{Processes, TOKEN_VARIABLE};
@@ -55,6 +55,7 @@ impl Held<'_> {
     /// The command has not started, and the lock was released.
     pub(crate) async fn run(&mut self, env: &[(&str, String)], not_started: &str) -> anyhow::Result<Outcome> {
         let signals = self.signals.take().map_or_else(Signals::new, Ok)?;
+        let has_children = has_children();
         let mut watchdog = match self.job.on_lost {
             OnLost::Ignore => None,
             OnLost::Term | OnLost::Kill => {
@@ -62,7 +63,7 @@ impl Held<'_> {
                 Some(Watchdog::start(&self.job.client, &self.lease_path, connection)?)
             }
         };
-        match self.spawn(env, watchdog.as_mut()) {
+        match self.spawn(env, watchdog.as_mut(), has_children) {
             Ok(command) => Ok(Supervisor::new(self, command, signals, watchdog).run().await),
             Err(error) => {
                 if let Some(watchdog) = &mut watchdog {
@@ -74,9 +75,14 @@ impl Held<'_> {
         }
     }
 
-    fn spawn(&mut self, env: &[(&str, String)], watchdog: Option<&mut Watchdog>) -> anyhow::Result<Command> {
+    fn spawn(
+        &mut self,
+        env: &[(&str, String)],
+        watchdog: Option<&mut Watchdog>,
+        has_children: bool,
+    ) -> anyhow::Result<Command> {
         let connection = self.inherited.take().context("the command has run already")?;
-        let processes = Processes::new(&connection, self.token);
+        let processes = Processes::new(&connection, self.token, has_children);
         // The first order comes before the command, so that the command never runs without it.
         if let Some(watchdog) = watchdog {
             watchdog.instruct(self.lease.plan(), &processes, false);

@@ -36,7 +36,7 @@ pub(super) struct Processes {
 
 impl Processes {
     /// Returns the processes of a command that this process is about to start, and that will inherit `connection`.
-    pub(super) fn new(connection: &OwnedFd, token: u64) -> Self {
+    pub(super) fn new(connection: &OwnedFd, token: u64, has_children: bool) -> Self {
         let (wrapper, number) = (getpid().as_raw(), connection.as_raw_fd());
         let mut processes = Self {
             wrapper,
@@ -44,7 +44,8 @@ impl Processes {
             token,
             foreign: BTreeSet::new(),
             groups: BTreeSet::new(),
-            has_all_sessions: true,
+            // A search of all sessions takes long, and finds only descendants.
+            has_all_sessions: has_children,
         };
         processes.foreign = processes.find_groups();
         processes.has_all_sessions = false;
