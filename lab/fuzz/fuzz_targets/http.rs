@@ -56,7 +56,7 @@ async fn serve(text: &str) {
             (socket.with_access(Access::read_only()), is_trusted && reads),
             (
                 socket.with_access(Access::token(TOKEN)),
-                is_trusted && (has_token || path == "/"),
+                is_trusted && (has_token || matches!(path, "/" | "/livez" | "/readyz")),
             ),
             (socket.clone(), is_trusted),
         ] {
