@@ -29,7 +29,7 @@
 //! | run a nightly job on one of the replicas | [`Cluster::job`] |
 //! | let one replica at a time do something | [`Cluster::lock`], and the [guide to locks](guide::locks) |
 //! | have one leader with a public address | [`Cluster::elect`] |
-//! | divide tenants or partitions among the replicas | [`Cluster::shards`] |
+//! | divide tenants or partitions among the replicas | [`Cluster::named_shards`], [`Cluster::shards`] |
 //! | send messages and requests to other replicas | [`Topic`] |
 //! | let work finish when the process stops | [`Cluster::shutdown_within`] |
 //! | see the members and the problems of the cluster | [`Cluster::events`], [`Cluster::health`] |

@@ -29,7 +29,7 @@ pub use locks::{
     LockGuard, LockInfo, LockPages, LockRow, LockWatch, RunPlan,
 };
 use quorate_core::{Config, Duration, Instant, KeyRing, Member, NodeId, Security, Stats, Status};
-pub use shards::Shards;
+pub use shards::{Shards, ShardsInfo};
 use slot::{Reader, Wake, Writer, slot};
 use std::time::SystemTime;
 pub use topics::{Answer, Answers, Caller, HandlerError, Topic};

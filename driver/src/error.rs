@@ -123,12 +123,12 @@ pub enum LockError {
     OtherCapacity(u32),
     /// Replicas that began earlier use this name with another number of shards.
     #[error(
-        "this replica has {own} shards, but earlier replicas have {others}: use their number, or stop them first"
+        "this replica has {own} numbered shards, but earlier replicas have {others}: use their number, or stop them first"
     )]
     OtherShardCount {
-        /// The number of shards of this replica.
+        /// The number of shards of this replica. 0 stands for shards with names.
         own: usize,
-        /// The number of shards of the earlier replicas. 0 if the lock `NAME/replicas` is used for something else.
+        /// The number of shards of the earlier replicas. 0 stands for shards with names.
         others: usize,
     },
     /// An argument is out of range. The text names the argument, its value and the allowed range.
@@ -426,6 +426,38 @@ impl MessageError {
         }
     }
 }
+
+/// A [request for a shard](crate::Shards::request) has failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ShardError {
+    /// The name of the set and the number or name of the shard, as in `tenants/acme`.
+    pub shard: String,
+    /// The `name` of the replica that got the last attempt, or its id. `None` if no owner was found.
+    pub replica: Option<String>,
+    /// What has gone wrong. [`MessageError::may_have_run`] returns whether the request can safely be sent again.
+    pub cause: MessageError,
+}
+
+impl core::fmt::Display for ShardError {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        write!(f, "the request for the shard {:?}", self.shard)?;
+        if let Some(replica) = &self.replica {
+            write!(f, " at the replica {replica:?}")?;
+        }
+        f.write_str(" has failed: ")?;
+        match &self.cause {
+            MessageError::NoHolder => f.write_str("no replica ran the shard within the time limit"),
+            MessageError::Lookup(error) if error.retry_after().is_some() => {
+                f.write_str("the cluster has not answered which replica runs the shard")
+            }
+            MessageError::Lookup(error) => error.fmt(f),
+            cause => cause.fmt(f),
+        }
+    }
+}
+
+impl core::error::Error for ShardError {}
 
 impl From<Closed> for MessageError {
     fn from(Closed: Closed) -> Self {

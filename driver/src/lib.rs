@@ -85,10 +85,10 @@ pub mod witness {
     pub use quorate_witness::{Error, RELEASED, Witness};
 }
 
-/// Lists and watches of locks, requests for several locks, and the runs of jobs.
+/// Lists and watches of locks, requests for several locks, the runs of jobs, and the state of shards.
 pub mod locks {
     pub use crate::cluster::{
-        LastRun, Leaders, LockAllBuilder, LockInfo, LockPages, LockRow, LockWatch, RunPlan,
+        LastRun, Leaders, LockAllBuilder, LockInfo, LockPages, LockRow, LockWatch, RunPlan, ShardsInfo,
     };
     pub use quorate_core::{LockFilter, RunOutcome};
 }
@@ -96,6 +96,7 @@ pub mod locks {
 /// The answers to messages and requests.
 pub mod messages {
     pub use crate::cluster::{Answer, Answers, HandlerError};
+    pub use crate::error::ShardError;
 }
 
 /// For monitoring: the status and the statistics of a node, and the reasons that events and errors contain.

@@ -18,6 +18,7 @@ const CLUSTER: &str = "quorate::cluster";
 const JOBS: &str = "quorate::jobs";
 const LOCKS: &str = "quorate::locks";
 const MESSAGES: &str = "quorate::messages";
+const SHARDS: &str = "quorate::shards";
 
 /// Converts a duration to a number that subscribers can store: most of them know no `u128`.
 fn ms(duration: Duration) -> u64 {
@@ -223,4 +224,12 @@ pub(crate) fn lock_lost(node: NodeId, lease: &Lease, reason: LostReason, held: D
 pub(crate) fn lock_released(node: NodeId, lease: &Lease, held: Duration) {
     let (key, token, held_ms) = (lease.key(), lease.token(), ms(held));
     debug!(target: LOCKS, %node, key, token, held_ms, "a lock was released");
+}
+
+pub(crate) fn shard_began(node: NodeId, shards: &str, shard: &str, token: u64, reason: &str) {
+    info!(target: SHARDS, %node, shards, shard, token, reason, "the work of a shard begins");
+}
+
+pub(crate) fn shard_stopped(node: NodeId, shards: &str, shard: &str, reason: &str) {
+    info!(target: SHARDS, %node, shards, shard, reason, "the work of a shard stops");
 }

@@ -4,6 +4,7 @@ mod check;
 mod doctor;
 mod jobs;
 mod locks;
+mod shards;
 mod table;
 
 use crate::client::answers::{Event, Member, Status};
@@ -27,6 +28,8 @@ pub(crate) enum Inspect {
     Locks(locks::Locks),
     /// List and remove the records of planned jobs.
     Jobs(jobs::Jobs),
+    /// Show which replica runs how many shards, which shards have no owner, and how many have moved.
+    Shards(View),
     /// Print the events of the cluster from now on.
     Events(View),
     /// Show the keys that the agent's node accepts, and the number of peers that use each one.
@@ -64,6 +67,7 @@ pub(crate) fn run(command: &Inspect) -> anyhow::Result<ExitCode> {
             Inspect::Members(view) => members(view).await?,
             Inspect::Locks(args) => locks::run(args).await?,
             Inspect::Jobs(args) => jobs::run(args).await?,
+            Inspect::Shards(view) => shards::run(view).await?,
             Inspect::Events(view) => events(view).await?,
             Inspect::Keys(view) => keys(view).await?,
             Inspect::Check(client) => return check::run(client).await,

@@ -23,6 +23,7 @@
 //! | `DELETE /v1/locks/{key}?token=` | revokes a lock |
 //! | `POST /v1/locks/{key}` with `due_ms` or `within_ms` | takes the lock for a run of a planned job; the release records its `outcome` |
 //! | `GET /v1/jobs`, `DELETE /v1/jobs/{key}` | the last run of each job; the removal of such a record |
+//! | `GET /v1/shards` | which replica runs how many shards |
 //! | `GET /v1/status`, `/v1/members`, `/v1/events` | the state of the node, the members, a stream of events |
 //! | `GET /livez`, `/readyz`, `/metrics` | probes, and metrics in the text format of Prometheus |
 //! | `GET /` | a page for people; with `#token=..` at the end of the URL if the server needs a token |
@@ -39,6 +40,7 @@ mod leases;
 mod locks;
 mod node;
 mod problem;
+mod shards;
 mod status;
 mod waiters;
 
@@ -237,7 +239,9 @@ impl Api {
             };
         }
         match path {
-            "/v1/locks" | "/v1/jobs" | "/v1/status" | "/v1/members" | "/v1/events" if !is_get => {
+            "/v1/locks" | "/v1/jobs" | "/v1/shards" | "/v1/status" | "/v1/members" | "/v1/events"
+                if !is_get =>
+            {
                 Err(Problem::method("GET"))
             }
             "/v1/locks" => {
@@ -247,6 +251,7 @@ impl Api {
             }
             "/v1/status" => status::status(&self).await,
             "/v1/jobs" => jobs::list(&self.cluster, query.text("prefix")?.unwrap_or_default()).await,
+            "/v1/shards" => shards::list(&self.cluster).await,
             "/v1/members" => node::members(&self.cluster).await,
             "/v1/events" if query.text("recent")?.is_some() => Ok(node::recent_events(&self.cluster)),
             "/v1/events" => Ok(node::events(&self.cluster)),

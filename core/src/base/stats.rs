@@ -119,7 +119,7 @@ macro_rules! stats {
     ($($(#[doc = $doc:literal])+ $name:ident: $kind:ident in $unit:ident,)+) => {
         /// Counters since the start of the node, and some present values.
         ///
-        /// `Cluster::stats` of the async API sets the gauges, the counters of runs, `lock_waits` and `lock_holds`. They
+        /// `Cluster::stats` of the async API sets the gauges, the counters of runs and shards, `lock_waits` and `lock_holds`. They
         /// stay empty in a [`Node`](crate::Node) that another program drives. [`Status`](crate::Status) has the present
         /// values there.
         #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -230,6 +230,8 @@ stats! {
     runs_overdue: Counter in runs,
     /// Runs of scheduled jobs that no replica has finished in time. Several nodes can count the same run.
     runs_missed: Counter in runs,
+    /// Shards that have moved from another replica to this node.
+    shards_moved: Counter in shards,
     /// Times from the first transmission of a part of a message to its acknowledgement. Parts that were sent again do
     /// not count.
     round_trips: Histogram in seconds,
@@ -259,6 +261,10 @@ stats! {
     lock_requests_open: Gauge in requests,
     /// Number of runs on this node that are overdue, or that wait in place of an overdue run.
     runs_late: Gauge in runs,
+    /// Number of shards that this node runs.
+    shards_running: Gauge in shards,
+    /// Number of shards without a living owner, in the sets of shards in which this node takes part.
+    shards_unowned: Gauge in shards,
 }
 
 /// One value of [`Stats::iter`].

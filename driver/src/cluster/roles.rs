@@ -56,6 +56,7 @@ impl Role {
     /// is held.
     pub(super) async fn close(self) {
         self.withdraw();
+        self.lease.end_work();
         let handlers = pin!(self.permits.recv());
         let limit = self.cluster.config().message_timeout;
         self.cluster.within(limit, self.lease.run(handlers)).await;
@@ -76,5 +77,6 @@ impl Role {
 impl Drop for Role {
     fn drop(&mut self) {
         self.withdraw();
+        self.lease.unshare();
     }
 }

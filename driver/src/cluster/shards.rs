@@ -1,110 +1,211 @@
-//! Shards: a fixed number of pieces of work that the replicas divide among themselves.
+//! Shards: pieces of work that the replicas divide among themselves.
 //!
-//! Each replica that takes part holds the read lock `NAME/replicas` and watches it. From its holders, all nodes compute
-//! the same plan. The plan only decides who requests the lock `NAME/SHARD`. That lock decides who works, so a node with
-//! an outdated plan does no harm.
+//! The lock `NAME/SHARD` decides who works on a shard. Each replica lists those locks, and computes a plan that moves as
+//! few shards as possible. The plan only decides who requests which lock, so an outdated plan does no harm.
 
+mod overview;
 mod plan;
+mod planner;
+mod replicas;
+mod running;
 
-use super::concurrent::Tasks;
-use super::roles::Role;
-use super::work::{Work, end_of_loop};
-use super::{
-    Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockRow, LockWatch, RESTART_PAUSE, Topic, lock, unless,
-};
-use crate::error::{LockError, MessageError, WorkError};
-use alloc::boxed::Box;
+use super::work::end_of_loop;
+use super::{Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockRow, Topic, lock, unless};
+use crate::error::{LockError, MessageError, ShardError, WorkError};
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::{String, ToString as _};
 use alloc::sync::Arc;
+use alloc::vec;
 use alloc::vec::Vec;
-use async_lock::Semaphore;
 use core::convert::Infallible;
+use core::fmt::Display;
 use core::future::pending;
 use core::pin::pin;
 use event_listener::Event;
 use futures_util::future::{Either, select};
-use futures_util::stream::TryStreamExt as _;
-use quorate_core::{Duration, NodeId};
+pub use overview::ShardsInfo;
+use planner::{Planner, ShardLock};
+use quorate_core::{Duration, LockFilter, NodeId};
+use replicas::{PREFIX, Replica, SetId, Stage};
+pub(crate) use running::ShardCounts;
+use running::{Running, StopReason};
 use std::sync::Mutex;
+use twox_hash::XxHash64;
 
 /// Maximum number of shards: half of the default `max_locks`.
 const MAX_COUNT: usize = 10_000;
-/// Maximum number of open requests for the locks of shards: half of the limit of a node.
-const MAX_REQUESTS: usize = 512;
-/// Name of the number of shards in the metadata of the lock `NAME/replicas`.
-const COUNT: &str = "shards";
-/// Name in that metadata that marks a replica which only finishes its work.
-const FINISHING: &str = "finishing";
+/// Maximum length of the name of a set, in bytes. It leaves room for the rest of each key.
+const MAX_NAME: usize = 200;
+/// Maximum length of a key, in bytes.
+const MAX_KEY: usize = 255;
+/// Time after which a replica gets shards from healthy replicas. It is longer than a usual step of a rollout, and than the
+/// life of a process that keeps crashing.
+const SETTLES_AFTER: Duration = Duration::from_secs(30);
+/// The name of the number of moves in the metadata of a shard's lock.
+const MOVES: &str = "moves";
 
 impl Cluster {
     /// Prepares `count` shards, from 1 to 10,000, with the numbers 0 to `count - 1`. They use the locks `NAME/0`,
-    /// `NAME/1` and so on, and `NAME/replicas`.
+    /// `NAME/1` and so on, and `shards:NAME`. The name has 1 to 200 bytes, and does not begin with `shards:`.
+    ///
+    /// [`Shards::shard_of`] maps any number of keys to these shards.
     ///
     /// ```no_run
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # async fn next_batch(tenant: usize, token: u64) {}
-    /// let work = |tenant, lease: quorate_driver::Lease| async move {
+    /// # async fn next_batch(partition: usize, token: u64) {}
+    /// let work = |partition, lease: quorate_driver::Lease| async move {
     ///     while !lease.should_finish() {
-    ///         next_batch(tenant, lease.token()).await;
+    ///         next_batch(partition, lease.token()).await;
     ///     }
     /// };
-    /// cluster.shards("tenants", 16).run(work).await?;
+    /// cluster.shards("partitions", 16).run(work).await?;
     /// # Ok(())
     /// # }
     /// ```
     pub fn shards(&self, name: impl Into<String>, count: usize) -> Shards {
         Shards {
-            cluster: self.clone(),
-            name: name.into(),
-            count,
-            ttl: None,
-            finish_within: Duration::ZERO,
-            directory: Arc::new(Directory {
-                turn: Semaphore::new(1),
-                known: Mutex::default(),
-            }),
+            group: Group::new(self, name.into(), Names::numbered(count)),
+            parse: |name| name.parse().unwrap_or_default(),
+        }
+    }
+
+    /// Prepares one shard for each of the `names`, such as tenants. [`Shards::set_names`] replaces them later, and has the
+    /// limits. Otherwise the shards are as those of [`Cluster::shards`], with the locks `NAME/SHARD`.
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn serve(tenant: String, lease: quorate_driver::Lease) {}
+    /// cluster.named_shards("tenants", ["acme", "globex"]).run(serve).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn named_shards(
+        &self,
+        name: impl Into<String>,
+        names: impl IntoIterator<Item: AsRef<str>>,
+    ) -> Shards<String> {
+        Shards {
+            group: Group::new(self, name.into(), Names::new(names)),
+            parse: |name| name.into(),
         }
     }
 }
 
-/// A fixed number of pieces of work that the replicas divide among themselves. It can be cloned, and is a
-/// [handle](crate::Cluster) that keeps the node running.
+/// Pieces of work that the replicas divide among themselves. `S` is the number or the name of a shard. It can be cloned,
+/// and is a [handle](crate::Cluster) that keeps the node running.
 ///
-/// Each shard runs on at most one replica at a time, under a lock. The replicas' numbers of shards differ by at most
-/// one. When a replica joins or leaves, its share of the shards moves, and on average at most as many others.
+/// Each shard runs on at most one replica at a time, under a lock, and stays there as long as it can:
+///
+/// - A shard without an owner goes at once to the replica with the fewest shards. After the death of a replica, that is a
+///   replica that has taken part for 30 s, if there is one.
+/// - A healthy replica gives up shards only to even out the numbers, a few at a time, and only to a replica that has taken
+///   part for 30 s. If all replicas are newer than that, they even out at once.
+///
+/// So the numbers differ by at most one soon after those 30 s, and a rollout moves each shard about once. Later versions
+/// may divide the shards differently.
 #[derive(Clone, Debug)]
 #[must_use = "this node runs no shard until `run` is awaited"]
-pub struct Shards {
+pub struct Shards<S = usize> {
+    group: Group,
+    parse: fn(&str) -> S,
+}
+
+/// The parts of [`Shards`] that are the same for numbers and names.
+#[derive(Clone, Debug)]
+struct Group {
     cluster: Cluster,
     name: String,
-    count: usize,
     ttl: Option<Duration>,
     finish_within: Duration,
-    directory: Arc<Directory>,
+    known: Arc<Known>,
 }
 
-/// The plan that [`Shards::owner`] reads.
+/// The state that the clones of [`Shards`] share.
 #[derive(Debug)]
-struct Directory {
-    /// Lets one caller query the replicas while the other callers wait for the result.
-    ///
-    /// It is not an async `Mutex`, because that reads the real clock, and simulations would not repeat.
-    turn: Semaphore,
-    known: Mutex<Known>,
+struct Known {
+    names: Mutex<Arc<Names>>,
+    names_changed: Event,
+    /// The replica that each shard's last request has found. It has at most [`MAX_COUNT`] entries.
+    owners: Mutex<BTreeMap<String, NodeId>>,
 }
 
-#[derive(Debug, Default)]
-struct Known {
-    watch: Option<LockWatch>,
-    /// `None` if the replicas may have changed since the last query.
-    owners: Option<Vec<NodeId>>,
+/// The shards of a set.
+#[derive(Debug)]
+struct Names {
+    /// Sorted, and without duplicates.
+    list: Vec<Arc<str>>,
+    id: SetId,
+}
+
+impl Names {
+    fn new(names: impl IntoIterator<Item: AsRef<str>>) -> Self {
+        let mut list: Vec<Arc<str>> = names.into_iter().map(|name| name.as_ref().into()).collect();
+        list.sort_unstable();
+        list.dedup();
+        let hash = list
+            .iter()
+            .fold(0, |seed, name| XxHash64::oneshot(seed, name.as_bytes()));
+        let id = SetId {
+            count: list.len(),
+            names: Some(hash),
+        };
+        Self { list, id }
+    }
+
+    fn numbered(count: usize) -> Self {
+        Self {
+            id: SetId { count, names: None },
+            ..Self::new((0..count.min(MAX_COUNT)).map(|number| number.to_string()))
+        }
+    }
+
+    fn place(&self, name: &str) -> Option<usize> {
+        self.list.binary_search_by(|known| (**known).cmp(name)).ok()
+    }
 }
 
 impl Shards {
+    /// Returns the shard of a key: XXH64 of the key with the seed 0, modulo the number of shards. The result is the same
+    /// on all platforms and in all versions.
+    ///
+    /// ```
+    /// # fn example(cluster: quorate_driver::Cluster) {
+    /// assert_eq!(cluster.shards("orders", 1000).shard_of("abc"), 249);
+    /// # }
+    /// ```
+    pub fn shard_of(&self, key: impl AsRef<[u8]>) -> usize {
+        shard_of(key.as_ref(), self.group.names().id.count)
+    }
+}
+
+fn shard_of(key: &[u8], count: usize) -> usize {
+    // The remainder is below `count`, so it fits.
+    XxHash64::oneshot(0, key).checked_rem(count as u64).unwrap_or(0) as usize
+}
+
+impl Shards<String> {
+    /// Replaces the names, for this value and its clones. The work of a removed shard stops as if the shard had moved.
+    ///
+    /// Each replica sets its own names, and they may differ for a while. A shard runs if any replica has its name. Only
+    /// replicas with the same names even out their numbers.
+    ///
+    /// # Errors
+    /// [`LockError::Invalid`] for more than 10,000 names, for an empty name, and if `NAME/SHARD` has more than 255 bytes.
+    /// The earlier names stay then.
+    pub fn set_names(&self, names: impl IntoIterator<Item: AsRef<str>>) -> Result<(), LockError> {
+        let (names, known) = (Names::new(names), &self.group.known);
+        self.group.check(&names)?;
+        *lock(&known.names) = Arc::new(names);
+        known.names_changed.notify(usize::MAX);
+        Ok(())
+    }
+}
+
+impl<S> Shards<S> {
     /// Sets the length of the leases, as [`LockBuilder::ttl`] does. If a replica dies, its shards pause this long.
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.ttl = Some(ttl);
+        self.group.ttl = Some(ttl);
         self
     }
 
@@ -113,7 +214,7 @@ impl Shards {
     ///
     /// When this node stops, the limit of [`Cluster::shutdown_within`] applies instead.
     pub fn finish_within(mut self, limit: Duration) -> Self {
-        self.finish_within = limit;
+        self.group.finish_within = limit;
         self
     }
 
@@ -123,224 +224,299 @@ impl Shards {
     /// The work of a shard runs as in [`LockBuilder::run`]: it is dropped if the lock is lost, and the next replica
     /// begins only after it has ended or was dropped. If it returns although the shard stays here, it begins again after
     /// 1 s, with a new token. All work runs in the task of this future. A task that the work spawns is not stopped, so
-    /// that task has to check the lease.
+    /// that task has to check the lease. [`Lease::share`] passes the state of the work to the handlers of requests.
     ///
     /// # Errors
     /// [`WorkError::NotAcquired`] with
     /// - [`LockError::OtherShardCount`] if earlier replicas use another number of shards. To change the number, stop all
     ///   of them first;
-    /// - another error that no further attempt can correct, such as an invalid ttl or number of shards.
+    /// - another error that no further attempt can correct, such as an invalid ttl, name or number of shards.
     ///
     /// # Panics
     /// If `work` panics. The other replicas then take all shards of this replica.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work of all shards, and then passes them to the other replicas.
-    pub async fn run<F: Future<Output = ()>>(
-        self,
-        work: impl Fn(usize, Lease) -> F,
-    ) -> Result<(), WorkError> {
-        self.check(0)?;
-        let assigned = Assigned::default();
-        let requests = Semaphore::new(MAX_REQUESTS);
-        let run_shard = |shard| Box::pin(self.run_shard(shard, &assigned, &requests, &work));
-        let Tasks(shards) = &mut Tasks((0..self.count).map(run_shard).collect());
-        match select(pin!(self.take_part(&assigned)), shards.try_collect()).await {
-            Either::Left((error, _)) => Err(error.into()),
-            Either::Right((Ok(()), _)) => end_of_loop(&self.cluster.handle.shared).await,
-            Either::Right((Err(error), _)) => Err(error.into()),
+    pub async fn run<F: Future<Output = ()>>(self, work: impl Fn(S, Lease) -> F) -> Result<(), WorkError> {
+        let Self { group, parse } = self;
+        group.check(&group.names())?;
+        let shared = &group.cluster.handle.shared;
+        let running = Running::new(Arc::clone(shared));
+        let work = move |name: &str, lease| work(parse(name), lease);
+        match select(pin!(group.take_part(&running)), pin!(running.run(&group, &work))).await {
+            Either::Left((error, _)) | Either::Right((Err(error), _)) => Err(error.into()),
+            Either::Right((Ok(()), _)) => end_of_loop(shared).await,
         }
     }
 
-    /// Holds the lock of the replicas, and keeps `assigned` up to date. Returns only after an error.
-    async fn take_part(&self, assigned: &Assigned) -> LockError {
-        let cluster = &self.cluster;
-        let request = self.with_ttl(cluster.lock_shared(self.replicas_key()));
-        let request = request.metadata(COUNT, self.count.to_string());
+    /// Returns the replica that holds the lock of a shard, or `None` if the shard has no owner now. This node does not have
+    /// to take part itself, and need not know the name of the shard. Each call asks the coordinator.
+    ///
+    /// # Errors
+    /// [`LockError::Invalid`] if the number or name is out of range, [`LockError::OtherShardCount`], and the errors of
+    /// [`Cluster::lock_info`].
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future has no effect.
+    pub fn owner<N: Display>(
+        &self,
+        shard: N,
+    ) -> impl Future<Output = Result<Option<NodeId>, LockError>> + use<'_, S, N> {
+        let (group, shard) = (&self.group, shard.to_string());
+        async move { group.owner(&shard).await }
+    }
+
+    /// Sends a request to the replica that runs a shard, which may be this node, and returns the reply of its handler for
+    /// `topic`. The handler gets the state of the shard's work from [`Caller::state`](crate::Caller::state).
+    ///
+    /// While the shard moves or has no owner, the request waits for the next owner, within the time limit of the topic. It
+    /// runs at most once. This value and its clones remember the owners, so most requests need no query.
+    ///
+    /// # Errors
+    /// The error names the shard and the replica. Its cause is an error of [`Election::request`](crate::Election::request).
+    ///
+    /// # Cancel safety
+    /// The same as for [`Topic::request`].
+    pub fn request<'a, N: Display, Q, R>(
+        &'a self,
+        shard: N,
+        topic: &'a Topic<Q, R>,
+        request: &Q,
+    ) -> impl Future<Output = Result<R, ShardError>> + use<'a, S, N, Q, R> {
+        let (group, shard) = (&self.group, shard.to_string());
+        let payload = group.check_shard(&shard).map_err(MessageError::Lookup);
+        let payload = payload.and_then(|()| topic.encode(true, &group.key(&shard), request));
+        async move {
+            let (shard, replica) = (&shard, &Mutex::new(None));
+            let find = move |has_failed| async move {
+                let owner = group.find(shard, has_failed).await.map_err(MessageError::Lookup);
+                // A replica that has left may no longer be a member when the error is known.
+                *lock(replica) = owner.as_ref().ok().and_then(|&owner| Some(group.name_of(owner?)));
+                owner
+            };
+            let reply = async { topic.request_holder(payload?, find).await };
+            reply.await.map_err(|cause| {
+                if !matches!(cause, MessageError::Failed(_)) {
+                    lock(&group.known.owners).remove(shard);
+                }
+                ShardError {
+                    shard: group.key(shard),
+                    replica: lock(replica).take(),
+                    cause,
+                }
+            })
+        }
+    }
+}
+
+impl Group {
+    fn new(cluster: &Cluster, name: String, names: Names) -> Self {
+        Self {
+            cluster: cluster.clone(),
+            name,
+            ttl: None,
+            finish_within: Duration::ZERO,
+            known: Arc::new(Known {
+                names: Mutex::new(Arc::new(names)),
+                names_changed: Event::new(),
+                owners: Mutex::default(),
+            }),
+        }
+    }
+
+    fn names(&self) -> Arc<Names> {
+        Arc::clone(&lock(&self.known.names))
+    }
+
+    /// Waits until the names are not those of `set`. Cancel safe.
+    async fn names_differ(&self, set: SetId) {
+        loop {
+            let listener = self.known.names_changed.listen();
+            if self.names().id != set {
+                return;
+            }
+            listener.await;
+        }
+    }
+
+    /// Holds the lock of the replicas, and follows the plan. Returns only after an error.
+    async fn take_part(&self, running: &Running) -> LockError {
         let mut held = None;
         let following = async {
             loop {
-                let guard = cluster.retry(|| request.clone().acquire()).await;
-                let guard: &LockGuard = held.insert(guard?);
-                unless(guard.lost(), self.follow_plan(assigned))
-                    .await
-                    .transpose()?;
-                assigned.set(Vec::new());
-                held = None;
+                let own = Replica {
+                    id: self.cluster.id(),
+                    since: None,
+                    set: self.names().id,
+                    stage: Stage::New,
+                };
+                let guard = self.publish(own).await?;
+                let since = Some(guard.token());
+                let held = held.insert((guard, Replica { since, ..own }));
+                match select(
+                    pin!(self.keep_published(held)),
+                    pin!(Planner::new(self, running).run()),
+                )
+                .await
+                {
+                    Either::Left((lost, _)) => lost?,
+                    Either::Right((Err(error), _)) => return Err(error),
+                }
+                running.stop_unless(StopReason::NoShare, |_| false);
             }
         };
-        match unless::<Result<Infallible, _>>(cluster.leaving(), following).await {
+        match unless::<Result<Infallible, _>>(self.cluster.leaving(), following).await {
             Some(Err(LockError::Closed)) | None => {}
             Some(Err(error)) => return error,
         }
         // The other replicas may request the shards now. But no replica with another number of shards may begin while
         // the work finishes here.
-        let _finishing = request.metadata(FINISHING, "").acquire().await;
-        drop(held);
+        if let Some((guard, own)) = held {
+            let stage = Stage::Finishing;
+            let _finishing = self.publish(Replica { stage, ..own }).await;
+            drop(guard);
+            pending().await
+        }
         pending().await
     }
 
-    async fn follow_plan(&self, assigned: &Assigned) -> Result<Infallible, LockError> {
-        let (cluster, key) = (&self.cluster, self.replicas_key());
-        let mut watch = cluster.retry(|| cluster.watch_lock(&key)).await?;
+    async fn publish(&self, own: Replica) -> Result<LockGuard, LockError> {
+        let request = own.describe(self.with_ttl(self.cluster.lock_shared(self.replicas_key())));
+        self.cluster.retry(|| request.clone().acquire()).await
+    }
+
+    /// Replaces the lock of this replica whenever its metadata has changed. Returns `Ok` when the lock is lost.
+    async fn keep_published(&self, held: &mut (LockGuard, Replica)) -> Result<(), LockError> {
+        let cluster = &self.cluster;
+        let settles_at = cluster.instant() + SETTLES_AFTER;
         loop {
-            let owners = self.plan(&watch.next().await.ok_or(LockError::Closed)?)?;
-            assigned.set(owners.iter().map(|&owner| owner == cluster.id()).collect());
-        }
-    }
-
-    /// Runs a shard whenever it is assigned to this replica. Returns `Ok` when the node shuts down.
-    async fn run_shard<F: Future<Output = ()>>(
-        &self,
-        shard: usize,
-        assigned: &Assigned,
-        requests: &Semaphore,
-        work: &impl Fn(usize, Lease) -> F,
-    ) -> Result<(), LockError> {
-        let (cluster, shared) = (&self.cluster, &self.cluster.handle.shared);
-        let mut pause = Duration::ZERO;
-        loop {
-            let acquire = async {
-                if !pause.is_zero() {
-                    unless(assigned.wait(shard, false), cluster.sleep(pause)).await;
-                }
-                assigned.wait(shard, true).await;
-                let request = || self.with_ttl(cluster.lock(self.key(shard))).acquire();
-                let acquire_in_turn = async {
-                    let _turn = requests.acquire().await;
-                    cluster.retry(request).await
-                };
-                unless(assigned.wait(shard, false), acquire_in_turn).await
-            };
-            let (_work, guard) = match Work::begin(shared, acquire).await {
-                Err(_) | Ok((_, Some(Err(LockError::Closed)))) => return Ok(()),
-                Ok((work, Some(guard))) => (work, guard?),
-                Ok((_, None)) => continue,
-            };
-            let role = Role::new(cluster, guard.lease());
-            let moved = async {
-                assigned.wait(shard, false).await;
-                guard.request_finish();
-                if !self.finish_within.is_zero() {
-                    let _ = cluster.sleep(self.finish_within).await;
-                }
-            };
-            let ended = unless(moved, guard.run(pin!(work(shard, guard.lease())))).await;
-            role.close().await;
-            let has_returned_early = ended.flatten().is_some() && !guard.should_finish();
-            pause = if has_returned_early {
-                RESTART_PAUSE
-            } else {
-                Duration::ZERO
-            };
-        }
-    }
-
-    /// Returns the replica to which a shard is assigned, or `None` if no replica takes part. This node does not have to
-    /// take part itself.
-    ///
-    /// While a shard moves, the result can be a replica that does not run it yet, or no longer does. [`Shards::request`] handles
-    /// that.
-    ///
-    /// This value and its clones keep one watch for all shards. So only the first call, and the first call after a replica
-    /// has joined or left, send a query. Without a quorum, the result can be outdated.
-    ///
-    /// # Errors
-    /// [`LockError::Invalid`] if there is no such shard, [`LockError::OtherShardCount`], and the
-    /// errors of [`Cluster::lock_info`]. The call takes at most `message_timeout`.
-    ///
-    /// # Cancel safety
-    /// Cancel safe: dropping the future has no effect.
-    pub async fn owner(&self, shard: usize) -> Result<Option<NodeId>, LockError> {
-        self.check(shard)?;
-        let known = &self.directory.known;
-        let look_up = async {
-            let _turn = self.directory.turn.acquire().await;
-            let has_watch = {
-                let mut known = lock(known);
-                while known.watch.as_mut().is_some_and(LockWatch::take_change) {
-                    known.owners = None;
-                }
-                if let Some(owners) = &known.owners {
-                    return Ok(owners.get(shard).copied());
-                }
-                known.watch.is_some()
-            };
-            if !has_watch {
-                let watch = self.cluster.watch_lock(self.replicas_key()).await?;
-                lock(known).watch = Some(watch);
-            }
-            let owners = self.plan(&self.cluster.lock_info(self.replicas_key()).await?)?;
-            Ok(lock(known).owners.insert(owners).get(shard).copied())
-        };
-        let limit = self.cluster.config().message_timeout;
-        let found = self.cluster.within(limit, look_up).await;
-        found.unwrap_or(Err(LockError::Timeout))
-    }
-
-    /// Sends a request to the replica that runs a shard, which may be this node, and returns the reply of its handler for
-    /// `topic`. It follows a shard that moves, as [`Election::request`](crate::Election::request) follows the leader.
-    ///
-    /// # Errors
-    /// Those of [`Election::request`](crate::Election::request).
-    ///
-    /// # Cancel safety
-    /// The same as for [`Topic::request`].
-    pub fn request<'a, Q, R>(
-        &'a self,
-        shard: usize,
-        topic: &'a Topic<Q, R>,
-        request: &Q,
-    ) -> impl Future<Output = Result<R, MessageError>> + use<'a, Q, R> {
-        let payload = topic.encode(true, &self.key(shard), request);
-        let find = move |has_failed| async move {
-            // The previous owner may still be finishing its work.
-            if has_failed {
-                let info = self
-                    .cluster
-                    .lock_info(self.key(shard))
+            let (guard, mut own) = (&held.0, held.1);
+            let replace = async move {
+                let changed = self.names_differ(own.set);
+                if own.stage != Stage::New {
+                    changed.await;
+                } else if cluster
+                    .within(settles_at.saturating_since(cluster.instant()), changed)
                     .await
-                    .map_err(MessageError::Lookup)?;
-                return Ok(info.holders.first().map(|holder| holder.owner));
+                    .is_none()
+                {
+                    own.stage = Stage::Settled;
+                }
+                own.set = self.names().id;
+                Ok::<_, LockError>((self.publish(own).await?, own))
+            };
+            match unless(guard.lost(), replace).await {
+                Some(replaced) => *held = replaced?,
+                None => return Ok(()),
             }
-            self.owner(shard).await.map_err(MessageError::Lookup)
-        };
-        async move { topic.request_holder(payload?, find).await }
-    }
-
-    fn check(&self, shard: usize) -> Result<(), LockError> {
-        Err(LockError::Invalid(match self.count {
-            count if !(1..=MAX_COUNT).contains(&count) => {
-                format!("the number of shards is {count}; allowed: 1 to {MAX_COUNT}")
-            }
-            count if shard >= count => format!("there is no shard {shard}; allowed: below {count}"),
-            _ => return Ok(()),
-        }))
-    }
-
-    /// Returns the owner of each shard. The replica that has taken part for the longest time decides their number.
-    fn plan(&self, replicas: &LockInfo) -> Result<Vec<NodeId>, LockError> {
-        let count_of = |row: &LockRow| row.get(COUNT).and_then(|count| count.parse().ok()).unwrap_or(0);
-        let own = self.count;
-        if let Some(others) = replicas
-            .holders
-            .first()
-            .map(count_of)
-            .filter(|&others| others != own)
-        {
-            return Err(LockError::OtherShardCount { own, others });
         }
-        let takes_part = |row: &&LockRow| count_of(row) == own && row.get(FINISHING).is_none();
-        let agreeing = replicas.holders.iter().filter(takes_part);
-        Ok(plan::plan(own, agreeing.map(|row| row.owner)))
     }
 
-    fn key(&self, shard: usize) -> String {
+    /// Returns the replicas that have this replica's number of shards. The oldest replica decides that number.
+    fn replicas(&self, info: &LockInfo) -> Result<Vec<Replica>, LockError> {
+        let (mut replicas, own) = (Replica::all(info), self.names().id.numbered());
+        match replicas.first().map(|oldest| oldest.set.numbered()) {
+            Some(others) if others != own => return Err(LockError::OtherShardCount { own, others }),
+            _ => replicas.retain(|replica| replica.set.numbered() == own),
+        }
+        Ok(replicas)
+    }
+
+    /// Returns the lock of each of the names.
+    async fn list(&self, names: &Names) -> Result<Vec<ShardLock>, LockError> {
+        let mut locks = vec![ShardLock::default(); names.list.len()];
+        let add = |shard: &str, row: &LockRow| {
+            if let Some(place) = names.place(shard) {
+                locks[place].add(row);
+            }
+        };
+        for_each_lock(&self.cluster, &self.name, add).await?;
+        Ok(locks)
+    }
+
+    async fn owner(&self, shard: &str) -> Result<Option<NodeId>, LockError> {
+        self.check_shard(shard)?;
+        if self.names().id.names.is_none() {
+            // With another number, `shard_of` has chosen the wrong shard.
+            self.replicas(&self.cluster.lock_info(self.replicas_key()).await?)?;
+        }
+        let info = self.cluster.lock_info(self.key(shard)).await?;
+        Ok(info.holders.first().map(|holder| holder.owner))
+    }
+
+    /// Returns the owner that the last request has found, unless an attempt of this request has failed.
+    async fn find(&self, shard: &str, has_failed: bool) -> Result<Option<NodeId>, LockError> {
+        let known = lock(&self.known.owners).get(shard).copied();
+        if known.is_some() && !has_failed {
+            return Ok(known);
+        }
+        let owner = self.owner(shard).await?;
+        let mut owners = lock(&self.known.owners);
+        if owners.len() >= MAX_COUNT && known.is_none() {
+            owners.clear();
+        }
+        owners.extend(owner.map(|owner| (shard.into(), owner)));
+        Ok(owner)
+    }
+
+    /// Returns the name of a node, or its id if it has no known name.
+    fn name_of(&self, id: NodeId) -> String {
+        let name = match id == self.cluster.id() {
+            true => Some(self.cluster.config().name.clone()),
+            false => self.cluster.member(id).map(|member| member.name),
+        };
+        name.filter(|name| !name.is_empty())
+            .unwrap_or_else(|| id.to_string())
+    }
+
+    fn check(&self, names: &Names) -> Result<(), LockError> {
+        self.check_set(names.id)?;
+        names.list.iter().try_for_each(|shard| self.check_length(shard))
+    }
+
+    fn check_set(&self, SetId { count, names }: SetId) -> Result<(), LockError> {
+        let (name, least) = (&self.name, usize::from(names.is_none()));
+        if !(1..=MAX_NAME).contains(&name.len()) || name.starts_with(PREFIX) {
+            let allowed = format!("1 to {MAX_NAME} bytes that do not begin with {PREFIX:?}");
+            return Err(LockError::Invalid(format!(
+                "the name of the shards is {name:?}; allowed: {allowed}"
+            )));
+        }
+        if !(least..=MAX_COUNT).contains(&count) {
+            let text = format!("the number of shards is {count}; allowed: {least} to {MAX_COUNT}");
+            return Err(LockError::Invalid(text));
+        }
+        Ok(())
+    }
+
+    fn check_length(&self, shard: &str) -> Result<(), LockError> {
+        let most = MAX_KEY.saturating_sub(self.name.len() + 1);
+        match shard.len() {
+            len if (1..=most).contains(&len) => Ok(()),
+            len => Err(LockError::Invalid(format!(
+                "the name of the shard {shard:?} has {len} bytes; allowed: 1 to {most}"
+            ))),
+        }
+    }
+
+    fn check_shard(&self, shard: &str) -> Result<(), LockError> {
+        let names = self.names();
+        self.check_set(names.id)?;
+        if names.id.names.is_none() && names.place(shard).is_none() {
+            let count = names.id.count;
+            return Err(LockError::Invalid(format!(
+                "there is no shard {shard}; allowed: below {count}"
+            )));
+        }
+        self.check_length(shard)
+    }
+
+    fn key(&self, shard: &str) -> String {
         format!("{}/{shard}", self.name)
     }
 
     fn replicas_key(&self) -> String {
-        format!("{}/replicas", self.name)
+        replicas::key(&self.name)
     }
 
     fn with_ttl(&self, request: LockBuilder) -> LockBuilder {
@@ -351,28 +527,46 @@ impl Shards {
     }
 }
 
-/// The shards that the plan gives to this replica.
-#[derive(Default)]
-struct Assigned {
-    /// Indexed by shard. Empty while this replica has no plan.
-    shards: Mutex<Vec<bool>>,
-    changed: Event,
+/// Calls `visit` with the name of the shard for each holder and waiter of the shards `name`.
+async fn for_each_lock(
+    cluster: &Cluster,
+    name: &str,
+    mut visit: impl FnMut(&str, &LockRow),
+) -> Result<(), LockError> {
+    let prefix = format!("{name}/");
+    let mut pages = cluster.list_locks(LockFilter::new().key(&format!("{prefix}*")));
+    while let Some(rows) = pages.next().await {
+        for row in &rows? {
+            // The filter treats `*` and `?` in the name as wildcards.
+            if let Some(shard) = row.key.strip_prefix(&prefix) {
+                visit(shard, row);
+            }
+        }
+    }
+    Ok(())
 }
 
-impl Assigned {
-    fn set(&self, shards: Vec<bool>) {
-        *lock(&self.shards) = shards;
-        self.changed.notify(usize::MAX);
-    }
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-    /// Waits until the shard is assigned to this replica, or with `false` until it is not.
-    async fn wait(&self, shard: usize, is_assigned: bool) {
-        loop {
-            let listener = self.changed.listen();
-            if lock(&self.shards).get(shard).copied().unwrap_or(false) == is_assigned {
-                return;
+    /// The hashes are those of the reference implementation of XXH64.
+    #[test]
+    fn shard_of_key_is_the_same_in_all_versions() {
+        let vectors: [(&str, u64); 3] = [
+            ("", 0xef46_db37_51d8_e999),
+            ("a", 0xd24e_c4f1_a98c_6e5b),
+            ("abc", 0x44bc_2cf5_ad77_0999),
+        ];
+        for (key, hash) in vectors {
+            for count in [1, 16, 1000, 9973] {
+                assert_eq!(
+                    shard_of(key.as_bytes(), count) as u64,
+                    hash % count as u64,
+                    "{key}"
+                );
             }
-            listener.await;
         }
+        assert_eq!(shard_of(b"abc", 1000), 249);
     }
 }

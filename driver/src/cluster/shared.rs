@@ -3,6 +3,7 @@
 use super::events::{History, Subscriber};
 use super::locks::Runs;
 use super::roles::Roles;
+use super::shards::ShardCounts;
 use super::slot::{OpKey, Reader, Writer, lock};
 use super::topics::{Queues, ReplyPath};
 use super::work::Works;
@@ -59,6 +60,7 @@ pub(crate) struct Shared {
     pub(crate) roles: Roles,
     pub(crate) works: Works,
     pub(crate) runs: Runs,
+    pub(crate) shards: ShardCounts,
     pub(super) history: History,
     view: RwLock<View>,
     /// Notified after each change of the view.
@@ -90,6 +92,7 @@ impl Shared {
             roles: Roles::default(),
             works: Works::default(),
             runs: Runs::default(),
+            shards: ShardCounts::default(),
             history: History::default(),
             view: RwLock::new(view),
             changed: Event::new(),

@@ -29,6 +29,7 @@ impl<I: Io> Driver<I> {
         stats.messages_refused += self.outgoing.unreported_failures() + self.messages_without_topic;
         self.locks.add_to(&mut stats);
         self.shared.runs.add_to(&mut stats);
+        self.shared.shards.add_to(&mut stats);
         let records = self.node.local_runs(MAX_JOBS).into_iter();
         stats.job_successes = records
             .map(|(key, record)| {

@@ -1,29 +1,59 @@
-//! A service that divides 16 tenants among its replicas, runs two planned jobs, and sends two kinds of requests.
+//! A service that divides the tenants of a table among its replicas. Each tenant has a state in memory, which requests
+//! reach. The service also has a leader and two planned jobs.
 
-use quorate::messages::{Answer, HandlerError};
+use quorate::messages::{Answer, HandlerError, ShardError};
 use quorate::{Cluster, Lease, MessageError};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-pub const TENANTS: usize = 16;
 /// The tenants of a replica that dies pause this long.
 const TTL: Duration = Duration::from_secs(5);
+/// Interval at which each replica reads the table of tenants, and the time limit for that.
+const REFRESH: Duration = Duration::from_secs(5);
 
 /// A step of the service, for its log.
 #[derive(Debug)]
 pub enum Event {
-    Work { tenant: usize, token: u64 },
+    Begin { tenant: String, token: u64 },
+    Work { tenant: String, token: u64 },
+    End { tenant: String },
     Job { name: &'static str, due: SystemTime },
-    Owner(Result<String, MessageError>),
+    TableFailed(String),
+    Steps(Result<u64, ShardError>),
     Quota(Result<u32, MessageError>),
     Names(Result<Vec<Answer<String>>, MessageError>),
 }
 
-/// Runs one replica until `stop` ends and its work has finished.
-pub async fn run<R>(cluster: Cluster, stop: impl Future, report: R) -> Result<(), HandlerError>
+/// The state that a replica keeps in memory for each of its tenants.
+#[derive(Default)]
+struct Tenant {
+    steps: AtomicU64,
+}
+
+/// Runs one replica until `stop` ends and its work has finished. `table` returns the names of all tenants.
+pub async fn run<T, R>(
+    cluster: Cluster,
+    table: impl Fn() -> T,
+    stop: impl Future,
+    report: R,
+) -> Result<(), HandlerError>
 where
-    R: Fn(Event) + Clone + Send + Sync + 'static,
+    T: Future<Output = Result<Vec<String>, HandlerError>>,
+    R: Fn(Event),
 {
+    let report = &report;
+    let shards = cluster
+        .named_shards("tenants", [""; 0])
+        .ttl(TTL)
+        .finish_within(TTL);
+    let tenants = shards.clone().run(|tenant, lease| work(tenant, lease, report));
+    let steps = cluster.topic::<(), u64>("steps");
+    let counts = steps.serve(|(), caller| async move {
+        let tenant = caller.state::<Tenant>().await?;
+        Ok(tenant.steps.load(Ordering::Relaxed))
+    });
+
     let election = cluster.elect("quota").ttl(TTL);
     let lead = election
         .clone()
@@ -33,49 +63,62 @@ where
     let names = cluster.topic::<(), String>("names");
     let introduce = names.serve(|(), _| async { Ok(cluster.config().name.clone()) });
 
-    let shards = cluster.shards("tenants", TENANTS).ttl(TTL).finish_within(TTL);
-    let (answered, owners) = (report.clone(), shards.clone());
-    tokio::spawn(async move {
-        for tenant in (0..TENANTS).cycle() {
-            sleep(Duration::from_secs(1)).await;
-            answered(Event::Owner(owners.request(tenant, &names, &()).await));
-            answered(Event::Quota(election.request(&quota, &25).await));
-            answered(Event::Names(names.request_all(&()).await));
+    let refresh = async {
+        loop {
+            let read = async {
+                let tenants = timeout(REFRESH, table()).await??;
+                shards.set_names(&tenants)?;
+                Ok::<_, HandlerError>(tenants)
+            };
+            // After a failure, the earlier tenants stay.
+            let tenants = read.await.unwrap_or_else(|error| {
+                report(Event::TableFailed(error.to_string()));
+                Vec::new()
+            });
+            for second in 0..REFRESH.as_secs() as usize {
+                sleep(Duration::from_secs(1)).await;
+                if let Some(tenant) = tenants.iter().cycle().nth(second) {
+                    report(Event::Steps(shards.request(tenant, &steps, &()).await));
+                }
+                report(Event::Quota(election.request(&quota, &25).await));
+                report(Event::Names(names.request_all(&()).await));
+            }
         }
-    });
-
-    let report = &report;
-    let job = |name, seconds| {
-        cluster
-            .job(name)
-            .every(Duration::from_secs(seconds))
-            .run(move |due, _| async move {
-                report(Event::Job { name, due });
-                Ok::<_, HandlerError>(())
-            })
     };
-    let tenants = shards.run(|tenant, lease| work(tenant, lease, report));
+    let job = |name, seconds| {
+        let job = cluster.job(name).every(Duration::from_secs(seconds));
+        job.run(move |due, _| async move {
+            report(Event::Job { name, due });
+            Ok::<_, HandlerError>(())
+        })
+    };
     let shutdown = async {
-        stop.await;
+        tokio::select! {
+            biased;
+            _ = stop => {}
+            () = refresh => {}
+        }
         cluster.shutdown_within(Duration::from_secs(10)).await;
         Ok(())
     };
-    tokio::try_join!(
-        grants,
-        introduce,
-        lead,
-        tenants,
-        job("minute", 60),
-        job("week", 7 * 86_400),
-        shutdown
-    )?;
+    let (minute, week) = (job("minute", 60), job("week", 7 * 86_400));
+    tokio::try_join!(tenants, counts, grants, introduce, lead, minute, week, shutdown)?;
     Ok(())
 }
 
-async fn work(tenant: usize, lease: Lease, report: impl Fn(Event)) {
+async fn work(name: String, lease: Lease, report: impl Fn(Event)) {
+    let (state, token) = (lease.share(Tenant::default()), lease.token());
+    report(Event::Begin {
+        tenant: name.clone(),
+        token,
+    });
     while !lease.should_finish() {
-        let token = lease.token();
-        report(Event::Work { tenant, token });
-        sleep(Duration::from_millis(20)).await;
+        state.steps.fetch_add(1, Ordering::Relaxed);
+        report(Event::Work {
+            tenant: name.clone(),
+            token,
+        });
+        sleep(Duration::from_millis(50)).await;
     }
+    report(Event::End { tenant: name });
 }

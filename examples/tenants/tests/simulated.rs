@@ -2,14 +2,24 @@
 
 use quorate::{Config, Locks};
 use quorate_sim::{Env, Instant, simulate};
+use std::collections::BTreeMap;
+use std::future::ready;
 use std::sync::Mutex;
 use std::time::Duration;
-use tenants::{Event, TENANTS};
+use tenants::Event;
+
+/// Returns the table of tenants. In the first minute, it gains one tenant and loses one every 20 s.
+fn table(env: &Env) -> Vec<String> {
+    let first = ((env.true_time() - Instant::ZERO).as_secs() / 20).min(3);
+    (first..first + 16)
+        .map(|number| format!("tenant-{number}"))
+        .collect()
+}
 
 /// The last step of each tenant, with its token, and the last successful requests to the leader and to a shard.
 #[derive(Default)]
 struct Seen {
-    steps: [(u64, Instant); TENANTS],
+    steps: BTreeMap<String, (u64, Instant)>,
     quota: Instant,
     owner: Instant,
 }
@@ -19,15 +29,15 @@ fn record(env: &Env, event: Event) {
     let mut seen = seen.lock().unwrap();
     match event {
         Event::Work { tenant, token } => {
-            let (newest, _) = seen.steps[tenant];
+            let (newest, _) = seen.steps.get(&tenant).copied().unwrap_or_default();
             assert!(
                 token >= newest,
                 "tenant {tenant} has two replicas: token {token} works after {newest}"
             );
-            seen.steps[tenant] = (token, now);
+            seen.steps.insert(tenant, (token, now));
         }
         Event::Quota(Ok(10)) => seen.quota = now,
-        Event::Owner(Ok(_)) => seen.owner = now,
+        Event::Steps(Ok(_)) => seen.owner = now,
         _ => {}
     }
 }
@@ -37,8 +47,9 @@ fn each_tenant_has_one_replica_under_faults() {
     simulate(Config::default().locks(Locks::witness("kubernetes:tenants")))
         .replicas(2..=8)
         .run(|cluster, env: Env| {
-            let stop = env.stop_requested();
-            tenants::run(cluster, stop, move |event| record(&env, event))
+            let (stop, database) = (env.stop_requested(), env.clone());
+            let table = move || ready(Ok(table(&database)));
+            tenants::run(cluster, table, stop, move |event| record(&env, event))
         })
         .finally(|env: Env| {
             let (seen, recently) = (
@@ -46,9 +57,13 @@ fn each_tenant_has_one_replica_under_faults() {
                 env.true_time() - Duration::from_secs(2),
             );
             let seen = seen.lock().unwrap();
-            for (tenant, &(_, last)) in seen.steps.iter().enumerate() {
-                assert!(last > recently, "no replica works for tenant {tenant}");
-            }
+            let mut tenants = table(&env);
+            tenants.sort();
+            let working = seen.steps.iter().filter(|(_, (_, last))| *last > recently);
+            assert_eq!(
+                working.map(|(tenant, _)| tenant.clone()).collect::<Vec<_>>(),
+                tenants
+            );
             assert!(seen.quota > recently, "the leader does not answer");
             assert!(seen.owner > recently, "the replicas of the tenants do not answer");
         });

@@ -17,12 +17,16 @@ scenarios! {
     finishing_replica_gets_requests_and_keeps_its_number,
     one_replica_runs_more_shards_than_it_may_request,
     shards_report_wrong_numbers,
+    named_shards_follow_their_names,
+    request_reaches_state_of_its_shard,
 }
 
 // This scenario measures time, so it needs a simulated clock.
 scenarios! {
     on [simulated]:
-    shards_pause_briefly_when_replicas_are_replaced,
+    shards_move_once_and_pause_briefly_when_replicas_are_replaced,
+    shards_stay_while_a_further_replica_keeps_crashing,
+    shards_are_taken_when_another_replica_does_not_follow_the_plan,
 }
 
 /// Records where the shards run.
@@ -123,7 +127,7 @@ async fn shards_are_balanced_when_replicas_join_and_leave(rt: Runtime) {
         replicas.push(board.join(rt, &nodes[joined - 1], 16, LONG));
         request_each().await;
         let starts = board.settle(rt, &nodes[..joined], 16).await;
-        assert!(joined == 3 || starts == 16 / joined, "{starts}");
+        assert_eq!(starts, 16 / joined);
     }
     replicas.remove(0);
     request_each().await;
@@ -218,7 +222,8 @@ async fn finishing_replica_gets_requests_and_keeps_its_number(rt: Runtime) {
     assert_eq!(shards.request(0, &topic, &()).await, Ok(()));
     let meanwhile = async {
         wait_until_async(rt, "the replica has left the plan", async || {
-            shards.owner(0).await == Ok(None)
+            let replicas = nodes[1].lock_info("shards:s").await.expect("a quorum").holders;
+            replicas.iter().all(|row| row.get("stage") == Some("finishing"))
         })
         .await;
         assert_eq!(shards.request(0, &topic, &()).await, Ok(()));
@@ -274,41 +279,227 @@ async fn shards_report_wrong_numbers(rt: Runtime) {
         .shards("s", 4)
         .request(4, &nodes[1].topic::<(), ()>("t"), &())
         .await;
+    let cause = beyond.expect_err("a wrong number").cause;
     assert!(
-        matches!(beyond, Err(MessageError::Lookup(LockError::Invalid(_)))),
-        "{beyond:?}"
+        matches!(cause, MessageError::Lookup(LockError::Invalid(_))),
+        "{cause:?}"
     );
     assert_eq!(board.settle(rt, &nodes[..1], 4).await, 0);
     shutdown(rt, nodes).await;
 }
 
-/// Ten replicas with 1,000 shards are replaced one by one. This measures time, so it is only for the simulator.
-#[cfg(feature = "simulated")]
-async fn shards_pause_briefly_when_replicas_are_replaced(rt: Runtime) {
-    let config = || crate::config().locks(quorate::Locks::best_effort());
-    let (mut nodes, board) = (crate::cluster(rt, 10, config).await, Board::default());
-    let ttl = config().max_ttl;
-    super::wait_for_locks(rt, &nodes).await;
-    let mut replicas: Vec<_> = nodes.iter().map(|node| board.join(rt, node, 1000, ttl)).collect();
-    board.settle(rt, &nodes, 1000).await;
-    let take_pause = || core::mem::take(&mut board.record().longest_pause);
-    take_pause();
-    for _ in 0..10 {
-        let node = crate::start(rt, config().seed(nodes[9].local_addr().to_string())).await;
-        replicas.push(board.join(rt, &node, 1000, ttl));
-        nodes.push(node);
-        let (starts, pause) = (board.settle(rt, &nodes, 1000).await, take_pause());
-        assert!(
-            starts < 150 && pause < Duration::from_millis(100),
-            "{starts}, {pause:?}"
-        );
+/// A shard runs if any replica has its name, and stops when no replica has it.
+async fn named_shards_follow_their_names(rt: Runtime) {
+    let (nodes, board) = (group(rt).await, Board::default());
+    let join = |node: &Cluster, names: [&str; 4]| {
+        let (shards, board, id) = (node.named_shards("s", names).ttl(LONG), board.clone(), node.id());
+        let run = shards.clone().run(move |name, lease| {
+            let running = board.begin(rt, id, name.len(), &lease);
+            async move {
+                let _running = running;
+                pending().await
+            }
+        });
+        (shards, spawn_until_dropped(rt, run))
+    };
+    // The board knows a shard by the length of its name.
+    let names = ["a", "/*", "???", "replicas"];
+    let [first, second] = [0, 1].map(|node| join(&nodes[node], names));
+    let settle = async |expected: &[usize], loads: [usize; 2]| {
+        wait_until_async(rt, "the shards follow", async || {
+            let sets = nodes[2].list_shards().await.expect("a quorum");
+            let load = |node: &Cluster| sets.get("s").and_then(|set| set.running.get(&node.id()).copied());
+            board.record().running.keys().eq(expected)
+                && [load(&nodes[0]), load(&nodes[1])] == loads.map(Some)
+        })
+        .await;
+    };
+    settle(&[1, 2, 3, 8], [2, 2]).await;
+    first.0.set_names(["four"]).expect("a valid name");
+    settle(&[1, 2, 3, 4, 8], [1, 4]).await;
+    for (shards, _) in [&first, &second] {
+        shards.set_names(["a", "four"]).expect("valid names");
+    }
+    settle(&[1, 4], [1, 1]).await;
+    let error = first.0.set_names(["a", ""]).expect_err("an empty name");
+    assert!(error.to_string().contains("allowed: 1 to 253"), "{error}");
+    let set = &nodes[2].list_shards().await.expect("a quorum")["s"];
+    assert_eq!((set.count, set.unowned, board.record().overlaps), (2, 0, 0));
+    let numbered = nodes[2].shards("s", 2).run(|_, _| pending()).await;
+    assert_eq!(
+        numbered,
+        Err(LockError::OtherShardCount { own: 2, others: 0 }.into())
+    );
+    shutdown(rt, nodes).await;
+}
 
-        nodes.remove(0).shutdown().await;
-        let (starts, pause) = (board.settle(rt, &nodes, 1000).await, take_pause());
-        assert!(
-            starts < 150 && pause < Duration::from_millis(100),
-            "{starts}, {pause:?}"
+/// The handler waits until the work has loaded its state. An error names the shard and the replica.
+async fn request_reaches_state_of_its_shard(rt: Runtime) {
+    let nodes = group(rt).await;
+    let work = move |name: String, lease: Lease| async move {
+        rt.sleep(Duration::from_millis(200)).await;
+        match &*name {
+            "number" => drop(lease.share(7_u8)),
+            _ => drop(lease.share(format!("state of {name}"))),
+        }
+        pending().await
+    };
+    let _running = spawn_until_dropped(rt, nodes[0].named_shards("s", ["a", "b", "number"]).run(work));
+    let handler = |(), caller: quorate::Caller| async move { Ok(String::clone(&*caller.state().await?)) };
+    let _serving = spawn_until_dropped(rt, nodes[0].topic("t").serve(handler));
+    let (shards, topic) = (
+        nodes[1].named_shards("s", [""; 0]),
+        nodes[1].topic::<(), String>("t"),
+    );
+    for name in ["a", "b"] {
+        assert_eq!(
+            shards.request(name, &topic, &()).await,
+            Ok(format!("state of {name}"))
         );
     }
+    let error = shards
+        .request("number", &topic, &())
+        .await
+        .expect_err("another type");
+    let text = error.to_string();
+    assert!(
+        text.contains("\"s/number\" at the replica") && text.contains("String"),
+        "{text}"
+    );
+    let topic = topic.timeout(Duration::from_millis(500));
+    let error = shards.request("c", &topic, &()).await.expect_err("no such shard");
+    assert!(
+        !error.to_string().contains("lock") && !error.cause.may_have_run(),
+        "{error}"
+    );
+    shutdown(rt, nodes).await;
+}
+
+/// Replicas that have settled, for the scenarios that measure time.
+#[cfg(feature = "simulated")]
+struct Fleet {
+    rt: Runtime,
+    count: usize,
+    board: Board,
+    nodes: Vec<Cluster>,
+    runs: Vec<async_channel::Sender<()>>,
+}
+
+#[cfg(feature = "simulated")]
+impl Fleet {
+    const TTL: Duration = Duration::from_secs(3);
+
+    fn config() -> quorate::Config {
+        crate::config().locks(quorate::Locks::best_effort())
+    }
+
+    async fn start(rt: Runtime, replicas: usize, count: usize) -> Self {
+        let (nodes, board) = (crate::cluster(rt, replicas, Self::config).await, Board::default());
+        super::wait_for_locks(rt, &nodes).await;
+        let runs = nodes
+            .iter()
+            .map(|node| board.join(rt, node, count, Self::TTL))
+            .collect();
+        let fleet = Self {
+            rt,
+            count,
+            board,
+            nodes,
+            runs,
+        };
+        fleet.starts_until_even(35).await;
+        fleet.board.record().longest_pause = Duration::ZERO;
+        fleet
+    }
+
+    fn next_config(&self) -> quorate::Config {
+        Self::config().seed(self.nodes[self.nodes.len() - 1].local_addr().to_string())
+    }
+
+    async fn add(&mut self) {
+        let node = crate::start(self.rt, self.next_config()).await;
+        self.runs
+            .push(self.board.join(self.rt, &node, self.count, Self::TTL));
+        self.nodes.push(node);
+        self.rt.sleep(Duration::from_secs(3)).await;
+    }
+
+    async fn remove(&mut self) {
+        self.nodes.remove(0).shutdown().await;
+        self.rt.sleep(Duration::from_secs(1)).await;
+    }
+
+    async fn starts_until_even(&self, seconds: u64) -> usize {
+        self.rt.sleep(Duration::from_secs(seconds)).await;
+        self.board.settle(self.rt, &self.nodes, self.count).await
+    }
+}
+
+/// Six replicas with 120 shards are replaced one by one, with and without surge. Then one is added, and one leaves.
+#[cfg(feature = "simulated")]
+async fn shards_move_once_and_pause_briefly_when_replicas_are_replaced(rt: Runtime) {
+    let mut fleet = Fleet::start(rt, 6, 120).await;
+    for _ in 0..6 {
+        fleet.add().await;
+        fleet.remove().await;
+    }
+    assert_eq!(fleet.starts_until_even(35).await, 120);
+    for _ in 0..6 {
+        fleet.remove().await;
+        fleet.add().await;
+    }
+    let starts = fleet.starts_until_even(35).await;
+    assert!(starts <= 120 + 2 * 20, "{starts}");
+    fleet.add().await;
+    assert_eq!(fleet.starts_until_even(35).await, 17);
+    fleet.remove().await;
+    assert!((17..=18).contains(&fleet.starts_until_even(0).await));
+    let pause = fleet.board.record().longest_pause;
+    assert!(pause < Duration::from_millis(200), "{pause:?}");
+    let sets = fleet.nodes[0].list_shards().await.expect("a group");
+    assert!(sets["s"].moves >= 270, "{sets:?}");
+    shutdown(rt, fleet.nodes).await;
+}
+
+/// A replica that keeps crashing gets no shard: not to even out, and not from a replica that dies meanwhile.
+#[cfg(feature = "simulated")]
+async fn shards_stay_while_a_further_replica_keeps_crashing(rt: Runtime) {
+    let mut fleet = Fleet::start(rt, 3, 60).await;
+    let doomed = super::FaultyNode::start(rt, fleet.next_config()).await;
+    let its_run = fleet.board.join(rt, &doomed.cluster, 60, Fleet::TTL);
+    fleet.nodes.push(doomed.cluster.clone());
+    assert_eq!(fleet.starts_until_even(35).await, 15);
+    fleet.nodes.pop();
+    let mut doomed = Some((doomed, its_run));
+    for round in 0..8 {
+        let node = super::FaultyNode::start(rt, fleet.next_config()).await;
+        let _run = fleet.board.join(rt, &node.cluster, 60, Fleet::TTL);
+        rt.sleep(Duration::from_secs(1)).await;
+        if let Some((doomed, _run)) = doomed.take_if(|_| round == 4) {
+            doomed.crash(rt).await;
+        }
+        rt.sleep(Duration::from_secs(4)).await;
+        let starts = core::mem::take(&mut fleet.board.record().starts);
+        assert_eq!(starts, if round == 4 { 15 } else { 0 }, "round {round}");
+        node.crash(rt).await;
+    }
+    assert_eq!(fleet.starts_until_even(5).await, 0);
+    shutdown(rt, fleet.nodes).await;
+}
+
+/// The other replica stands for a version with another plan: it takes part, and requests none of its shards.
+#[cfg(feature = "simulated")]
+async fn shards_are_taken_when_another_replica_does_not_follow_the_plan(rt: Runtime) {
+    let (nodes, board) = (group(rt).await, Board::default());
+    let other = nodes[1]
+        .lock_shared("shards:s")
+        .metadata("count", "8")
+        .metadata("stage", "new");
+    let _other = finish(rt, "a lock", other.acquire()).await.expect("a lock");
+    let _replica = board.join(rt, &nodes[0], 8, LONG);
+    rt.sleep(Duration::from_secs(5)).await;
+    assert_eq!(board.record().running.len(), 8);
+    rt.sleep(Duration::from_secs(60)).await;
+    assert_eq!(board.settle(rt, &nodes[..1], 8).await, 8);
     shutdown(rt, nodes).await;
 }

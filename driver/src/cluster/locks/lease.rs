@@ -6,6 +6,7 @@ use crate::cluster::slot::{OpKey, lock};
 use crate::cluster::unless;
 use crate::error::LockError;
 use alloc::sync::Arc;
+use core::any::Any;
 use core::fmt;
 use core::future::poll_fn;
 use core::mem;
@@ -75,6 +76,10 @@ struct State {
     ttl: Duration,
     /// Whether the work was stopped for lack of a renewal, so that the release counts as a loss.
     is_given_up: bool,
+    /// The value that the work has shared with the handlers of requests.
+    value: Option<Arc<dyn Any + Send + Sync>>,
+    /// Whether the work of a leader or a shard has ended, so that it shares no value later.
+    has_work_ended: bool,
 }
 
 impl State {
@@ -265,6 +270,39 @@ impl Lease {
     pub async fn finish_requested(&self) {
         let requested = self.wait(|lease| lease.should_finish().then_some(()));
         unless(self.0.shared.leaving(), requested).await;
+    }
+
+    /// Shares a value with the handlers of the requests for this shard or leader, and returns it. A handler gets the value
+    /// from [`Caller::state`](crate::Caller::state). It replaces an earlier value.
+    ///
+    /// The lease keeps the value until the work and its handlers have ended. The next work has a new lease.
+    pub fn share<T: Send + Sync + 'static>(&self, value: T) -> Arc<T> {
+        let value = Arc::new(value);
+        // The earlier value is dropped after the guard of the mutex, because its destructor may use the lease.
+        let _earlier = lock(&self.0.state).value.replace(Arc::<T>::clone(&value));
+        self.wake();
+        value
+    }
+
+    /// Waits until the work has shared a value. Returns `None` if the work has ended without one.
+    pub(crate) async fn shared_value(&self) -> Option<Arc<dyn Any + Send + Sync>> {
+        self.wait(|lease| {
+            let is_held = lease.is_held();
+            let state = lock(&lease.0.state);
+            (state.value.is_some() || state.has_work_ended || !is_held).then(|| state.value.clone())
+        })
+        .await
+    }
+
+    /// Records that the work of a leader or a shard has ended.
+    pub(crate) fn end_work(&self) {
+        lock(&self.0.state).has_work_ended = true;
+        self.wake();
+    }
+
+    /// Drops the shared value, which may refer to this lease.
+    pub(crate) fn unshare(&self) {
+        let _value = lock(&self.0.state).value.take();
     }
 
     /// Returns the state of the lease.

@@ -10,7 +10,7 @@ use crate::error::{Closed, LockError};
 use alloc::string::String;
 use core::future::poll_fn;
 use core::pin::Pin;
-use core::task::{Context, Poll, Waker, ready};
+use core::task::{Context, Poll, ready};
 use futures_core::Stream;
 use quorate_core::LockKey;
 
@@ -85,14 +85,6 @@ impl LockWatch {
     /// Cancel safe: dropping the future loses no change.
     pub async fn next(&mut self) -> Option<LockInfo> {
         poll_fn(|cx| self.poll(cx)).await
-    }
-
-    /// Takes one notification of a change, without a query. Returns whether there was one, or the driver has just
-    /// stopped.
-    pub(crate) fn take_change(&mut self) -> bool {
-        let mut cx = Context::from_waker(Waker::noop());
-        let next = self.call.as_mut().map(|call| call.reader.poll_next(&mut cx));
-        matches!(next, Some(Poll::Ready(Some(_))))
     }
 
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Option<LockInfo>> {

@@ -37,6 +37,29 @@ pub struct Caller {
     pub lease: Option<Lease>,
 }
 
+impl Caller {
+    /// Returns the value that the work of the shard or the leader has [shared](Lease::share). It waits while the work has
+    /// shared nothing yet, for example because it still loads its state.
+    ///
+    /// # Errors
+    /// If the request is not addressed to a shard or a leader, if the work has ended without a value, or if the value is
+    /// not a `T`.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future has no effect.
+    pub async fn state<T: Send + Sync + 'static>(&self) -> Result<Arc<T>, HandlerError> {
+        let lease = self
+            .lease
+            .as_ref()
+            .ok_or("the request is not addressed to a shard or a leader")?;
+        let (key, value) = (lease.key(), lease.shared_value().await);
+        let value =
+            value.ok_or_else(|| format!("the work of {key:?} has ended before it shared its state"))?;
+        let other_type = |_| format!("the state of {key:?} is not a {}", core::any::type_name::<T>()).into();
+        value.downcast().map_err(other_type)
+    }
+}
+
 impl<Q, R> Topic<Q, R> {
     /// Calls `handler` for each message and request of this topic, until the node has left. Then it returns `Ok`, as all
     /// [loops](WorkError#loops) do.

@@ -1,0 +1,55 @@
+//! The request about shards.
+
+use crate::body::{self, Body};
+use crate::node::Nodes;
+use crate::problem::Problem;
+use futures_lite::stream;
+use http::Response;
+use quorate_driver::{Cluster, NodeId};
+use serde::Serialize;
+
+/// Maximum number of shards without an owner that a line names.
+const MAX_NAMES: usize = 100;
+
+/// A set of shards.
+#[derive(Debug, Serialize)]
+struct Line {
+    name: String,
+    count: usize,
+    replicas: Vec<Replica>,
+    unowned: usize,
+    unowned_names: Vec<String>,
+    moves: u64,
+}
+
+#[derive(Debug, Serialize)]
+struct Replica {
+    node: NodeId,
+    name: String,
+    running: usize,
+}
+
+/// Returns one line for each set of shards.
+pub(crate) async fn list(cluster: &Cluster) -> Result<Response<Body>, Problem> {
+    let sets = cluster.list_shards().await;
+    let sets = sets.map_err(|error| Problem::of_lock(&error, false, cluster))?;
+    let nodes = Nodes::new(cluster).await?;
+    let lines = sets.into_iter().map(move |(name, info)| {
+        let replica = |(node, running)| Replica {
+            node,
+            name: nodes.find(node).0.to_owned(),
+            running,
+        };
+        let mut replicas: Vec<_> = info.running.into_iter().map(replica).collect();
+        replicas.sort_by(|a, b| a.name.cmp(&b.name));
+        body::line(&Line {
+            name,
+            count: info.count,
+            replicas,
+            unowned: info.unowned,
+            unowned_names: info.unowned_names.into_iter().take(MAX_NAMES).collect(),
+            moves: info.moves,
+        })
+    });
+    Ok(body::lines(stream::iter(lines)))
+}

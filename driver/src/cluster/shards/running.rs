@@ -1,0 +1,313 @@
+//! The shards that this replica requests or runs.
+
+use super::{Group, MOVES};
+use crate::cluster::concurrent::Tasks;
+use crate::cluster::roles::Role;
+use crate::cluster::work::Work;
+use crate::cluster::{Lease, LockGuard, RESTART_PAUSE, Shared, lock, unless};
+use crate::error::LockError;
+use crate::log;
+use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
+use alloc::string::ToString as _;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use async_lock::Semaphore;
+use core::mem;
+use core::pin::pin;
+use core::sync::atomic::{AtomicU64, Ordering};
+use event_listener::Event;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
+use quorate_core::Stats;
+use std::sync::Mutex;
+
+/// Maximum number of open requests for the locks of shards: half of the limit of a node.
+const MAX_REQUESTS: usize = 512;
+
+/// The numbers of shards of all sets on a node.
+#[derive(Debug, Default)]
+pub(crate) struct ShardCounts {
+    running: AtomicU64,
+    unowned: AtomicU64,
+    moved: AtomicU64,
+}
+
+impl ShardCounts {
+    pub(crate) fn add_to(&self, stats: &mut Stats) {
+        stats.shards_running = self.running.load(Ordering::Relaxed);
+        stats.shards_unowned = self.unowned.load(Ordering::Relaxed);
+        stats.shards_moved = self.moved.load(Ordering::Relaxed);
+    }
+}
+
+/// Why a replica gives up a shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum StopReason {
+    EvensOut,
+    Removed,
+    /// The replica has lost the lock of the replicas, or the plan gives a shard that has not begun to another replica.
+    NoShare,
+}
+
+#[derive(Debug)]
+struct Entry {
+    is_running: bool,
+    stop: Option<StopReason>,
+    /// How often the shard has moved, and whether it comes from another replica.
+    moves: u32,
+    is_move: bool,
+    changed: Arc<Event>,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// Each entry has a task, or is in `new`.
+    entries: BTreeMap<Arc<str>, Entry>,
+    new: Vec<Arc<str>>,
+    /// This set's part of [`ShardCounts::unowned`].
+    unowned: u64,
+}
+
+/// The shards of one call of [`Shards::run`](super::Shards::run).
+pub(super) struct Running {
+    shared: Arc<Shared>,
+    state: Mutex<State>,
+    added: Event,
+    requests: Semaphore,
+}
+
+impl Running {
+    pub(super) fn new(shared: Arc<Shared>) -> Self {
+        Self {
+            shared,
+            state: Mutex::default(),
+            added: Event::new(),
+            requests: Semaphore::new(MAX_REQUESTS),
+        }
+    }
+
+    /// Requests a shard, unless it is requested or runs. It has moved `moves` times, without this move.
+    pub(super) fn start(&self, name: &Arc<str>, moves: u32, is_move: bool) {
+        let mut state = lock(&self.state);
+        if !state.entries.contains_key(name) {
+            let entry = Entry {
+                is_running: false,
+                stop: None,
+                moves: moves.saturating_add(is_move.into()),
+                is_move,
+                changed: Arc::default(),
+            };
+            state.entries.insert(Arc::clone(name), entry);
+            state.new.push(Arc::clone(name));
+            self.added.notify(usize::MAX);
+        }
+    }
+
+    /// Gives up a shard. Returns whether that is news.
+    pub(super) fn stop(&self, name: &str, reason: StopReason) -> bool {
+        let mut state = lock(&self.state);
+        state
+            .entries
+            .get_mut(name)
+            .is_some_and(|entry| entry.stop(reason))
+    }
+
+    /// Gives up a shard whose work has not begun. A list can be older than the grant of a lock.
+    pub(super) fn cancel_request(&self, name: &str) {
+        if let Some(entry) = lock(&self.state)
+            .entries
+            .get_mut(name)
+            .filter(|entry| !entry.is_running)
+        {
+            entry.stop(StopReason::NoShare);
+        }
+    }
+
+    pub(super) fn stop_unless(&self, reason: StopReason, stays: impl Fn(&str) -> bool) {
+        for (_, entry) in lock(&self.state)
+            .entries
+            .iter_mut()
+            .filter(|(name, _)| !stays(name))
+        {
+            entry.stop(reason);
+        }
+    }
+
+    pub(super) fn has_requests(&self) -> bool {
+        lock(&self.state)
+            .entries
+            .values()
+            .any(|entry| !entry.is_running || entry.stop.is_some())
+    }
+
+    pub(super) fn count_stopping(&self) -> usize {
+        let state = lock(&self.state);
+        state
+            .entries
+            .values()
+            .filter(|entry| entry.is_running && entry.stop.is_some())
+            .count()
+    }
+
+    pub(super) fn set_unowned(&self, count: usize) {
+        let before = mem::replace(&mut lock(&self.state).unowned, count as u64);
+        // The addition wraps, so it also subtracts.
+        let change = (count as u64).wrapping_sub(before);
+        self.shared.shards.unowned.fetch_add(change, Ordering::Relaxed);
+    }
+
+    fn with_entry<T>(&self, name: &str, act: impl FnOnce(&mut Entry) -> T) -> Option<T> {
+        lock(&self.state).entries.get_mut(name).map(act)
+    }
+
+    /// Waits until a shard has to be given up. Cancel safe.
+    async fn stop_requested(&self, name: &str) -> Option<StopReason> {
+        loop {
+            match self.with_entry(name, |entry| entry.stop.ok_or_else(|| entry.changed.listen()))? {
+                Ok(reason) => return Some(reason),
+                Err(listener) => listener.await,
+            }
+        }
+    }
+
+    /// Runs the shards that are started. Returns `Ok` when the node shuts down and all work has ended.
+    pub(super) async fn run<F: Future<Output = ()>>(
+        &self,
+        group: &Group,
+        work: &impl Fn(&str, Lease) -> F,
+    ) -> Result<(), LockError> {
+        let Tasks(tasks) = &mut Tasks(FuturesUnordered::new());
+        loop {
+            let added = self.added.listen();
+            let new = mem::take(&mut lock(&self.state).new);
+            tasks.extend(
+                new.into_iter()
+                    .map(|name| Box::pin(self.run_shard(group, name, work))),
+            );
+            if !tasks.is_empty() {
+                unless(added, tasks.next()).await.flatten().transpose()?;
+            } else if unless(self.shared.leaving(), added).await.is_none() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Runs a shard until it is given up, or the node shuts down.
+    async fn run_shard<F: Future<Output = ()>>(
+        &self,
+        group: &Group,
+        name: Arc<str>,
+        work: &impl Fn(&str, Lease) -> F,
+    ) -> Result<(), LockError> {
+        let (cluster, mut must_pause) = (&group.cluster, false);
+        loop {
+            let acquire = async {
+                if must_pause {
+                    cluster.sleep(RESTART_PAUSE).await?;
+                }
+                let _turn = self.requests.acquire().await;
+                let moves = self.with_entry(&name, |entry| entry.moves).unwrap_or(0);
+                let mut request = group.with_ttl(cluster.lock(group.key(&name)));
+                if moves > 0 {
+                    request = request.metadata(MOVES, moves.to_string());
+                }
+                cluster.retry(|| request.clone().acquire()).await
+            };
+            let (_work, guard) =
+                match Work::begin(&self.shared, unless(self.stop_requested(&name), acquire)).await {
+                    Err(_) | Ok((_, None | Some(Err(LockError::Closed)))) => break,
+                    Ok((work, Some(guard))) => (work, guard?),
+                };
+            must_pause = self.work_on(group, &name, &guard, work).await;
+        }
+        lock(&self.state).entries.remove(&name);
+        Ok(())
+    }
+
+    /// Does the work of a shard under its lock. Returns whether the work has returned although the shard stays.
+    async fn work_on<F: Future<Output = ()>>(
+        &self,
+        group: &Group,
+        name: &str,
+        guard: &LockGuard,
+        work: &impl Fn(&str, Lease) -> F,
+    ) -> bool {
+        let cluster = &group.cluster;
+        let mut report = Report::begin(self, group, name, guard.token());
+        let role = Role::new(cluster, guard.lease());
+        let given_up = async {
+            self.stop_requested(name).await;
+            guard.request_finish();
+            if !group.finish_within.is_zero() {
+                let _ = cluster.sleep(group.finish_within).await;
+            }
+        };
+        let ended = unless(given_up, guard.run(pin!(work(name, guard.lease())))).await;
+        role.close().await;
+        report.reason = match self.with_entry(name, |entry| entry.stop).flatten() {
+            _ if self.shared.works.is_finishing() => "this replica stops",
+            _ if ended == Some(None) => "its lock was lost",
+            Some(StopReason::EvensOut) => "it moves to a replica that has fewer shards",
+            Some(StopReason::Removed) => "its name was removed",
+            Some(StopReason::NoShare) => "this replica has lost contact with the cluster",
+            None => "the work has returned",
+        };
+        ended.flatten().is_some() && !guard.should_finish()
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.set_unowned(0);
+    }
+}
+
+impl Entry {
+    fn stop(&mut self, reason: StopReason) -> bool {
+        let is_news = self.stop.is_none();
+        self.stop.get_or_insert(reason);
+        self.changed.notify(usize::MAX);
+        is_news
+    }
+}
+
+/// Counts and logs the work of a shard, also if the work is dropped or panics.
+struct Report<'a> {
+    running: &'a Running,
+    group: &'a Group,
+    name: &'a str,
+    reason: &'static str,
+}
+
+impl<'a> Report<'a> {
+    fn begin(running: &'a Running, group: &'a Group, name: &'a str, token: u64) -> Self {
+        let is_move = running.with_entry(name, |entry| {
+            entry.is_running = true;
+            mem::take(&mut entry.is_move)
+        });
+        let (counts, is_move) = (&running.shared.shards, is_move == Some(true));
+        counts.running.fetch_add(1, Ordering::Relaxed);
+        counts.moved.fetch_add(is_move.into(), Ordering::Relaxed);
+        let reason = if is_move {
+            "it has moved here"
+        } else {
+            "it had no owner"
+        };
+        log::shard_began(group.cluster.id(), &group.name, name, token, reason);
+        Self {
+            running,
+            group,
+            name,
+            reason: "the future of `run` has ended",
+        }
+    }
+}
+
+impl Drop for Report<'_> {
+    fn drop(&mut self) {
+        self.running
+            .with_entry(self.name, |entry| entry.is_running = false);
+        self.running.shared.shards.running.fetch_sub(1, Ordering::Relaxed);
+        log::shard_stopped(self.group.cluster.id(), &self.group.name, self.name, self.reason);
+    }
+}
