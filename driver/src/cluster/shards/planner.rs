@@ -4,7 +4,7 @@ use super::plan::{Shard, Taker, plan};
 use super::replicas::{Replica, Stage};
 use super::running::{Running, StopReason};
 use super::{Group, MOVES, Names};
-use crate::cluster::{LockWatch, unless};
+use crate::cluster::{LockRow, LockWatch, unless};
 use crate::error::LockError;
 use alloc::collections::BTreeSet;
 use alloc::sync::Arc;
@@ -20,10 +20,10 @@ const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two lists without a known change, and the further time for each shard.
 const ROUTINE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_millis(5));
-/// Time without progress after which a replica takes the shards that its plan gives to others. Their plans may differ.
-const PATIENCE: Duration = Duration::from_secs(2);
+/// Minimum time without progress after which a replica takes the shards that its plan gives to others. Their plans may differ.
+const PATIENCE: Duration = Duration::from_millis(500);
 /// A replica gives up this many shards at a time, or this fraction of its shards if that is more.
-const FEW: (usize, usize) = (4, 16);
+const FEW: (usize, usize) = (4, 8);
 
 /// The last holder of a shard, and how often the shard had moved then.
 #[derive(Clone, Copy, Debug, Default)]
@@ -67,43 +67,43 @@ impl<'a> Planner<'a> {
     pub(super) async fn run(mut self) -> Result<Infallible, LockError> {
         let (cluster, key) = (&self.group.cluster, self.group.replicas_key());
         let mut watch = cluster.retry(|| cluster.watch_lock(&key)).await?;
-        self.read_replicas(&mut watch).await?;
+        // The first report of a watch is no change.
+        watch.next().await;
         let (mut pause, mut was_open) = (PAUSES.0, 0);
         loop {
             self.follow_names();
             let began = cluster.instant();
             let shards = cluster.retry(|| self.group.list(&self.names)).await?;
-            // The pause keeps long lists from taking all the time of the coordinator.
+            // The replicas come last, because a long list would make them outdated.
+            let info = cluster.retry(|| cluster.lock_info(&key)).await?;
+            self.update_replicas(self.group.replicas(&info)?);
             let took = cluster.instant() - began;
-            let open = self.carry_out(&shards);
+            let open = self.carry_out(&shards, took);
             pause = if open == was_open {
                 (pause * 2).min(PAUSES.1)
             } else {
                 PAUSES.0
             };
             was_open = open;
+            // The pause keeps long lists from taking all the time of the coordinator.
             self.wait(&mut watch, (open > 0).then_some(pause.max(took)))
                 .await?;
         }
     }
 
-    async fn read_replicas(&mut self, watch: &mut LockWatch) -> Result<(), LockError> {
-        let info = watch.next().await.ok_or(LockError::Closed)?;
-        let before = mem::replace(&mut self.replicas, self.group.replicas(&info)?);
-        // A replica that leaves is never suspected. It may have stopped being a member just now.
+    fn update_replicas(&mut self, replicas: Vec<Replica>) {
+        let cluster = &self.group.cluster;
+        let lost = replicas.iter().filter(|replica| replica.is_lost(cluster));
+        let lost_before = mem::replace(&mut self.lost, lost.map(|replica| replica.id).collect());
+        // A replica that leaves is never suspected. It is listed without being a member only for a moment.
         let is_suspect = |id| {
-            self.group
-                .cluster
+            cluster
                 .member(id)
-                .is_some_and(|it| it.state == MemberState::Suspect)
+                .is_some_and(|member| member.state == MemberState::Suspect)
         };
-        let gone = before
-            .iter()
-            .filter(|old| self.replicas.iter().all(|new| new.id != old.id));
-        self.has_death |= gone
-            .map(|old| old.id)
-            .any(|id| self.lost.contains(&id) || is_suspect(id));
-        Ok(())
+        self.has_death |= self.replicas.iter().any(|replica| is_suspect(replica.id));
+        self.has_death |= !self.lost.is_disjoint(&lost_before);
+        self.replicas = replicas;
     }
 
     fn follow_names(&mut self) {
@@ -122,16 +122,16 @@ impl<'a> Planner<'a> {
     }
 
     /// Waits until the next list is due: after `pause`, or without it when something has changed.
-    async fn wait(&mut self, watch: &mut LockWatch, pause: Option<Duration>) -> Result<(), LockError> {
+    async fn wait(&self, watch: &mut LockWatch, pause: Option<Duration>) -> Result<(), LockError> {
         let (group, set) = (self.group, self.names.id);
         let cluster = &group.cluster;
         let routine = ROUTINE.0 + ROUTINE.1 * u32::try_from(set.count).unwrap_or(u32::MAX);
         let until = cluster.instant() + pause.unwrap_or(routine);
         loop {
             let step = until.saturating_since(cluster.instant()).min(CHECK_INTERVAL);
-            let change = cluster.within(step, unless(group.names_differ(set), self.read_replicas(watch)));
+            let change = cluster.within(step, unless(group.names_differ(set), watch.next()));
             if let Some(change) = change.await {
-                return change.unwrap_or(Ok(()));
+                return change.map_or(Ok(()), |info| info.map(drop).ok_or(LockError::Closed));
             }
             let is_lost = |replica: &Replica| replica.is_lost(cluster);
             let has_trouble = self.running.has_requests() || self.replicas.iter().any(is_lost);
@@ -139,14 +139,6 @@ impl<'a> Planner<'a> {
                 return Ok(());
             }
         }
-    }
-
-    fn check_replicas(&mut self) {
-        let lost = self
-            .replicas
-            .iter()
-            .filter(|replica| replica.is_lost(&self.group.cluster));
-        self.lost = lost.map(|replica| replica.id).collect();
     }
 
     /// Returns the replicas that may get shards, and whether all replicas are new.
@@ -160,7 +152,7 @@ impl<'a> Planner<'a> {
             |replica: &&Replica| replica.set == self.names.id || replica.id == self.group.cluster.id();
         let agreeing = || self.replicas.iter().filter(is_present).filter(agrees);
         // A replica that keeps crashing is always new, and would take the shards of its last process down again.
-        let avoids_new = (self.has_death || !self.lost.is_empty()) && agreeing().any(is_settled);
+        let avoids_new = self.has_death && agreeing().any(is_settled);
         let takers = agreeing().map(|replica| Taker {
             id: replica.id,
             adopts: is_settled(replica) || !avoids_new,
@@ -169,9 +161,9 @@ impl<'a> Planner<'a> {
         (takers.collect(), is_cold)
     }
 
-    /// Starts and stops shards as the plan for this list demands. Returns the number of things that may still change.
-    fn carry_out(&mut self, locks: &[ShardLock]) -> usize {
-        self.check_replicas();
+    /// Starts and stops shards as the plan for this list demands. The list has taken the time `took`. Returns the number
+    /// of things that may still change.
+    fn carry_out(&mut self, locks: &[ShardLock], took: Duration) -> usize {
         let active = self
             .replicas
             .iter()
@@ -186,7 +178,7 @@ impl<'a> Planner<'a> {
         let shards: Vec<_> = locks.iter().map(to_shard).collect();
         let (takers, is_cold) = self.takers();
         let plan = plan(&takers, &shards);
-        let takes_unclaimed = self.is_stuck(&shards);
+        let takes_unclaimed = self.is_stuck(&shards, PATIENCE.max(took * 8));
 
         let me = Some(self.group.cluster.id());
         let load = shards.iter().filter(|shard| shard.owner == me).count();
@@ -224,13 +216,13 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns whether shards without an owner have stayed without a request for too long.
-    fn is_stuck(&mut self, shards: &[Shard]) -> bool {
+    fn is_stuck(&mut self, shards: &[Shard], patience: Duration) -> bool {
         let now = self.group.cluster.instant();
         let count = shards.iter().filter(|&&shard| shard == Shard::default()).count();
         let (before, since) = self.unclaimed;
         let has_progress = count == 0 || before == 0 || count < before;
         self.unclaimed = (count, if has_progress { now } else { since });
-        now - self.unclaimed.1 >= PATIENCE
+        now - self.unclaimed.1 >= patience
     }
 }
 
@@ -245,7 +237,7 @@ pub(super) struct ShardLock {
 }
 
 impl ShardLock {
-    pub(super) fn add(&mut self, row: &crate::cluster::LockRow) {
+    pub(super) fn add(&mut self, row: &LockRow) {
         if row.token.is_some() {
             self.holder = Some(row.owner);
             self.moves = row.get(MOVES).and_then(|moves| moves.parse().ok()).unwrap_or(0);
