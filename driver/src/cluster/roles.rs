@@ -39,6 +39,7 @@ pub(super) struct Role {
 
 impl Role {
     pub(super) fn new(cluster: &Cluster, lease: Lease) -> Self {
+        lease.set_role(true);
         let (_open, permits) = async_channel::bounded(1);
         let permit = Permit {
             lease: lease.clone(),
@@ -56,13 +57,13 @@ impl Role {
     /// is held.
     pub(super) async fn close(self) {
         self.withdraw();
-        self.lease.end_work();
         let handlers = pin!(self.permits.recv());
         let limit = self.cluster.config().message_timeout;
         self.cluster.within(limit, self.lease.run(handlers)).await;
     }
 
     fn withdraw(&self) {
+        self.lease.set_role(false);
         let (mut roles, key) = (lock(&self.cluster.handle.shared.roles.0), self.lease.lock_key());
         // This node may have lost the lock and acquired it again.
         if roles

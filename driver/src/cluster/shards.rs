@@ -47,7 +47,8 @@ const MOVES: &str = "moves";
 
 impl Cluster {
     /// Prepares `count` shards, from 1 to 10,000, with the numbers 0 to `count - 1`. They use the locks `NAME/0`,
-    /// `NAME/1` and so on, and `shards:NAME`. The name has 1 to 200 bytes, and does not begin with `shards:`.
+    /// `NAME/1` and so on, and `shards:NAME`. The name has 1 to 200 bytes, and does not begin with `shards:`. Use no
+    /// other locks or shards whose keys begin with `NAME/`.
     ///
     /// [`Shards::shard_of`] maps any number of keys to these shards.
     ///
@@ -188,7 +189,8 @@ impl Shards<String> {
     /// Replaces the names, for this value and its clones. The work of a removed shard stops as if the shard had moved.
     ///
     /// Each replica sets its own names, and they may differ for a while. A shard runs if any replica has its name. Only
-    /// replicas with the same names even out their numbers.
+    /// replicas with the same names plan together. So the first replica that adds a name runs that shard, and the numbers
+    /// even out when the others have the name too.
     ///
     /// # Errors
     /// [`LockError::Invalid`] for more than 10,000 names, for an empty name, and if `NAME/SHARD` has more than 255 bytes.
@@ -447,10 +449,12 @@ impl Group {
     /// Returns the owner that the last request has found, unless an attempt of this request has failed.
     async fn find(&self, shard: &str, has_failed: bool) -> Result<Option<NodeId>, LockError> {
         let known = lock(&self.known.owners).get(shard).copied();
-        if known.is_some() && !has_failed {
+        // A request to a dead replica would end without a result, so it waits for the next owner.
+        let is_usable = |&id: &NodeId| replicas::is_alive(&self.cluster, id);
+        if known.as_ref().is_some_and(is_usable) && !has_failed {
             return Ok(known);
         }
-        let owner = self.owner(shard).await?;
+        let owner = self.owner(shard).await?.filter(is_usable);
         let mut owners = lock(&self.known.owners);
         if owners.len() >= MAX_COUNT && known.is_none() {
             owners.clear();

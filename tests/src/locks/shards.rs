@@ -26,6 +26,8 @@ scenarios! {
     on [simulated]:
     shards_move_once_and_pause_briefly_when_replicas_are_replaced,
     shards_stay_while_a_further_replica_keeps_crashing,
+    shard_stays_and_pauses_a_second_when_its_work_returns,
+    shard_without_state_does_not_block_requests_for_other_shards,
     shards_are_taken_when_another_replica_does_not_follow_the_plan,
 }
 
@@ -501,5 +503,46 @@ async fn shards_are_taken_when_another_replica_does_not_follow_the_plan(rt: Runt
     assert_eq!(board.record().running.len(), 8);
     rt.sleep(Duration::from_secs(60)).await;
     assert_eq!(board.settle(rt, &nodes[..1], 8).await, 8);
+    shutdown(rt, nodes).await;
+}
+
+#[cfg(feature = "simulated")]
+async fn shard_stays_and_pauses_a_second_when_its_work_returns(rt: Runtime) {
+    let (nodes, starts) = (group(rt).await, Arc::new(Mutex::new(Vec::new())));
+    let join = |node: usize| {
+        let starts = Arc::clone(&starts);
+        let work = move |_, _| {
+            starts.lock().expect("no panic").push((node, rt.now()));
+            async {}
+        };
+        spawn_until_dropped(rt, nodes[node].shards("s", 1).run(work))
+    };
+    let first = join(0);
+    rt.sleep(Duration::from_millis(500)).await;
+    let second = join(1);
+    rt.sleep(Duration::from_secs(20)).await;
+    let starts = starts.lock().expect("no panic").clone();
+    assert!(
+        (19..=21).contains(&starts.len()) && starts.iter().all(|&(node, _)| node == 0),
+        "{starts:?}"
+    );
+    drop((first, second));
+    shutdown(rt, nodes).await;
+}
+
+#[cfg(feature = "simulated")]
+async fn shard_without_state_does_not_block_requests_for_other_shards(rt: Runtime) {
+    let nodes = group(rt).await;
+    let work = |shard: usize, lease: Lease| async move {
+        let _state = (shard == 1).then(|| lease.share(7_u8));
+        pending().await
+    };
+    let _running = spawn_until_dropped(rt, nodes[0].shards("s", 2).run(work));
+    let handler = |(), caller: quorate::Caller| async move { Ok(*caller.state::<u8>().await?) };
+    let _serving = spawn_until_dropped(rt, nodes[0].topic("t").concurrency(1).serve(handler));
+    let (shards, topic) = (nodes[1].shards("s", 2), nodes[1].topic::<(), u8>("t"));
+    let topic = topic.timeout(Duration::from_secs(2));
+    assert!(shards.request(0, &topic, &()).await.is_err());
+    assert_eq!(shards.request(1, &topic, &()).await, Ok(7));
     shutdown(rt, nodes).await;
 }

@@ -78,8 +78,8 @@ struct State {
     is_given_up: bool,
     /// The value that the work has shared with the handlers of requests.
     value: Option<Arc<dyn Any + Send + Sync>>,
-    /// Whether the work of a leader or a shard has ended, so that it shares no value later.
-    has_work_ended: bool,
+    /// Whether the work of a leader or a shard runs under this lease.
+    has_role: bool,
 }
 
 impl State {
@@ -275,11 +275,18 @@ impl Lease {
     /// Shares a value with the handlers of the requests for this shard or leader, and returns it. A handler gets the value
     /// from [`Caller::state`](crate::Caller::state). It replaces an earlier value.
     ///
-    /// The lease keeps the value until the work and its handlers have ended. The next work has a new lease.
+    /// The lease keeps the value until the work and its handlers have ended. The next work has a new lease. The lease
+    /// of a plain lock keeps no value.
     pub fn share<T: Send + Sync + 'static>(&self, value: T) -> Arc<T> {
         let value = Arc::new(value);
         // The earlier value is dropped after the guard of the mutex, because its destructor may use the lease.
-        let _earlier = lock(&self.0.state).value.replace(Arc::<T>::clone(&value));
+        let _earlier = {
+            let mut state = lock(&self.0.state);
+            // Nothing would drop the value of a lease that no request can reach.
+            state
+                .has_role
+                .then(|| state.value.replace(Arc::<T>::clone(&value)))
+        };
         self.wake();
         value
     }
@@ -289,14 +296,14 @@ impl Lease {
         self.wait(|lease| {
             let is_held = lease.is_held();
             let state = lock(&lease.0.state);
-            (state.value.is_some() || state.has_work_ended || !is_held).then(|| state.value.clone())
+            (state.value.is_some() || !state.has_role || !is_held).then(|| state.value.clone())
         })
         .await
     }
 
-    /// Records that the work of a leader or a shard has ended.
-    pub(crate) fn end_work(&self) {
-        lock(&self.0.state).has_work_ended = true;
+    /// Records that the work of a leader or a shard begins or has ended.
+    pub(crate) fn set_role(&self, has_role: bool) {
+        lock(&self.0.state).has_role = has_role;
         self.wake();
     }
 

@@ -16,6 +16,8 @@ use quorate_core::{Duration, Instant, MemberState, NodeId};
 
 /// The shortest and the longest pause between two lists while shards have to move.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(20), Duration::from_secs(1));
+/// A longer list has waited for a coordinator, and the next list will be faster.
+const MAX_LIST_TIME: Duration = Duration::from_secs(2);
 /// Interval at which a replica looks for lost replicas and lost locks. That sends no message.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum time between two lists without a known change, and the further time for each shard.
@@ -77,7 +79,7 @@ impl<'a> Planner<'a> {
             // The replicas come last, because a long list would make them outdated.
             let info = cluster.retry(|| cluster.lock_info(&key)).await?;
             self.update_replicas(self.group.replicas(&info)?);
-            let took = cluster.instant() - began;
+            let took = (cluster.instant() - began).min(MAX_LIST_TIME);
             let open = self.carry_out(&shards, took);
             pause = if open == was_open {
                 (pause * 2).min(PAUSES.1)

@@ -101,13 +101,16 @@ impl Replica {
 
     /// Returns whether this replica may have died. It keeps its locks until their leases end.
     pub(super) fn is_lost(&self, cluster: &Cluster) -> bool {
-        let is_alive = || {
-            cluster
-                .member(self.id)
-                .is_some_and(|member| member.state == MemberState::Alive)
-        };
-        self.id != cluster.id() && self.stage != Stage::Finishing && !is_alive()
+        self.stage != Stage::Finishing && !is_alive(cluster, self.id)
     }
+}
+
+/// Returns whether a node is this node, or a member that is not suspected.
+pub(super) fn is_alive(cluster: &Cluster, id: NodeId) -> bool {
+    id == cluster.id()
+        || cluster
+            .member(id)
+            .is_some_and(|member| member.state == MemberState::Alive)
 }
 
 pub(super) fn key(name: &str) -> String {

@@ -199,12 +199,9 @@ impl Running {
         name: Arc<str>,
         work: &impl Fn(&str, Lease) -> F,
     ) -> Result<(), LockError> {
-        let (cluster, mut must_pause) = (&group.cluster, false);
+        let cluster = &group.cluster;
         loop {
             let acquire = async {
-                if must_pause {
-                    cluster.sleep(RESTART_PAUSE).await?;
-                }
                 let _turn = self.requests.acquire().await;
                 let moves = self.with_entry(&name, |entry| entry.moves).unwrap_or(0);
                 let mut request = group.with_ttl(cluster.lock(group.key(&name)));
@@ -218,7 +215,12 @@ impl Running {
                     Err(_) | Ok((_, None | Some(Err(LockError::Closed)))) => break,
                     Ok((work, Some(guard))) => (work, guard?),
                 };
-            must_pause = self.work_on(group, &name, &guard, work).await;
+            if self.work_on(group, &name, &guard, work).await {
+                // The lock stays held, because another replica would take a free shard.
+                let pause = unless(guard.finish_requested(), cluster.sleep(RESTART_PAUSE));
+                unless(self.stop_requested(&name), pause).await;
+            }
+            self.with_entry(&name, |entry| entry.is_running = false);
         }
         lock(&self.state).entries.remove(&name);
         Ok(())
@@ -305,8 +307,6 @@ impl<'a> Report<'a> {
 
 impl Drop for Report<'_> {
     fn drop(&mut self) {
-        self.running
-            .with_entry(self.name, |entry| entry.is_running = false);
         self.running.shared.shards.running.fetch_sub(1, Ordering::Relaxed);
         log::shard_stopped(self.group.cluster.id(), &self.group.name, self.name, self.reason);
     }

@@ -5,7 +5,7 @@ use super::{Format, Topic};
 use crate::cluster::concurrent::Tasks;
 use crate::cluster::shared::Shared;
 use crate::cluster::work::{Accepted, end_of_loop};
-use crate::cluster::{Lease, ReplyPath, unless};
+use crate::cluster::{Cluster, Lease, ReplyPath, unless};
 use crate::envelope::encode_reply;
 use crate::error::{MessageError, WorkError};
 use crate::log;
@@ -19,7 +19,7 @@ use core::panic::AssertUnwindSafe;
 use core::pin::pin;
 use core::task::{Poll, ready};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use quorate_core::NodeId;
+use quorate_core::{Instant, NodeId};
 
 /// The error of a handler. `?` converts any error into it, and `.into()` a text. The caller gets its text.
 pub type HandlerError = Box<dyn core::error::Error + Send + Sync>;
@@ -35,6 +35,8 @@ pub struct Caller {
     /// [`LockBuilder::run`](crate::LockBuilder::run): it is dropped if the lock is lost. A planned handover waits up to
     /// `message_timeout` for it.
     pub lease: Option<Lease>,
+    /// With a lease: this node, and when the sender stops waiting.
+    deadline: Option<(Cluster, Instant)>,
 }
 
 impl Caller {
@@ -42,17 +44,19 @@ impl Caller {
     /// shared nothing yet, for example because it still loads its state.
     ///
     /// # Errors
-    /// If the request is not addressed to a shard or a leader, if the work has ended without a value, or if the value is
-    /// not a `T`.
+    /// If the request is not addressed to a shard or a leader, if the work has ended without a value, if the time limit
+    /// of the request has passed, or if the value is not a `T`.
     ///
     /// # Cancel safety
     /// Cancel safe: dropping the future has no effect.
     pub async fn state<T: Send + Sync + 'static>(&self) -> Result<Arc<T>, HandlerError> {
-        let lease = self
-            .lease
-            .as_ref()
-            .ok_or("the request is not addressed to a shard or a leader")?;
-        let (key, value) = (lease.key(), lease.shared_value().await);
+        let (Some(lease), Some((cluster, deadline))) = (&self.lease, &self.deadline) else {
+            return Err("the request is not addressed to a shard or a leader".into());
+        };
+        // Otherwise the handlers for one shard that hangs would use up the concurrency of the topic.
+        let (key, left) = (lease.key(), deadline.saturating_since(cluster.instant()));
+        let value = cluster.within(left, lease.shared_value()).await;
+        let value = value.ok_or_else(|| format!("the work of {key:?} has not shared its state in time"))?;
         let value =
             value.ok_or_else(|| format!("the work of {key:?} has ended before it shared its state"))?;
         let other_type = |_| format!("the state of {key:?} is not a {}", core::any::type_name::<T>()).into();
@@ -161,7 +165,18 @@ impl<Q, R> Topic<Q, R> {
             };
             let value = (self.requests.read)(envelope.value).map_err(MessageError::BadRequest)?;
             let lease = permit.as_ref().map(|permit| permit.lease.clone());
-            Ok((handler(value, Caller { from, lease }), permit))
+            let deadline = lease.as_ref().map(|_| (self.cluster.clone(), deadline));
+            Ok((
+                handler(
+                    value,
+                    Caller {
+                        from,
+                        lease,
+                        deadline,
+                    },
+                ),
+                permit,
+            ))
         };
         let (future, permit) = match catch_panic(call).flatten() {
             Ok(begun) => begun,
