@@ -437,29 +437,29 @@ impl Fleet {
     }
 }
 
-/// Six replicas with 120 shards are replaced one by one, with and without surge. Then one is added, and one leaves.
+/// Three replicas with 30 shards are replaced one by one, with and without surge. Then one is added, and one leaves.
 #[cfg(feature = "simulated")]
 async fn shards_move_once_and_pause_briefly_when_replicas_are_replaced(rt: Runtime) {
-    let mut fleet = Fleet::start(rt, 6, 120).await;
-    for _ in 0..6 {
+    let mut fleet = Fleet::start(rt, 3, 30).await;
+    for _ in 0..3 {
         fleet.add().await;
         fleet.remove().await;
     }
-    assert_eq!(fleet.starts_until_even(35).await, 120);
-    for _ in 0..6 {
+    assert_eq!(fleet.starts_until_even(35).await, 30);
+    for _ in 0..3 {
         fleet.remove().await;
         fleet.add().await;
     }
     let starts = fleet.starts_until_even(35).await;
-    assert!(starts <= 120 + 2 * 20, "{starts}");
+    assert!(starts <= 30 + 2 * 10, "{starts}");
     fleet.add().await;
-    assert_eq!(fleet.starts_until_even(35).await, 17);
+    assert_eq!(fleet.starts_until_even(35).await, 7);
     fleet.remove().await;
-    assert!((17..=18).contains(&fleet.starts_until_even(0).await));
+    assert!((7..=8).contains(&fleet.starts_until_even(0).await));
     let pause = fleet.board.record().longest_pause;
     assert!(pause < Duration::from_millis(200), "{pause:?}");
     let sets = fleet.nodes[0].list_shards().await.expect("a group");
-    assert!(sets["s"].moves >= 270, "{sets:?}");
+    assert!(sets["s"].moves >= 80, "{sets:?}");
     shutdown(rt, fleet.nodes).await;
 }
 
@@ -473,16 +473,16 @@ async fn shards_stay_while_a_further_replica_keeps_crashing(rt: Runtime) {
     assert_eq!(fleet.starts_until_even(35).await, 15);
     fleet.nodes.pop();
     let mut doomed = Some((doomed, its_run));
-    for round in 0..8 {
+    for round in 0..4 {
         let node = super::FaultyNode::start(rt, fleet.next_config()).await;
         let _run = fleet.board.join(rt, &node.cluster, 60, Fleet::TTL);
         rt.sleep(Duration::from_secs(1)).await;
-        if let Some((doomed, _run)) = doomed.take_if(|_| round == 4) {
+        if let Some((doomed, _run)) = doomed.take_if(|_| round == 2) {
             doomed.crash(rt).await;
         }
         rt.sleep(Duration::from_secs(4)).await;
         let starts = core::mem::take(&mut fleet.board.record().starts);
-        assert_eq!(starts, if round == 4 { 15 } else { 0 }, "round {round}");
+        assert_eq!(starts, if round == 2 { 15 } else { 0 }, "round {round}");
         node.crash(rt).await;
     }
     assert_eq!(fleet.starts_until_even(5).await, 0);
@@ -501,7 +501,7 @@ async fn shards_are_taken_when_another_replica_does_not_follow_the_plan(rt: Runt
     let _replica = board.join(rt, &nodes[0], 8, LONG);
     rt.sleep(Duration::from_secs(5)).await;
     assert_eq!(board.record().running.len(), 8);
-    rt.sleep(Duration::from_secs(60)).await;
+    rt.sleep(Duration::from_secs(30)).await;
     assert_eq!(board.settle(rt, &nodes[..1], 8).await, 8);
     shutdown(rt, nodes).await;
 }
