@@ -435,7 +435,7 @@ pub struct ShardError {
     pub shard: String,
     /// The `name` of the replica that got the last attempt, or its id. `None` if no owner was found.
     pub replica: Option<String>,
-    /// What has gone wrong. The request can safely be sent again if [`MessageError::may_have_run`] is false.
+    /// The cause of the failure. The request can safely be sent again if [`MessageError::may_have_run`] is false.
     pub cause: MessageError,
 }
 
