@@ -1,10 +1,14 @@
-//! The page for people.
+//! The page for people, and the data that it shows.
 
 use bytes::Bytes;
 use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Empty};
 use quorate::{Cluster, Config, Locks, SecretKey};
 use quorate_http::{Access, Api, Body};
+use serde_json::{Value, json};
+use std::future::pending;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
 use tower_service::Service as _;
 
 async fn start_with(config: Config) -> Cluster {
@@ -69,7 +73,7 @@ async fn status_has_remedy_when_quorum_is_missing() {
     let cluster = start_with(Config::default().locks(Locks::cluster_size(3))).await;
     let mut api = quorate_http::api(&cluster, Access::unix_socket());
     let status = text(get(&mut api, "/v1/status").await).await;
-    let status: serde_json::Value = serde_json::from_str(&status).expect("JSON");
+    let status: Value = serde_json::from_str(&status).expect("JSON");
     let problem = status["warnings"][0].as_str().unwrap_or_default();
     assert!(problem.contains("start"), "{status}");
 }
@@ -91,4 +95,52 @@ async fn lock_is_refused_when_node_has_no_setting_for_locks() {
     assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
     let problem = text(answer).await;
     assert!(problem.contains("urn:quorate:not-configured"), "{problem}");
+}
+
+#[tokio::test]
+async fn shards_are_listed_with_their_replicas() {
+    let config = Config::default().name("replica");
+    let nodes = quorate::start_test_nodes(config, 2).await.expect("free ports");
+    let runs: Vec<_> = nodes
+        .iter()
+        .map(|node| {
+            tokio::spawn(
+                node.named_shards("tenants", ["a", "b", "c", "d"])
+                    .run(|_, _| pending()),
+            )
+        })
+        .collect();
+    let mut api = quorate_http::api(&nodes[0], Access::unix_socket());
+    let is_even = |line: &Value| {
+        [0, 1]
+            .iter()
+            .all(|&replica| line["replicas"][replica]["running"] == 2)
+    };
+    let even_line = async {
+        loop {
+            // The list is empty until a replica takes part.
+            let line = serde_json::from_str(&text(get(&mut api, "/v1/shards").await).await);
+            match line.ok().filter(is_even) {
+                Some(line) => return line,
+                None => sleep(Duration::from_millis(20)).await,
+            }
+        }
+    };
+    let line = timeout(Duration::from_secs(60), even_line)
+        .await
+        .expect("even loads");
+    let summary = json!([
+        line["name"],
+        line["count"],
+        line["unowned"],
+        line["unowned_names"]
+    ]);
+    assert_eq!(summary, json!(["tenants", 4, 0, []]));
+    let listed = |node: &Cluster| line.to_string().contains(&node.id().to_string());
+    assert!(nodes.iter().all(listed), "{line}");
+
+    for (node, run) in nodes.iter().zip(runs) {
+        node.shutdown().await;
+        assert_eq!(run.await.expect("no panic"), Ok(()));
+    }
 }

@@ -232,6 +232,8 @@ stats! {
     runs_missed: Counter in runs,
     /// Shards that have moved from another replica to this node.
     shards_moved: Counter in shards,
+    /// Shards whose work has ended on this node, for any reason.
+    shards_stopped: Counter in shards,
     /// Times from the first transmission of a part of a message to its acknowledgement. Parts that were sent again do
     /// not count.
     round_trips: Histogram in seconds,

@@ -28,7 +28,7 @@ pub use overview::ShardsInfo;
 use planner::{Planner, ShardLock};
 use quorate_core::{Duration, LockFilter, NodeId};
 use replicas::{PREFIX, Replica, SetId, Stage};
-pub(crate) use running::ShardCounts;
+pub(crate) use running::AllShards;
 use running::{Running, StopReason};
 use std::sync::Mutex;
 use twox_hash::XxHash64;

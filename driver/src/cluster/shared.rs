@@ -3,7 +3,7 @@
 use super::events::{History, Subscriber};
 use super::locks::Runs;
 use super::roles::Roles;
-use super::shards::ShardCounts;
+use super::shards::AllShards;
 use super::slot::{OpKey, Reader, Writer, lock};
 use super::topics::{Queues, ReplyPath};
 use super::work::Works;
@@ -60,7 +60,7 @@ pub(crate) struct Shared {
     pub(crate) roles: Roles,
     pub(crate) works: Works,
     pub(crate) runs: Runs,
-    pub(crate) shards: ShardCounts,
+    pub(crate) shards: AllShards,
     pub(super) history: History,
     view: RwLock<View>,
     /// Notified after each change of the view.
@@ -92,7 +92,7 @@ impl Shared {
             roles: Roles::default(),
             works: Works::default(),
             runs: Runs::default(),
-            shards: ShardCounts::default(),
+            shards: AllShards::new(),
             history: History::default(),
             view: RwLock::new(view),
             changed: Event::new(),

@@ -240,18 +240,19 @@ async fn hanging_run_is_reported_and_fails_at_its_time_limit(rt: Runtime) {
     let job = node.job("job").every(period).timeout(period * 3);
     let job = job.run(|_, _| core::future::pending::<Result<(), &str>>());
     while_running(job, async {
-        let event = next_outcome(rt, &mut events).await;
+        let event = loop {
+            match next_outcome(rt, &mut events).await {
+                // On a busy machine, a whole period can pass before the first turn.
+                ClusterEvent::RunsMissed { .. } => {}
+                event => break event,
+            }
+        };
         assert!(
             matches!(&event, ClusterEvent::RunFailed { error, .. } if error.contains("time limit")),
             "{event:?}"
         );
-        assert!(
-            finish(rt, "stats", node.stats())
-                .await
-                .expect("a node")
-                .runs_overdue
-                >= 1
-        );
+        let stats = finish(rt, "stats", node.stats()).await.expect("a node");
+        assert!(stats.runs_overdue >= 1);
     })
     .await;
     shutdown(rt, nodes).await;

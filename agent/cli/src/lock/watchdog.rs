@@ -197,19 +197,16 @@ fn stop(plan: &mut Plan, processes: &mut Processes) {
     plan.begin(began);
     processes.include_all_sessions();
     // One search can miss a process that starts another one and ends.
-    let mut empty_searches = 0;
+    let mut was_empty = false;
     loop {
         processes.refresh();
-        empty_searches = if processes.is_empty() {
-            empty_searches + 1
-        } else {
-            0
-        };
-        match empty_searches {
-            0 => plan.enforce(now_ms(), processes),
-            1 => {}
-            _ => return,
+        let is_empty = processes.is_empty();
+        if !is_empty {
+            plan.enforce(now_ms(), processes);
+            thread::sleep(plan.sleep(now_ms(), Some(began)));
+        } else if was_empty {
+            return;
         }
-        thread::sleep(plan.sleep(now_ms(), Some(began)));
+        was_empty = is_empty;
     }
 }

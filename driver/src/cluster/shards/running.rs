@@ -21,22 +21,35 @@ use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use quorate_core::Stats;
 use std::sync::Mutex;
 
-/// Maximum number of open requests for the locks of shards: half of the limit of a node.
+/// Maximum number of open requests for the locks of all shards on a node: half of the limit of a node.
 const MAX_REQUESTS: usize = 512;
 
-/// The numbers of shards of all sets on a node.
-#[derive(Debug, Default)]
-pub(crate) struct ShardCounts {
+/// The state that all sets of shards on a node have in common.
+#[derive(Debug)]
+pub(crate) struct AllShards {
+    requests: Semaphore,
     running: AtomicU64,
     unowned: AtomicU64,
     moved: AtomicU64,
+    stopped: AtomicU64,
 }
 
-impl ShardCounts {
+impl AllShards {
+    pub(crate) const fn new() -> Self {
+        Self {
+            requests: Semaphore::new(MAX_REQUESTS),
+            running: AtomicU64::new(0),
+            unowned: AtomicU64::new(0),
+            moved: AtomicU64::new(0),
+            stopped: AtomicU64::new(0),
+        }
+    }
+
     pub(crate) fn add_to(&self, stats: &mut Stats) {
         stats.shards_running = self.running.load(Ordering::Relaxed);
         stats.shards_unowned = self.unowned.load(Ordering::Relaxed);
         stats.shards_moved = self.moved.load(Ordering::Relaxed);
+        stats.shards_stopped = self.stopped.load(Ordering::Relaxed);
     }
 }
 
@@ -64,7 +77,7 @@ struct State {
     /// Each entry has a task, or is in `new`.
     entries: BTreeMap<Arc<str>, Entry>,
     new: Vec<Arc<str>>,
-    /// This set's part of [`ShardCounts::unowned`].
+    /// This set's part of [`AllShards::unowned`].
     unowned: u64,
 }
 
@@ -73,7 +86,6 @@ pub(super) struct Running {
     shared: Arc<Shared>,
     state: Mutex<State>,
     added: Event,
-    requests: Semaphore,
 }
 
 impl Running {
@@ -82,7 +94,6 @@ impl Running {
             shared,
             state: Mutex::default(),
             added: Event::new(),
-            requests: Semaphore::new(MAX_REQUESTS),
         }
     }
 
@@ -202,7 +213,7 @@ impl Running {
         let cluster = &group.cluster;
         loop {
             let acquire = async {
-                let _turn = self.requests.acquire().await;
+                let _turn = self.shared.shards.requests.acquire().await;
                 let moves = self.with_entry(&name, |entry| entry.moves).unwrap_or(0);
                 let mut request = group.with_ttl(cluster.lock(group.key(&name)));
                 if moves > 0 {
@@ -307,7 +318,9 @@ impl<'a> Report<'a> {
 
 impl Drop for Report<'_> {
     fn drop(&mut self) {
-        self.running.shared.shards.running.fetch_sub(1, Ordering::Relaxed);
+        let counts = &self.running.shared.shards;
+        counts.running.fetch_sub(1, Ordering::Relaxed);
+        counts.stopped.fetch_add(1, Ordering::Relaxed);
         log::shard_stopped(self.group.cluster.id(), &self.group.name, self.name, self.reason);
     }
 }
