@@ -189,7 +189,7 @@ quickcheck! {
     /// bytes.
     fn accepted_bodies_have_one_encoding(bytes: Vec<u8>, kind: u8) -> bool {
         let (from, to) = (NodeId::from_bytes([1; 16]), NodeId::from_bytes([2; 16]));
-        let known = KINDS.contains(&kind) && kind != ANNOUNCEMENT;
+        let known = (KINDS.contains(&kind) && kind != ANNOUNCEMENT) || kind == MANDATE;
         match read_envelope(from, to, kind, &bytes) {
             Some(envelope) => known && bytes.starts_with(&body(&envelope)),
             None => true,
