@@ -59,9 +59,9 @@ pub enum ReadyError {
     Closed,
     /// No member was found, and none can be found with the settings of this node and its seeds.
     ///
-    /// Either the keys differ ([`NotReady::UnknownKey`]), or all seeds have IPv6 addresses and `bind` is IPv4 only
-    /// ([`NotReady::AddressFamily`]). The node continues to try. In the first case, `set_keys` with the right key
-    /// ring solves the problem.
+    /// The keys differ ([`NotReady::UnknownKey`]), all seeds have IPv6 addresses and `bind` is IPv4 only
+    /// ([`NotReady::AddressFamily`]), or the cluster has `max_members` members ([`NotReady::Rejected`]). The node
+    /// continues to try. In the first case, `set_keys` with the right key ring solves the problem.
     #[error("no member found: {0}")]
     Misconfigured(NotReady),
 }

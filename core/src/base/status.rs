@@ -261,7 +261,10 @@ pub enum NotReady {
 impl NotReady {
     /// Returns whether the problem stays until a setting is changed, here or at the seed.
     pub const fn is_lasting(&self) -> bool {
-        matches!(self, Self::UnknownKey { .. } | Self::AddressFamily { .. })
+        match self {
+            Self::Rejected { reason, .. } => matches!(reason, RejectReason::Full),
+            _ => matches!(self, Self::UnknownKey { .. } | Self::AddressFamily { .. }),
+        }
     }
 }
 

@@ -6,6 +6,7 @@
 
 mod acquires;
 mod backlog;
+mod burst;
 mod commands;
 mod leases;
 mod link;

@@ -82,7 +82,8 @@ impl Node {
     }
 
     /// Returns why this node is not ready. `None` if it is ready, or if nothing is known yet. A node that found no
-    /// member only because of another key or address family is not ready, although it could continue alone.
+    /// member only because of another key, another address family or `max_members` is not ready, although it could
+    /// continue alone.
     pub fn not_ready(&self, now: Instant) -> Option<NotReady> {
         let seed_problem = self.discovery.problem();
         let lasting =

@@ -10,6 +10,7 @@ mod failover;
 mod growth;
 mod handover;
 mod hostile;
+mod limits;
 mod links;
 mod lock_rate;
 mod locks;

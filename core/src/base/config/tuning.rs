@@ -136,8 +136,8 @@ tuning! {
         /// before `tombstone_timeout`. Default 4,096.
         max_tombstones: usize = 4096,
         /// Maximum number of bytes of protocol frames that wait for one peer, 4 KiB to 16 MiB. Further frames are dropped
-        /// and counted. Default 64 KiB.
-        outbox_bytes: usize = 64 << 10,
+        /// and counted. Default 1 MiB, which has room for the largest calls of all open lock requests of a node.
+        outbox_bytes: usize = 1 << 20,
         /// Number of entries above which a voter replaces its log by a snapshot, 64 to 65,536. Up to half as many entries
         /// stay for voters that lag. Default 4,096, so more entries stay than a group decides in a round trip.
         ///

@@ -1,7 +1,7 @@
 //! The local leases of held locks: their beginning, their renewal and their end.
 
-use super::Actions;
 use super::acquires::OpenRequest;
+use super::{Actions, MAX_RESEND_AFTER, burst};
 use crate::base::{Duration, GroupId, Instant, RisingMap, RisingSet};
 use crate::locks::call::{Grant, LockCall};
 use crate::locks::codec::MAX_LIST;
@@ -58,7 +58,7 @@ impl Held {
     /// shorter lease lasts.
     fn resend_after(&self) -> Duration {
         let lease = if self.raising { 0 } else { self.lease.min(self.ttl) };
-        Duration::from_millis(u64::from(lease / 12)).clamp(MIN_INTERVAL, Duration::from_secs(1))
+        Duration::from_millis(u64::from(lease / 12)).clamp(MIN_INTERVAL, MAX_RESEND_AFTER)
     }
 
     /// Plans the next renewal by the length of the lease in a reply.
@@ -264,8 +264,12 @@ impl LocalLeases {
         }
         let sent_at = SentAt::new(now);
         let mut tokens = Vec::new();
-        for token in self.select(|held| held.is_due_soon(now)) {
+        for (token, delay) in self.next_burst(now) {
             self.change(token, |held| {
+                if !delay.is_zero() {
+                    held.renew_at = now + delay;
+                    return;
+                }
                 held.renew_at = now + held.resend_after();
                 let ttl = held.ttl;
                 if held.raising {
@@ -279,6 +283,25 @@ impl LocalLeases {
             let tokens = tokens.to_vec();
             out.calls.push(LockCall::Renew { sent_at, tokens });
         }
+    }
+
+    /// Returns the leases that are due, each with the time that its renewal has to wait. If there is room, it adds the
+    /// leases that will be due soon.
+    fn next_burst(&self, now: Instant) -> Vec<(Token, Duration)> {
+        let leases = self.due_tokens(now + MAX_RESEND_AFTER);
+        let leases = leases.filter_map(|token| Some((token, self.held.get(&token)?)));
+        let (mut planned, mut places) = (Vec::new(), 0);
+        for (token, held) in leases.filter(|(_, held)| held.is_due_soon(now)) {
+            let delay = burst::delay(places / MAX_LIST);
+            if !delay.is_zero() && held.renew_at > now {
+                break;
+            }
+            // A longer ttl needs a call of its own.
+            places += if held.raising { MAX_LIST } else { 1 };
+            planned.push((token, delay));
+        }
+        planned.sort_unstable();
+        planned
     }
 
     /// Sends the unanswered renewals again, to a new leader.

@@ -1,6 +1,6 @@
 //! Lists, revocations, watches and reads of runs: calls that do not change the leases and requests of this client.
 
-use super::{Actions, MAX_OPEN_REQUESTS, MAX_RESEND_AFTER, RESEND_AFTER};
+use super::{Actions, MAX_OPEN_REQUESTS, MAX_RESEND_AFTER, RESEND_AFTER, burst};
 use crate::base::{Duration, Instant};
 use crate::locks::call::{LockCall, RunCall};
 use crate::locks::key::Key;
@@ -9,6 +9,7 @@ use crate::locks::numbers::{RequestNumber, Token};
 use crate::locks::outcome::{LockError, LockEvent, LockId};
 use crate::locks::runs::RunRecord;
 use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct Query {
@@ -156,7 +157,13 @@ impl Queries {
             }
             !timed_out
         });
-        for query in self.0.values_mut().filter(|query| query.send_at <= now) {
+        let mut due: Vec<_> = self.0.values_mut().filter(|query| query.send_at <= now).collect();
+        due.sort_by_key(|query| query.send_at);
+        for (place, query) in due.into_iter().enumerate() {
+            query.send_at = now + burst::delay(place);
+            if query.send_at > now {
+                continue;
+            }
             query.sent_at = now;
             query.send_at = now + query.backoff;
             query.backoff = (query.backoff * 2).min(MAX_RESEND_AFTER);

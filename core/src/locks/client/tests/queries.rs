@@ -97,7 +97,7 @@ fn cancelled_queries_make_room_for_new_ones() {
     for token in 1..=MAX_OPEN_REQUESTS as u64 {
         ids.push(client.revoke(at(0), Token(token), at(5000)).unwrap());
     }
-    assert_eq!(timeout(&mut client, 0).calls.len(), MAX_OPEN_REQUESTS);
+    assert_eq!(timeout(&mut client, 0).calls.len(), 32, "one burst");
     let list = |client: &mut Client| client.list(at(0), LockFilter::new(), None, at(5000));
     assert_eq!(list(&mut client), Err(LockError::TooManyRequests));
     for id in ids {
