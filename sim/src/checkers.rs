@@ -2,10 +2,14 @@
 //!
 //! Each checker is an [`Observer`] that checks one part of the protocol against the true events. The checkers share
 //! one record of these events (`truth`). It is updated last: while a checker handles an event, the record still has
-//! the state before it.
+//! the state before it. Each rule has a name, and is counted (`rules`).
 //!
 //! A checker reports a violation only if no correct node could have behaved in this way, given the true state of the
 //! network, the clocks and the processes. Where that cannot be known, it reports nothing.
+
+// First, because the other modules use its macros.
+#[macro_use]
+pub(crate) mod rules;
 
 mod bounds;
 mod clocks;
@@ -28,9 +32,10 @@ mod witness;
 pub use crate::coverage::Coverage;
 use crate::coverage::Tally;
 use crate::observe::{Observer, SimEvent};
-use crate::world::{NodeIndex, World};
+use crate::world::World;
 pub(crate) use locks::filters::KEY_PATTERNS;
 use quorate_core::{Duration, Instant, NodeId};
+use rules::{Rule, about};
 use std::cell::RefCell;
 use std::rc::Rc;
 use truth::Shared;
@@ -102,16 +107,10 @@ impl Interval {
     }
 }
 
-/// Describes a process, for messages.
-fn describe(world: &World, node: NodeIndex) -> String {
-    let host = world.process(node).host;
-    format!("process {} on host {}", node.0, host.0)
-}
-
 /// Describes the process with this id, for messages.
 fn describe_id(world: &World, id: NodeId) -> String {
     match world.find(id) {
-        Some(node) => describe(world, node),
+        Some(node) => node.to_string(),
         None => format!("an unknown process with the id {id:?}"),
     }
 }
@@ -119,11 +118,6 @@ fn describe_id(world: &World, id: NodeId) -> String {
 /// Formats the time since `then`, for messages.
 fn ago(now: Instant, then: Instant) -> String {
     format!("{:.3} s ago", now.saturating_since(then).as_secs_f64())
-}
-
-/// Returns the message as an error unless `holds`.
-fn ensure(holds: bool, message: impl FnOnce() -> String) -> Result<(), String> {
-    if holds { Ok(()) } else { Err(message()) }
 }
 
 /// Returns the element at an index. Fills the list with defaults up to it if necessary.

@@ -27,10 +27,13 @@
 #[doc = include_str!("../../docs/guide/simulator.md")]
 struct Page;
 
+// First, because later modules use its macros.
+#[cfg(feature = "checkers")]
+#[macro_use]
+pub mod checkers;
+
 mod app;
 mod check;
-#[cfg(feature = "checkers")]
-pub mod checkers;
 mod clock;
 #[cfg(feature = "checkers")]
 mod coverage;
@@ -77,7 +80,7 @@ pub use quorate_core::{
 pub use quorate_driver::{self as quorate, Cluster, PacketFilter, StartError};
 pub use recording::Recording;
 pub use recovery::{group_bound, recovery_bound};
-pub use report::Report;
+pub use report::{Report, RuleCount};
 /// Parts of a run, for `quorate-sim hostile` and the tests of quorate.
 #[doc(hidden)]
 #[cfg(feature = "checkers")]

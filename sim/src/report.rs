@@ -27,8 +27,19 @@ pub struct Report {
     /// Number of occurrences of each rare situation, by name. With checkers, situations that never occurred are
     /// included, with 0.
     pub coverage: BTreeMap<&'static str, u64>,
+    /// How often each rule of the checkers applied, by its name. Empty without the feature `checkers`.
+    pub rules: BTreeMap<&'static str, RuleCount>,
     /// Time from the end of all faults until every member listed all others. `None` if this did not happen.
     pub recovered_after: Option<Duration>,
+}
+
+/// How often a rule of the checkers was used.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct RuleCount {
+    /// The number of times that it was checked, and could have failed.
+    pub applied: u64,
+    /// The number of times that it was not checked, because a fault or a setting allows an exception.
+    pub excused: u64,
 }
 
 /// Returns the report and the additional observer.
@@ -54,6 +65,7 @@ pub(crate) fn drive<A: App>(
     for observer in observers {
         builder = builder.boxed_observer(observer);
     }
+    take_rules();
     let mut sim = build(builder);
     let mut recovered_after = None;
     let result = catch_unwind(AssertUnwindSafe(|| {
@@ -89,8 +101,17 @@ fn report<A: App>(sim: &Sim<A>, seed: u64, violation: Option<Violation>) -> Repo
         simulated: sim.world().elapsed(),
         faults: sim.faults().clone(),
         coverage: coverage.collect(),
+        rules: take_rules(),
         recovered_after: None,
     }
+}
+
+/// Returns the counts of the rules on this thread, and resets them.
+fn take_rules() -> BTreeMap<&'static str, RuleCount> {
+    #[cfg(feature = "checkers")]
+    return crate::checkers::rules::take_counts();
+    #[cfg(not(feature = "checkers"))]
+    BTreeMap::new()
 }
 
 /// Returns the message of a panic.

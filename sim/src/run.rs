@@ -17,7 +17,7 @@ use crate::report::{Report, drive, observed};
 use crate::schedule::{Schedule, Workload};
 use crate::sim::{Builder, Sim};
 use crate::twice;
-use crate::workload::program::Program;
+use crate::workload::program::{EVENS_OUT, Phase, Program};
 use crate::workload::{MAX_USERS, TRIAL_SIZE, Users};
 use crate::world::{NodeIndex, START};
 use quorate_core::{Config, Duration};
@@ -111,6 +111,13 @@ pub fn build_with_users(schedule: &Schedule, builder: Builder) -> Sim<Users> {
     builder.build_with(move |host| Users::new(load(host), until))
 }
 
+impl<A: App> Sim<A> {
+    /// Reports the violation of a rule for the calm phase, if there is one.
+    fn expect(&mut self, result: Result<(), String>) {
+        result.unwrap_or_else(|message| self.violate("calm", message));
+    }
+}
+
 /// Runs the chaos and the calm phase. Returns the duration of the recovery.
 fn run_phases<A: App>(
     sim: &mut Sim<A>,
@@ -148,13 +155,21 @@ fn run_phases<A: App>(
             .next()
             .or_else(|| unmet_requirement(sim));
         let changed = || (current_group(sim) != group).then(|| "the group or its leader changed".to_owned());
-        if let Some(message) = wrong.or_else(changed) {
-            sim.violate("calm", format!("after the cluster had recovered, {message}"));
-        }
+        let wrong = wrong.or_else(changed);
+        sim.expect(check!(
+            RecoveryLasts,
+            wrong.is_none(),
+            "after the cluster had recovered, {}",
+            wrong.unwrap_or_default()
+        ));
     }
-    if let Some(message) = groups::lagging_voter(sim, commit) {
-        sim.violate("calm", message);
-    }
+    let lagging = groups::lagging_voter(sim, commit);
+    sim.expect(check!(
+        VotersLearnCommits,
+        lagging.is_none(),
+        "{}",
+        lagging.unwrap_or_default()
+    ));
     if sim.violations().is_empty() {
         sim.finish();
     }
@@ -185,12 +200,14 @@ fn recover<A: App>(sim: &mut Sim<A>, bound: Duration) -> Option<Duration> {
     while sim.violations().is_empty() {
         let missing = list_errors(sim);
         let elapsed = sim.world().now().saturating_since(healed);
+        sim.expect(check!(
+            MembersFindEachOther,
+            missing.is_empty() || elapsed <= bound,
+            "{elapsed:?} after the last fault, {}",
+            missing.join("; ")
+        ));
         if missing.is_empty() {
             return Some(elapsed);
-        }
-        if elapsed > bound {
-            let list = missing.join("; ");
-            sim.violate("calm", format!("{elapsed:?} after the last fault, {list}"));
         }
         sim.run_for(CHECK_INTERVAL);
     }
@@ -214,31 +231,45 @@ fn check_program(sim: &mut Sim<Idle>, config: &Config, program: &Program) {
     // Each open operation may hold its lock for some seconds, and a planned run waits for the records of all members.
     let limit = lock_bound(config)
         + Duration::from_secs(10) * members.len() as u32
-        + 10 * config.tuning.heartbeat_timeout;
-    let mut wait = |is_done: fn(&Program, NodeIndex) -> bool, pause| {
-        let late = || members.iter().find(|&&index| !is_done(program, index));
-        if !sim.run_until(limit, |_| late().is_none())
-            && let Some(index) = late()
-        {
-            sim.violate(
-                "calm",
-                format!("in the calm phase, an operation of the program in {index} does not end"),
-            );
+        + 10 * config.tuning.heartbeat_timeout
+        + EVENS_OUT;
+    for phase in [Phase::Load, Phase::Checks, Phase::End] {
+        program.begin(phase);
+        let late = || members.iter().find(|&&index| !program.has_finished(index, phase));
+        sim.run_until(limit, |_| late().is_none());
+        sim.expect(check!(
+            ProgramEndsInCalm,
+            late().is_none(),
+            "{:?} does not finish the phase {phase:?}",
+            late()
+        ));
+        if phase == Phase::Load {
+            // The leases of departed processes end, and all watches are repeated.
+            sim.run_for(lock_bound(config));
         }
-        sim.run_for(pause);
-    };
-    // The leases of departed processes end in the pause, and all watches are repeated.
-    wait(Program::has_stopped, lock_bound(config));
-    program.begin_checks();
-    wait(Program::has_checked, Duration::ZERO);
-    for index in members {
-        if let Some(error) = program.error(index) {
-            sim.violate(
-                "calm",
-                format!("in the calm phase, a call of the program in {index} fails: {error}"),
-            );
+        for &index in &members {
+            let error = program.error(index);
+            sim.expect(check!(
+                ProgramWorksInCalm,
+                error.is_none(),
+                "{index} fails: {}",
+                error.unwrap_or_default()
+            ));
         }
     }
+    // Requests of the chaos can still wait for their handlers.
+    let busy = |sim: &Sim<Idle>| {
+        members
+            .iter()
+            .find(|&&index| sim.world().process(index).pending() > 0)
+    };
+    sim.run_until(2 * config.message_timeout, |sim| busy(sim).is_none());
+    let busy = busy(sim);
+    sim.expect(check!(
+        DriverReturnsToIdle,
+        busy.is_none(),
+        "the driver of {busy:?} keeps state for tasks that have ended"
+    ));
 }
 
 /// Every member sends a message and a request to every other one, and requests locks. All of this must succeed.
@@ -279,18 +310,19 @@ fn await_trials(sim: &mut Sim<Users>, config: &Config, members: &[NodeIndex]) {
     while sim.violations().is_empty() && !pending.is_empty() {
         sim.run_for(CHECK_INTERVAL);
         pending.retain(|&index| sim.app(index).trials().0 > 0);
-        let failed = members.iter().find_map(|&index| {
-            let failure = sim.app(index).trials().1?;
-            Some(format!("in the calm phase, {index} failed: {failure}"))
-        });
-        if let Some(message) = failed {
-            sim.violate("calm", message);
-        } else if sim.world().now() > end {
-            let overdue = pending.first().copied().unwrap_or(NodeIndex(0));
-            sim.violate(
-                "calm",
-                format!("in the calm phase, a message, request or lock of {overdue} has no outcome"),
-            );
-        }
+        let failed = members
+            .iter()
+            .find_map(|&index| Some(format!("{index} failed: {}", sim.app(index).trials().1?)));
+        sim.expect(check!(
+            OperationsWorkInCalm,
+            failed.is_none(),
+            "{}",
+            failed.unwrap_or_default()
+        ));
+        sim.expect(check!(
+            OperationsEndInCalm,
+            pending.is_empty() || sim.now() <= end,
+            "a message, request or lock of {pending:?} has no outcome"
+        ));
     }
 }

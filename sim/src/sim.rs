@@ -332,6 +332,8 @@ impl<A: App> Sim<A> {
     /// Unless violations are collected.
     fn report_violation(&mut self, source: &'static str, message: String) {
         let at = self.world.elapsed();
+        #[cfg(feature = "checkers")]
+        let message = crate::checkers::rules::with_hosts(&self.world, message);
         let violation = Violation { message, source, at };
         assert!(self.collect, "seed {:#x}: {violation}", self.seed);
         self.violations.push(violation);

@@ -20,6 +20,11 @@ pub(super) struct Permit {
 }
 
 impl Roles {
+    #[cfg(feature = "simulation")]
+    pub(crate) fn len(&self) -> usize {
+        lock(&self.0).len()
+    }
+
     /// Returns a permit of the role with this key, if its lock is held now.
     pub(super) fn permit(&self, key: &[u8]) -> Option<Permit> {
         let key = LockKey::new(str::from_utf8(key).ok()?)?;

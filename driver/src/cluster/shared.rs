@@ -281,10 +281,16 @@ impl Doorbell {
 }
 
 /// The part that all handles of a node share. When the last handle is dropped, the node leaves the cluster.
-#[derive(Debug)]
 pub(crate) struct Handle {
     pub(crate) shared: Arc<Shared>,
     commands: async_channel::Sender<Command>,
+}
+
+/// Each guard has a handle, and the state of the whole node would hide the lock.
+impl core::fmt::Debug for Handle {
+    fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
+        f.debug_struct("Handle").finish_non_exhaustive()
+    }
 }
 
 impl Handle {

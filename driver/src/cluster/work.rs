@@ -34,6 +34,13 @@ impl Works {
         lock(&self.0).finish_by.is_some()
     }
 
+    /// Returns the number of pieces of work and of accepted messages.
+    #[cfg(feature = "simulation")]
+    pub(crate) fn len(&self) -> usize {
+        let state = lock(&self.0);
+        state.running + state.messages
+    }
+
     /// Returns the limit of the shutdown, and whether all work and all handlers have ended. `None` before a shutdown.
     pub(crate) fn progress(&self) -> Option<(Instant, bool)> {
         let state = lock(&self.0);

@@ -36,9 +36,13 @@ impl<I: Io> Driver<I> {
         self.shared.leave();
     }
 
-    /// Returns the number of items stored for handles: operations in progress, locks and their alarms.
+    /// Returns the number of items stored for handles: operations in progress, locks and their alarms, work, messages
+    /// for handlers, replies, runs, roles and timers.
     pub fn pending(&self) -> usize {
-        self.outgoing.len() + self.locks.len()
+        let shared = &self.shared;
+        let waiting = usize::from(!self.backlog.is_empty()) + usize::from(self.too_early.is_some());
+        let of_tasks = shared.works.len() + shared.runs.len() + shared.roles.len() + self.sleepers.len();
+        self.outgoing.len() + self.locks.len() + waiting + of_tasks
     }
 
     /// Sets whether received messages are withheld from the application.

@@ -7,7 +7,7 @@ use super::output::{Progress, as_string, duration, grouped, hash, json_line, sig
 use super::simulate::simulate;
 use super::table::Table;
 use super::violation::{self, Finding, print_shrunk, repro_of_seed};
-use quorate_sim::{FaultKind, Kinds, Report, Schedule, Violation, only_beyond};
+use quorate_sim::{FaultKind, Kinds, Report, Schedule, Violation, only_beyond, scenario};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -19,7 +19,7 @@ const MAX_SHRUNK: usize = 10;
 const SHRINK_BUDGET: usize = 300;
 /// Maximum number of violations that are printed. Later ones are only counted.
 const MAX_PRINTED: usize = 100;
-/// Number of seeds from which on `coverage` fails if a rare situation never occurred: no run has tested it.
+/// Number of seeds from which on `coverage` fails if a rare situation never occurred, or a rule never applied.
 const ENOUGH_SEEDS: u64 = 500;
 
 /// Result of all runs. The field names are part of the command's interface.
@@ -60,6 +60,16 @@ struct Total {
     trace_hash: u64,
     faults: BTreeMap<&'static str, u64>,
     coverage: BTreeMap<&'static str, u64>,
+    rules: BTreeMap<&'static str, RuleTotal>,
+}
+
+/// How often a rule applied and was excused in all runs. The field names are part of the command's interface.
+#[derive(Debug, Default, Serialize)]
+struct RuleTotal {
+    applied: u64,
+    excused: u64,
+    /// Number of scenarios in which it applied.
+    scenarios: u64,
 }
 
 impl Total {
@@ -77,6 +87,11 @@ impl Total {
         self.events += report.events;
         self.simulated += report.simulated.as_secs_f64();
         self.trace_hash = fold(self.trace_hash, report.trace_hash);
+        for (&name, count) in &report.rules {
+            let sum = self.rules.entry(name).or_default();
+            sum.applied += count.applied;
+            sum.excused += count.excused;
+        }
         for (sum, counts) in [
             (&mut self.faults, &report.faults),
             (&mut self.coverage, &report.coverage),
@@ -85,6 +100,32 @@ impl Total {
                 *sum.entry(name).or_default() += count;
             }
         }
+    }
+
+    /// Adds the rules that apply in the scenarios, which reach situations that random runs miss.
+    fn add_scenarios(&mut self, jobs: usize) -> anyhow::Result<()> {
+        let scenarios: Vec<_> = scenario::all().collect();
+        let work = |number: u64| simulate(&scenarios[number as usize].schedule, None);
+        in_order(
+            args::Seeds::from(0, scenarios.len() as u64),
+            jobs,
+            work,
+            |_, report| {
+                for (name, count) in report.rules {
+                    self.rules.entry(name).or_default().scenarios += u64::from(count.applied > 0);
+                }
+                Ok(ControlFlow::Continue(()))
+            },
+        )
+    }
+
+    /// Returns the rules that never applied.
+    fn empty_rules(&self) -> Vec<&'static str> {
+        let empty = self
+            .rules
+            .iter()
+            .filter(|(_, rule)| rule.applied + rule.scenarios == 0);
+        empty.map(|(&name, _)| name).collect()
     }
 
     /// Returns the situations that could have occurred and never did.
@@ -283,20 +324,27 @@ struct Coverage<'a> {
     seeds: u64,
     coverage: &'a BTreeMap<&'static str, u64>,
     never: &'a [&'static str],
+    rules: &'a BTreeMap<&'static str, RuleTotal>,
+    empty_rules: &'a [&'static str],
 }
 
 pub(crate) fn coverage(args: &args::Run, out: &mut dyn Write) -> anyhow::Result<Verdict> {
     let mut progress = Progress::new("seeds", args.seeds.count());
-    let total = total(args, &mut progress, |_, _, _| Ok(()))?;
-    progress.clear();
-    let zeros = total.zeros(&args.draw);
+    let mut total = total(args, &mut progress, |_, _, _| Ok(()))?;
     let enough = total.seeds >= ENOUGH_SEEDS;
+    if enough {
+        total.add_scenarios(args.jobs.count())?;
+    }
+    progress.clear();
+    let (zeros, empty_rules) = (total.zeros(&args.draw), total.empty_rules());
     if args.json {
         let report = Coverage {
             event: "coverage",
             seeds: total.seeds,
             coverage: &total.coverage,
             never: &zeros,
+            rules: &total.rules,
+            empty_rules: &empty_rules,
         };
         json_line(out, &report)?;
     } else {
@@ -306,11 +354,14 @@ pub(crate) fn coverage(args: &args::Run, out: &mut dyn Write) -> anyhow::Result<
             table.row(vec![(*name).into(), grouped(count as f64), mark.into()]);
         }
         table.print(out)?;
+        print_rules(&total, out)?;
         let (seeds, counters) = (grouped(total.seeds as f64), total.coverage.len());
         writeln!(
             out,
-            "{seeds} seeds: {} of {counters} situations never occurred",
-            zeros.len()
+            "{seeds} seeds: {} of {counters} situations never occurred, and {} of {} rules never applied",
+            zeros.len(),
+            empty_rules.len(),
+            total.rules.len()
         )?;
         if total.failed > 0 {
             writeln!(
@@ -320,7 +371,39 @@ pub(crate) fn coverage(args: &args::Run, out: &mut dyn Write) -> anyhow::Result<
             )?;
         }
     }
-    Ok(Verdict::bad_if(total.failed > 0 || (enough && !zeros.is_empty())))
+    Ok(Verdict::bad_if(
+        total.failed > 0 || (enough && zeros.len() + empty_rules.len() > 0),
+    ))
+}
+
+/// Prints the rules, beginning with those that applied least often.
+fn print_rules(total: &Total, out: &mut dyn Write) -> io::Result<()> {
+    let mut rules: Vec<_> = total.rules.iter().collect();
+    rules.sort_by_key(|(_, rule)| rule.applied);
+    let mut table = Table::with_text_from(
+        5,
+        &["rule", "applied", "excused", "share excused", "scenarios", ""],
+    );
+    for (&name, rule) in rules {
+        let share = 100 * rule.excused / (rule.applied + rule.excused).max(1);
+        let mark = if rule.applied + rule.scenarios == 0 {
+            "NEVER"
+        } else {
+            ""
+        };
+        let [applied, excused, scenarios] =
+            [rule.applied, rule.excused, rule.scenarios].map(|count| grouped(count as f64));
+        table.row(vec![
+            name.into(),
+            applied,
+            excused,
+            format!("{share} %"),
+            scenarios,
+            mark.into(),
+        ]);
+    }
+    writeln!(out)?;
+    table.print(out)
 }
 
 #[cfg(test)]

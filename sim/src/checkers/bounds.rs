@@ -4,7 +4,7 @@
 mod tests;
 
 use super::truth::{LATE, Shared};
-use super::{Interval, describe, ensure, slot};
+use super::{Interval, slot};
 use crate::observe::{Command, Observer, Provenance, SimEvent};
 use crate::world::{NodeIndex, World};
 use quorate_core::{Duration, Instant, MAX_DATAGRAM, Stats};
@@ -74,13 +74,12 @@ impl Observer for Bounds {
                         load.total_sent += 1;
                     }
                     let fits = datagram.len > 0 && datagram.len <= MAX_DATAGRAM;
-                    return ensure(fits || datagram.provenance != Provenance::Original, || {
-                        format!(
-                            "{} sent a datagram of {} bytes; at most {MAX_DATAGRAM} are allowed",
-                            describe(world, sender),
-                            datagram.len
-                        )
-                    });
+                    return check!(
+                        DatagramFits.unless(datagram.provenance != Provenance::Original),
+                        fits,
+                        "{sender} sent a datagram of {} bytes; at most {MAX_DATAGRAM} are allowed",
+                        datagram.len
+                    );
                 }
                 Ok(())
             }
@@ -135,31 +134,25 @@ impl Bounds {
             1
         };
         load.last_wake = now;
-        ensure(load.wakes_at_once <= MAX_WAKES_AT_ONCE, || {
-            format!(
-                "{} is woken by its timer again and again at the same time; the timer is due at {:?} on its own clock, which shows {:?}",
-                describe(world, node),
-                world
-                    .process(node)
-                    .node()
-                    .and_then(quorate_core::Node::poll_timeout),
-                world.clock(world.process(node).host)
-            )
-        })?;
+        check!(
+            NoBusyTimer,
+            load.wakes_at_once <= MAX_WAKES_AT_ONCE,
+            "{node} is woken by its timer again and again at the same time; the timer is due at {:?} on its own clock, which shows {:?}",
+            world
+                .process(node)
+                .node()
+                .and_then(quorate_core::Node::poll_timeout),
+            world.clock(world.process(node).host)
+        )?;
         if late <= LATE {
             return Ok(());
         }
         let truth = self.truth.borrow();
         let late = truth.lateness(now, node, late);
-        ensure(
-            late <= LATE || !truth.undisturbed_since(node, now - late - LATE),
-            || {
-                format!(
-                    "{} is woken {:.3} s late without a cause",
-                    describe(world, node),
-                    late.as_secs_f64()
-                )
-            },
+        check!(
+            TimerIsOnTime.unless(!truth.undisturbed_since(node, now - late - LATE)),
+            late <= LATE,
+            "{node} is woken {late:.3?} late without a cause"
         )
     }
 
@@ -195,18 +188,19 @@ impl Bounds {
             load.chunks = load.chunks * (MESSAGES_COUNT - 1) / MESSAGES_COUNT;
             let undisturbed = truth.undisturbed_since(index, now - SECOND * 2);
             // A process with a fast clock is excused: more than one of its own seconds passes in one second.
-            ensure(!undisturbed || wakes <= MAX_WAKES_PER_SECOND + chunks, || {
-                format!("{} was woken {wakes} times in a second", describe(world, index))
-            })?;
+            check!(
+                WakeUpsAreBounded.unless(!undisturbed),
+                wakes <= MAX_WAKES_PER_SECOND + chunks,
+                "{index} was woken {wakes} times in a second"
+            )?;
             let allowed = MAX_SENT_PER_SECOND
                 + SENT_EACH * truth.node(index).member_count as u64
                 + SENT_PER_CHUNK * chunks;
-            ensure(!undisturbed || sent <= allowed, || {
-                format!(
-                    "{} sent {sent} datagrams in a second; at most {allowed} are expected",
-                    describe(world, index)
-                )
-            })?;
+            check!(
+                DatagramsAreBounded.unless(!undisturbed),
+                sent <= allowed,
+                "{index} sent {sent} datagrams in a second; at most {allowed} are expected"
+            )?;
             // An input may set the timer to a time long past. So the due time does not show how long the timer has
             // waited.
             let late = overdue(world, index).filter(|_| undisturbed);
@@ -214,21 +208,22 @@ impl Bounds {
             let overdue_for = load
                 .due_since
                 .map_or(Duration::ZERO, |since| now.saturating_since(since));
-            ensure(overdue_for < STUCK, || {
-                format!(
-                    "the timer of {} was due {:.3} s ago and does not fire",
-                    describe(world, index),
-                    late.unwrap_or_default().as_secs_f64()
-                )
-            })?;
+            check!(
+                TimerFires.unless(!undisturbed),
+                overdue_for < STUCK,
+                "the timer of {index} was due {:.3} s ago and does not fire",
+                late.unwrap_or_default().as_secs_f64()
+            )?;
             let stats = node.stats();
             let has_decreased = load
                 .stats
                 .as_ref()
                 .is_some_and(|before| has_decreased(before, stats));
-            ensure(!has_decreased, || {
-                format!("a counter of {} fell: {stats:?}", describe(world, index))
-            })?;
+            check!(
+                CountersRise,
+                !has_decreased,
+                "a counter of {index} fell: {stats:?}"
+            )?;
             let counted = (stats.datagrams_sent, stats.datagrams_received);
             // The checker may not have seen the datagrams before its first check.
             let offsets = load.offsets.get_or_insert((
@@ -239,12 +234,11 @@ impl Bounds {
                 load.total_sent.wrapping_add(offsets.0),
                 load.total_received.wrapping_add(offsets.1),
             );
-            ensure(counted == actual, || {
-                format!(
-                    "{} counts {counted:?} datagrams sent and received; there were {actual:?}",
-                    describe(world, index)
-                )
-            })?;
+            check!(
+                DatagramsAreCounted,
+                counted == actual,
+                "{index} counts {counted:?} datagrams sent and received; there were {actual:?}"
+            )?;
             match &mut load.stats {
                 Some(before) => (**before).clone_from(stats),
                 None => load.stats = Some(Box::new(stats.clone())),

@@ -15,8 +15,9 @@ pub(super) mod tests;
 mod view;
 
 use super::clocks::Clocks;
+use super::slot;
 use super::truth;
-use super::{describe, ensure, slot};
+use crate::checkers::Rule;
 use crate::coverage::{Situation, Tally};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, Process, World};
@@ -54,9 +55,6 @@ struct ObservedReplica {
     campaign: (Term, Position),
     /// Groups with which it reported a conflict.
     conflicting_groups: Vec<GroupId>,
-    /// Number of its failed calls to the witness, and when the last call failed.
-    witness_failures: u64,
-    witness_failed_at: Option<Instant>,
 }
 
 impl ObservedReplica {
@@ -72,8 +70,6 @@ impl ObservedReplica {
             seats_index: 0,
             campaign: (0, Position::default()),
             conflicting_groups: Vec::new(),
-            witness_failures: 0,
-            witness_failed_at: None,
         }
     }
 }
@@ -247,10 +243,6 @@ impl Consensus {
         let Some(observed) = self.observed.get_mut(node.0).and_then(Option::as_mut) else {
             return Ok(());
         };
-        let failures = running.stats().witness_failures;
-        if mem::replace(&mut observed.witness_failures, failures) != failures {
-            observed.witness_failed_at = Some(world.now());
-        }
         let summary = ReplicaSummary::of(replica);
         let before = observed.summary;
         // A leader without followers can commit, answer and abandon its group within one input.
@@ -271,7 +263,7 @@ impl Consensus {
                 .update(leadership, seats, || replica.completed_round());
         }
         self.check_contact(world, node, &before, replica)
-            .map_err(|message| format!("{message}; seen at {}", describe(world, node)))?;
+            .map_err(|message| format!("{message}; seen at {node}"))?;
         let (present, quarantined) = {
             let truth = self.truth.borrow();
             let voter = world.process(node).config.role == Role::Voter;
@@ -312,7 +304,7 @@ impl Consensus {
             observed.newest_round = None;
         }
         self.check_change(world, node, &before, summary, locks)
-            .map_err(|message| format!("{message}; seen at {}", describe(world, node)))
+            .map_err(|message| format!("{message}; seen at {node}"))
     }
 
     fn check_contact(
@@ -355,9 +347,12 @@ impl Consensus {
         let Some(view) = View::of(summary, locks) else {
             return Ok(());
         };
-        ensure(process.config.role == Role::Voter, || {
-            format!("an observer belongs to the group {}", view.group)
-        })?;
+        check!(
+            ObserversHaveNoLog,
+            process.config.role == Role::Voter,
+            "an observer belongs to the group {}",
+            view.group
+        )?;
         let at = Moment {
             now: world.now(),
             local: world.clock(process.host),
@@ -412,8 +407,9 @@ impl Consensus {
         let truth = self.truth.borrow();
         // A leader without a mandate is not announced, so its waiters may not find it.
         let was_announced = self.mode != LockMode::Witness || truth.node(leader).overloaded_at < since;
-        (truth.in_contact_since(world, leader, waiter, since) && was_announced && leads && !self.broken)
-            .then_some(waiter)
+        let was_heard =
+            truth.in_contact_since(world, leader, waiter, since) && was_announced && leads && !self.broken;
+        Rule::WaiterKeepsItsPlace.apply(was_heard).then_some(waiter)
     }
 
     /// Handles the effects of a changed replica outside of its group.
@@ -428,9 +424,11 @@ impl Consensus {
             let observer = world
                 .find(raft_id.node)
                 .is_some_and(|node| world.process(node).config.role == Role::Observer);
-            ensure(!observer, || {
-                format!("a seat of the group {group} is given to {raft_id}, which is an observer")
-            })?;
+            check!(
+                ObserversHaveNoSeat,
+                !observer,
+                "a seat of the group {group} is given to {raft_id}, which is an observer"
+            )?;
         }
         for &(term, owner, request) in &diff.dropped_waiters {
             let waiter = self.dropped_in_contact(world, node, term, owner);
@@ -517,12 +515,11 @@ impl Consensus {
                 if let Some(observed) = self.observed[node.0].as_mut() {
                     observed.conflicting_groups.push(*theirs);
                 }
-                return ensure(ours != theirs && self.groups.contains_key(theirs), || {
-                    format!(
-                        "{} reports a conflict between {ours} and {theirs}, which is not another group",
-                        describe(world, node)
-                    )
-                });
+                return check!(
+                    ConflictIsReal,
+                    ours != theirs && self.groups.contains_key(theirs),
+                    "{node} reports a conflict between {ours} and {theirs}, which is not another group"
+                );
             }
             Event::Cluster(ClusterEvent::BootstrapRefused { reason }) => self.tally.count(match reason {
                 BootstrapRefusal::TooManyVoters { .. } => Situation::RefusedForVoters,
@@ -547,7 +544,7 @@ impl Consensus {
                 {
                     contact::check_patience(world, &self.truth.borrow(), node, ledger.created)?;
                 }
-                self.check_yield(world, node, *group, *reason)
+                self.check_yield(node, *group, *reason)
             }
             _ => Ok(()),
         }
@@ -565,13 +562,7 @@ impl Consensus {
 
     /// Checks that a replica abandons its group because of a conflict only for a group that it has met, and that has
     /// a higher rank. A group in use does not yield to one that never granted locks.
-    fn check_yield(
-        &self,
-        world: &World,
-        node: NodeIndex,
-        group: GroupId,
-        reason: AbandonReason,
-    ) -> Result<(), String> {
+    fn check_yield(&self, node: NodeIndex, group: GroupId, reason: AbandonReason) -> Result<(), String> {
         if reason != AbandonReason::Conflict {
             return Ok(());
         }
@@ -583,12 +574,11 @@ impl Consensus {
             .groups
             .get(&group)
             .is_none_or(|ours| others.any(|other| ours.may_yield_to(other)));
-        ensure(yields, || {
-            format!(
-                "{} abandons the group {group} because of a conflict, but has met no group with a higher rank",
-                describe(world, node)
-            )
-        })
+        check!(
+            GroupYieldsToHigherRank,
+            yields,
+            "{node} abandons the group {group} because of a conflict, but has met no group with a higher rank"
+        )
     }
 }
 
@@ -598,40 +588,50 @@ impl Consensus {
 /// commit index never decrease, and it never changes its vote in a term.
 fn check_raft_id(before: &ReplicaSummary, summary: &ReplicaSummary) -> Result<(), String> {
     let (old, new) = (before.raft_id, summary.raft_id);
-    ensure(new >= old && new.node == old.node, || {
-        format!("{old} continues as {new}")
-    })?;
-    ensure(summary.floor >= before.floor, || {
-        format!(
-            "the token floor of {new} fell from {} to {}",
-            before.floor, summary.floor
-        )
-    })?;
+    check!(
+        ReplicaIdRises,
+        new >= old && new.node == old.node,
+        "{old} continues as {new}"
+    )?;
+    check!(
+        TokenFloorRises,
+        summary.floor >= before.floor,
+        "the token floor of {new} fell from {} to {}",
+        before.floor,
+        summary.floor
+    )?;
     if new != old {
         return Ok(());
     }
-    ensure(before.group.is_none() || before.group == summary.group, || {
-        let name = |group: Option<GroupId>| group.map_or("none".to_owned(), |group| group.to_string());
-        format!(
-            "{old} moved from the group {} to {} without a new replica id",
-            name(before.group),
-            name(summary.group)
-        )
-    })?;
-    ensure(
-        summary.term >= before.term && summary.commit >= before.commit,
-        || {
+    check!(
+        ReplicaKeepsItsGroup,
+        before.group.is_none() || before.group == summary.group,
+        "{}",
+        {
+            let name = |group: Option<GroupId>| group.map_or("none".to_owned(), |group| group.to_string());
             format!(
-                "{old} went back from term {} and commit index {} to term {} and commit index {}",
-                before.term, before.commit, summary.term, summary.commit
+                "{old} moved from the group {} to {} without a new replica id",
+                name(before.group),
+                name(summary.group)
             )
-        },
+        }
+    )?;
+    check!(
+        TermAndCommitRise,
+        summary.term >= before.term && summary.commit >= before.commit,
+        "{old} went back from term {} and commit index {} to term {} and commit index {}",
+        before.term,
+        before.commit,
+        summary.term,
+        summary.commit
     )?;
     let vote_changed = summary.term == before.term && before.vote.is_some() && summary.vote != before.vote;
-    ensure(!vote_changed, || {
-        format!(
-            "{old} voted for {:?} in term {} and changed its vote to {:?}",
-            before.vote, summary.term, summary.vote
-        )
-    })
+    check!(
+        OneVotePerTerm,
+        !vote_changed,
+        "{old} voted for {:?} in term {} and changed its vote to {:?}",
+        before.vote,
+        summary.term,
+        summary.vote
+    )
 }

@@ -21,7 +21,7 @@ mod waits;
 mod watches;
 
 use super::truth::Shared;
-use super::{Interval, consensus, describe, ensure};
+use super::{Interval, consensus};
 use crate::coverage::{Situation, Tally};
 use crate::observe::{Command, Observer, SimEvent};
 use crate::world::{NodeIndex, Process, World};
@@ -108,7 +108,7 @@ impl Observer for Locks {
                     self.last_activity = world.now();
                     self.on_event(world, node, event)
                 }
-                Event::LeaveDone => self.check_left(world, node),
+                Event::LeaveDone => self.check_left(node),
                 _ => Ok(()),
             },
             SimEvent::Command { node, command } => self.on_command(world, node, command),
@@ -161,7 +161,7 @@ impl Locks {
             Command::FinishRun {
                 id, result: Ok(()), ..
             } => {
-                self.local_lease(world, node, *id)?;
+                self.local_lease(node, *id)?;
                 self.clients.entry(node).or_default().finishing.insert(*id);
                 Ok(())
             }
@@ -187,12 +187,11 @@ impl Locks {
                 let has_request = client.pending.contains_key(id) || client.queries.contains_key(id);
                 let known = has_request || client.held.contains_key(id);
                 client.releasing.insert(*id);
-                ensure(known, || {
-                    format!(
-                        "{} releases {id:?}, which it does not have",
-                        describe(world, node)
-                    )
-                })
+                check!(
+                    LockIdIsKnown,
+                    known,
+                    "{node} releases {id:?}, which it does not have"
+                )
             }
             Command::SetLockTtl {
                 id,
@@ -228,9 +227,7 @@ impl Locks {
             Command::WatchLock { key, result: Ok(id) } => {
                 let watch = Watch::new(key.clone());
                 let before = self.clients.entry(node).or_default().watches.insert(*id, watch);
-                ensure(before.is_none(), || {
-                    format!("{} has {id:?} twice", describe(world, node))
-                })
+                check!(LockIdIsNew, before.is_none(), "{node} has {id:?} twice")
             }
             &Command::RevokeLock {
                 token,
@@ -256,12 +253,11 @@ impl Locks {
                 let was_queued = client.unwatched.get(&id) == Some(&world.now());
                 let watch = client.watches.get_mut(&id);
                 let known = watch.map(|watch| watch.report(&Judge::new(world, &self.consensus.borrow())));
-                ensure(known.is_some() || was_queued, || {
-                    format!(
-                        "{} receives an event of {id:?}, which it does not watch",
-                        describe(world, node)
-                    )
-                })
+                check!(
+                    LockIdIsKnown,
+                    known.is_some() || was_queued,
+                    "{node} receives an event of {id:?}, which it does not watch"
+                )
             }
             LockEvent::Failed { id, error } if self.has_query(node, id) => {
                 self.query_failed(world, node, id, error)
@@ -269,33 +265,31 @@ impl Locks {
             LockEvent::Failed { id, error } => self.on_failed(world, node, id, error),
             LockEvent::Listed { id, ref page } => self.on_listed(world, node, id, page),
             LockEvent::Revoked { id, revoked } => self.on_revoked(world, node, id, revoked),
-            LockEvent::RunRead { id, .. } => self.on_run_read(world, node, id),
-            LockEvent::RunsListed { id, .. } => self.on_runs_listed(world, node, id),
+            LockEvent::RunRead { id, .. } => self.on_run_read(node, id),
+            LockEvent::RunsListed { id, .. } => self.on_runs_listed(node, id),
             LockEvent::ReleaseConfirmed { token, .. } => self.on_release_confirmed(world, node, token),
             LockEvent::AtRisk { id, until } => {
                 self.tally.count(Situation::LockAtRisk);
-                let local_lease = self.local_lease(world, node, id)?;
+                let local_lease = self.local_lease(node, id)?;
                 let left = until.saturating_since(world.clock(world.process(node).host));
                 let is_correct = local_lease.until >= until && left <= local_lease.ttl * 34 / 100;
-                ensure(is_correct, || {
-                    format!(
-                        "{} receives a warning for {id:?} {left:?} before its expiry, but has {local_lease:?}",
-                        describe(world, node)
-                    )
-                })
+                check!(
+                    WarningIsInLastThird,
+                    is_correct,
+                    "{node} receives a warning for {id:?} {left:?} before its expiry, but has {local_lease:?}"
+                )
             }
             // The application may continue until it releases the lock or the lease ends.
             LockEvent::Stop { id, reason, until } => {
                 self.count_end(reason);
-                let local_lease = self.local_lease(world, node, id)?;
+                let local_lease = self.local_lease(node, id)?;
                 local_lease.must_stop = true;
                 let is_correct = local_lease.until >= until;
-                ensure(is_correct, || {
-                    format!(
-                        "{} must stop using {id:?} only after its local lease expires",
-                        describe(world, node)
-                    )
-                })
+                check!(
+                    StopIsWithinLease,
+                    is_correct,
+                    "{node} must stop using {id:?} only after its local lease expires"
+                )
             }
             LockEvent::Lost { id, token, reason } => self.on_lost(world, node, id, token, reason),
             LockEvent::Released { id } => {
@@ -304,8 +298,8 @@ impl Locks {
                 if client.finishing.contains(&id) {
                     client.releasing.insert(id);
                 }
-                self.remove_held(world, node, id)?;
-                self.confirm_release(world, node, id)
+                self.remove_held(node, id)?;
+                self.confirm_release(node, id)
             }
             _ => Ok(()),
         }
@@ -321,37 +315,43 @@ impl Locks {
         reason: LostReason,
     ) -> Result<(), String> {
         self.count_end(reason);
-        let local_lease = self.remove_held(world, node, id)?;
+        let local_lease = self.remove_held(node, id)?;
         // The lease may have expired before the lock was released.
         let was_released = self.clients.entry(node).or_default().releasing.remove(&id);
         let may_end_early =
             !was_released && !Judge::new(world, &self.consensus.borrow()).is_subject_to_rules(&local_lease);
-        let is_early = local_lease.is_valid(world) && !may_end_early;
-        ensure(local_lease.token == token && !is_early, || {
-            format!(
-                "{} loses token {token} ({reason}), but has {local_lease:?}",
-                describe(world, node)
-            )
-        })?;
+        check!(
+            LockIdIsKnown,
+            local_lease.token == token,
+            "{node} loses token {token}, but has {local_lease:?}"
+        )?;
+        check!(
+            LeaseIsNotLostEarly.unless(may_end_early),
+            !local_lease.is_valid(world),
+            "{node} loses token {token} ({reason}), but has {local_lease:?}"
+        )?;
         self.check_expiry(world, &local_lease)
+    }
+
+    /// Returns whether a process may have missed a deadline because of a fault of its host.
+    fn is_disturbed(&self, world: &World, node: NodeIndex) -> bool {
+        !self
+            .truth
+            .borrow()
+            .undisturbed_since(node, world.now() - UNDISTURBED)
     }
 
     /// Checks that the loss of a lease is not overdue.
     fn check_expiry(&self, world: &World, local_lease: &LocalLease) -> Result<(), String> {
         let node = local_lease.node;
-        let is_overdue = local_lease.until + EXPIRY_SLACK < world.clock(world.process(node).host)
-            && self
-                .truth
-                .borrow()
-                .undisturbed_since(node, world.now() - UNDISTURBED);
-        ensure(!is_overdue, || {
-            format!(
-                "{} receives no loss of its lease of {}, which expired at {:?}",
-                describe(world, node),
-                local_lease.key,
-                local_lease.until
-            )
-        })
+        let is_overdue = local_lease.until + EXPIRY_SLACK < world.clock(world.process(node).host);
+        check!(
+            LossIsOnTime.unless(self.is_disturbed(world, node)),
+            !is_overdue,
+            "{node} receives no loss of its lease of {}, which expired at {:?}",
+            local_lease.key,
+            local_lease.until
+        )
     }
 
     /// **Local lease ends first** A client sends a release only after the application has stopped to use the lock.
@@ -367,12 +367,11 @@ impl Locks {
                 && !(client.releasing.contains(id) || client.finishing.contains(id))
                 && judge.is_subject_to_rules(local_lease)
         });
-        ensure(used.is_none(), || {
-            format!(
-                "{} releases a lock that is in use: {used:?}",
-                describe(world, node)
-            )
-        })
+        check!(
+            LocalLeaseEndsFirst,
+            used.is_none(),
+            "{node} releases a lock that is in use: {used:?}"
+        )
     }
 
     fn count_end(&self, reason: LostReason) {
@@ -385,15 +384,14 @@ impl Locks {
     }
 
     fn on_settled(&mut self, world: &World, node: NodeIndex) -> Result<(), String> {
-        self.check_dropped(world)?;
+        self.check_dropped()?;
         if let Some(client) = self.clients.get(&node) {
-            ensure(client.releasing.is_empty(), || {
-                format!(
-                    "{} released {:?} and receives no confirmation",
-                    describe(world, node),
-                    client.releasing.first()
-                )
-            })?;
+            check!(
+                ReleaseIsReported,
+                client.releasing.is_empty(),
+                "{node} released {:?} and receives no confirmation",
+                client.releasing.first()
+            )?;
             for local_lease in client.held.values() {
                 self.check_expiry(world, local_lease)?;
             }

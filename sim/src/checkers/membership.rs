@@ -8,7 +8,7 @@ mod readiness;
 mod tests;
 
 use super::truth::{Shared, Truth, isolation_timeout};
-use super::{Interval, ago, describe, describe_id, ensure, slot};
+use super::{Interval, ago, describe_id, slot};
 use crate::dns;
 use crate::fault::{DnsFault, FaultKind};
 use crate::observe::{Command, Observer, SimEvent};
@@ -49,6 +49,7 @@ struct NodeState {
     cleared_at: Instant,
     /// Members that it must remove before it settles, because it was isolated for too long.
     must_remove: Vec<NodeIndex>,
+    was_isolated: bool,
 }
 
 /// Checks the member lists of all processes.
@@ -164,9 +165,11 @@ impl Membership {
     }
 
     fn on_event(&mut self, world: &World, node: NodeIndex, event: &Event) -> Result<(), String> {
-        ensure(!slot(&mut self.states, node.0).left, || {
-            format!("{} reports {event:?} after it has left", describe(world, node))
-        })?;
+        check!(
+            NoEventAfterLeaving,
+            !slot(&mut self.states, node.0).left,
+            "{node} reports {event:?} after it has left"
+        )?;
         match event {
             Event::Cluster(ClusterEvent::MemberJoined(member)) => self.on_joined(world, node, member),
             Event::Cluster(ClusterEvent::MemberUpdated(member)) => self.on_updated(world, node, member),
@@ -182,9 +185,11 @@ impl Membership {
                 self.check_ready_list(world, &truth, node)?;
                 drop(truth);
                 let was_ready = std::mem::replace(&mut slot(&mut self.states, node.0).ready, true);
-                ensure(!was_ready, || {
-                    format!("{} reports twice that it is ready", describe(world, node))
-                })
+                check!(
+                    ReadyIsReportedOnce,
+                    !was_ready,
+                    "{node} reports twice that it is ready"
+                )
             }
             Event::Lock(LockEvent::ReleaseConfirmed { .. } | LockEvent::ReleaseUnconfirmed { .. }) => {
                 slot(&mut self.states, node.0).leaving.on_confirmation_ended();
@@ -211,13 +216,12 @@ impl Membership {
             Event::Cluster(ClusterEvent::Quarantined { id, .. }) => self.on_quarantined(world, node, *id),
             Event::Cluster(ClusterEvent::QuarantineEnded { id }) => {
                 let was_quarantined = slot(&mut self.states, node.0).quarantined.remove(id);
-                ensure(was_quarantined, || {
-                    format!(
-                        "{} ends a quarantine of {} that never existed",
-                        describe(world, node),
-                        describe_id(world, *id)
-                    )
-                })
+                check!(
+                    QuarantineIsConsistent,
+                    was_quarantined,
+                    "{node} ends a quarantine of {} that never existed",
+                    describe_id(world, *id)
+                )
             }
             _ => Ok(()),
         }
@@ -226,45 +230,36 @@ impl Membership {
     fn on_joined(&mut self, world: &World, node: NodeIndex, member: &Member) -> Result<(), String> {
         let truth = self.truth.borrow();
         let (process, now) = (world.process(node), world.now());
-        ensure(member.id != process.id, || {
-            format!("{} lists itself", describe(world, node))
-        })?;
-        let subject = world.find(member.id).ok_or_else(|| {
-            format!(
-                "{} lists {}",
-                describe(world, node),
-                describe_id(world, member.id)
-            )
-        })?;
+        check!(MemberIsReal, member.id != process.id, "{node} lists itself")?;
+        let subject = require!(
+            MemberIsReal,
+            world.find(member.id),
+            "{node} lists {}",
+            describe_id(world, member.id)
+        )?;
         let peer = world.process(subject);
         plausible(world, &truth, node, subject, member)?;
         let is_quarantined = self
             .states
             .get(node.0)
             .is_some_and(|state| state.quarantined.contains(&member.id));
-        ensure(!is_quarantined, || {
-            format!(
-                "{} lists {}, which it holds in quarantine",
-                describe(world, node),
-                describe(world, subject)
-            )
-        })?;
-        ensure(may_meet(process, peer), || {
-            format!(
-                "{} lists {}, whose settings or keys differ",
-                describe(world, node),
-                describe(world, subject)
-            )
-        })?;
+        check!(
+            QuarantineIsConsistent,
+            !is_quarantined,
+            "{node} lists {subject}, which it holds in quarantine"
+        )?;
+        check!(
+            MemberIsCompatible,
+            may_meet(process, peer),
+            "{node} lists {subject}, whose settings or keys differ"
+        )?;
         let previous = truth.member_entry(node, subject).copied();
-        ensure(!previous.is_some_and(|previous| previous.present), || {
-            format!(
-                "{} reports twice that {} joined, the first time {}",
-                describe(world, node),
-                describe(world, subject),
-                previous.map_or_else(String::new, |previous| ago(now, previous.since))
-            )
-        })?;
+        check!(
+            JoinsAndDeparturesAlternate,
+            !previous.is_some_and(|previous| previous.present),
+            "{node} reports twice that {subject} joined, the first time {}",
+            previous.map_or_else(String::new, |previous| ago(now, previous.since))
+        )?;
         // A process without members may have discarded its tombstones without an event, if it was isolated for long.
         let local = world.clock(process.host);
         let state = slot(&mut self.states, node.0);
@@ -280,23 +275,19 @@ impl Membership {
             && truth.max_clock_time(world) < process.config.tuning.tombstone_timeout
             && truth.count() <= process.config.tuning.max_tombstones
         {
-            ensure(!previous.left, || {
-                format!(
-                    "{} lists {} again, which had left",
-                    describe(world, node),
-                    describe(world, subject)
-                )
-            })?;
-            ensure(member.incarnation > previous.incarnation, || {
-                format!(
-                    "{} lists {} again in incarnation {}; it was removed {} in incarnation {} and needs a higher one",
-                    describe(world, node),
-                    describe(world, subject),
-                    member.incarnation,
-                    ago(now, previous.until),
-                    previous.incarnation
-                )
-            })?;
+            check!(
+                LeaverStaysAway,
+                !previous.left,
+                "{node} lists {subject} again, which had left"
+            )?;
+            check!(
+                ReturnNeedsHigherIncarnation,
+                member.incarnation > previous.incarnation,
+                "{node} lists {subject} again in incarnation {}; it was removed {} in incarnation {} and needs a higher one",
+                member.incarnation,
+                ago(now, previous.until),
+                previous.incarnation
+            )?;
         }
         slot(&mut self.states, node.0)
             .members
@@ -317,16 +308,19 @@ impl Membership {
             .find(member.id)
             .and_then(|subject| Some((subject, truth.member_entry(node, subject).copied()?)))
             .filter(|(_, listed)| listed.present);
-        let Some((subject, listed)) = listed else {
-            return Err(format!(
-                "{} reports that {} changed, which it does not list",
-                describe(world, node),
-                describe_id(world, member.id)
-            ));
-        };
-        ensure(member.incarnation >= listed.incarnation, || {
-            incarnation_fell(world, node, subject, listed.incarnation, member.incarnation)
-        })?;
+        let (subject, listed) = require!(
+            JoinsAndDeparturesAlternate,
+            listed,
+            "{node} reports that {} changed, which it does not list",
+            describe_id(world, member.id)
+        )?;
+        check!(
+            IncarnationRises,
+            member.incarnation >= listed.incarnation,
+            "for {node} the incarnation of {subject} fell from {} to {}",
+            listed.incarnation,
+            member.incarnation
+        )?;
         plausible(world, &truth, node, subject, member)?;
         slot(&mut self.states, node.0)
             .members
@@ -346,60 +340,55 @@ impl Membership {
             .find(member.id)
             .and_then(|subject| Some((subject, truth.member_entry(node, subject).copied()?)))
             .filter(|(_, listed)| listed.present);
-        let Some((subject, listed)) = listed else {
-            return Err(format!(
-                "{} reports that {} left ({reason:?}), which it does not list",
-                describe(world, node),
-                describe_id(world, member.id)
-            ));
-        };
+        let (subject, listed) = require!(
+            JoinsAndDeparturesAlternate,
+            listed,
+            "{node} reports that {} left ({reason:?}), which it does not list",
+            describe_id(world, member.id)
+        )?;
         let peer = world.process(subject);
-        ensure(member.incarnation >= listed.incarnation, || {
-            incarnation_fell(world, node, subject, listed.incarnation, member.incarnation)
-        })?;
+        check!(
+            IncarnationRises,
+            member.incarnation >= listed.incarnation,
+            "for {node} the incarnation of {subject} fell from {} to {}",
+            listed.incarnation,
+            member.incarnation
+        )?;
         match reason {
-            LeaveReason::Left => ensure(peer.leaving.is_some(), || {
-                format!(
-                    "{} reports a goodbye from {}, which was not asked to leave",
-                    describe(world, node),
-                    describe(world, subject)
-                )
-            })?,
+            LeaveReason::Left => check!(
+                GoodbyeIsReal,
+                peer.leaving.is_some(),
+                "{node} reports a goodbye from {subject}, which was not asked to leave"
+            )?,
             LeaveReason::Replaced => {
                 // Another member may have seen it at an address that it had before it moved, and found another
                 // process there.
                 let mut addrs = truth.addresses_of(subject).chain([member.addr]);
                 let is_other_owner = |addr| truth.owners(addr).iter().any(|&other| other != subject);
-                ensure(addrs.any(is_other_owner), || {
-                    format!(
-                        "{} reports that {} was replaced at {}, where no other process ever ran",
-                        describe(world, node),
-                        describe(world, subject),
-                        member.addr
-                    )
-                })?;
+                check!(
+                    ReplacementIsReal,
+                    addrs.any(is_other_owner),
+                    "{node} reports that {subject} was replaced at {}, where no other process ever ran",
+                    member.addr
+                )?;
                 let now = world.now();
-                ensure(!peer.is_live() || truth.last_disturbance + CALM > now, || {
-                    format!(
-                        "{} reports that {} was replaced, which runs, and nothing has happened since {}",
-                        describe(world, node),
-                        describe(world, subject),
-                        ago(now, truth.last_disturbance)
-                    )
-                })?;
+                check!(
+                    ReplacedMemberHasEnded.unless(peer.is_live() && truth.last_disturbance + CALM > now),
+                    !peer.is_live(),
+                    "{node} reports that {subject} was replaced, which runs, and nothing has happened since {}",
+                    ago(now, truth.last_disturbance)
+                )?;
             }
             LeaveReason::Quarantined => {
                 let is_quarantined = self
                     .states
                     .get(node.0)
                     .is_some_and(|state| state.quarantined.contains(&member.id));
-                ensure(is_quarantined, || {
-                    format!(
-                        "{} reports that {} is in quarantine, but it is not",
-                        describe(world, node),
-                        describe(world, subject)
-                    )
-                })?;
+                check!(
+                    QuarantineIsConsistent,
+                    is_quarantined,
+                    "{node} reports that {subject} is in quarantine, but it is not"
+                )?;
             }
             LeaveReason::Failed => {
                 if self
@@ -411,7 +400,11 @@ impl Membership {
                 }
                 check_failure(world, &truth, node, subject, &listed)?;
             }
-            _ => return Err(format!("this checker does not know the reason {reason:?}")),
+            _ => check!(
+                JoinsAndDeparturesAlternate,
+                false,
+                "this checker does not know the reason {reason:?}"
+            )?,
         }
         let alone = truth.node(node).member_count == 1;
         drop(truth);
@@ -443,30 +436,24 @@ impl Membership {
             )
         };
         slot(&mut self.states, node.0).quorum = Some(has_quorum);
-        ensure(present == expected, || {
-            format!(
-                "{} counts {present} voters for its quorum; the joined and left events make it {expected}",
-                describe(world, node)
-            )
-        })?;
-        ensure(has_quorum != before, || {
-            format!(
-                "{} reports twice in a row that has_quorum is {has_quorum}",
-                describe(world, node)
-            )
-        })?;
+        check!(
+            QuorumEventIsTrue,
+            present == expected,
+            "{node} counts {present} voters for its quorum; the joined and left events make it {expected}"
+        )?;
+        check!(
+            QuorumEventIsTrue,
+            has_quorum != before,
+            "{node} reports twice in a row that has_quorum is {has_quorum}"
+        )?;
         let config = &world.process(node).config;
-        ensure(
+        check!(
+            QuorumEventIsTrue,
             config.role == Role::Observer
                 || config.locks.witness_url().is_some()
                 || has_quorum == (present >= config.locks.quorum_size()),
-            || {
-                format!(
-                    "{} reports that has_quorum is {has_quorum} with {present} voters; it needs {}",
-                    describe(world, node),
-                    config.locks.quorum_size()
-                )
-            },
+            "{node} reports that has_quorum is {has_quorum} with {present} voters; it needs {}",
+            config.locks.quorum_size()
         )
     }
 
@@ -482,20 +469,18 @@ impl Membership {
 
     fn on_quarantined(&mut self, world: &World, node: NodeIndex, id: NodeId) -> Result<(), String> {
         slot(&mut self.states, node.0).quarantined.insert(id);
-        let subject = world
-            .find(id)
-            .ok_or_else(|| format!("{} quarantines {}", describe(world, node), describe_id(world, id)))?;
+        let subject = require!(
+            MemberIsReal,
+            world.find(id),
+            "{node} quarantines {}",
+            describe_id(world, id)
+        )?;
         let (process, peer) = (world.process(node), world.process(subject));
         let any_observer = process.config.role == Role::Observer || peer.config.role == Role::Observer;
-        ensure(
+        check!(
+            QuarantineNeedsOtherSettings,
             any_observer || !same_settings(&process.config, &peer.config),
-            || {
-                format!(
-                    "{} quarantines {}, whose settings are the same",
-                    describe(world, node),
-                    describe(world, subject)
-                )
-            },
+            "{node} quarantines {subject}, whose settings are the same"
         )
     }
 
@@ -515,6 +500,7 @@ impl Membership {
         }
         let truth = self.truth.borrow();
         let members = truth.node(node).members.iter();
+        state.was_isolated = true;
         state.must_remove = members
             .filter(|(_, entry)| entry.present)
             .map(|(&subject, _)| subject)
@@ -523,7 +509,7 @@ impl Membership {
 
     fn on_settled(&mut self, world: &World, node: NodeIndex) -> Result<(), String> {
         let state = slot(&mut self.states, node.0);
-        if !state.must_remove.is_empty() || state.list_changed {
+        if state.was_isolated || state.list_changed {
             self.check_settled(world, node)?;
         }
         let now = world.now();
@@ -539,13 +525,12 @@ impl Membership {
     fn check_settled(&mut self, world: &World, node: NodeIndex) -> Result<(), String> {
         let before = self.quorum_before(world, node);
         let state = &mut self.states[node.0];
-        if let Some(&subject) = state.must_remove.first() {
-            return Err(format!(
-                "{} has received nothing for far too long, but still lists {}",
-                describe(world, node),
-                describe(world, subject)
-            ));
-        }
+        check!(
+            IsolatedNodeForgetsMembers.unless(!std::mem::take(&mut state.was_isolated)),
+            state.must_remove.is_empty(),
+            "{node} has received nothing for far too long, but still lists {:?}",
+            state.must_remove
+        )?;
         state.list_changed = false;
         let process = world.process(node);
         let (Some(core_node), false) = (process.node(), state.left) else {
@@ -556,26 +541,13 @@ impl Membership {
         let present = own.voter_count + usize::from(own.voter);
         // With a witness, the report is about the leader's mandate.
         let counts_voters = process.config.locks.witness_url().is_none();
-        ensure(
-            !counts_voters || before == (present >= core_node.quorum_size()),
-            || {
-                format!(
-                    "{} lists {present} voters with itself and needs {}, but last reported has_quorum as {before}",
-                    describe(world, node),
-                    core_node.quorum_size()
-                )
-            },
+        check!(
+            QuorumChangeIsReported.unless(!counts_voters),
+            before == (present >= core_node.quorum_size()),
+            "{node} lists {present} voters with itself and needs {}, but last reported has_quorum as {before}",
+            core_node.quorum_size()
         )
     }
-}
-
-/// Describes an incarnation that decreased.
-fn incarnation_fell(world: &World, node: NodeIndex, subject: NodeIndex, before: u32, after: u32) -> String {
-    format!(
-        "for {} the incarnation of {} fell from {before} to {after}",
-        describe(world, node),
-        describe(world, subject)
-    )
 }
 
 /// The reported details of a member must have been true at some time: its role and its address.
@@ -587,23 +559,19 @@ fn plausible(
     member: &Member,
 ) -> Result<(), String> {
     let config = &world.process(subject).config;
-    ensure(member.role == config.role, || {
-        format!(
-            "{} lists {} with the wrong role {:?}",
-            describe(world, node),
-            describe(world, subject),
-            member.role
-        )
-    })?;
+    check!(
+        MemberIsReal,
+        member.role == config.role,
+        "{node} lists {subject} with the wrong role {:?}",
+        member.role
+    )?;
     let had_addr = truth.owners(member.addr).contains(&subject) || config.advertise == Some(member.addr);
-    ensure(had_addr, || {
-        format!(
-            "{} lists {} at {}, where it never ran",
-            describe(world, node),
-            describe(world, subject),
-            member.addr
-        )
-    })
+    check!(
+        MemberIsReal,
+        had_addr,
+        "{node} lists {subject} at {}, where it never ran",
+        member.addr
+    )
 }
 
 /// Returns whether the settings that must match are equal.

@@ -6,15 +6,15 @@ mod outcome;
 mod tests;
 
 use super::truth::{LATE, Shared};
-use super::{Interval, describe, describe_id, ensure, slot};
+use super::{Interval, describe_id, slot};
 use crate::fault::{FaultKind, Host};
 use crate::observe::{Command, Observer, SimEvent};
 use crate::world::{NodeIndex, World};
 use bytes::Bytes;
 use outcome::CLEAR;
 use quorate_core::{
-    ClusterEvent, DropReason, Duration, Event, Instant, LeaveReason, Message, NodeId, ReplyRefusal, ReplyTo,
-    RequestId, SendId, SendRefusal, Target,
+    ClusterEvent, Duration, Event, Instant, LeaveReason, Message, NodeId, ReplyRefusal, ReplyTo, RequestId,
+    SendId, SendRefusal, Target,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -153,40 +153,36 @@ impl Observer for Messaging {
             let from = NodeIndex(index);
             for (&to, channel) in &state.channels {
                 let process = world.process(to);
-                let Some(node) = process.node().filter(|_| process.is_live()) else {
+                if !process.is_live() {
                     continue;
-                };
+                }
                 let undisturbed = process.paused.is_none() && truth.undisturbed_since(to, now - CLEAR);
-                let dropped = node.stats().dropped(DropReason::SenderDeparted) > 0;
                 let is_connected = undisturbed
                     && truth.lists_since(from, to, now - CLEAR)
                     && truth.lists_since(to, from, now - CLEAR)
                     && truth.connected_since(world, from, to, now - CLEAR);
-                ensure(
-                    !is_connected || channel.unreported_loss.is_none_or(|at| at > now - CLEAR),
-                    || {
-                        format!(
-                            "{} receives no report that a message from {} to it was lost",
-                            describe(world, to),
-                            describe(world, from)
-                        )
-                    },
+                check!(
+                    LostMessageIsReported.unless(!is_connected),
+                    channel.unreported_loss.is_none_or(|at| at > now - CLEAR),
+                    "{to} receives no report that a message from {from} to it was lost"
                 )?;
                 // A program need not take its messages. If several have the same payload, it is unknown which one
                 // arrived.
-                if !undisturbed || dropped || channel.order_unknown || channel.same_payloads {
-                    continue;
-                }
-                for item in channel.items.iter().flatten() {
-                    ensure(item.acknowledged.is_none(), || {
-                        format!(
-                            "{} received an ack of {:?} from {}, whose application never received it",
-                            describe(world, from),
-                            item.op,
-                            describe(world, to)
-                        )
-                    })?;
-                }
+                let is_excused = !undisturbed
+                    || channel.removed_by_receiver
+                    || channel.order_unknown
+                    || channel.same_payloads;
+                let lost = channel
+                    .items
+                    .iter()
+                    .flatten()
+                    .find(|item| item.acknowledged.is_some())
+                    .map(|item| item.op);
+                check!(
+                    AcknowledgedMessageArrives.unless(is_excused),
+                    lost.is_none(),
+                    "{from} received an ack of {lost:?} from {to}, whose application never received it"
+                )?;
             }
         }
         Ok(())
@@ -252,7 +248,7 @@ impl Messaging {
                 deadline,
                 result,
             } => self.on_send(world, node, *to, payload, *deadline, result.map(Op::Request)),
-            Command::Reply { to, payload, result } => self.on_reply(world, node, *to, payload, *result),
+            Command::Reply { to, payload, result } => self.on_reply(node, *to, payload, *result),
             Command::Ignore(to) => {
                 self.state(node).unanswered.remove(to);
                 Ok(())
@@ -305,22 +301,20 @@ impl Messaging {
                     SendRefusal::Leaving => process.leaving.is_some() || process.ended.is_some(),
                     _ => true,
                 };
-                return ensure(is_correct, || {
-                    format!(
-                        "{} refuses a message of {} bytes for a wrong reason: {error}",
-                        describe(world, node),
-                        payload.len()
-                    )
-                });
+                return check!(
+                    MessageIsRefusedForReason,
+                    is_correct,
+                    "{node} refuses a message of {} bytes for a wrong reason: {error}",
+                    payload.len()
+                );
             }
         };
-        ensure(payload.len() <= max && process.leaving.is_none(), || {
-            format!(
-                "{} accepts a message of {} bytes; at most {max} are allowed, and none while it leaves",
-                describe(world, node),
-                payload.len()
-            )
-        })?;
+        check!(
+            MessageIsValid,
+            payload.len() <= max && process.leaving.is_none(),
+            "{node} accepts a message of {} bytes; at most {max} are allowed, and none while it leaves",
+            payload.len()
+        )?;
         let (held, targets) = match to {
             Target::Node(peer) => (false, vec![peer]),
             Target::All if core_node.has_quorum() || core_node.quorum_size() == 0 => {
@@ -385,7 +379,6 @@ impl Messaging {
 
     fn on_reply(
         &mut self,
-        world: &World,
         node: NodeIndex,
         to: ReplyTo,
         payload: &Bytes,
@@ -398,12 +391,11 @@ impl Messaging {
         if result.is_err() {
             return Ok(());
         }
-        let Some((caller, request)) = request_source else {
-            return Err(format!(
-                "{} accepts a reply to a request that is not open: answered before, or never delivered to its application",
-                describe(world, node)
-            ));
-        };
+        let (caller, request) = require!(
+            ReplyNeedsOpenRequest,
+            request_source,
+            "{node} accepts a reply to a request that is not open: answered before, or never delivered to its application"
+        )?;
         if let Some(request) = request
             && let Some(pending) = self.state(caller).ops.get_mut(&Op::Request(request))
         {
@@ -494,8 +486,7 @@ impl Messaging {
     fn on_message(&mut self, world: &World, node: NodeIndex, message: &Message) -> Result<(), String> {
         let violation = |detail: &str| {
             format!(
-                "the application of {} received a {} of {} bytes from {}{detail}",
-                describe(world, node),
+                "the application of {node} received a {} of {} bytes from {}{detail}",
                 if message.reply_to.is_some() {
                     "request"
                 } else {
@@ -505,9 +496,12 @@ impl Messaging {
                 describe_id(world, message.from)
             )
         };
-        let Some(from) = world.find(message.from).filter(|&from| from != node) else {
-            return Err(violation(", which is not another process"));
-        };
+        let from = require!(
+            MessageHasSender,
+            world.find(message.from).filter(|&from| from != node),
+            "{}",
+            violation(", which is not another process")
+        )?;
         let is_request = message.reply_to.is_some();
         let state = slot(&mut self.states, from.0);
         let matches =
@@ -517,24 +511,26 @@ impl Messaging {
             .items
             .each_ref()
             .map(|items| items.iter().position(matches));
-        let (queue, position) = match positions {
+        let found = match positions {
             [Some(a), Some(b)] => {
                 channel.order_unknown |= a + b > 0;
-                if b < a { (1, b) } else { (0, a) }
+                Some(if b < a { (1, b) } else { (0, a) })
             }
-            [Some(a), None] => (0, a),
-            [None, Some(b)] => (1, b),
-            [None, None] if channel.order_unknown => {
-                if let Some(to) = message.reply_to {
-                    self.state(node).unanswered.insert(to, (from, None));
-                }
-                return Ok(());
+            [a, b] => a.map(|a| (0, a)).or(b.map(|b| (1, b))),
+        };
+        check!(
+            MessageArrivesOnceInOrder.unless(channel.order_unknown),
+            found.is_some(),
+            "{}",
+            violation(
+                ", which was never sent to it, or was delivered before, or is older than a delivered message"
+            )
+        )?;
+        let Some((queue, position)) = found else {
+            if let Some(to) = message.reply_to {
+                self.state(node).unanswered.insert(to, (from, None));
             }
-            [None, None] => {
-                return Err(violation(
-                    ", which was never sent to it, or was delivered before, or is older than a delivered message",
-                ));
-            }
+            return Ok(());
         };
         // If several messages have this payload, it is unknown which one arrived. Any of them may have been lost.
         channel.same_payloads |= channel.items[queue].iter().skip(position + 1).any(matches);
@@ -542,17 +538,15 @@ impl Messaging {
         let order_unknown = channel.order_unknown || channel.same_payloads;
         for _ in 0..=position {
             if let Some(passed) = received.replace(channel.items[queue].pop_front()).flatten() {
-                let acknowledged = passed.acknowledged.is_some() && !order_unknown;
-                let dropped_leftovers = world
-                    .process(node)
-                    .node()
-                    .is_none_or(|it| it.stats().dropped(DropReason::SenderDeparted) > 0);
-                ensure(!acknowledged || dropped_leftovers, || {
+                check!(
+                    AcknowledgedMessageIsNotSkipped.unless(order_unknown || channel.removed_by_receiver),
+                    passed.acknowledged.is_none(),
+                    "{}",
                     violation(&format!(
                         ", before {:?}, which was sent earlier and acknowledged",
                         passed.op
                     ))
-                })?;
+                )?;
                 if let Some(pending) = state.ops.get_mut(&passed.op)
                     && !order_unknown
                 {
@@ -578,8 +572,13 @@ impl Messaging {
             let before_deadline =
                 !is_given_up && message.deadline.is_some_and(|deadline| deadline > clock(node));
             let previous = self.state(node).unanswered.insert(to, (from, Some(id)));
-            ensure(before_deadline, || violation(", after its deadline"))?;
-            ensure(previous.is_none(), || violation(" twice"))?;
+            check!(
+                ExpiredRequestIsDropped,
+                before_deadline,
+                "{}",
+                violation(", after its deadline")
+            )?;
+            check!(RequestArrivesOnce, previous.is_none(), "{}", violation(" twice"))?;
         }
         Ok(())
     }

@@ -2,21 +2,21 @@
 //!
 //! A broken rule gives a lock two holders only after a coincidence, but its premise is false in almost every run. For
 //! example, a leader that counts an answer which it never received is reported at once, whether or not another leader
-//! exists. Each message names the rule of the proof. This file has the rules of consensus, and `leases.rs` those of
+//! exists. This file has the rules of consensus, and `leases.rs` those of
 //! leases.
 
 mod leases;
 #[cfg(test)]
 mod tests;
 
-use super::{consensus, describe, ensure, slot};
+use super::{Rule, about, consensus, slot};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World};
 use leases::{Holder, Lessor};
 use quorate_core::locks::{LockMessage, Service};
 use quorate_core::raft::{Envelope, Index, Message, Replica, Round, Term};
 use quorate_core::tap::Content;
-use quorate_core::{Config, Event, GroupId, Instant, LockEvent, Node, RaftId};
+use quorate_core::{Config, Event, GroupId, Instant, LockEvent, RaftId};
 use std::collections::BTreeMap;
 
 /// Distance from the highest token that a node knows to its floor.
@@ -64,7 +64,7 @@ struct Now<'a> {
     /// The clock of its host.
     local: Instant,
     config: &'a Config,
-    node: &'a Node,
+    is_leaving: bool,
     service: &'a Service,
     replica: &'a Replica,
 }
@@ -184,12 +184,12 @@ impl Observer for Premises {
             world,
             local: world.clock(process.host),
             config: &process.config,
-            node: running,
+            is_leaving: process.leaving.is_some(),
             service,
             replica: service.raft(),
         };
         self.check(node, &now, sim_event)
-            .map_err(|message| format!("{} {message}", describe(world, node)))
+            .map_err(|message| about(node, &message))
     }
 }
 
@@ -241,14 +241,13 @@ impl History {
         // A later frame of the same datagram may have made the replica join the group.
         let is_stale = now.replica.group() == Some(envelope.group) && now.replica.term() < term;
         // A node that has said goodbye refuses new sessions, and drops the frames that arrive with them.
-        let has_no_peer = || now.node.status(now.local).sessions == 0;
-        ensure(!is_stale || now.replica.commit() == 0 || has_no_peer(), || {
-            format!(
-                "stays in term {} after {:?} (one vote a term)",
-                now.replica.term(),
-                envelope.message
-            )
-        })
+        check!(
+            ReplicaAdoptsHigherTerm.unless(now.replica.commit() == 0 || now.is_leaving),
+            !is_stale,
+            "stays in term {} after {:?} (one vote a term)",
+            now.replica.term(),
+            envelope.message
+        )
     }
 
     /// Checks that a reply answers a message that the replica has received, and says no more than is true.
@@ -259,15 +258,15 @@ impl History {
         let received = self.received.get(&(envelope.group, term)).unwrap_or(&nothing);
         let has_bootstrap = replica.group() == Some(envelope.group);
         let is_past = replica.group() != Some(envelope.group) || replica.term() > term;
-        let require = |holds, rule| ensure(holds, || format!("sends {message:?} without a reason ({rule})"));
+        let require = |holds, rule: Rule| check!(rule, holds, "sends {message:?} without a reason");
         match *message {
-            Message::BootstrapVote { .. } => require(received.has_request, "fresh voters"),
-            Message::PreVoteReply { granted: true, .. } => require(has_bootstrap, "votes need bootstrap"),
+            Message::BootstrapVote { .. } => require(received.has_request, Rule::BootstrapVoteNeedsRequest),
+            Message::PreVoteReply { granted: true, .. } => require(has_bootstrap, Rule::VoteNeedsBootstrap),
             Message::Vote { granted: true, .. } => {
-                require(has_bootstrap, "votes need bootstrap")?;
+                require(has_bootstrap, Rule::VoteNeedsBootstrap)?;
                 require(
                     received.has_request && (is_past || replica.vote().is_some()),
-                    "one vote a term",
+                    Rule::VoteNeedsRequest,
                 )
             }
             Message::AppendReply {
@@ -278,14 +277,17 @@ impl History {
             } => {
                 require(
                     round == 0 || (has_bootstrap && round <= received.offered.0),
-                    "rounds",
+                    Rule::AckNeedsOfferedRound,
                 )?;
                 let is_stored = index <= received.offered.1 && (is_past || index <= replica.last().index);
-                require(!matched || (has_bootstrap && is_stored), "quorum")
+                require(
+                    !matched || (has_bootstrap && is_stored),
+                    Rule::AckNeedsStoredEntry,
+                )
             }
             Message::SnapshotReply { round, .. } => require(
                 round == 0 || (has_bootstrap && round <= received.offered.0),
-                "rounds",
+                Rule::AckNeedsOfferedRound,
             ),
             _ => Ok(()),
         }
@@ -312,15 +314,15 @@ impl History {
         };
         for (peer, progress) in leadership.peers() {
             let (round, index) = acknowledged(peer);
-            ensure(progress.round() <= round && progress.matched() <= index, || {
-                format!(
-                    "counts round {} and entry {} for {peer}, which has acknowledged round {round} and entry {index} in \
+            check!(
+                LeaderCountsOnlyAnswers,
+                progress.round() <= round && progress.matched() <= index,
+                "counts round {} and entry {} for {peer}, which has acknowledged round {round} and entry {index} in \
                      term {} (own term)",
-                    progress.round(),
-                    progress.matched(),
-                    term.1
-                )
-            })?;
+                progress.round(),
+                progress.matched(),
+                term.1
+            )?;
         }
         let answered = |seat| {
             if seat == replica.id() {
@@ -332,25 +334,22 @@ impl History {
         let mut rounds: Vec<Round> = seats.iter().map(answered).collect();
         rounds.sort_unstable();
         let confirmed = rounds.iter().rev().nth(now.quorum() - 1).copied().unwrap_or(0);
-        ensure(replica.completed_round() <= confirmed, || {
-            format!(
-                "completes round {}, but a quorum has answered only {confirmed} (rounds)",
-                replica.completed_round()
-            )
-        })?;
+        check!(
+            RoundNeedsQuorum,
+            replica.completed_round() <= confirmed,
+            "completes round {}, but a quorum has answered only {confirmed} (rounds)",
+            replica.completed_round()
+        )?;
         self.confirmed = self.confirmed.max(confirmed);
 
         let has_committed = std::mem::replace(&mut self.commit, replica.commit()) < replica.commit();
         let committed_term = replica.log().and_then(|log| log.term(replica.commit()));
         let is_own = committed_term.is_none_or(|committed| committed == term.1);
-        ensure(
+        check!(
+            LeaderServesInOwnTerm,
             is_own || !(has_committed || now.service.leases().is_some()),
-            || {
-                format!(
-                    "commits or serves in term {} with an entry of term {committed_term:?} (own term)",
-                    term.1
-                )
-            },
+            "commits or serves in term {} with an entry of term {committed_term:?} (own term)",
+            term.1
         )
     }
 
@@ -362,37 +361,40 @@ impl History {
         let votes = |term| &self.received.get(&(group, term)).unwrap_or(&nothing).votes;
         if term > 1 {
             let count = 1 + votes(term).keys().filter(|&&voter| seats.contains(voter)).count();
-            return ensure(count >= now.quorum(), || {
-                format!("leads in term {term} with {count} votes (quorum)")
-            });
+            return check!(
+                ElectionNeedsReceivedVotes,
+                count >= now.quorum(),
+                "leads in term {term} with {count} votes (quorum)"
+            );
         }
         let (votes, needed) = (votes(0), now.config.locks.fixed_voters() / 2 + 1);
-        ensure(votes.len() + 1 >= needed, || {
-            format!(
-                "creates a group with {} votes instead of {needed} (quorum)",
-                votes.len() + 1
-            )
-        })?;
+        check!(
+            BootstrapNeedsReceivedVotes,
+            votes.len() + 1 >= needed,
+            "creates a group with {} votes instead of {needed} (quorum)",
+            votes.len() + 1
+        )?;
         for seat in bootstrap.seats.iter().filter(|&seat| seat != now.replica.id()) {
-            let floor = votes
-                .get(&seat)
-                .ok_or_else(|| format!("names {seat} without its vote (bootstrap seats)"))?;
-            ensure(bootstrap.token_base >= *floor, || {
-                format!("begins its tokens below the floor {floor} of {seat} (tokens across groups)")
-            })?;
+            let floor = require!(
+                BootstrapNeedsReceivedVotes,
+                votes.get(&seat),
+                "names {seat} without its vote (bootstrap seats)"
+            )?;
+            check!(
+                BootstrapRespectsReceivedFloors,
+                bootstrap.token_base >= *floor,
+                "begins its tokens below the floor {floor} of {seat} (tokens across groups)"
+            )?;
         }
         Ok(())
     }
 }
 
 fn check_floor(replica: &Replica, known: u64) -> Result<(), String> {
-    ensure(
+    check!(
+        FloorIsAboveKnownTokens,
         known == 0 || replica.floor() >= known.saturating_add(FLOOR_AHEAD),
-        || {
-            format!(
-                "knows token {known}, but has the floor {} (tokens across groups)",
-                replica.floor()
-            )
-        },
+        "knows token {known}, but has the floor {} (tokens across groups)",
+        replica.floor()
     )
 }

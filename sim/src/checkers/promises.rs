@@ -11,7 +11,6 @@
 mod tests;
 
 use super::clocks::Clocks;
-use super::{describe, ensure};
 use crate::observe::{Command, Observer, SimEvent};
 use crate::world::{NodeIndex, Process, World};
 use quorate_core::{Config, Duration, Event, Instant, LockEvent, LockId, LockKey, LockMode, Role};
@@ -223,14 +222,13 @@ impl Promises {
                 .into_iter()
                 .all(|request| units <= request.capacity.into())
         };
-        if fit(&holders) {
-            return Ok(());
-        }
+        let count = holders.len();
         holders.retain(|&holder| self.is_binding(world, holder));
-        ensure(fit(&holders), || {
+        let is_excused = holders.len() < count && fit(&holders);
+        check!(PromisesFitCapacity.unless(is_excused), fit(&holders), "{}", {
             let describe_holder = |&holder: &(NodeIndex, LockId)| {
                 let (token, left) = (self.promises[&holder].token, self.time_left(world, holder));
-                format!("{} with token {token} for {left:.3?}", describe(world, holder.0))
+                format!("{} with token {token} for {left:.3?}", holder.0)
             };
             let names: Vec<_> = holders.iter().map(describe_holder).collect();
             format!("{key} is promised to too many holders: {}", names.join(", and "))

@@ -14,7 +14,7 @@
 mod tests;
 
 use super::consensus::{self, Consensus};
-use super::{Interval, describe, ensure};
+use super::{Interval, about};
 use crate::clock::Clock;
 use crate::coverage::{Situation, Tally};
 use crate::fault::{FaultKind, Host};
@@ -146,7 +146,7 @@ impl Observer for Runs {
             SimEvent::WitnessCalled {
                 node,
                 call: WitnessCall::Swap { old: Some(old), new },
-            } => return check_write(old, new).map_err(|what| format!("{} {what}", describe(world, node))),
+            } => return check_write(old, new).map_err(|what| about(node, &what)),
             SimEvent::RecordStored { record, .. } if has_room(record) => self.on_stored(world, record),
             SimEvent::RecordStored { .. } | SimEvent::RecordDeleted => {
                 self.jobs.values_mut().for_each(|job| job.stored = None);
@@ -196,9 +196,10 @@ fn check_write(old: &str, new: &str) -> Result<(), String> {
     runs_in(old).iter().try_for_each(|(key, old)| {
         let is_kept = |new: &RunRecord| new.removal > old.removal || new.due >= old.due;
         let decides_nothing = old.due.is_none() && old.removal == 0;
-        ensure(
-            decides_nothing || !has_room(new) || kept.get(key).is_some_and(is_kept),
-            || format!("drops the record of {key} from the witness: {new}"),
+        check!(
+            WitnessKeepsRuns.unless(decides_nothing || !has_room(new)),
+            kept.get(key).is_some_and(is_kept),
+            "drops the record of {key} from the witness: {new}"
         )
     })
 }
@@ -305,9 +306,11 @@ impl Runs {
         finished: Option<WallTime>,
     ) -> Result<(), String> {
         let lock = self.reads.remove(&(node, read));
-        let Some(held) = lock.and_then(|id| self.held.get_mut(&(node, id))) else {
-            return Err(format!("{} reads a run without its lock", describe(world, node)));
-        };
+        let held = require!(
+            RunIsReadUnderLock,
+            lock.and_then(|id| self.held.get_mut(&(node, id))),
+            "{node} reads a run without its lock"
+        )?;
         let job = self.jobs.entry(held.key.clone()).or_default();
         let consensus = self.consensus.borrow();
         if let Some((group, created)) = group_of(&consensus, held.token).filter(|_| !consensus.is_broken()) {
@@ -338,13 +341,12 @@ impl Runs {
         if job.removed == 0 {
             learn(&mut job.processes, node, due, world.now());
         }
-        ensure(job.finished.contains(&due), || {
-            format!(
-                "{} reads that the run of {} for {due} has finished, but no process has done it",
-                describe(world, node),
-                held.key
-            )
-        })
+        check!(
+            RunIsNotInvented,
+            job.finished.contains(&due),
+            "{node} reads that the run of {} for {due} has finished, but no process has done it",
+            held.key
+        )
     }
 
     fn on_finished(
@@ -372,13 +374,12 @@ impl Runs {
             }
         }
         if let Some(held) = self.held.get(&(node, id)) {
-            ensure(held.protected < Some(due), || {
-                format!(
-                    "{} repeats the run of {} for {due}, although it is known that this run or a later one has finished",
-                    describe(world, node),
-                    run.key
-                )
-            })?;
+            check!(
+                RunIsNotRepeated.unless(held.protected.is_none()),
+                held.protected < Some(due),
+                "{node} repeats the run of {} for {due}, although it is known that this run or a later one has finished",
+                run.key
+            )?;
         }
         self.check_not_early(world, node, run, due)
     }
@@ -409,9 +410,6 @@ impl Runs {
         let config = &world.process(node).config;
         // A leader advances the clock of a peer with its own steady clock, for at most `heartbeat_timeout`.
         let tolerance = MAX_EARLY_START + config.tuning.heartbeat_timeout;
-        if early <= tolerance {
-            return Ok(());
-        }
         let consensus = self.consensus.borrow();
         // An announcement can be delayed for long, so each error since the start of a process counts.
         let was_ahead = |process: &Process| {
@@ -436,15 +434,13 @@ impl Runs {
             .min()
             .unwrap_or(0);
         // A leader hears at least a quorum of clocks.
-        ensure(
-            voters().filter(|process| was_ahead(process)).count() > quorum / 2,
-            || {
-                format!(
-                    "{} has done the run of {} for {due} at {true_wall}, although too few voters had clocks that far ahead",
-                    describe(world, node),
-                    run.key
-                )
-            },
+        let is_excused =
+            early > tolerance && voters().filter(|process| was_ahead(process)).count() > quorum / 2;
+        check!(
+            RunIsNotEarly.unless(is_excused),
+            early <= tolerance,
+            "{node} has done the run of {} for {due} at {true_wall}, although too few voters had clocks that far ahead",
+            run.key
         )
     }
 

@@ -6,7 +6,7 @@ mod challenges;
 mod tests;
 
 use super::truth::{M2, SEALED, Shared};
-use super::{Interval, describe, ensure, slot};
+use super::{Interval, slot};
 use crate::observe::{Datagram, Observer, Provenance, SimEvent};
 use crate::world::{NodeIndex, Process, World};
 use challenges::Openings;
@@ -118,7 +118,7 @@ impl Observer for Session {
             SimEvent::Sent { datagram, .. }
                 if datagram.head[1] == SEALED && datagram.provenance == Provenance::Original =>
             {
-                self.on_sealed(world, datagram)
+                self.on_sealed(datagram)
             }
             SimEvent::Arrived {
                 node,
@@ -161,21 +161,28 @@ impl Session {
     fn on_opened(&mut self, world: &World, node: NodeIndex, datagram: &Datagram) -> Result<(), String> {
         let violation = |detail: String| {
             format!(
-                "{} accepted datagram {} from {} as authentic and new, {detail}",
-                describe(world, node),
-                datagram.number,
-                datagram.from
+                "{node} accepted datagram {} from {} as authentic and new, {detail}",
+                datagram.number, datagram.from
             )
         };
-        ensure(datagram.head[1] == SEALED, || {
+        check!(
+            OnlyAuthenticDatagramsOpen,
+            datagram.head[1] == SEALED,
+            "{}",
             violation("which is not sealed".to_owned())
-        })?;
-        ensure(datagram.provenance != Provenance::Altered, || {
+        )?;
+        check!(
+            OnlyAuthenticDatagramsOpen,
+            datagram.provenance != Provenance::Altered,
+            "{}",
             violation("which was altered on its way".to_owned())
-        })?;
-        let Some(sender) = datagram.sender else {
-            return Err(violation("which no process sent".to_owned()));
-        };
+        )?;
+        let sender = require!(
+            OnlyAuthenticDatagramsOpen,
+            datagram.sender,
+            "{}",
+            violation("which no process sent".to_owned())
+        )?;
         // The sender may not know yet that this process has moved.
         let had_addr = || self.truth.borrow().owners(datagram.to).contains(&node);
         // A replayed datagram of this process can make the sender challenge the address of another process.
@@ -183,30 +190,29 @@ impl Session {
             .states
             .get(sender.0)
             .is_some_and(|state| state.challenges.contains_key(&datagram.to));
-        if let Some(intended) = datagram
+        let other = datagram
             .recipient
-            .filter(|&intended| intended != node && !is_challenge && !had_addr())
-        {
-            return Err(violation(format!(
-                "which {} sent to {}",
-                describe(world, sender),
-                describe(world, intended)
-            )));
-        }
+            .filter(|&intended| intended != node && !is_challenge && !had_addr());
+        check!(
+            DatagramOpensOnlyAtRecipient,
+            other.is_none(),
+            "{}",
+            violation(format!("which {sender} sent to {}", other.unwrap_or(node)))
+        )?;
         let (process, peer) = (world.process(node), world.process(sender));
-        ensure(!have_different_keys(process, peer), || {
-            violation(format!(
-                "which {} sealed with another key",
-                describe(world, sender)
-            ))
-        })?;
+        check!(
+            OnlyAuthenticDatagramsOpen,
+            !have_different_keys(process, peer),
+            "{}",
+            violation(format!("which {sender} sealed with another key"))
+        )?;
         let state = slot(&mut self.states, node.0);
-        ensure(!state.opened.mark(datagram.number), || {
-            violation(format!(
-                "as it did before; {} sent it once",
-                describe(world, sender)
-            ))
-        })?;
+        check!(
+            DatagramOpensOnce,
+            !state.opened.mark(datagram.number),
+            "{}",
+            violation(format!("as it did before; {sender} sent it once"))
+        )?;
         state.allow(sender);
         if datagram.from != self.truth.borrow().node(sender).addr && state.challenges.len() < 1_024 {
             *state.challenges.entry(datagram.from).or_default() += 1;
@@ -242,72 +248,54 @@ impl Session {
         let (Some(sender), false) = (datagram.sender, datagram.provenance == Provenance::Altered) else {
             return Ok(());
         };
-        ensure(!was_bad, || {
-            format!(
-                "{} dropped datagram {} of {} as forged, which arrived as it was sent",
-                describe(world, node),
-                datagram.number,
-                describe(world, sender)
-            )
-        })?;
+        check!(
+            AuthenticDatagramIsNotForged,
+            !was_bad,
+            "{node} dropped datagram {} of {sender} as forged, which arrived as it was sent",
+            datagram.number
+        )?;
         if !was_replayed || received_before {
             return Ok(());
         }
         let newest = self.truth.borrow().path(sender, node).newest;
-        ensure(is_behind(datagram.number, newest), || {
-            format!(
-                "{} dropped datagram {} of {} as replayed, which it had not seen; the newest one it had opened was {newest}",
-                describe(world, node),
-                datagram.number,
-                describe(world, sender)
-            )
-        })
+        check!(
+            NewDatagramIsNotReplayed,
+            is_behind(datagram.number, newest),
+            "{node} dropped datagram {} of {sender} as replayed, which it had not seen; the newest one it had opened was {newest}",
+            datagram.number
+        )
     }
 
     /// Checks that a process sends on a session only after the peer has proved that it has the session keys.
-    fn on_sealed(&mut self, world: &World, datagram: &Datagram) -> Result<(), String> {
+    fn on_sealed(&mut self, datagram: &Datagram) -> Result<(), String> {
         let Some(sender) = datagram.sender else {
             return Ok(());
         };
         let state = slot(&mut self.states, sender.0);
-        if datagram.recipient.is_some_and(|to| state.is_allowed(to)) {
-            return Ok(());
-        }
-        let truth = self.truth.borrow();
-        let owners = truth.owners(datagram.to);
-        if owners.iter().any(|&owner| state.is_allowed(owner)) {
-            return Ok(());
-        }
-        if let Some(credit) = state
+        let is_allowed = |&to: &NodeIndex| state.is_allowed(to);
+        let is_proved = datagram.recipient.as_ref().is_some_and(is_allowed)
+            || self.truth.borrow().owners(datagram.to).iter().any(is_allowed);
+        let credit = state
             .challenges
             .get_mut(&datagram.to)
-            .filter(|credit| **credit > 0)
-        {
-            *credit -= 1;
-            return Ok(());
-        }
-        let receiver = owners
-            .last()
-            .map_or_else(|| "nobody".to_owned(), |&to| describe(world, to));
-        Err(format!(
-            "{} sent a sealed datagram to {} ({receiver}), which never proved its address",
-            describe(world, sender),
+            .filter(|credit| !is_proved && **credit > 0);
+        let is_challenge = credit.map(|credit| *credit -= 1).is_some();
+        check!(
+            AddressIsProvedFirst.unless(is_challenge),
+            is_proved,
+            "{sender} sent a sealed datagram to {}, which never proved its address",
             datagram.to
-        ))
+        )
     }
 
     fn on_unknown_key(&mut self, world: &World, node: NodeIndex, addr: SocketAddr) -> Result<(), String> {
         let now = world.clock(world.process(node).host);
         let reported = &mut slot(&mut self.states, node.0).unknown_keys;
         let last = reported.insert(addr, now);
-        ensure(
+        check!(
+            UnknownKeyIsReportedRarely,
             last.is_none_or(|last| now.saturating_since(last) >= UNKNOWN_KEY_INTERVAL),
-            || {
-                format!(
-                    "{} reports an unknown key again at {addr}, within {UNKNOWN_KEY_INTERVAL:?}",
-                    describe(world, node)
-                )
-            },
+            "{node} reports an unknown key again at {addr}, within {UNKNOWN_KEY_INTERVAL:?}"
         )
     }
 
@@ -325,21 +313,18 @@ impl Session {
             if renewals > state.renewals || state.renewed == Instant::ZERO {
                 (state.renewals, state.renewed) = (renewals, now);
             }
-            if state.renewed > since {
-                continue;
-            }
+            let is_renewed = state.renewed > since;
             let lists = &truth.node(index).members;
-            let old = lists.keys().find(|&&other| {
+            let has_old_peer = lists.keys().any(|&other| {
                 truth.lists_since(index, other, since)
                     && truth.lists_since(other, index, since)
                     && truth.connected_since(world, index, other, since)
             });
-            ensure(old.is_none(), || {
-                format!(
-                    "{} has sent datagrams for {MAX_SESSION_AGE:?} and completed no handshake",
-                    describe(world, index)
-                )
-            })?;
+            check!(
+                SessionIsRekeyed.unless(!has_old_peer),
+                is_renewed,
+                "{index} has sent datagrams for {MAX_SESSION_AGE:?} and completed no handshake"
+            )?;
         }
         Ok(())
     }
@@ -359,12 +344,11 @@ impl Session {
             let state = slot(&mut self.states, index.0);
             let handshakes = node.stats().handshakes;
             let made = handshakes - std::mem::replace(&mut state.handshakes, handshakes);
-            ensure(made <= HANDSHAKES + HANDSHAKES_EACH * count, || {
-                format!(
-                    "{} completed {made} handshakes within {HANDSHAKE_WINDOW:?}, among {count} processes",
-                    describe(world, index)
-                )
-            })?;
+            check!(
+                HandshakesAreBounded,
+                made <= HANDSHAKES + HANDSHAKES_EACH * count,
+                "{index} completed {made} handshakes within {HANDSHAKE_WINDOW:?}, among {count} processes"
+            )?;
             state.challenges.clear();
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! The rules of the standby (docs/design/safety.md), checked against the true record and the writes that can still land.
 
-use super::{describe, ensure};
+use super::about;
 use crate::coverage::{Situation, Tally};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World};
@@ -54,7 +54,7 @@ impl Observer for Standby {
             }
             _ => return Ok(()),
         };
-        result.map_err(|what| format!("{} {what}", describe(world, node)))
+        result.map_err(|what| about(node, &what))
     }
 }
 
@@ -129,22 +129,25 @@ impl Standby {
             Some((_, earlier)) if earlier == term => self.tally.count(Situation::StandbyGivenUp),
             Some(_) => {
                 self.tally.count(Situation::StandbyPromoted);
-                ensure(self.promotions.contains(&(replica.group(), term, id)), || {
-                    format!(
-                        "begins term {term} as the only seat, but the witness has stored no such promotion"
-                    )
-                })?;
+                check!(
+                    PromotionIsStoredFirst,
+                    self.promotions.contains(&(replica.group(), term, id)),
+                    "begins term {term} as the only seat, but the witness has stored no such promotion"
+                )?;
             }
             None => {}
         }
-        let mut records = self.record.iter().chain(&self.in_flight);
-        let is_binding = |record: &WitnessRecord| record.group == replica.group() && record.term <= term;
-        match records.find(|record| is_binding(record) && !needs_standby(seats, record)) {
-            Some(record) => Err(format!(
+        let is_binding = |record: &&WitnessRecord| {
+            record.standby.is_some() && record.group == replica.group() && record.term <= term
+        };
+        let mut records = self.record.iter().chain(&self.in_flight).filter(is_binding);
+        records.try_for_each(|record| {
+            check!(
+                QuorumIncludesStandby,
+                needs_standby(seats, record),
                 "leads with the seats {seats:?}, but the record is or can become {record}"
-            )),
-            None => Ok(()),
-        }
+            )
+        })
     }
 }
 
@@ -156,19 +159,26 @@ fn needs_standby(seats: &Seats, record: &WitnessRecord) -> bool {
 }
 
 /// Checks a write that names a standby.
-fn check_write(
-    old: Option<&WitnessRecord>,
-    new: &WitnessRecord,
-    is_promotion: bool,
-) -> Result<(), &'static str> {
-    let Some(old) = old.filter(|old| old.group == new.group && !new.hold.is_zero()) else {
-        return Err("names a standby in a release, a takeover or a first record");
-    };
-    match is_promotion {
-        true if old.standby != new.standby => Err("promotes itself although the record does not name it"),
-        true if new.term <= old.term => Err("promotes itself without a later term"),
-        _ => Ok(()),
+fn check_write(old: Option<&WitnessRecord>, new: &WitnessRecord, is_promotion: bool) -> Result<(), String> {
+    let old = old.filter(|old| old.group == new.group && !new.hold.is_zero());
+    let old = require!(
+        StandbyIsNamedInRenewal,
+        old,
+        "names a standby in a release, a takeover or a first record"
+    )?;
+    if !is_promotion {
+        return Ok(());
     }
+    check!(
+        OnlyNamedStandbyIsPromoted,
+        old.standby == new.standby,
+        "promotes itself although the record does not name it"
+    )?;
+    check!(
+        PromotionBeginsLaterTerm,
+        new.term > old.term,
+        "promotes itself without a later term"
+    )
 }
 
 #[cfg(test)]

@@ -3,8 +3,8 @@
 #[cfg(test)]
 mod tests;
 
+use super::Interval;
 use super::truth::{PARTNERS, Shared, Truth};
-use super::{Interval, describe, ensure};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World};
 use quorate_core::Duration;
@@ -62,21 +62,18 @@ impl Timers {
             .path(from, node)
             .refused_at
             .is_some_and(|was_refused| was_refused < since);
-        let is_broken = was_refused
-            && truth.path(from, node).lost_until < since
+        let is_quiet = truth.path(from, node).lost_until < since
             && truth.path(node, from).lost_until < since
             && truth.undisturbed_since(node, since)
             && truth.undisturbed_since(from, since)
             && truth.lists_since(node, from, since)
             && truth.lists_since(from, node, since);
-        ensure(!is_broken, || {
-            format!(
-                "{} has opened no datagram from {} for {:.3} s, though they arrive and both list each other",
-                describe(world, node),
-                describe(world, from),
-                world.now().saturating_since(since).as_secs_f64()
-            )
-        })
+        check!(
+            BrokenSessionIsReplaced.unless(!is_quiet),
+            !was_refused,
+            "{node} has opened no datagram from {from} for {:.3} s, though they arrive and both list each other",
+            world.now().saturating_since(since).as_secs_f64()
+        )
     }
 
     fn check_all(&self, world: &World) -> Result<(), String> {
@@ -115,23 +112,20 @@ impl Timers {
                 // sends its first datagram from the new one.
                 let knows_address = !truth.node(other).moved && peer.addr == truth.node(other).addr;
                 let sent = truth.path(node, other).sent_at;
-                ensure(!knows_address || sent >= since, || {
-                    format!(
-                        "{} has sent nothing to its partner {} for {:.3} s; a heartbeat is due every {:.3} s",
-                        describe(world, node),
-                        describe(world, other),
-                        now.saturating_since(sent).as_secs_f64(),
-                        own.interval.as_secs_f64()
-                    )
-                })?;
+                check!(
+                    PartnerGetsHeartbeats.unless(!knows_address),
+                    sent >= since,
+                    "{node} has sent nothing to its partner {other} for {:.3} s; a heartbeat is due every {:.3} s",
+                    now.saturating_since(sent).as_secs_f64(),
+                    own.interval.as_secs_f64()
+                )?;
             }
-            ensure(!listed_long || own.last_sent >= since, || {
-                format!(
-                    "{} has members and has sent nothing for {:.3} s",
-                    describe(world, node),
-                    now.saturating_since(own.last_sent).as_secs_f64()
-                )
-            })?;
+            check!(
+                MemberKeepsSending.unless(!listed_long),
+                own.last_sent >= since,
+                "{node} has members and has sent nothing for {:.3} s",
+                now.saturating_since(own.last_sent).as_secs_f64()
+            )?;
         }
         Ok(())
     }

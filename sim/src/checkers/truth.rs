@@ -4,9 +4,9 @@ use super::slot;
 use crate::fault::{FaultKind, Host};
 use crate::observe::{Datagram, Fate, Provenance, SimEvent};
 use crate::world::{NodeIndex, Process, World};
-use quorate_core::{ClusterEvent, DropReason, Duration, Event, Instant, LeaveReason, Role};
+use quorate_core::{ClusterEvent, Duration, Event, Instant, LeaveReason, MAX_DATAGRAM, Role, WitnessAnswer};
 use std::cell::RefCell;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::rc::Rc;
 
@@ -37,6 +37,9 @@ pub(super) fn isolation_timeout(process: &Process) -> Duration {
 /// interval, and the echo with a heartbeat within another. Each travels for less than a fifth of the probe timeout,
 /// which is at most one interval.
 const SILENCE: u32 = 3;
+
+/// Number of uncommitted entries at which a leader takes no new requests, unless `log_entries` is lower.
+const MAX_UNCOMMITTED: usize = 1024;
 
 /// End of a trouble that still lasts: later than every event.
 const ONGOING: Instant = Instant::FAR_FUTURE;
@@ -82,9 +85,13 @@ pub(super) struct Node {
     pub(super) crowded_at: Option<Instant>,
     pub(super) member_count: usize,
     pub(super) last_sent: Instant,
-    /// When it last dropped an outgoing frame, or led a group that took no new requests. The number of such frames.
+    /// When it last sent enough to fill its outbox, or led a group with a full log or without recent writes to the witness.
     pub(super) overloaded_at: Instant,
-    dropped_frames: u64,
+    /// The bytes that it has sent at `last_sent`.
+    burst: usize,
+    /// When it sent its last call to the witness, and its last write that was confirmed.
+    called_at: Instant,
+    written_at: Instant,
     /// When its last input was handled.
     last_input: Instant,
     /// The last datagram that it received.
@@ -138,6 +145,9 @@ pub(super) struct Truth {
     /// For each present fault that keeps a host from working in time: the host.
     disturbed_hosts: BTreeMap<usize, Host>,
     pub(super) faults: usize,
+    /// The present faults of the witness, and when the last one ended.
+    witness_faults: BTreeSet<usize>,
+    witness_failed_until: Instant,
     /// When the last event happened from which a cluster has to recover.
     pub(super) last_disturbance: Instant,
     /// For each process that any other one reported as failed: one more than the highest incarnation in such a
@@ -185,11 +195,21 @@ impl Truth {
             SimEvent::FaultEnded { number } => {
                 self.last_disturbance = now;
                 self.faults = self.faults.saturating_sub(1);
+                if self.witness_faults.remove(&number) {
+                    self.witness_failed_until = now;
+                }
                 if let Some(host) = self.disturbed_hosts.remove(&number) {
                     let disturbance = slot(&mut self.hosts, host.0);
                     disturbance.faults -= 1;
                     disturbance.disturbed_until = now;
                 }
+            }
+            SimEvent::WitnessCalled { node, .. } => self.nodes[node.0].called_at = now,
+            SimEvent::WitnessAnswered {
+                node,
+                answer: WitnessAnswer::Swapped(true),
+            } => {
+                self.nodes[node.0].written_at = self.nodes[node.0].called_at;
             }
             SimEvent::Healed => self.last_disturbance = now,
             _ => {}
@@ -221,7 +241,9 @@ impl Truth {
             member_count: 0,
             last_sent: now,
             overloaded_at: Instant::ZERO,
-            dropped_frames: 0,
+            burst: 0,
+            called_at: Instant::ZERO,
+            written_at: Instant::ZERO,
             last_input: now,
             last_received: None,
         });
@@ -229,19 +251,37 @@ impl Truth {
     }
 
     fn on_settled(&mut self, world: &World, index: NodeIndex) {
+        let (now, process) = (world.now(), world.process(index));
+        let tuning = &process.config.tuning;
+        let leader = process
+            .node()
+            .map(|node| node.replica())
+            .filter(|replica| replica.leadership().is_some());
+        let may_refuse = leader.is_some_and(|leader| {
+            leader.last().index - leader.commit() >= tuning.log_entries.min(MAX_UNCOMMITTED) as u64
+                || self.may_lack_mandate(world, index)
+        });
         let own = &mut self.nodes[index.0];
-        own.last_input = world.now();
-        let Some(node) = world.process(index).node() else {
-            return;
-        };
-        let dropped =
-            node.stats().dropped(DropReason::OutboxFull) + node.stats().dropped(DropReason::NoRoute);
-        let replica = node.replica();
-        let refuses = replica.leadership().is_some()
-            && (replica.is_full() || !replica.has_opened() || is_mandate_short(world, index, node));
-        if std::mem::replace(&mut own.dropped_frames, dropped) < dropped || refuses {
-            own.overloaded_at = world.now();
+        own.last_input = now;
+        if may_refuse || (own.last_sent == now && own.burst + MAX_DATAGRAM >= tuning.outbox_bytes) {
+            own.overloaded_at = now;
         }
+    }
+
+    /// Returns whether a fault may have made a call of a process to the witness fail since then.
+    pub(super) fn may_miss_witness(&self, world: &World, node: NodeIndex, since: Instant) -> bool {
+        let has_failed = !self.witness_faults.is_empty()
+            || self.witness_failed_until.max(self.disturbed_until(node)) > since;
+        has_failed && world.process(node).config.locks.witness_url().is_some()
+    }
+
+    /// Returns whether faults may have kept a leader from writing to the witness, so that it cannot give whole leases.
+    pub(super) fn may_lack_mandate(&self, world: &World, leader: NodeIndex) -> bool {
+        let (now, config) = (world.now(), &world.process(leader).config);
+        let had_fault = self.faults > 0 || now < self.last_disturbance + config.max_ttl;
+        let is_overdue = self.nodes[leader.0].written_at + config.max_ttl / 5 < now;
+        self.may_miss_witness(world, leader, now - config.max_ttl)
+            || (had_fault && is_overdue && config.locks.witness_url().is_some())
     }
 
     fn on_sent(&mut self, now: Instant, datagram: &Datagram, fate: Fate) {
@@ -263,6 +303,7 @@ impl Truth {
             self.first_sent += 1;
         }
         let sender = &mut self.nodes[from.0];
+        sender.burst = datagram.len + if sender.last_sent == now { sender.burst } else { 0 };
         sender.last_sent = now;
         if sender.addr != datagram.from {
             sender.addr = datagram.from;
@@ -366,6 +407,10 @@ impl Truth {
             | FaultKind::Slow { host, .. }
             | FaultKind::Rebind { host }
             | FaultKind::Swap { host, .. } => host,
+            FaultKind::Witness { .. } | FaultKind::DeleteRecord => {
+                self.witness_faults.insert(number);
+                return;
+            }
             _ => return,
         };
         if let FaultKind::Swap { with, .. } = kind {
@@ -572,11 +617,4 @@ impl Truth {
         let micros = u64::try_from(world.elapsed().as_micros()).unwrap_or(u64::MAX / 2);
         Duration::from_micros(micros.saturating_mul(rate) / 1_000_000).saturating_add(self.jumped)
     }
-}
-
-/// Returns whether a leader has missed writes to the witness, so that its renewals may not extend a lease.
-fn is_mandate_short(world: &World, index: NodeIndex, node: &quorate_core::Node) -> bool {
-    let process = world.process(index);
-    let left = node.locks().mandate_left(world.clock(process.host));
-    process.config.locks.witness_url().is_some() && left.unwrap_or_default() < process.config.max_ttl * 4 / 5
 }

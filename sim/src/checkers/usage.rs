@@ -3,8 +3,8 @@
 #[cfg(test)]
 mod tests;
 
+use super::slot;
 use super::truth::{M1, Shared};
-use super::{describe, ensure, slot};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World};
 use quorate_core::{DropReason, Duration, Instant, UsageRow};
@@ -76,14 +76,13 @@ impl Usage {
             return Ok(());
         };
         let dropped = node.stats().dropped(DropReason::ImplausibleNumber);
-        ensure(dropped == 0, || {
-            format!(
-                "{} dropped {dropped} messages of correct members because of implausible numbers",
-                describe(world, index)
-            )
-        })?;
+        check!(
+            NumbersArePlausible,
+            dropped == 0,
+            "{index} dropped {dropped} messages of correct members because of implausible numbers"
+        )?;
         let usage = node.usage();
-        check_limits(world, index, usage.rows())?;
+        check_limits(index, usage.rows())?;
         let mut rows = usage.rows().iter();
         let half_open = rows.find(|row| row.name == "half-open sessions");
         let last_m1 = self
@@ -94,26 +93,23 @@ impl Usage {
         let is_overdue =
             since_m1 > HALF_OPEN + SLACK && self.truth.borrow().undisturbed_since(index, world.now() - SLACK);
         let count = half_open.map_or(0, |row| row.used);
-        ensure(!is_overdue || count == 0 || !process.is_live(), || {
-            format!(
-                "{} keeps {count} half-open sessions, {:.3} s after the last handshake began; they expire after {HALF_OPEN:?}",
-                describe(world, index),
-                since_m1.as_secs_f64()
-            )
-        })
+        check!(
+            HalfOpenSessionExpires.unless(!is_overdue || !process.is_live()),
+            count == 0,
+            "{index} keeps {count} half-open sessions, {since_m1:.3?} after the last handshake began; they expire after {HALF_OPEN:?}"
+        )
     }
 }
 
-fn check_limits(world: &World, index: NodeIndex, rows: &[UsageRow]) -> Result<(), String> {
+fn check_limits(index: NodeIndex, rows: &[UsageRow]) -> Result<(), String> {
     rows.iter().try_for_each(|row| {
-        ensure(row.used <= row.limit, || {
-            format!(
-                "{} exceeds a limit, {}: {} of at most {}",
-                describe(world, index),
-                row.name,
-                row.used,
-                row.limit
-            )
-        })
+        check!(
+            MemoryIsBounded,
+            row.used <= row.limit,
+            "{index} exceeds a limit, {}: {} of at most {}",
+            row.name,
+            row.used,
+            row.limit
+        )
     })
 }

@@ -3,7 +3,8 @@
 #[cfg(test)]
 mod tests;
 
-use super::{consensus, describe, ensure};
+use super::{about, consensus};
+use crate::checkers::Rule;
 use crate::coverage::{Situation, Tally};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World};
@@ -79,12 +80,16 @@ impl Observer for Witness {
             }
             _ => return Ok(()),
         };
-        result.map_err(|what| format!("{} {what}", describe(world, node)))
+        result.map_err(|what| about(node, &what))
     }
 }
 
 fn parse(text: &str) -> Result<WitnessRecord, String> {
-    WitnessRecord::parse(text).ok_or_else(|| format!("has the invalid record {text:?}"))
+    require!(
+        RecordIsWellFormed,
+        WitnessRecord::parse(text),
+        "has the invalid record {text:?}"
+    )
 }
 
 impl Witness {
@@ -116,17 +121,20 @@ impl Witness {
     ) -> Result<(), String> {
         let (process, record) = (world.process(node), parse(new)?);
         let (local, caller) = (world.clock(process.host), self.callers.entry(node).or_default());
-        ensure(self.nonces.insert(record.nonce), || {
-            format!("writes a record twice: {new}")
-        })?;
+        check!(
+            RecordIsWrittenOnce,
+            self.nonces.insert(record.nonce),
+            "writes a record twice: {new}"
+        )?;
         let old = old.map(parse).transpose()?;
         let age = match &old {
             Some(old) => {
                 local
-                    - *caller
-                        .known_since
-                        .get(&old.nonce)
-                        .ok_or("replaces a record that it has not read")?
+                    - *require!(
+                        WriteFollowsRead,
+                        caller.known_since.get(&old.nonce),
+                        "replaces a record that it has not read"
+                    )?
             }
             None => Duration::ZERO,
         };
@@ -175,9 +183,11 @@ impl Witness {
         let ledger = record.group.and_then(|group| consensus.groups().get(&group));
         let is_newest = ledger.is_some_and(|ledger| ledger.newest_term() == record.term);
         let has_holders = ledger.is_some_and(|ledger| ledger.table().tokens().next().is_some());
-        ensure(!(is_newest && has_holders), || {
-            "releases the record while locks are held".to_owned()
-        })
+        check!(
+            ReleaseNeedsEmptyTable.unless(!is_newest),
+            !has_holders,
+            "releases the record while locks are held"
+        )
     }
 
     fn on_stored(&mut self, world: &World, node: NodeIndex, text: &str) -> Result<(), String> {
@@ -213,15 +223,15 @@ impl Witness {
         let own = self.callers.get(&node).and_then(|caller| caller.landed.as_ref());
         let own = own.filter(|write| (write.record.group, write.record.term) == (group, term));
         let before = self.sources.get(&(group, term - 1));
-        let (write, mut owners) = match (own, before) {
-            (Some(own), _) => (own.clone(), Vec::new()),
-            (None, Some(before)) if !self.released.contains(&(group, term)) => before.clone(),
-            _ => {
-                return Err(
-                    "has a mandate without a write of its group and term, or of the term before".to_owned(),
-                );
-            }
-        };
+        let before = before.filter(|_| !self.released.contains(&(group, term)));
+        let source = own
+            .map(|own| (own.clone(), Vec::new()))
+            .or_else(|| before.cloned());
+        let (write, mut owners) = require!(
+            MandateNeedsWrite,
+            source,
+            "has a mandate without a write of its group and term, or of the term before"
+        )?;
         owners.push(node);
         let writer = owners[0];
         let clocks = self.consensus.borrow();
@@ -246,15 +256,17 @@ impl Witness {
             self.tally.count(Situation::MandateInherited);
         }
         self.sources.insert((group, term), (write.clone(), owners));
-        ensure(left <= allowed, || {
-            format!("has a mandate for {left:?}, but its last write allows {allowed:?}")
-        })?;
-        ensure(locks.table().last_token() <= write.record.ceiling, || {
-            format!(
-                "has a mandate, although its tokens are above the ceiling {}",
-                write.record.ceiling
-            )
-        })
+        check!(
+            MandateFitsWrite,
+            left <= allowed,
+            "has a mandate for {left:?}, but its last write allows {allowed:?}"
+        )?;
+        check!(
+            TokensStayBelowCeiling,
+            locks.table().last_token() <= write.record.ceiling,
+            "has a mandate, although its tokens are above the ceiling {}",
+            write.record.ceiling
+        )
     }
 
     /// Checks that a local lease ends within `max_ttl` after a write that has landed.
@@ -268,13 +280,13 @@ impl Witness {
         let has_wrong_heir = |(write, owners): &(Write, Vec<NodeIndex>)| {
             owners[1..].iter().any(|&heir| !is_exact(heir, write.sent))
         };
-        if !is_exact(node, process.started)
+        let has_wrong_clock = !is_exact(node, process.started)
             || self.sources.values().any(has_wrong_heir)
             || self
                 .mandates
                 .iter()
-                .any(|(&writer, &(sent, _))| !is_exact(writer, sent))
-        {
+                .any(|(&writer, &(sent, _))| !is_exact(writer, sent));
+        if Rule::LeaseFitsMandate.is_excused(has_wrong_clock) {
             return Ok(());
         }
         let left =
@@ -285,12 +297,12 @@ impl Witness {
             .map(|&(_, end)| end)
             .max()
             .unwrap_or(Instant::ZERO);
-        ensure(world.now() + left <= end, || {
-            format!(
-                "has a lease for {left:?}, but all mandates end within {:?}",
-                end - world.now()
-            )
-        })
+        check!(
+            LeaseFitsMandate,
+            world.now() + left <= end,
+            "has a lease for {left:?}, but all mandates end within {:?}",
+            end - world.now()
+        )
     }
 }
 
@@ -303,10 +315,10 @@ fn check_write(
     new: &WitnessRecord,
     takes_over: bool,
     old_is_unused: bool,
-) -> Result<(), &'static str> {
-    let rule = |holds: bool, otherwise| if holds { Ok(()) } else { Err(otherwise) };
+) -> Result<(), String> {
     let Some(old) = old else {
-        return rule(
+        return check!(
+            EmptyWitnessNeedsWait,
             new.group.is_none() && new.hold >= config.max_ttl,
             "uses an empty witness without a wait",
         );
@@ -314,21 +326,28 @@ fn check_write(
     let rest = old
         .hold
         .saturating_sub(age * 1000 / (1000 + u32::from(config.drift_permille)));
-    rule(new.ceiling >= old.ceiling, "lowers the ceiling")?;
+    check!(CeilingRises, new.ceiling >= old.ceiling, "lowers the ceiling")?;
     if takes_over {
-        rule(
+        check!(
+            TakeoverWaitsForHold,
             rest.is_zero() || old_is_unused,
             "takes over before the hold has passed",
         )?;
-        rule(new.ceiling > old.ceiling, "begins a group below the ceiling")?;
+        check!(
+            TakeoverRaisesCeiling,
+            new.ceiling > old.ceiling,
+            "begins a group below the ceiling"
+        )?;
     } else {
-        rule(
+        check!(
+            RenewalKeepsGroupAndTerm,
             new.group == old.group && new.term >= old.term,
             "writes over another group or a later term",
         )?;
     }
     let is_release = new.hold.is_zero() && !takes_over;
-    rule(
+    check!(
+        HoldCoversLeases,
         is_release || new.hold >= rest.max(config.max_ttl),
         "writes a hold that does not cover all leases",
     )

@@ -15,8 +15,13 @@ pub(super) fn check(sim: &mut Sim<Users>) {
         let difference = difference(sim, index)?;
         Some(format!("on a quiet network, {index} {difference}"))
     });
-    if let Some(message) = wrong.filter(|_| sim.violations().is_empty()) {
-        sim.violate("calm", message);
+    if sim.violations().is_empty() {
+        sim.expect(check!(
+            StatusIsTrue,
+            wrong.is_none(),
+            "{}",
+            wrong.unwrap_or_default()
+        ));
     }
 }
 

@@ -11,12 +11,15 @@ pub(super) fn recover<A: App>(sim: &mut Sim<A>, config: &Config) {
     let healed = sim.world().healed().unwrap_or(sim.world().now());
     let bound = group_bound(config);
     while sim.violations().is_empty() {
-        let Some(message) = unmet_requirement(sim) else {
+        let (unmet, elapsed) = (unmet_requirement(sim), sim.now().saturating_since(healed));
+        let message = unmet.as_deref().unwrap_or_default();
+        sim.expect(check!(
+            GroupOpensInTime,
+            unmet.is_none() || elapsed <= bound,
+            "{elapsed:?} after the last fault, {message}"
+        ));
+        if unmet.is_none() {
             return;
-        };
-        let elapsed = sim.world().now().saturating_since(healed);
-        if elapsed > bound {
-            sim.violate("calm", format!("{elapsed:?} after the last fault, {message}"));
         }
         sim.run_for(CHECK_INTERVAL);
     }

@@ -6,6 +6,7 @@
 mod throughput;
 
 use super::{await_recovery, content, groups};
+use crate::checkers::rules::Rule;
 use crate::fault::{FaultKind, Host, HostSet, WitnessFault};
 use crate::frame::FrameType;
 use crate::random::Random;
@@ -18,6 +19,8 @@ use quorate_core::{Config, Duration, LockMode, Role};
 
 /// Maximum time without locks if the fault needs no timeout. It is shorter than every timeout of a node.
 const AT_ONCE: Duration = Duration::from_millis(50);
+/// Maximum time in which voters confirm a hint that a process is dead.
+const WITH_HINT: Duration = Duration::from_millis(75);
 /// Maximum time until a lost frame is repeated, or a call goes through a relay.
 const REPEATED: Duration = Duration::from_millis(1_500);
 /// Interval between two checks. At every fourth check, the next member begins an attempt.
@@ -48,6 +51,8 @@ const REPEATED_FRAMES: &[&str] = &[
 /// A fault, and the service that the cluster has to give while it lasts.
 #[derive(Debug)]
 struct Case {
+    /// The rule that has the bounds of this case.
+    rule: Rule,
     faults: Vec<FaultKind>,
     /// Faults that end after a second.
     brief: Vec<FaultKind>,
@@ -63,8 +68,9 @@ struct Case {
 }
 
 impl Case {
-    fn new(faults: Vec<FaultKind>, victims: HostSet) -> Self {
+    fn new(rule: Rule, faults: Vec<FaultKind>, victims: HostSet) -> Self {
         Self {
+            rule,
             faults,
             brief: Vec::new(),
             outage: AT_ONCE,
@@ -85,6 +91,8 @@ struct Cluster {
     voters: Vec<Host>,
     /// Additional time in which a new process finds the others. If seeds have moved, the others have to find it.
     discovery: Duration,
+    /// Whether the host of a dead process answers with ICMP errors.
+    has_hints: bool,
 }
 
 /// Injects single fault `number` of a schedule, if the cluster can do without a voter.
@@ -164,6 +172,7 @@ impl Cluster {
         };
         Some(Self {
             discovery,
+            has_hints: schedule.hints,
             config,
             leader,
             follower: random.choose(&followers),
@@ -177,7 +186,11 @@ impl Cluster {
         Case {
             outage: 2 * AT_ONCE,
             each_term: Some(Duration::ZERO),
-            ..Case::new(vec![FaultKind::Leave { host }], HostSet::of([host.0]))
+            ..Case::new(
+                Rule::PauseWhenLeaderLeaves,
+                vec![FaultKind::Leave { host }],
+                HostSet::of([host.0]),
+            )
         }
     }
 
@@ -206,7 +219,11 @@ impl Cluster {
             outage: 2 * AT_ONCE,
             each_term: (hits_leader && !is_delayed).then_some(Duration::ZERO),
             lasts: self.config.max_ttl * 3 / 2,
-            ..Case::new(vec![FaultKind::Witness { hosts, how }], HostSet::NONE)
+            ..Case::new(
+                Rule::PauseWhenWitnessIsTroubled,
+                vec![FaultKind::Witness { hosts, how }],
+                HostSet::NONE,
+            )
         }
     }
 
@@ -220,9 +237,13 @@ impl Cluster {
             FaultKind::Crash { host },
             FaultKind::Pause { host },
         ]);
-        let tuning = &self.config.tuning;
+        let (tuning, has_hint) = (
+            &self.config.tuning,
+            self.has_hints && matches!(failure, FaultKind::Crash { .. }),
+        );
         let wait = match failure {
             FaultKind::Leave { .. } => Duration::ZERO,
+            _ if has_hint => WITH_HINT,
             _ => tuning.election_timeout * timeouts + tuning.consensus_heartbeat,
         };
         // Observers learn of a promoted leader from announcements.
@@ -230,7 +251,15 @@ impl Cluster {
         Case {
             outage: 2 * AT_ONCE + wait,
             each_term: (victim == self.leader).then_some(each_term),
-            ..Case::new(vec![failure], one)
+            ..Case::new(
+                if has_hint {
+                    Rule::PauseWithHintOfTwo
+                } else {
+                    Rule::PauseWhenOneOfTwoEnds
+                },
+                vec![failure],
+                one,
+            )
         }
     }
 
@@ -266,29 +295,47 @@ impl Cluster {
                     Duration::ZERO
                 },
             each_term: Some(2 * timeout),
-            ..Case::new(vec![failure], one)
+            ..Case::new(Rule::PauseWhenLeaderFails, vec![failure], one)
         };
         match random.below(12) {
             0 | 1 => planned,
+            2 if self.has_hints => Case {
+                outage: WITH_HINT,
+                each_term: Some(STEP),
+                ..Case::new(Rule::PauseWithHint, vec![FaultKind::Crash { host: leader }], one)
+            },
             2 | 3 => unplanned,
-            4 => Case::new(vec![FaultKind::Leave { host: follower }], other),
-            5 => Case::new(vec![random.choose(&failures(follower))], other),
+            4 => Case::new(
+                Rule::PauseWhenFollowerEnds,
+                vec![FaultKind::Leave { host: follower }],
+                other,
+            ),
+            5 => Case::new(
+                Rule::PauseWhenFollowerEnds,
+                vec![random.choose(&failures(follower))],
+                other,
+            ),
             6 => {
                 let cuts = [(one, other), (other, one)].map(|(from, to)| FaultKind::OneWay { from, to });
                 let cuts = random.choose(&[&cuts[..1], &cuts[1..], &cuts]).to_vec();
                 Case {
                     victim_outage: Some(3 * REPEATED),
-                    ..Case::new(cuts, other)
+                    ..Case::new(Rule::PauseWhenOneLinkIsCut, cuts, other)
                 }
             }
             7 => self.draw_majority(random),
             8 => Case {
                 outage: 2 * AT_ONCE,
-                ..Case::new(vec![drop(random.choose(OPTIONAL_FRAMES))], HostSet::NONE)
+                ..Case::new(
+                    Rule::PauseWithoutOptionalFrames,
+                    vec![drop(random.choose(OPTIONAL_FRAMES))],
+                    HostSet::NONE,
+                )
             },
             _ => {
                 let case = if random.one_in(2) { planned } else { unplanned };
                 Case {
+                    rule: Rule::PauseWhenFramesAreRepeated,
                     brief: vec![drop(random.choose(REPEATED_FRAMES))],
                     outage: case.outage + Duration::from_secs(1) + REPEATED + 2 * timeout,
                     each_term: Some(2 * timeout),
@@ -322,7 +369,7 @@ impl Cluster {
         Case {
             outage: 3 * timeout + 3 * REPEATED,
             each_term: Some(2 * timeout),
-            ..Case::new(faults, HostSet::of(victims))
+            ..Case::new(Rule::PauseOfConnectedMajority, faults, HostSet::of(victims))
         }
     }
 }
@@ -389,29 +436,24 @@ fn measure(sim: &mut Sim<Users>, cluster: &Cluster, case: &Case) {
         sim.run_for(STEP);
         step += 1;
         let new_terms = highest_term(sim).saturating_sub(term) + u64::from(is_vote_split(sim, term));
-        if let Some(problem) = members
+        let result = members
             .iter()
-            .find_map(|&index| problem(sim, config, case, index, new_terms))
-        {
-            sim.violate(
-                "calm",
-                format!(
-                    "with the only fault {:?}, {problem}",
-                    [&case.faults[..], &case.brief].concat()
-                ),
-            );
-        }
-    }
-    if matches!(case.faults[..], [FaultKind::Leave { .. }])
-        && sim.apps().any(|(index, _)| !sim.world().process(index).is_live())
-    {
-        sim.violate(
-            "calm",
+            .try_for_each(|&index| check_service(sim, config, case, index, new_terms));
+        sim.expect(result.map_err(|message| {
             format!(
-                "with the only fault {:?}, the process has not left after {duration:?}",
-                case.faults
-            ),
-        );
+                "{message}; the only fault is {:?}",
+                [&case.faults[..], &case.brief].concat()
+            )
+        }));
+    }
+    if matches!(case.faults[..], [FaultKind::Leave { .. }]) {
+        let has_left = sim.apps().all(|(index, _)| sim.world().process(index).is_live());
+        sim.expect(check!(
+            LeavingIsQuick,
+            has_left,
+            "with the only fault {:?}, the process has not left after {duration:?}",
+            case.faults
+        ));
     }
     sim.heal();
     for &index in &members {
@@ -430,38 +472,40 @@ fn measure(sim: &mut Sim<Users>, cluster: &Cluster, case: &Case) {
         case.faults[..],
         [FaultKind::Leave { .. } | FaultKind::Crash { .. }]
     );
-    if restarts && !sim.run_until(limit, |sim| unmet_requirement(sim).is_none()) {
-        sim.violate(
-            "calm",
-            format!(
-                "{limit:?} after the only fault {:?}, {:?}",
-                case.faults,
-                unmet_requirement(sim)
-            ),
-        );
+    if restarts {
+        let is_back = sim.run_until(limit, |sim| unmet_requirement(sim).is_none());
+        sim.expect(check!(
+            RestartedVoterGetsSeat,
+            is_back,
+            "{limit:?} after the only fault {:?}, {:?}",
+            case.faults,
+            unmet_requirement(sim)
+        ));
     }
     sim.run_for(REPEATED);
-    if case.each_term.is_none() && highest_term(sim) != term {
-        sim.violate(
-            "calm",
-            format!("the only fault {:?} deposes the leader", case.faults),
-        );
-    }
+    let is_kept = highest_term(sim) == term;
+    sim.expect(check!(
+        LeaderOutlastsFaultOfOthers.unless(case.each_term.is_some()),
+        is_kept,
+        "the only fault {:?} deposes the leader",
+        case.faults
+    ));
 }
 
-/// Returns how the service of a member falls short of a case.
-fn problem(
+/// Checks the service of a member while the faults of a case last.
+fn check_service(
     sim: &Sim<Users>,
     config: &Config,
     case: &Case,
     index: NodeIndex,
     new_terms: u64,
-) -> Option<String> {
+) -> Result<(), String> {
     let (process, probe) = (sim.world().process(index), &sim.app(index).probe);
     let elections = case.each_term.unwrap_or_default() * new_terms.clamp(1, MAX_TERMS.into()) as u32;
-    let mut bound = match case.victims.contains(process.host) {
-        true => case.victim_outage?,
-        false => case.outage + elections,
+    let mut bound = match (case.victims.contains(process.host), case.victim_outage) {
+        (true, Some(outage)) => outage,
+        (true, None) => return Ok(()),
+        (false, _) => case.outage + elections,
     };
     // A node without a seat learns of a new leader from announcements. After a planned change it gets the first one.
     if (process.config.role == Role::Observer || config.locks.quorum_size() == 0)
@@ -472,22 +516,29 @@ fn problem(
     let waited = probe
         .open_since()
         .map_or(Duration::ZERO, |since| sim.now() - since);
-    if waited > bound {
-        return Some(format!(
-            "{index} gets no lock for {waited:?}; the bound is {bound:?}"
-        ));
-    }
-    if let Some(error) = probe.error() {
-        return Some(format!("a request of {index} fails: {error}"));
-    }
+    check!(
+        case.rule,
+        waited <= bound,
+        "{index} gets no lock for {waited:?}; the bound is {bound:?}"
+    )?;
+    check!(
+        OperationsWorkInCalm,
+        probe.error().is_none(),
+        "a request of {index} fails: {:?}",
+        probe.error()
+    )?;
     // Two thirds of a lease remain when it is renewed. With a witness, the `max_ttl` of the leader limits each lease,
     // also if that leader has crashed since.
     let max_ttl = sim
         .apps()
         .map(|(other, _)| sim.world().process(other).config.max_ttl)
         .fold(config.max_ttl, Duration::min);
-    let reason = probe.loss().filter(|_| bound < max_ttl / 2)?;
-    Some(format!("{index} loses its lock: {reason}"))
+    check!(
+        HolderKeepsLock.unless(bound >= max_ttl / 2),
+        probe.loss().is_none(),
+        "{index} loses its lock: {:?}",
+        probe.loss()
+    )
 }
 
 /// Restarts all voters, or all but one. That one stays away, or goes on with the log of a group that has ended.
@@ -529,14 +580,18 @@ fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Random) {
         services.any(|service| service.leases().is_some() && service.raft().has_opened() >= is_open)
     };
     let restart = format!("a restart (one voter is missing: {is_missing}, one survives: {survives})");
-    if !sim.run_until(bound, |sim| serves(sim, false)) {
-        sim.violate("calm", format!("{bound:?} after {restart}, there is no group"));
-    } else if !sim.run_until(grace, |sim| serves(sim, true)) {
-        sim.violate(
-            "calm",
-            format!("after {restart}, the new group is not open within {grace:?}"),
-        );
-    }
+    let has_group = sim.run_until(bound, |sim| serves(sim, false));
+    sim.expect(check!(
+        RestartFormsGroup,
+        has_group,
+        "{bound:?} after {restart}, there is no group"
+    ));
+    let is_open = sim.run_until(grace, |sim| serves(sim, true));
+    sim.expect(check!(
+        NewGroupOpensAfterGrace,
+        is_open,
+        "after {restart}, the new group is not open within {grace:?}"
+    ));
 }
 
 /// Fills the queue of a receiver, and loses its reports that it has room again. All messages must arrive.

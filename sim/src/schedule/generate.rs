@@ -118,7 +118,7 @@ impl Schedule {
             },
             by_name: witness || !Random::new(seed, "by_name", 0).one_in(4),
             hints: Random::new(seed, "hints", 0).one_in(2),
-            program: Random::new(seed, "program", 0).one_in(6),
+            program: Random::new(seed, "program", 0).one_in(4),
             single_faults: if options.kinds == Kinds::ALL {
                 SINGLE_FAULTS
             } else {

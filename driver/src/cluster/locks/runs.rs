@@ -57,6 +57,11 @@ impl State {
 }
 
 impl Runs {
+    #[cfg(feature = "simulation")]
+    pub(crate) fn len(&self) -> usize {
+        lock(&self.0).open.len()
+    }
+
     pub(crate) fn add_to(&self, stats: &mut Stats) {
         let state = lock(&self.0);
         stats.runs_finished = state.finished;

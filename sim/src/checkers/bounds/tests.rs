@@ -58,7 +58,7 @@ fn late_wake_is_reported() {
         &sim,
         &SimEvent::Woke { node: A, late },
         "bounds",
-        "woken 3.000 s late",
+        "woken 3.000s late",
     );
 }
 
@@ -114,12 +114,7 @@ fn decreasing_counter_is_reported() {
     let builder = Sim::builder().seed(1).hosts(1).checkers(false);
     let mut other = builder.config(alone).build();
     other.run_for(secs(7));
-    checkers.expect_violation(
-        &other,
-        &SimEvent::Settled { node: A },
-        "bounds",
-        "of process 0 on host 0 fell",
-    );
+    checkers.expect_violation(&other, &SimEvent::Settled { node: A }, "bounds", "CountersRise");
 }
 
 #[test]

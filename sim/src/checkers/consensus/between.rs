@@ -1,7 +1,6 @@
 //! Rules between groups: a younger group ends all older ones, and its tokens are higher.
 
 use super::ledger::Ledger;
-use crate::checkers::ensure;
 use crate::world::{NodeIndex, World};
 use quorate_core::GroupId;
 use std::collections::BTreeMap;
@@ -62,26 +61,29 @@ pub(super) fn check(
 pub(super) fn check_pair(older: &Ledger, younger: &Ledger) -> Result<(), String> {
     let created = younger.created;
     if younger.rules.is_fixed() && younger.is_bootstrapped() {
-        ensure(older.newest_entry <= created, || {
-            format!(
-                "the group {} commits an entry that was appended after the younger group {} was created",
-                older.group, younger.group
-            )
-        })?;
-        ensure(older.newest_round <= created, || {
-            format!(
-                "the group {} completes a quorum round that began after the younger group {} was created",
-                older.group, younger.group
-            )
-        })?;
+        check!(
+            OlderGroupCommitsNothing,
+            older.newest_entry <= created,
+            "the group {} commits an entry that was appended after the younger group {} was created",
+            older.group,
+            younger.group
+        )?;
+        check!(
+            OlderGroupCompletesNoRound,
+            older.newest_round <= created,
+            "the group {} completes a quorum round that began after the younger group {} was created",
+            older.group,
+            younger.group
+        )?;
     }
     let (Some((_, last)), Some((first, _))) = (older.tokens, younger.tokens) else {
         return Ok(());
     };
-    ensure(last < first || !tokens_must_rise(older, younger), || {
-        format!(
-            "token {first} of the group {} is not above token {last} of the older group {}",
-            younger.group, older.group
-        )
-    })
+    check!(
+        TokensRiseAcrossGroups.unless(!tokens_must_rise(older, younger)),
+        last < first,
+        "token {first} of the group {} is not above token {last} of the older group {}",
+        younger.group,
+        older.group
+    )
 }

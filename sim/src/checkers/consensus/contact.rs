@@ -6,7 +6,7 @@ mod tests;
 
 use super::ObservedReplica;
 use super::view::{ReplicaRole, ReplicaSummary};
-use crate::checkers::ensure;
+use crate::checkers::Rule;
 use crate::checkers::truth::Truth;
 use crate::world::{NodeIndex, World};
 use quorate_core::raft::{Leadership, Progress, Seats};
@@ -14,9 +14,9 @@ use quorate_core::{Config, Duration, Instant, Node, RaftId, Role};
 
 /// Tolerance for delays on a host without a fault.
 const SLACK: Duration = Duration::from_millis(500);
-/// Maximum time from a failed call to the witness until the election that its leader requests. The network can hold
-/// the request back.
-const HANDOVER: Duration = Duration::from_secs(20);
+/// Maximum time from a fault of the witness until the election that its leader requests. The call takes up to 10 s to
+/// fail, and the network can hold the request back.
+const HANDOVER: Duration = Duration::from_secs(30);
 
 /// Returns the time without answers from a quorum after which no replica may lead or begin an election.
 fn contact_timeout(config: &Config) -> Duration {
@@ -46,18 +46,19 @@ pub(super) fn check_leader(
     // Such a leader waits for the witness to let it go on alone.
     let is_one_of_two = config.locks.witness_url().is_some() && seats.len() == 2;
     let may_go_on = is_one_of_two && observed.summary.commit >= observed.seats_index;
-    if may_go_on || observed.leads_since >= since || !truth.undisturbed_since(node, since - SLACK) {
+    let is_new_or_disturbed = observed.leads_since >= since || !truth.undisturbed_since(node, since - SLACK);
+    if Rule::LeaderHearsQuorum.is_excused(may_go_on || is_new_or_disturbed) {
         return Ok(());
     }
     let contacted = count_contacted(world, truth, node, seats, since);
-    ensure(contacted + 1 >= quorum, || {
-        format!(
-            "{} leads in term {}, but only {contacted} other seats were in contact within {:?}: a quorum is {quorum}",
-            observed.summary.raft_id,
-            observed.summary.term,
-            contact_timeout(config)
-        )
-    })
+    check!(
+        LeaderHearsQuorum,
+        contacted + 1 >= quorum,
+        "{} leads in term {}, but only {contacted} other seats were in contact within {:?}: a quorum is {quorum}",
+        observed.summary.raft_id,
+        observed.summary.term,
+        contact_timeout(config)
+    )
 }
 
 /// Checks that a leader empties a seat only while a quorum of the other seats answers. Otherwise, the group would end
@@ -72,13 +73,10 @@ pub(super) fn check_emptied(
 ) -> Result<(), String> {
     let since = world.now() - contact_timeout(&world.process(node).config);
     let contacted = count_contacted(world, truth, node, remaining, since);
-    ensure(
-        contacted + 1 >= quorum || !truth.undisturbed_since(node, since - SLACK),
-        || {
-            format!(
-                "the seat of {raft_id} is emptied, but only {contacted} other seats were in contact: a quorum is {quorum}"
-            )
-        },
+    check!(
+        QuorumStaysWhenSeatIsEmptied.unless(!truth.undisturbed_since(node, since - SLACK)),
+        contacted + 1 >= quorum,
+        "the seat of {raft_id} is emptied, but only {contacted} other seats were in contact: a quorum is {quorum}"
     )
 }
 
@@ -100,7 +98,7 @@ pub(super) fn check_rounds(
     let unstored = |progress: &Progress| progress.matched() == 0 && progress.round() > 0;
     let mut peers = leadership.peers();
     let wrong = peers.find(|&(raft_id, progress)| unstored(progress) && empty(raft_id));
-    ensure(wrong.is_none(), || {
+    check!(RoundsNeedBootstrap, wrong.is_none(), "{}", {
         let (raft_id, round) = wrong.map_or((leader.summary.raft_id, 0), |(raft_id, progress)| {
             (raft_id, progress.round())
         });
@@ -159,17 +157,13 @@ pub(super) fn check_candidate(
     let since = world.now() - contact_timeout(&world.process(node).config);
     let may_be_transfer = seats.iter().any(|seat| {
         world.find(seat.node).is_some_and(|other| {
-            let failed_at = observed
-                .get(other.0)
-                .and_then(|it| it.as_ref()?.witness_failed_at);
-            world.process(other).leaving.is_some() || failed_at.is_some_and(|at| world.now() < at + HANDOVER)
+            world.process(other).leaving.is_some()
+                || truth.may_miss_witness(world, other, world.now() - HANDOVER)
         })
     });
-    if !has_begun
-        || may_be_transfer
-        || before.group != summary.group
-        || !truth.undisturbed_since(node, since - SLACK)
-    {
+    let is_excused =
+        may_be_transfer || before.group != summary.group || !truth.undisturbed_since(node, since - SLACK);
+    if !has_begun || Rule::ElectionNeedsPreVotes.is_excused(is_excused) {
         return Ok(());
     }
     // An approval may be as old as `since`, and the contact with the leader must have begun before it. A late approval
@@ -182,12 +176,13 @@ pub(super) fn check_candidate(
     };
     let may_approve = seats.iter().filter(|seat| !refused(seat)).collect();
     let contacted = count_contacted(world, truth, node, &may_approve, since);
-    ensure(contacted + 1 >= quorum, || {
-        format!(
-            "{} stands for election in term {}, but at most {contacted} other seats accepted its pre-vote: a quorum is {quorum}",
-            summary.raft_id, summary.term
-        )
-    })
+    check!(
+        ElectionNeedsPreVotes,
+        contacted + 1 >= quorum,
+        "{} stands for election in term {}, but at most {contacted} other seats accepted its pre-vote: a quorum is {quorum}",
+        summary.raft_id,
+        summary.term
+    )
 }
 
 /// Checks that a replica gives up a group without a quorum only while enough voters for a new one are in contact.
@@ -201,13 +196,10 @@ pub(super) fn check_abandoned(world: &World, truth: &Truth, node: NodeIndex) -> 
     });
     let ready = voters.count() + 1;
     let needed = config.locks.quorum_size();
-    ensure(
-        ready >= needed || !truth.undisturbed_since(node, since - SLACK),
-        || {
-            format!(
-                "a group is abandoned for a new one, but only {ready} voters are in contact: must be {needed}"
-            )
-        },
+    check!(
+        AbandonNeedsNewQuorum.unless(!truth.undisturbed_since(node, since - SLACK)),
+        ready >= needed,
+        "a group is abandoned for a new one, but only {ready} voters are in contact: must be {needed}"
     )
 }
 
@@ -220,20 +212,22 @@ pub(super) fn check_patience(
 ) -> Result<(), String> {
     let age = world.now() - created;
     let has_waited = age >= 2 * world.process(node).config.tuning.election_timeout;
-    ensure(has_waited || !truth.undisturbed_since(node, created), || {
-        format!("a group is abandoned {age:?} after its creation")
-    })
+    check!(
+        BootstrapGetsItsTime.unless(!truth.undisturbed_since(node, created)),
+        has_waited,
+        "a group is abandoned {age:?} after its creation"
+    )
 }
 
 /// Checks that the first group of a process has all seats filled, or that the process has waited for more voters.
 pub(super) fn check_wait(config: &Config, uptime: Duration, filled: usize) -> Result<(), String> {
     let wait = config.tuning.bootstrap_delay + config.tuning.bootstrap_wait;
     let is_full = filled >= config.locks.fixed_voters();
-    ensure(is_full || uptime >= wait, || {
-        format!(
-            "a group begins with {filled} seats {uptime:?} after the start of its creator: must wait for {wait:?}"
-        )
-    })
+    check!(
+        BootstrapWaitsForAllVoters,
+        is_full || uptime >= wait,
+        "a group begins with {filled} seats {uptime:?} after the start of its creator: must wait for {wait:?}"
+    )
 }
 
 /// Checks a new vote: the candidate must have campaigned in this term, and its log must have ended no earlier
@@ -257,21 +251,20 @@ pub(super) fn check_vote(
     };
     let (term, last) = candidate.campaign;
     // The candidate may also have campaigned in a later term since then.
-    ensure(
+    check!(
+        VoteNeedsCampaign,
         term >= summary.term || candidate.summary.term > summary.term,
-        || {
-            format!(
-                "{} votes for {vote} in term {}, but that replica last campaigned in term {term}",
-                summary.raft_id, summary.term
-            )
-        },
+        "{} votes for {vote} in term {}, but that replica last campaigned in term {term}",
+        summary.raft_id,
+        summary.term
     )?;
     // The voter may have received entries of the new leader already.
     let is_behind = term == summary.term && summary.last.term < term && last < summary.last;
-    ensure(!is_behind, || {
-        format!(
-            "{} votes for {vote} in term {term}, but its own log ends at {:?}, and that of the candidate at {last:?}",
-            summary.raft_id, summary.last
-        )
-    })
+    check!(
+        VoteNeedsLongerLog,
+        !is_behind,
+        "{} votes for {vote} in term {term}, but its own log ends at {:?}, and that of the candidate at {last:?}",
+        summary.raft_id,
+        summary.last
+    )
 }

@@ -3,7 +3,7 @@
 use super::ledger::{Ledger, Rules};
 use super::view::{ReplicaSummary, View};
 use super::{Consensus, between, contact};
-use crate::checkers::{describe_id, ensure};
+use crate::checkers::describe_id;
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
 use quorate_core::{Config, Duration, LockMode, Role};
@@ -37,18 +37,21 @@ impl Consensus {
         if rules.mode == LockMode::Witness {
             ledger.wall_base = 0;
         }
-        ensure(ledger.bootstrap.token_base >= ledger.wall_base, || {
-            format!(
-                "the tokens of the group {} begin at {}, below the wall clock of its creator: {}",
-                view.group, ledger.bootstrap.token_base, ledger.wall_base
-            )
-        })?;
-        ensure(ledger.bootstrap.token_base >= floor, || {
-            format!(
-                "the tokens of the group {} begin at {}, but the floor of its creator is {floor}",
-                view.group, ledger.bootstrap.token_base
-            )
-        })?;
+        check!(
+            TokensBeginAtWallClock,
+            ledger.bootstrap.token_base >= ledger.wall_base,
+            "the tokens of the group {} begin at {}, below the wall clock of its creator: {}",
+            view.group,
+            ledger.bootstrap.token_base,
+            ledger.wall_base
+        )?;
+        check!(
+            TokensBeginAboveFloors,
+            ledger.bootstrap.token_base >= floor,
+            "the tokens of the group {} begin at {}, but the floor of its creator is {floor}",
+            view.group,
+            ledger.bootstrap.token_base
+        )?;
         ledger.known_floor = floor;
         ledger.knows_ceiling = rules.mode == LockMode::Witness && !self.was_deleted;
         if rules.mode == LockMode::Witness {
@@ -95,22 +98,25 @@ impl Consensus {
             before && (surplus || quarantined)
         };
         // The write of a takeover was sent some time before.
-        ensure(rules.mode == LockMode::Witness || !forbidden(node), || {
-            format!(
-                "the creator of the group {} lists too many voters or a node with other settings",
-                view.group
-            )
-        })?;
+        check!(
+            BootstrapNeedsAgreement.unless(rules.mode == LockMode::Witness),
+            !forbidden(node),
+            "the creator of the group {} lists too many voters or a node with other settings",
+            view.group
+        )?;
         for seat in view.bootstrap.seats.iter() {
-            let Some(other) = world.find(seat.node) else {
-                return Err(format!(
-                    "the group {} names {seat}, which never existed",
-                    view.group
-                ));
-            };
-            ensure(world.process(other).config.role == Role::Voter, || {
-                format!("the group {} names {seat}, which is an observer", view.group)
-            })?;
+            let other = require!(
+                SeatIsReal,
+                world.find(seat.node),
+                "the group {} names {seat}, which never existed",
+                view.group
+            )?;
+            check!(
+                ObserversHaveNoSeat,
+                world.process(other).config.role == Role::Voter,
+                "the group {} names {seat}, which is an observer",
+                view.group
+            )?;
             let Some(summary) = self
                 .observed
                 .get(other.0)
@@ -125,14 +131,14 @@ impl Consensus {
                 rules.is_fixed() && alive && summary.raft_id == seat && summary.group.is_none();
             let other_floor = if is_unchanged { summary.floor } else { 0 };
             ledger.known_floor = ledger.known_floor.max(other_floor);
-            ensure(view.bootstrap.token_base >= other_floor, || {
-                format!(
-                    "the tokens of the group {} begin at {}, but the floor of {} is {other_floor}",
-                    view.group,
-                    view.bootstrap.token_base,
-                    describe_id(world, seat.node)
-                )
-            })?;
+            check!(
+                TokensBeginAboveFloors,
+                view.bootstrap.token_base >= other_floor,
+                "the tokens of the group {} begin at {}, but the floor of {} is {other_floor}",
+                view.group,
+                view.bootstrap.token_base,
+                describe_id(world, seat.node)
+            )?;
         }
         if rules.is_fixed() && ledger.bootstrap.token_base > ledger.wall_base {
             self.tally.count(Situation::TokenByFloor);

@@ -3,7 +3,6 @@
 //! A learner gets a seat only after a quorum has answered a round that began after the learner had caught up. A fixed
 //! seat is emptied only if such a learner can take it, or if its process leaves.
 
-use crate::checkers::ensure;
 use crate::world::World;
 use quorate_core::RaftId;
 use quorate_core::raft::{Leadership, Seats};
@@ -42,18 +41,15 @@ impl Learners {
     /// Checks that a replica which gets a seat had caught up before a completed round began.
     pub(super) fn check_filled(&self, raft_id: RaftId) -> Result<(), String> {
         let first_round = self.caught_up.get(&raft_id).copied();
-        ensure(
+        check!(
+            SeatNeedsCaughtUpLearner,
             first_round.is_some_and(|first_round| self.completed >= first_round),
-            || {
-                format!(
-                    "{raft_id} gets a seat after a quorum acknowledged round {}; {}",
-                    self.completed,
-                    match first_round {
-                        Some(first_round) => format!("it had caught up before round {first_round}"),
-                        None => "it had never caught up".to_owned(),
-                    }
-                )
-            },
+            "{raft_id} gets a seat after a quorum acknowledged round {}; {}",
+            self.completed,
+            match first_round {
+                Some(first_round) => format!("it had caught up before round {first_round}"),
+                None => "it had never caught up".to_owned(),
+            }
         )
     }
 
@@ -66,11 +62,11 @@ impl Learners {
             .caught_up
             .values()
             .any(|&first_round| self.completed >= first_round);
-        ensure(is_leaving || learner_waits, || {
-            format!(
-                "the seat of {raft_id} is emptied, but that replica is not leaving and no learner can take the seat"
-            )
-        })
+        check!(
+            EmptiedSeatHasSuccessor,
+            is_leaving || learner_waits,
+            "the seat of {raft_id} is emptied, but that replica is not leaving and no learner can take the seat"
+        )
     }
 
     #[cfg(test)]

@@ -7,7 +7,6 @@ mod queues;
 #[cfg(test)]
 pub(super) mod tests;
 
-use super::super::ensure;
 use super::view::{ReplicaRole, ReplicaSummary, View};
 use quorate_core::locks::{Change, Key, Table};
 use quorate_core::raft::{Bootstrap, Command, Index, SeatChange, Seats, Term};
@@ -152,6 +151,8 @@ pub(in crate::checkers) struct Ledger {
     pub(in crate::checkers) last_slow_commit: Option<Instant>,
     /// When a seat change was last committed that left one seat.
     pub(in crate::checkers) last_shrunk_to_one: Instant,
+    /// When `Open` was committed.
+    pub(in crate::checkers) opened_at: Option<Instant>,
     leases: BTreeMap<u64, Lease>,
     /// When the holders or waiters of each lock last changed.
     changed: BTreeMap<Key, Instant>,
@@ -166,33 +167,37 @@ impl Ledger {
     /// The creator must lead and have a seat, and between a quorum and all of the seats must be filled.
     pub(super) fn new(view: &View<'_>, rules: Rules, now: Instant) -> Result<Self, String> {
         let (group, bootstrap) = (view.group, view.bootstrap);
-        ensure(
+        check!(
+            CreatorLeadsFirst,
             view.summary.raft_id == group.creator && view.summary.leads(),
-            || {
-                format!(
-                    "{} belongs to the group {group}, which {} never created",
-                    view.summary.raft_id, group.creator
-                )
-            },
+            "{} belongs to the group {group}, which {} never created",
+            view.summary.raft_id,
+            group.creator
         )?;
-        ensure(bootstrap.group == group, || {
-            format!("the group {group} begins with the entry of {}", bootstrap.group)
-        })?;
+        check!(
+            OneBootstrapPerGroup,
+            bootstrap.group == group,
+            "the group {group} begins with the entry of {}",
+            bootstrap.group
+        )?;
         let (count, allowed) = (bootstrap.seats.len(), rules.allowed_seats(1));
-        ensure(allowed.contains(&count), || {
-            format!(
-                "the group {group} is created with {count} seats: must be {} to {}",
-                allowed.start(),
-                allowed.end()
-            )
-        })?;
-        ensure(bootstrap.seats.contains(group.creator), || {
-            format!("the creator of the group {group} has no seat in it")
-        })?;
+        check!(
+            SeatsAreInRange,
+            allowed.contains(&count),
+            "the group {group} is created with {count} seats: must be {} to {}",
+            allowed.start(),
+            allowed.end()
+        )?;
+        check!(
+            CreatorLeadsFirst,
+            bootstrap.seats.contains(group.creator),
+            "the creator of the group {group} has no seat in it"
+        )?;
         Ok(Self {
             table: Table::new(bootstrap.token_base),
             last_slow_commit: None,
             last_shrunk_to_one: Instant::ZERO,
+            opened_at: None,
             group,
             bootstrap: bootstrap.clone(),
             rules,
@@ -256,12 +261,13 @@ impl Ledger {
         // Its earlier state in this group.
         let before =
             Some(before).filter(|before| before.group == summary.group && before.raft_id == summary.raft_id);
-        ensure(*view.bootstrap == self.bootstrap, || {
-            format!(
-                "{} has another bootstrap entry of the group {}",
-                summary.raft_id, self.group
-            )
-        })?;
+        check!(
+            OneBootstrapPerGroup,
+            *view.bootstrap == self.bootstrap,
+            "{} has another bootstrap entry of the group {}",
+            summary.raft_id,
+            self.group
+        )?;
         self.replicas.entry(summary.raft_id).or_insert(ReplicaInfo {
             joined: at,
             last_leadership: None,
@@ -283,26 +289,30 @@ impl Ledger {
     fn check_vote(&mut self, summary: &ReplicaSummary) -> Result<(), String> {
         let Some(vote) = summary.vote else { return Ok(()) };
         let first = *self.votes.entry((summary.term, summary.raft_id)).or_insert(vote);
-        ensure(first == vote, || {
-            format!(
-                "{} votes for {vote} in term {}, in which it has voted for {first}",
-                summary.raft_id, summary.term
-            )
-        })
+        check!(
+            OneVotePerTerm,
+            first == vote,
+            "{} votes for {vote} in term {}, in which it has voted for {first}",
+            summary.raft_id,
+            summary.term
+        )
     }
 
     fn check_leader(&mut self, at: Moment, view: &View<'_>, diff: &mut ReplicaDiff) -> Result<(), String> {
         let (raft_id, term) = (view.summary.raft_id, view.summary.term);
-        ensure(view.seats.contains(raft_id), || {
-            format!("{raft_id} leads the group {} without a seat", self.group)
-        })?;
+        check!(
+            OnlySeatsLead,
+            view.seats.contains(raft_id),
+            "{raft_id} leads the group {} without a seat",
+            self.group
+        )?;
         if let Some(&leader) = self.leaders.get(&term) {
-            return ensure(leader == raft_id, || {
-                format!(
-                    "{raft_id} and {leader} both lead the group {} in term {term}",
-                    self.group
-                )
-            });
+            return check!(
+                OneLeaderPerTerm,
+                leader == raft_id,
+                "{raft_id} and {leader} both lead the group {} in term {term}",
+                self.group
+            );
         }
         self.leaders.insert(term, raft_id);
         if let Some(info) = self.replicas.get_mut(&raft_id) {
@@ -317,9 +327,11 @@ impl Ledger {
             view.seats.iter().filter(voted).count(),
             self.rules.quorum(view.seats),
         );
-        ensure(votes >= quorum, || {
-            format!("{raft_id} leads in term {term} by the votes of {votes} seats: a quorum is {quorum}")
-        })?;
+        check!(
+            LeaderHasVotes,
+            votes >= quorum,
+            "{raft_id} leads in term {term} by the votes of {votes} seats: a quorum is {quorum}"
+        )?;
         // Entries committed in earlier terms are in the log of every later leader (Ongaro 2014, section 3.6.3).
         let last_committed = self
             .committed
@@ -330,11 +342,11 @@ impl Ledger {
         };
         let (index, expected) = (last_committed as Index + 1, self.committed[last_committed].term);
         let has_entry = view.summary.base.index > index || view.term(index) == Some(expected);
-        ensure(has_entry, || {
-            format!(
-                "{raft_id} leads in term {term} without entry {index} of term {expected}, which was committed"
-            )
-        })
+        check!(
+            LeaderHasCommittedEntries,
+            has_entry,
+            "{raft_id} leads in term {term} without entry {index} of term {expected}, which was committed"
+        )
     }
 
     fn check_commit(
@@ -346,12 +358,14 @@ impl Ledger {
     ) -> Result<(), String> {
         let summary = &view.summary;
         let known = before.map_or(0, |before| before.commit);
-        ensure(summary.commit <= summary.last.index, || {
-            format!(
-                "the commit index of {} is {}, but its log ends at {}",
-                summary.raft_id, summary.commit, summary.last.index
-            )
-        })?;
+        check!(
+            CommitIsInLog,
+            summary.commit <= summary.last.index,
+            "the commit index of {} is {}, but its log ends at {}",
+            summary.raft_id,
+            summary.commit,
+            summary.last.index
+        )?;
         for index in known + 1..=summary.commit {
             let Some(term) = view.term(index) else {
                 // The entry is only in a snapshot, which covers committed entries only. A leader may commit and compact
@@ -359,24 +373,24 @@ impl Ledger {
                 // entry with this index, the one of the latest term was committed.
                 if index > self.committed.len() as Index {
                     let known = self.entries.range((index, 0)..=(index, summary.base.term));
-                    let term = known.map(|(&(_, term), _)| term).next_back().ok_or_else(|| {
-                        format!(
-                            "the snapshot of {} covers entry {index}, which was never committed",
-                            summary.raft_id
-                        )
-                    })?;
+                    let term = require!(
+                        SnapshotIsCommitted,
+                        known.map(|(&(_, term), _)| term).next_back(),
+                        "the snapshot of {} covers entry {index}, which was never committed",
+                        summary.raft_id
+                    )?;
                     self.commit_entry(at, index, term, view, diff)?;
                 }
                 continue;
             };
             if let Some(committed) = self.committed.get(index as usize - 1) {
                 let expected = committed.term;
-                ensure(term == expected, || {
-                    format!(
-                        "entry {index} was committed with term {expected}, but {} committed that of term {term}",
-                        summary.raft_id
-                    )
-                })?;
+                check!(
+                    CommittedEntriesStay,
+                    term == expected,
+                    "entry {index} was committed with term {expected}, but {} committed that of term {term}",
+                    summary.raft_id
+                )?;
                 continue;
             }
             self.commit_entry(at, index, term, view, diff)?;
@@ -395,11 +409,11 @@ impl Ledger {
         view: &View<'_>,
         diff: &mut ReplicaDiff,
     ) -> Result<(), String> {
-        let Some(stored) = self.entries.get(&(index, term)) else {
-            return Err(format!(
-                "entry {index} of term {term} is committed, but no replica has it"
-            ));
-        };
+        let stored = require!(
+            CommitIsInLog,
+            self.entries.get(&(index, term)),
+            "entry {index} of term {term} is committed, but no replica has it"
+        )?;
         // A seat change takes effect when it is appended. So the seats that counted may be those before a later entry.
         let count = |seats: &Seats| {
             let seated = stored.holders.iter().filter(|&&holder| seats.contains(holder));
@@ -419,9 +433,11 @@ impl Ledger {
                 (seated, quorum) = count(&seats);
             }
         }
-        ensure(seated >= quorum, || {
-            format!("entry {index} of term {term} is committed by {seated} seats: a quorum is {quorum}")
-        })?;
+        check!(
+            CommitNeedsQuorum,
+            seated >= quorum,
+            "entry {index} of term {term} is committed by {seated} seats: a quorum is {quorum}"
+        )?;
         let mut state = self.committed.last().map_or(
             State {
                 is_open: false,
@@ -442,9 +458,16 @@ impl Ledger {
                 self.seats.push(seats);
                 state.seats = self.seats.len() - 1;
             }
-            Command::Open => state.is_open = true,
+            Command::Open => {
+                state.is_open = true;
+                self.opened_at.get_or_insert(at.now);
+            }
             Command::Data(ref data) => {
-                let change = Change::from_entry(data).ok_or_else(|| format!("entry {index} is malformed"))?;
+                let change = require!(
+                    LogIsWellFormed,
+                    Change::from_entry(data),
+                    "entry {index} is malformed"
+                )?;
                 let leader = self.leaders.get(&term).copied();
                 let end = LeaseEnd {
                     at: appended,
@@ -482,12 +505,12 @@ impl Ledger {
             .checked_sub(1)
             .and_then(|at| self.committed.get(at))
         else {
-            return ensure(applied == 0, || {
-                format!(
-                    "{} has applied entry {applied}, which is not committed",
-                    view.summary.raft_id
-                )
-            });
+            return check!(
+                StateFollowsLog,
+                applied == 0,
+                "{} has applied entry {applied}, which is not committed",
+                view.summary.raft_id
+            );
         };
         let State {
             is_open,
@@ -496,16 +519,16 @@ impl Ledger {
         } = committed.state;
         let is_same = (decisions.is_open, view.table.last_token()) == (is_open, counter)
             && decisions.seats == self.seats[seats];
-        ensure(is_same, || {
-            format!(
-                "the state of {} after entry {applied} does not follow from the log: open {}, counter {}, {} seats; expected {is_open}, {counter}, {}",
-                view.summary.raft_id,
-                decisions.is_open,
-                view.table.last_token(),
-                decisions.seats.len(),
-                self.seats[seats].len()
-            )
-        })?;
+        check!(
+            StateFollowsLog,
+            is_same,
+            "the state of {} after entry {applied} does not follow from the log: open {}, counter {}, {} seats; expected {is_open}, {counter}, {}",
+            view.summary.raft_id,
+            decisions.is_open,
+            view.table.last_token(),
+            decisions.seats.len(),
+            self.seats[seats].len()
+        )?;
         // The locks after earlier entries are not stored. A comparison takes long, and a difference stays. So the
         // tables are compared after each snapshot, but otherwise only once for as many entries as there are locks.
         let step = 8 + self.table.locks().len() as Index;
@@ -515,26 +538,30 @@ impl Ledger {
             return Ok(());
         }
         let raft_id = view.summary.raft_id;
-        ensure(*view.table == self.table, || {
-            format!("the locks of {raft_id} after entry {applied} do not follow from the log")
-        })?;
+        check!(
+            TableFollowsLog,
+            *view.table == self.table,
+            "the locks of {raft_id} after entry {applied} do not follow from the log"
+        )?;
         // A leader rarely sends a snapshot, so most states of a table would otherwise never be encoded.
         let is_restorable = || Table::restore(0, &view.table.save()).as_ref() == Some(view.table);
-        ensure(
-            view.summary.role != ReplicaRole::Leader || is_restorable(),
-            || format!("a snapshot does not restore the locks of {raft_id} after entry {applied}"),
+        check!(
+            SnapshotRestoresTable.unless(view.summary.role != ReplicaRole::Leader),
+            is_restorable(),
+            "a snapshot does not restore the locks of {raft_id} after entry {applied}"
         )
     }
 
     fn check_candidate(&self, view: &View<'_>) -> Result<(), String> {
         let unseated =
             view.summary.role == ReplicaRole::Candidate && !view.seats.contains(view.summary.raft_id);
-        ensure(!unseated, || {
-            format!(
-                "{} stands for election in the group {} without a seat",
-                view.summary.raft_id, self.group
-            )
-        })
+        check!(
+            OnlySeatsLead,
+            !unseated,
+            "{} stands for election in the group {} without a seat",
+            view.summary.raft_id,
+            self.group
+        )
     }
 }
 
@@ -547,10 +574,11 @@ fn check_seats(view: &View<'_>) -> Result<(), String> {
             seats.apply(change);
         }
     }
-    ensure(*view.seats == seats, || {
-        format!(
-            "the seats of {} do not follow from its log: {:?}, expected {seats:?}",
-            view.summary.raft_id, view.seats
-        )
-    })
+    check!(
+        SeatsFollowLog,
+        *view.seats == seats,
+        "the seats of {} do not follow from its log: {:?}, expected {seats:?}",
+        view.summary.raft_id,
+        view.seats
+    )
 }

@@ -2,7 +2,6 @@
 
 use super::local_leases::{Judge, LocalLease};
 use super::{Locks, client_ttl};
-use crate::checkers::{describe, ensure};
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
 use quorate_core::locks::Key;
@@ -19,7 +18,7 @@ impl Locks {
         token: u64,
         until: Instant,
     ) -> Result<(), String> {
-        let pending = self.take_request(world, node, id)?;
+        let pending = self.take_request(node, id)?;
         let (process, request) = (world.process(node), &pending.request);
         let local = world.clock(process.host);
         let ttl = request
@@ -27,35 +26,31 @@ impl Locks {
             .or(process.config.lock_ttl)
             .unwrap_or(DEFAULT_LOCK_TTL);
         let is_correct = until > local && until.saturating_since(local) <= ttl;
-        ensure(is_correct && **key == *request.key, || {
-            format!(
-                "{} has a wrong local lease of {key} with token {token} until {until:?}; its clock shows {local:?}, and it requested {request:?}",
-                describe(world, node)
-            )
-        })?;
+        check!(
+            LeaseFitsRequest,
+            is_correct && **key == *request.key,
+            "{node} has a wrong local lease of {key} with token {token} until {until:?}; its clock shows {local:?}, and it requested {request:?}"
+        )?;
         let consensus = self.consensus.borrow();
         let judge = Judge::new(world, &consensus);
-        let Some((ledger, granted)) = judge.grant(process.id, key, token) else {
-            return Err(format!(
-                "{} receives a grant of {key} with token {token}, which it was not granted",
-                describe(world, node)
-            ));
-        };
-        ensure(
+        let (ledger, granted) = require!(
+            GrantIsCommitted,
+            judge.grant(process.id, key, token),
+            "{node} receives a grant of {key} with token {token}, which it was not granted"
+        )?;
+        check!(
+            GrantFitsRequest,
             (granted.units, granted.capacity) == (request.units, request.capacity),
-            || {
-                format!(
-                    "{} is granted {} of {} of {key}, but requested {request:?}",
-                    describe(world, node),
-                    granted.units,
-                    granted.capacity
-                )
-            },
+            "{node} is granted {} of {} of {key}, but requested {request:?}",
+            granted.units,
+            granted.capacity
         )?;
         let group = ledger.group;
-        ensure(self.reported_tokens.insert((group, token)), || {
-            format!("token {token} of the group {group} is reported twice")
-        })?;
+        check!(
+            TokenIsReportedOnce,
+            self.reported_tokens.insert((group, token)),
+            "token {token} of the group {group} is reported twice"
+        )?;
         self.tally.count(match granted.queued {
             false => Situation::LockGranted,
             true => Situation::LockGrantedLater,
@@ -119,20 +114,19 @@ impl Locks {
         let local = world.clock(world.process(node).host);
         let consensus = self.consensus.clone();
         let consensus = consensus.borrow();
-        let local_lease = self.local_lease(world, node, id)?;
+        let local_lease = self.local_lease(node, id)?;
         let same = until == local_lease.until && local_lease.capped_until == Some(until);
         let later = until > local_lease.until || same;
         let is_correct =
             local_lease.until > local && later && until.saturating_since(local) <= local_lease.ttl;
-        ensure(is_correct, || {
-            format!(
-                "{} renews its local lease of {} until {until:?} instead of {:?}; its clock shows {local:?}, and the longest requested ttl is {:?}",
-                describe(world, node),
-                local_lease.key,
-                local_lease.until,
-                local_lease.ttl
-            )
-        })?;
+        check!(
+            RenewalExtendsValidLease,
+            is_correct,
+            "{node} renews its local lease of {} until {until:?} instead of {:?}; its clock shows {local:?}, and the longest requested ttl is {:?}",
+            local_lease.key,
+            local_lease.until,
+            local_lease.ttl
+        )?;
         local_lease.until = until;
         let judge = Judge::new(world, &consensus);
         let term: Term = judge.newest_term(local_lease.group);
@@ -149,36 +143,26 @@ impl Locks {
         self.resources.write(&judge, &local_lease, &self.tally)
     }
 
-    pub(super) fn local_lease(
-        &mut self,
-        world: &World,
-        node: NodeIndex,
-        id: LockId,
-    ) -> Result<&mut LocalLease, String> {
+    pub(super) fn local_lease(&mut self, node: NodeIndex, id: LockId) -> Result<&mut LocalLease, String> {
         let held = self
             .clients
             .get_mut(&node)
             .and_then(|client| client.held.get_mut(&id));
-        held.ok_or_else(|| {
-            format!(
-                "{} receives an event of {id:?}, which it does not hold",
-                describe(world, node)
-            )
-        })
+        require!(
+            LockIdIsKnown,
+            held,
+            "{node} receives an event of {id:?}, which it does not hold"
+        )
     }
 
-    pub(super) fn remove_held(
-        &mut self,
-        world: &World,
-        node: NodeIndex,
-        id: LockId,
-    ) -> Result<LocalLease, String> {
-        self.local_lease(world, node, id)?;
+    pub(super) fn remove_held(&mut self, node: NodeIndex, id: LockId) -> Result<LocalLease, String> {
+        self.local_lease(node, id)?;
         let client = self.clients.entry(node).or_default();
         client.finishing.remove(&id);
-        client
-            .held
-            .remove(&id)
-            .ok_or_else(|| format!("{} receives an event of {id:?}", describe(world, node)))
+        require!(
+            LockIdIsKnown,
+            client.held.remove(&id),
+            "{node} receives an event of {id:?}"
+        )
     }
 }

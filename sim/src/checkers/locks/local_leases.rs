@@ -1,10 +1,10 @@
 //! Rules between the local leases of several holders, and between holders and the leader.
 
+use crate::checkers::Rule;
 use crate::checkers::consensus::Consensus;
 use crate::checkers::consensus::between::{created_by_member, tokens_must_rise};
 use crate::checkers::consensus::ledger::{Lease, Ledger};
 use crate::checkers::truth::Truth;
-use crate::checkers::{describe, ensure};
 use crate::fault::Host;
 use crate::world::{NodeIndex, World};
 use quorate_core::locks::{Key, Service, Token};
@@ -142,6 +142,7 @@ impl<'a> Judge<'a> {
             && seats.filter(is_present).count() >= replica.quorum()
             // Until one of two seats was emptied, the quorum included that seat.
             && ledger.last_shrunk_to_one < since
+            && ledger.opened_at.is_some_and(|at| at < since)
     }
 
     pub(super) fn newest_term(&self, group: GroupId) -> Term {
@@ -231,19 +232,19 @@ impl<'a> Judge<'a> {
             return Ok(());
         };
         let has_granted = |other: &&Ledger| other.tokens.is_some() && self.ends_before(own, other);
-        let younger = self.consensus.groups().values().find(has_granted);
-        let wrong =
-            younger.filter(|_| local_lease.is_valid(self.world) && self.is_subject_to_rules(local_lease));
-        ensure(wrong.is_none(), || {
-            format!(
-                "{} has a local lease of {} with token {} of the group {}, and the younger group {} has granted a lock",
-                describe(self.world, local_lease.node),
-                local_lease.key,
-                local_lease.token,
-                local_lease.group,
-                wrong.map_or_else(String::new, |ledger| ledger.group.to_string())
-            )
-        })
+        let Some(younger) = self.consensus.groups().values().find(has_granted) else {
+            return Ok(());
+        };
+        check!(
+            OlderGroupHasNoLease.unless(!self.is_subject_to_rules(local_lease)),
+            !local_lease.is_valid(self.world),
+            "{} has a local lease of {} with token {} of the group {}, and the younger group {} has granted a lock",
+            local_lease.node,
+            local_lease.key,
+            local_lease.token,
+            local_lease.group,
+            younger.group
+        )
     }
 
     /// Returns whether the later of two grants must have the higher token.
@@ -271,16 +272,13 @@ impl<'a> Judge<'a> {
         written.any(|&other| self.ledger(other).is_some_and(overtakes))
     }
 
-    /// Returns whether it is an error that a local lease begins, or is used, after one with a higher token.
-    pub(super) fn is_out_of_order(&self, local_lease: &LocalLease, after: &LocalLease) -> bool {
+    /// Returns whether a local lease that begins, or is used, after another one must have the higher token.
+    pub(super) fn are_ordered(&self, local_lease: &LocalLease, after: &LocalLease) -> bool {
         let younger = self.ledger(local_lease.group).zip(self.ledger(after.group));
         let younger = younger.is_some_and(|(own, other)| own.created > other.created);
         // A younger group may have lower tokens if none of its voters knew those of the older one.
         let order = !younger || self.must_have_higher_token(after, local_lease);
-        local_lease.token <= after.token
-            && self.is_subject_to_rules(local_lease)
-            && self.are_related(local_lease, after)
-            && order
+        self.is_subject_to_rules(local_lease) && self.are_related(local_lease, after) && order
     }
 
     /// **Exclusive** At any time, the holders of a lock have no more units than its capacity.
@@ -289,7 +287,7 @@ impl<'a> Judge<'a> {
         local_lease: &LocalLease,
         others: impl Iterator<Item = &'b LocalLease>,
     ) -> Result<(), String> {
-        if !self.is_subject_to_rules(local_lease) {
+        if Rule::HoldersFitCapacity.is_excused(!self.is_subject_to_rules(local_lease)) {
             return Ok(());
         }
         let others = others.filter(|other| other.key == local_lease.key && other.is_valid(self.world));
@@ -300,14 +298,14 @@ impl<'a> Judge<'a> {
         let held = others.iter().map(|other| units(other)).sum::<u64>() + units(local_lease);
         let capacity = others.iter().map(|other| other.capacity).min();
         let capacity = capacity.map_or(local_lease.capacity, |least| least.min(local_lease.capacity));
-        ensure(held <= u64::from(capacity), || {
+        check!(HoldersFitCapacity, held <= u64::from(capacity), "{}", {
             let names: Vec<_> = others
                 .iter()
-                .map(|other| format!("{} with token {}", describe(self.world, other.node), other.token))
+                .map(|other| format!("{} with token {}", other.node, other.token))
                 .collect();
             format!(
                 "{} has a local lease of {} with token {}, as does {}: {held} units of {capacity}",
-                describe(self.world, local_lease.node),
+                local_lease.node,
                 local_lease.key,
                 local_lease.token,
                 names.join(", and ")
@@ -330,16 +328,18 @@ impl<'a> Judge<'a> {
         } else {
             exclusive.as_ref()
         };
-        let wrong = before.filter(|before| self.is_out_of_order(local_lease, before));
-        ensure(wrong.is_none(), || {
-            format!(
-                "{} begins a local lease of {} with token {}, after another holder with token {}",
-                describe(self.world, local_lease.node),
-                local_lease.key,
-                local_lease.token,
-                wrong.map_or(0, |before| before.token)
-            )
-        })
+        let Some(before) = before else {
+            return Ok(());
+        };
+        check!(
+            TokensRise.unless(!self.are_ordered(local_lease, before)),
+            local_lease.token > before.token,
+            "{} begins a local lease of {} with token {}, after another holder with token {}",
+            local_lease.node,
+            local_lease.key,
+            local_lease.token,
+            before.token
+        )
     }
 
     /// **Abandon** When a process continues as another replica, all holders of the earlier replica have to stop.
@@ -352,12 +352,11 @@ impl<'a> Judge<'a> {
         let old = held.find(|local_lease| {
             Some(local_lease.raft_id) != raft_id && local_lease.is_valid(self.world) && !local_lease.must_stop
         });
-        ensure(old.is_none(), || {
-            format!(
-                "{} has abandoned its group, but has not told a holder to stop: {old:?}",
-                describe(self.world, node)
-            )
-        })
+        check!(
+            AbandonStopsHolders,
+            old.is_none(),
+            "{node} has abandoned its group, but has not told a holder to stop: {old:?}"
+        )
     }
 
     /// **First lease** Until its client has received a grant from the queue, the leader's deadline for it is at most
@@ -389,13 +388,12 @@ impl<'a> Judge<'a> {
                 continue;
             };
             let deadline = leases.deadline(token);
-            ensure(deadline.is_none_or(|deadline| deadline <= latest), || {
-                format!(
-                    "{} has granted {} with token {token} from the queue, and keeps it until {deadline:?}; the limit is {latest:?} before the holder is notified",
-                    describe(self.world, leader),
-                    lease.key
-                )
-            })?;
+            check!(
+                FirstLeaseIsShort,
+                deadline.is_none_or(|deadline| deadline <= latest),
+                "{leader} has granted {} with token {token} from the queue, and keeps it until {deadline:?}; the limit is {latest:?} before the holder is notified",
+                lease.key
+            )?;
         }
         Ok(())
     }
@@ -421,8 +419,9 @@ impl<'a> Judge<'a> {
             };
             let now = self.world.now();
             let host = self.world.process(leader).host;
-            if !self.is_subject_to_rules(local_lease) || !self.clock_is_right(host, group, now, Instant::ZERO)
-            {
+            let is_binding =
+                self.is_subject_to_rules(local_lease) && self.clock_is_right(host, group, now, Instant::ZERO);
+            if Rule::LeaderOutlastsHolder.is_excused(!is_binding) {
                 continue;
             }
             let deadline = leases.deadline(Token(local_lease.token));
@@ -430,16 +429,15 @@ impl<'a> Judge<'a> {
             let holder_expiry = clock(local_lease.node).due(local_lease.until);
             let is_covered =
                 matches!((holder_expiry, leader_expiry), (Some(holder), Some(leader)) if holder <= leader);
-            ensure(is_covered, || {
-                format!(
-                    "{} has a local lease of {} with token {} until {holder_expiry:?}, but {} ends the lease at {:?}",
-                    describe(self.world, local_lease.node),
-                    local_lease.key,
-                    local_lease.token,
-                    describe(self.world, leader),
-                    leader_expiry.filter(|_| deadline.is_some())
-                )
-            })?;
+            check!(
+                LeaderOutlastsHolder,
+                is_covered,
+                "{} has a local lease of {} with token {} until {holder_expiry:?}, but {leader} ends the lease at {:?}",
+                local_lease.node,
+                local_lease.key,
+                local_lease.token,
+                leader_expiry.filter(|_| deadline.is_some())
+            )?;
         }
         Ok(())
     }

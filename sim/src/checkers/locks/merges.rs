@@ -2,7 +2,6 @@
 
 use super::{Locks, serving};
 use crate::checkers::truth::Truth;
-use crate::checkers::{describe, ensure};
 use crate::world::{NodeIndex, World};
 use quorate_core::locks::Token;
 use quorate_core::{Duration, GroupId, Instant, LockId};
@@ -61,15 +60,13 @@ impl Locks {
                     .get(&(node, id))
                     .filter(|&&(previous_group, _)| previous_group == group);
                 let since = before.map_or(now, |&(_, since)| since);
-                ensure(now - since <= NOTIFY_WITHIN, || {
-                    format!(
-                        "{} has a local lease of {} with token {}, and receives no loss although {} has no such lock",
-                        describe(world, node),
-                        local_lease.key,
-                        local_lease.token,
-                        describe(world, leader)
-                    )
-                })?;
+                check!(
+                    UnknownHolderIsNotified,
+                    now - since <= NOTIFY_WITHIN,
+                    "{node} has a local lease of {} with token {}, and receives no loss although {leader} has no such lock",
+                    local_lease.key,
+                    local_lease.token
+                )?;
                 unknown.insert((node, id), (group, since));
             }
         }

@@ -10,7 +10,7 @@ mod tests;
 use super::Judge;
 use crate::checkers::consensus::ledger::Ledger;
 use crate::checkers::truth::{self, SEALED};
-use crate::checkers::{Interval, consensus, describe, ensure};
+use crate::checkers::{Interval, consensus};
 use crate::coverage::{Overlap, Overlapped, Tally};
 use crate::observe::{Command, Observer, SimEvent};
 use crate::world::{NodeIndex, World};
@@ -206,27 +206,29 @@ impl Progress {
                         && truth.path(node, leader).sent_at > now - SILENCE / 3
                 });
             for (&number, operation) in &client.operations {
-                let fails = |what: &str| {
-                    format!(
-                        "{} {what} {:?}, number {number}",
-                        describe(world, node),
-                        operation.kind
-                    )
-                };
+                let fails = |what: &str| format!("{node} {what} {:?}, number {number}", operation.kind);
                 let is_open =
                     operation.kind == Kind::Watch || operation.due.is_some_and(|due| due + SILENCE < local);
-                ensure(!(can_send && is_open && operation.sent + SILENCE < local), || {
-                    fails("has a leader, but no longer sends")
-                })?;
+                if is_open {
+                    check!(
+                        OperationKeepsSending.unless(!can_send),
+                        operation.sent + SILENCE >= local,
+                        "{}",
+                        fails("has a leader, but no longer sends")
+                    )?;
+                }
 
-                let Some(due) = operation.due.filter(|&due| due + AT_ONCE < local) else {
+                let Some(due) = operation.due.filter(|&due| due < local) else {
                     continue;
                 };
                 if ledger.is_some_and(|ledger| operation.is_slow(now, ledger, me, min_max_ttl)) {
                     let is_served = judge.is_served(&truth, node, now - SILENCE.min(local - due) - RECOVERY);
-                    ensure(!is_served, || {
+                    check!(
+                        OperationIsAnsweredAtOnce.unless(!is_served),
+                        local <= due + AT_ONCE,
+                        "{}",
                         fails(&format!("has waited for {:.3?} on a quiet network:", local - due))
-                    })?;
+                    )?;
                 }
             }
         }

@@ -1,8 +1,8 @@
 //! Rules for listings, confirmed releases and revocations of locks.
 
 use super::local_leases::Judge;
-use super::{Client, Locks, SLACK, UNDISTURBED, filters};
-use crate::checkers::{ago, describe, ensure};
+use super::{Client, Locks, SLACK, filters};
+use crate::checkers::ago;
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
 use quorate_core::locks::{Table, Token};
@@ -56,12 +56,13 @@ impl Listing {
         let selects =
             |key: &str, owner: RaftId, is_holder| filters::selects(&self.filter, key, owner.node, is_holder);
         let is_excluded = |row: &&LockRow| selects(&row.key, row.owner, row.token.is_some()) == Some(false);
-        if let Some(row) = self.rows.iter().find(is_excluded) {
-            return Err(format!(
-                "a list with {:?} has {row:?}, which the filter excludes",
-                self.filter
-            ));
-        }
+        let excluded = self.rows.iter().find(is_excluded);
+        check!(
+            ListObeysFilter,
+            excluded.is_none(),
+            "a list with {:?} has {excluded:?}, which the filter excludes",
+            self.filter
+        )?;
         let holders = self.before.tokens().filter_map(|token| {
             let (key, holder) = after.holder(token)?;
             let count = self.rows.iter().filter(|row| row.token == Some(token.0)).count();
@@ -81,12 +82,12 @@ impl Listing {
             (selects(key, waiter.owner, false)? && count < expected).then_some((key, waiter.owner, count))
         });
         let wrong = holders.chain(waiters).next();
-        ensure(wrong.is_none(), || {
-            format!(
-                "a list with {:?} has a wrong number of rows (key, owner, number): {wrong:?}",
-                self.filter
-            )
-        })
+        check!(
+            ListIsComplete,
+            wrong.is_none(),
+            "a list with {:?} has a wrong number of rows (key, owner, number): {wrong:?}",
+            self.filter
+        )
     }
 }
 
@@ -108,9 +109,7 @@ impl Locks {
         let client = self.clients.entry(node).or_default();
         let known = client.pending.contains_key(&id) || client.held.contains_key(&id);
         let is_duplicate = client.queries.insert(id, query).is_some();
-        ensure(!known && !is_duplicate, || {
-            format!("{} has {id:?} twice", describe(world, node))
-        })
+        check!(LockIdIsNew, !known && !is_duplicate, "{node} has {id:?} twice")
     }
 
     /// Returns the listing to which the page after `after` belongs.
@@ -142,16 +141,13 @@ impl Locks {
     }
 
     /// Removes the query that a reply belongs to. Each query must have exactly one reply.
-    fn take_query(&mut self, world: &World, node: NodeIndex, id: LockId) -> Result<Query, String> {
+    fn take_query(&mut self, node: NodeIndex, id: LockId) -> Result<Query, String> {
         let client = self.clients.get_mut(&node);
-        client
-            .and_then(|client| client.queries.remove(&id))
-            .ok_or_else(|| {
-                format!(
-                    "{} receives an answer to {id:?}, which is not an open query",
-                    describe(world, node)
-                )
-            })
+        require!(
+            QueryHasOneAnswer,
+            client.and_then(|client| client.queries.remove(&id)),
+            "{node} receives an answer to {id:?}, which is not an open query"
+        )
     }
 
     pub(super) fn query_failed(
@@ -161,7 +157,7 @@ impl Locks {
         id: LockId,
         error: LockError,
     ) -> Result<(), String> {
-        let query = self.take_query(world, node, id)?;
+        let query = self.take_query(node, id)?;
         let process = world.process(node);
         let local = world.clock(process.host);
         let is_correct = match error {
@@ -177,22 +173,20 @@ impl Locks {
             }
             LockError::Cancelled => {
                 let client = self.clients.get_mut(&node);
-                return ensure(client.is_some_and(|client| client.releasing.remove(&id)), || {
-                    format!(
-                        "{} has not ended {query:?}, which is cancelled",
-                        describe(world, node)
-                    )
-                });
+                return check!(
+                    QueryFailsForReason,
+                    client.is_some_and(|client| client.releasing.remove(&id)),
+                    "{node} has not ended {query:?}, which is cancelled"
+                );
             }
             _ => false,
         };
         self.tally.count(Situation::LockQueryTimedOut);
-        ensure(is_correct, || {
-            format!(
-                "{} sent {query:?}, which fails at {local:?} on its clock: {error}",
-                describe(world, node)
-            )
-        })
+        check!(
+            QueryFailsForReason,
+            is_correct,
+            "{node} sent {query:?}, which fails at {local:?} on its clock: {error}"
+        )
     }
 
     pub(super) fn check_queries(
@@ -204,36 +198,30 @@ impl Locks {
         let local = world.clock(world.process(node).host);
         let mut queries = client.queries.values();
         let late = queries.find(|query| query.deadline + SLACK < local);
-        let undisturbed = late.is_some()
-            && self
-                .truth
-                .borrow()
-                .undisturbed_since(node, world.now() - UNDISTURBED);
-        ensure(!undisturbed, || {
-            format!(
-                "{} sent {late:?} and has no answer in its time",
-                describe(world, node)
-            )
-        })
+        let is_disturbed = self.is_disturbed(world, node);
+        check!(
+            QueryEndsInTime.unless(is_disturbed),
+            late.is_none(),
+            "{node} sent {late:?} and has no answer in its time"
+        )
     }
 
-    pub(super) fn on_run_read(&mut self, world: &World, node: NodeIndex, id: LockId) -> Result<(), String> {
-        let query = self.take_query(world, node, id)?;
-        ensure(matches!(query.subject, Subject::Run { .. }), || {
-            format!("{} has read no run", describe(world, node))
-        })
+    pub(super) fn on_run_read(&mut self, node: NodeIndex, id: LockId) -> Result<(), String> {
+        let query = self.take_query(node, id)?;
+        check!(
+            AnswerFitsQuery,
+            matches!(query.subject, Subject::Run { .. }),
+            "{node} has read no run"
+        )
     }
 
-    pub(super) fn on_runs_listed(
-        &mut self,
-        world: &World,
-        node: NodeIndex,
-        id: LockId,
-    ) -> Result<(), String> {
-        let query = self.take_query(world, node, id)?;
-        ensure(matches!(query.subject, Subject::Runs), || {
-            format!("{} requested no list of runs", describe(world, node))
-        })
+    pub(super) fn on_runs_listed(&mut self, node: NodeIndex, id: LockId) -> Result<(), String> {
+        let query = self.take_query(node, id)?;
+        check!(
+            AnswerFitsQuery,
+            matches!(query.subject, Subject::Runs),
+            "{node} requested no list of runs"
+        )
     }
 
     /// **Confirmed release** The committed log no longer has the holder.
@@ -247,12 +235,11 @@ impl Locks {
         let ledger = Judge::new(world, &consensus).group_of(node);
         let holder = ledger.and_then(|ledger| ledger.table().holder(Token(token)));
         let own = world.process(node).node().map(|node| node.replica().id());
-        ensure(holder.is_none_or(|(_, holder)| Some(holder.owner) != own), || {
-            format!(
-                "{} has a confirmed release of token {token}, but the log has {holder:?}",
-                describe(world, node)
-            )
-        })
+        check!(
+            ConfirmedReleaseIsCommitted,
+            holder.is_none_or(|(_, holder)| Some(holder.owner) != own),
+            "{node} has a confirmed release of token {token}, but the log has {holder:?}"
+        )
     }
 
     pub(super) fn on_revoked(
@@ -262,9 +249,9 @@ impl Locks {
         id: LockId,
         revoked: bool,
     ) -> Result<(), String> {
-        let query = self.take_query(world, node, id)?;
+        let query = self.take_query(node, id)?;
         let Subject::Revoke { token } = query.subject else {
-            return Err(format!("{} requested a list, not a lock", describe(world, node)));
+            return check!(AnswerFitsQuery, false, "{node} requested a list, not a lock");
         };
         self.tally.count(if revoked {
             Situation::HeldLockRevoked
@@ -276,21 +263,16 @@ impl Locks {
         let ledger = Judge::new(world, &consensus).current_group();
         let lease = ledger.and_then(|ledger| ledger.lease(token));
         let is_unrevoked = lease.is_some_and(|lease| !lease.is_revoked);
-        ensure(!(revoked && is_unrevoked), || {
-            format!(
-                "{} is told that it has revoked token {token}, but the log has no revocation",
-                describe(world, node)
-            )
-        })?;
+        check!(
+            RevocationIsTrue,
+            !(revoked && is_unrevoked),
+            "{node} is told that it has revoked token {token}, but the log has no revocation"
+        )?;
         let mut records = ledger.into_iter().flat_map(|ledger| ledger.table().records());
-        ensure(
+        check!(
+            RevocationIsTrue,
             revoked || !records.any(|record| record.token == Token(token)),
-            || {
-                format!(
-                    "{} revoked token {token}, which was held, and receives the reply that it was not",
-                    describe(world, node)
-                )
-            },
+            "{node} revoked token {token}, which was held, and receives the reply that it was not"
         )
     }
 
@@ -304,33 +286,36 @@ impl Locks {
         page: &LockPage,
     ) -> Result<(), String> {
         self.tally.count(Situation::LocksListed);
-        let query = self.take_query(world, node, id)?;
+        let query = self.take_query(node, id)?;
         let Subject::List(listing) = query.subject else {
-            return Err(format!(
-                "{} receives a list of locks without a query",
-                describe(world, node)
-            ));
+            return check!(
+                AnswerFitsQuery,
+                false,
+                "{node} receives a list of locks without a query"
+            );
         };
         let consensus = self.consensus.borrow();
         let judge = Judge::new(world, &consensus);
         for row in &page.rows {
             let Some(token) = row.token else { continue };
-            let Some((_, lease)) = judge.grant(row.owner.node, &row.key, token) else {
-                return Err(format!(
-                    "{} receives {row:?}, which was not granted",
-                    describe(world, node)
-                ));
-            };
-            let stale = lease
-                .end
-                .filter(|end| end.committed_at < query.at && !judge.is_split());
-            ensure(stale.is_none() && lease.owner == row.owner, || {
-                format!(
-                    "{} requested a list {} and receives {row:?}, which had ended: {stale:?}",
-                    describe(world, node),
-                    ago(world.now(), query.at)
-                )
-            })?;
+            let (_, lease) = require!(
+                ListedHolderIsReal,
+                judge.grant(row.owner.node, &row.key, token),
+                "{node} receives {row:?}, which was not granted"
+            )?;
+            let stale = lease.end.filter(|end| end.committed_at < query.at);
+            check!(
+                ListedHolderIsReal,
+                lease.owner == row.owner,
+                "{node} receives {row:?}, which was granted to {}",
+                lease.owner
+            )?;
+            check!(
+                ListIsLinearizable.unless(judge.is_split()),
+                stale.is_none(),
+                "{node} requested a list {} and receives {row:?}, which had ended: {stale:?}",
+                ago(world.now(), query.at)
+            )?;
         }
         // Holders come before waiters, in the order of their grants.
         let sort_key = |row: &LockRow| (row.key.clone(), row.token.is_none(), row.token);
@@ -338,13 +323,12 @@ impl Locks {
             let (a, b) = (sort_key(&rows[0]), sort_key(&rows[1]));
             a < b || (a == b && rows[0].token.is_none())
         });
-        ensure(sorted, || {
-            format!(
-                "{} receives locks out of order: {:?}",
-                describe(world, node),
-                page.rows
-            )
-        })?;
+        check!(
+            ListIsSorted,
+            sorted,
+            "{node} receives locks out of order: {:?}",
+            page.rows
+        )?;
         let Some(mut listing) = listing else {
             return Ok(());
         };

@@ -1,7 +1,6 @@
 //! Rules for lock requests: only allowed ones are accepted, and each has one outcome that fits it.
 
 use super::{Locks, PendingRequest};
-use crate::checkers::{describe, ensure};
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
 use quorate_core::locks::MAX_KEY_BYTES;
@@ -29,29 +28,25 @@ impl Locks {
                     LockError::Key { .. } => !(1..=MAX_KEY_BYTES).contains(&request.key.len()),
                     _ => true,
                 };
-                return ensure(is_correct, || {
-                    format!(
-                        "{} may request {request:?}, but is refused: {error}",
-                        describe(world, node)
-                    )
-                });
+                return check!(
+                    RequestIsRefusedForReason,
+                    is_correct,
+                    "{node} may request {request:?}, but is refused: {error}"
+                );
             }
         };
-        ensure(has_valid_units && has_valid_ttl, || {
-            format!(
-                "{} may request {request:?}, which is invalid",
-                describe(world, node)
-            )
-        })?;
+        check!(
+            RequestIsValid,
+            has_valid_units && has_valid_ttl,
+            "{node} may request {request:?}, which is invalid"
+        )?;
         let pending = PendingRequest {
             request: request.clone(),
             at: world.now(),
             local_time: world.clock(process.host),
         };
         let previous = self.clients.entry(node).or_default().pending.insert(id, pending);
-        ensure(previous.is_none(), || {
-            format!("{} has {id:?} twice", describe(world, node))
-        })
+        check!(LockIdIsNew, previous.is_none(), "{node} has {id:?} twice")
     }
 
     pub(super) fn on_failed(
@@ -61,7 +56,7 @@ impl Locks {
         id: LockId,
         error: LockError,
     ) -> Result<(), String> {
-        let pending = self.take_request(world, node, id)?;
+        let pending = self.take_request(node, id)?;
         let (process, request) = (world.process(node), &pending.request);
         let waits = request.wait.is_some_and(|wait| !wait.is_zero());
         let is_correct = match error {
@@ -91,7 +86,7 @@ impl Locks {
             }
             LockError::Cancelled => {
                 self.tally.count(Situation::LockCancelled);
-                return self.confirm_release(world, node, id);
+                return self.confirm_release(node, id);
             }
             LockError::Leaving => process.leaving.is_some(),
             LockError::TableFull => {
@@ -107,44 +102,29 @@ impl Locks {
             LockError::TooManyRequests => true,
             _ => false,
         };
-        ensure(is_correct, || {
-            format!(
-                "{} requested {request:?}, which fails: {error}",
-                describe(world, node)
-            )
-        })
+        check!(
+            RequestFailsForReason,
+            is_correct,
+            "{node} requested {request:?}, which fails: {error}"
+        )
     }
 
     /// Removes the request that an outcome belongs to. Each request must have exactly one outcome.
-    pub(super) fn take_request(
-        &mut self,
-        world: &World,
-        node: NodeIndex,
-        id: LockId,
-    ) -> Result<PendingRequest, String> {
+    pub(super) fn take_request(&mut self, node: NodeIndex, id: LockId) -> Result<PendingRequest, String> {
         let client = self.clients.get_mut(&node);
-        client
-            .and_then(|client| client.pending.remove(&id))
-            .ok_or_else(|| {
-                format!(
-                    "{} receives an outcome of {id:?}, which is not an open request",
-                    describe(world, node)
-                )
-            })
+        require!(
+            RequestHasOneOutcome,
+            client.and_then(|client| client.pending.remove(&id)),
+            "{node} receives an outcome of {id:?}, which is not an open request"
+        )
     }
 
-    pub(super) fn confirm_release(
-        &mut self,
-        world: &World,
-        node: NodeIndex,
-        id: LockId,
-    ) -> Result<(), String> {
+    pub(super) fn confirm_release(&mut self, node: NodeIndex, id: LockId) -> Result<(), String> {
         let client = self.clients.entry(node).or_default();
-        ensure(client.releasing.remove(&id), || {
-            format!(
-                "{} receives a release of {id:?}, which it did not release",
-                describe(world, node)
-            )
-        })
+        check!(
+            ReleaseIsReported,
+            client.releasing.remove(&id),
+            "{node} receives a release of {id:?}, which it did not release"
+        )
     }
 }

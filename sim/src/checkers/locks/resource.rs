@@ -1,7 +1,6 @@
 //! Simulated resources that are guarded by locks and check fencing tokens. There is one for each key.
 
 use super::local_leases::{Judge, LocalLease};
-use crate::checkers::{describe, ensure};
 use crate::coverage::{Situation, Tally};
 use crate::world::NodeIndex;
 use quorate_core::GroupId;
@@ -80,35 +79,33 @@ impl Resources {
         if !local_lease.is_exclusive() {
             return Ok(());
         }
-        let world = judge.world;
         let resource = self.resources.entry(local_lease.key.clone()).or_default();
         if let Some(highest) = &resource.highest
             && local_lease.token < highest.token
         {
             tally.count(Situation::StaleWrite);
-            let wrong = is_valid && judge.is_out_of_order(local_lease, highest);
-            return ensure(!wrong, || {
-                format!(
-                    "a write of {} to {} with token {} is refused during its local lease: there was one with token {}",
-                    describe(world, local_lease.node),
-                    local_lease.key,
-                    local_lease.token,
-                    highest.token
-                )
-            });
+            return check!(
+                FenceAdmitsHolder.unless(!judge.are_ordered(local_lease, highest)),
+                !is_valid,
+                "a write of {} to {} with token {} is refused during its local lease: there was one with token {}",
+                local_lease.node,
+                local_lease.key,
+                local_lease.token,
+                highest.token
+            );
         }
         let newest = resource.written.get(&local_lease.group).copied().unwrap_or(0);
         let index = judge.lease(local_lease).map_or(0, |lease| lease.index);
         let wrong = index < newest || judge.is_overtaken(local_lease.group, resource.written.keys());
-        ensure(!wrong, || {
-            format!(
-                "a resource accepts a write of {} to {} with token {} of the group {}, after one with a later grant",
-                describe(world, local_lease.node),
-                local_lease.key,
-                local_lease.token,
-                local_lease.group
-            )
-        })?;
+        check!(
+            FenceRefusesEarlierGrant,
+            !wrong,
+            "a resource accepts a write of {} to {} with token {} of the group {}, after one with a later grant",
+            local_lease.node,
+            local_lease.key,
+            local_lease.token,
+            local_lease.group
+        )?;
         resource.highest = Some(local_lease.clone());
         resource.written.insert(local_lease.group, index);
         self.last_writes

@@ -1,8 +1,8 @@
 //! Rules for deadlines: each request has its outcome in time, a free lock is granted to the next waiter, and unused
 //! locks are removed in the end.
 
-use super::{Judge, Locks, PendingRequest, SLACK, UNDISTURBED, serving};
-use crate::checkers::{describe, ensure};
+use super::{Judge, Locks, PendingRequest, SLACK, serving};
+use crate::checkers::Rule;
 use crate::world::{NodeIndex, World};
 use quorate_core::locks::{Service, Table};
 use quorate_core::raft::Replica;
@@ -35,16 +35,11 @@ impl Locks {
         let process = world.process(node);
         let (local, (first, last)) = (world.clock(process.host), pending.deadlines(world, node));
         let late = local.saturating_since(last);
-        let undisturbed = self
-            .truth
-            .borrow()
-            .undisturbed_since(node, world.now() - UNDISTURBED);
-        ensure(local >= first && (late <= SLACK || !undisturbed), || {
-            format!(
-                "{} ends {id:?} at {local:?} on its clock: its deadline is {first:?} to {last:?}",
-                describe(world, node)
-            )
-        })
+        check!(
+            RequestTimesOutAtDeadline,
+            local >= first && (late <= SLACK || self.is_disturbed(world, node)),
+            "{node} ends {id:?} at {local:?} on its clock: its deadline is {first:?} to {last:?}"
+        )
     }
 
     /// A request fails for lack of a quorum only if too few voters are in contact with its process.
@@ -65,12 +60,11 @@ impl Locks {
             .filter(|&(other, _)| other == node || truth.lists_since(node, other, since))
             .filter(|&(other, _)| truth.in_contact_since(world, node, other, since))
             .count();
-        ensure(answering < needed && in_contact < needed, || {
-            format!(
-                "{} reports {answering} of {needed} voters, and is in contact with {in_contact}",
-                describe(world, node)
-            )
-        })
+        check!(
+            NoQuorumIsTrue,
+            answering < needed && in_contact < needed,
+            "{node} reports {answering} of {needed} voters, and is in contact with {in_contact}"
+        )
     }
 
     /// A voter that has received no datagram for long reports that it has no quorum.
@@ -87,16 +81,12 @@ impl Locks {
                 && world
                     .processes()
                     .all(|(other, _)| truth.path(other, index).opened_at < since);
-            if is_isolated {
+            if !Rule::IsolationIsReported.is_excused(!is_isolated) {
                 let problem = node.status(world.clock(process.host)).consensus.problem;
-                ensure(
+                check!(
+                    IsolationIsReported,
                     matches!(problem, Some(ConsensusProblem::NoQuorum { answering: 1, .. })),
-                    || {
-                        format!(
-                            "{} is isolated, but reports the problem {problem:?}",
-                            describe(world, index)
-                        )
-                    },
+                    "{index} is isolated, but reports the problem {problem:?}"
                 )?;
             }
         }
@@ -105,16 +95,15 @@ impl Locks {
 
     /// **Places in a queue** A leader drops a request only if its owner may have been silent for `waiter_ttl`, or no
     /// longer waits.
-    pub(super) fn check_dropped(&self, world: &World) -> Result<(), String> {
+    pub(super) fn check_dropped(&self) -> Result<(), String> {
         let dropped = std::mem::take(&mut self.consensus.borrow_mut().dropped);
-        let lost = dropped.iter().find(|(waiter, request)| {
-            let client = self.clients.get(waiter);
-            client.is_some_and(|client| client.pending.keys().any(|id| id.number() == *request))
-        });
-        ensure(lost.is_none(), || {
-            format!(
-                "a request of {} loses its place in a queue, although it was in contact with the leader",
-                lost.map_or_else(String::new, |&(waiter, _)| describe(world, waiter))
+        dropped.into_iter().try_for_each(|(waiter, request)| {
+            let client = self.clients.get(&waiter);
+            let waits = client.is_some_and(|client| client.pending.keys().any(|id| id.number() == request));
+            check!(
+                WaiterKeepsItsPlace,
+                !waits,
+                "a request of {waiter} loses its place in a queue, although it was in contact with the leader"
             )
         })
     }
@@ -133,7 +122,7 @@ impl Locks {
             return Ok(());
         };
         let now = world.now();
-        let may_grant = decisions.is_open && service.has_mandate(world.clock(world.process(leader).host));
+        let may_grant = decisions.is_open && !self.truth.borrow().may_lack_mandate(world, leader);
         let locks = service.table().locks().filter(|_| may_grant);
         let free = locks.filter_map(|(key, lock)| {
             let next = lock
@@ -150,7 +139,6 @@ impl Locks {
         let waiter_ttl = world.process(leader).config.waiter_ttl;
         // Time with disturbances does not count.
         let calm_since = self.truth.borrow().last_disturbance + waiter_ttl;
-        let mut late = None;
         for (key, owner, request) in free {
             let slot = (group, key);
             let same = others
@@ -158,21 +146,18 @@ impl Locks {
                 .filter(|&&(process, number, _)| (process, number) == (owner, request.0));
             let since = same.map_or(now, |&(_, _, since)| since);
             let endless = world.healed().is_some() && since.max(calm_since) + 2 * waiter_ttl < now;
-            if endless
-                || (since + HANDOVER < now && self.must_hand_over(world, leader, replica, owner, since))
-            {
-                late.get_or_insert((slot.1.clone(), owner, since));
-            }
+            let is_excused = !endless && !self.must_hand_over(world, leader, replica, owner, since);
+            let key = &slot.1;
+            check!(
+                FreeLockReachesWaiter.unless(is_excused),
+                now <= since + HANDOVER,
+                "{leader} leads, and {owner} is the first waiter for the free lock {key} but does not receive it"
+            )?;
             self.next_waiters.insert(slot, (owner, request.0, since));
         }
         others.retain(|(process, _), _| *process != group);
         self.next_waiters.append(&mut others);
-        ensure(late.is_none(), || {
-            format!(
-                "{} leads, and {late:?} is the first waiter for a free lock but does not receive it",
-                describe(world, leader)
-            )
-        })
+        Ok(())
     }
 
     /// Returns whether a leader must grant a lock to a waiter at once, because it has recent messages of the waiter and
@@ -215,13 +200,12 @@ impl Locks {
         // A request for a lock in use is admitted, but the lock may be gone when the request is applied.
         let fits = table.locks().len() <= 2 * config.max_locks as usize
             && waiters <= 2 * config.max_waiters as usize;
-        ensure(fits, || {
-            format!(
-                "{} has {} locks, and {waiters} waiters for one",
-                describe(world, leader),
-                table.locks().len()
-            )
-        })
+        check!(
+            TableIsBounded,
+            fits,
+            "{leader} has {} locks, and {waiters} waiters for one",
+            table.locks().len()
+        )
     }
 
     /// No request stays open after its deadline.
@@ -232,33 +216,28 @@ impl Locks {
                 .pending
                 .iter()
                 .find(|(_, pending)| pending.deadlines(world, node).1 + SLACK < local);
-            if let Some((id, _)) = late {
-                let undisturbed = self
-                    .truth
-                    .borrow()
-                    .undisturbed_since(node, world.now() - UNDISTURBED);
-                ensure(!undisturbed, || {
-                    format!("{id:?} of {} has no outcome in its time", describe(world, node))
-                })?;
-            }
+            check!(
+                RequestEndsInTime.unless(self.is_disturbed(world, node)),
+                late.is_none(),
+                "{late:?} of {node} has no outcome in its time"
+            )?;
             self.check_queries(world, node, client)?;
         }
         Ok(())
     }
 
     /// A process that has left has no open request and no lock.
-    pub(super) fn check_left(&self, world: &World, node: NodeIndex) -> Result<(), String> {
+    pub(super) fn check_left(&self, node: NodeIndex) -> Result<(), String> {
         let Some(client) = self.clients.get(&node) else {
             return Ok(());
         };
         let requests = client.pending.keys().chain(client.queries.keys());
         let remaining = requests.chain(client.held.keys()).next();
-        ensure(remaining.is_none(), || {
-            format!(
-                "{} has left, and {remaining:?} has no outcome",
-                describe(world, node)
-            )
-        })
+        check!(
+            LeavingEndsRequests,
+            remaining.is_none(),
+            "{node} has left, and {remaining:?} has no outcome"
+        )
     }
 
     /// The lock table keeps no lock without a holder and a waiter.
@@ -285,19 +264,17 @@ impl Locks {
                 entry.is_some_and(|entry| entry.left && entry.until + CLEANUP_TIME < world.now())
             };
             let departed = service.table().owners().find(has_left);
-            ensure(!is_overdue || departed.is_none(), || {
-                format!(
-                    "{} keeps the requests of {departed:?}, which has left",
-                    describe(world, index)
-                )
-            })?;
+            check!(
+                TableForgetsLeavers.unless(!is_overdue),
+                departed.is_none(),
+                "{index} keeps the requests of {departed:?}, which has left"
+            )?;
             let unused = service.table().locks().next();
-            ensure(!is_overdue || unused.is_none(), || {
-                format!(
-                    "{} keeps {unused:?}, which has no holder or waiter",
-                    describe(world, index)
-                )
-            })?;
+            check!(
+                TableForgetsUnusedLocks.unless(!is_overdue),
+                unused.is_none(),
+                "{index} keeps {unused:?}, which has no holder or waiter"
+            )?;
         }
         Ok(())
     }

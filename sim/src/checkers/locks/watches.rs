@@ -2,7 +2,7 @@
 
 use super::progress::RECOVERY;
 use super::{Judge, Locks};
-use crate::checkers::{ago, describe, ensure};
+use crate::checkers::ago;
 use crate::world::World;
 use quorate_core::locks::{RequestNumber, Table, Token};
 use quorate_core::{Duration, RaftId};
@@ -69,15 +69,11 @@ impl Locks {
                 let Some(known) = known else { continue };
                 let state = LockState::of(ledger.table(), key);
                 let is_stale = *known != state && changed_at + REPORT_TIME < now;
-                ensure(
-                    !is_stale || !judge.is_served(&truth, node, now - RECOVERY),
-                    || {
-                        format!(
-                            "{} watches {key} and knows {known:?}, but receives no report of {state:?} from {}",
-                            describe(world, node),
-                            ago(now, changed_at)
-                        )
-                    },
+                check!(
+                    WatcherKnowsState.unless(!judge.is_served(&truth, node, now - RECOVERY)),
+                    !is_stale,
+                    "{node} watches {key} and knows {known:?}, but receives no report of {state:?} from {}",
+                    ago(now, changed_at)
                 )?;
             }
         }

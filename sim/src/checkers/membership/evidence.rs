@@ -1,8 +1,9 @@
 //! Rules for evidence: when a process may add a member to its list, and when it may report one as failed.
 
+use super::super::ago;
 use super::super::truth::{LATE, MemberEntry, Truth, isolation_timeout};
-use super::super::{ago, describe, ensure};
 use super::SLACK;
+use crate::checkers::Rule;
 use crate::observe::{Datagram, Provenance};
 use crate::world::{NodeIndex, World};
 use quorate_core::Duration;
@@ -34,15 +35,12 @@ pub(super) fn check_source(
     let listed_it = truth
         .member_entry(from, subject)
         .is_some_and(|listed| listed.present || listed.until + queue_time >= sent);
-    ensure(listed_it, || {
-        format!(
-            "{} lists {} because of a datagram from {}, which did not list it when it sent the datagram {}",
-            describe(world, node),
-            describe(world, subject),
-            describe(world, from),
-            ago(world.now(), sent)
-        )
-    })
+    check!(
+        MemberHasSource,
+        listed_it,
+        "{node} lists {subject} because of a datagram from {from}, which did not list it when it sent the datagram {}",
+        ago(world.now(), sent)
+    )
 }
 
 /// A process that receives a goodbye must report that the member has left, not that it failed.
@@ -58,15 +56,10 @@ pub(super) fn check_goodbye(
         .is_some_and(|cause| cause.sender == Some(subject) && cause.provenance == Provenance::Original);
     // After such a long run, the process may have been isolated. Then any datagram makes it remove all its members.
     let may_be_isolated = truth.max_clock_time(world) > isolation_timeout(world.process(node));
-    ensure(
-        !from_subject || may_be_isolated || world.process(subject).leaving.is_none(),
-        || {
-            format!(
-                "{} declares {} failed because of a datagram from that node, which is leaving",
-                describe(world, node),
-                describe(world, subject)
-            )
-        },
+    check!(
+        GoodbyeIsNoFailure.unless(may_be_isolated),
+        !from_subject || world.process(subject).leaving.is_none(),
+        "{node} declares {subject} failed because of a datagram from that node, which is leaving"
     )
 }
 
@@ -81,22 +74,17 @@ pub(super) fn check_failure(
 ) -> Result<(), String> {
     let now = world.now();
     let own = truth.node(node);
-    if !world.process(node).is_live() || !truth.are_partners(node, subject) || own.timeout < own.interval * 3
-    {
+    let has_heartbeats = truth.are_partners(node, subject) && own.timeout >= own.interval * 3;
+    if Rule::ReachableMemberStays.is_excused(!world.process(node).is_live() || !has_heartbeats) {
         return Ok(());
     }
     let since = now - own.timeout;
     let is_new_partner = listed.since > since || own.crowded_at > Some(since);
-    ensure(
-        is_new_partner || !truth.connected_since(world, node, subject, since),
-        || {
-            format!(
-                "{} declares {} failed, which runs, although all datagrams between them arrived for {:.3} s",
-                describe(world, node),
-                describe(world, subject),
-                own.timeout.as_secs_f64()
-            )
-        },
+    check!(
+        ReachableMemberStays.unless(is_new_partner),
+        !truth.connected_since(world, node, subject, since),
+        "{node} declares {subject} failed, which runs, although all datagrams between them arrived for {:.3} s",
+        own.timeout.as_secs_f64()
     )?;
     if truth.was_declared(subject, listed.incarnation) {
         return Ok(());
@@ -114,15 +102,12 @@ pub(super) fn check_failure(
         && listed.since + own.timeout * 2 <= paused
     {
         let running_for = now.saturating_since(resumed);
-        ensure(running_for + SLACK >= own.timeout, || {
-            format!(
-                "{} declares {} failed {:.3} s after it resumed from a pause of {:.3} s: no node had time to answer",
-                describe(world, node),
-                describe(world, subject),
-                running_for.as_secs_f64(),
-                resumed.saturating_since(paused).as_secs_f64()
-            )
-        })?;
+        check!(
+            PauseIsNoEvidence,
+            running_for + SLACK >= own.timeout,
+            "{node} declares {subject} failed {running_for:.3?} after it resumed from a pause of {:.3} s: no node had time to answer",
+            resumed.saturating_since(paused).as_secs_f64()
+        )?;
     }
     check_indirect_probes(world, truth, node, subject, listed)
 }
@@ -138,11 +123,10 @@ fn check_indirect_probes(
 ) -> Result<(), String> {
     let own = truth.node(node);
     let since = world.now() - own.timeout * 2;
-    if listed.since > since
-        || !world.process(subject).is_live()
+    let is_excused = listed.since > since
         || !truth.undisturbed_since(node, since)
-        || !truth.undisturbed_since(subject, since)
-    {
+        || !truth.undisturbed_since(subject, since);
+    if !world.process(subject).is_live() || Rule::FailureNeedsIndirectProbes.is_excused(is_excused) {
         return Ok(());
     }
     let mut helpers = 0;
@@ -161,11 +145,9 @@ fn check_indirect_probes(
         }
         helpers += 1;
     }
-    ensure(helpers == 0 || helpers > 3, || {
-        format!(
-            "{} declares {} failed, while all {helpers} others reach both of them",
-            describe(world, node),
-            describe(world, subject)
-        )
-    })
+    check!(
+        FailureNeedsIndirectProbes,
+        helpers == 0 || helpers > 3,
+        "{node} declares {subject} failed, while all {helpers} others reach both of them"
+    )
 }

@@ -1,7 +1,6 @@
 //! Rules for leaving: a process leaves only on request, after its goodbye, and in time.
 
 use super::super::truth::Truth;
-use super::super::{describe, ensure};
 use super::SLACK;
 use crate::world::{NodeIndex, World};
 use quorate_core::{Config, Duration, Instant, LockMode, Role};
@@ -89,21 +88,19 @@ impl Leaving {
     pub(super) fn check_done(&self, world: &World, truth: &Truth, node: NodeIndex) -> Result<(), String> {
         let process = world.process(node);
         let now = world.clock(process.host);
-        let leaving = self.since.ok_or_else(|| {
-            format!(
-                "{} reports that it has left, but it was not asked to leave",
-                describe(world, node)
-            )
-        })?;
+        let leaving = require!(
+            LeavingNeedsRequest,
+            self.since,
+            "{node} reports that it has left, but it was not asked to leave"
+        )?;
         let elapsed = now.saturating_since(leaving);
         let since = world.now() - elapsed;
         let alone = truth.node(node).member_count == 0;
-        ensure(!self.no_input || alone, || {
-            format!(
-                "{} reports that it has left before any member could receive its goodbye",
-                describe(world, node)
-            )
-        })?;
+        check!(
+            LeavingSaysGoodbye,
+            !self.no_input || alone,
+            "{node} reports that it has left before any member could receive its goodbye"
+        )?;
         let undisturbed = truth.undisturbed_since(node, since);
         let config = &process.config;
         // Without delays, a round trip takes less than this. Before the goodbye, a node with a seat waits for its
@@ -131,20 +128,15 @@ impl Leaving {
                 }
             })
         };
-        ensure(is_prompt || !undisturbed || !all_received_goodbye(), || {
-            format!(
-                "{} took {:.3} s to leave, though all members received its goodbye at once: it ignores their acks",
-                describe(world, node),
-                elapsed.as_secs_f64()
-            )
-        })?;
-        ensure(!undisturbed || elapsed <= limit + SLACK, || {
-            format!(
-                "{} took {:.3} s to leave; its settings allow {:.3} s",
-                describe(world, node),
-                elapsed.as_secs_f64(),
-                limit.as_secs_f64()
-            )
-        })
+        check!(
+            LeavingEndsWithAcks.unless(!undisturbed || !all_received_goodbye()),
+            is_prompt,
+            "{node} took {elapsed:.3?} to leave, though all members received its goodbye at once: it ignores their acks"
+        )?;
+        check!(
+            LeavingEndsInTime.unless(!undisturbed),
+            elapsed <= limit + SLACK,
+            "{node} took {elapsed:.3?} to leave; its settings allow {limit:.3?}"
+        )
     }
 }

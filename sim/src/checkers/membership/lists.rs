@@ -1,18 +1,17 @@
-//! Rules for complete member lists. Each process must remove ended members in time. After a long calm, each member
-//! must list all others.
+//! Rules for complete member lists. Each process must remove ended members in time. At the end, each member must
+//! list all others.
 
 use super::super::truth::Truth;
-use super::super::{ago, describe, describe_id, ensure};
-use super::{Membership, SLACK, compatible, incarnation_fell};
+use super::super::{ago, describe_id};
+use super::{Membership, SLACK, compatible};
 use crate::world::{NodeIndex, World};
 use quorate_core::{Config, Duration, Member, MemberState, NodeId};
 use std::collections::BTreeSet;
 
-/// Time after the last disturbance in which each member list becomes complete and correct.
-const CONVERGED: Duration = Duration::from_secs(120);
 /// Time after the last disturbance in which all suspicions end and all details of members become equal. In halves of
 /// `heartbeat_timeout`.
 const REST: u32 = 5;
+
 impl Membership {
     /// At the end of a run, each member lists exactly the live members, with their true details.
     pub(super) fn check_final_lists(&self, world: &World) -> Result<(), String> {
@@ -28,23 +27,19 @@ impl Membership {
             for (other, peer) in world.processes() {
                 let expected = other != index && is_live(other) && compatible(&process.config, &peer.config);
                 let listed = listed.contains(&peer.id);
-                ensure(!expected || listed, || {
-                    format!(
-                        "at the end {} does not list {}, which is a live member; calm since {:.1} s",
-                        describe(world, index),
-                        describe(world, other),
-                        calm.as_secs_f64()
-                    )
-                })?;
+                check!(
+                    FinalListIsExact,
+                    !expected || listed,
+                    "at the end {index} does not list {other}, which is a live member; calm since {:.1} s",
+                    calm.as_secs_f64()
+                )?;
                 let has_not_ended = peer.ended.is_none() && peer.leaving.is_none();
-                ensure(!listed || has_not_ended, || {
-                    format!(
-                        "at the end {} still lists {}, which has ended; calm since {:.1} s",
-                        describe(world, index),
-                        describe(world, other),
-                        calm.as_secs_f64()
-                    )
-                })?;
+                check!(
+                    FinalListIsExact,
+                    !listed || has_not_ended,
+                    "at the end {index} still lists {other}, which has ended; calm since {:.1} s",
+                    calm.as_secs_f64()
+                )?;
             }
             if calm >= process.config.tuning.heartbeat_timeout * REST / 2 {
                 for member in node.members() {
@@ -52,13 +47,12 @@ impl Membership {
                 }
                 let status = node.status(world.clock(process.host));
                 for usage in &status.key_usage {
-                    ensure(usage.sealing || usage.peers == 0, || {
-                        format!(
-                            "at the end {} peers of {} still use a key that does not seal",
-                            usage.peers,
-                            describe(world, index)
-                        )
-                    })?;
+                    check!(
+                        OldKeyIsUnused,
+                        usage.sealing || usage.peers == 0,
+                        "at the end {} peers of {index} still use a key that does not seal",
+                        usage.peers
+                    )?;
                 }
             }
         }
@@ -88,15 +82,13 @@ impl Membership {
             let partner_since = own.crowded_at.filter(|_| are_partners).unwrap_or_default();
             let since = ended.max(listed.since).max(disturbed_until).max(partner_since);
             let bound = detection_bound(&process.config, own.member_count, are_partners);
-            ensure(since > now || now.saturating_since(since) <= bound, || {
-                format!(
-                    "{} still lists {}, which ended {}; the limit is {:.1} s",
-                    describe(world, node),
-                    describe(world, subject),
-                    ago(now, ended),
-                    bound.as_secs_f64()
-                )
-            })?;
+            check!(
+                FailureIsDetectedInTime.unless(since > now),
+                now.saturating_since(since) <= bound,
+                "{node} still lists {subject}, which ended {}; the limit is {:.1} s",
+                ago(now, ended),
+                bound.as_secs_f64()
+            )?;
         }
         for pair in resolved {
             self.departed.remove(&pair);
@@ -122,15 +114,10 @@ impl Membership {
         let state = self.states.get(self.next_process);
         let overdue = state.and_then(|state| state.leaving.overdue(local, &process.config));
         if let (Some(elapsed), None) = (overdue, process.ended) {
-            ensure(
-                !truth.undisturbed_since(index, world.now() - elapsed - SLACK),
-                || {
-                    format!(
-                        "{} was asked to leave {:.3} s ago and has not left",
-                        describe(world, index),
-                        elapsed.as_secs_f64()
-                    )
-                },
+            check!(
+                LeavingEndsInTime.unless(!truth.undisturbed_since(index, world.now() - elapsed - SLACK)),
+                false,
+                "{index} was asked to leave {elapsed:.3?} ago and has not left"
             )?;
         }
         let own = truth.node(index);
@@ -141,76 +128,40 @@ impl Membership {
                 .find(member.id)
                 .and_then(|subject| Some((subject, own.members.get(&subject)?)))
                 .filter(|(_, listed)| listed.present);
-            let Some((subject, listed)) = listed else {
-                return Err(format!(
-                    "{} lists {} and has not reported it",
-                    describe(world, index),
-                    describe_id(world, member.id)
-                ));
-            };
-            ensure(member.incarnation >= listed.incarnation, || {
-                incarnation_fell(world, index, subject, listed.incarnation, member.incarnation)
-            })?;
+            let (subject, listed) = require!(
+                ListMatchesEvents,
+                listed,
+                "{index} lists {} and has not reported it",
+                describe_id(world, member.id)
+            )?;
+            check!(
+                IncarnationRises,
+                member.incarnation >= listed.incarnation,
+                "for {index} the incarnation of {subject} fell from {} to {}",
+                listed.incarnation,
+                member.incarnation
+            )?;
         }
         for member in node.members() {
             check_addr(world, &truth, index, &member)?;
             let last = self.states[self.next_process].members.get(&member.id);
             let last = last.map(|last| (last.addr, &last.name, &last.metadata));
-            ensure(
+            check!(
+                ListMatchesEvents,
                 last == Some((member.addr, &member.name, &member.metadata)),
-                || {
-                    format!(
-                        "{} lists {} at {} as {:?} and has not reported it",
-                        describe(world, index),
-                        describe_id(world, member.id),
-                        member.addr,
-                        member.name
-                    )
-                },
+                "{index} lists {} at {} as {:?} and has not reported it",
+                describe_id(world, member.id),
+                member.addr,
+                member.name
             )?;
         }
-        ensure(count == own.member_count, || {
-            format!(
-                "{} lists {count} members and has reported {}",
-                describe(world, index),
-                own.member_count
-            )
-        })?;
-        self.check_converged(world, &truth, index, count)?;
+        check!(
+            ListMatchesEvents,
+            count == own.member_count,
+            "{index} lists {count} members and has reported {}",
+            own.member_count
+        )?;
         self.check_ready_in_time(world, &truth, index)
-    }
-
-    /// After a long calm, each member lists exactly the live members.
-    fn check_converged(
-        &self,
-        world: &World,
-        truth: &Truth,
-        index: NodeIndex,
-        count: usize,
-    ) -> Result<(), String> {
-        let calm = world.now().saturating_since(truth.last_disturbance);
-        let process = world.process(index);
-        if calm < CONVERGED
-            || truth.faults > 0
-            || world.healed().is_none()
-            || !process.is_live()
-            || !process.member
-        {
-            return Ok(());
-        }
-        let expected = world
-            .processes()
-            .filter(|(other, peer)| {
-                *other != index && peer.is_live() && peer.member && compatible(&process.config, &peer.config)
-            })
-            .count();
-        ensure(count == expected, || {
-            format!(
-                "{} lists {count} members, {:.0} s after the last fault; there are {expected}",
-                describe(world, index),
-                calm.as_secs_f64()
-            )
-        })
     }
 }
 
@@ -222,8 +173,10 @@ fn check_addr(world: &World, truth: &Truth, node: NodeIndex, member: &Member) ->
     };
     let peer = world.process(subject);
     let since = world.now() - truth.node(node).timeout * 10 - SLACK;
-    let is_outdated = member.addr != peer.config.advertise.unwrap_or(peer.addr)
-        && truth.node(subject).addr == peer.addr
+    if !truth.node(subject).moved && member.addr == peer.config.advertise.unwrap_or(peer.addr) {
+        return Ok(());
+    }
+    let is_known = truth.node(subject).addr == peer.addr
         && truth.node(subject).addr_since < since
         && truth
             .node(node)
@@ -231,16 +184,14 @@ fn check_addr(world: &World, truth: &Truth, node: NodeIndex, member: &Member) ->
             .get(&subject)
             .is_some_and(|listed| listed.since < since)
         && truth.connected_since(world, node, subject, since);
-    ensure(!is_outdated, || {
-        format!(
-            "{} lists {} at {}, which moved to {} {}",
-            describe(world, node),
-            describe(world, subject),
-            member.addr,
-            peer.addr,
-            ago(world.now(), truth.node(subject).addr_since)
-        )
-    })
+    check!(
+        AddressFollowsMove.unless(!is_known),
+        member.addr == peer.config.advertise.unwrap_or(peer.addr),
+        "{node} lists {subject} at {}, which moved to {} {}",
+        member.addr,
+        peer.addr,
+        ago(world.now(), truth.node(subject).addr_since)
+    )
 }
 
 /// After a calm, a member is listed as alive, with its true incarnation, address, name and metadata.
@@ -253,30 +204,36 @@ fn check_details(world: &World, node: NodeIndex, member: &Member) -> Result<(), 
         return Ok(());
     };
     let own_incarnation = peer_node.status(world.clock(peer.host)).incarnation;
-    let violation = |detail: String| {
-        format!(
-            "at the end, in calm, {} lists {} as {detail}",
-            describe(world, node),
-            describe(world, subject)
-        )
-    };
-    ensure(member.state == MemberState::Alive, || {
+    let violation = |detail: String| format!("at the end, in calm, {node} lists {subject} as {detail}");
+    check!(
+        FinalDetailsAreTrue,
+        member.state == MemberState::Alive,
+        "{}",
         violation("suspect".to_owned())
-    })?;
-    ensure(member.incarnation == own_incarnation, || {
+    )?;
+    check!(
+        FinalDetailsAreTrue,
+        member.incarnation == own_incarnation,
+        "{}",
         violation(format!(
             "in incarnation {}; it is in {own_incarnation}",
             member.incarnation
         ))
-    })?;
+    )?;
     let addr = peer.config.advertise.unwrap_or(peer.addr);
-    ensure(member.addr == addr, || {
+    check!(
+        FinalDetailsAreTrue,
+        member.addr == addr,
+        "{}",
         violation(format!("reachable at {}; it is at {addr}", member.addr))
-    })?;
+    )?;
     let same_details = member.name == peer.config.name && member.metadata == peer.config.metadata;
-    ensure(same_details, || {
+    check!(
+        FinalDetailsAreTrue,
+        same_details,
+        "{}",
         violation("a node with another name or metadata".to_owned())
-    })
+    )
 }
 
 /// Returns the maximum time for which an undisturbed process may list a member that has ended.

@@ -1,8 +1,8 @@
 //! Rules for `Ready`: a process reports it in time, and lists all members then.
 
 use super::super::truth::Truth;
-use super::super::{describe, ensure};
 use super::{Membership, compatible};
+use crate::checkers::Rule;
 use crate::world::{NodeIndex, World};
 use quorate_core::Duration;
 
@@ -29,15 +29,10 @@ impl Membership {
         let since = since.max(state.undelivered_at).max(self.answers_until);
         let waiting = world.now().saturating_since(since);
         let undisturbed = truth.faults == 0 && truth.disturbed_until(index) <= since;
-        ensure(
-            waiting <= READY_WITHIN || !undisturbed || !process.member || !process.is_live(),
-            || {
-                format!(
-                    "{} is not ready, {:.3} s after its start or the last disturbance",
-                    describe(world, index),
-                    waiting.as_secs_f64()
-                )
-            },
+        check!(
+            ReadyIsInTime.unless(!undisturbed || !process.member || !process.is_live()),
+            waiting <= READY_WITHIN,
+            "{index} is not ready, {waiting:.3?} after its start or the last disturbance"
         )
     }
 
@@ -55,11 +50,11 @@ impl Membership {
                 && truth.path(index, other).disturbed_until < own.started
                 && truth.path(other, index).disturbed_until < own.started
         };
-        if own.member_count == 0
+        let is_excused = own.member_count == 0
             || now.saturating_since(own.started) >= READY_LIMIT
             || !truth.undisturbed_since(index, own.started)
-            || !listed().all(|(&other, _)| received_all(other))
-        {
+            || !listed().all(|(&other, _)| received_all(other));
+        if Rule::ReadyNodeListsAll.is_excused(is_excused) {
             return Ok(());
         }
         let missing = world.processes().find(|&(subject, peer)| {
@@ -71,12 +66,11 @@ impl Membership {
                 && compatible(&process.config, &peer.config)
                 && listed().all(|(&other, _)| truth.lists_since(other, subject, now - KNOWN))
         });
-        ensure(missing.is_none(), || {
-            format!(
-                "{} is ready and does not list {}, which all its members have listed for {KNOWN:?}",
-                describe(world, index),
-                missing.map_or_else(String::new, |(subject, _)| describe(world, subject))
-            )
-        })
+        check!(
+            ReadyNodeListsAll,
+            missing.is_none(),
+            "{index} is ready and does not list {}, which all its members have listed for {KNOWN:?}",
+            missing.map_or_else(String::new, |(subject, _)| subject.to_string())
+        )
     }
 }

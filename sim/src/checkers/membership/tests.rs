@@ -407,7 +407,7 @@ fn leaving_is_reported_when_too_slow() {
         &sim,
         &SimEvent::Event { node: A, event },
         "membership",
-        "took 1.000 s to leave",
+        "took 1.000s to leave",
     );
 }
 
@@ -447,23 +447,6 @@ fn changed_quorum_is_reported_without_event() {
         &SimEvent::Settled { node: A },
         "membership",
         "last reported has_quorum as false",
-    );
-}
-
-#[test]
-fn empty_member_list_is_reported_after_calm() {
-    let mut sim = Sim::builder().seed(1).hosts(2).checkers(false).build();
-    sim.run_for(secs(1));
-    let mut checkers = CheckerSet::new(&sim);
-    sim.heal();
-    // The checkers do not see that all datagrams between the two are lost.
-    sim.cut(A, B);
-    sim.run_for(secs(200));
-    checkers.expect_violation(
-        &sim,
-        &SimEvent::Settled { node: A },
-        "membership",
-        "lists 0 members, 200 s",
     );
 }
 

@@ -1,7 +1,8 @@
 //! Rules for outcomes: each command has one outcome for each target, in time and with a correct reason.
 
-use super::super::{describe, describe_id, ensure, slot};
+use super::super::{describe_id, slot};
 use super::{Messaging, Op};
+use crate::checkers::Rule;
 use crate::world::{NodeIndex, World};
 use bytes::Bytes;
 use quorate_core::{DeliveryError, Duration, Instant, NodeId};
@@ -23,15 +24,14 @@ impl Messaging {
         reply: Option<&Bytes>,
     ) -> Result<(), String> {
         let state = slot(&mut self.states, node.0);
-        let Some(pending) = state.ops.get_mut(&op) else {
-            return Err(format!(
-                "{} reports an outcome of {op:?}, which has ended, was cancelled, or never existed",
-                describe(world, node)
-            ));
-        };
+        let pending = require!(
+            OneOutcomePerTarget,
+            state.ops.get_mut(&op),
+            "{node} reports an outcome of {op:?}, which has ended, was cancelled, or never existed"
+        )?;
         let violation = |detail: &str| {
             let target = to.map_or_else(|| "no single target".to_owned(), |id| describe_id(world, id));
-            format!("{} reports {op:?} to {target}: {detail}", describe(world, node))
+            format!("{node} reports {op:?} to {target}: {detail}")
         };
         let process = world.process(node);
         let local = world.clock(process.host);
@@ -40,32 +40,47 @@ impl Messaging {
             pending.open_targets = Some(Vec::new());
             return match error {
                 Some(DeliveryError::NoQuorum) if pending.to.is_none() => {
-                    ensure(local >= pending.deadline, || {
+                    check!(
+                        DeliveryFailsForReason,
+                        local >= pending.deadline,
+                        "{}",
                         violation("no quorum, before its deadline")
-                    })?;
-                    ensure(!pending.had_quorum, || {
+                    )?;
+                    check!(
+                        DeliveryFailsForReason,
+                        !pending.had_quorum,
+                        "{}",
                         violation("no quorum, though there was one since the command")
-                    })
+                    )
                 }
                 Some(DeliveryError::Leaving) if process.leaving.is_some() => Ok(()),
-                _ => Err(violation("an outcome without a target")),
+                _ => check!(
+                    DeliveryFailsForReason,
+                    false,
+                    "{}",
+                    violation("an outcome without a target")
+                ),
             };
         };
         let position = pending
             .open_targets
             .as_ref()
             .and_then(|targets| targets.iter().position(|&targets| targets == target));
-        let Some(position) = position else {
-            return Err(violation(
-                "a second outcome, or one of a node that it was not sent to",
-            ));
-        };
+        let position = require!(
+            OneOutcomePerTarget,
+            position,
+            "{}",
+            violation("a second outcome, or one of a node that it was not sent to")
+        )?;
         if let Some(targets) = &mut pending.open_targets {
             targets.swap_remove(position);
         }
-        let Some(peer) = world.find(target) else {
-            return Err(violation("an outcome of a process that never ran"));
-        };
+        let peer = require!(
+            OneOutcomePerTarget,
+            world.find(target),
+            "{}",
+            violation("an outcome of a process that never ran")
+        )?;
         let (sent_at, deadline, size) = (pending.sent_at, pending.deadline, pending.payload.len());
         if error.is_some() && matches!(op, Op::Send(_)) {
             state.channels.entry(peer).or_default().unreported_loss = Some(world.now());
@@ -81,16 +96,22 @@ impl Messaging {
                     let channel = state.channels.get(&peer);
                     let order_unknown =
                         channel.is_some_and(|channel| channel.same_payloads || channel.order_unknown);
-                    return ensure(matches || order_unknown, || {
+                    return check!(
+                        ReplyFitsRequest.unless(order_unknown),
+                        matches,
+                        "{}",
                         violation("a reply that the peer's application did not send to this request")
-                    });
+                    );
                 }
                 let skipped = pending.skipped.contains(&peer);
-                ensure(!skipped, || {
+                check!(
+                    AcknowledgedMessageIsNotSkipped,
+                    !skipped,
+                    "{}",
                     violation(
                         "the receiver acknowledged it, but its application received a later message and never this one",
                     )
-                })?;
+                )?;
                 let channel = state.channel(peer);
                 let found = channel.items.iter_mut().flatten().find(|item| item.op == op);
                 if let Some(item) = found {
@@ -99,7 +120,12 @@ impl Messaging {
                 Ok(())
             }
             Some(DeliveryError::Timeout) => {
-                ensure(local >= deadline, || violation("timed out before its deadline"))?;
+                check!(
+                    DeliveryFailsForReason,
+                    local >= deadline,
+                    "{}",
+                    violation("timed out before its deadline")
+                )?;
                 self.check_timeout(world, node, peer, op, sent_at)
             }
             Some(DeliveryError::PeerDisconnected) => {
@@ -107,25 +133,42 @@ impl Messaging {
                     .channel(peer)
                     .removed_receiver
                     .is_some_and(|was_removed| was_removed >= sent_at);
-                ensure(was_removed, || {
+                check!(
+                    DeliveryFailsForReason,
+                    was_removed,
+                    "{}",
                     violation("its target has departed, but its departure was not reported")
-                })
+                )
             }
-            Some(DeliveryError::OutcomeUnknown) => ensure(state.channel(peer).removed_by_receiver, || {
+            Some(DeliveryError::OutcomeUnknown) => check!(
+                DeliveryFailsForReason,
+                state.channel(peer).removed_by_receiver,
+                "{}",
                 violation("the outcome is unknown, but its target always listed this process")
-            }),
+            ),
             Some(DeliveryError::TooLarge) => {
                 let max = world.process(peer).config.max_message_size;
-                ensure(size > max, || {
+                check!(
+                    DeliveryFailsForReason,
+                    size > max,
+                    "{}",
                     violation(&format!(
                         "too large; it has {size} bytes, and {max} are allowed there"
                     ))
-                })
+                )
             }
-            Some(DeliveryError::Leaving) => ensure(process.leaving.is_some(), || {
+            Some(DeliveryError::Leaving) => check!(
+                DeliveryFailsForReason,
+                process.leaving.is_some(),
+                "{}",
                 violation("this node is leaving, but it was not asked to leave")
-            }),
-            Some(DeliveryError::NoQuorum) => Err(violation("no quorum, but it has a target")),
+            ),
+            Some(DeliveryError::NoQuorum) => check!(
+                DeliveryFailsForReason,
+                false,
+                "{}",
+                violation("no quorum, but it has a target")
+            ),
             Some(_) => Ok(()),
         }
     }
@@ -146,7 +189,7 @@ impl Messaging {
             && truth.connected_since(world, node, peer, since)
             && truth.lists_since(node, peer, since)
             && truth.lists_since(peer, node, since);
-        if !is_connected {
+        if Rule::MessageArrivesOnGoodPath.is_excused(!is_connected) {
             return Ok(());
         }
         let host = world.process(peer).host;
@@ -174,56 +217,48 @@ impl Messaging {
         };
         let is_full = items().filter(|item| is_open(&item.op)).count() > 8;
         let is_undelivered = items().any(|item| item.op == op);
-        ensure(
-            !is_undelivered
-                || !is_reading
-                || may_have_expired
-                || has_acknowledged
-                || is_full
-                || channel.order_unknown
-                || channel.same_payloads,
-            || {
-                format!(
-                    "{op:?} of {} to {} timed out and was never delivered, although all datagrams between them arrived for {CLEAR:?}",
-                    describe(world, node),
-                    describe(world, peer)
-                )
-            },
+        check!(
+            MessageArrivesOnGoodPath.unless(
+                !is_reading
+                    || may_have_expired
+                    || has_acknowledged
+                    || is_full
+                    || channel.order_unknown
+                    || channel.same_payloads
+            ),
+            !is_undelivered,
+            "{op:?} of {node} to {peer} timed out and was never delivered, although all datagrams between them arrived for {CLEAR:?}"
         )
     }
 
     pub(super) fn on_finished(&mut self, world: &World, node: NodeIndex, op: Op) -> Result<(), String> {
         let state = slot(&mut self.states, node.0);
-        let Some(pending) = state.forget(op) else {
-            return Err(format!(
-                "{} reports the end of {op:?}, which has ended before, was cancelled, or never existed",
-                describe(world, node)
-            ));
-        };
+        let pending = require!(
+            OneOutcomePerTarget,
+            state.forget(op),
+            "{node} reports the end of {op:?}, which has ended before, was cancelled, or never existed"
+        )?;
         state.held.retain(|&held| held != op);
         let open_targets = pending.open_targets.unwrap_or_default();
-        ensure(open_targets.is_empty() || pending.cancelled, || {
-            format!(
-                "{} reports the end of {op:?} without an outcome for {}",
-                describe(world, node),
-                open_targets
-                    .first()
-                    .map_or_else(String::new, |&id| describe_id(world, id))
-            )
-        })?;
+        check!(
+            OneOutcomePerTarget,
+            open_targets.is_empty() || pending.cancelled,
+            "{node} reports the end of {op:?} without an outcome for {}",
+            open_targets
+                .first()
+                .map_or_else(String::new, |&id| describe_id(world, id))
+        )?;
         let process = world.process(node);
         let late = world.clock(process.host).saturating_since(pending.deadline);
         let undisturbed = self
             .truth
             .borrow()
             .undisturbed_since(node, world.now() - late - SLACK);
-        ensure(late <= SLACK || !undisturbed, || {
-            format!(
-                "{} reports {:.3} s too late the end of {op:?}",
-                describe(world, node),
-                late.as_secs_f64()
-            )
-        })
+        check!(
+            OutcomeIsInTime.unless(!undisturbed),
+            late <= SLACK,
+            "{node} reports {late:.3?} too late the end of {op:?}"
+        )
     }
 
     /// Each command must have its outcomes by its deadline.
@@ -239,14 +274,12 @@ impl Messaging {
                 continue;
             }
             let late = world.clock(process.host).saturating_since(deadline);
-            let is_overdue = late > SLACK && truth.undisturbed_since(node, world.now() - late - SLACK);
-            ensure(!is_overdue, || {
-                format!(
-                    "{} has not reported an outcome of {op:?}, {:.3} s after its deadline",
-                    describe(world, node),
-                    late.as_secs_f64()
-                )
-            })?;
+            let is_disturbed = !truth.undisturbed_since(node, world.now() - late - SLACK);
+            check!(
+                OutcomeIsInTime.unless(is_disturbed),
+                late <= SLACK,
+                "{node} has not reported an outcome of {op:?}, {late:.3?} after its deadline"
+            )?;
         }
         Ok(())
     }

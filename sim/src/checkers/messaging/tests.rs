@@ -414,7 +414,7 @@ fn outcome_is_reported_when_too_late() {
         &sim,
         &SimEvent::Event { node: A, event },
         "messaging",
-        "2.000 s too late",
+        "2.000s too late",
     );
 }
 

@@ -1,8 +1,8 @@
 //! The premises of the claim that a local lease ends before its lock is free.
 
 use super::{GroupTerm, History, Now};
+use crate::checkers::Rule;
 use crate::checkers::consensus::ledger::Ledger;
-use crate::checkers::ensure;
 use crate::observe::Command;
 use quorate_core::locks::{Change, Grant, LockCall, LockReply, Token};
 use quorate_core::raft::{self, Index, Round};
@@ -200,38 +200,42 @@ impl Lessor {
         promise: Promise,
     ) -> Result<(), String> {
         let Promise { token, lease, .. } = promise;
-        ensure(self.stamps.contains(&promise.sent_at), || {
-            format!("sends {promise:?}, but has received no such call as leader (stamps, addressed replicas)")
-        })?;
+        check!(
+            LeaseAnswersCall,
+            self.stamps.contains(&promise.sent_at),
+            "sends {promise:?}, but has received no such call as leader (stamps, addressed replicas)"
+        )?;
         let (Some(call), Some(grant)) = (self.calls.get(&promise.sent_at), ledger.lease(token.0)) else {
             return Ok(());
         };
-        let require = |holds, rule| {
-            ensure(holds, || {
-                format!("sends {promise:?} for a call with {call:?} ({rule})")
-            })
-        };
+        let require = |holds, rule: Rule| check!(rule, holds, "sends {promise:?} for a call with {call:?}");
         // The commit of a grant shows a quorum after the call, as a round does.
         let precedes_grant = promise.is_grant && grant.index > call.last;
         require(
             precedes_grant || confirmed > call.round,
             if promise.is_grant {
-                "queue grants"
+                Rule::GrantNeedsLaterQuorum
             } else {
-                "rounds"
+                Rule::RenewalNeedsLaterRound
             },
         )?;
         require(
             promise.is_grant || call.has_ended.get(&token) != Some(&true),
-            "ended",
+            Rule::EndedLeaseIsNotRenewed,
         )?;
         let is_short = Duration::from_millis(lease.into()) <= now.config.waiter_ttl;
-        require(is_short || !(promise.is_grant && grant.queued), "first lease")?;
-        require(is_short || !promise.is_grant || precedes_grant, "retransmission")?;
+        require(
+            is_short || !(promise.is_grant && grant.queued),
+            Rule::QueueGrantIsShort,
+        )?;
+        require(
+            is_short || !promise.is_grant || precedes_grant,
+            Rule::RepeatedGrantIsShort,
+        )?;
         let Some((_, holder)) = now.service.table().holder(token) else {
             return Ok(());
         };
-        require(lease <= holder.ttl, "raise")?;
+        require(lease <= holder.ttl, Rule::LeaseIsWithinCommittedTtl)?;
         self.owe(
             now,
             token,
@@ -246,9 +250,11 @@ impl Lessor {
         let rule = if *owed > until { "never earlier" } else { rule };
         *owed = until.max(*owed);
         let deadline = now.service.leases().and_then(|leases| leases.deadline(token));
-        ensure(deadline >= Some(*owed), || {
-            format!("ends the lease of {token} at {deadline:?}, before {owed:?} ({rule})")
-        })
+        check!(
+            LeaderCoversPromises,
+            deadline >= Some(*owed),
+            "ends the lease of {token} at {deadline:?}, before {owed:?} ({rule})"
+        )
     }
 
     fn check_new_entries(&mut self, now: &Now<'_>) -> Result<(), String> {
@@ -261,20 +267,22 @@ impl Lessor {
             let token = match Change::from_entry(data) {
                 Some(Change::Expire { token }) => {
                     let owed = self.owed.get(&token).copied().unwrap_or_default();
-                    ensure(owed <= now.local, || {
-                        format!(
-                            "ends the lease of {token} at {:?}, before {owed:?} (leader's clock)",
-                            now.local
-                        )
-                    })?;
+                    check!(
+                        LeaseExpiresAfterPromises,
+                        owed <= now.local,
+                        "ends the lease of {token} at {:?}, before {owed:?} (leader's clock)",
+                        now.local
+                    )?;
                     token
                 }
                 Some(Change::Release { token, .. }) => token,
                 Some(Change::DropOwner { node }) => {
                     let owner = now.world.find(node).map(|index| now.world.process(index));
-                    ensure(owner.is_none_or(|owner| owner.leaving.is_some()), || {
-                        format!("frees the locks of {node}, which has not begun to leave (failed owners)")
-                    })?;
+                    check!(
+                        OnlyLeaverLosesLocks,
+                        owner.is_none_or(|owner| owner.leaving.is_some()),
+                        "frees the locks of {node}, which has not begun to leave (failed owners)"
+                    )?;
                     continue;
                 }
                 _ => continue,
@@ -336,10 +344,10 @@ impl Holder {
         };
         self.held.insert(id, (token, until));
         let allowed = self.allowed.get(&token);
-        ensure(!sees_replies || allowed >= Some(&until), || {
-            format!(
-                "has a lease of {token} until {until:?}, but its replies allow {allowed:?} (stamps, holder's clock)"
-            )
-        })
+        check!(
+            LeaseNeedsReply.unless(!sees_replies),
+            allowed >= Some(&until),
+            "has a lease of {token} until {until:?}, but its replies allow {allowed:?} (stamps, holder's clock)"
+        )
     }
 }

@@ -41,10 +41,10 @@ fn reply_is_reported_when_nothing_justifies_it() {
                 term: 1,
                 granted: true,
             },
-            "(one vote a term)",
+            "VoteNeedsRequest",
         ),
-        (append_reply(1, 1 << 20), "(rounds)"),
-        (append_reply(1 << 20, 1), "(quorum)"),
+        (append_reply(1, 1 << 20), "AckNeedsOfferedRound"),
+        (append_reply(1 << 20, 1), "AckNeedsStoredEntry"),
     ] {
         let mut sim = cluster();
         let (leader, node) = roles(&sim);
@@ -130,7 +130,7 @@ fn without(content: &Content, hides: fn(&Message) -> bool) -> Option<Content> {
 
 #[test]
 fn step_is_reported_when_the_message_for_it_has_not_arrived() {
-    expect_rule("(fresh voters)", |content| {
+    expect_rule("BootstrapVoteNeedsRequest", |content| {
         without(content, |message| *message == Message::BootstrapRequest)
     });
     expect_rule("creates a group with 1 votes", |content| {
@@ -138,7 +138,7 @@ fn step_is_reported_when_the_message_for_it_has_not_arrived() {
             matches!(message, Message::BootstrapVote { .. })
         })
     });
-    expect_rule("(own term)", |content| {
+    expect_rule("LeaderServesInOwnTerm", |content| {
         without(content, |message| matches!(message, Message::AppendReply { .. }))
     });
 }

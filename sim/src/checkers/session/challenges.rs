@@ -1,7 +1,6 @@
 //! Rules for M1: a process may answer it only if its challenge went to the same address, and not too long ago.
 
 use crate::checkers::truth::{M1, M2};
-use crate::checkers::{describe, ensure};
 use crate::observe::{Datagram, SimEvent};
 use crate::world::{NodeIndex, World};
 use quorate_core::{Duration, Instant};
@@ -20,6 +19,7 @@ pub(super) struct Openings {
     sent: BTreeMap<u64, (SocketAddr, Option<Instant>)>,
     /// The process that must not answer the M1 that it just received, the source address of that M1, and the reason.
     must_not_answer: Option<(NodeIndex, SocketAddr, String)>,
+    has_answered: bool,
 }
 
 impl Openings {
@@ -27,20 +27,25 @@ impl Openings {
         match *sim_event {
             SimEvent::Sent { datagram, .. } if datagram.head[1] == M1 => self.store(world, datagram),
             SimEvent::Sent { datagram, .. } if datagram.head[1] == M2 => {
-                let (Some((node, to, reason)), Some(sender)) = (&self.must_not_answer, datagram.sender)
-                else {
-                    return Ok(());
-                };
-                return ensure(*node != sender || *to != datagram.to, || {
-                    format!("{} answers an M1 {reason}", describe(world, sender))
-                });
+                self.has_answered |= self
+                    .must_not_answer
+                    .as_ref()
+                    .is_some_and(|&(node, to, _)| (Some(node), to) == (datagram.sender, datagram.to));
             }
             SimEvent::Arrived { node, datagram, .. } if datagram.head[1] == M1 => {
                 self.must_not_answer = self
                     .refusal_reason(world, node, datagram)
                     .map(|reason| (node, datagram.from, reason));
             }
-            SimEvent::Settled { .. } => self.must_not_answer = None,
+            SimEvent::Settled { .. } => {
+                if let Some((node, _, reason)) = self.must_not_answer.take() {
+                    return check!(
+                        StaleChallengeIsRefused,
+                        !std::mem::take(&mut self.has_answered),
+                        "{node} answers an M1 {reason}"
+                    );
+                }
+            }
             _ => {}
         }
         Ok(())
@@ -65,6 +70,6 @@ impl Openings {
         }
         let sent_at = sent_at.filter(|_| datagram.recipient == Some(node))?;
         let age = world.clock(world.process(node).host).saturating_since(sent_at);
-        (age > MAX_CHALLENGE_AGE).then(|| format!("that was sent {:.3} s ago", age.as_secs_f64()))
+        (age > MAX_CHALLENGE_AGE).then(|| format!("that was sent {age:.3?} ago"))
     }
 }

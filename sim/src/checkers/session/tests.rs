@@ -124,12 +124,8 @@ fn answer_is_reported_when_challenge_is_old_or_stolen() {
         (m2.number, m2.head[1]) = (6, 4);
         (m2.sender, m2.to) = (Some(A), m1.from);
         let fate = Fate::Arrives(sim.now());
-        expect_violation(
-            &mut sim,
-            &SimEvent::Sent { datagram: &m2, fate },
-            "session",
-            expected,
-        );
+        sim.notify(&SimEvent::Sent { datagram: &m2, fate });
+        expect_violation(&mut sim, &SimEvent::Settled { node: A }, "session", expected);
     }
 }
 

@@ -4,10 +4,9 @@ use quorate_core::UsageRow;
 
 #[test]
 fn usage_above_limit_is_reported() {
-    let sim = cluster();
     let row = |name, used| UsageRow { name, used, limit: 5 };
-    assert_eq!(check_limits(sim.world(), A, &[row("dials", 5)]), Ok(()));
-    let result = check_limits(sim.world(), A, &[row("dials", 5), row("sessions", 6)]);
+    assert_eq!(check_limits(A, &[row("dials", 5)]), Ok(()));
+    let result = check_limits(A, &[row("dials", 5), row("sessions", 6)]);
     let expected = result.expect_err("the checker reports a violation");
     assert!(expected.contains("exceeds a limit"), "{expected}");
     assert!(expected.contains("sessions: 6 of at most 5"), "{expected}");

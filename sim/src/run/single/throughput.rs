@@ -84,9 +84,11 @@ fn transfer(sim: &mut Sim<Users>, cluster: &Cluster, kbit: Option<u32>, bound: D
             begin(sim);
             sim.run_until(bound + 4 * REPEATED, is_done) && sim.now() - began <= bound
         });
-        if !is_fast {
-            sim.violate("calm", format!("{what} take more than {bound:?} on {path}"));
-        }
+        sim.expect(check!(
+            ThroughputFitsPath,
+            is_fast,
+            "{what} take more than {bound:?} on {path}"
+        ));
     };
     check(
         sim,
@@ -112,9 +114,12 @@ fn transfer(sim: &mut Sim<Users>, cluster: &Cluster, kbit: Option<u32>, bound: D
         &|sim| sim.with_app(follower, |users, cx| users.probe.attempt(cx, locks)),
         &|sim| sim.app(follower).probe.open_since().is_none(),
     );
-    if let Some(error) = sim.app(follower).probe.error() {
-        sim.violate("calm", format!("a request fails on {path}: {error}"));
-    }
+    let error = sim.app(follower).probe.error();
+    sim.expect(check!(
+        OperationsWorkInCalm,
+        error.is_none(),
+        "a request fails on {path}: {error:?}"
+    ));
 }
 
 /// Counts the datagrams and wake-ups of an idle cluster, and those of single locks. Nothing is lost, so nothing may be
@@ -160,14 +165,11 @@ pub(super) fn count_work(sim: &mut Sim<Users>, cluster: &Cluster) {
         let before = work(sim);
         act(sim);
         let used = (work(sim).0 - before.0, work(sim).1 - before.1);
-        if used.0 > datagrams || used.1 > wakes {
-            sim.violate(
-                "calm",
-                format!(
-                    "{what} need {used:?} datagrams and wake-ups; the bounds are {datagrams} and {wakes}"
-                ),
-            );
-        }
+        sim.expect(check!(
+            CalmWorkIsBounded,
+            used.0 <= datagrams && used.1 <= wakes,
+            "{what} need {used:?} datagrams and wake-ups; the bounds are {datagrams} and {wakes}"
+        ));
     };
     check("two idle seconds", (idle * 5 / 4, idle / 2), &|sim| {
         sim.run_for(Duration::from_secs(SECONDS.into()))

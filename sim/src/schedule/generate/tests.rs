@@ -223,7 +223,7 @@ fn cluster_settings_have_expected_shares() {
         count(|run| run.workload == Workload::default()),
         1.0 / 16.0
     ));
-    assert!(is_near(count(|run| run.program), 1.0 / 6.0));
+    assert!(is_near(count(|run| run.program), 1.0 / 4.0));
     for hosts in 3..=7 {
         assert!(is_near(
             share(runs.iter().filter(|run| run.hosts == hosts).count()),

@@ -2,7 +2,6 @@
 
 use super::{Ledger, Moment, RareEvent, ReplicaDiff, StoredEntry};
 use crate::checkers::consensus::view::{ReplicaSummary, View};
-use crate::checkers::ensure;
 use quorate_core::raft::{Command, Index, SeatChange, Term};
 use quorate_core::{LockMode, MAX_CLUSTER_SIZE};
 
@@ -57,24 +56,28 @@ impl Ledger {
         diff: &mut ReplicaDiff,
     ) -> Result<(), String> {
         let summary = &view.summary;
-        let Some(entry) = view.log.entry(index) else {
-            return Err(format!(
-                "the log of {} has a gap at entry {index}",
-                summary.raft_id
-            ));
-        };
+        let entry = require!(
+            LogIsWellFormed,
+            view.log.entry(index),
+            "the log of {} has a gap at entry {index}",
+            summary.raft_id
+        )?;
         let term = entry.term;
         let before = if index == 1 { Some(0) } else { view.term(index - 1) };
-        let Some(before) = before.filter(|&before| before <= term && term <= summary.term) else {
-            return Err(format!(
-                "the terms in the log of {} are out of order at entry {index}",
-                summary.raft_id
-            ));
-        };
+        let before = require!(
+            LogIsWellFormed,
+            before.filter(|&before| before <= term && term <= summary.term),
+            "the terms in the log of {} are out of order at entry {index}",
+            summary.raft_id
+        )?;
         let is_bootstrap = matches!(entry.command, Command::Bootstrap(_));
-        ensure(is_bootstrap == (index == 1), || {
-            format!("entry {index} of {} is {:?}", summary.raft_id, entry.command)
-        })?;
+        check!(
+            LogIsWellFormed,
+            is_bootstrap == (index == 1),
+            "entry {index} of {} is {:?}",
+            summary.raft_id,
+            entry.command
+        )?;
         let is_new = !self.entries.contains_key(&(index, term));
         let stored = self.entries.entry((index, term)).or_insert_with(|| StoredEntry {
             command: entry.command.clone(),
@@ -83,12 +86,15 @@ impl Ledger {
             // The leader may have abandoned the group in the step in which it appended and sent the entry.
             holders: self.leaders.get(&term).copied().into_iter().collect(),
         });
-        ensure(stored.command == entry.command && stored.before == before, || {
-            format!(
-                "entry {index} of term {term} is {:?} after term {before} in the log of {}, and {:?} after term {} elsewhere",
-                entry.command, summary.raft_id, stored.command, stored.before
-            )
-        })?;
+        check!(
+            LogsMatch,
+            stored.command == entry.command && stored.before == before,
+            "entry {index} of term {term} is {:?} after term {before} in the log of {}, and {:?} after term {} elsewhere",
+            entry.command,
+            summary.raft_id,
+            stored.command,
+            stored.before
+        )?;
         if !stored.holders.contains(&summary.raft_id) {
             stored.holders.push(summary.raft_id);
         }
@@ -130,34 +136,36 @@ impl Ledger {
         let (summary, rules) = (&view.summary, &self.rules);
         let leader = summary.raft_id;
         let (filled, allowed) = (view.seats.len(), rules.allowed_seats(MAX_CLUSTER_SIZE));
-        ensure(allowed.contains(&filled), || {
-            format!(
-                "{leader} changes seats so that {filled} are filled: must be {} to {}",
-                allowed.start(),
-                allowed.end()
-            )
-        })?;
+        check!(
+            SeatsAreInRange,
+            allowed.contains(&filled),
+            "{leader} changes seats so that {filled} are filled: must be {} to {}",
+            allowed.start(),
+            allowed.end()
+        )?;
         let mut names: Vec<u8> = view.seats.iter().map(|seat| seat.node.voter_index()).collect();
         names.sort_unstable();
-        ensure(
+        check!(
+            OneSeatPerName,
             rules.mode != LockMode::Voters || names.is_sorted_by(|a, b| a < b),
-            || format!("{leader} gives two seats to the same name: {:?}", view.seats),
+            "{leader} gives two seats to the same name: {:?}",
+            view.seats
         )?;
         let is_seat = |&at: &Index| matches!(view.log.entry(at), Some(entry) if matches!(entry.command, Command::Seat(_)));
         let pending = (summary.commit + 1..index).find(is_seat);
-        ensure(pending.is_none(), || {
-            format!(
-                "{leader} changes a seat before the previous change, entry {}, is committed",
-                pending.unwrap_or(0)
-            )
-        })?;
+        check!(
+            OneSeatChangeAtATime,
+            pending.is_none(),
+            "{leader} changes a seat before the previous change, entry {}, is committed",
+            pending.unwrap_or(0)
+        )?;
         let own: Option<Term> = view.term(summary.commit);
-        ensure(own == Some(summary.term), || {
-            format!(
-                "{leader} changes a seat in term {} before it has committed an entry of that term",
-                summary.term
-            )
-        })
+        check!(
+            SeatChangeNeedsOwnTerm,
+            own == Some(summary.term),
+            "{leader} changes a seat in term {} before it has committed an entry of that term",
+            summary.term
+        )
     }
 
     /// Checks that a group opens only when all locks of other groups have ended.
@@ -172,14 +180,13 @@ impl Ledger {
         let waited = at.local.saturating_since(info.joined.local);
         diff.rare_events.push(RareEvent::Opened);
         diff.opened_since = Some(info.joined.now);
-        ensure(waited >= self.rules.grace, || {
-            format!(
-                "{} opens the group {} after {:.3} s instead of {:.3} s",
-                view.summary.raft_id,
-                self.group,
-                waited.as_secs_f64(),
-                self.rules.grace.as_secs_f64()
-            )
-        })
+        check!(
+            GroupWaitsForGrace,
+            waited >= self.rules.grace,
+            "{} opens the group {} after {waited:.3?} instead of {:.3?}",
+            view.summary.raft_id,
+            self.group,
+            self.rules.grace
+        )
     }
 }

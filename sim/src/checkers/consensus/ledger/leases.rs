@@ -1,7 +1,6 @@
 //! Record of the locks that a group has granted, and of the end of each lease.
 
 use super::{Index, Ledger, ReplicaDiff, Term};
-use crate::checkers::ensure;
 use quorate_core::locks::{Change, Effect, Key, Table};
 use quorate_core::{Instant, RaftId};
 
@@ -70,7 +69,11 @@ impl Ledger {
             },
             _ => true,
         };
-        ensure(is_allowed, || format!("{change:?} has the effect {effect:?}"))
+        check!(
+            EffectFitsChange,
+            is_allowed,
+            "{change:?} has the effect {effect:?}"
+        )
     }
 
     /// Checks that the table shows a change that was just applied.
@@ -97,9 +100,11 @@ impl Ledger {
             Change::HandedOver => table.is_handed_over(),
             Change::Grant { .. } | Change::ForgetOwner { .. } | Change::Record { .. } => true,
         };
-        ensure(is_shown, || {
-            format!("{change:?} is committed, but the table does not show it")
-        })
+        check!(
+            TableShowsChange,
+            is_shown,
+            "{change:?} is committed, but the table does not show it"
+        )
     }
 
     /// Applies a committed change, and records the leases that it grants and ends. `end` is used for the latter.

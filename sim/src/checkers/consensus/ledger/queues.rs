@@ -3,7 +3,6 @@
 //! The order is computed only from the effects of the log entries. It uses neither the queue in the lock table nor
 //! the state of a leader. A waiter that was dropped or has cancelled no longer counts.
 
-use crate::checkers::ensure;
 use quorate_core::RaftId;
 use quorate_core::locks::{Change, Effect, Key, RequestNumber};
 use std::collections::BTreeMap;
@@ -55,11 +54,11 @@ impl Queues {
                 let next = self.next(key);
                 self.remove(key, owner, request);
                 let wrong = next.filter(|next| (next.owner, next.request) != (owner, request));
-                ensure(wrong.is_none(), || {
-                    format!(
-                        "{key} is granted to {owner} for its request {request} with token {token}, but {wrong:?} comes first"
-                    )
-                })
+                check!(
+                    QueueIsServedInOrder,
+                    wrong.is_none(),
+                    "{key} is granted to {owner} for its request {request} with token {token}, but {wrong:?} comes first"
+                )
             }
             Effect::Ended {
                 owner,

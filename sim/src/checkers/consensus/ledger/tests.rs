@@ -506,7 +506,7 @@ fn open_is_reported_when_grace_has_not_passed() {
     let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
     test.now = at(10);
     a.append(Command::Open);
-    test.expect_violation(&a, "after 9.000 s instead of 10.000 s");
+    test.expect_violation(&a, "after 9.000s instead of 10.000s");
 }
 
 #[test]

@@ -86,7 +86,7 @@ fn token_base_is_reported_below_wall_clock_or_floor() {
         |test: &mut BootstrapTest, base_offset| test.observed(B).summary.floor = test.wall_base + base_offset;
     let mut test = BootstrapTest::new();
     floor(&mut test, 6);
-    test.expect_violation(5, 0, "but the floor of process 1 on host");
+    test.expect_violation(5, 0, "but the floor of process 1 is");
     let mut test = BootstrapTest::new();
     floor(&mut test, 5);
     assert_eq!(test.bootstrap(test.seats(), 5, 0), Ok(()));

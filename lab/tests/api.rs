@@ -1,0 +1,84 @@
+//! Checks that the program of the random runs calls each public method.
+//!
+//! The test reads text. A name that several types have must occur at least once for each of them.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::Path;
+
+/// Types whose methods only read or build a value. They cannot meet a fault, and have unit tests.
+const VALUES: &[&str] = &[
+    "Bytes",
+    "Config",
+    "ConfigError",
+    "KeyRing",
+    "LockError",
+    "Locks",
+    "NodeId",
+    "PacketFilter",
+    "Schedule",
+    "SecretKey",
+    "WorkError",
+    "config::Tuning",
+    "config::WitnessUrl",
+    "locks::RunOutcome",
+    "status::ConsensusProblem",
+    "status::DropReason",
+    "status::Histogram",
+    "status::NotReady",
+    "status::Stats",
+    "witness::Error",
+];
+
+/// Methods that the program does not call, and the reason.
+const EXCEPTIONS: &[(&str, &str)] = &[
+    (
+        "Cluster::set_keys",
+        "the fault `rotate` changes the keys of all nodes",
+    ),
+    ("Cluster::topic", "it is `byte_topic` with a codec"),
+    (
+        "witness::Witness",
+        "the driver calls it, and the simulator implements it",
+    ),
+];
+
+/// Returns each method in `src/api.txt`, with its type. The functions are left out: they start real runtimes.
+fn methods(list: &str) -> Vec<(&str, &str)> {
+    let name = |text| str::split(text, ['<', '(', ':']).next().unwrap_or_default();
+    let (mut owner, mut is_function, mut methods) = ("", false, Vec::new());
+    for line in list.lines() {
+        if !line.starts_with(' ') {
+            owner = line.split([' ', '<', '(']).nth(1).unwrap_or_default();
+            is_function = line.starts_with("fn ");
+        } else if let Some((_, signature)) = line.split_once(" fn ") {
+            methods.extend((!is_function).then(|| (owner, name(signature))));
+        }
+    }
+    methods
+}
+
+#[test]
+fn random_program_calls_each_public_method() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let read = |path: &Path| fs::read_to_string(root.join(path)).expect("a file of the repository");
+    let files = fs::read_dir(root.join("sim/src/workload/program")).expect("the modules of the program");
+    let mut source = read("sim/src/workload/program.rs".as_ref());
+    source.extend(files.flatten().map(|file| read(&file.path())));
+
+    let list = read("src/api.txt".as_ref());
+    let mut owners = BTreeMap::<_, Vec<_>>::new();
+    for (owner, method) in methods(&list) {
+        let path = format!("{owner}::{method}");
+        if !VALUES.contains(&owner) && !EXCEPTIONS.iter().any(|&(name, _)| name == owner || name == path) {
+            owners.entry(method).or_default().push(owner);
+        }
+    }
+    assert!(owners.len() > 80, "the list has another format");
+    owners.retain(|method, owners| {
+        let calls =
+            [".{}(", ".{}::<", "::{}("].map(|call| source.matches(&call.replace("{}", method)).count());
+        calls.iter().sum::<usize>() < owners.len()
+    });
+    assert!(owners.is_empty(), "no random run calls {owners:?}");
+}

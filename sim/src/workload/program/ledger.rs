@@ -1,0 +1,141 @@
+//! What the tasks of all processes have really done.
+
+use crate::program::Env;
+use quorate_core::NodeId;
+use quorate_driver::Lease;
+use std::cell::{Cell, RefCell};
+use std::collections::{BTreeMap, BTreeSet};
+use std::rc::Rc;
+use std::time::SystemTime;
+
+/// The units of a lock that a holder has, and the capacity of the lock.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Share(pub(super) u32, pub(super) u32);
+
+impl Share {
+    pub(super) const EXCLUSIVE: Self = Self(u32::MAX, u32::MAX);
+    pub(super) const SHARED: Self = Self(1, u32::MAX);
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    /// Whether the documented assumptions hold, so that the holders of a lock never exceed its capacity.
+    is_exclusive: bool,
+    last_number: Cell<u64>,
+    /// The leases under which tasks work, by the numbers of their claims.
+    claims: RefCell<BTreeMap<u64, (Lease, Share)>>,
+    /// The messages that have reached a handler, with their receivers.
+    handled: RefCell<BTreeSet<(u64, NodeId)>>,
+    /// The messages whose senders were told that they have not run at a node, or with `None` at any node.
+    refused: RefCell<BTreeSet<(u64, Option<NodeId>)>>,
+    /// The last message that each receiver has handled from each lane.
+    newest: RefCell<BTreeMap<(u64, NodeId), u64>>,
+    /// The latest run of each job whose work has succeeded, and the number of such runs and of reports about other runs.
+    runs: RefCell<BTreeMap<String, (Option<SystemTime>, u64)>>,
+}
+
+/// The claim of a task that it holds a lock. It ends when it is dropped.
+pub(super) struct Claim(Rc<Ledger>, u64);
+
+impl Drop for Claim {
+    fn drop(&mut self) {
+        self.0.claims.borrow_mut().remove(&self.1);
+    }
+}
+
+impl Ledger {
+    pub(super) fn new(is_exclusive: bool) -> Self {
+        Self {
+            is_exclusive,
+            ..Self::default()
+        }
+    }
+
+    /// Returns a number that is higher than all earlier ones.
+    pub(super) fn next_number(&self) -> u64 {
+        self.last_number.update(|last| last + 1);
+        self.last_number.get()
+    }
+
+    /// Records that a task begins to use a lease, and checks that the lock has room for it.
+    pub(super) fn claim(self: &Rc<Self>, env: &Env, lease: &Lease, share: Share) -> Claim {
+        let number = self.next_number();
+        // A stranger that finds no member can be a cluster of its own.
+        if env.is_member() {
+            let mut claims = self.claims.borrow_mut();
+            claims.insert(number, (lease.clone(), share));
+            let is_valid =
+                |(other, _): &&(Lease, _)| other.key() == lease.key() && !other.remaining().is_zero();
+            let holders: Vec<_> = claims.values().filter(is_valid).collect();
+            let units: u64 = holders.iter().map(|(_, share)| u64::from(share.0)).sum();
+            check!(
+                WorkersFitCapacity.unless(!self.is_exclusive),
+                units <= share.1.into(),
+                "these leases have time left: {holders:?}"
+            )
+            .unwrap_or_else(|message| env.fail(message));
+        }
+        Claim(Rc::clone(self), number)
+    }
+
+    /// Returns the number of tasks that work under a lock.
+    pub(super) fn count_workers(&self, key: &str) -> usize {
+        let claims = self.claims.borrow();
+        claims.values().filter(|(lease, _)| lease.key() == key).count()
+    }
+
+    /// Returns whether a message has reached the handler of a node, or with `None` of any node.
+    pub(super) fn has_run(&self, number: u64, at: Option<NodeId>) -> bool {
+        let handled = self.handled.borrow();
+        let from_first = handled.range((number, NodeId::from_bytes([0; 16]))..);
+        let mut receivers = from_first.take_while(|&&(other, _)| other == number);
+        receivers.any(|&(_, node)| at.is_none_or(|at| at == node))
+    }
+
+    /// Checks a message that reaches a handler. A request for the holder of a lock has no lane.
+    pub(super) fn on_handled(&self, number: u64, lane: Option<u64>, node: NodeId) -> Result<(), String> {
+        let has_run = self.has_run(number, lane.map(|_| node));
+        check!(
+            RequestRunsAtMostOnce,
+            !has_run,
+            "message {number} reaches a handler again"
+        )?;
+        self.handled.borrow_mut().insert((number, node));
+        let refused = self.refused.borrow();
+        let is_refused = refused.contains(&(number, None)) || refused.contains(&(number, Some(node)));
+        check!(
+            RefusedRequestDoesNotRun,
+            !is_refused,
+            "message {number} runs after its refusal"
+        )?;
+        let Some(lane) = lane else { return Ok(()) };
+        let newest = self.newest.borrow_mut().insert((lane, node), number);
+        check!(
+            TopicKeepsOrder,
+            newest < Some(number),
+            "message {number} is handled after {newest:?}"
+        )
+    }
+
+    /// Checks an error that says that a message has not run.
+    pub(super) fn on_refused(&self, number: u64, at: Option<NodeId>) -> Result<(), String> {
+        self.refused.borrow_mut().insert((number, at));
+        check!(
+            RefusedRequestDoesNotRun,
+            !self.has_run(number, at),
+            "message {number} is refused after it has run"
+        )
+    }
+
+    /// Records a run whose work has succeeded, or with `None` a report that a run has failed or was missed.
+    pub(super) fn on_run(&self, key: &str, due: Option<SystemTime>) {
+        let mut runs = self.runs.borrow_mut();
+        let (latest, count) = runs.entry(key.into()).or_default();
+        (*latest, *count) = (due.max(*latest), *count + 1);
+    }
+
+    /// Returns the latest run of a job that has succeeded, and the number of calls of [`on_run`](Self::on_run).
+    pub(super) fn runs(&self, key: &str) -> (Option<SystemTime>, u64) {
+        self.runs.borrow().get(key).copied().unwrap_or_default()
+    }
+}

@@ -1,0 +1,264 @@
+//! Random operations on locks, elections, jobs and lists.
+
+use super::ledger::{Claim, Share};
+use super::{ELECTION, User};
+use quorate_core::{Duration, LockFilter, RunOutcome};
+use quorate_driver::locks::RunPlan;
+use quorate_driver::{Lease, LockBuilder, LockGuard};
+
+impl User {
+    pub(super) fn draw_ttl(&mut self) -> Duration {
+        self.random
+            .choose(&[Duration::from_secs(1), self.cluster.config().max_ttl])
+    }
+
+    fn draw_key(&mut self) -> String {
+        format!("lock {}", self.random.choose(&[0, 0, 0, 1, 1, 1, 2]))
+    }
+
+    /// Draws a text for metadata. A few are too long.
+    fn draw_text(&mut self) -> String {
+        "x".repeat(self.random.scale(1, 520) as usize)
+    }
+
+    fn draw_request(&mut self) -> (LockBuilder, Share) {
+        let (key, units) = (self.draw_key(), self.random.between(1, 3) as u32);
+        let (request, share) = match self.random.below(6) {
+            0 => (self.cluster.lock_shared(key), Share::SHARED),
+            1 => (self.cluster.semaphore("pool", 3).units(units), Share(units, 3)),
+            _ => (self.cluster.lock(key), Share::EXCLUSIVE),
+        };
+        let request = match self.random.below(6) {
+            0 => request.priority(units as u8),
+            1 => request.metadata("text", self.draw_text()),
+            2 => request.wait(self.random.scaled_millis(1, 2_000)),
+            _ => request,
+        };
+        (request.ttl(self.draw_ttl()), share)
+    }
+
+    pub(super) fn claim(&self, lease: &Lease, share: Share) -> Claim {
+        self.program.ledger.claim(&self.env, lease, share)
+    }
+
+    pub(super) async fn use_locks(&mut self) {
+        let ((request, share), time) = (self.draw_request(), self.random.scaled_millis(1, 2_000));
+        let result = match self.random.below(16) {
+            0..7 => request.acquire().await,
+            7..9 => request.try_acquire().await,
+            9..14 => return drop(request.run(|lease| self.work(lease, share, time)).await),
+            _ => return self.lock_all(time).await,
+        };
+        if let Ok(guard) = result {
+            self.hold(guard, share).await;
+        }
+    }
+
+    async fn lock_all(&mut self, time: Duration) {
+        let mut keys: Vec<_> = (0..self.random.below(4)).map(|_| self.draw_key()).collect();
+        keys.extend((1..self.random.scale(1, 40)).map(|number| format!("further {number}")));
+        let wait = self.random.choose(&[Duration::ZERO, time, Duration::MAX]);
+        let request = self.cluster.lock_all(&keys).ttl(self.draw_ttl()).wait(wait);
+        let Ok(guards) = request.acquire().await else {
+            return;
+        };
+        keys.sort();
+        keys.dedup();
+        let held = guards
+            .iter()
+            .filter(|guard| guard.is_held())
+            .map(|guard| guard.key());
+        self.report(check!(
+            AllLocksAreHeld,
+            held.eq(&keys),
+            "{keys:?} are requested, and {guards:?} returned"
+        ));
+        let _claims: Vec<_> = guards
+            .iter()
+            .map(|guard| self.claim(guard, Share::EXCLUSIVE))
+            .collect();
+        self.env.sleep(time).await;
+    }
+
+    /// Works in steps. The driver must run no step after the end of the lease.
+    pub(super) async fn work(&self, lease: Lease, share: Share, time: Duration) {
+        let _claim = self.claim(&lease, share);
+        lease.share(lease.token());
+        for _ in 0..4 {
+            self.env.sleep(time / 4).await;
+            self.report(check!(
+                WorkStopsWithLease,
+                lease.is_held(),
+                "work goes on after the end of {lease:?}"
+            ));
+        }
+    }
+
+    /// Uses a guard in several steps that follow each other closely, and releases it.
+    async fn hold(&mut self, guard: LockGuard, share: Share) {
+        let claim = self.claim(&guard, share);
+        for _ in 0..self.random.below(4) {
+            let (env, ttl, state) = (self.env.clone(), self.draw_ttl(), guard.state());
+            let time = Duration::from_micros(self.random.scale(100, 1_500_000));
+            let is_consistent = match self.random.below(16) {
+                0..5 => {
+                    env.timeout(time, guard.set_ttl(ttl)).await != Some(Ok(()))
+                        || guard.ttl() == ttl
+                        || !guard.is_held()
+                }
+                5 => {
+                    guard.stop_renewing();
+                    true
+                }
+                6 => {
+                    guard.give_up();
+                    true
+                }
+                7..9 => env.timeout(time, guard.changed(state)).await != Some(state),
+                9 => env.timeout(time, guard.at_risk()).await <= Some(self.cluster.config().max_ttl),
+                10 => env.timeout(time, guard.ended()).await.is_none() || !guard.is_held(),
+                _ => env.timeout(time, guard.lost()).await.is_none() || !guard.is_held(),
+            };
+            let is_consistent = is_consistent && guard.check().ok() == guard.is_held().then(|| guard.token());
+            self.report(check!(
+                LeaseIsConsistent,
+                is_consistent,
+                "the reports of {guard:?} contradict each other"
+            ));
+        }
+        drop(claim);
+        let lease = guard.lease();
+        if self.random.one_in(2) {
+            let _ = guard.release().await;
+        } else {
+            drop(guard);
+        }
+        self.report(check!(
+            ReleaseEndsLease,
+            !lease.is_held(),
+            "{lease:?} is held after its release"
+        ));
+    }
+
+    pub(super) async fn use_election(&mut self) {
+        let (value, time) = (self.draw_text(), self.random.scaled_millis(1, 2_000));
+        let election = self.cluster.elect(ELECTION).value(&value).ttl(self.draw_ttl());
+        let election = election.priority(self.random.below(2) as u8);
+        if self.random.one_in(2) {
+            // The loop would go on until the shutdown.
+            let leading = election.lead(|lease| self.work(lease, Share::EXCLUSIVE, time));
+            self.env.timeout(time * 8, leading).await;
+        } else if let Ok(leadership) = election.clone().campaign().await {
+            let claim = self.claim(&leadership, Share::EXCLUSIVE);
+            leadership.share(leadership.token());
+            let token = election.lease().map(|lease| lease.token());
+            let is_known = token == Some(leadership.token()) && leadership.value() == value;
+            self.report(check!(
+                LeaderKnowsItsLease.unless(!leadership.is_held()),
+                is_known,
+                "{leadership:?} has the lease {token:?}"
+            ));
+            self.env.sleep(time).await;
+            drop(claim);
+            let _ = leadership.step_down().await;
+        }
+    }
+
+    pub(super) async fn use_jobs(&mut self) {
+        let (time, fails) = (self.random.scaled_millis(1, 2_000), self.random.one_in(8));
+        let (key, period) = (
+            self.random.choose(&["job", "job", "other job"]),
+            Duration::from_secs(5),
+        );
+        let job = self.cluster.job(key).ttl(self.draw_ttl());
+        let job = match self.random.below(6) {
+            0 => job.timeout(time / 2).priority(1),
+            1 => job.wait(time).metadata("text", self.draw_text()),
+            2 => job.max_delay(time),
+            _ => job,
+        };
+        let (due, ledger) = (job.due(period), &self.program.ledger);
+        let is_skipped = match self.random.below(16) {
+            0 => return drop(job.last_run().await),
+            1 => return drop(self.cluster.list_jobs().await),
+            // The checker of runs says little about a job after a removal.
+            2 if key != "job" => return drop(job.remove_run().await),
+            2..6 => {
+                let plan = self.random.choose(&[
+                    RunPlan::At(due),
+                    RunPlan::Ended(due),
+                    RunPlan::UnlessWithin(period),
+                ]);
+                let result = job.begin_run(plan).await;
+                let is_skipped = matches!((&result, plan), (Ok(None), RunPlan::At(_)));
+                if let Ok(Some((guard, due))) = result {
+                    self.env.sleep(time).await;
+                    ledger.on_run(key, (!fails).then_some(due));
+                    let failure = RunOutcome::Failed {
+                        retry: self.random.one_in(2),
+                    };
+                    let _ = guard
+                        .finish_run(if fails { failure } else { RunOutcome::Succeeded })
+                        .await;
+                }
+                is_skipped
+            }
+            _ => {
+                let work = async |lease| {
+                    self.work(lease, Share::EXCLUSIVE, time).await;
+                    ledger.on_run(key, (!fails).then_some(due));
+                    if fails { Err(()) } else { Ok(()) }
+                };
+                job.once(due, work).await == Ok(None)
+            }
+        };
+        if is_skipped {
+            let (latest, _) = ledger.runs(key);
+            self.report(check!(
+                SkippedRunHasSucceeded,
+                latest >= Some(due),
+                "the run for {due:?} is skipped after {latest:?}"
+            ));
+        }
+    }
+
+    pub(super) async fn use_lists(&mut self) {
+        let (cluster, all) = (&self.cluster, LockFilter::new());
+        let (own, soon) = (cluster.id(), self.random.scaled_millis(1, 2_000));
+        let choice = self.random.below(8);
+        let mut pages = match choice {
+            0 => cluster.list_locks(all.metadata("text", "x*")),
+            1 => cluster.list_locks(all.owner(own)),
+            2 => cluster.list_locks(all).owner_name(&cluster.config().name),
+            3 => cluster.list_locks(all.contested()),
+            4 => cluster.list_locks(all.expires_within(soon)),
+            5 => cluster.list_locks(all.key("lock ?")),
+            _ => cluster.list_locks(all.held()),
+        };
+        let rows = match self.random.one_in(4) {
+            true => pages.next().await.and_then(Result::ok),
+            false => pages.all().await.ok(),
+        };
+        let rows = rows.unwrap_or_default();
+        let excluded = rows.iter().find(|row| match choice {
+            0 => row.get("text").is_none(),
+            1 => row.owner != own,
+            2 => cluster
+                .member(row.owner)
+                .is_some_and(|member| member.name != cluster.config().name),
+            4 => row.left.is_none_or(|left| left > soon),
+            _ => false,
+        });
+        self.report(check!(
+            PagesObeyFilter,
+            excluded.is_none(),
+            "filter {choice} selects {excluded:?}"
+        ));
+        if let Some(token) = rows
+            .get(self.random.below(rows.len() as u64) as usize)
+            .and_then(|row| row.token)
+        {
+            let _ = cluster.revoke(token).await;
+        }
+    }
+}

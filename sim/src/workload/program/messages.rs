@@ -1,0 +1,192 @@
+//! Random messages and requests, and their handler.
+
+use super::ledger::Ledger;
+use super::{ELECTION, User};
+use bytes::Bytes;
+use quorate_core::{Duration, NodeId};
+use quorate_driver::{Caller, MessageError, Topic};
+use std::rc::Rc;
+
+const TOPIC: &str = "echo";
+/// Length of the number and the lane at the start of each payload, in bytes.
+const HEADER: usize = 16;
+
+/// The two sequences of one task's messages that keep their order: those for single nodes, and those for all nodes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Lanes {
+    single: u64,
+    all: u64,
+}
+
+impl Lanes {
+    pub(super) fn new(ledger: &Ledger) -> Self {
+        let (single, all) = (ledger.next_number(), ledger.next_number());
+        Self { single, all }
+    }
+}
+
+/// Returns the number of a message, and its lane.
+fn read_header(payload: &[u8]) -> (u64, Option<u64>) {
+    let header = u128::from_le_bytes(payload.first_chunk().copied().unwrap_or_default());
+    (
+        header as u64,
+        Some((header >> 64) as u64).filter(|&lane| lane > 0),
+    )
+}
+
+impl User {
+    pub(super) fn topic(&self) -> Topic<Bytes, Bytes> {
+        self.cluster.byte_topic(TOPIC)
+    }
+
+    /// Creates a message of at most this size that differs from all others. A few are too long.
+    pub(super) fn draw_payload(&mut self, lane: Option<u64>, max_size: u64) -> Bytes {
+        let number = self.program.ledger.next_number();
+        let mut payload = [number, lane.unwrap_or(0)].map(u64::to_le_bytes).concat();
+        let max_size = if self.random.one_in(8) { max_size } else { 400 };
+        payload.resize(self.random.scale(HEADER as u64, max_size) as usize, number as u8);
+        payload.into()
+    }
+
+    /// Serves the topic. During the chaos, some handlers fail or take long.
+    pub(super) async fn serve(mut self) {
+        let topic = self.topic().concurrency(self.random.choose(&[1, 4, 256]));
+        self.keep_running(|user| {
+            let (program, env, node) = (Rc::clone(&user.program), user.env.clone(), user.cluster.id());
+            topic.serve(move |payload: Bytes, caller: Caller| {
+                let (number, lane) = read_header(&payload);
+                let (has_chaos, env) = (env.true_time() < program.until, env.clone());
+                let report = {
+                    let env = env.clone();
+                    move |result: Result<(), String>| result.unwrap_or_else(|message| env.fail(message))
+                };
+                report(program.ledger.on_handled(number, lane, node));
+                async move {
+                    if has_chaos && number % 8 == 0 {
+                        env.sleep(Duration::from_millis(env.random() % 1_000)).await;
+                    }
+                    if lane.is_none() {
+                        let shared = *caller.state::<u64>().await?;
+                        let token = caller.lease.and_then(|lease| lease.check().ok());
+                        report(check!(
+                            HandlerRunsUnderLease,
+                            token == Some(shared),
+                            "a handler has the token {token:?}, and the state of {shared}"
+                        ));
+                    }
+                    match has_chaos && number % 16 == 1 {
+                        true => Err("on purpose".into()),
+                        false => Ok(payload),
+                    }
+                }
+            })
+        })
+        .await;
+    }
+
+    /// Checks the result of a call for one node, or with `None` for any node. A message has no reply.
+    fn on_result(&self, payload: &Bytes, at: Option<NodeId>, result: Result<Option<Bytes>, MessageError>) {
+        let ((number, _), ledger) = (read_header(payload), &self.program.ledger);
+        self.report(match result {
+            Ok(Some(reply)) => check!(
+                ReplyComesFromHandler,
+                reply == payload && ledger.has_run(number, at),
+                "message {number} has a reply that its handler has not given"
+            ),
+            Err(error) if !error.may_have_run() => ledger
+                .on_refused(number, at)
+                .map_err(|message| format!("{message}: {error}")),
+            Ok(None) | Err(_) => Ok(()),
+        });
+    }
+
+    pub(super) async fn use_messages(&mut self, lanes: Lanes) {
+        let topic = self.topic().timeout(self.random.scaled_millis(1, 5_000));
+        match self.random.below(8) {
+            0..3 => self.send_to_one(&topic, lanes.single).await,
+            3 | 4 => self.send_to_all(topic, lanes.all).await,
+            5 => {
+                let payload = self.draw_payload(None, 5_000);
+                let result = self.cluster.elect(ELECTION).request(&topic, &payload).await;
+                self.on_result(&payload, None, result.map(Some));
+            }
+            _ => {
+                let (payload, shard) = (self.draw_payload(None, 5_000), self.draw_shard());
+                let result = self.shards().request(shard, &topic, &payload).await;
+                self.on_result(&payload, None, result.map(Some).map_err(|error| error.cause));
+            }
+        }
+    }
+
+    async fn send_to_one(&mut self, topic: &Topic<Bytes, Bytes>, lane: u64) {
+        let members = self.cluster.members();
+        let member = members.get(self.random.below(members.len() as u64 + 1) as usize);
+        let to = member.map_or(self.cluster.id(), |member| member.id);
+        // The longest bursts fill the window of the topic.
+        let burst = if self.random.one_in(4) {
+            self.random.scale(1, 600)
+        } else {
+            0
+        };
+        for _ in 0..burst {
+            let payload = self.draw_payload(Some(lane), 2_000);
+            if let Err(error) = topic.cast(to, &payload).await {
+                self.on_result(&payload, Some(to), Err(error));
+                break;
+            }
+        }
+        let payload = self.draw_payload(Some(lane), 100_000);
+        let result = match self.random.one_in(2) {
+            true => topic.send(to, &payload).await.map(|()| None),
+            false => topic.request(to, &payload).await.map(Some),
+        };
+        self.on_result(&payload, Some(to), result);
+    }
+
+    async fn send_to_all(&mut self, topic: Topic<Bytes, Bytes>, lane: u64) {
+        let (payload, with_self) = (self.draw_payload(Some(lane), 20_000), self.random.one_in(2));
+        let topic = if with_self { topic } else { topic.without_self() };
+        let mut receivers = Vec::new();
+        let mut on_answer = |user: &Self, from, result| {
+            receivers.push(from);
+            user.on_result(&payload, Some(from), result);
+        };
+        let result = match self.random.below(4) {
+            0 => {
+                let result = topic.cast_all(&payload).await;
+                return self.on_result(&payload, None, result.map(|()| None));
+            }
+            1 => topic.broadcast(&payload).await.map(|answers| {
+                answers
+                    .into_iter()
+                    .for_each(|answer| on_answer(self, answer.from, answer.result.map(|()| None)));
+            }),
+            2 => topic.request_all(&payload).await.map(|answers| {
+                answers
+                    .into_iter()
+                    .for_each(|answer| on_answer(self, answer.from, answer.result.map(Some)));
+            }),
+            _ => match topic.request_each(&payload).await {
+                Ok(mut answers) => {
+                    while let Some(answer) = answers.next().await {
+                        on_answer(self, answer.from, answer.result.map(Some));
+                    }
+                    // The stream also ends when the node stops.
+                    self.cluster.stats().await.map(drop).map_err(MessageError::from)
+                }
+                Err(error) => Err(error),
+            },
+        };
+        if let Err(error) = result {
+            return self.on_result(&payload, None, Err(error));
+        }
+        receivers.sort_unstable();
+        let is_complete =
+            receivers.is_sorted_by(|a, b| a < b) && receivers.contains(&self.cluster.id()) == with_self;
+        self.report(check!(
+            EachNodeAnswersOnce,
+            is_complete,
+            "a call for all nodes has the answers of {receivers:?}"
+        ));
+    }
+}

@@ -1,0 +1,179 @@
+//! The loops that run beside the random operations: shards, and a job with a schedule.
+
+use super::User;
+use super::ledger::Share;
+use crate::random::Random;
+use crate::schedule::Schedule;
+use quorate_core::{ClusterEvent, Duration};
+use quorate_driver::{Lease, Shards, WorkError};
+use std::rc::Rc;
+
+pub(super) const NAMED: &str = "tenants";
+pub(super) const NUMBERED: &str = "parts";
+pub(super) const SCHEDULED: &str = "scheduled";
+
+/// The settings on which all processes agree.
+#[derive(Debug)]
+pub(super) struct Plan {
+    /// The number of shards with names, and of shards with numbers.
+    pub(super) named: usize,
+    pub(super) numbered: usize,
+    pub(super) period: Duration,
+}
+
+impl Plan {
+    pub(super) fn draw(schedule: &Schedule) -> Self {
+        let mut random = Random::new(schedule.seed, "services", 0);
+        // A small table has 64 locks.
+        let most = if schedule.small { 6 } else { 24 };
+        Self {
+            named: random.scale(1, most) as usize,
+            numbered: random.scale(1, 4) as usize,
+            period: random.scaled_millis(1_000, 8_000),
+        }
+    }
+}
+
+impl User {
+    /// Runs a loop. During the chaos, it is sometimes dropped and started again.
+    pub(super) async fn keep_running<F>(&mut self, mut start: impl FnMut(&mut Self) -> F)
+    where
+        F: Future<Output = Result<(), WorkError>>,
+    {
+        let result = loop {
+            let limit = self.random.millis(1_000, 200_000);
+            let is_dropped = self.env.true_time() + limit < self.program.until;
+            let running = start(self);
+            if let Some(result) = self
+                .env
+                .timeout(if is_dropped { limit } else { Duration::MAX }, running)
+                .await
+            {
+                break result;
+            }
+        };
+        let is_leaving = self
+            .env
+            .timeout(Duration::ZERO, self.cluster.leaving())
+            .await
+            .is_some();
+        self.report(check!(
+            LoopEndsOnlyAtShutdown.unless(!self.env.is_member()),
+            is_leaving,
+            "a loop returns {result:?}"
+        ));
+    }
+
+    fn names(&self) -> impl Iterator<Item = String> + use<> {
+        (0..self.program.plan.named).map(|number| format!("t{number}"))
+    }
+
+    pub(super) fn shards(&self) -> Shards<String> {
+        self.cluster.named_shards(NAMED, self.names())
+    }
+
+    pub(super) fn draw_shard(&mut self) -> String {
+        format!("t{}", self.random.below(self.program.plan.named as u64))
+    }
+
+    /// Returns the work of a shard. During the chaos, it sometimes returns by itself.
+    fn shard_work<S>(&self) -> impl Fn(S, Lease) -> std::pin::Pin<Box<dyn Future<Output = ()>>> + use<S> {
+        let (program, env) = (Rc::clone(&self.program), self.env.clone());
+        move |_, lease| {
+            let (program, env) = (Rc::clone(&program), env.clone());
+            Box::pin(async move {
+                let _claim = program.ledger.claim(&env, &lease, Share::EXCLUSIVE);
+                lease.share(lease.token());
+                let time = Duration::from_millis(env.random() % 400_000);
+                let returns = env.true_time() + time < program.until;
+                env.timeout(
+                    if returns { time } else { Duration::MAX },
+                    lease.finish_requested(),
+                )
+                .await;
+                if lease.should_finish() {
+                    env.sleep(Duration::from_millis(env.random() % 200)).await;
+                }
+            })
+        }
+    }
+
+    pub(super) async fn run_shards(mut self) {
+        let start = |user: &mut Self| {
+            let (ttl, finish) = (user.draw_ttl(), user.random.choose(&[0, 100, 1_000]));
+            let named = user
+                .shards()
+                .ttl(ttl)
+                .finish_within(Duration::from_millis(finish));
+            let numbered = user.cluster.shards(NUMBERED, user.program.plan.numbered).ttl(ttl);
+            // For a while, this replica has only some of the names.
+            let some: Vec<_> = user.names().filter(|_| !user.random.one_in(4)).collect();
+            let (all, env) = (user.names(), user.env.clone());
+            let pause = user
+                .random
+                .millis(0, 20_000)
+                .min(user.program.until.saturating_since(env.true_time()));
+            let changing = named.clone();
+            let change_names = async move {
+                changing.set_names(some)?;
+                env.sleep(pause).await;
+                changing.set_names(all)?;
+                std::future::pending().await
+            };
+            let loops = first_of(named.run(user.shard_work()), numbered.run(user.shard_work()));
+            first_of(loops, change_names)
+        };
+        self.keep_running(start).await;
+    }
+
+    pub(super) async fn run_schedule(mut self) {
+        let start = |user: &mut Self| {
+            let (program, env, ttl) = (Rc::clone(&user.program), user.env.clone(), user.draw_ttl());
+            let (ledger, period, mut events) = (
+                Rc::clone(&program.ledger),
+                program.plan.period,
+                user.cluster.events(),
+            );
+            let job = user.cluster.job(SCHEDULED).ttl(ttl).every(period);
+            let running = job.backoff(period / 8, period).run(move |due, lease| {
+                let (program, env) = (Rc::clone(&program), env.clone());
+                async move {
+                    let _claim = program.ledger.claim(&env, &lease, Share::EXCLUSIVE);
+                    let (has_chaos, luck) = (env.true_time() < program.until, env.random() % 16);
+                    env.sleep(if has_chaos && luck == 0 {
+                        2 * period
+                    } else {
+                        period / 16
+                    })
+                    .await;
+                    if has_chaos && luck == 1 {
+                        return Err("on purpose");
+                    }
+                    program.ledger.on_run(SCHEDULED, Some(due));
+                    Ok(())
+                }
+            });
+            let count_reports = async move {
+                while let Some(event) = events.next().await {
+                    if matches!(event, ClusterEvent::RunFailed { key, .. } | ClusterEvent::RunsMissed { key, .. } if key == SCHEDULED)
+                    {
+                        ledger.on_run(SCHEDULED, None);
+                    }
+                }
+                std::future::pending().await
+            };
+            first_of(running, count_reports)
+        };
+        self.keep_running(start).await;
+    }
+}
+
+/// Runs two futures until one of them is done.
+async fn first_of<T>(first: impl Future<Output = T>, second: impl Future<Output = T>) -> T {
+    let (mut first, mut second) = (std::pin::pin!(first), std::pin::pin!(second));
+    std::future::poll_fn(|cx| match first.as_mut().poll(cx) {
+        std::task::Poll::Pending => second.as_mut().poll(cx),
+        done => done,
+    })
+    .await
+}
