@@ -122,11 +122,13 @@ impl Processes {
 
     /// Returns the processes in the session of this process, or in all sessions.
     fn candidates(&self) -> Vec<Process> {
-        let session = getsid(None);
+        let own = getsid(None);
+        // Most processes are often threads of the kernel, whose session is 0.
+        let counts = |session| session == own || (self.has_all_sessions && session != Ok(Pid::from_raw(0)));
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         entries
             .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-            .filter(|&pid| self.has_all_sessions || getsid(Some(Pid::from_raw(pid))) == session)
+            .filter(|&pid| counts(getsid(Some(Pid::from_raw(pid)))))
             .filter_map(Process::read)
             .collect()
     }
