@@ -86,8 +86,9 @@ pub(crate) fn run(agent: Agent) -> anyhow::Result<ExitCode> {
         options.log.unwrap_or_default(),
         options.log_format.unwrap_or_default(),
     )?;
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
+    // This runtime serves all connections that are ready before the node, which can then pack their calls into few
+    // datagrams. A worker of the other runtime would run the node after each request.
+    let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()?;
     let result = file.and_then(|file| runtime.block_on(serve(&agent.settings, file, &options)));
@@ -235,11 +236,12 @@ async fn reload_keys(path: Option<&Path>, cluster: &Cluster) {
     let Some(path) = path else {
         return warn!("SIGHUP reads the key file again, and there is none");
     };
-    let result = match read_keys(path) {
-        Ok(keys) => cluster.set_keys(keys).await.map_err(anyhow::Error::from),
-        Err(error) => Err(error),
+    let owned = path.to_owned();
+    let reload = async {
+        let keys = tokio::task::spawn_blocking(move || read_keys(&owned)).await??;
+        anyhow::Ok(cluster.set_keys(keys).await?)
     };
-    match result {
+    match reload.await {
         Ok(()) => info!("uses the keys in {}", path.display()),
         Err(error) => warn!("keeps its keys: {error:#}"),
     }

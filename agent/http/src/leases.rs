@@ -76,6 +76,8 @@ impl Offer {
 pub(crate) struct Terms {
     pub(crate) clock: ClientClock,
     pub(crate) on_close: OnClose,
+    /// Whether the connection stays open for further requests when the lock has ended.
+    pub(crate) is_reused: bool,
     /// Time from the grant to the first deadline, if the client will confirm the grant.
     pub(crate) confirm_within: Option<Duration>,
 }
@@ -145,7 +147,7 @@ impl Leases {
         let connection = Connection::new(&self, &mut held, terms.on_close);
         let mut locks = self.locks();
         // Locks whose connection was lost stay here until their leases have ended.
-        locks.retain(|_, held| !has_ended(held.guard.state()));
+        locks.retain(|_, held| held.connections > 0 || !has_ended(held.guard.state()));
         locks.insert(lease.token(), held);
         drop(locks);
         let start = (connection, api.cluster.clone(), state);
@@ -157,7 +159,12 @@ impl Leases {
             let line = body::line(&Line::new(&connection.lease, state, clock, &cluster));
             Some((line, (connection, cluster, state)))
         });
-        Ok(last_response(stream::once(first).chain(changes)))
+        let lines = stream::once(first).chain(changes);
+        Ok(if terms.is_reused {
+            body::lines(lines)
+        } else {
+            last_response(lines)
+        })
     }
 
     /// Returns a further response that holds a lock, and confirms the grant. The body is empty, and ends with the lease.

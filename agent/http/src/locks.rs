@@ -45,6 +45,8 @@ struct LockRequest {
     ttl_ms: Option<u64>,
     /// Time from the grant to the first deadline, which is extended when the client confirms the grant.
     confirm_ms: Option<u64>,
+    /// Whether the client uses the connection again after the lock, and passes it to no other process.
+    reuse: bool,
     mode: Mode,
     priority: u8,
     metadata: BTreeMap<String, String>,
@@ -153,6 +155,7 @@ pub(crate) async fn acquire(
     let terms = Terms {
         clock: ClientClock { arrived, now_ms },
         on_close,
+        is_reused: request.reuse,
         confirm_within: request.confirm_ms.map(Duration::from_millis),
     };
     Arc::clone(&api.leases).hold(guard, due, terms, api)

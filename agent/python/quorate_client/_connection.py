@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import errno
 import json
 import math
@@ -28,6 +29,9 @@ _MAX_PATH = 107 if sys.platform == "linux" else 103
 _MAX_LINE = 1 << 16
 # Maximum seconds of one wait. The system refuses very long timeouts.
 _MAX_WAIT = 3600.0
+# Maximum number of idle connections, and their maximum age in seconds. The agent closes them after 10 seconds.
+_MAX_IDLE = 16
+_IDLE_TIME = 5.0
 # Many scripts restore the default action of SIGPIPE, which ends the process.
 _SEND_FLAGS: int = getattr(socket, "MSG_NOSIGNAL", 0)
 
@@ -40,10 +44,20 @@ A fork takes it too, so that the child knows of each socket that it has inherite
 _connections: weakref.WeakSet[Connection] = weakref.WeakSet()
 # In a forked process: the connections that it keeps until it ends.
 _inherited: set[Connection] = set()
+# The connections that wait for their next request, the newest last.
+_idle: list[Connection] = []
+
+
+@atexit.register
+def _close_idle() -> None:
+    with state_lock:
+        while _idle:
+            _idle.pop().close()
 
 
 def _after_fork_in_child() -> None:
     try:
+        _close_idle()
         for connection in list(_connections):
             if connection.is_inheritable:
                 _inherited.add(connection)
@@ -71,7 +85,7 @@ class Agent:
 def pin(agent: Agent) -> Agent:
     """Returns an agent whose named socket depends neither on the environment nor on the working directory.
 
-    Both can change while a lock is held, and its release needs a new connection to the same agent.
+    Both can change while a lock is held, and its release needs another connection to the same agent.
     """
     named = agent.socket or os.environ.get("QUORATE_SOCKET")
     if not named:
@@ -131,7 +145,7 @@ def _check_owner(what: str, owner: int) -> None:
 class Connection:
     """The connection for one request. Closing it cancels the request, or ends its lock.
 
-    It uses HTTP/1.0, whose answers have no chunks. Each body of the agent consists of lines of JSON.
+    Each body of the agent consists of lines of JSON, and no chunk of HTTP ends within a line.
     """
 
     def __init__(self, agent: Agent) -> None:
@@ -148,6 +162,47 @@ class Connection:
         self._end = math.inf  # The time limit for the answer, on `time.monotonic`.
         self._unread = b""
         self._head_length = 0
+        self._last_lines = (b"", b"")  # The last two lines of the answer.
+        self._is_chunked = False
+        self.is_reused = False
+        self._idle_since = 0.0
+        self._user = (os.getpid(), os.geteuid())  # The agent knows the rights of a connection from its start.
+
+    def keep(self) -> None:
+        """Passes the socket to a later request if the answer is complete. Otherwise it does nothing."""
+        with state_lock, suppress(UnavailableError):
+            while self._is_chunked and self.receive() is not None:
+                pass
+            is_complete = self._last_lines == (b"0\r", b"\r") or not self._is_chunked
+            if is_complete and not self._unread and len(_idle) < _MAX_IDLE:
+                idle = Connection(self._agent)
+                idle._take_socket(self)
+                idle._idle_since = time.monotonic()
+                _idle.append(idle)
+
+    def _take_socket(self, other: Connection) -> None:
+        stream, other._socket = other._socket, None
+        self.close()
+        _connections.add(self)
+        self._socket = stream
+        self.peer, self.release_on_close, self._user = other.peer, other.release_on_close, other._user
+
+    def _take_idle(self) -> bool:
+        """Takes the socket of an idle connection to the same agent, and returns whether there was one."""
+        with state_lock:
+            for idle in _idle[::-1]:
+                is_fresh = time.monotonic() - idle._idle_since <= _IDLE_TIME
+                if is_fresh and (idle._agent, idle._user) != (self._agent, (os.getpid(), os.geteuid())):
+                    continue
+                # A signal handler may have taken it, or the agent may have closed it.
+                with suppress(ValueError):
+                    _idle.remove(idle)
+                    with suppress(UnavailableError):
+                        if is_fresh and idle.receive() is None and not idle.has_answer:
+                            self._take_socket(idle)
+                            return True
+                    idle.close()
+            return False
 
     def shut_down(self) -> None:
         """Closes the connection, and also its copies in forked processes."""
@@ -165,12 +220,16 @@ class Connection:
                 self._socket.close()
             _connections.discard(self)
 
-    async def connect(self, waiter: Waiter, timeout: float) -> None:
+    async def connect(self, waiter: Waiter, timeout: float, may_reuse: bool = True) -> None:
         """Connects to the agent. The answer has to arrive within `timeout` seconds from now."""
         self._end = time.monotonic() + timeout
-        self.has_answer = False
+        self.has_answer = self._is_chunked = False
         self._unread = b""
         self._head_length = 0
+        self.is_reused = may_reuse and self._take_idle()
+        if self.is_reused:
+            return
+        self._user = (os.getpid(), os.geteuid())
         if self._agent.address is None:
             await self._connect_unix(waiter)
         else:
@@ -253,7 +312,7 @@ class Connection:
 
     async def send(self, waiter: Waiter, method: str, path: str, body: bytes = b"") -> dict[str, Any]:
         """Sends the request, and returns the first line of the answer. Raises the error that the agent has sent."""
-        head = [f"{method} {path} HTTP/1.0", f"Host: {self._agent.address or 'localhost'}"]
+        head = [f"{method} {path} HTTP/1.1", f"Host: {self._agent.address or 'localhost'}"]
         head.append(f"Content-Length: {len(body)}")
         if self._agent.token:
             head.append(f"Authorization: Bearer {self._agent.token.strip()}")
@@ -276,14 +335,17 @@ class Connection:
 
     def receive(self) -> dict[str, Any] | None:
         """Returns the next line of JSON, or `None` if it has not arrived. Raises `UnavailableError` at the end."""
-        assert self._socket
         with state_lock, _expect_connection():
+            if not self._socket:
+                raise unavailable("the request has ended")
             while True:
                 line, is_complete, rest = self._unread.partition(b"\n")
                 if is_complete:
-                    self._unread = rest
-                    # The other lines are the head. A problem document contains its status itself.
+                    self._unread, self._last_lines = rest, (self._last_lines[1], line)
+                    self._is_chunked |= line.lower().startswith(b"transfer-encoding:")
+                    # The other lines are the head and the sizes of chunks. A problem document contains its status itself.
                     if line.startswith(b"{"):
+                        self._head_length = 0
                         with expect_form():
                             return dict(json.loads(line))
                     self._head_length += len(line) + 1
@@ -301,10 +363,19 @@ class Connection:
 
 
 async def request(agent: Agent, waiter: Waiter, method: str, path: str, timeout: float) -> dict[str, Any]:
-    """Sends a request on a new connection, and returns the answer."""
-    connection = Connection(agent)
+    """Sends a request on another connection, and returns the answer."""
+    connection, end = Connection(agent), time.monotonic() + timeout
     try:
         await connection.connect(waiter, timeout)
-        return await connection.send(waiter, method, path)
+        try:
+            answer = await connection.send(waiter, method, path)
+        except UnavailableError:
+            # The agent may have closed an idle socket just now.
+            if not connection.is_reused or connection.has_answer or time.monotonic() >= end:
+                raise
+            await connection.connect(waiter, end - time.monotonic(), may_reuse=False)
+            answer = await connection.send(waiter, method, path)
+        connection.keep()
+        return answer
     finally:
         connection.close()

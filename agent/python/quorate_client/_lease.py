@@ -104,6 +104,7 @@ class Request:
             "wait_ms": None if self.limit == math.inf else round(self.limit * 1000) - waited_ms,
             "ttl_ms": None if self.ttl is None else round(self.ttl * 1000),
             "confirm_ms": _CONFIRM_MS,
+            "reuse": not self.inherit,
             "mode": self.mode if self.capacity is None else {"units": self.units, "capacity": self.capacity},
             "priority": self.priority,
             "metadata": {"command": command, "pid": str(os.getpid()), **(self.metadata or {})},
@@ -344,6 +345,8 @@ class Lease:
         path = f"/v1/leases/{self.token}?secret={self._secret}{outcome}"
         try:
             answer = await request(self._options.agent, waiter, "DELETE", path, _ANSWER_TIME)
+            if not self._options.inherit:
+                self._connection.keep()
             return bool(answer.get("confirmed"))
         except LostError:
             raise

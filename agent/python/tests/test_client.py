@@ -231,6 +231,37 @@ class ClientTest(AgentTest):
                 self.start(end.name, "--dev")
                 self.assertTrue(waiter.result())
 
+    def test_locks_use_connections_again(self) -> None:
+        for agent in Agent(), self.tcp:
+            with self.subTest(agent=agent), mock.patch("socket.socket", wraps=socket.socket) as created:
+                for _ in range(50):
+                    self.assertTrue(quorate_client.lock("k", wait=0, agent=agent).release())
+                # Without reuse, each lock takes three. On a busy machine, the end of an answer can be late.
+                self.assertLess(created.call_count, 60)
+
+    def test_first_request_reaches_next_agent_when_idle_connections_are_closed(self) -> None:
+        for _ in range(2):
+            agent = self.start("restarted", "--dev")
+            self.assertTrue(quorate_client.lock("k", wait=0, agent=Agent(agent.socket)).release())
+            agent.kill()
+            os.unlink(agent.socket)
+
+    def test_lock_fails_at_once_when_agent_of_idle_connections_has_ended(self) -> None:
+        agent = self.start("ended", "--dev")
+        quorate_client.lock("k", agent=Agent(agent.socket)).release()
+        agent.kill()
+        with self.assertRaises(quorate_client.UnavailableError) as raised:
+            quorate_client.lock("k", wait=TIMEOUT, agent=Agent(agent.socket))
+        self.assertEqual(raised.exception.kind, "no-agent")
+
+    def test_lock_on_used_connection_is_free_at_once_when_process_is_killed(self) -> None:
+        work = "lock.release(); again = quorate_client.lock('k', ttl=30); print(flush=True); time.sleep(600)"
+        with start_client(self.agent.socket, work) as client:
+            assert client.stdout
+            client.stdout.readline()
+            client.kill()
+        quorate_client.lock("k", wait=15).release()
+
     def test_check_raises_when_another_thread_has_begun_release(self) -> None:
         agent = self.start("paused", "--dev")
         lock = quorate_client.lock("k", ttl=30, agent=Agent(agent.socket))

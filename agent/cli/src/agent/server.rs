@@ -91,7 +91,7 @@ fn describe_peer(stream: &UnixStream) -> String {
 }
 
 /// Serves TCP until the node has left. A thread of its own does it, so that a flood of requests does not occupy the
-/// threads of the node and the Unix socket.
+/// thread of the node and the Unix socket.
 pub(super) fn spawn_tcp(listener: TcpListener, api: Api, cluster: Cluster) -> anyhow::Result<()> {
     let spawn = || -> io::Result<_> {
         let listener = listener.into_std()?;
@@ -223,10 +223,11 @@ impl Server {
     }
 }
 
-/// Answers a request. A connection is protected while it waits for a lock, holds a lock, or receives a stream.
+/// Answers a request. A connection is protected while it waits for a lock, holds or releases a lock, or receives a stream.
 async fn answer(mut api: Api, slot: Arc<Slot>, request: Request<Incoming>) -> Result<Response<Body>, NoSlot> {
     let protection = match *request.method() {
         Method::POST => Some(slot.protect()?),
+        Method::DELETE if request.uri().path().starts_with("/v1/leases/") => slot.protect_release(),
         _ => None,
     };
     let Ok(response) = api.call(request.map(TimelyBody::new)).await;

@@ -285,6 +285,36 @@ fn further_request_never_runs_when_connection_has_held_a_lock() {
 }
 
 #[test]
+fn connection_holds_one_lock_after_another_when_it_is_reused() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    let (path, body) = (
+        "/v1/locks/k?release_on_close=true",
+        r#"{"ttl_ms":30000,"reuse":true}"#,
+    );
+    let mut stream = send(&agent, "POST", path, body);
+    let granted: Value = serde_json::from_str(&first_line(&stream, "{")).expect("JSON");
+    let [token, secret] = ["token", "secret"].map(|name| granted[name].as_str().expect("a grant"));
+    assert_eq!(
+        status(&agent, "DELETE", &format!("/v1/leases/{token}?secret={secret}")),
+        "200"
+    );
+    // The last chunk of the answer has the length 0.
+    assert_eq!(first_line(&stream, "0"), "0");
+
+    let length = body.len();
+    write!(
+        stream,
+        "POST {path} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {length}\r\n\r\n{body}"
+    )
+    .expect("a request");
+    assert!(!first_line(&stream, "{").contains(token));
+    assert_eq!(agent.count("k", "holders"), 1);
+    drop(stream);
+    assert!(time_until_free(&agent) < LONG_TTL / 2);
+}
+
+#[test]
 fn log_names_caller_when_lock_is_revoked() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);

@@ -4,31 +4,39 @@
 //! they end in the same way as after the close of the socket.
 
 use std::io;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd as _, OwnedFd};
 use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
 use tokio::net::UnixStream;
 
+/// Linux reports `EPOLLHUP` with any interest, and one closed direction does not cause that event. This interest has no
+/// other events, whereas a socket becomes writable again whenever its client reads.
+#[cfg(target_os = "linux")]
+const INTEREST: Interest = Interest::PRIORITY;
+#[cfg(not(target_os = "linux"))]
+const INTEREST: Interest = Interest::WRITABLE;
+
 /// Watches a connection. It has its own copy of the file, because clearing the readiness would stall the server's writes.
-pub(super) struct Hangup(UnixStream);
+pub(super) struct Hangup(AsyncFd<OwnedFd>);
 
 impl Hangup {
+    #[allow(
+        deprecated,
+        reason = "it is sound with an `OwnedFd`, and its replacement is an unsafe function"
+    )]
     pub(super) fn new(stream: &UnixStream) -> io::Result<Self> {
-        let copy = stream.as_fd().try_clone_to_owned()?;
-        UnixStream::from_std(copy.into()).map(Self)
+        AsyncFd::with_interest(stream.as_fd().try_clone_to_owned()?, INTEREST).map(Self)
     }
 
     /// Waits until the client has closed both directions, also if it has left bytes unread. Cancel safe.
     pub(super) async fn wait(&self) {
         // It fails only while the runtime ends.
-        while let Ok(ready) = self.0.ready(Interest::WRITABLE).await {
-            // This is `EPOLLHUP`, which one closed direction does not cause.
-            if ready.is_write_closed() {
+        while let Ok(mut event) = self.0.ready(INTEREST).await {
+            // Each interest shows only one of the two.
+            if event.ready().is_read_closed() || event.ready().is_write_closed() {
                 return;
             }
-            // This clears the readiness, so that the loop waits for the next event.
-            let _: io::Result<()> = self
-                .0
-                .try_io(Interest::WRITABLE, || Err(io::ErrorKind::WouldBlock.into()));
+            event.clear_ready();
         }
     }
 }

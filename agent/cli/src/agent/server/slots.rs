@@ -144,6 +144,14 @@ impl Slot {
         state.protected += 1;
         Ok(Protection(Arc::clone(self)))
     }
+
+    /// Protects the connection during a release, also beyond the limit. A connection that is used again can be the oldest.
+    pub(super) fn protect_release(self: &Arc<Self>) -> Option<Protection> {
+        let mut state = self.slots.state();
+        state.evictable.remove(&self.number)?;
+        state.protected += 1;
+        Some(Protection(Arc::clone(self)))
+    }
 }
 
 impl Drop for Slot {
@@ -181,5 +189,24 @@ impl fmt::Display for NoSlot {
             f,
             "{listener} has {limit} connections for locks and streams, which is its limit: try again when one has ended"
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn oldest_connection_is_not_evicted_during_release() {
+        let slots = Slots::new("a listener", 5);
+        let [oldest, idle, others @ ..] = [(); 5].map(|()| Arc::new(slots.take_or_evict().expect("room")));
+        let _locks = others
+            .each_ref()
+            .map(|slot| slot.protect().expect("room for locks"));
+        let _release = oldest.protect_release().expect("no limit");
+        tokio::time::sleep(MIN_AGE).await;
+        assert!(slots.take_or_evict().is_none());
+        assert!(timeout(MIN_AGE, idle.evicted()).await.is_ok());
+        assert!(timeout(RETRY, oldest.evicted()).await.is_err());
     }
 }
