@@ -2,6 +2,7 @@
 
 pub(crate) mod agent;
 pub(crate) mod etcd;
+pub(crate) mod postgres;
 pub(crate) mod redis;
 mod results;
 pub(crate) mod sandbox;
@@ -31,6 +32,7 @@ const MAX_WARM_UP_MILLIS: u64 = 1_000;
 pub(crate) enum Product {
     Agent,
     Etcd,
+    Postgres,
     Redis,
     Zookeeper,
 }
@@ -40,6 +42,7 @@ impl Product {
         match self {
             Self::Agent => &[System::Agent],
             Self::Etcd => &[System::Etcd],
+            Self::Postgres => &[System::Postgres],
             Self::Redis => &[System::Redlock, System::Redis],
             Self::Zookeeper => &[System::Zookeeper],
         }
@@ -55,6 +58,7 @@ pub(crate) enum System {
     DroppedGuard,
     Agent,
     Etcd,
+    Postgres,
     Redlock,
     Redis,
     Zookeeper,
@@ -67,6 +71,7 @@ impl System {
             Self::DroppedGuard => "quorate, dropped guard",
             Self::Agent => "quorate agent",
             Self::Etcd => "etcd",
+            Self::Postgres => "one Postgres",
             Self::Redlock => "Redlock",
             Self::Redis => "one Redis",
             Self::Zookeeper => "ZooKeeper",

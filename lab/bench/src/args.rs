@@ -33,7 +33,7 @@ pub(crate) enum Command {
     /// Measure requests and broadcasts over loopback. Compares requests with plain sockets (the baseline).
     Messages(Messages),
     /// Measure the rates of locks and the failover, over loopback. Compares rates with plain sockets (the
-    /// baseline), or with other systems: `quorate-bench --against etcd,redis,zookeeper`.
+    /// baseline), or with other systems: `quorate-bench --against etcd,postgres,redis,zookeeper`.
     Locks(Locks),
     /// Run one process of a benchmark, which takes orders on standard input.
     #[command(hide = true)]

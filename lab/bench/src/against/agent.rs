@@ -1,33 +1,62 @@
-//! A client of `quorate agent`, over its Unix socket. Each request has a connection of its own, as with the command.
+//! A client of `quorate agent`, over its Unix socket. It keeps one connection for its lock, and one for the releases.
 
 use super::servers::Status;
 use anyhow::{Context as _, ensure};
+use serde::Deserialize;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::UnixStream;
 
-/// Sends a request. Returns the first line of the answer's body, and the connection.
-async fn request(socket: &Path, method: &str, path: &str) -> anyhow::Result<(Value, UnixStream)> {
-    let mut stream = UnixStream::connect(socket).await?;
-    // With HTTP/1.0, the body has no chunks.
-    let head = format!("{method} {path} HTTP/1.0\r\nContent-Length: 0\r\n\r\n");
-    stream.write_all(head.as_bytes()).await?;
-    let mut lines = BufReader::new(&mut stream).lines();
-    let status = lines
-        .next_line()
-        .await?
-        .context("the agent has closed the connection")?;
-    while lines.next_line().await?.is_some_and(|line| !line.is_empty()) {}
-    let body = lines.next_line().await?.unwrap_or_default();
-    ensure!(status.starts_with("HTTP/1.0 2"), "{method}: {status}: {body}");
-    Ok((serde_json::from_str(&body).unwrap_or_default(), stream))
+struct Connection {
+    stream: BufReader<UnixStream>,
+    line: String,
+}
+
+impl Connection {
+    async fn open(socket: &Path) -> anyhow::Result<Self> {
+        Ok(Self {
+            stream: BufReader::new(UnixStream::connect(socket).await?),
+            line: String::new(),
+        })
+    }
+
+    /// Reads up to the next line that begins with one of these characters.
+    async fn skip_to(&mut self, first: &[char]) -> anyhow::Result<&str> {
+        loop {
+            self.line.clear();
+            let length = self.stream.read_line(&mut self.line).await?;
+            ensure!(length > 0, "the agent has closed the connection");
+            if self.line.starts_with(first) {
+                return Ok(&self.line);
+            }
+        }
+    }
+
+    /// Sends a request, and returns the first line of the answer's body. It skips the rest of the earlier answer.
+    async fn request<T: DeserializeOwned>(
+        &mut self,
+        method: &str,
+        path: &str,
+        body: &str,
+    ) -> anyhow::Result<T> {
+        let length = body.len();
+        let request =
+            format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{body}");
+        self.stream.write_all(request.as_bytes()).await?;
+        let is_success = self.skip_to(&['H']).await?.starts_with("HTTP/1.1 2");
+        let line = self.skip_to(&['{', '[']).await?;
+        ensure!(is_success, "{method}: {line}");
+        Ok(serde_json::from_str(line)?)
+    }
 }
 
 pub(super) async fn status(socket: &Path) -> anyhow::Result<Status> {
-    let (status, _) = request(socket, "GET", "/v1/status").await?;
+    let mut connection = Connection::open(socket).await?;
+    let status: Value = connection.request("GET", "/v1/status", "").await?;
     ensure!(status["ready"] == true, "not ready: {}", status["warnings"]);
-    let (members, _) = request(socket, "GET", "/v1/members").await?;
+    let members: Value = connection.request("GET", "/v1/members", "").await?;
     let mut members = members.as_array().into_iter().flatten();
     Ok(Status {
         version: status["version"]
@@ -38,32 +67,44 @@ pub(super) async fn status(socket: &Path) -> anyhow::Result<Status> {
     })
 }
 
+#[derive(Deserialize)]
+struct Grant {
+    token: String,
+    secret: String,
+}
+
 pub(crate) struct Lock {
-    socket: PathBuf,
     path: String,
-    /// The path of the lease, and the connection that holds it.
-    held: Option<(String, UnixStream)>,
+    holding: Connection,
+    releasing: Connection,
+    grant: Option<Grant>,
 }
 
 impl Lock {
-    pub(crate) fn new(socket: &Path, key: &str) -> Self {
-        Self {
-            socket: socket.into(),
+    pub(crate) async fn connect(socket: &Path, key: &str) -> anyhow::Result<Self> {
+        Ok(Self {
             path: format!("/v1/locks/{key}"),
-            held: None,
-        }
+            holding: Connection::open(socket).await?,
+            releasing: Connection::open(socket).await?,
+            grant: None,
+        })
     }
 
     pub(crate) async fn acquire(&mut self) -> anyhow::Result<()> {
-        let (granted, connection) = request(&self.socket, "POST", &self.path).await?;
-        let fields = granted["token"].as_str().zip(granted["secret"].as_str());
-        let (token, secret) = fields.context("the grant has no token or no secret")?;
-        self.held = Some((format!("/v1/leases/{token}?secret={secret}"), connection));
+        self.grant = Some(
+            self.holding
+                .request("POST", &self.path, r#"{"reuse":true}"#)
+                .await?,
+        );
         Ok(())
     }
 
     pub(crate) async fn release(&mut self) -> anyhow::Result<()> {
-        let (lease, _connection) = self.held.take().context("the lock was not held")?;
-        request(&self.socket, "DELETE", &lease).await.map(drop)
+        let Grant { token, secret } = self.grant.take().context("the lock was not held")?;
+        let path = format!("/v1/leases/{token}?secret={secret}");
+        self.releasing
+            .request("DELETE", &path, "")
+            .await
+            .map(|IgnoredAny| ())
     }
 }

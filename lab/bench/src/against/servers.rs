@@ -1,7 +1,7 @@
 //! Finds, configures and starts the servers of other systems.
 
 use super::sandbox::Sandbox;
-use super::{Product, agent, etcd, redis, zookeeper};
+use super::{Product, agent, etcd, postgres, redis, zookeeper};
 use crate::locks::clients::Target;
 use anyhow::{Context as _, bail};
 use core::net::SocketAddr;
@@ -29,6 +29,7 @@ const DEBIAN_LOGGER: &str = "/usr/share/java/slf4j-simple.jar";
 pub(crate) enum Program {
     Agent(PathBuf),
     Etcd(PathBuf),
+    Postgres(PathBuf),
     Redis(PathBuf),
     Zookeeper { java: PathBuf, classes: Vec<PathBuf> },
 }
@@ -41,6 +42,9 @@ impl Program {
                 Self::Agent(in_path("quorate").ok_or("`quorate` is not in PATH: see docs/guide/install.md")?)
             }
             Product::Etcd => Self::Etcd(executable("etcd", "etcd-server")?),
+            Product::Postgres => Self::Postgres(in_path("postgres").ok_or(
+                "`postgres` is not in PATH: on Debian, run `apt-get install postgresql`, and add /usr/lib/postgresql/*/bin",
+            )?),
             Product::Redis => Self::Redis(executable("redis-server", "redis-server")?),
             Product::Zookeeper => Self::Zookeeper {
                 classes: zookeeper_classes()?,
@@ -166,12 +170,14 @@ impl<'a> Servers<'a> {
     pub(crate) fn spawn(&mut self, index: usize) -> anyhow::Result<()> {
         let (Program::Agent(path)
         | Program::Etcd(path)
+        | Program::Postgres(path)
         | Program::Redis(path)
         | Program::Zookeeper { java: path, .. }) = &self.program;
         let (server, mut command) = (&self.servers[index], Command::new(path));
         match &self.program {
             Program::Agent(_) => self.configure_agent(index, &mut command),
             Program::Etcd(_) => self.configure_etcd(index, &mut command),
+            Program::Postgres(_) => postgres::configure(&mut command, &server.folder, server.client.port())?,
             Program::Redis(_) => {
                 let port = server.client.port().to_string();
                 command.args(["--bind", "127.0.0.1", "--port", &port, "--save", ""]);
@@ -273,6 +279,7 @@ impl<'a> Servers<'a> {
         match self.program {
             Program::Agent(_) => Target::Agent(self.servers[node].socket()),
             Program::Etcd(_) => Target::Etcd(self.servers[node].client),
+            Program::Postgres(_) => Target::Postgres(self.servers[0].client),
             Program::Redis(_) => Target::Redis(self.servers.iter().map(|server| server.client).collect()),
             Program::Zookeeper { .. } => Target::Zookeeper(self.servers[node].client),
         }
@@ -318,6 +325,7 @@ impl<'a> Servers<'a> {
         match self.program {
             Program::Agent(_) => agent::status(&server.socket()).await,
             Program::Etcd(_) => etcd::status(addr).await,
+            Program::Postgres(_) => postgres::status(addr).await,
             Program::Redis(_) => redis::status(addr).await,
             Program::Zookeeper { .. } => zookeeper::status(addr).await,
         }

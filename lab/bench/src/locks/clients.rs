@@ -1,6 +1,6 @@
 //! The client loops that all systems share. They run in the child processes. Clients of other systems need tokio.
 
-use crate::against::{agent, etcd, redis, zookeeper};
+use crate::against::{agent, etcd, postgres, redis, zookeeper};
 use crate::child::ORDER_TIMEOUT;
 use crate::load::{Tally, Window};
 use crate::protocol::{PairsDone, Report};
@@ -8,9 +8,9 @@ use crate::runtime::Runtime;
 use anyhow::Context as _;
 use core::net::SocketAddr;
 use core::time::Duration;
-use futures_util::StreamExt as _;
 use futures_util::future::try_join_all;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{StreamExt as _, TryFutureExt as _};
 use quorate::{Cluster, LockBuilder, LockGuard};
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
@@ -35,6 +35,7 @@ pub(crate) enum Target {
     },
     Agent(PathBuf),
     Etcd(SocketAddr),
+    Postgres(SocketAddr),
     Redis(Vec<SocketAddr>),
     Zookeeper(SocketAddr),
 }
@@ -94,6 +95,7 @@ enum Lock {
     },
     Agent(agent::Lock),
     Etcd(etcd::Lock),
+    Postgres(postgres::Lock),
     Redis(redis::Lock),
     Zookeeper(zookeeper::Lock),
 }
@@ -107,6 +109,7 @@ impl Lock {
             }
             Self::Agent(lock) => lock.acquire().await,
             Self::Etcd(lock) => lock.acquire().await,
+            Self::Postgres(lock) => lock.acquire().await,
             Self::Redis(lock) => lock.acquire().await,
             Self::Zookeeper(lock) => lock.acquire().await,
         }
@@ -125,13 +128,15 @@ impl Lock {
             }
             Self::Agent(lock) => lock.release().await,
             Self::Etcd(lock) => lock.release().await,
+            Self::Postgres(lock) => lock.release().await,
             Self::Redis(lock) => lock.release().await,
             Self::Zookeeper(lock) => lock.release().await,
         }
     }
 }
 
-/// Returns one client per key. They share their connections, as the clients of quorate share a node.
+/// Returns one client per key. Where the system allows it, they share their connections, as the clients of quorate share
+/// a node.
 async fn connect(target: Target, cluster: Option<&Cluster>, keys: &[String]) -> anyhow::Result<Vec<Lock>> {
     Ok(match target {
         Target::Quorate { confirms } => {
@@ -144,10 +149,20 @@ async fn connect(target: Target, cluster: Option<&Cluster>, keys: &[String]) -> 
                 })
                 .collect()
         }
-        Target::Agent(socket) => keys
-            .iter()
-            .map(|key| Lock::Agent(agent::Lock::new(&socket, key)))
-            .collect(),
+        Target::Agent(socket) => {
+            try_join_all(
+                keys.iter()
+                    .map(|key| agent::Lock::connect(&socket, key).map_ok(Lock::Agent)),
+            )
+            .await?
+        }
+        Target::Postgres(addr) => {
+            try_join_all(
+                keys.iter()
+                    .map(|key| postgres::Lock::connect(addr, key).map_ok(Lock::Postgres)),
+            )
+            .await?
+        }
         Target::Etcd(addr) => etcd::locks(addr, keys)
             .await?
             .into_iter()

@@ -49,7 +49,11 @@ impl<'a> Deployment<'a> {
         program: &Program,
         sandbox: &'a Sandbox,
     ) -> anyhow::Result<Self> {
-        let count = if system == System::Redis { 1 } else { args.nodes };
+        let count = if matches!(system, System::Postgres | System::Redis) {
+            1
+        } else {
+            args.nodes
+        };
         let mut servers = Servers::start(program.clone(), count, sandbox)?;
         let (_, version) = servers.await_leader()?;
         let clients = (1..=args.nodes).map(|number| Child::spawn(format!("client-{number}"), args.settings));

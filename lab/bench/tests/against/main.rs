@@ -28,28 +28,28 @@ fn failure(servers: &str, args: &str) -> String {
 
 #[test]
 fn missing_systems_are_skipped_with_advice() -> anyhow::Result<()> {
-    let args = "--json --against etcd,redis,zookeeper,etcd --seconds 1 --case contended_8_spread";
+    let args = "--json --against etcd,postgres,redis,zookeeper,etcd --seconds 1 --case contended_8_spread";
     let output = bench("none", args).output()?;
     assert!(output.status.success(), "{output:?}");
     let lines = str::from_utf8(&output.stdout)?.lines().map(serde_json::from_str);
     let lines: Vec<Value> = lines.collect::<Result<_, _>>()?;
-    assert_eq!(lines.len(), 6, "{lines:?}");
-    for (line, name) in lines.iter().zip(["etcd", "redis", "zookeeper"]) {
+    assert_eq!(lines.len(), 7, "{lines:?}");
+    for (line, name) in lines.iter().zip(["etcd", "postgres", "redis", "zookeeper"]) {
         assert!(line["case"] == "skipped" && line["what"] == name, "{line}");
         assert!(str::from_utf8(&output.stderr)?.contains(&format!("apt-get install {name}")));
     }
-    for (line, system) in lines[3..].iter().zip(["quorate", "dropped_guard"]) {
+    for (line, system) in lines[4..].iter().zip(["quorate", "dropped_guard"]) {
         assert!(line["system"] == system && line["checked_holds"] == 160, "{line}");
     }
-    assert_eq!(lines[5]["event"], "summary");
-    assert_eq!(lines[5]["cases"], Value::from(&lines[..5]));
+    assert_eq!(lines[6]["event"], "summary");
+    assert_eq!(lines[6]["cases"], Value::from(&lines[..6]));
     Ok(())
 }
 
 #[test]
 fn invalid_arguments_are_explained() {
     for (args, expected) in [
-        ("--against=consul", "etcd, redis, zookeeper"),
+        ("--against=consul", "etcd, postgres, redis, zookeeper"),
         (
             "locks --against etcd --case leader_stopped",
             "choose from pair_leader",
