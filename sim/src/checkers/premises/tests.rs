@@ -138,7 +138,7 @@ fn step_is_reported_when_the_message_for_it_has_not_arrived() {
             matches!(message, Message::BootstrapVote { .. })
         })
     });
-    expect_rule("LeaderServesInOwnTerm", |content| {
+    expect_rule("LeaderCountsOnlyAnswers", |content| {
         without(content, |message| matches!(message, Message::AppendReply { .. }))
     });
 }
