@@ -28,19 +28,11 @@ pub(super) fn configure(server: &mut Command, folder: &Path, port: u16) -> anyho
         "initdb: {}",
         String::from_utf8_lossy(&output.stderr)
     );
+    server.args(["-D", "data", "-h", "127.0.0.1", "-k", "", "-p", &port.to_string()]);
     // The sessions of one slice can overlap with those of the next.
-    server.args([
-        "-D",
-        "data",
-        "-h",
-        "127.0.0.1",
-        "-k",
-        "",
-        "-N",
-        "300",
-        "-p",
-        &port.to_string(),
-    ]);
+    server.arg("--max_connections=300");
+    // A killed server would otherwise leave files in /dev/shm.
+    server.arg("--dynamic_shared_memory_type=mmap");
     Ok(())
 }
 
