@@ -1,4 +1,4 @@
-//! What the tasks of all processes have really done.
+//! The true history of the tasks of all processes.
 
 use crate::program::Env;
 use quorate_core::NodeId;
@@ -26,7 +26,7 @@ pub(super) struct Ledger {
     claims: RefCell<BTreeMap<u64, (Lease, Share)>>,
     /// The messages that have reached a handler, with their receivers.
     handled: RefCell<BTreeSet<(u64, NodeId)>>,
-    /// The messages whose senders were told that they have not run at a node, or with `None` at any node.
+    /// The messages whose error promises that they have not run at a node, or with `None` at any node.
     refused: RefCell<BTreeSet<(u64, Option<NodeId>)>>,
     /// The last message that each receiver has handled from each lane.
     newest: RefCell<BTreeMap<(u64, NodeId), u64>>,
