@@ -2,6 +2,7 @@
 
 mod content;
 mod groups;
+mod load;
 mod single;
 #[cfg(test)]
 mod tests;
@@ -217,6 +218,9 @@ fn recover<A: App>(sim: &mut Sim<A>, bound: Duration) -> Option<Duration> {
 fn check_users(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {
     check_operations(sim, config);
     content::check(sim);
+    if schedule.single_faults > 0 {
+        load::run(sim, config, schedule);
+    }
     for number in 0..schedule.single_faults {
         single::run(sim, schedule, number);
     }

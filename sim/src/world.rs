@@ -147,6 +147,9 @@ pub struct World {
     /// Processes at all other addresses.
     pub(crate) elsewhere: BTreeMap<SocketAddr, NodeIndex>,
     pub(crate) healed: Option<Instant>,
+    /// Since when the run promises a recovered cluster on a fast network without faults. The rules for speed apply only then.
+    #[cfg(feature = "checkers")]
+    pub(crate) quiet_since: Option<Instant>,
 }
 
 impl World {
@@ -160,6 +163,8 @@ impl World {
             homes: Vec::new(),
             elsewhere: BTreeMap::new(),
             healed: None,
+            #[cfg(feature = "checkers")]
+            quiet_since: None,
         }
     }
 

@@ -46,6 +46,7 @@ from quorate_client import (  # noqa: E402
     UnavailableError,
     aio,
 )
+from quorate_client._connection import Connection  # noqa: E402
 
 # Seconds. Longer than any step takes on a busy machine.
 TIMEOUT = 60
@@ -253,6 +254,40 @@ class ClientTest(AgentTest):
         with self.assertRaises(quorate_client.UnavailableError) as raised:
             quorate_client.lock("k", wait=TIMEOUT, agent=Agent(agent.socket))
         self.assertEqual(raised.exception.kind, "no-agent")
+
+    def test_release_is_repeated_when_idle_connection_breaks_during_request(self) -> None:
+        lock = quorate_client.lock("k")
+        quorate_client.lock("other").release()
+        take_idle, broken = Connection._take_idle, []
+
+        def take_and_break(connection: Connection) -> bool:
+            is_taken = take_idle(connection)
+            if is_taken and connection._socket:
+                connection._socket.shutdown(socket.SHUT_RDWR)
+                broken.append(connection)
+            return is_taken
+
+        with mock.patch.object(Connection, "_take_idle", take_and_break):
+            self.assertTrue(lock.release())
+        self.assertEqual(len(broken), 1)
+
+    def test_lock_is_taken_when_signal_handler_uses_idle_connections(self) -> None:
+        def interrupt(_frame: object, event: str, _argument: object) -> None:
+            nonlocal calls
+            calls -= event in ("call", "c_return")
+            if calls == 0:
+                sys.setprofile(None)
+                self.assertTrue(quorate_client.lock("handler", wait=TIMEOUT).release())
+
+        point = calls = 0
+        while calls <= 0:
+            calls = point = point + 1
+            sys.setprofile(interrupt)
+            try:
+                lock = quorate_client.lock("k", wait=TIMEOUT)
+            finally:
+                sys.setprofile(None)
+            self.assertTrue(lock.release())
 
     def test_lock_on_used_connection_is_free_at_once_when_process_is_killed(self) -> None:
         work = "lock.release(); again = quorate_client.lock('k', ttl=30); print(flush=True); time.sleep(600)"

@@ -8,7 +8,6 @@ use crate::base::{Instant, Member, MemberState, NotReady, Quarantined, Stats, St
 use alloc::format;
 use alloc::string::ToString as _;
 use core::fmt;
-use core::net::SocketAddr;
 
 impl Node {
     /// Returns the id of this process.
@@ -30,11 +29,6 @@ impl Node {
     /// Returns the member with this id.
     pub fn member(&self, id: NodeId) -> Option<Member> {
         self.membership.get(id).cloned()
-    }
-
-    /// Returns the member with this address.
-    pub fn member_at(&self, addr: SocketAddr) -> Option<Member> {
-        self.member(self.membership.member_at(addr)?)
     }
 
     /// Returns how many voters make a quorum, or 0 without `cluster_size` and `voters`.

@@ -10,7 +10,6 @@
 pub(super) mod filters;
 mod grants;
 mod local_leases;
-mod merges;
 mod progress;
 mod queries;
 mod requests;
@@ -82,8 +81,6 @@ pub(super) struct Locks {
     checked_tokens: BTreeMap<GroupId, u64>,
     /// For each free lock: the waiter that must get it next, and since when.
     next_waiters: BTreeMap<(GroupId, Key), (RaftId, u64, Instant)>,
-    /// Without a quorum: locks whose holders still have to learn that their leader does not know them.
-    unknown: merges::Unknown,
     /// Time of the last lock request or lock event.
     last_activity: Instant,
     check_interval: Interval,
@@ -146,7 +143,6 @@ impl Locks {
             resources: Resources::new(),
             checked_tokens: BTreeMap::new(),
             next_waiters: BTreeMap::new(),
-            unknown: merges::Unknown::new(),
             last_activity: Instant::ZERO,
             check_interval: Interval::new(Duration::from_millis(500)),
         }
@@ -423,7 +419,6 @@ impl Locks {
         }
         if is_due {
             self.check_overdue(world)?;
-            self.check_notified(world)?;
             self.check_watches(world)?;
             self.check_isolated(world)?;
             let leaders = world

@@ -7,7 +7,7 @@ mod readiness;
 #[cfg(test)]
 mod tests;
 
-use super::truth::{Shared, Truth, isolation_timeout};
+use super::truth::{MemberEntry, Shared, Truth, isolation_timeout};
 use super::{Interval, ago, describe_id, slot};
 use crate::dns;
 use crate::fault::{DnsFault, FaultKind};
@@ -304,23 +304,7 @@ impl Membership {
 
     fn on_updated(&mut self, world: &World, node: NodeIndex, member: &Member) -> Result<(), String> {
         let truth = self.truth.borrow();
-        let listed = world
-            .find(member.id)
-            .and_then(|subject| Some((subject, truth.member_entry(node, subject).copied()?)))
-            .filter(|(_, listed)| listed.present);
-        let (subject, listed) = require!(
-            JoinsAndDeparturesAlternate,
-            listed,
-            "{node} reports that {} changed, which it does not list",
-            describe_id(world, member.id)
-        )?;
-        check!(
-            IncarnationRises,
-            member.incarnation >= listed.incarnation,
-            "for {node} the incarnation of {subject} fell from {} to {}",
-            listed.incarnation,
-            member.incarnation
-        )?;
+        let (subject, _) = check_listed(world, &truth, node, member, "changed")?;
         plausible(world, &truth, node, subject, member)?;
         slot(&mut self.states, node.0)
             .members
@@ -336,24 +320,8 @@ impl Membership {
         reason: LeaveReason,
     ) -> Result<(), String> {
         let truth = self.truth.borrow();
-        let listed = world
-            .find(member.id)
-            .and_then(|subject| Some((subject, truth.member_entry(node, subject).copied()?)))
-            .filter(|(_, listed)| listed.present);
-        let (subject, listed) = require!(
-            JoinsAndDeparturesAlternate,
-            listed,
-            "{node} reports that {} left ({reason:?}), which it does not list",
-            describe_id(world, member.id)
-        )?;
+        let (subject, listed) = check_listed(world, &truth, node, member, "left")?;
         let peer = world.process(subject);
-        check!(
-            IncarnationRises,
-            member.incarnation >= listed.incarnation,
-            "for {node} the incarnation of {subject} fell from {} to {}",
-            listed.incarnation,
-            member.incarnation
-        )?;
         match reason {
             LeaveReason::Left => check!(
                 GoodbyeIsReal,
@@ -525,12 +493,14 @@ impl Membership {
     fn check_settled(&mut self, world: &World, node: NodeIndex) -> Result<(), String> {
         let before = self.quorum_before(world, node);
         let state = &mut self.states[node.0];
-        check!(
-            IsolatedNodeForgetsMembers.unless(!std::mem::take(&mut state.was_isolated)),
-            state.must_remove.is_empty(),
-            "{node} has received nothing for far too long, but still lists {:?}",
-            state.must_remove
-        )?;
+        if std::mem::take(&mut state.was_isolated) {
+            check!(
+                IsolatedNodeForgetsMembers,
+                state.must_remove.is_empty(),
+                "{node} has received nothing for far too long, but still lists {:?}",
+                state.must_remove
+            )?;
+        }
         state.list_changed = false;
         let process = world.process(node);
         let (Some(core_node), false) = (process.node(), state.left) else {
@@ -548,6 +518,34 @@ impl Membership {
             core_node.quorum_size()
         )
     }
+}
+
+/// An event about a member needs its entry in the list, and does not lower its incarnation. Returns both.
+fn check_listed(
+    world: &World,
+    truth: &Truth,
+    node: NodeIndex,
+    member: &Member,
+    what: &str,
+) -> Result<(NodeIndex, MemberEntry), String> {
+    let listed = world
+        .find(member.id)
+        .and_then(|subject| Some((subject, truth.member_entry(node, subject).copied()?)))
+        .filter(|(_, listed)| listed.present);
+    let (subject, listed) = require!(
+        JoinsAndDeparturesAlternate,
+        listed,
+        "{node} reports that {} {what}, which it does not list",
+        describe_id(world, member.id)
+    )?;
+    check!(
+        IncarnationRises,
+        member.incarnation >= listed.incarnation,
+        "for {node} the incarnation of {subject} fell from {} to {}",
+        listed.incarnation,
+        member.incarnation
+    )?;
+    Ok((subject, listed))
 }
 
 /// The reported details of a member must have been true at some time: its role and its address.

@@ -53,7 +53,7 @@ rules! {
     GaugesReturnToZero, WorkersFitCapacity, RequestRunsAtMostOnce, RefusedRequestDoesNotRun, TopicKeepsOrder,
     AllLocksAreHeld, WorkStopsWithLease, LeaseIsConsistent, ReleaseEndsLease, LeaderKnowsItsLease,
     SkippedRunHasSucceeded, PagesObeyFilter, HandlerRunsUnderLease, EachNodeAnswersOnce, LoopEndsOnlyAtShutdown,
-    ClosedNodeRefuses,
+    ClosedNodeRefuses, BurstIsAnswered,
     // bounds
     DatagramFits, NoBusyTimer, TimerIsOnTime, WakeUpsAreBounded, DatagramsAreBounded, TimerFires, CountersRise,
     DatagramsAreCounted,
@@ -73,7 +73,7 @@ rules! {
     LockIdIsKnown, LockIdIsNew, WarningIsInLastThird, StopIsWithinLease, LeaseIsNotLostEarly, LossIsOnTime,
     LocalLeaseEndsFirst, ReleaseIsReported, LeaseFitsRequest, GrantIsCommitted, GrantFitsRequest,
     TokenIsReportedOnce, RenewalExtendsValidLease, OlderGroupHasNoLease, HoldersFitCapacity, TokensRise,
-    AbandonStopsHolders, FirstLeaseIsShort, LeaderOutlastsHolder, UnknownHolderIsNotified, ListObeysFilter,
+    AbandonStopsHolders, FirstLeaseIsShort, LeaderOutlastsHolder, ListObeysFilter,
     ListIsComplete, QueryHasOneAnswer, QueryFailsForReason, QueryEndsInTime, AnswerFitsQuery,
     ConfirmedReleaseIsCommitted, RevocationIsTrue, ListedHolderIsReal, ListIsLinearizable, ListIsSorted,
     RequestIsRefusedForReason, RequestIsValid, RequestFailsForReason, RequestHasOneOutcome, FenceAdmitsHolder,

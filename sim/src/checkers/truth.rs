@@ -17,8 +17,6 @@ pub(super) type Shared = Rc<RefCell<Truth>>;
 pub(super) const PARTNERS: usize = 24;
 /// Delay above which a timer counts as late. Rules also use it as their tolerance.
 pub(super) const LATE: Duration = Duration::from_millis(100);
-/// Maximum delay of a datagram on a local network.
-const FAST: Duration = Duration::from_micros(500);
 
 /// Second byte of a sealed datagram, and of the last two datagrams of a handshake.
 pub(super) const SEALED: u8 = 5;
@@ -40,6 +38,9 @@ const SILENCE: u32 = 3;
 
 /// Number of uncommitted entries at which a leader takes no new requests, unless `log_entries` is lower.
 const MAX_UNCOMMITTED: usize = 1024;
+
+/// Time after a fault or an overload until all parts of a node have recovered, and each open call was repeated.
+pub(crate) const RECOVERY: Duration = Duration::from_secs(3);
 
 /// End of a trouble that still lasts: later than every event.
 const ONGOING: Instant = Instant::FAR_FUTURE;
@@ -107,14 +108,10 @@ pub(super) struct Path {
     pub(super) lost_until: Instant,
     /// Until when datagrams were lost, late, altered or refused by the receiver.
     pub(super) disturbed_until: Instant,
-    /// Until when datagrams took longer than on a local network.
-    pub(super) slow_until: Instant,
     /// When the receiver last accepted a sealed datagram as authentic and new.
     pub(super) opened_at: Instant,
     /// Since when that happens without a silence.
     pub(super) contact_since: Instant,
-    /// Whether a fault holds datagrams back.
-    has_backlog: bool,
     /// When the first unaltered datagram after `opened_at` was refused.
     pub(super) refused_at: Option<Instant>,
     /// Highest number of the datagrams that the receiver has opened.
@@ -268,6 +265,13 @@ impl Truth {
         }
     }
 
+    /// Returns whether a full queue of any process may have delayed a call since then.
+    pub(super) fn was_overloaded(&self, since: Instant) -> bool {
+        self.nodes
+            .iter()
+            .any(|node| node.overloaded_at + RECOVERY >= since)
+    }
+
     /// Returns whether a fault may have made a call of a process to the witness fail since then.
     pub(super) fn may_miss_witness(&self, world: &World, node: NodeIndex, since: Instant) -> bool {
         let has_failed = !self.witness_faults.is_empty()
@@ -329,12 +333,6 @@ impl Truth {
         if let Some(to) = datagram.recipient {
             let path = self.path_mut(from, to);
             path.sent_at = now;
-            path.has_backlog |= fate == Fate::Waits;
-            if let Fate::Arrives(at) = fate
-                && at - now > FAST
-            {
-                path.slow_until = path.slow_until.max(at);
-            }
             path.record_loss(disturbed_until);
         }
     }
@@ -356,9 +354,6 @@ impl Truth {
             let path = self.path_mut(from, node);
             if path.opened_at == Instant::ZERO || now.saturating_since(path.opened_at) > silence {
                 path.contact_since = now;
-            }
-            if std::mem::take(&mut path.has_backlog) {
-                path.slow_until = path.slow_until.max(now);
             }
             path.opened_at = now;
             path.refused_at = None;

@@ -298,12 +298,12 @@ impl Cluster {
             ..Case::new(Rule::PauseWhenLeaderFails, vec![failure], one)
         };
         match random.below(12) {
-            0 | 1 => planned,
-            2 if self.has_hints => Case {
+            1 | 2 if self.has_hints => Case {
                 outage: WITH_HINT,
                 each_term: Some(STEP),
                 ..Case::new(Rule::PauseWithHint, vec![FaultKind::Crash { host: leader }], one)
             },
+            0 | 1 => planned,
             2 | 3 => unplanned,
             4 => Case::new(
                 Rule::PauseWhenFollowerEnds,

@@ -62,6 +62,8 @@ enum Purpose {
     },
     /// The lock is held for this time.
     Hold(Duration),
+    /// The lock is released at this time, together with the others of its batch.
+    Batch(Instant),
     Trial(Trial),
 }
 
@@ -258,8 +260,9 @@ impl Locks {
 
     /// Takes many locks at once, and releases them together. A list of them has several pages.
     fn take_batch(&mut self, cx: &mut Cx<'_>) {
-        let purpose = Purpose::Hold(self.random.scaled_millis(10, 1_000));
-        for number in 0..self.random.scale(10, MAX_BATCH) {
+        let purpose = Purpose::Batch(cx.now() + self.random.scaled_millis(10, 1_000));
+        let least = if self.random.one_in(8) { MAX_BATCH } else { 10 };
+        for number in 0..self.random.scale(least, MAX_BATCH) {
             let request = LockRequest::new(format!("batch {number}"))
                 .ttl(self.max_ttl)
                 .wait(Duration::from_secs(2));
@@ -356,6 +359,7 @@ impl Locks {
                     (Purpose::Hold(time), Some(_)) => {
                         _ = self.agenda.insert((now + time, id, Action::Release))
                     }
+                    (Purpose::Batch(at), Some(_)) => _ = self.agenda.insert((at, id, Action::Release)),
                     _ => self.act(cx, id, Action::Release),
                 }
             }

@@ -46,6 +46,8 @@ pub(crate) struct Program {
     /// End of the load, in true time.
     until: Instant,
     plan: Plan,
+    /// Whether a wall clock can be wrong, so that a process plans a run for hours later.
+    has_wrong_time: bool,
     ledger: Rc<Ledger>,
     phase: Cell<Phase>,
     /// The last phase that each process has finished.
@@ -72,6 +74,12 @@ impl Program {
         Rc::new(Self {
             until: START + schedule.chaos,
             plan: Plan::draw(schedule),
+            has_wrong_time: schedule.faults.iter().any(|fault| {
+                matches!(
+                    fault.kind,
+                    FaultKind::Wall { .. } | FaultKind::Blackout { .. } | FaultKind::Jump { .. }
+                )
+            }),
             ledger: Rc::new(Ledger::new(is_exclusive)),
             phase: Cell::new(Phase::Load),
             finished: RefCell::default(),
@@ -160,9 +168,10 @@ impl User {
     async fn load(mut self) {
         let lanes = messages::Lanes::new(&self.program.ledger);
         while self.has_chaos() {
-            let limit = match self.random.below(8) {
-                0 => Duration::from_micros(self.random.below(2_000)),
-                1 | 2 => Duration::MAX,
+            let limit = match self.random.below(16) {
+                0 => Duration::ZERO,
+                1 | 2 => Duration::from_micros(self.random.below(2_000)),
+                3..7 => Duration::MAX,
                 _ => self.random.scaled_millis(10, 10_000),
             };
             let env = self.env.clone();

@@ -17,9 +17,6 @@ use std::ops::RangeInclusive;
 pub(in crate::checkers) use leases::{Lease, LeaseEnd};
 use queues::Queues;
 
-/// Half of the shortest lease.
-const SLOW_COMMIT: Duration = Duration::from_millis(500);
-
 /// Settings of a group, as its creator has them. All members must agree on them.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::checkers) struct Rules {
@@ -110,14 +107,6 @@ struct CommittedEntry {
     state: State,
 }
 
-/// Details of one replica of the group.
-#[derive(Debug)]
-struct ReplicaInfo {
-    joined: Moment,
-    /// The last term in which it became leader, with the time.
-    last_leadership: Option<(Term, Moment)>,
-}
-
 #[derive(Debug)]
 pub(in crate::checkers) struct Ledger {
     pub(in crate::checkers) group: GroupId,
@@ -133,10 +122,9 @@ pub(in crate::checkers) struct Ledger {
     votes: BTreeMap<(Term, RaftId), RaftId>,
     entries: BTreeMap<(Index, Term), StoredEntry>,
     committed: Vec<CommittedEntry>,
-    /// The newest term with a committed entry, and when the first one was committed.
-    first_commit: Option<(Term, Instant)>,
     seats: Vec<Seats>,
-    replicas: BTreeMap<RaftId, ReplicaInfo>,
+    /// When each replica joined the group.
+    joined: BTreeMap<RaftId, Moment>,
     /// When the newest committed entry was appended.
     pub(super) newest_entry: Instant,
     /// When the newest completed quorum round began.
@@ -147,12 +135,6 @@ pub(in crate::checkers) struct Ledger {
     pub(in crate::checkers) last_grant: Instant,
     /// The locks after the last committed entry, and every lease that was ever granted, by token.
     table: Table,
-    /// When an entry was last committed more than [`SLOW_COMMIT`] after it was appended.
-    pub(in crate::checkers) last_slow_commit: Option<Instant>,
-    /// When a seat change was last committed that left one seat.
-    pub(in crate::checkers) last_shrunk_to_one: Instant,
-    /// When `Open` was committed.
-    pub(in crate::checkers) opened_at: Option<Instant>,
     leases: BTreeMap<u64, Lease>,
     /// When the holders or waiters of each lock last changed.
     changed: BTreeMap<Key, Instant>,
@@ -195,9 +177,6 @@ impl Ledger {
         )?;
         Ok(Self {
             table: Table::new(bootstrap.token_base),
-            last_slow_commit: None,
-            last_shrunk_to_one: Instant::ZERO,
-            opened_at: None,
             group,
             bootstrap: bootstrap.clone(),
             rules,
@@ -209,9 +188,8 @@ impl Ledger {
             votes: BTreeMap::new(),
             entries: BTreeMap::new(),
             committed: Vec::new(),
-            first_commit: None,
             seats: vec![bootstrap.seats.clone()],
-            replicas: BTreeMap::new(),
+            joined: BTreeMap::new(),
             newest_entry: Instant::ZERO,
             newest_round: Instant::ZERO,
             tokens: None,
@@ -221,13 +199,6 @@ impl Ledger {
             queues: Queues::default(),
             opened_in_time: true,
         })
-    }
-
-    /// Returns since when a replica answers calls as the newest leader: since an entry of its own term is committed.
-    pub(in crate::checkers) fn serves_since(&self, raft_id: RaftId) -> Option<Instant> {
-        let (led, _) = self.replicas.get(&raft_id)?.last_leadership?;
-        let (term, committed) = self.first_commit?;
-        (led == self.newest_term() && led == term).then_some(committed)
     }
 
     /// Returns whether its `Bootstrap` was committed.
@@ -268,17 +239,14 @@ impl Ledger {
             summary.raft_id,
             self.group
         )?;
-        self.replicas.entry(summary.raft_id).or_insert(ReplicaInfo {
-            joined: at,
-            last_leadership: None,
-        });
+        self.joined.entry(summary.raft_id).or_insert(at);
         self.check_vote(summary)?;
         self.check_log(at, before, view, &mut diff)?;
         if before.is_none_or(|before| before.last != summary.last) {
             check_seats(view)?;
         }
         if summary.leads() {
-            self.check_leader(at, view, &mut diff)?;
+            self.check_leader(view, &mut diff)?;
         }
         self.check_commit(at, before, view, &mut diff)?;
         self.check_state(before, view)?;
@@ -298,7 +266,7 @@ impl Ledger {
         )
     }
 
-    fn check_leader(&mut self, at: Moment, view: &View<'_>, diff: &mut ReplicaDiff) -> Result<(), String> {
+    fn check_leader(&mut self, view: &View<'_>, diff: &mut ReplicaDiff) -> Result<(), String> {
         let (raft_id, term) = (view.summary.raft_id, view.summary.term);
         check!(
             OnlySeatsLead,
@@ -315,9 +283,6 @@ impl Ledger {
             );
         }
         self.leaders.insert(term, raft_id);
-        if let Some(info) = self.replicas.get_mut(&raft_id) {
-            info.last_leadership = Some((term, at));
-        }
         if term == 1 && raft_id == self.group.creator {
             return Ok(());
         }
@@ -452,16 +417,10 @@ impl Ledger {
             Command::Seat(change) => {
                 let mut seats = self.seats[state.seats].clone();
                 seats.apply(change);
-                if seats.len() == 1 {
-                    self.last_shrunk_to_one = at.now;
-                }
                 self.seats.push(seats);
                 state.seats = self.seats.len() - 1;
             }
-            Command::Open => {
-                state.is_open = true;
-                self.opened_at.get_or_insert(at.now);
-            }
+            Command::Open => state.is_open = true,
             Command::Data(ref data) => {
                 let change = require!(
                     LogIsWellFormed,
@@ -479,12 +438,6 @@ impl Ledger {
             }
         }
         self.newest_entry = self.newest_entry.max(appended);
-        if at.now - appended > SLOW_COMMIT {
-            self.last_slow_commit = Some(at.now);
-        }
-        if self.first_commit.is_none_or(|(newest, _)| newest < term) {
-            self.first_commit = Some((term, at.now));
-        }
         self.committed.push(CommittedEntry {
             term,
             known_term: view.summary.term,

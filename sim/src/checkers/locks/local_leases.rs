@@ -4,7 +4,6 @@ use crate::checkers::Rule;
 use crate::checkers::consensus::Consensus;
 use crate::checkers::consensus::between::{created_by_member, tokens_must_rise};
 use crate::checkers::consensus::ledger::{Lease, Ledger};
-use crate::checkers::truth::Truth;
 use crate::fault::Host;
 use crate::world::{NodeIndex, World};
 use quorate_core::locks::{Key, Service, Token};
@@ -88,61 +87,6 @@ impl<'a> Judge<'a> {
         let is_stranger = !created_by_member(self.world, group);
         self.ledger(group)
             .filter(|_| is_stranger || current.group == group)
-    }
-
-    /// Returns whether nothing has delayed the calls of a process since then. One leader has served all the time, with
-    /// fast and lossless links to the process and to a quorum, and no queue was full.
-    pub(super) fn is_served(&self, truth: &Truth, node: NodeIndex, since: Instant) -> bool {
-        let world = self.world;
-        let Some(ledger) = self.current_group() else {
-            return false;
-        };
-        let leader = world.processes().find_map(|(index, process)| {
-            let replica = super::serving(process)?.raft();
-            let is_steady =
-                replica.group() == Some(ledger.group) && ledger.serves_since(replica.id())? < since;
-            (is_steady && process.is_live()).then_some((index, replica))
-        });
-        let Some((leader, replica)) = leader else {
-            return false;
-        };
-        let is_fast = |other: NodeIndex| {
-            // No path counts datagrams to a former address as lost, but they interrupt the contact.
-            let is_fast = |from, to| {
-                let path = truth.path(from, to);
-                path.slow_until < since && (from == to || path.contact_since < since)
-            };
-            truth.in_contact_since(world, leader, other, since)
-                && truth.node(other).overloaded_at < since
-                && truth.node(other).addr_since < since
-                && is_fast(leader, other)
-                && is_fast(other, leader)
-        };
-        let is_present = |seat: &RaftId| {
-            let process = world.find(seat.node).filter(|&index| is_fast(index));
-            process
-                .and_then(|index| world.process(index).node())
-                .is_some_and(|node| node.replica().id() == *seat)
-        };
-        let seats = replica.seats().into_iter().flat_map(|seats| seats.iter());
-        let process = world.process(node);
-        let group = process.node().and_then(|node| node.replica().group());
-        // A node without a log learns its leader from announcements. Any member can mislead it with one that is late,
-        // or that has not aged because the member's clock stands still.
-        let has_timely_news = || {
-            world.processes().all(|(other, sender)| {
-                truth.path(other, node).slow_until < since
-                    && (!sender.is_live() || truth.disturbed_until(other) < since)
-            })
-        };
-        process.is_live()
-            && group.map_or_else(has_timely_news, |group| group == ledger.group)
-            && is_fast(leader)
-            && is_fast(node)
-            && seats.filter(is_present).count() >= replica.quorum()
-            // Until one of two seats was emptied, the quorum included that seat.
-            && ledger.last_shrunk_to_one < since
-            && ledger.opened_at.is_some_and(|at| at < since)
     }
 
     pub(super) fn newest_term(&self, group: GroupId) -> Term {

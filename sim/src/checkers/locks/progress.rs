@@ -1,8 +1,7 @@
-//! Rules for progress while faults last. A client that is stuck looks like a client without a leader, so each rule
-//! first proves from the true history that the client has no such excuse.
+//! Rules for the progress of open operations.
 //!
 //! - An open operation keeps sending while its process follows a leader, whether or not the calls arrive.
-//! - An operation is answered at once where nothing is wrong between its process, the leader and a quorum.
+//! - In a quiet cluster, an operation is answered at once.
 
 #[cfg(test)]
 mod tests;
@@ -23,8 +22,6 @@ use std::collections::BTreeMap;
 const AT_ONCE: Duration = Duration::from_millis(30);
 /// Time between the two calls that make a lease longer.
 const SECOND_CALL: Duration = Duration::from_millis(100);
-/// Time after a fault until all parts of a node have recovered, and each open call was repeated.
-pub(super) const RECOVERY: Duration = Duration::from_secs(3);
 /// Maximum time between two calls of an open operation. A client repeats each call within a second.
 const SILENCE: Duration = Duration::from_millis(1_500);
 
@@ -221,10 +218,12 @@ impl Progress {
                 let Some(due) = operation.due.filter(|&due| due < local) else {
                     continue;
                 };
-                if ledger.is_some_and(|ledger| operation.is_slow(now, ledger, me, min_max_ttl)) {
-                    let is_served = judge.is_served(&truth, node, now - SILENCE.min(local - due) - RECOVERY);
+                // An operation from before the quiet time has had `SILENCE` for its next call.
+                let since = now - SILENCE.min(local - due);
+                let is_quiet = world.quiet_since.is_some_and(|quiet| quiet <= since);
+                if is_quiet && ledger.is_some_and(|ledger| operation.is_slow(now, ledger, me, min_max_ttl)) {
                     check!(
-                        OperationIsAnsweredAtOnce.unless(!is_served),
+                        OperationIsAnsweredAtOnce.unless(truth.was_overloaded(since)),
                         local <= due + AT_ONCE,
                         "{}",
                         fails(&format!("has waited for {:.3?} on a quiet network:", local - due))

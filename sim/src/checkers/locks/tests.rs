@@ -733,7 +733,7 @@ fn free_lock_is_reported_when_granted_late() {
         // The next message of the waiter is due 700 ms after the release.
         cluster.0.run_for(Duration::from_millis(5_300));
         cluster.release(A, id);
-        cluster.0.run_for(secs(2));
+        cluster.0.run_quietly(secs(2));
         match fits {
             true => assert_eq!(cluster.0.violations(), []),
             false => cluster.expect_violation("but does not receive it"),
@@ -915,10 +915,10 @@ fn watch_is_reported_when_change_is_missing() {
     let (key, result) = ("a".into(), Ok(id));
     cluster.show_command(A, &Command::WatchLock { key, result });
     cluster.show_event(A, LockEvent::Changed { id });
-    cluster.0.run_for(secs(5));
+    cluster.0.run_quietly(secs(5));
     assert_eq!(cluster.0.violations(), []);
     cluster.acquire(B, request_a());
-    cluster.0.run_for(secs(1));
+    cluster.0.run_quietly(secs(1));
     cluster.expect_violation("receives no report of");
 }
 

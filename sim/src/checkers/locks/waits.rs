@@ -1,15 +1,13 @@
 //! Rules for deadlines: each request has its outcome in time, a free lock is granted to the next waiter, and unused
 //! locks are removed in the end.
 
-use super::{Judge, Locks, PendingRequest, SLACK, serving};
-use crate::checkers::Rule;
+use super::{Locks, PendingRequest, SLACK, serving};
 use crate::world::{NodeIndex, World};
 use quorate_core::locks::{Service, Table};
-use quorate_core::raft::Replica;
-use quorate_core::{ConsensusProblem, Duration, Instant, LockId, NodeId, RaftId, Role};
+use quorate_core::{ConsensusProblem, Duration, Instant, LockId, NodeId, Role};
 
-/// Maximum time between the end of a lease and the grant to the next waiter.
-const HANDOVER: Duration = Duration::from_millis(250);
+/// Maximum time between the end of a lease and the grant to the next waiter, in a quiet cluster.
+const HANDOVER: Duration = Duration::from_millis(30);
 /// Additional time for which unused locks may stay in the table: releases may be retransmitted this late.
 const CLEANUP_TIME: Duration = Duration::from_secs(10);
 
@@ -81,7 +79,7 @@ impl Locks {
                 && world
                     .processes()
                     .all(|(other, _)| truth.path(other, index).opened_at < since);
-            if !Rule::IsolationIsReported.is_excused(!is_isolated) {
+            if is_isolated {
                 let problem = node.status(world.clock(process.host)).consensus.problem;
                 check!(
                     IsolationIsReported,
@@ -109,8 +107,8 @@ impl Locks {
     }
 
     /// **No endless wait** Without a disturbance, a lock does not stay free while a request waits. Within twice
-    /// `waiter_ttl`, the next waiter gets it, or is dropped because it is silent. A waiter that is in contact with the
-    /// leader gets it within [`HANDOVER`].
+    /// `waiter_ttl`, the next waiter gets it, or is dropped because it is silent. In a quiet cluster, a waiter that
+    /// runs gets it within [`HANDOVER`].
     pub(super) fn check_waiters(
         &mut self,
         world: &World,
@@ -146,51 +144,24 @@ impl Locks {
                 .filter(|&&(process, number, _)| (process, number) == (owner, request.0));
             let since = same.map_or(now, |&(_, _, since)| since);
             let endless = world.healed().is_some() && since.max(calm_since) + 2 * waiter_ttl < now;
-            let is_excused = !endless && !self.must_hand_over(world, leader, replica, owner, since);
-            let key = &slot.1;
-            check!(
-                FreeLockReachesWaiter.unless(is_excused),
-                now <= since + HANDOVER,
-                "{leader} leads, and {owner} is the first waiter for the free lock {key} but does not receive it"
-            )?;
+            let waiter = world
+                .find(owner.node)
+                .and_then(|index| world.process(index).node());
+            let is_quiet = world.quiet_since.is_some_and(|quiet| quiet <= since)
+                && waiter.is_some_and(|node| node.replica().id() == owner);
+            if endless || is_quiet {
+                check!(
+                    FreeLockReachesWaiter.unless(!endless && self.truth.borrow().was_overloaded(since)),
+                    now <= since + HANDOVER,
+                    "{leader} leads, and {owner} is the first waiter for the free lock {} but does not receive it",
+                    slot.1
+                )?;
+            }
             self.next_waiters.insert(slot, (owner, request.0, since));
         }
         others.retain(|(process, _), _| *process != group);
         self.next_waiters.append(&mut others);
         Ok(())
-    }
-
-    /// Returns whether a leader must grant a lock to a waiter at once, because it has recent messages of the waiter and
-    /// is in contact with a quorum.
-    fn must_hand_over(
-        &self,
-        world: &World,
-        leader: NodeIndex,
-        replica: &Replica,
-        waiter: RaftId,
-        free_since: Instant,
-    ) -> bool {
-        let (truth, consensus) = (self.truth.borrow(), self.consensus.borrow());
-        let process = world.process(leader);
-        let since = free_since - process.config.waiter_ttl;
-        let ledger = Judge::new(world, &consensus).current_group();
-        let elected = ledger.and_then(|ledger| ledger.serves_since(replica.id()));
-        let in_contact = |raft_id: &RaftId| {
-            let other = world.find(raft_id.node).filter(|&other| {
-                let process = world.process(other);
-                process.node().is_some_and(|node| node.replica().id() == *raft_id)
-            });
-            other.is_some_and(|other| truth.in_contact_since(world, leader, other, since))
-        };
-        let seats = replica.seats().into_iter().flat_map(|seats| seats.iter());
-        // After a slow commit, the request of a new waiter is too old to count a lease from. The grant then has to wait
-        // for its first keepalive.
-        let was_slow = ledger.and_then(|ledger| ledger.last_slow_commit) >= Some(since);
-        process.leaving.is_none()
-            && !was_slow
-            && elected.is_some_and(|elected| elected < since)
-            && in_contact(&waiter)
-            && seats.filter(in_contact).count() >= replica.quorum()
     }
 
     /// **Limits** The table of a leader stays near its limits.

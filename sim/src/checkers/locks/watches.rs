@@ -1,6 +1,5 @@
 //! Rule for watches: a watcher that reads the lock after each report knows its true state.
 
-use super::progress::RECOVERY;
 use super::{Judge, Locks};
 use crate::checkers::ago;
 use crate::world::World;
@@ -60,7 +59,7 @@ impl Locks {
     pub(super) fn check_watches(&self, world: &World) -> Result<(), String> {
         let (now, truth, consensus) = (world.now(), self.truth.borrow(), self.consensus.borrow());
         let judge = Judge::new(world, &consensus);
-        let Some(ledger) = judge.current_group() else {
+        let Some(ledger) = judge.current_group().filter(|_| world.quiet_since.is_some()) else {
             return Ok(());
         };
         for (&node, client) in &self.clients {
@@ -70,7 +69,7 @@ impl Locks {
                 let state = LockState::of(ledger.table(), key);
                 let is_stale = *known != state && changed_at + REPORT_TIME < now;
                 check!(
-                    WatcherKnowsState.unless(!judge.is_served(&truth, node, now - RECOVERY)),
+                    WatcherKnowsState.unless(truth.was_overloaded(now)),
                     !is_stale,
                     "{node} watches {key} and knows {known:?}, but receives no report of {state:?} from {}",
                     ago(now, changed_at)

@@ -1,5 +1,6 @@
 //! Checks what the documentation promises for a cluster that has recovered. All random operations have ended.
 
+use super::messages::BURST;
 use super::services::{NAMED, NUMBERED, SCHEDULED};
 use super::{ELECTION, IN_TIME, User};
 use crate::program::Task;
@@ -58,7 +59,22 @@ impl User {
         self.check_watches(&key, subscriber).await?;
         self.check_handover(&key).await?;
         self.check_jobs(&key).await?;
-        self.check_shards().await
+        self.check_shards().await?;
+        self.check_burst().await
+    }
+
+    /// Full queues only make requests wait.
+    async fn check_burst(&mut self) -> Checked {
+        let mut errors = self.request_at_once(&self.topic(), BURST, 5_000).await;
+        // A receiver that had declared this node failed says so in its first answer.
+        errors.retain(|error| *error != MessageError::Disconnected);
+        Ok(check!(
+            BurstIsAnswered,
+            errors.is_empty(),
+            "{} of {BURST} requests fail: {:?}",
+            errors.len(),
+            errors.first()
+        )?)
     }
 
     async fn check_node(&self) -> Checked {

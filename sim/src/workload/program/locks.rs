@@ -170,7 +170,10 @@ impl User {
             self.random.choose(&["job", "job", "other job"]),
             Duration::from_secs(5),
         );
-        let job = self.cluster.job(key).ttl(self.draw_ttl());
+        let mut job = self.cluster.job(key).ttl(self.draw_ttl());
+        if self.program.has_wrong_time {
+            job = job.wait(Duration::from_secs(30));
+        }
         let job = match self.random.below(6) {
             0 => job.timeout(time / 2).priority(1),
             1 => job.wait(time).metadata("text", self.draw_text()),
@@ -192,6 +195,9 @@ impl User {
                 let result = job.begin_run(plan).await;
                 let is_skipped = matches!((&result, plan), (Ok(None), RunPlan::At(_)));
                 if let Ok(Some((guard, due))) = result {
+                    if self.random.one_in(8) {
+                        return drop(guard.release().await);
+                    }
                     self.env.sleep(time).await;
                     ledger.on_run(key, (!fails).then_some(due));
                     let failure = RunOutcome::Failed {

@@ -8,6 +8,8 @@ use quorate_driver::{Caller, MessageError, Topic};
 use std::rc::Rc;
 
 const TOPIC: &str = "echo";
+/// The most requests that a process sends at once. They are more than the driver's queue of commands takes.
+pub(super) const BURST: u64 = 300;
 /// Length of the number and the lane at the start of each payload, in bytes.
 const HEADER: usize = 16;
 
@@ -102,10 +104,18 @@ impl User {
 
     pub(super) async fn use_messages(&mut self, lanes: Lanes) {
         let topic = self.topic().timeout(self.random.scaled_millis(1, 5_000));
-        match self.random.below(8) {
-            0..3 => self.send_to_one(&topic, lanes.single).await,
-            3 | 4 => self.send_to_all(topic, lanes.all).await,
-            5 => {
+        match self.random.below(32) {
+            0 => {
+                let count = self.random.scale(2, BURST);
+                self.request_at_once(&topic, count, 100_000).await;
+            }
+            1 => {
+                let topic = self.cluster.byte_topic("not served");
+                self.send_to_one(&topic, lanes.single).await;
+            }
+            2..12 => self.send_to_one(&topic, lanes.single).await,
+            12..20 => self.send_to_all(topic, lanes.all).await,
+            20..24 => {
                 let payload = self.draw_payload(None, 5_000);
                 let result = self.cluster.elect(ELECTION).request(&topic, &payload).await;
                 self.on_result(&payload, None, result.map(Some));
@@ -118,10 +128,39 @@ impl User {
         }
     }
 
-    async fn send_to_one(&mut self, topic: &Topic<Bytes, Bytes>, lane: u64) {
+    /// Draws a member, or this node.
+    fn draw_node(&mut self) -> NodeId {
         let members = self.cluster.members();
         let member = members.get(self.random.below(members.len() as u64 + 1) as usize);
-        let to = member.map_or(self.cluster.id(), |member| member.id);
+        member.map_or(self.cluster.id(), |member| member.id)
+    }
+
+    /// Sends requests from many tasks to one node. Returns their errors.
+    pub(super) async fn request_at_once(
+        &mut self,
+        topic: &Topic<Bytes, Bytes>,
+        count: u64,
+        max_size: u64,
+    ) -> Vec<MessageError> {
+        let (to, mut requests, mut errors) = (self.draw_node(), Vec::new(), Vec::new());
+        for _ in 0..count {
+            let lane = self.program.ledger.next_number();
+            let (topic, payload) = (topic.clone(), self.draw_payload(Some(lane), max_size));
+            requests.push(
+                self.env
+                    .spawn(async move { (topic.request(to, &payload).await, payload) }),
+            );
+        }
+        for request in requests {
+            let (result, payload) = request.await;
+            errors.extend(result.clone().err());
+            self.on_result(&payload, Some(to), result.map(Some));
+        }
+        errors
+    }
+
+    async fn send_to_one(&mut self, topic: &Topic<Bytes, Bytes>, lane: u64) {
+        let to = self.draw_node();
         // The longest bursts fill the window of the topic.
         let burst = if self.random.one_in(4) {
             self.random.scale(1, 600)

@@ -105,16 +105,15 @@ impl User {
                 .shards()
                 .ttl(ttl)
                 .finish_within(Duration::from_millis(finish));
-            let numbered = user.cluster.shards(NUMBERED, user.program.plan.numbered).ttl(ttl);
+            let numbered = user.cluster.shards(NUMBERED, user.program.plan.numbered);
             // For a while, this replica has only some of the names.
             let some: Vec<_> = user.names().filter(|_| !user.random.one_in(4)).collect();
             let (all, env) = (user.names(), user.env.clone());
-            let pause = user
-                .random
-                .millis(0, 20_000)
-                .min(user.program.until.saturating_since(env.true_time()));
+            let longest = user.program.until.saturating_since(env.true_time()) / 2;
+            let [before, pause] = [(); 2].map(|()| user.random.scaled_millis(1, 20_000).min(longest));
             let changing = named.clone();
             let change_names = async move {
+                env.sleep(before).await;
                 changing.set_names(some)?;
                 env.sleep(pause).await;
                 changing.set_names(all)?;

@@ -170,16 +170,16 @@ impl Ledger {
 
     /// Checks that a group opens only when all locks of other groups have ended.
     fn check_open(&self, at: Moment, view: &View<'_>, diff: &mut ReplicaDiff) -> Result<(), String> {
-        let Some(info) = self.replicas.get(&view.summary.raft_id) else {
+        let Some(joined) = self.joined.get(&view.summary.raft_id) else {
             return Ok(());
         };
         // Other groups are kept apart by the witness, or not at all.
         if !self.rules.is_fixed() {
             return Ok(());
         }
-        let waited = at.local.saturating_since(info.joined.local);
+        let waited = at.local.saturating_since(joined.local);
         diff.rare_events.push(RareEvent::Opened);
-        diff.opened_since = Some(info.joined.now);
+        diff.opened_since = Some(joined.now);
         check!(
             GroupWaitsForGrace,
             waited >= self.rules.grace,

@@ -24,7 +24,10 @@ fn stuck_query(fault: Option<FaultKind>) -> Option<String> {
         result,
     };
     sim.notify(&SimEvent::Command { node, command });
-    sim.run_for(secs(3));
+    match fault {
+        Some(_) => sim.run_for(secs(3)),
+        None => sim.run_quietly(secs(3)),
+    }
     let violation = sim.violations().first()?;
     assert_eq!(violation.source, "progress", "{violation}");
     Some(violation.message.clone())
