@@ -53,7 +53,8 @@ rules! {
     GaugesReturnToZero, WorkersFitCapacity, RequestRunsAtMostOnce, RefusedRequestDoesNotRun, TopicKeepsOrder,
     AllLocksAreHeld, WorkStopsWithLease, LeaseIsConsistent, ReleaseEndsLease, LeaderKnowsItsLease,
     SkippedRunHasSucceeded, PagesObeyFilter, HandlerRunsUnderLease, EachNodeAnswersOnce, LoopEndsOnlyAtShutdown,
-    ClosedNodeRefuses, BurstIsAnswered,
+    ClosedNodeRefuses, BurstIsAnswered, CountersMatchEvents, OutcomeIsRecorded, RequestWaitsForState,
+    ReturnedWorkResumesAfterPause,
     // bounds
     DatagramFits, NoBusyTimer, TimerIsOnTime, WakeUpsAreBounded, DatagramsAreBounded, TimerFires, CountersRise,
     DatagramsAreCounted,

@@ -8,6 +8,7 @@ mod ledger;
 mod locks;
 mod messages;
 mod services;
+mod stats;
 
 use crate::fault::FaultKind;
 use crate::program::Env;
@@ -122,6 +123,8 @@ impl Program {
             random: Random::new(env.random(), "user", 0),
         };
         env.spawn(user().serve());
+        env.spawn(user().serve_large());
+        let counts = user().count_events();
         // A large cluster has only a few users.
         if env.host().is_some_and(|host| host.0 < super::MAX_USERS) {
             let (subscriber, mut loops) = user().subscribe().await;
@@ -140,7 +143,7 @@ impl Program {
             }
             self.finish(&env, Phase::Checks).await;
             loops.into_iter().for_each(crate::Task::cancel);
-            user().check_gauges().await;
+            user().check_stats(&counts).await;
         }
         self.finish(&env, Phase::End).await;
     }

@@ -1,11 +1,13 @@
 //! Checks what the documentation promises for a cluster that has recovered. All random operations have ended.
 
-use super::messages::BURST;
+use super::messages::{BURST, LARGE};
 use super::services::{NAMED, NUMBERED, SCHEDULED};
 use super::{ELECTION, IN_TIME, User};
 use crate::program::Task;
-use quorate_core::{Duration, MAX_EARLY_START};
-use quorate_driver::MessageError;
+use bytes::Bytes;
+use quorate_core::{Duration, MAX_EARLY_START, RunOutcome};
+use quorate_driver::locks::RunPlan;
+use quorate_driver::{LockError, MessageError};
 use std::cell::{Cell, RefCell};
 use std::error::Error;
 use std::rc::Rc;
@@ -59,19 +61,32 @@ impl User {
         self.check_watches(&key, subscriber).await?;
         self.check_handover(&key).await?;
         self.check_jobs(&key).await?;
+        self.check_outcomes(&key).await?;
+        self.check_late_state(&key).await?;
         self.check_shards().await?;
+        self.check_returned_work(&key).await?;
         self.check_burst().await
     }
 
     /// Full queues only make requests wait.
     async fn check_burst(&mut self) -> Checked {
         let mut errors = self.request_at_once(&self.topic(), BURST, 5_000).await;
+        // Together, these replies are larger than the window.
+        let (to, large) = (self.draw_node(), self.cluster.byte_topic(LARGE));
+        let requests = [(); 20].map(|()| {
+            let topic = large.clone();
+            self.env
+                .spawn(async move { topic.request(to, &Bytes::new()).await })
+        });
+        for request in requests {
+            errors.extend(request.await.err());
+        }
         // A receiver that had declared this node failed says so in its first answer.
         errors.retain(|error| *error != MessageError::Disconnected);
         Ok(check!(
             BurstIsAnswered,
             errors.is_empty(),
-            "{} of {BURST} requests fail: {:?}",
+            "{} requests fail: {:?}",
             errors.len(),
             errors.first()
         )?)
@@ -82,7 +97,11 @@ impl User {
         cluster.ready().await?;
         cluster.ping_coordinator(IN_TIME).await?;
         let (health, status) = (cluster.health().await?, cluster.status().await?);
-        let is_well = health.can_lock() && health.is_serving() && cluster.has_quorum();
+        let is_well = health.can_lock()
+            && health.is_serving()
+            && cluster.has_quorum()
+            && health.coordinator == status.consensus.coordinator
+            && cluster.ping_coordinator(Duration::ZERO).await == Err(LockError::Timeout);
         check!(RecoveredNodeIsHealthy, is_well, "the node reports {health:?}")?;
         let is_known = cluster.members().len() == status.members_alive + status.members_suspect
             && cluster
@@ -184,6 +203,81 @@ impl User {
         )?)
     }
 
+    /// The record of a job has the outcome of each attempt, also if its guard is dropped.
+    async fn check_outcomes(&self, key: &str) -> Checked {
+        let job = self.cluster.job(key);
+        let outcomes = [
+            RunOutcome::Interrupted,
+            RunOutcome::Failed { retry: true },
+            RunOutcome::Succeeded,
+        ];
+        let due = SystemTime::UNIX_EPOCH + 2 * IN_TIME;
+        for outcome in outcomes {
+            let (guard, _) = job
+                .clone()
+                .begin_run(RunPlan::At(due))
+                .await?
+                .ok_or("an unfinished run is skipped")?;
+            self.env.sleep(IN_TIME).await;
+            match outcome {
+                RunOutcome::Interrupted => drop(guard),
+                _ => guard.finish_run(outcome).await?,
+            }
+            self.env.sleep(IN_TIME).await;
+            let last = job.last_run().await?;
+            let is_recorded = last.as_ref().is_some_and(|last| {
+                let took = last.took.unwrap_or_default();
+                (last.due, last.outcome) == (due, outcome) && (IN_TIME..2 * IN_TIME).contains(&took)
+            });
+            check!(
+                OutcomeIsRecorded,
+                is_recorded,
+                "after {outcome:?}, the record has {last:?}"
+            )?;
+        }
+        Ok(())
+    }
+
+    /// A request for a leader waits until that leader has shared its state.
+    async fn check_late_state(&mut self, key: &str) -> Checked {
+        let (election, topic, payload) = (
+            self.cluster.elect(key),
+            self.topic(),
+            self.draw_payload(None, 400),
+        );
+        let leadership = election.clone().campaign().await?;
+        let request = self
+            .env
+            .spawn(async move { election.request(&topic, &payload).await });
+        self.env.sleep(IN_TIME).await;
+        leadership.share(leadership.token());
+        let result = request.await;
+        Ok(check!(
+            RequestWaitsForState,
+            result.is_ok(),
+            "a request returns {result:?}"
+        )?)
+    }
+
+    /// The work of a shard that always returns at once begins once a second.
+    async fn check_returned_work(&self, key: &str) -> Checked {
+        let starts = Cell::new(0);
+        let running = self
+            .cluster
+            .shards(key, 1)
+            .run(|_, _| async { starts.update(|starts| starts + 1) });
+        self.env
+            .timeout(Duration::from_millis(4_500), running)
+            .await
+            .transpose()?;
+        let starts = starts.get();
+        Ok(check!(
+            ReturnedWorkResumesAfterPause,
+            (3..=5).contains(&starts),
+            "the work of a shard begins {starts} times in 4.5 s"
+        )?)
+    }
+
     /// Returns whether something becomes true within a time.
     async fn becomes_true(&self, time: Duration, is_true: impl AsyncFn() -> bool) -> bool {
         let end = self.env.now() + time;
@@ -247,24 +341,5 @@ impl User {
             self.becomes_true(SHARD_RESUMES, has_owner).await,
             "a shard has no owner"
         )?)
-    }
-
-    /// Checks that the gauges of the driver are zero when all tasks have ended.
-    pub(super) async fn check_gauges(self) {
-        self.env.sleep(IN_TIME).await;
-        if let Ok(stats) = self.cluster.stats().await {
-            let gauges = [
-                stats.locks_held,
-                stats.lock_requests_open,
-                stats.runs_late,
-                stats.shards_running,
-                stats.shards_unowned,
-            ];
-            self.report(check!(
-                GaugesReturnToZero,
-                gauges == [0; 5],
-                "an idle node has the gauges {gauges:?}"
-            ));
-        }
     }
 }

@@ -4,7 +4,7 @@ use super::ledger::{Claim, Share};
 use super::{ELECTION, User};
 use quorate_core::{Duration, LockFilter, RunOutcome};
 use quorate_driver::locks::RunPlan;
-use quorate_driver::{Lease, LockBuilder, LockGuard};
+use quorate_driver::{Lease, LeaseState, LockBuilder, LockGuard};
 
 impl User {
     pub(super) fn draw_ttl(&mut self) -> Duration {
@@ -119,7 +119,10 @@ impl User {
                 10 => env.timeout(time, guard.ended()).await.is_none() || !guard.is_held(),
                 _ => env.timeout(time, guard.lost()).await.is_none() || !guard.is_held(),
             };
-            let is_consistent = is_consistent && guard.check().ok() == guard.is_held().then(|| guard.token());
+            let has_ended = matches!(guard.state(), LeaseState::Lost(_) | LeaseState::Released);
+            let is_consistent = is_consistent
+                && guard.check().ok() == guard.is_held().then(|| guard.token())
+                && has_ended == guard.remaining().is_zero();
             self.report(check!(
                 LeaseIsConsistent,
                 is_consistent,

@@ -8,6 +8,8 @@ use quorate_driver::{Caller, MessageError, Topic};
 use std::rc::Rc;
 
 const TOPIC: &str = "echo";
+/// The topic whose replies have an eighth of the window.
+pub(super) const LARGE: &str = "large";
 /// The most requests that a process sends at once. They are more than the driver's queue of commands takes.
 pub(super) const BURST: u64 = 300;
 /// Length of the number and the lane at the start of each payload, in bytes.
@@ -48,6 +50,17 @@ impl User {
         let max_size = if self.random.one_in(8) { max_size } else { 400 };
         payload.resize(self.random.scale(HEADER as u64, max_size) as usize, number as u8);
         payload.into()
+    }
+
+    pub(super) async fn serve_large(self) {
+        let config = self.cluster.config();
+        let reply = Bytes::from(vec![
+            0;
+            (config.tuning.window_bytes / 8)
+                .min(config.max_message_size / 2)
+        ]);
+        let topic = self.cluster.byte_topic(LARGE);
+        let _ = topic.serve(|_, _| std::future::ready(Ok(reply.clone()))).await;
     }
 
     /// Serves the topic. During the chaos, some handlers fail or take long.
@@ -129,7 +142,7 @@ impl User {
     }
 
     /// Draws a member, or this node.
-    fn draw_node(&mut self) -> NodeId {
+    pub(super) fn draw_node(&mut self) -> NodeId {
         let members = self.cluster.members();
         let member = members.get(self.random.below(members.len() as u64 + 1) as usize);
         member.map_or(self.cluster.id(), |member| member.id)
