@@ -272,6 +272,8 @@ class ClientTest(AgentTest):
         self.assertEqual(len(broken), 1)
 
     def test_lock_is_taken_when_signal_handler_uses_idle_connections(self) -> None:
+        point = calls = 0
+
         def interrupt(_frame: object, event: str, _argument: object) -> None:
             nonlocal calls
             calls -= event in ("call", "c_return")
@@ -279,7 +281,6 @@ class ClientTest(AgentTest):
                 sys.setprofile(None)
                 self.assertTrue(quorate_client.lock("handler", wait=TIMEOUT).release())
 
-        point = calls = 0
         while calls <= 0:
             calls = point = point + 1
             sys.setprofile(interrupt)
