@@ -732,7 +732,7 @@ fn free_lock_is_reported_when_granted_late() {
             .unwrap();
         // The next message of the waiter is due 700 ms after the release.
         cluster.0.run_for(Duration::from_millis(5_300));
-        cluster.release(A, id);
+        cluster.0.with(A, |cx| cx.unlock(id)).unwrap();
         cluster.0.run_quietly(secs(2));
         match fits {
             true => assert_eq!(cluster.0.violations(), []),
