@@ -83,6 +83,7 @@ pub struct Schedule {
     /// program uses the driver, as real applications do.
     pub program: bool,
     /// Number of single faults that the built-in users meet after the recovery, 0 to 100. The seed chooses them.
+    /// With at least one, the users first work in a quiet cluster, where each operation has a time limit.
     pub single_faults: u8,
     /// Duration of the faults and the load, at most 24 h. Afterwards all faults end, and the cluster has to recover.
     pub chaos: Duration,

@@ -265,7 +265,7 @@ impl Truth {
         }
     }
 
-    /// Returns whether a full queue of any process may have delayed a call since then.
+    /// Returns whether a full queue of any process, or a leader without a mandate, may have delayed a call since then.
     pub(super) fn was_overloaded(&self, since: Instant) -> bool {
         self.nodes
             .iter()

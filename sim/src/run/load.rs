@@ -1,7 +1,7 @@
 //! The random load of locks in a quiet cluster.
 //!
-//! Here the checkers bound the time of each operation. One brief fault comes first, because an operation that this fault
-//! has left behind would be slow for ever.
+//! Here the checkers bound the time of each operation. One brief fault comes first, so that the checkers also
+//! find an operation that never recovers from a fault.
 
 use super::{await_recovery, await_trials, groups};
 use crate::checkers::truth::RECOVERY;

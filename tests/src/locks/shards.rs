@@ -98,7 +98,8 @@ impl Board {
                 .all(|load| (count / nodes.len()..=count.div_ceil(nodes.len())).contains(&load));
             let mut is_settled = is_even && loads.sum::<usize>() == count;
             // Each lookup is a round trip, and a thousand of them take too long on a busy machine.
-            for (shard, node) in running.into_iter().step_by(count.div_ceil(50)) {
+            let step = if count > 1_000 { 30 } else { 1 };
+            for (shard, node) in running.into_iter().step_by(step) {
                 is_settled = is_settled && shards.owner(shard).await == Ok(Some(node));
             }
             is_settled
