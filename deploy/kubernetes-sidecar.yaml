@@ -52,8 +52,8 @@ spec:
         app: worker
     spec:
       serviceAccountName: worker
-      # The application stops first. The agent then needs up to 12 s to leave the cluster.
-      terminationGracePeriodSeconds: 45
+      # The application stops first. It has 30 s, and the agent then needs up to 50 s for its locks and its seat.
+      terminationGracePeriodSeconds: 80
       securityContext:
         runAsNonRoot: true
         # All containers get this group, and so may open the socket.

@@ -4,6 +4,8 @@ name: Release
 on:
   push:
     tags: ["v*"]
+  # A rehearsal, which builds the files and makes no draft.
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -14,6 +16,7 @@ jobs:
     runs-on: ${{ matrix.os }}
     timeout-minutes: 60
     strategy:
+      fail-fast: false
       matrix:
         include:
           - { os: ubuntu-latest, part: crates }
@@ -32,6 +35,7 @@ jobs:
           path: target/release-files
 
   draft:
+    if: github.ref_type == 'tag'
     needs: build
     runs-on: ubuntu-latest
     timeout-minutes: 10

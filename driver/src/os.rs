@@ -13,6 +13,7 @@ pub use aead::RingAead;
 pub use alarm::{Alarm, MAX_SLEEP, Timer};
 #[cfg(feature = "ring")]
 use alloc::boxed::Box;
+use alloc::string::String;
 use alloc::vec::Vec;
 pub use clock::Clock;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -23,6 +24,19 @@ pub use test_nodes::start_test_nodes;
 pub use udp::Udp;
 use zeroize::Zeroizing;
 
+/// Returns the name of this machine, shortened to the maximum length of the `name` of a node.
+pub fn host_name() -> String {
+    #[cfg(unix)]
+    let name = rustix::system::uname().nodename().to_owned();
+    #[cfg(not(unix))]
+    let name = gethostname::gethostname();
+    let mut name = name.to_string_lossy().into_owned();
+    while name.len() > MAX_NAME {
+        name.pop();
+    }
+    name
+}
+
 /// Validates the settings and prepares a node: its random seed, encryption, and the bound socket. A node without a
 /// `name` gets the host name.
 ///
@@ -30,14 +44,7 @@ use zeroize::Zeroizing;
 /// Invalid settings, an address that cannot be bound, or a failure of the system's random number generator.
 pub fn prepare(mut config: Config) -> Result<(crate::runtime::Setup, Udp), StartError> {
     if config.name.is_empty() {
-        #[cfg(unix)]
-        let name = rustix::system::uname().nodename().to_owned();
-        #[cfg(not(unix))]
-        let name = gethostname::gethostname();
-        config.name = name.to_string_lossy().into_owned();
-        while config.name.len() > MAX_NAME {
-            config.name.pop();
-        }
+        config.name = host_name();
     }
     config.validate()?;
     let (addr, udp) = if config.locks.mode() == LockMode::Alone {

@@ -8,7 +8,9 @@ pub use crate::io::{Io, ResolveFuture, Run, SendBatch, SteadyClock};
 #[cfg(feature = "ring")]
 pub use crate::os::RingAead;
 #[cfg(feature = "os")]
-pub use crate::os::{Alarm, Clock, MAX_SLEEP, Timer, Udp, prepare, resolve_blocking, start_test_nodes};
+pub use crate::os::{
+    Alarm, Clock, MAX_SLEEP, Timer, Udp, host_name, prepare, resolve_blocking, start_test_nodes,
+};
 pub use quorate_core::{
     Aead, AeadFailed, AeadProvider, Instant, MAX_DATAGRAM, Path, TransmitError, WallTime,
 };

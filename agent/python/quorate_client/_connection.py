@@ -98,6 +98,8 @@ def _reason(error: OSError) -> str:
     """Returns the text of an error of the system. Raises any other error again, such as that of a signal handler."""
     if error.errno is None:
         raise error
+    if error.errno in (errno.EMFILE, errno.ENFILE):
+        raise UnavailableError(f"this process cannot open a socket: {error.strerror}", "no-files") from error
     return str(error.strerror)
 
 
@@ -164,6 +166,7 @@ class Connection:
         self._head_length = 0
         self._last_lines = (b"", b"")  # The last two lines of the answer.
         self._is_chunked = False
+        self._readers = 0  # The calls of `receive` that are under way. A signal handler can interrupt one.
         self.is_reused = False
         self._idle_since = 0.0
         self._user = (os.getpid(), os.geteuid())  # The agent knows the rights of a connection from its start.
@@ -174,7 +177,7 @@ class Connection:
             while self._is_chunked and self.receive() is not None:
                 pass
             is_complete = self._last_lines == (b"0\r", b"\r") or not self._is_chunked
-            if is_complete and not self._unread and len(_idle) < _MAX_IDLE:
+            if is_complete and not self._unread and not self._readers and len(_idle) < _MAX_IDLE:
                 idle = Connection(self._agent)
                 idle._take_socket(self)
                 idle._idle_since = time.monotonic()
@@ -333,9 +336,17 @@ class Connection:
                 raise to_error(answer)
         return answer
 
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        self._readers += 1
+        try:
+            yield
+        finally:
+            self._readers -= 1
+
     def receive(self) -> dict[str, Any] | None:
         """Returns the next line of JSON, or `None` if it has not arrived. Raises `UnavailableError` at the end."""
-        with state_lock, _expect_connection():
+        with state_lock, _expect_connection(), self._reading():
             if not self._socket:
                 raise unavailable("the request has ended")
             while True:

@@ -31,7 +31,10 @@ class HeldError(Error):
 
 
 class UnavailableError(Error):
-    """No agent answers (kind `no-agent`), or it cannot grant locks now, mostly for lack of a quorum."""
+    """No agent answers (kind `no-agent`), or it cannot grant locks now, mostly for lack of a quorum.
+
+    With the kind `no-files`, this process has too many open files. A lock needs two sockets.
+    """
 
 
 class LostError(Error):

@@ -101,7 +101,7 @@ class Request:
         command = os.fsencode(script)[-60:].decode(errors="ignore")
         return {
             "now_ms": now_ms(),
-            "wait_ms": None if self.limit == math.inf else round(self.limit * 1000) - waited_ms,
+            "wait_ms": None if self.limit == math.inf else max(round(self.limit * 1000) - waited_ms, 0),
             "ttl_ms": None if self.ttl is None else round(self.ttl * 1000),
             "confirm_ms": _CONFIRM_MS,
             "reuse": not self.inherit,
@@ -200,9 +200,10 @@ class Lease:
         """Returns the answer to the request for the lock. If the agent restarts, the next agent gets the request."""
         began_ms = now_ms()
         waited_ms = 0
+        may_reuse = True
         while True:
             try:
-                answer = await self._request(waiter, plan, waited_ms)
+                answer = await self._request(waiter, plan, waited_ms, may_reuse)
                 self._read_grant(answer, plan)
                 if plan and now_ms() - began_ms - waited_ms >= _QUEUE_TIME * 1000 and await self._must_give_way(waiter):
                     await self._answer_grant(waiter, "DELETE")
@@ -212,9 +213,14 @@ class Lease:
             except UnavailableError as error:
                 # A path at which no agent has ever listened is more likely wrong.
                 has_ended = self._connection.peer is not None and not self._connection.has_answer
-                if not (has_ended or error.kind == "leaving"):
+                if error.kind == "no-files" or not (has_ended or error.kind == "leaving"):
                     raise
                 self._connection.close()
+                waited_ms = now_ms() - began_ms
+                # The agent may have closed an idle socket just now, which says nothing about the agent itself.
+                if has_ended and self._connection.is_reused and waited_ms / 1000 < self._options.limit + _ANSWER_TIME:
+                    may_reuse = False
+                    continue
                 await waiter.wait(max(0, min(RETRY_TIME, self._options.limit - (now_ms() - began_ms) / 1000)))
                 waited_ms = now_ms() - began_ms
                 if waited_ms + 1 >= self._options.limit * 1000:
@@ -240,7 +246,8 @@ class Lease:
             return await request(self._options.agent, waiter, method, path, _ANSWER_TIME)
         except Error as error:
             # This process was paused beyond the first deadline, or the agent has ended. The caller asks again.
-            if error.kind in ("not-found", "lost") or isinstance(error, UnavailableError):
+            has_ended = isinstance(error, UnavailableError) and error.kind != "no-files"
+            if has_ended or error.kind in ("not-found", "lost"):
                 raise UnavailableError(f"the lock has ended before it was confirmed: {error}", "leaving") from error
             raise
 
@@ -259,8 +266,9 @@ class Lease:
         except Error:
             return False
 
-    async def _request(self, waiter: Waiter, plan: Mapping[str, int], waited_ms: int) -> dict[str, Any]:
-        await self._connection.connect(waiter, max(self._options.limit - waited_ms / 1000, 0) + _ANSWER_TIME)
+    async def _request(self, waiter: Waiter, plan: Mapping[str, int], waited_ms: int, may_reuse: bool) -> dict[str, Any]:
+        timeout = max(self._options.limit - waited_ms / 1000, 0) + _ANSWER_TIME
+        await self._connection.connect(waiter, timeout, may_reuse)
         with state_lock:
             held = list(_held)
         if self._options.limit == math.inf and any(lease._blocks(self) for lease in held):

@@ -46,7 +46,7 @@ from quorate_client import (  # noqa: E402
     UnavailableError,
     aio,
 )
-from quorate_client._connection import Connection  # noqa: E402
+from quorate_client._connection import Connection, _close_idle  # noqa: E402
 
 # Seconds. Longer than any step takes on a busy machine.
 TIMEOUT = 60
@@ -255,7 +255,7 @@ class ClientTest(AgentTest):
             quorate_client.lock("k", wait=TIMEOUT, agent=Agent(agent.socket))
         self.assertEqual(raised.exception.kind, "no-agent")
 
-    def test_release_is_repeated_when_idle_connection_breaks_during_request(self) -> None:
+    def test_request_is_repeated_when_idle_connection_breaks_during_request(self) -> None:
         lock = quorate_client.lock("k")
         quorate_client.lock("other").release()
         take_idle, broken = Connection._take_idle, []
@@ -269,7 +269,45 @@ class ClientTest(AgentTest):
 
         with mock.patch.object(Connection, "_take_idle", take_and_break):
             self.assertTrue(lock.release())
-        self.assertEqual(len(broken), 1)
+            self.assertEqual(len(broken), 1)
+            self.assertTrue(quorate_client.lock("k", wait=0).release())
+        self.assertGreater(len(broken), 1)
+
+    def test_check_reports_loss_when_signal_handler_releases_lock(self) -> None:
+        point = calls = 0
+
+        def interrupt(_frame: object, event: str, _argument: object) -> None:
+            nonlocal calls
+            calls -= event in ("call", "c_return")
+            if calls == 0:
+                sys.setprofile(None)
+                lock.release()
+
+        while calls <= 0:
+            lock = quorate_client.lock("k", wait=TIMEOUT)
+            calls = point = point + 1
+            sys.setprofile(interrupt)
+            try:
+                with suppress(LostError):
+                    lock.check()
+            finally:
+                sys.setprofile(None)
+            lock.release()
+
+    def test_lock_fails_when_process_has_no_file_for_second_socket(self) -> None:
+        _close_idle()
+        open_socket, count = socket.socket, 0
+
+        def open_one(family: int) -> socket.socket:
+            nonlocal count
+            count += 1
+            if count == 2:
+                raise OSError(errno.EMFILE, "Too many open files")
+            return open_socket(family)
+
+        with mock.patch("socket.socket", open_one), self.assertRaises(UnavailableError) as raised:
+            quorate_client.lock("k")
+        self.assertEqual(raised.exception.kind, "no-files")
 
     def test_lock_is_taken_when_signal_handler_uses_idle_connections(self) -> None:
         point = calls = 0

@@ -16,7 +16,7 @@ use std::time::Duration;
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Options {
-    /// Run alone on this machine, without any configuration. Its locks hold on this machine only.
+    /// Run alone on this machine, without any configuration, also none from variables. Its locks hold on this machine only.
     #[arg(long, conflicts_with_all = [
         "seed", "witness", "voters", "max_seats", "voter", "cluster_size", "bind", "key_file"
     ])]
@@ -36,6 +36,7 @@ pub(crate) struct Options {
     pub(crate) socket: Option<PathBuf>,
     /// Also let this group use the socket: its name or its number.
     #[arg(long, value_name = "GROUP")]
+    #[serde(deserialize_with = "group")]
     socket_group: Option<String>,
     /// Also serve HTTP at this address. Without a token, a loopback address is read only, and others serve only probes.
     #[arg(long, value_name = "ADDR")]
@@ -71,6 +72,19 @@ pub(crate) enum LogFormat {
 fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Duration>, D::Error> {
     let text = String::deserialize(deserializer)?;
     parse_duration(&text).map(Some).map_err(D::Error::custom)
+}
+
+fn group<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<String>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(untagged, expecting = "expected the name or the number of a group")]
+    enum Given {
+        Name(String),
+        Number(u32),
+    }
+    Ok(Some(match Given::deserialize(deserializer)? {
+        Given::Name(name) => name,
+        Given::Number(number) => number.to_string(),
+    }))
 }
 
 impl Options {

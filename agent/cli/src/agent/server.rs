@@ -6,7 +6,7 @@ mod slots;
 use anyhow::Context as _;
 use bytes::Bytes;
 use core::convert::Infallible;
-use core::future::pending;
+use core::future::{pending, poll_fn};
 use core::pin::{Pin, pin};
 use core::task::{Context, Poll};
 use hangup::{Hangup, is_broken_pipe};
@@ -225,12 +225,14 @@ impl Server {
 
 /// Answers a request. A connection is protected while it waits for a lock, holds or releases a lock, or receives a stream.
 async fn answer(mut api: Api, slot: Arc<Slot>, request: Request<Incoming>) -> Result<Response<Body>, NoSlot> {
+    let is_for_lease = request.uri().path().starts_with("/v1/leases/");
     let protection = match *request.method() {
+        Method::POST if is_for_lease => Some(slot.protect_second()?),
         Method::POST => Some(slot.protect()?),
-        Method::DELETE if request.uri().path().starts_with("/v1/leases/") => slot.protect_release(),
+        Method::DELETE if is_for_lease => slot.protect_release(),
         _ => None,
     };
-    let Ok(response) = api.call(request.map(TimelyBody::new)).await;
+    let Ok(response) = yield_if_ready(api.call(request.map(TimelyBody::new))).await;
     if response.body().size_hint().exact().is_some() {
         return Ok(response);
     }
@@ -240,6 +242,18 @@ async fn answer(mut api: Api, slot: Arc<Slot>, request: Request<Incoming>) -> Re
         frame
     };
     Ok(response.map(|body| body.map_frame(keep_protection).boxed_unsync()))
+}
+
+/// Runs a future, and yields once if the future has not waited. Otherwise each connection could answer many pipelined
+/// requests in one turn, and the node on the same thread would renew its leases too late.
+async fn yield_if_ready<T>(mut future: impl Future<Output = T> + Unpin) -> T {
+    match poll_fn(|cx| Poll::Ready(Pin::new(&mut future).poll(cx))).await {
+        Poll::Ready(output) => {
+            tokio::task::yield_now().await;
+            output
+        }
+        Poll::Pending => future.await,
+    }
 }
 
 fn too_many(error: NoSlot) -> Response<Body> {
@@ -287,5 +301,18 @@ impl hyper::body::Body for TimelyBody {
             return Poll::Ready(Some(Err(error)));
         }
         frame.map_err(Into::into)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use core::future::ready;
+
+    #[tokio::test]
+    async fn other_task_runs_between_answers_that_need_no_wait() {
+        let node = tokio::spawn(ready(()));
+        assert_eq!(yield_if_ready(ready(7)).await, 7);
+        assert!(node.is_finished());
     }
 }

@@ -69,7 +69,10 @@ pub(super) async fn run(args: &Doctor) -> anyhow::Result<ExitCode> {
         examine_options(&mut report, file);
     }
     match file.and_then(|file| args.settings.load(file)) {
-        Ok((config, key_file)) => {
+        Ok((mut config, key_file)) => {
+            if config.name.is_empty() {
+                config.name = quorate_driver::runtime::host_name();
+            }
             examine_settings(&mut report, &config);
             examine_lock_mode(&mut report, &config, agent.is_ok());
             examine_witness(&mut report, &config).await;

@@ -142,6 +142,19 @@ fn probes_and_socket_work_when_tcp_has_too_many_streams() {
 }
 
 #[test]
+fn holder_gets_second_connection_when_streams_have_reached_limit() {
+    let folder = Folder::new();
+    let (agent, _) = small_agent(&folder);
+    let streams: Vec<_> = (0..17).map(|_| unix(&agent)).collect();
+    for stream in &streams {
+        assert_eq!(status(stream, "GET /v1/events", "localhost", ""), 200);
+    }
+    // The request of the command takes the last of 18 places.
+    let command = agent.lock(&["k", "--", "true"]).status();
+    assert!(command.expect("it runs").success());
+}
+
+#[test]
 fn connection_is_closed_when_request_is_late_or_large() {
     let folder = Folder::new();
     let (agent, addr) = small_agent(&folder);

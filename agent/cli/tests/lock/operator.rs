@@ -107,6 +107,21 @@ fn doctor_reports_options_and_name_when_agent_has_not_started() {
 }
 
 #[test]
+fn doctor_accepts_host_name_and_number_of_group() {
+    let folder = Folder::new();
+    let file = format!(
+        "socket_group = 0\nvoters = [{:?}]",
+        quorate_driver::runtime::host_name()
+    );
+    fs::write(folder.path("agent.toml"), file).expect("a file");
+    let mut command = quorate();
+    command.args(["doctor", "--config=agent.toml", "--socket=none"]);
+    let output = command.current_dir(&folder.0).output().expect("a command");
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(text.contains("they use the setting voters"), "{text}");
+}
+
+#[test]
 fn observer_takes_locks_only_when_it_has_setting_for_locks() {
     let folder = Folder::new();
     let voter = start(&folder, "a", &["--voter", "--cluster-size=1"]);

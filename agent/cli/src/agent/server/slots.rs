@@ -1,8 +1,8 @@
 //! The limit for the connections of one listener.
 //!
 //! If all slots are taken, a new connection evicts the oldest one. So idle clients cannot keep others out. Connections
-//! of locks and streams are *protected* from that. They get three quarters of the slots at most, so that releases and
-//! probes always find a slot.
+//! of locks and streams are *protected* from that. They get three quarters of the slots at most, and the second
+//! connections of held locks a further eighth. So releases and probes always find a slot.
 
 use core::fmt;
 use std::collections::BTreeMap;
@@ -134,8 +134,18 @@ impl Slot {
     /// Protects the connection from eviction, until the result is dropped. Fails if too many connections are protected,
     /// or if this connection is evicted already.
     pub(super) fn protect(self: &Arc<Self>) -> Result<Protection, NoSlot> {
+        self.protect_up_to(self.slots.capacity * 3 / 4)
+    }
+
+    /// Protects a further connection for a held lock. Its limit is higher, because the waiters for that lock may have
+    /// taken all other slots.
+    pub(super) fn protect_second(self: &Arc<Self>) -> Result<Protection, NoSlot> {
+        self.protect_up_to(self.slots.capacity * 7 / 8)
+    }
+
+    fn protect_up_to(self: &Arc<Self>, limit: u32) -> Result<Protection, NoSlot> {
         let slots = &self.slots;
-        let (mut state, limit) = (slots.state(), slots.capacity * 3 / 4);
+        let mut state = slots.state();
         if state.protected >= limit || state.evictable.remove(&self.number).is_none() {
             slots.warn(&mut state);
             let listener = slots.listener;
