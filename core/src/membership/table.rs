@@ -299,10 +299,15 @@ impl MemberTable {
         Some(entry)
     }
 
-    /// Removes a member from the index of addresses, unless another member has taken its address.
+    /// Updates the index of addresses after a member has left an address. Members can share an address for a while, and
+    /// the index then has the member that came last.
     fn unlist(&mut self, addr: SocketAddr, id: NodeId) {
         if self.by_addr.get(&addr) == Some(&id) {
-            self.by_addr.remove(&addr);
+            let other = self.live.values().find(|entry| entry.member.addr == addr);
+            match other {
+                Some(other) => self.by_addr.insert(addr, other.member.id),
+                None => self.by_addr.remove(&addr),
+            };
         }
     }
 
@@ -352,6 +357,15 @@ mod tests {
         assert_ne!(a.digest(), b.digest());
         b.set_state(&a.own_record());
         assert_eq!(a.digest(), b.digest());
+    }
+
+    #[test]
+    fn address_leads_to_earlier_member_when_later_one_has_moved_on() {
+        let mut table = table(0, 1);
+        table.insert(Entry::new(&alive(2)));
+        table.set_addr(id(2), addr(1));
+        table.set_addr(id(2), addr(3));
+        assert_eq!((table.at(addr(1)), table.at(addr(3))), (Some(id(1)), Some(id(2))));
     }
 
     #[test]
