@@ -233,10 +233,12 @@ fn check_program(sim: &mut Sim<Idle>, config: &Config, program: &Program) {
         members.extend(sim.apps().map(|(index, _)| index));
     }
     // Each open operation may hold its lock for some seconds, and a planned run waits for the records of all members.
+    // The checks of single calls wait for timeouts.
     let limit = lock_bound(config)
         + Duration::from_secs(10) * members.len() as u32
         + 10 * config.tuning.heartbeat_timeout
-        + EVENS_OUT;
+        + EVENS_OUT
+        + Duration::from_secs(30);
     for phase in [Phase::Load, Phase::Checks, Phase::End] {
         program.begin(phase);
         let late = || members.iter().find(|&&index| !program.has_finished(index, phase));

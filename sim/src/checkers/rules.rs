@@ -54,7 +54,7 @@ rules! {
     AllLocksAreHeld, WorkStopsWithLease, LeaseIsConsistent, ReleaseEndsLease, LeaderKnowsItsLease,
     SkippedRunHasSucceeded, PagesObeyFilter, HandlerRunsUnderLease, EachNodeAnswersOnce, LoopEndsOnlyAtShutdown,
     ClosedNodeRefuses, BurstIsAnswered, CountersMatchEvents, OutcomeIsRecorded, RequestWaitsForState,
-    ReturnedWorkResumesAfterPause,
+    ReturnedWorkResumesAfterPause, CallTakesItsTime, ListShowsRequests, ErrorNamesCause, LeaseFollowsTtl,
     // bounds
     DatagramFits, NoBusyTimer, TimerIsOnTime, WakeUpsAreBounded, DatagramsAreBounded, TimerFires, CountersRise,
     DatagramsAreCounted,
@@ -129,7 +129,8 @@ rules! {
     PauseWhenLeaderFails, PauseWithHint, PauseWhenFollowerEnds, PauseWhenOneLinkIsCut, PauseWithoutOptionalFrames,
     PauseWhenFramesAreRepeated, PauseOfConnectedMajority, LeavingIsQuick, RestartedVoterGetsSeat,
     LeaderOutlastsFaultOfOthers, HolderKeepsLock, RestartFormsGroup, NewGroupOpensAfterGrace, ThroughputFitsPath,
-    CalmWorkIsBounded,
+    CalmWorkIsBounded, ProblemNamesCause, ServedMemberHasNoProblem, ForecastIsTrue, LocksOutlastWitness,
+    LocksReturnWithWitness, WitnessLoadIsLow, LossCostsRoundTrips,
 }
 
 thread_local! {

@@ -73,8 +73,11 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
         let is_running = world
             .find(peer.raft_id.node)
             .is_some_and(|other| sim.is_running(other));
-        peer.seated == seats.contains(peer.raft_id) && (peer.seated || is_running)
+        peer.seated == seats.contains(peer.raft_id)
+            && (peer.seated || is_running)
+            && (!is_running || peer.silent_for < process.config.tuning.heartbeat_timeout)
     };
+    let has_witness = process.config.locks.witness_url().is_some();
     let may_await_seed = !status.ready && world.clock(process.host) < process.started_local + READY_LIMIT;
     let facts = [
         ("role", own.role == role),
@@ -97,6 +100,15 @@ fn difference(sim: &Sim<Users>, index: NodeIndex) -> Option<String> {
             own.locks.held == table.tokens().count() && own.locks.own_unanswered == 0,
         ),
         ("list of peers", own.peers.iter().all(is_true_peer)),
+        ("standby", own.has_standby == (has_witness && seats.len() == 2)),
+        (
+            "mandate",
+            own.mandate_left.is_some_and(|left| !left.is_zero()) == (has_witness && process.id == leader),
+        ),
+        (
+            "announced leader",
+            own.announced_coordinator == (!has_log).then_some(leader),
+        ),
     ];
     let (wrong, _) = facts
         .into_iter()

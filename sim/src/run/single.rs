@@ -3,6 +3,7 @@
 //! During the chaos, other faults excuse almost any delay. Here nothing else is wrong, so slowness is a violation. Each
 //! member measures its time without locks, and each fault has a bound that follows from the settings.
 
+mod outage;
 mod throughput;
 
 use super::{await_recovery, content, groups};
@@ -27,6 +28,8 @@ const REPEATED: Duration = Duration::from_millis(1_500);
 const STEP: Duration = Duration::from_millis(25);
 /// Maximum number of terms that extend a bound. Otherwise elections that always fail would excuse themselves.
 const MAX_TERMS: u32 = 5;
+/// Duration of faults that last until the network is healed.
+const LASTING: Duration = Duration::from_secs(600);
 const ALL: HostSet = HostSet::ALL;
 
 /// Frames that only make the protocol faster, or that have a substitute. Locks are served without them.
@@ -107,34 +110,20 @@ pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule, number: u8) {
         return;
     };
     let config = &cluster.config;
-    let case = match random.below(18) {
-        _ if cluster.voters.len() == 2 => Some(cluster.draw_case_of_two(sim, &mut random)),
-        0 | 6 if config.locks.witness_url().is_some() => Some(cluster.draw_witness_case(sim, &mut random)),
-        _ if config.locks.mode() == LockMode::BestEffort => Some(cluster.planned_case(sim)),
-        0 => {
-            restart(sim, &cluster, &mut random);
-            None
-        }
-        1 | 2 => {
-            throughput::change_path(sim, &cluster, &mut random);
-            None
-        }
-        3 => {
-            throughput::lose_datagrams(sim, &cluster, &mut random);
-            None
-        }
-        4 => {
-            throughput::count_work(sim, &cluster);
-            None
-        }
-        5 => {
-            fill_receiver(sim, &cluster);
-            None
-        }
-        _ => Some(cluster.draw_case(sim, &mut random)),
-    };
-    if let Some(case) = case {
-        measure(sim, &cluster, &case);
+    let has_witness = config.locks.witness_url().is_some();
+    let (cluster, random) = (&cluster, &mut random);
+    match random.below(22) {
+        _ if config.locks.mode() == LockMode::BestEffort => measure(sim, cluster, &cluster.planned_case(sim)),
+        0 | 1 => outage::restart(sim, cluster, random),
+        2 => throughput::count_work(sim, cluster),
+        3..6 if has_witness => outage::lose_witness(sim, cluster, random),
+        _ if cluster.voters.len() == 2 => measure(sim, cluster, &cluster.draw_case_of_two(sim, random)),
+        6..9 if has_witness => measure(sim, cluster, &cluster.draw_witness_case(sim, random)),
+        9 | 10 => outage::isolate(sim, cluster, random),
+        3 | 11 => throughput::change_path(sim, cluster, random),
+        12 => throughput::lose_datagrams(sim, cluster, random),
+        13 => fill_receiver(sim, cluster),
+        _ => measure(sim, cluster, &cluster.draw_case(sim, random)),
     }
     sim.heal();
     // Silence from before the end of the fault can still remove a member.
@@ -149,7 +138,7 @@ impl Cluster {
         let leader = sim.world().find(current_group(sim).ok()?.0)?;
         let is_seated = |&index: &NodeIndex| sim.node_of(index).replica().is_seated();
         let voters: Vec<_> = sim.apps().map(|(index, _)| index).filter(is_seated).collect();
-        let config = sim.config_of(leader).clone();
+        let config = sim.world().process(leader).config.clone();
         let is_complete = voters.len() >= config.locks.fixed_voters();
         let needed = if config.locks.witness_url().is_some() {
             2
@@ -197,7 +186,7 @@ impl Cluster {
     /// The witness is slow for one member or for all, or it fails for one member. A leader then hands over before its
     /// mandate ends.
     fn draw_witness_case(&self, sim: &Sim<Users>, random: &mut Random) -> Case {
-        let mut members = sim.apps().map(|(index, _)| sim.config_of(index));
+        let mut members = sim.apps().map(|(index, _)| &sim.world().process(index).config);
         let can_hand_over = members.all(|config| config.max_ttl == self.config.max_ttl)
             && self.config.max_ttl >= Duration::from_secs(10);
         let how = random.choose(&[
@@ -403,7 +392,7 @@ fn is_vote_split(sim: &Sim<Users>, term: u64) -> bool {
 fn measure(sim: &mut Sim<Users>, cluster: &Cluster, case: &Case) {
     let (config, members) = (&cluster.config, users_of_locks(sim));
     for &index in &members {
-        sim.with_app(index, |users, cx| users.probe.start(cx, config.max_ttl));
+        sim.with_app(index, |users, cx| users.probe.start(cx));
     }
     sim.run_for(AT_ONCE);
     let longest =
@@ -527,6 +516,23 @@ fn check_service(
         "a request of {index} fails: {:?}",
         probe.error()
     )?;
+    // The status is expensive, so it is read at the start of an attempt only.
+    if bound <= 2 * AT_ONCE
+        && case.each_term.is_none()
+        && waited.is_zero()
+        && probe.began() + STEP == sim.now()
+    {
+        let problem = outage::status(sim, index).problem;
+        let has_cause =
+            matches!(case.faults[..], [FaultKind::Witness { how, .. }] if how != WitnessFault::Delayed);
+        check!(
+            ServedMemberHasNoProblem,
+            problem
+                .as_ref()
+                .is_none_or(|problem| has_cause && !problem.blocks_locks()),
+            "{index} reports {problem:?}"
+        )?;
+    }
     // Two thirds of a lease remain when it is renewed. With a witness, the `max_ttl` of the leader limits each lease,
     // also if that leader has crashed since.
     let max_ttl = sim
@@ -539,59 +545,6 @@ fn check_service(
         "{index} loses its lock: {:?}",
         probe.loss()
     )
-}
-
-/// Restarts all voters, or all but one. That one stays away, or goes on with the log of a group that has ended.
-fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Random) {
-    let (config, tuning) = (&cluster.config, &cluster.config.tuning);
-    let exception = sim.world().process(cluster.follower).host;
-    let needed = config.locks.quorum_size();
-    let is_missing = cluster.voters.len() > needed && random.one_in(2);
-    // A survivor that still has a stranger of the chaos in quarantine takes no part in a bootstrap.
-    let status = sim.node_of(cluster.follower).status(sim.world().clock(exception));
-    let survives = !is_missing && status.quarantined.is_empty() && random.one_in(2);
-    let mut bound = cluster.discovery + tuning.bootstrap_delay + REPEATED;
-    if is_missing || survives {
-        bound += 4 * tuning.election_timeout + tuning.bootstrap_wait;
-    }
-    if survives {
-        // The survivor first has to find that its leader is gone.
-        bound += 2 * tuning.heartbeat_timeout;
-    }
-    let grace = AT_ONCE + config.max_ttl * 102 / 100;
-    if is_missing {
-        sim.inject(FaultKind::Crash { host: exception }, bound + grace + REPEATED);
-    }
-    if survives {
-        for &host in cluster.voters.iter().filter(|&&host| host != exception) {
-            sim.inject(FaultKind::Crash { host }, STEP);
-        }
-    } else {
-        sim.inject(
-            FaultKind::Blackout {
-                wall_back: Duration::ZERO,
-            },
-            STEP,
-        );
-    }
-    sim.run_for(STEP);
-    let serves = |sim: &Sim<Users>, is_open: bool| {
-        let mut services = sim.apps().map(|(index, _)| sim.node_of(index).locks());
-        services.any(|service| service.leases().is_some() && service.raft().has_opened() >= is_open)
-    };
-    let restart = format!("a restart (one voter is missing: {is_missing}, one survives: {survives})");
-    let has_group = sim.run_until(bound, |sim| serves(sim, false));
-    sim.expect(check!(
-        RestartFormsGroup,
-        has_group,
-        "{bound:?} after {restart}, there is no group"
-    ));
-    let is_open = sim.run_until(grace, |sim| serves(sim, true));
-    sim.expect(check!(
-        NewGroupOpensAfterGrace,
-        is_open,
-        "after {restart}, the new group is not open within {grace:?}"
-    ));
 }
 
 /// Fills the queue of a receiver, and loses its reports that it has room again. All messages must arrive.

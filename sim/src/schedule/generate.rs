@@ -20,7 +20,7 @@ pub(crate) use service::min_hosts;
 use std::ops::RangeInclusive;
 
 /// Number of single faults after the recovery.
-const SINGLE_FAULTS: u8 = 4;
+const SINGLE_FAULTS: u8 = 6;
 
 /// Options for drawn schedules.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -17,13 +17,16 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
-    /// Takes the lock that stays, and ends the last measurement.
-    pub(crate) fn start(&mut self, cx: &mut Cx<'_>, ttl: Duration) {
+    /// Takes the lock that stays, with the longest lease, and ends the last measurement.
+    pub(crate) fn start(&mut self, cx: &mut Cx<'_>) {
         self.stop(cx);
         let request = LockRequest::new(format!("held {}", cx.id()))
-            .ttl(ttl)
+            .ttl(cx.node().config().max_ttl)
             .wait(Duration::MAX);
-        self.held = cx.lock(request).ok();
+        match cx.lock(request) {
+            Ok(id) => self.held = Some(id),
+            Err(error) => self.error = Some(error),
+        }
     }
 
     /// Releases all locks, and cancels all requests.
@@ -53,6 +56,11 @@ impl Probe {
     /// Returns since when an attempt is open.
     pub(crate) fn open_since(&self) -> Option<Instant> {
         (!self.open.is_empty()).then_some(self.began)
+    }
+
+    /// Returns when the last attempt began.
+    pub(crate) const fn began(&self) -> Instant {
+        self.began
     }
 
     pub(crate) const fn error(&self) -> Option<LockError> {

@@ -7,6 +7,7 @@ mod calm;
 mod ledger;
 mod locks;
 mod messages;
+mod promises;
 mod services;
 mod stats;
 
@@ -49,6 +50,8 @@ pub(crate) struct Program {
     plan: Plan,
     /// Whether a wall clock can be wrong, so that a process plans a run for hours later.
     has_wrong_time: bool,
+    /// The lowest `max_ttl` of any process.
+    min_ttl: Duration,
     ledger: Rc<Ledger>,
     phase: Cell<Phase>,
     /// The last phase that each process has finished.
@@ -59,10 +62,11 @@ pub(crate) struct Program {
 
 impl Program {
     pub(crate) fn new(schedule: &Schedule) -> Rc<Self> {
-        let changes_max_ttl = schedule
-            .faults
-            .iter()
-            .any(|fault| matches!(fault.kind, FaultKind::MaxTtl { .. }));
+        let later_ttls = schedule.faults.iter().filter_map(|fault| match fault.kind {
+            FaultKind::MaxTtl { to } => Some(to),
+            _ => None,
+        });
+        let changes_max_ttl = later_ttls.clone().next().is_some();
         let breaks_assumption = |kind| match kind {
             FaultKind::DeleteRecord => changes_max_ttl,
             FaultKind::Drift { ppm, .. } => ppm.abs() > 10_000,
@@ -81,6 +85,7 @@ impl Program {
                     FaultKind::Wall { .. } | FaultKind::Blackout { .. } | FaultKind::Jump { .. }
                 )
             }),
+            min_ttl: later_ttls.fold(schedule.max_ttl, Duration::min),
             ledger: Rc::new(Ledger::new(is_exclusive)),
             phase: Cell::new(Phase::Load),
             finished: RefCell::default(),

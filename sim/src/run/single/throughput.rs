@@ -1,14 +1,12 @@
 //! Bounds for throughput on bad paths, and for the work of a cluster on good ones.
 
-use super::{ALL, AT_ONCE, Cluster, REPEATED};
+use super::outage::witness_calls;
+use super::{ALL, AT_ONCE, Cluster, LASTING, REPEATED};
 use crate::fault::{Delay, FaultKind};
 use crate::random::Random;
 use crate::sim::Sim;
 use crate::workload::Users;
 use quorate_core::Duration;
-
-/// Duration of faults that last until the network is healed.
-const LASTING: Duration = Duration::from_secs(600);
 
 /// Makes all paths slow and narrow, and then fast again. After each change, messages and locks must use a fair part of
 /// the path.
@@ -62,6 +60,62 @@ pub(super) fn lose_datagrams(sim: &mut Sim<Users>, cluster: &Cluster, random: &m
         2 * AT_ONCE,
         &format!("a path that loses {permille} of 1000 datagrams"),
     );
+    sim.heal();
+    repair_log(sim, cluster);
+}
+
+/// Takes locks while a tenth of all datagrams is lost. Mostly, the locks are granted and all seats have their entries
+/// before a timeout of a fixed length could have helped.
+fn repair_log(sim: &mut Sim<Users>, cluster: &Cluster) {
+    const ATTEMPTS: usize = 20;
+    let (from, to, permille, bound) = (ALL, ALL, 100, 3 * AT_ONCE);
+    sim.inject(FaultKind::Loss { from, to, permille }, LASTING);
+    let is_done = |sim: &Sim<Users>| {
+        let last = sim.node_of(cluster.leader).replica().last();
+        let mut replicas = sim.apps().map(|(index, _)| sim.node_of(index).replica());
+        sim.app(cluster.follower).probe.open_since().is_none()
+            && replicas.all(|replica| !replica.is_seated() || replica.last() == last)
+    };
+    let mut late = 0;
+    for _ in 0..ATTEMPTS {
+        sim.with_app(cluster.follower, |users, cx| users.probe.attempt(cx, 8));
+        late += usize::from(!sim.run_until(bound, is_done));
+        sim.run_until(REPEATED, is_done);
+    }
+    sim.expect(check!(
+        LossCostsRoundTrips,
+        late <= ATTEMPTS / 4,
+        "{late} of {ATTEMPTS} attempts take more than {bound:?} on a path that loses {permille} of 1000 datagrams"
+    ));
+}
+
+/// Counts the calls to the witness during `act`. Only the leader and a standby make any, at their routine intervals.
+fn count_witness_calls(sim: &mut Sim<Users>, cluster: &Cluster, act: impl FnOnce(&mut Sim<Users>)) {
+    let before: Vec<_> = sim
+        .apps()
+        .map(|(index, _)| (index, witness_calls(sim, index)))
+        .collect();
+    let began = sim.now();
+    act(sim);
+    for (index, before) in before {
+        let (config, calls) = (
+            &sim.world().process(index).config,
+            witness_calls(sim, index) - before,
+        );
+        let is_standby = cluster.voters.len() == 2 && index == cluster.follower;
+        let interval = match config.max_ttl / 10 {
+            _ if config.locks.witness_url().is_none() => return,
+            interval if index == cluster.leader => interval,
+            interval if is_standby => interval.min(Duration::from_secs(2)),
+            _ => Duration::MAX,
+        };
+        let routine = (sim.now() - began).div_duration_f64(interval);
+        sim.expect(check!(
+            WitnessLoadIsLow,
+            (calls as f64 - routine).abs() <= 1.0 + routine / 10.0,
+            "{index} makes {calls} calls to the witness in a quiet cluster, and not {routine:.0}"
+        ));
+    }
 }
 
 fn message_size(cluster: &Cluster) -> usize {
@@ -128,10 +182,12 @@ pub(super) fn count_work(sim: &mut Sim<Users>, cluster: &Cluster) {
     const SECONDS: u32 = 2;
     const ATTEMPTS: u64 = 40;
     // If an earlier call had no reply, the next ones also use a relay for 3 s, and their replies for 2 s more.
-    for _ in 0..8 {
-        sim.with_app(cluster.follower, |users, cx| users.probe.attempt(cx, 1));
-        sim.run_for(Duration::from_secs(1));
-    }
+    count_witness_calls(sim, cluster, |sim| {
+        for _ in 0..8 {
+            sim.with_app(cluster.follower, |users, cx| users.probe.attempt(cx, 1));
+            sim.run_for(Duration::from_secs(1));
+        }
+    });
     let tuning = &cluster.config.tuning;
     let has_log = |&(index, _): &(_, _)| sim.node_of(index).replica().group().is_some();
     let (members, followers) = (
@@ -171,7 +227,13 @@ pub(super) fn count_work(sim: &mut Sim<Users>, cluster: &Cluster) {
             "{what} need {used:?} datagrams and wake-ups; the bounds are {datagrams} and {wakes}"
         ));
     };
-    check("two idle seconds", (idle * 5 / 4, idle / 2), &|sim| {
+    // The leader and a standby also wake up for their calls to the witness.
+    let calls = cluster
+        .config
+        .locks
+        .witness_url()
+        .map_or(0, |_| 2 * times(cluster.config.max_ttl / 10));
+    check("two idle seconds", (idle * 5 / 4, idle / 2 + calls), &|sim| {
         sim.run_for(Duration::from_secs(SECONDS.into()))
     });
     // An attempt has three calls. Each has a reply, and an entry that all followers acknowledge.

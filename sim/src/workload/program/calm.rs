@@ -19,7 +19,7 @@ const SHARD_RESUMES: Duration = Duration::from_millis(2_500);
 /// Time in which the numbers of shards even out: the 30 s in which a replica is new, and the moves.
 pub(crate) const EVENS_OUT: Duration = Duration::from_secs(45);
 
-type Checked = Result<(), Box<dyn Error>>;
+pub(super) type Checked = Result<(), Box<dyn Error>>;
 
 /// The last items of a watch and of an election's stream: the tokens of the holders, and the token of the leader.
 #[derive(Debug, Default)]
@@ -65,6 +65,7 @@ impl User {
         self.check_late_state(&key).await?;
         self.check_shards().await?;
         self.check_returned_work(&key).await?;
+        self.check_promises(&key).await?;
         self.check_burst().await
     }
 
@@ -103,12 +104,26 @@ impl User {
             && health.coordinator == status.consensus.coordinator
             && cluster.ping_coordinator(Duration::ZERO).await == Err(LockError::Timeout);
         check!(RecoveredNodeIsHealthy, is_well, "the node reports {health:?}")?;
+        let stats = cluster.stats().await?;
+        let gauges = [
+            stats.members,
+            stats.has_quorum,
+            stats.can_decide,
+            stats.has_standby,
+            stats.witness_fails,
+        ];
+        let truth = [cluster.members().len() as u64, 1, 1, health.has_standby.into(), 0];
+        check!(
+            RecoveredNodeIsHealthy,
+            gauges == truth,
+            "the gauges are {gauges:?}, and not {truth:?}"
+        )?;
         let is_known = cluster.members().len() == status.members_alive + status.members_suspect
             && cluster
                 .events()
                 .recent()
-                .iter()
-                .all(|&(at, _)| at <= cluster.now());
+                .last()
+                .is_some_and(|&(at, _)| at <= cluster.now());
         Ok(check!(
             HandleKnowsMembers,
             is_known,

@@ -62,10 +62,11 @@ impl User {
             stats.runs_late,
             stats.shards_running,
             stats.shards_unowned,
+            stats.lock_waits.count().abs_diff(stats.lock_holds.count()),
         ];
         self.report(check!(
             GaugesReturnToZero,
-            gauges == [0; 5],
+            gauges == [0; 6],
             "an idle node has the gauges {gauges:?}"
         ));
         for ((name, counter), (_, events)) in counters(&stats).into_iter().zip(counters(&counts.borrow())) {
