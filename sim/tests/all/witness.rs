@@ -8,7 +8,7 @@ mod trouble;
 
 use crate::{ms, named, secs};
 use quorate_core::{
-    BootstrapRefusal, ConsensusProblem, LockError, LockEvent, LockRequest, Locks, LostReason,
+    BootstrapRefusal, ConsensusProblem, LockError, LockEvent, LockRequest, Locks, LostReason, WitnessRecord,
 };
 use quorate_sim::{
     Cluster, ClusterEvent, Config, Duration, Env, Event, FaultKind, FrameType, Grant, HostSet, NodeIndex,
@@ -129,6 +129,20 @@ fn eight_replicas_get_locks_at_once_after_clean_stop() {
             assert!(waited <= RECOVERY_BOUND, "seed {seed}, {count}: {waited:?}");
             assert!(hold(&mut sim, nodes[0]).token > before.token);
         }
+    }
+}
+
+/// The leader does not know yet that the others leave too, so it chooses a successor.
+#[test]
+fn record_is_released_when_all_leave_during_handover() {
+    for seed in 0..30 {
+        let mut sim = Stage::new(seed);
+        let nodes = sim.join_all(4, replica().max_ttl(secs(1)));
+        sim.run_for(secs(5));
+        leave(&mut sim, &nodes);
+        let have_left = sim.run_until(secs(3), |sim| sim.apps().count() == 0);
+        let record = sim.record().and_then(WitnessRecord::parse).unwrap();
+        assert!(have_left && record.hold.is_zero(), "seed {seed}: {record:?}");
     }
 }
 
