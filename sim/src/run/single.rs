@@ -419,7 +419,7 @@ fn measure(sim: &mut Sim<Users>, cluster: &Cluster, case: &Case) {
             let process = sim.world().process(index);
             let is_turn = step == 0 || step % (4 * members.len()) == 4 * number;
             if is_turn && !is_over && process.is_live() && process.paused.is_none() {
-                sim.with_app(index, |users, cx| users.probe.attempt(cx, 1));
+                sim.with_app(index, |users, cx| users.probe.attempt_with_list(cx));
             }
         }
         sim.run_for(STEP);

@@ -1,7 +1,7 @@
 //! A user that measures how long its member is without locks.
 
 use crate::app::Cx;
-use quorate_core::{Duration, Instant, LockError, LockEvent, LockId, LockRequest, LostReason};
+use quorate_core::{Duration, Instant, LockError, LockEvent, LockFilter, LockId, LockRequest, LostReason};
 
 /// Holds one lock all the time, and takes another lock again and again. No other member uses these locks.
 #[derive(Debug, Default)]
@@ -53,6 +53,15 @@ impl Probe {
         }
     }
 
+    /// Begins an attempt for one lock that also lists locks, unless an attempt is open.
+    pub(crate) fn attempt_with_list(&mut self, cx: &mut Cx<'_>) {
+        if self.open.is_empty() {
+            self.attempt(cx, 1);
+            self.open
+                .extend(cx.list_locks(LockFilter::new().key("none"), None));
+        }
+    }
+
     /// Returns since when an attempt is open.
     pub(crate) fn open_since(&self) -> Option<Instant> {
         (!self.open.is_empty()).then_some(self.began)
@@ -77,6 +86,12 @@ impl Probe {
                 self.open.retain(|&open| open != id);
                 let _ = cx.unlock(id);
             }
+            // Only a list has a deadline.
+            LockEvent::Listed { id, .. }
+            | LockEvent::Failed {
+                id,
+                error: LockError::Timeout,
+            } => self.open.retain(|&open| open != id),
             LockEvent::Failed { id, error } if self.open.contains(&id) => {
                 self.error = Some(error);
             }

@@ -1,6 +1,6 @@
 //! Single faults that have to stop locks. The members must report the cause, and locks must return in time.
 
-use super::{ALL, AT_ONCE, Cluster, LASTING, REPEATED, STEP};
+use super::{ALL, AT_ONCE, Cluster, LASTING, REPEATED, STEP, highest_term};
 use crate::fault::{FaultKind, HostSet, WitnessFault};
 use crate::random::Random;
 use crate::recovery::{CHECK_INTERVAL, lock_bound};
@@ -88,14 +88,15 @@ pub(super) fn lose_witness(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut
     ]);
     let calls_before: Vec<_> = members.iter().map(|&index| witness_calls(sim, index)).collect();
     sim.inject(FaultKind::Witness { hosts: ALL, how }, LASTING);
-    let began = sim.now();
+    let (began, term) = (sim.now(), highest_term(sim));
     let lost_in = |sim: &Sim<Users>, index| match status(sim, index).problem {
         Some(ConsensusProblem::WitnessFails { locks_lost_in, .. }) => locks_lost_in,
         _ => None,
     };
 
     sim.run_for(max_ttl / 2);
-    let forecast = lost_in(sim, holder).map(|left| sim.now() + left);
+    let (left, has_handed_over) = (lost_in(sim, holder), highest_term(sim) > term);
+    let forecast = left.map(|left| sim.now() + left);
     sim.run_until(max_ttl, |sim| sim.app(holder).probe.loss().is_some());
     let (lost_at, lasted) = (sim.now(), sim.now() - began);
     sim.expect(check!(
@@ -103,11 +104,12 @@ pub(super) fn lose_witness(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut
         lasted >= max_ttl * 3 / 4,
         "{holder} loses its lock {lasted:?} after the witness has begun to fail with {how:?}"
     ));
-    // A silent witness is noticed only after 600 ms.
+    // A silent witness is noticed only after 600 ms. A successor lacks the mandate if its request for a vote was
+    // overtaken. It then grants nothing, and the members report that in place of a forecast.
     let is_true = |at: Instant| (at - lost_at).max(lost_at - at) <= max_ttl / 10;
     sim.expect(check!(
         ForecastIsTrue.unless(max_ttl < 2 * REPEATED),
-        forecast.is_some_and(is_true),
+        forecast.is_some_and(is_true) || (has_handed_over && left == Some(Duration::ZERO)),
         "{holder} expects to lose its lock at {forecast:?}, and loses it at {lost_at:?}, with {how:?}"
     ));
 
@@ -227,7 +229,7 @@ fn await_new_group(sim: &mut Sim<Users>, restart: &str, bound: Duration, grace: 
             for index in members(sim) {
                 let own = status(sim, index);
                 if let (Some(ConsensusProblem::Grace), Some(left)) = (own.problem, own.grace_left) {
-                    forecasts.insert(index, sim.now() + left);
+                    forecasts.entry(index).or_insert(sim.now() + left);
                 }
             }
         }

@@ -227,13 +227,15 @@ pub(super) fn count_work(sim: &mut Sim<Users>, cluster: &Cluster) {
             "{what} need {used:?} datagrams and wake-ups; the bounds are {datagrams} and {wakes}"
         ));
     };
-    // The leader and a standby also wake up for their calls to the witness.
+    // The leader and a standby also wake up, up to three times for each call to the witness.
     let calls = cluster
         .config
         .locks
         .witness_url()
-        .map_or(0, |_| 2 * times(cluster.config.max_ttl / 10));
-    check("two idle seconds", (idle * 5 / 4, idle / 2 + calls), &|sim| {
+        .map_or(0, |_| 6 * times(cluster.config.max_ttl / 10));
+    // With two seats, each heartbeat has only one recipient.
+    let wakes = if followers == 1 { idle * 3 / 4 } else { idle / 2 };
+    check("two idle seconds", (idle * 5 / 4, wakes + calls), &|sim| {
         sim.run_for(Duration::from_secs(SECONDS.into()))
     });
     // An attempt has three calls. Each has a reply, and an entry that all followers acknowledge.

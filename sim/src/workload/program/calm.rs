@@ -253,7 +253,7 @@ impl User {
         Ok(())
     }
 
-    /// A request for a leader waits until that leader has shared its state.
+    /// A request for a leader waits until that leader has shared its state. The state ends with the leadership.
     async fn check_late_state(&mut self, key: &str) -> Checked {
         let (election, topic, payload) = (
             self.cluster.elect(key),
@@ -265,12 +265,19 @@ impl User {
             .env
             .spawn(async move { election.request(&topic, &payload).await });
         self.env.sleep(IN_TIME).await;
-        leadership.share(leadership.token());
+        let (state, _lease) = (leadership.share(leadership.token()), leadership.lease());
         let result = request.await;
-        Ok(check!(
+        check!(
             RequestWaitsForState,
             result.is_ok(),
             "a request returns {result:?}"
+        )?;
+        leadership.step_down().await?;
+        let owners = std::sync::Arc::strong_count(&state);
+        Ok(check!(
+            ReleaseEndsLease,
+            owners == 1,
+            "the state of a former leader has {owners} owners"
         )?)
     }
 

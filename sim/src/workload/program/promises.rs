@@ -102,6 +102,8 @@ impl User {
     async fn check_lease(&self, key: &str) -> Checked {
         let (cluster, max_ttl) = (&self.cluster, self.cluster.config().max_ttl);
         let guard = cluster.lock(key).ttl(SECOND).acquire().await?;
+        // The first renewal can come at once.
+        guard.changed(guard.state()).await;
         self.takes(SECOND / 3, "a renewal", guard.changed(guard.state()))
             .await?;
         for ttl in [max_ttl, SECOND] {
