@@ -233,9 +233,12 @@ pub(super) fn count_work(sim: &mut Sim<Users>, cluster: &Cluster) {
         .locks
         .witness_url()
         .map_or(0, |_| 6 * times(cluster.config.max_ttl / 10));
-    // With two seats, each heartbeat has only one recipient.
-    let wakes = if followers == 1 { idle * 3 / 4 } else { idle / 2 };
-    check("two idle seconds", (idle * 5 / 4, wakes + calls), &|sim| {
+    // With two seats, the rounds never slow down, and each has only one recipient. Heartbeats can have answers.
+    let (datagrams, wakes) = match followers {
+        1 => (idle + heartbeats, idle * 3 / 4),
+        _ => (idle * 5 / 4, idle / 2),
+    };
+    check("two idle seconds", (datagrams, wakes + calls), &|sim| {
         sim.run_for(Duration::from_secs(SECONDS.into()))
     });
     // An attempt has three calls. Each has a reply, and an entry that all followers acknowledge.

@@ -7,7 +7,7 @@ use super::{IN_TIME, User};
 use crate::checkers::rules::Rule::{self, *};
 use bytes::Bytes;
 use core::fmt::Debug;
-use quorate_core::{ClusterEvent, Duration, LostReason, NodeId, RunOutcome};
+use quorate_core::{ClusterEvent, Duration, LostReason, MAX_EARLY_START, NodeId, RunOutcome};
 use quorate_driver::locks::RunPlan;
 use quorate_driver::{LeaseState, LockError, MessageError, WorkError};
 use std::cell::Cell;
@@ -226,8 +226,17 @@ impl User {
         let endless = self.takes(time, "work with a time limit", endless).await?;
         expect(ErrorNamesCause, endless, Err(WorkError::TimedOut(time)))?;
         let late = job.clone().max_delay(time).begin_run(RunPlan::At(due)).await;
-        let is_late = matches!(late, Err(WorkError::TooLate { .. }));
-        check!(ErrorNamesCause, is_late, "a late run returns {late:?}")?;
+        let now = match late {
+            Err(WorkError::TooLate { now, .. }) => Some(now),
+            _ => None,
+        };
+        let now = require!(ErrorNamesCause, now, "a late run returns {late:?}")?;
+        let early = job
+            .clone()
+            .once(now + 2 * MAX_EARLY_START, async |_| Ok::<_, ()>(()))
+            .await;
+        let is_refused = matches!(early, Err(WorkError::TooEarly { .. }));
+        check!(RunIsNotEarly, is_refused, "an early run returns {early:?}")?;
 
         // While one run works, a later run replaces the run that waits.
         let begin = |due| self.env.spawn(job.clone().begin_run(RunPlan::At(due)));
