@@ -62,9 +62,12 @@ impl Held {
     }
 
     /// Plans the next renewal by the length of the lease in a reply.
-    fn follow(&mut self, sent_at: Instant, lease: u32, has_extended: bool) {
+    fn follow(&mut self, now: Instant, sent_at: Instant, lease: u32, has_extended: bool) {
         let lease = lease.min(self.ttl);
-        let next = sent_at + third(lease).max(MIN_INTERVAL);
+        // On a slow path, several renewals are in flight, and the next one is overdue when a reply arrives. If each reply
+        // caused a renewal at once, their number would keep growing.
+        let earliest = self.renew_at.min(now + MIN_INTERVAL);
+        let next = (sent_at + third(lease).max(MIN_INTERVAL)).max(earliest);
         if has_extended && !self.raising {
             self.renew_at = next;
         } else if lease < self.ttl {
@@ -185,7 +188,7 @@ impl LocalLeases {
             let renewed = self.extend(now, group, token, sent_at, lease);
             let is_current = |held: &Held| held.group == group && held.end_reason.is_none() && sent_at <= now;
             if self.held.get(&token).is_some_and(is_current) {
-                self.change(token, |held| held.follow(sent_at, lease, renewed.is_some()));
+                self.change(token, |held| held.follow(now, sent_at, lease, renewed.is_some()));
             }
             out.events.extend(renewed);
         }

@@ -66,6 +66,18 @@ fn longer_ttl_is_requested_until_confirmed() {
 }
 
 #[test]
+fn late_replies_do_not_cause_one_renewal_each() {
+    let (mut client, _) = holder();
+    let mut renewals = 0;
+    // Each round trip takes longer than a third of the lease.
+    for sent_at in 3000..3400 {
+        handle_reply(&mut client, sent_at + 4000, &renewed(sent_at, 10_000));
+        renewals += timeout(&mut client, sent_at + 4000).calls.len();
+    }
+    assert!((1..=6).contains(&renewals), "{renewals} in 400 ms");
+}
+
+#[test]
 fn only_waiting_requests_wait_for_closed_group() {
     for wait in [true, false] {
         let mut client = client();
