@@ -27,7 +27,8 @@ impl Hints {
     /// Returns the delay of the hint that a datagram causes, or `None` if it causes none.
     fn draw(&mut self, now: Instant, is_dead: bool) -> Option<Duration> {
         if now >= self.chaos_ends {
-            return is_dead.then_some(Duration::ZERO);
+            // The hint takes the same way back as the last datagrams of the dead process, and arrives after them.
+            return is_dead.then_some(Duration::from_millis(1));
         }
         let is_wrong = self.random.one_in(if is_dead { 4 } else { 32 });
         (is_dead != is_wrong).then(|| match self.random.one_in(4) {

@@ -285,7 +285,9 @@ impl User {
                 ClusterEvent::RunsMissed { key, last, count } => (key, "missed", last, count),
                 _ => continue,
             };
-            seen.extend((of == key && number(due) <= 5).then_some((what, number(due), count)));
+            // The first run begins at any time in its period, so it can be overdue.
+            let is_compared = of == key && number(due) <= 5 && (what, number(due)) != ("overdue", 0);
+            seen.extend(is_compared.then_some((what, number(due), count)));
         }
         let failures = (1..=5).map(|attempt| ("failed", 1, attempt));
         let rest = [
