@@ -101,7 +101,7 @@ class Request:
         command = os.fsencode(script)[-60:].decode(errors="ignore")
         return {
             "now_ms": now_ms(),
-            "wait_ms": None if self.limit == math.inf else max(round(self.limit * 1000) - waited_ms, 0),
+            "wait_ms": None if self.limit == math.inf else round(self.limit * 1000) - waited_ms,
             "ttl_ms": None if self.ttl is None else round(self.ttl * 1000),
             "confirm_ms": _CONFIRM_MS,
             "reuse": not self.inherit,
@@ -220,6 +220,7 @@ class Lease:
                 # The agent may have closed an idle socket just now, which says nothing about the agent itself.
                 if has_ended and self._connection.is_reused and waited_ms / 1000 < self._options.limit + _ANSWER_TIME:
                     may_reuse = False
+                    waited_ms = round(min(waited_ms, self._options.limit * 1000))
                     continue
                 await waiter.wait(max(0, min(RETRY_TIME, self._options.limit - (now_ms() - began_ms) / 1000)))
                 waited_ms = now_ms() - began_ms
