@@ -105,8 +105,8 @@ impl Leaving {
         let successors = leader.map_or_else(Vec::new, |leader| successors(view, leader));
         let has_time = view.now + view.config.tuning.election_timeout * 2 < deadline;
         let awaits_write = has_time && witness::is_renewing(view);
-        // A chosen successor campaigns even if it leaves too. Its log would lack a later change of seats, on which the
-        // replica of that seat departs.
+        // A chosen successor campaigns even if it leaves too, so the handover goes on. If this leader emptied a seat now,
+        // that replica would depart, and the successor would still need it for a quorum.
         let has_successor = self.successor.is_some() || (!successors.is_empty() && !awaits_write);
         self.hands_over = leads && can_replace_seats(view) && has_successor;
         let needs_successor = leads && !view.has_fixed_seats();

@@ -516,7 +516,7 @@ fn check_service(
         "a request of {index} fails: {:?}",
         probe.error()
     )?;
-    // The status is expensive, so it is read at the start of an attempt only.
+    // The status is expensive, so it is read once for each attempt, if that has ended in its first step.
     if bound <= 2 * AT_ONCE
         && case.each_term.is_none()
         && waited.is_zero()
