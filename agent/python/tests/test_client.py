@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import itertools
 import json
 import os
 import pickle
@@ -74,6 +75,25 @@ def wait_until(check: Callable[[], bool], what: str) -> None:
         if time.monotonic() > end:
             raise TimeoutError(what)
         time.sleep(0.01)
+
+
+def run_interrupted(point: int, handler: Callable[[], object], work: Callable[[], object]) -> bool:
+    """Runs `work`, and `handler` at its call number `point`. Returns whether `work` has made that many calls."""
+
+    # Python runs signal handlers at the start of functions, and after calls.
+    def count(_frame: object, event: str, _argument: object) -> None:
+        nonlocal point
+        point -= event in ("call", "c_return")
+        if point == 0:
+            sys.setprofile(None)
+            handler()
+
+    sys.setprofile(count)
+    try:
+        work()
+    finally:
+        sys.setprofile(None)
+    return point <= 0
 
 
 def command(*args: str) -> str:
@@ -274,25 +294,15 @@ class ClientTest(AgentTest):
         self.assertGreater(len(broken), 1)
 
     def test_check_reports_loss_when_signal_handler_releases_lock(self) -> None:
-        point = calls = 0
+        def check() -> None:
+            with suppress(LostError):
+                lock.check()
 
-        def interrupt(_frame: object, event: str, _argument: object) -> None:
-            nonlocal calls
-            calls -= event in ("call", "c_return")
-            if calls == 0:
-                sys.setprofile(None)
-                lock.release()
-
-        while calls <= 0:
+        for point in itertools.count(1):
             lock = quorate_client.lock("k", wait=TIMEOUT)
-            calls = point = point + 1
-            sys.setprofile(interrupt)
-            try:
-                with suppress(LostError):
-                    lock.check()
-            finally:
-                sys.setprofile(None)
-            lock.release()
+            if not run_interrupted(point, lock.release, check):
+                break
+        self.assertTrue(lock.release())
 
     def test_lock_fails_when_process_has_no_file_for_second_socket(self) -> None:
         _close_idle()
@@ -310,23 +320,15 @@ class ClientTest(AgentTest):
         self.assertEqual(raised.exception.kind, "no-files")
 
     def test_lock_is_taken_when_signal_handler_uses_idle_connections(self) -> None:
-        point = calls = 0
+        def handler() -> None:
+            self.assertTrue(quorate_client.lock("handler", wait=TIMEOUT).release())
 
-        def interrupt(_frame: object, event: str, _argument: object) -> None:
-            nonlocal calls
-            calls -= event in ("call", "c_return")
-            if calls == 0:
-                sys.setprofile(None)
-                self.assertTrue(quorate_client.lock("handler", wait=TIMEOUT).release())
-
-        while calls <= 0:
-            calls = point = point + 1
-            sys.setprofile(interrupt)
-            try:
-                lock = quorate_client.lock("k", wait=TIMEOUT)
-            finally:
-                sys.setprofile(None)
-            self.assertTrue(lock.release())
+        locks: list[Lock] = []
+        for point in itertools.count(1):
+            has_more = run_interrupted(point, handler, lambda: locks.append(quorate_client.lock("k", wait=TIMEOUT)))
+            self.assertTrue(locks.pop().release())
+            if not has_more:
+                break
 
     def test_lock_on_used_connection_is_free_at_once_when_process_is_killed(self) -> None:
         work = "lock.release(); again = quorate_client.lock('k', ttl=30); print(flush=True); time.sleep(600)"
