@@ -327,8 +327,13 @@ async fn named_shards_follow_their_names(rt: Runtime) {
     settle(&[1, 4], [1, 1]).await;
     let error = first.0.set_names(["a", ""]).expect_err("an empty name");
     assert!(error.to_string().contains("allowed: 1 to 253"), "{error}");
-    let set = &nodes[2].list_shards().await.expect("a quorum")["s"];
-    assert_eq!((set.count, set.unowned, board.record().overlaps), (2, 0, 0));
+    // The first replica has kept its only shard, so it may not have published its new names yet.
+    wait_until_async(rt, "the list has the new names", async || {
+        let set = &nodes[2].list_shards().await.expect("a quorum")["s"];
+        (set.count, set.unowned) == (2, 0)
+    })
+    .await;
+    assert_eq!(board.record().overlaps, 0);
     let numbered = nodes[2].shards("s", 2).run(|_, _| pending()).await;
     assert_eq!(
         numbered,
