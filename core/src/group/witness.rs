@@ -120,6 +120,8 @@ pub(super) struct WitnessCalls {
     unsent: Option<WitnessCall>,
     /// When this node last learned the content of the witness. `None` if it has to read before it writes.
     known_at: Option<Instant>,
+    /// When this node sent its last successful read.
+    read_sent_at: Instant,
     /// When a read last found another record than the read just before it.
     changed_at: Option<Instant>,
     /// When this node was last elected, and when it sent its last confirmed write since then.
@@ -279,7 +281,8 @@ impl WitnessCalls {
             (next_read, Step::Read)
         } else if let Some(since) = self.same_record.awaited_since() {
             // The first read cannot wait for its turn if readiness depends on it, or if this node may become the standby.
-            let is_first = known_at < since && (!self.has_joined || view.raft.group().is_some());
+            // A read that was sent before this node heard of the leader may have missed the write of that leader.
+            let is_first = self.read_sent_at < since && (!self.has_joined || view.raft.group().is_some());
             let interval = if is_first {
                 Duration::ZERO
             } else {
@@ -334,7 +337,10 @@ impl WitnessCalls {
     /// Records a successful call. A call that was overdue leaves its failure, because the next call may be as slow.
     fn on_success(&mut self, now: Instant, call: OpenCall) {
         match call.step {
-            Step::Read => self.known_at = Some(now),
+            Step::Read => {
+                self.known_at = Some(now);
+                self.read_sent_at = call.sent_at;
+            }
             Step::Check => self.may_write = true,
             Step::Write(_) => {
                 self.known_at = Some(now);

@@ -5,8 +5,10 @@ use super::{
     time_until_locks, witness_away,
 };
 use crate::{ms, secs};
-use quorate_core::{ConsensusProblem, NotReady, Role};
-use quorate_sim::{Duration, FaultKind, Grant, HostSet, NodeIndex, Stage, WitnessFault};
+use quorate_core::{ConsensusProblem, Locks, NotReady, Role};
+use quorate_sim::{
+    Duration, FaultKind, Grant, HostSet, NodeIndex, RELEASED_WITNESS, Stage, WitnessFault, config,
+};
 
 /// `quorate lock` stops its command when so little of a lease with default settings is left.
 const NOTICE: Duration = secs(6);
@@ -82,6 +84,24 @@ fn no_lock_is_lost_in_rollout_when_each_request_takes_5_seconds() {
             leave(&mut sim, &[old.unwrap()]);
             assert!(shortest_lease(&mut sim, &kept, secs(25)) > NOTICE, "seed {seed}");
         }
+    }
+}
+
+/// A slow read can begin before the first write of the leader, and end after the replica has heard of that leader. The
+/// next routine read would come only after a tenth of `max_ttl`.
+#[test]
+fn replicas_are_ready_after_few_calls_when_read_overlaps_takeover() {
+    let replica = config()
+        .locks(Locks::witness(RELEASED_WITNESS))
+        .max_ttl(secs(300));
+    for seed in 0..20 {
+        let mut sim = Stage::new(seed);
+        sim.inject(witness_away(WitnessFault::Slow), secs(1000));
+        let nodes = sim.join_all(5, replica.clone());
+        time_until_locks(&mut sim, &nodes);
+        // A call takes up to 4 s. A replica needs at most a check and a read after its open call.
+        let are_ready = |sim: &Stage| nodes.iter().all(|&node| sim.node_of(node).is_settled());
+        assert!(sim.run_until(secs(13), are_ready), "seed {seed}");
     }
 }
 
