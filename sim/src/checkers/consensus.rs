@@ -407,8 +407,15 @@ impl Consensus {
         let truth = self.truth.borrow();
         // A leader without a mandate is not announced, so its waiters may not find it.
         let was_announced = self.mode != LockMode::Witness || truth.node(leader).overloaded_at < since;
+        // A former leader whose clock is too slow believes in its mandate, and waiters may follow it.
+        let may_have_rival = self.mode == LockMode::Witness
+            && world.processes().any(|(other, process)| {
+                let is_voter = process.is_live() && process.config.role == Role::Voter;
+                other != leader && is_voter && !self.clocks.within_bound_since(process.host, since)
+            });
+        let is_only_leader = leads && !may_have_rival && !self.broken;
         let was_heard =
-            truth.in_contact_since(world, leader, waiter, since) && was_announced && leads && !self.broken;
+            truth.in_contact_since(world, leader, waiter, since) && was_announced && is_only_leader;
         Rule::WaiterKeepsItsPlace.apply(was_heard).then_some(waiter)
     }
 
