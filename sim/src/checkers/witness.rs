@@ -27,8 +27,9 @@ struct Write {
 struct Caller {
     /// Its writes that have not landed, by their text.
     sent: BTreeMap<String, Write>,
-    /// Its last write that has landed and can give a mandate.
-    landed: Option<Write>,
+    /// For each group and term, its last write that has landed and can give a mandate. A leader keeps the mandate of
+    /// its term while its promotion to a later term lands.
+    landed: BTreeMap<(Option<GroupId>, Term), Write>,
     /// The release that it has sent during the present input.
     release: Option<WitnessRecord>,
     /// The first instant on its clock at which it can have known each recent record, by the number of the record.
@@ -156,7 +157,7 @@ impl Witness {
         }
         if record.hold.is_zero() {
             self.tally.count(Situation::RecordReleased);
-            caller.landed = None;
+            caller.landed.clear();
             self.sources.remove(&(record.group, record.term));
             self.released.insert((record.group, record.term));
             caller.release = Some(record.clone());
@@ -202,7 +203,9 @@ impl Witness {
                 node,
                 (write.sent, write.sent + world.process(node).config.max_ttl),
             );
-            caller.landed = Some(write);
+            caller
+                .landed
+                .insert((write.record.group, write.record.term), write);
         }
         Ok(())
     }
@@ -220,8 +223,8 @@ impl Witness {
         };
         let (raft, config) = (locks.raft(), &process.config);
         let (group, term) = (raft.group(), raft.term());
-        let own = self.callers.get(&node).and_then(|caller| caller.landed.as_ref());
-        let own = own.filter(|write| (write.record.group, write.record.term) == (group, term));
+        let caller = self.callers.get(&node);
+        let own = caller.and_then(|caller| caller.landed.get(&(group, term)));
         let before = self.sources.get(&(group, term - 1));
         let before = before.filter(|_| !self.released.contains(&(group, term)));
         let source = own
