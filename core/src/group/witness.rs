@@ -111,7 +111,7 @@ struct Failure {
     is_of_write: bool,
 }
 
-/// The calls of one node to the witness, and what the node has learned from them. At most one call is open.
+/// The calls of one node to the witness, and the facts from their answers. At most one call is open.
 #[derive(Debug, Default)]
 pub(super) struct WitnessCalls {
     count: u64,

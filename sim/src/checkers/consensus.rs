@@ -407,7 +407,7 @@ impl Consensus {
         let truth = self.truth.borrow();
         // A leader without a mandate is not announced, so its waiters may not find it.
         let was_announced = self.mode != LockMode::Witness || truth.node(leader).overloaded_at < since;
-        // A former leader whose clock is too slow believes in its mandate, and waiters may follow it.
+        // On a clock that is too slow, the mandate of a former leader lasts too long, and waiters may follow that leader.
         let may_have_rival = self.mode == LockMode::Witness
             && world.processes().any(|(other, process)| {
                 let is_voter = process.is_live() && process.config.role == Role::Voter;

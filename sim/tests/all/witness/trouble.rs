@@ -249,7 +249,7 @@ fn calls_of_300_replicas_stay_bounded_when_witness_fails() {
         (false, Role::Observer, 30),
     ] {
         let mut sim = Stage::new(1);
-        // Observers alone have nobody to find, even if the witness works.
+        // Observers alone find no other member, even if the witness works.
         if role == Role::Voter {
             sim.inject(witness_away(WitnessFault::Error), secs(1000));
         }
