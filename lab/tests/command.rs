@@ -286,6 +286,17 @@ fn violation_is_reported_and_reproduced() {
 
 #[test]
 #[ignore = "needs deliberate bugs: lab/README.md"]
+fn coverage_names_the_seed_of_a_violation() {
+    let output = quorate_sim(&format!("coverage --seeds 1 {BUGGY_RUN}"));
+    assert_eq!(output.status.code(), Some(1));
+    let printed = text(&output.stdout);
+    assert!(printed.contains("again: cargo sim repro 0x0 "), "{printed}");
+    let report = json(&format!("coverage --seeds 1 {BUGGY_RUN} --json"), 1);
+    assert_eq!(report["failed"], 1);
+}
+
+#[test]
+#[ignore = "needs deliberate bugs: lab/README.md"]
 fn shrunk_schedule_fails_only_with_bug() {
     let file = temp_path("shrunk.txt");
     let name = file.display();

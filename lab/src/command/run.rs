@@ -55,6 +55,8 @@ struct ViolationEvent<'a> {
 struct Total {
     seeds: u64,
     failed: u64,
+    /// The violations that were printed.
+    findings: Vec<Finding>,
     events: u64,
     simulated: f64,
     trace_hash: u64,
@@ -144,11 +146,12 @@ fn fold(total: u64, hash: u64) -> u64 {
     mixed ^ mixed >> 31
 }
 
-/// Runs all seeds, and calls `each` for every violation.
+/// Runs all seeds, prints their violations, and shrinks the schedules of the first `max_shrunk` of them.
 fn total(
     args: &args::Run,
+    max_shrunk: usize,
     progress: &mut Progress,
-    mut each: impl FnMut(Schedule, Violation, &mut Progress) -> anyhow::Result<()>,
+    out: &mut dyn Write,
 ) -> anyhow::Result<Total> {
     stop_on_interrupt()?;
     let draw = args.draw.draw();
@@ -156,8 +159,13 @@ fn total(
     let work = |seed| simulate(&Schedule::draw(seed, &draw), args.plant);
     in_order(args.seeds, args.jobs.count(), work, |seed, report| {
         total.add(&report);
-        if let Some(violation) = report.violation {
-            each(Schedule::draw(seed, &draw), violation, progress)?;
+        if let Some(violation) = report.violation
+            && total.findings.len() < MAX_PRINTED
+        {
+            let schedule = Schedule::draw(seed, &draw);
+            let shrinks = total.findings.len() < max_shrunk;
+            let finding = report_violation(args, schedule, &violation, shrinks, progress, out)?;
+            total.findings.push(finding);
         }
         let note = match total.failed {
             0 => String::new(),
@@ -171,23 +179,14 @@ fn total(
 
 pub(crate) fn run(args: &args::Run, out: &mut dyn Write) -> anyhow::Result<Verdict> {
     let mut progress = Progress::new("seeds", args.seeds.count());
-    let mut findings = Vec::new();
-    let total = total(args, &mut progress, |schedule, violation, progress| {
-        if findings.len() < MAX_PRINTED {
-            let shrinks = findings.len() < MAX_SHRUNK;
-            findings.push(report_violation(
-                args, schedule, &violation, shrinks, progress, out,
-            )?);
-        }
-        Ok(())
-    })?;
+    let total = total(args, MAX_SHRUNK, &mut progress, out)?;
     progress.clear();
     let wall = progress.elapsed().as_secs_f64();
     let summary = Summary {
         event: "summary",
         seeds: total.seeds,
         failed: total.failed,
-        violations: findings,
+        violations: total.findings.clone(),
         events: total.events,
         events_per_second: significant(total.events as f64 / wall, 4),
         simulated_seconds: total.simulated,
@@ -322,6 +321,8 @@ fn write_wrapped(out: &mut dyn Write, head: &str, items: &[impl AsRef<str>]) -> 
 struct Coverage<'a> {
     event: &'static str,
     seeds: u64,
+    /// Number of seeds with a violation.
+    failed: u64,
     coverage: &'a BTreeMap<&'static str, u64>,
     never: &'a [&'static str],
     rules: &'a BTreeMap<&'static str, RuleTotal>,
@@ -330,7 +331,7 @@ struct Coverage<'a> {
 
 pub(crate) fn coverage(args: &args::Run, out: &mut dyn Write) -> anyhow::Result<Verdict> {
     let mut progress = Progress::new("seeds", args.seeds.count());
-    let mut total = total(args, &mut progress, |_, _, _| Ok(()))?;
+    let mut total = total(args, 0, &mut progress, out)?;
     let enough = total.seeds >= ENOUGH_SEEDS;
     if enough {
         total.add_scenarios(args.jobs.count())?;
@@ -341,6 +342,7 @@ pub(crate) fn coverage(args: &args::Run, out: &mut dyn Write) -> anyhow::Result<
         let report = Coverage {
             event: "coverage",
             seeds: total.seeds,
+            failed: total.failed,
             coverage: &total.coverage,
             never: &zeros,
             rules: &total.rules,
@@ -364,11 +366,7 @@ pub(crate) fn coverage(args: &args::Run, out: &mut dyn Write) -> anyhow::Result<
             total.rules.len()
         )?;
         if total.failed > 0 {
-            writeln!(
-                out,
-                "{} seeds with violations: see `quorate-sim run`",
-                total.failed
-            )?;
+            writeln!(out, "{} seeds with violations: see above", total.failed)?;
         }
     }
     Ok(Verdict::bad_if(
