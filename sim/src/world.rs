@@ -269,6 +269,9 @@ const PORT: u16 = 5000;
 /// Maximum number of home addresses. Higher ones belong to no host.
 const MAX_HOSTS: u32 = 1 << 20;
 
+/// The address from which the fault `replay` sends, unless it forges the original one.
+pub(crate) const ATTACKER: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(203, 0, 113, 9)), 7000);
+
 /// Returns the home address of a host.
 pub(crate) fn home_of(host: Host) -> SocketAddr {
     let n = u32::try_from(host.0).unwrap_or(MAX_HOSTS).min(MAX_HOSTS);

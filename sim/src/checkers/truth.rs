@@ -3,7 +3,7 @@
 use super::slot;
 use crate::fault::{FaultKind, Host};
 use crate::observe::{Datagram, Fate, Provenance, SimEvent};
-use crate::world::{NodeIndex, Process, World};
+use crate::world::{ATTACKER, NodeIndex, Process, World};
 use quorate_core::{ClusterEvent, Duration, Event, Instant, LeaveReason, MAX_DATAGRAM, Role, WitnessAnswer};
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -152,6 +152,8 @@ pub(super) struct Truth {
     declared: BTreeMap<NodeIndex, u32>,
     /// All processes that ever had this address.
     owners: BTreeMap<SocketAddr, Vec<NodeIndex>>,
+    /// Numbers of the datagrams that processes have sent to the attacker.
+    sent_to_attacker: BTreeSet<u64>,
     sent: VecDeque<Instant>,
     first_sent: u64,
     /// Sum of all forward jumps of clocks, and the highest rate of any clock in millionths of the correct one.
@@ -311,13 +313,10 @@ impl Truth {
         sender.last_sent = now;
         if sender.addr != datagram.from {
             sender.addr = datagram.from;
-            sender.moved = true;
-            sender.addr_since = now;
-            self.last_disturbance = now;
-            let owners = self.owners.entry(datagram.from).or_default();
-            if !owners.contains(&from) {
-                owners.push(from);
-            }
+            self.on_moved(now, from, datagram.from);
+        }
+        if datagram.to == ATTACKER {
+            self.sent_to_attacker.insert(datagram.number);
         }
         // A delay that can already make an indirect probe fail.
         let slow = self.nodes[from.0].probe / 5;
@@ -334,6 +333,16 @@ impl Truth {
             let path = self.path_mut(from, to);
             path.sent_at = now;
             path.record_loss(disturbed_until);
+        }
+    }
+
+    fn on_moved(&mut self, now: Instant, node: NodeIndex, addr: SocketAddr) {
+        self.nodes[node.0].moved = true;
+        self.nodes[node.0].addr_since = now;
+        self.last_disturbance = now;
+        let owners = self.owners.entry(addr).or_default();
+        if !owners.contains(&node) {
+            owners.push(node);
         }
     }
 
@@ -358,6 +367,10 @@ impl Truth {
             path.opened_at = now;
             path.refused_at = None;
             path.newest = path.newest.max(datagram.number);
+            // The attacker has forwarded a path challenge, as a NAT would. So its address now leads to this process.
+            if datagram.from == ATTACKER && self.sent_to_attacker.remove(&datagram.number) {
+                self.on_moved(now, node, ATTACKER);
+            }
         } else if datagram.head[1] == SEALED
             && !received_before
             && datagram.provenance == Provenance::Original

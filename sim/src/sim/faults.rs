@@ -8,7 +8,7 @@ use crate::frame::FrameType;
 use crate::observe::{Datagram, Provenance, SimEvent};
 use crate::program::Lookup;
 use crate::schedule::MAX_HOSTS;
-use crate::world::{NodeIndex, START};
+use crate::world::{ATTACKER, NodeIndex, START};
 use quorate_core::{Config, Duration, Instant, KeyRing, LockMode, Locks, ResolveId, Role, SecretKey, Tuning};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -470,11 +470,7 @@ impl<A: App> Sim<A> {
         } else {
             captured.datagram.to
         };
-        let from = if spoofed {
-            captured.datagram.from
-        } else {
-            SocketAddr::from(([203, 0, 113, 9], 7000))
-        };
+        let from = if spoofed { captured.datagram.from } else { ATTACKER };
         let path = (self.host_at(from), self.host_at(to));
         let datagram = Datagram {
             from,

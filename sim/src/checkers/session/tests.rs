@@ -1,12 +1,12 @@
-use super::{REMEMBERED, Recent, WINDOW, is_behind};
+use super::{REMEMBERED, Recent, SEALED, WINDOW, is_behind};
 use crate::checkers::testing::{
-    A, B, C, CheckerSet, cluster, datagram, expect_violation, secs, with_stranger,
+    A, B, C, CheckerSet, cluster, datagram, expect_violation, member, secs, with_stranger,
 };
 use crate::fault::Difference;
 use crate::observe::{Datagram, Fate, Provenance, SimEvent};
 use crate::sim::Sim;
-use crate::world::NodeIndex;
-use quorate_core::Locks;
+use crate::world::{ATTACKER, NodeIndex};
+use quorate_core::{Duration, Locks};
 
 #[test]
 fn opened_datagram_is_reported_when_not_authentic_or_new() {
@@ -87,6 +87,61 @@ fn sealed_datagram_is_reported_when_peer_proved_nothing() {
     expect_violation(&mut sim, &sim_event, "session", "never proved");
 }
 
+/// Delivers the last datagram of `sender` that matches to `receiver`, from the address of the attacker.
+fn forward(sim: &mut Sim, sender: NodeIndex, receiver: NodeIndex, matches: impl Fn(&Datagram) -> bool) {
+    let mut recorded = sim.captured().iter().rev();
+    let last = recorded.find(|old| old.datagram.sender == Some(sender) && matches(&old.datagram));
+    let last = last.expect("the process has sent such a datagram").clone();
+    sim.replay(receiver, ATTACKER, &last);
+    sim.run_for(Duration::from_millis(1));
+}
+
+/// Returns a cluster in which the first process has sent a path challenge for the second one to the attacker.
+fn with_challenged_attacker() -> Sim {
+    let mut sim = cluster();
+    sim.capture(500);
+    sim.cut(A, B);
+    sim.run_for(secs(1));
+    let addr = sim.addr(A);
+    forward(&mut sim, B, A, |old| old.to == addr && old.head[1] == SEALED);
+    sim
+}
+
+#[test]
+fn attacker_that_forwards_a_challenge_has_the_path_until_the_peer_is_heard() {
+    let mut sim = with_challenged_attacker();
+    forward(&mut sim, A, B, |challenge| challenge.to == ATTACKER);
+    forward(&mut sim, B, A, |response| response.to == ATTACKER);
+    assert_eq!(member(&sim).addr, ATTACKER);
+    sim.run_for(secs(1));
+    sim.heal();
+    sim.run_for(secs(2));
+    for observer in [A, C] {
+        let listed = sim.node_of(observer).member(sim.id(B));
+        assert_eq!(listed.map(|member| member.addr), Some(sim.addr(B)));
+    }
+    sim.run_for(secs(30));
+    assert_eq!(sim.violations(), []);
+}
+
+#[test]
+fn sealed_datagram_is_reported_when_attacker_forwarded_no_challenge() {
+    let mut sim = with_challenged_attacker();
+    assert_eq!(sim.violations(), []);
+    let datagram = Datagram {
+        sender: Some(A),
+        recipient: None,
+        from: sim.addr(A),
+        to: ATTACKER,
+        ..datagram(&sim)
+    };
+    let sim_event = SimEvent::Sent {
+        datagram: &datagram,
+        fate: Fate::Lost,
+    };
+    expect_violation(&mut sim, &sim_event, "session", "never proved");
+}
+
 #[test]
 fn recent_numbers_are_known_and_old_ones_are_not() {
     let mut recent = Recent::default();
@@ -112,7 +167,7 @@ fn answer_is_reported_when_challenge_is_old_or_stolen() {
         sim.notify(&SimEvent::Sent { datagram: &m1, fate });
         sim.run_for(waits);
         if elsewhere {
-            m1.from = "203.0.113.9:7000".parse().unwrap();
+            m1.from = ATTACKER;
         }
         sim.notify(&SimEvent::Arrived {
             node: A,
