@@ -360,6 +360,9 @@ impl Participant {
             return cx.stats.drop(DropReason::ImplausibleNumber);
         }
         let stance = self.failover.stance(view, envelope);
+        if stance == Stance::Yields && matches!(envelope.message, Message::PreVoteReply { .. }) {
+            return;
+        }
         let observed = Observations {
             fresh: envelope.message == Message::BootstrapRequest
                 && matches!(&self.phase, Phase::Searching(search) if search.would_vote_for(view, envelope.from)),
@@ -370,7 +373,10 @@ impl Participant {
         self.locks.receive(cx.now, envelope, observed, &mut actions);
         if stance == Stance::GoesFirst {
             self.election_at = cx.now;
-        } else if stance.restarts_timer(self.locks.raft().term() > term_before, &actions.sends) {
+        } else if stance == Stance::Supports
+            && (self.failover.on_replies(&actions.sends) || self.locks.raft().term() > term_before)
+        {
+            // The rest of a short timeout would end before the votes arrive.
             self.restart_election_timer(cx);
         }
         let raft = self.locks.raft();

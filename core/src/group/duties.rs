@@ -122,6 +122,7 @@ impl Participant {
         if self.monitor.has_bootstrap_failed(now) {
             self.abandon(cx, AbandonReason::NotBootstrapped);
         } else if self.election_at <= now {
+            self.failover.on_election_timeout();
             self.restart_election_timer(cx);
             self.drive(cx, Replica::pre_campaign);
         }

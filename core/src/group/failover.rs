@@ -7,7 +7,7 @@ use super::locks::leader_for_calls;
 use super::standby;
 use super::view::View;
 use crate::base::{Config, Duration, Instant, NodeId};
-use crate::raft::{Envelope, Message, Seats};
+use crate::raft::{Envelope, Message, Seats, Term};
 use alloc::vec::Vec;
 
 /// The checks of the leader that hints have caused.
@@ -17,6 +17,8 @@ pub(super) struct Failover {
     doubt: Option<Doubt>,
     /// Whether the leader in `doubt` has to be probed.
     has_probe: bool,
+    /// The term that this seat leaves to a better candidate, until its own election timer ends.
+    yielded: Option<Term>,
 }
 
 /// The effect of the fast failover on one message of Raft.
@@ -29,6 +31,9 @@ pub(super) enum Stance {
     /// This seat refuses a pre-vote, and campaigns itself. After a hint, the seats begin their elections together and
     /// would split the vote. So the seat with the newest log goes first, and among equal logs the seat with the lowest id.
     GoesFirst,
+    /// This seat has granted the pre-vote of a better candidate. It does not count its own pre-votes, and refuses those
+    /// of worse candidates. With five or more seats, the second best candidate could otherwise reach a quorum too.
+    Yields,
 }
 
 impl Stance {
@@ -38,16 +43,8 @@ impl Stance {
         match self {
             Self::Ordinary => view.monitor.leader_contact().is_some_and(is_recent),
             Self::Supports => false,
-            Self::GoesFirst => true,
+            Self::GoesFirst | Self::Yields => true,
         }
-    }
-
-    /// Returns whether the election timer begins again after the message, because the rest of a short timeout would
-    /// end before the votes arrive.
-    pub(super) fn restarts_timer(self, has_new_term: bool, replies: &[Envelope]) -> bool {
-        let is_granted =
-            |reply: &Envelope| matches!(reply.message, Message::PreVoteReply { granted: true, .. });
-        self == Self::Supports && (has_new_term || replies.iter().any(is_granted))
     }
 }
 
@@ -129,18 +126,41 @@ impl Failover {
 
     pub(super) fn stance(&self, view: &View<'_>, envelope: &Envelope) -> Stance {
         let raft = view.raft;
-        if let Message::PreVote { term, last } = envelope.message
-            && self.short_election_timeout(view).is_some()
-            && raft.is_seated()
-            && raft.group() == Some(envelope.group)
-            && term > raft.term()
-            && (raft.last(), envelope.from) > (last, raft.id())
-        {
-            Stance::GoesFirst
-        } else if self.silent().is_some() {
-            Stance::Supports
-        } else {
-            Stance::Ordinary
+        if self.silent().is_none() {
+            return Stance::Ordinary;
         }
+        let competes = self.short_election_timeout(view).is_some()
+            && raft.is_seated()
+            && raft.group() == Some(envelope.group);
+        let has_yielded = self.yielded.is_some_and(|term| term > raft.term());
+        match envelope.message {
+            Message::PreVote { term, last }
+                if competes && term > raft.term() && (raft.last(), envelope.from) > (last, raft.id()) =>
+            {
+                if has_yielded {
+                    Stance::Yields
+                } else {
+                    Stance::GoesFirst
+                }
+            }
+            Message::PreVoteReply { granted: true, .. } if competes && has_yielded => Stance::Yields,
+            _ => Stance::Supports,
+        }
+    }
+
+    /// Handles the replies of a seat that [supports](Stance::Supports) candidates. Returns whether one of them grants
+    /// a pre-vote.
+    pub(super) fn on_replies(&mut self, replies: &[Envelope]) -> bool {
+        let granted = replies.iter().find_map(|reply| match reply.message {
+            Message::PreVoteReply { term, granted: true } => Some(term),
+            _ => None,
+        });
+        self.yielded = granted.or(self.yielded);
+        granted.is_some()
+    }
+
+    /// Handles the end of the election timer: the better candidate has not won in time.
+    pub(super) const fn on_election_timeout(&mut self) {
+        self.yielded = None;
     }
 }

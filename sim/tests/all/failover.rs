@@ -88,6 +88,28 @@ fn failover_takes_one_election_when_voters_are_distant() {
 }
 
 #[test]
+fn failover_takes_one_election_when_there_are_many_voters() {
+    let is_split = |&(count, seed): &(u8, u64)| {
+        let voter = |_| config().locks(Locks::cluster_size(count));
+        let mut sim = start(seed, true, (0..count).map(voter));
+        let leader = sim.leader().unwrap();
+        let (term, clients) = (sim.replica(leader).term(), others(&sim, leader));
+        sim.crash(leader);
+        // All seats get their hints at the same time.
+        for &client in &clients {
+            sim.request_lock(client, LockRequest::new("next").wait(secs(9)))
+                .unwrap();
+        }
+        sim.run_for(secs(1));
+        sim.replica(sim.leader().unwrap()).term() > term + 1
+    };
+    let runs = [5, 7]
+        .into_iter()
+        .flat_map(|count| SEEDS.map(move |seed| (count, seed)));
+    assert_eq!(runs.filter(is_split).collect::<Vec<_>>(), []);
+}
+
+#[test]
 fn coordinator_stays_when_all_seats_get_forged_hints() {
     for (seed, delay) in SEEDS.zip([ms(0), ms(5), ms(40), ms(100)].into_iter().cycle()) {
         let mut sim = start(seed, false, (0..3).map(named));
