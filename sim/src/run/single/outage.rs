@@ -7,8 +7,11 @@ use crate::recovery::{CHECK_INTERVAL, lock_bound};
 use crate::sim::Sim;
 use crate::workload::Users;
 use crate::world::NodeIndex;
-use quorate_core::{ConsensusProblem, ConsensusStatus, Duration, Instant, Role};
+use quorate_core::{BootstrapRefusal, ConsensusProblem, ConsensusStatus, Duration, Instant, Role};
 use std::collections::BTreeMap;
+
+/// Time for which a process stays in quarantine after its last handshake, as in `docs/design/wire.md`.
+const QUARANTINE: Duration = Duration::from_secs(30);
 
 pub(super) fn status(sim: &Sim<Users>, index: NodeIndex) -> ConsensusStatus {
     let now = sim.world().clock(sim.world().process(index).host);
@@ -46,6 +49,12 @@ pub(super) fn isolate(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Rand
         Some(ConsensusProblem::CoordinatorUnreachable { .. }) => is_total,
         Some(ConsensusProblem::NoQuorum { answering, needed }) => {
             is_total && (answering, needed) == (1, config.locks.quorum_size())
+        }
+        // A stranger that has ended with the chaos can still be in quarantine, which prevents a takeover.
+        Some(ConsensusProblem::Refused(BootstrapRefusal::OtherSettings { id })) => {
+            let process = sim.world().find(id).map(|index| sim.world().process(index));
+            let ended = process.filter(|it| !it.member).and_then(|it| it.ended);
+            is_total && ended.is_some_and(|at| sim.now() <= at + QUARANTINE)
         }
         // A relay can serve the voter well enough that it has no problem.
         None => !is_total,
