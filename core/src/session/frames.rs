@@ -5,7 +5,7 @@ use super::state::{PathToken, Phase};
 use super::{Opened, Scope, SessionEvent, Sessions, lend};
 use crate::base::{DropReason, Path, RejectReason};
 use crate::outbox::{BadFrame, Context};
-use crate::wire::{Frames, HEADER_LEN, Header, TAG_LEN, Wire as _, kind, wire};
+use crate::wire::{FRAME_HEADER_LEN, Frames, HEADER_LEN, Header, TAG_LEN, Wire as _, kind, wire};
 
 wire! { enum RejectReason { 1 = OtherCluster, 2 = Full, 3 = Leaving } }
 
@@ -121,6 +121,10 @@ impl Sessions {
             }
             // Only the responder answers. Otherwise the two nodes would answer each other without end.
             kind::KEEPALIVE if session.handshake().initiator => {}
+            // An unvalidated address gets at most one answer, and the other frames of the datagram may cause one too.
+            kind::KEEPALIVE if from.remote != session.addr() && opened.frames.len() > FRAME_HEADER_LEN => {
+                session.send(scope, kind::KEEPALIVE, &[]);
+            }
             kind::KEEPALIVE => session.send_to(scope, from, kind::KEEPALIVE, &[]),
             _ => cx.stats.drop(DropReason::UnknownFrame),
         }

@@ -271,28 +271,31 @@ fn session_ends_when_another_process_takes_its_address() {
 
 #[test]
 fn unvalidated_address_gets_one_answer_no_larger() {
-    for challenge in [false, true] {
+    let data = (0x10, &[0; 8][..]);
+    let challenge = (kind::PATH_CHALLENGE, &[7; 8][..]);
+    let keepalive = (kind::KEEPALIVE, &[][..]);
+    let elsewhere = SocketAddr::from(([203, 0, 113, 9], 7000));
+    // The frames of one datagram, and the number of answers to its source address and to the session's address.
+    for (frames, expected) in [
+        (&[data][..], (1, 0)),
+        (&[challenge], (1, 0)),
+        (&[keepalive], (1, 0)),
+        (&[keepalive, data], (1, 1)),
+        (&[keepalive, keepalive], (0, 2)),
+    ] {
         let mut net = Net::pair().open();
-        let (now, to) = (net.now, net.id(A));
-        let elsewhere = SocketAddr::from(([203, 0, 113, 9], 7000));
-        let local = net.sides[B].current(to).handshake().local;
-        let bytes = if challenge {
-            let side = &mut net.sides[B];
-            side.with(now, |s, cx| {
-                let session = s.table.get_mut(local).unwrap();
-                session.send(lend!(s, cx), kind::PATH_CHALLENGE, &[7; 8]);
-                let mut datagram = Vec::new();
-                s.poll_transmit(&mut datagram).unwrap();
-                datagram
-            })
-        } else {
-            net.sides[B].write(now, to, &[0; 8]).unwrap().1
-        };
+        let (now, to) = (net.now, net.id(B));
+        let mut bytes = Vec::new();
+        let session = net.sides[A].sessions.begin(to, &mut bytes).unwrap();
+        for &(kind, body) in frames {
+            put_frame(&mut bytes, kind, |buf| buf.extend_from_slice(body));
+        }
+        net.sides[A].sessions.finish(now, session, &mut bytes).unwrap();
         let (len, before) = (bytes.len(), net.log.len());
-        net.sides[A].receive(now, elsewhere, bytes);
+        net.sides[B].receive(now, elsewhere, bytes);
         net.run_ms(10);
-        let answers: Vec<_> = net.log[before..].iter().filter(|f| f.to == elsewhere).collect();
-        assert_eq!(answers.len(), 1, "{challenge}");
-        assert!(answers[0].bytes.len() <= len);
+        let (there, home): (Vec<_>, Vec<_>) = net.log[before..].iter().partition(|f| f.to == elsewhere);
+        assert_eq!((there.len(), home.len()), expected, "{frames:?}");
+        assert!(there.iter().all(|f| f.bytes.len() <= len), "{frames:?}");
     }
 }
