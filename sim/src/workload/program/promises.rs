@@ -104,7 +104,9 @@ impl User {
         let guard = cluster.lock(key).ttl(SECOND).acquire().await?;
         // The first renewal can come at once.
         guard.changed(guard.state()).await;
-        self.takes(SECOND / 3, "a renewal", guard.changed(guard.state()))
+        // While it is in flight, the renewal of another lease of this process can repeat it.
+        self.env.sleep(IN_TIME).await;
+        self.takes(SECOND / 3 - IN_TIME, "a renewal", guard.changed(guard.state()))
             .await?;
         for ttl in [max_ttl, SECOND] {
             guard.set_ttl(ttl).await?;
