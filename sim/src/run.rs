@@ -137,6 +137,8 @@ fn run_phases<A: App>(
         .next()
         .map(|(_, process)| process.config.clone())?;
     let recovered = await_recovery(sim, &config)?;
+    // A fault that delays datagrams lasts until the last one has arrived.
+    sim.run_for(sim.longest_flight());
     // A fault may have given later processes another `max_ttl`.
     let configs = sim.world().processes().map(|(_, process)| &process.config);
     sim.run_for(configs.map(detection_bound).max()?);

@@ -19,8 +19,6 @@ const BRIEF: Duration = Duration::from_secs(1);
 const QUIET: Duration = Duration::from_secs(8);
 
 pub(super) fn run(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {
-    // A datagram that the chaos has delayed would be a second fault.
-    sim.run_for(sim.longest_flight());
     let leader = current_group(sim).ok().and_then(|(id, _)| sim.world().find(id));
     let Some(leader) = leader.filter(|_| groups::must_grant(sim) && sim.violations().is_empty()) else {
         return;
