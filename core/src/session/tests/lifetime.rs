@@ -275,27 +275,37 @@ fn unvalidated_address_gets_one_answer_no_larger() {
     let challenge = (kind::PATH_CHALLENGE, &[7; 8][..]);
     let keepalive = (kind::KEEPALIVE, &[][..]);
     let elsewhere = SocketAddr::from(([203, 0, 113, 9], 7000));
+    let (to_initiator, to_responder) = ((B, A), (A, B));
     // The frames of one datagram, and the number of answers to its source address and to the session's address.
-    for (frames, expected) in [
-        (&[data][..], (1, 0)),
-        (&[challenge], (1, 0)),
-        (&[keepalive], (1, 0)),
-        (&[keepalive, data], (1, 1)),
-        (&[keepalive, keepalive], (0, 2)),
+    for ((sender, receiver), frames, expected) in [
+        (to_initiator, &[data][..], (1, 0)),
+        (to_initiator, &[challenge], (1, 0)),
+        (to_responder, &[data], (1, 0)),
+        (to_responder, &[challenge], (1, 0)),
+        // Only the responder answers a KEEPALIVE.
+        (to_responder, &[keepalive], (1, 0)),
+        (to_responder, &[keepalive, data], (1, 1)),
+        (to_responder, &[keepalive, keepalive], (0, 2)),
     ] {
         let mut net = Net::pair().open();
-        let (now, to) = (net.now, net.id(B));
+        let (now, to) = (net.now, net.id(receiver));
         let mut bytes = Vec::new();
-        let session = net.sides[A].sessions.begin(to, &mut bytes).unwrap();
+        let session = net.sides[sender].sessions.begin(to, &mut bytes).unwrap();
         for &(kind, body) in frames {
             put_frame(&mut bytes, kind, |buf| buf.extend_from_slice(body));
         }
-        net.sides[A].sessions.finish(now, session, &mut bytes).unwrap();
+        net.sides[sender]
+            .sessions
+            .finish(now, session, &mut bytes)
+            .unwrap();
         let (len, before) = (bytes.len(), net.log.len());
-        net.sides[B].receive(now, elsewhere, bytes);
+        net.sides[receiver].receive(now, elsewhere, bytes);
         net.run_ms(10);
         let (there, home): (Vec<_>, Vec<_>) = net.log[before..].iter().partition(|f| f.to == elsewhere);
-        assert_eq!((there.len(), home.len()), expected, "{frames:?}");
-        assert!(there.iter().all(|f| f.bytes.len() <= len), "{frames:?}");
+        assert_eq!((there.len(), home.len()), expected, "{receiver} gets {frames:?}");
+        assert!(
+            there.iter().all(|f| f.bytes.len() <= len),
+            "{receiver} gets {frames:?}"
+        );
     }
 }
