@@ -20,6 +20,7 @@ struct FateCounter {
     duplicates: u64,
     paused: u64,
     latest_wake: Duration,
+    settled_after_end: u64,
 }
 
 fn provenance(datagram: &Datagram) -> &'static str {
@@ -62,6 +63,10 @@ impl Observer for FateCounter {
                 self.duplicates += u64::from(received_before);
             }
             SimEvent::Paused { .. } => self.paused += 1,
+            SimEvent::Settled { node } => {
+                let has_ended = world.process(node).ended.is_some_and(|at| at < world.now());
+                self.settled_after_end += u64::from(has_ended);
+            }
             SimEvent::Woke { late, .. } => self.latest_wake = self.latest_wake.max(late),
             _ => {}
         }
@@ -423,6 +428,22 @@ fn new_members_wait_while_names_fail() {
             .all(|(index, _)| sim.node_of(index).members().count() == 0)
     );
     expect_recovery(&mut sim);
+}
+
+#[test]
+fn process_that_has_left_is_not_checked_again() {
+    let mut sim = Sim::builder().schedule(Schedule::calm(3, 3)).build();
+    sim.observers.push(Box::new(FateCounter::default()));
+    let how = DnsFault::Timeout;
+    sim.inject(FaultKind::Dns { how }, secs(20));
+    sim.run_for(secs(2));
+    let leaver = NodeIndex(0);
+    sim.request_leave(leaver);
+    assert!(sim.run_until(secs(5), |sim| !sim.is_running(leaver)));
+    sim.run_for(secs(10));
+    assert_eq!(counter(&sim).settled_after_end, 0, "after a late answer of DNS");
+    sim.set_reading(leaver, true);
+    assert_eq!(counter(&sim).settled_after_end, 0, "after a call of the test");
 }
 
 #[test]

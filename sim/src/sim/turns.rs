@@ -156,10 +156,14 @@ impl<A: App> Sim<A> {
         if self.world.process(index).is_driven() {
             return self.wake_driver(index);
         }
+        let was_running = self.is_running(index);
         let mut buf = std::mem::take(&mut self.buf);
         while self.flush_one(index, &mut buf) {}
         self.buf = buf;
-        self.notify(&SimEvent::Settled { node: index });
+        // A node that has left keeps its last state, for example that of a leader. Rules about time do not hold for it.
+        if was_running {
+            self.notify(&SimEvent::Settled { node: index });
+        }
         self.rearm(index);
     }
 
