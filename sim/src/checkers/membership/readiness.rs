@@ -36,7 +36,8 @@ impl Membership {
         )
     }
 
-    /// A process that becomes ready must list every member that all its other members have listed for some time.
+    /// A process that becomes ready must list every member that all its other members have listed for some time,
+    /// and since before its start.
     pub(super) fn check_ready_list(
         &self,
         world: &World,
@@ -57,6 +58,8 @@ impl Membership {
         if Rule::ReadyNodeListsAll.is_excused(is_excused) {
             return Ok(());
         }
+        // A member that joined after the start can be missing from the lists that the process has received.
+        let known_since = own.started.min(now - KNOWN);
         let missing = world.processes().find(|&(subject, peer)| {
             // A fault can remove a member again before the process is ready.
             subject != index
@@ -64,7 +67,7 @@ impl Membership {
                 && peer.is_live()
                 && peer.member
                 && compatible(&process.config, &peer.config)
-                && listed().all(|(&other, _)| truth.lists_since(other, subject, now - KNOWN))
+                && listed().all(|(&other, _)| truth.lists_since(other, subject, known_since))
         });
         check!(
             ReadyNodeListsAll,

@@ -550,17 +550,33 @@ fn leaving_is_reported_without_goodbye_or_end() {
     );
 }
 
+/// Shows the checkers that `node` begins to list `other`.
+fn begin_to_list(checkers: &mut CheckerSet, sim: &Sim, node: NodeIndex, other: NodeIndex) {
+    let listed = sim.node_of(node).member(sim.id(other));
+    let event = &Event::Cluster(ClusterEvent::MemberJoined(
+        listed.expect("the nodes list each other"),
+    ));
+    checkers.observe(sim, &SimEvent::Event { node, event });
+}
+
+#[test]
+fn ready_process_may_miss_member_that_joined_after_its_start() {
+    let mut sim = cluster();
+    let mut checkers = CheckerSet::new(&sim);
+    begin_to_list(&mut checkers, &sim, A, B);
+    sim.run_for(Duration::from_millis(500));
+    begin_to_list(&mut checkers, &sim, B, C);
+    sim.run_for(secs(3));
+    let event = &Event::Cluster(ClusterEvent::Ready);
+    checkers.observe(&sim, &SimEvent::Event { node: A, event });
+}
+
 #[test]
 fn ready_is_reported_when_late_or_without_all_members() {
     let mut sim = cluster();
     let mut checkers = CheckerSet::new(&sim);
-    for (node, other) in [(A, B), (B, C)] {
-        let listed = sim.node_of(node).member(sim.id(other));
-        let event = &Event::Cluster(ClusterEvent::MemberJoined(
-            listed.expect("the nodes list each other"),
-        ));
-        checkers.observe(&sim, &SimEvent::Event { node, event });
-    }
+    begin_to_list(&mut checkers, &sim, A, B);
+    begin_to_list(&mut checkers, &sim, B, C);
     let event = &Event::Cluster(ClusterEvent::Ready);
     let ready = SimEvent::Event { node: A, event };
     sim.run_for(secs(3));
