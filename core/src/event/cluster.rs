@@ -484,7 +484,8 @@ pub enum AbandonReason {
     QuorumLost,
     /// Another group has taken over from this group.
     Superseded,
-    /// Two groups met, and this one yielded; see [`ClusterEvent::ConflictDetected`].
+    /// Two groups met, and this one yielded; see [`ClusterEvent::ConflictDetected`]. With a witness, this node has
+    /// heard of a newer group that its record does not name; see [`ClusterEvent::WitnessFailed`].
     Conflict,
 }
 

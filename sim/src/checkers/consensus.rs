@@ -576,7 +576,10 @@ impl Consensus {
         let conflicting = self.observed[node.0]
             .as_ref()
             .map_or(&[][..], |observed| &observed.conflicting_groups);
-        let mut others = conflicting.iter().filter_map(|other| self.groups.get(other));
+        // With a witness, a node yields if it seems to use another record than a newer group. It reports no meeting.
+        let has_met =
+            |other| conflicting.contains(other) || (self.mode == LockMode::Witness && *other != group);
+        let mut others = self.groups.values().filter(|other| has_met(&other.group));
         let yields = self
             .groups
             .get(&group)

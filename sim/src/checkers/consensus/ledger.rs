@@ -216,6 +216,7 @@ impl Ledger {
         let is_older = self.bootstrap.token_base <= other.bootstrap.token_base;
         match self.rules.mode {
             LockMode::BestEffort => self.bootstrap.token_base >= other.bootstrap.token_base,
+            LockMode::Witness => is_older,
             _ => other.is_open() || (is_older && self.tokens.is_none()) || !self.is_open(),
         }
     }

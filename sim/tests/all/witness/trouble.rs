@@ -5,9 +5,10 @@ use super::{
     time_until_locks, witness_away,
 };
 use crate::{ms, secs};
-use quorate_core::{ConsensusProblem, Locks, NotReady, Role};
+use quorate_core::{AbandonReason, ConsensusProblem, Locks, NotReady, Role};
 use quorate_sim::{
-    Duration, FaultKind, Grant, HostSet, NodeIndex, RELEASED_WITNESS, Stage, WitnessFault, config,
+    ClusterEvent, Duration, Event, FaultKind, Grant, HostSet, NodeIndex, RELEASED_WITNESS, Stage,
+    WitnessFault, config,
 };
 
 /// `quorate lock` stops its command when so little of a lease with default settings is left.
@@ -287,5 +288,41 @@ fn replica_names_link_when_it_does_not_hear_leader() {
                 "seed {seed}: {text:?}"
             );
         }
+    }
+}
+
+/// A member whose clock stands still passes on old news of the leader as if it were fresh. A new replica then misses the
+/// group of a working leader in the deleted record, and concludes that it uses another record.
+#[test]
+fn replica_recovers_when_it_wrongly_suspects_another_record() {
+    for seed in 0..2 {
+        let mut sim = start(seed, 2);
+        let observer = sim.join(replica().role(Role::Observer));
+        sim.run_for(secs(5));
+        let host = sim.world().process(observer).host;
+        sim.inject(FaultKind::Freeze { host }, secs(150));
+        // The member keeps the sighting of the least age. A busy leader sends it one that no later sighting beats.
+        let leader = sim.leader().unwrap();
+        longest_pause(&mut sim, leader);
+        sim.inject(FaultKind::DeleteRecord, secs(3));
+        sim.run_for(secs(4));
+        let new = sim.join(replica());
+        let suspects =
+            |sim: &Stage| problem(sim, new).is_some_and(|it| it.to_string().contains("different records"));
+        assert!(sim.run_until(secs(80), suspects), "seed {seed}");
+        // The other replicas take over, while the new replica still hears the old news.
+        let (from, to) = (HostSet::of([host.0]), HostSet::of([0, 1]));
+        sim.inject(FaultKind::OneWay { from, to }, secs(60));
+        sim.run_for(secs(100));
+        let reason = sim.events(new).iter().find_map(|(_, event)| match event {
+            Event::Cluster(ClusterEvent::GroupAbandoned { reason, .. }) => Some(*reason),
+            _ => None,
+        });
+        assert_eq!(
+            (reason, problem(&sim, new)),
+            (Some(AbandonReason::Conflict), None),
+            "seed {seed}"
+        );
+        assert!(time_until_locks(&mut sim, &[new]) < PAUSE_BOUND, "seed {seed}");
     }
 }
