@@ -95,7 +95,8 @@ impl Timers {
             let config = &world.process(node).config;
             let has_low_limits =
                 config.tuning.max_dials < truth.addresses() || config.tuning.dials_per_second < 50;
-            let checks_partners = own.voter && own.voter_count < PARTNERS && !has_low_limits;
+            let was_small = own.voter_count < PARTNERS && own.crowded_at < Some(since);
+            let checks_partners = own.voter && was_small && !has_low_limits;
             let mut listed_long = false;
             for (&other, listed) in &own.members {
                 if !listed.present || listed.since > since {

@@ -1,7 +1,8 @@
 use crate::checkers::testing::{A, B, CheckerSet, cluster, datagram, member, secs};
+use crate::checkers::truth::PARTNERS;
 use crate::observe::SimEvent;
 use crate::sim::Sim;
-use quorate_core::{ClusterEvent, Duration, Event};
+use quorate_core::{ClusterEvent, Duration, Event, LeaveReason};
 
 #[test]
 fn missing_heartbeats_are_reported() {
@@ -72,4 +73,31 @@ fn missing_session_is_accepted_when_handshake_exceeds_mtu() {
     sim.inject(FaultKind::Mtu { from, to, bytes: 50 }, secs(40));
     sim.inject(FaultKind::Crash { host: Host(2) }, Duration::ZERO);
     sim.run_for(secs(40));
+}
+
+#[test]
+fn member_is_owed_no_heartbeats_for_time_before_it_became_partner() {
+    let mut sim = Sim::builder().seed(1).hosts(PARTNERS + 1).checkers(false).build();
+    sim.run_for(secs(2));
+    let mut checkers = CheckerSet::new(&sim);
+    let mut report = |sim: &Sim, event| {
+        let event = &Event::Cluster(event);
+        let result = checkers
+            .checker("truth")
+            .observe(sim.world(), &SimEvent::Event { node: A, event });
+        assert_eq!(result, Ok(()));
+    };
+    for member in sim.node_of(A).members() {
+        report(&sim, ClusterEvent::MemberJoined(member));
+    }
+    sim.run_for(secs(3));
+    let (member, reason) = (member(&sim), LeaveReason::Failed);
+    report(&sim, ClusterEvent::MemberLeft { member, reason });
+    // The checkers have seen no datagram. The rule for partners comes first, and must let that pass.
+    checkers.expect_violation(
+        &sim,
+        &SimEvent::Settled { node: A },
+        "timers",
+        "has members and has sent nothing",
+    );
 }
