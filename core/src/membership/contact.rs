@@ -188,6 +188,11 @@ impl Contact {
         self.echo_received_at().max(self.indirect_answer_at)
     }
 
+    /// Returns whether the newest answer came through a helper.
+    pub(super) fn needs_helpers(&self) -> bool {
+        self.indirect_answer_at > self.echo_received_at()
+    }
+
     /// Returns when the silence of a direct partner began.
     ///
     /// It begins when the last echo arrived, not when its probe was sent. The partner sends the echo with its next

@@ -601,6 +601,24 @@ fn replaced_node_adopts_address_that_only_one_member_reports() {
 }
 
 #[test]
+fn members_that_answer_only_through_helpers_do_not_keep_former_address() {
+    let mut net = Net::new(4, 1);
+    net.observer(3);
+    net.form();
+    // These members have seen the old address, and cannot report the new one.
+    net.cut(3, 1);
+    net.cut(3, 2);
+    net.run(secs(5));
+    let (reporter, addr) = (net.id(0), SocketAddr::from(([10, 9, 9, 9], 5000)));
+    net.with(3, |m, cx| {
+        assert_eq!((m.table.len(), m.peers.observations().count()), (3, 3));
+        m.peers.set_observed(reporter, addr);
+        m.check_addr(cx);
+        assert_eq!(m.own_addr(), Some(addr));
+    });
+}
+
+#[test]
 fn outdated_report_of_one_member_does_not_keep_former_address() {
     let mut net = Net::new(4, 1);
     net.form();
