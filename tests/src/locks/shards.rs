@@ -26,6 +26,7 @@ scenarios! {
     on [simulated]:
     shards_move_once_and_pause_briefly_when_replicas_are_replaced,
     shards_stay_while_a_further_replica_keeps_crashing,
+    shards_are_seldom_listed_when_nothing_changes,
     shard_stays_and_pauses_a_second_when_its_work_returns,
     shard_without_state_does_not_block_requests_for_other_shards,
     shards_are_taken_when_another_replica_does_not_follow_the_plan,
@@ -493,6 +494,25 @@ async fn shards_stay_while_a_further_replica_keeps_crashing(rt: Runtime) {
         node.crash(rt).await;
     }
     assert_eq!(fleet.starts_until_even(5).await, 0);
+    shutdown(rt, fleet.nodes).await;
+}
+
+/// A list of 300 shards is much larger than the renewals of their locks, so frequent lists show in the traffic.
+#[cfg(feature = "simulated")]
+async fn shards_are_seldom_listed_when_nothing_changes(rt: Runtime) {
+    let fleet = Fleet::start(rt, 3, 300).await;
+    let bytes_sent = async || {
+        let mut sum = 0;
+        for node in &fleet.nodes {
+            sum += node.stats().await.expect("the node runs").bytes_sent;
+        }
+        sum
+    };
+    let before = bytes_sent().await;
+    rt.sleep(Duration::from_secs(30)).await;
+    let per_second = (bytes_sent().await - before) / 30;
+    // The nodes send about 22,000 bytes a second. With one list a second, they would send four times as much.
+    assert!(per_second < 45_000, "{per_second} bytes a second");
     shutdown(rt, fleet.nodes).await;
 }
 

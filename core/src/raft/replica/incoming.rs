@@ -84,3 +84,21 @@ pub(super) fn take_complete(incoming: &mut Option<IncomingSnapshot>) -> Option<B
         .take_if(|incoming| incoming.is_complete())
         .map(|incoming| incoming.data.into())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn piece_is_stored_only_when_snapshot_is_within_limit() {
+        let piece = Bytes::from_static(b"piece");
+        for (total, received) in [(MAX_SNAPSHOT, 5), (MAX_SNAPSHOT + 1, 0), (u32::MAX, 0)] {
+            let mut incoming = None;
+            assert_eq!(
+                add_piece(&mut incoming, Position::default(), 0, total, &piece),
+                received
+            );
+            assert_eq!(incoming.is_some(), received > 0, "of {total} bytes");
+        }
+    }
+}

@@ -2,7 +2,8 @@
 
 use super::queues::{contested, units};
 use super::*;
-use crate::locks::key::MAX_METADATA_BYTES;
+use crate::locks::key::{MAX_KEY_BYTES, MAX_METADATA_BYTES};
+use crate::locks::table::MAX_COST;
 
 /// Returns the refused clients with the reasons, in order.
 fn refused(leader: &mut Leader) -> Vec<(RaftId, Denial)> {
@@ -248,6 +249,23 @@ fn table_never_exceeds_max_bytes() {
         [(raft_id(3), Denial::TableFull)],
         "waiters count, too"
     );
+}
+
+#[test]
+fn burst_of_largest_requests_stops_at_max_bytes() {
+    let mut leader = Leader::new(0);
+    leader.limits.max_bytes = 10 * MAX_COST as u32;
+    for client in 1..=12 {
+        let largest = LockSpec {
+            metadata: vec![0; MAX_METADATA_BYTES].into(),
+            ..spec(&alloc::format!("{client:0MAX_KEY_BYTES$}"))
+        };
+        leader.acquire(0, client, 1, largest);
+    }
+    let expected = [11, 12].map(|client| (raft_id(client), Denial::TableFull));
+    assert_eq!(refused(&mut leader), expected);
+    leader.commit(0);
+    assert_eq!(leader.table.bytes(), 10 * MAX_COST);
 }
 
 #[test]

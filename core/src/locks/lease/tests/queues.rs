@@ -41,6 +41,22 @@ fn next_grant_is_appended_with_expiry() {
 }
 
 #[test]
+fn release_appends_grants_for_exactly_the_waiters_that_fit() {
+    for (each, fitting) in [(1, 6), (2, 3), (3, 2), (4, 1)] {
+        let mut leader = Leader::new(0);
+        leader.acquire(0, 1, 1, units(6, 6));
+        for client in 2..=9 {
+            leader.acquire(0, client, 1, units(each, 6));
+        }
+        leader.commit(0);
+        leader.release(0, 1, 101);
+        let grants: Vec<_> = leader.appended.iter().skip(1).cloned().collect();
+        let expected: Vec<_> = (2..2 + fitting).map(grant).collect();
+        assert_eq!(grants, expected, "with {each} units for each waiter");
+    }
+}
+
+#[test]
 fn cancel_frees_lock_and_ends_its_renewals() {
     let mut leader = contested(&[2]);
     leader.replies();

@@ -1,6 +1,7 @@
 //! Tests of how locks end, and of the work under them.
 
 use super::*;
+use crate::locks::{RunOutcome, RunPlan};
 use core::cell::{Cell, RefCell};
 
 /// Polls work that never ends until it has its lock.
@@ -243,6 +244,48 @@ fn lead_begins_again_when_work_finishes_after_lease() {
         node.advance(Duration::from_millis(500));
     }
     assert!(matches!(tokens.borrow()[..], [first, second] if first < second));
+}
+
+#[test]
+fn lead_pauses_a_second_when_work_returns_by_itself() {
+    let mut node = TestNode::new();
+    let (cluster, io) = (node.cluster.clone(), node.io.clone());
+    let starts = RefCell::new(Vec::new());
+    let work = |_| async { starts.borrow_mut().push(io.now()) };
+    let mut lead = pin!(cluster.elect("boss").lead(work));
+    for _ in 0..350 {
+        assert!(poll_now(lead.as_mut()).is_none());
+        node.advance(Duration::from_millis(10));
+    }
+    let starts = starts.borrow();
+    assert_eq!(starts.len(), 4, "{starts:?}");
+    for pair in starts.windows(2) {
+        assert!(pair[1] - pair[0] >= Duration::from_secs(1), "{pair:?}");
+    }
+}
+
+#[test]
+fn job_reports_failure_once_when_run_is_not_repeated() {
+    let mut node = TestNode::new();
+    let cluster = node.cluster.clone();
+    // The next run is decades away.
+    let due = cluster.job("job").due(Duration::from_secs(60));
+    let period = due.duration_since(std::time::UNIX_EPOCH).unwrap();
+    let run = node.run(cluster.job("job").begin_run(RunPlan::At(due)));
+    let (guard, _) = run.unwrap().unwrap();
+    node.run(guard.finish_run(RunOutcome::Failed { retry: false }))
+        .unwrap();
+    assert_eq!(node.run(cluster.stats()).unwrap().runs_failed, 1);
+
+    let job = cluster.job("job").every(period).max_delay(Duration::MAX);
+    let mut job = pin!(job.run(|_, _| async { Ok::<_, &str>(()) }));
+    // The job reads the record again every ten minutes.
+    for _ in 0..3 {
+        poll_until_locked(&mut node, job.as_mut());
+        let stats = node.run(cluster.stats()).unwrap();
+        assert_eq!((stats.runs_failed, stats.runs_finished), (2, 0));
+        node.pause(Duration::from_secs(601));
+    }
 }
 
 #[test]
