@@ -7,7 +7,7 @@ use crate::observe::Command;
 use quorate_core::locks::{Change, Grant, LockCall, LockReply, Token};
 use quorate_core::raft::{self, Index, Round};
 use quorate_core::{Config, Duration, Instant, LockEvent, LockId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of calls that are kept for a leader. A reply to an older call is not checked.
 const MAX_CALLS: usize = 1024;
@@ -69,6 +69,52 @@ struct Arrival {
     has_ended: BTreeMap<Token, bool>,
 }
 
+/// The calls that a leader has received, by their stamps. Equal stamps of two clients are rare, and only make the checks
+/// weaker.
+#[derive(Debug, Default)]
+struct Calls {
+    /// The first arrivals of the last [`MAX_CALLS`] calls of this term.
+    arrivals: BTreeMap<Instant, Arrival>,
+    /// The keys of `arrivals`, oldest first. The leader's clock cannot give this order, because it can stand still.
+    order: VecDeque<Instant>,
+    /// The stamps of all calls of this term.
+    stamps: BTreeSet<Instant>,
+    /// The stamps of earlier terms. They are kept because a reply can wait in the outbox.
+    earlier_stamps: BTreeSet<Instant>,
+}
+
+impl Calls {
+    fn for_next_term(mut self) -> Self {
+        self.earlier_stamps.extend(self.stamps);
+        Self {
+            earlier_stamps: self.earlier_stamps,
+            ..Self::default()
+        }
+    }
+
+    /// Records a copy of a call. Returns the arrival of its first copy, unless that arrival is no longer kept.
+    fn record(&mut self, stamp: Instant, arrival: Arrival) -> Option<&mut Arrival> {
+        if self.stamps.insert(stamp) {
+            if self.order.len() >= MAX_CALLS
+                && let Some(oldest) = self.order.pop_front()
+            {
+                self.arrivals.remove(&oldest);
+            }
+            self.order.push_back(stamp);
+            self.arrivals.insert(stamp, arrival);
+        }
+        self.arrivals.get_mut(&stamp)
+    }
+
+    fn first_arrival(&self, stamp: Instant) -> Option<&Arrival> {
+        self.arrivals.get(&stamp)
+    }
+
+    fn has_received(&self, stamp: Instant) -> bool {
+        self.stamps.contains(&stamp) || self.earlier_stamps.contains(&stamp)
+    }
+}
+
 /// A process as the grantor of leases, in the last term that it has led.
 #[derive(Debug, Default)]
 pub(super) struct Lessor {
@@ -77,10 +123,7 @@ pub(super) struct Lessor {
     /// The end of the log and the round after the last input. A call is observed only after it was handled.
     last: Index,
     round: Round,
-    /// The calls by their stamps. Equal stamps of two clients are rare, and only make the checks weaker.
-    calls: BTreeMap<Instant, Arrival>,
-    /// The stamps of all calls, also of earlier terms, because a reply can wait in the outbox.
-    stamps: BTreeSet<Instant>,
+    calls: Calls,
     /// The promises of the present input. They are checked when the ledger has the commits of this input.
     unchecked: Vec<Promise>,
     /// For each token: the instant before which the leader must not end its lease.
@@ -99,7 +142,7 @@ impl Lessor {
             *self = Self {
                 term: Some(term),
                 last: now.replica.last().index,
-                stamps: std::mem::take(&mut self.stamps),
+                calls: std::mem::take(&mut self.calls).for_next_term(),
                 ..Self::default()
             };
         }
@@ -117,19 +160,15 @@ impl Lessor {
             LockCall::Raise { sent_at, token, .. } => (sent_at, std::slice::from_ref(token)),
             _ => return,
         };
-        if self.calls.len() >= MAX_CALLS {
-            // A later copy of a dropped call would look like its first copy, so the oldest arrivals go first.
-            let mut times: Vec<_> = self.calls.values().map(|call| call.local).collect();
-            let median = *times.select_nth_unstable(MAX_CALLS / 2).1;
-            self.calls.retain(|_, call| call.local > median);
-        }
-        self.stamps.insert(sent_at.instant());
-        let arrival = self.calls.entry(sent_at.instant()).or_insert_with(|| Arrival {
+        let arrival = Arrival {
             local: now.local,
             round: self.round,
             last: self.last,
             has_ended: BTreeMap::new(),
-        });
+        };
+        let Some(arrival) = self.calls.record(sent_at.instant(), arrival) else {
+            return;
+        };
         for &token in tokens {
             let is_revoked = now
                 .service
@@ -202,10 +241,11 @@ impl Lessor {
         let Promise { token, lease, .. } = promise;
         check!(
             LeaseAnswersCall,
-            self.stamps.contains(&promise.sent_at),
+            self.calls.has_received(promise.sent_at),
             "sends {promise:?}, but has received no such call as leader (stamps, addressed replicas)"
         )?;
-        let (Some(call), Some(grant)) = (self.calls.get(&promise.sent_at), ledger.lease(token.0)) else {
+        let (Some(call), Some(grant)) = (self.calls.first_arrival(promise.sent_at), ledger.lease(token.0))
+        else {
             return Ok(());
         };
         let require = |holds, rule: Rule| check!(rule, holds, "sends {promise:?} for a call with {call:?}");
@@ -349,5 +389,44 @@ impl Holder {
             allowed >= Some(&until),
             "has a lease of {token} until {until:?}, but its replies allow {allowed:?} (stamps, holder's clock)"
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Records a copy of a call while the leader's clock stands still. Returns the round of the first copy.
+    fn record(calls: &mut Calls, stamp: u64, round: Round) -> Option<Round> {
+        let arrival = Arrival {
+            local: Instant::ZERO,
+            round,
+            last: 0,
+            has_ended: BTreeMap::new(),
+        };
+        let first = calls.record(Instant::from_millis(stamp), arrival)?;
+        Some(first.round)
+    }
+
+    #[test]
+    fn second_copy_never_counts_as_first_when_clock_stands_still() {
+        let mut calls = Calls::default();
+        for stamp in 0..=MAX_CALLS as u64 {
+            assert_eq!(record(&mut calls, stamp, 1), Some(1));
+        }
+        assert_eq!(record(&mut calls, 0, 2), None);
+        for stamp in 1..=MAX_CALLS as u64 {
+            assert_eq!(record(&mut calls, stamp, 2), Some(1));
+        }
+    }
+
+    #[test]
+    fn copy_counts_as_first_when_it_arrives_in_next_term() {
+        let mut calls = Calls::default();
+        record(&mut calls, 5, 9);
+        let mut calls = calls.for_next_term();
+        assert!(calls.has_received(Instant::from_millis(5)));
+        assert!(!calls.has_received(Instant::from_millis(6)));
+        assert_eq!(record(&mut calls, 5, 1), Some(1));
     }
 }
