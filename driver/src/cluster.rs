@@ -211,7 +211,7 @@ impl Cluster {
     /// # Limits
     /// With `cluster_size` or `voters`, there is no time limit. Nor is there one with a witness: a voter is ready when it
     /// has checked its right to write and has heard the coordinator of the record, if that coordinator lives, or when a
-    /// coordinator tells it that the witness fails for all. Otherwise the call takes as long as the slowest seed, a few
+    /// coordinator reports that the witness fails for all. Otherwise the call takes as long as the slowest seed, a few
     /// seconds at most. If no seed answers, the node is then ready, and alone.
     pub async fn ready(&self) -> Result<(), ReadyError> {
         self.handle.shared.wait(View::readiness).await

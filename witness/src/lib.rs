@@ -68,8 +68,8 @@ pub trait Witness: Send + Sync + 'static {
 
     /// Returns the IP address of the other system, if it is known. It must not block.
     ///
-    /// A node that is bound to all addresses of its machine tells the other replicas the address with which it reaches
-    /// this one. With the default, `None`, it uses the address of its default route.
+    /// A node that is bound to all addresses of its machine advertises the address from which it reaches the other
+    /// system. With the default, `None`, it uses the address of its default route.
     fn server(&self) -> Option<IpAddr> {
         None
     }

@@ -70,7 +70,7 @@ impl Node {
     ///
     /// - With `cluster_size` or `voters`: it has a seat, or is ready to take one while live members have all seats.
     /// - With a witness: it has checked its right to write, and has heard the coordinator of the record if that
-    ///   coordinator lives. Or a coordinator has told it that the witness fails for all. The result then stays true.
+    ///   coordinator lives. Or a coordinator has reported that the witness fails for all. The result then stays true.
     pub fn is_settled(&self) -> bool {
         self.participant.is_settled()
     }

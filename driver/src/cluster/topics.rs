@@ -218,7 +218,7 @@ impl<Q, R> Topic<Q, R> {
     /// Sends a request to a node, and returns the reply of its handler. The handler runs at most once.
     ///
     /// # Errors
-    /// Any [`MessageError`], as soon as it is known. [`MessageError::may_have_run`] tells whether it is safe to send the
+    /// Any [`MessageError`], as soon as it is known. [`MessageError::may_have_run`] shows whether it is safe to send the
     /// request again.
     ///
     /// # Cancel safety

@@ -219,8 +219,8 @@ impl Verifier {
     }
 }
 
-/// Checks the alternative names of a certificate. Without any of the host's kind, the common name counts. That is not so
-/// if an authority `has_limits`, because rustls applies these limits only to alternative names.
+/// Checks the alternative names of a certificate. Without any of the host's kind, the common name counts, unless an
+/// authority `has_limits`: rustls applies these limits only to alternative names.
 fn verify_name(
     server: &CertificateDer<'_>,
     host: &ServerName<'_>,
