@@ -1,5 +1,6 @@
 //! The sending side of a channel: messages from their submission to their outcome.
 
+mod epoch_check;
 mod filling;
 mod loss;
 
@@ -16,6 +17,7 @@ use crate::outbox::{BadFrame, Context};
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use bytes::Bytes;
+use epoch_check::EpochCheck;
 use loss::Loss;
 
 /// Whether the receiver has assigned an epoch to this sender.
@@ -43,6 +45,7 @@ pub(super) struct Sender {
     deadlines: BTreeSet<(Instant, Ticket)>,
     /// Unanswered requests that were started in this epoch: number of the first fragment, and ticket.
     open_requests: BTreeMap<Sequence, Ticket>,
+    epoch_check: EpochCheck,
     /// Number of unacknowledged replies that only report the loss of the real one.
     lost_replies: usize,
     loss: Loss,
@@ -61,6 +64,7 @@ impl Sender {
             next_ticket: Ticket(0),
             deadlines: BTreeSet::new(),
             open_requests: BTreeMap::new(),
+            epoch_check: EpochCheck::None,
             lost_replies: 0,
             loss: Loss::None,
             rtt: Rtt::default(),
@@ -179,6 +183,9 @@ impl Sender {
             }
         ) {
             self.lost_replies -= 1;
+        }
+        if self.open_requests.is_empty() {
+            self.epoch_check = EpochCheck::None;
         }
         Some(message)
     }
@@ -308,6 +315,7 @@ impl Sender {
             lane.restart();
         }
         self.open_requests.clear();
+        self.epoch_check = EpochCheck::None;
         self.link = Link::Closed;
         // Tickets rise in the order of submission, so the newest message goes to the front first.
         for &ticket in tickets.iter().rev() {
@@ -380,6 +388,7 @@ impl Sender {
             message.phase = Phase::AwaitingReply { first };
             let payload = core::mem::take(&mut message.payload);
             self.lane(LaneId::Ordered).end_message(payload.len());
+            self.epoch_check = EpochCheck::after(cx.now);
             return;
         }
         if let Some(message) = self.remove(ticket)
@@ -449,6 +458,7 @@ impl Sender {
             (ordered + replies..=ordered + replies + self.open_requests.len()).contains(&self.outgoing.len())
         );
         debug_assert!(self.open_requests.len() <= self.outgoing.len());
+        debug_assert!(self.outgoing.len() == ordered + replies || self.epoch_check != EpochCheck::None);
     }
 
     fn has_messages(&self) -> bool {
@@ -465,7 +475,7 @@ impl Sender {
         match self.link {
             Link::Closed | Link::Opening { sent_at: None, .. } => self.has_messages(),
             Link::Opening { sent_at: Some(_), .. } => false,
-            Link::Open { .. } => self.lanes.iter().any(Lane::is_ready),
+            Link::Open { .. } => self.epoch_check == EpochCheck::Due || self.lanes.iter().any(Lane::is_ready),
         }
     }
 
@@ -478,7 +488,7 @@ impl Sender {
                 .map(|at| at + self.rtt.timeout(tries.saturating_sub(1))),
             Link::Open { .. } => {
                 let timers = self.lanes.iter().filter_map(|lane| lane.timer(&self.rtt));
-                timers.min()
+                timers.chain(self.epoch_check.timer()).min()
             }
         };
         [deadline, link, self.loss.timer()].into_iter().flatten().min()
@@ -492,6 +502,7 @@ impl Sender {
             self.abandon(cx, broadcasts, ticket, DeliveryError::Timeout);
         }
         self.loss.handle_timeout(cx.now);
+        self.epoch_check.handle_timeout(cx.now);
         match &mut self.link {
             Link::Closed => {}
             Link::Opening { sent_at, tries, .. } => {

@@ -70,6 +70,51 @@ fn programs_exchange_messages_and_requests() {
     assert_eq!(sim.apps().count(), 0);
 }
 
+/// The receiver declares the paused sender failed, and drops the casts that fill the sender's window. They have no
+/// deadline, so the sender has to find that out.
+#[test]
+fn full_topic_continues_after_its_sender_was_paused() {
+    let mut sim = Sim::builder()
+        .config(|_, config| config.tune(|tuning| tuning.message_queue_size(16_usize)))
+        .build();
+    let sender = sim.node(|cluster, env| async move {
+        let topic = cluster.byte_topic("news").without_self();
+        env.sleep(Duration::from_secs(5)).await;
+        loop {
+            if topic.cast_all(&"news".into()).await.is_ok() {
+                env.cover("sent");
+            }
+            env.sleep(Duration::from_millis(10)).await;
+        }
+    });
+    sim.node(|cluster, env| async move {
+        let reader = env.clone();
+        env.spawn(cluster.byte_topic("news").concurrency(1).serve(move |_, _| {
+            let env = reader.clone();
+            async move {
+                if env.true_time() < Instant::from_millis(60_000) {
+                    env.sleep(Duration::from_secs(55)).await;
+                }
+                env.cover("read");
+                Ok("".into())
+            }
+        }));
+        std::future::pending().await
+    });
+    sim.node(|_, _| std::future::pending());
+    sim.run_for(Duration::from_secs(15));
+    let sent = sim.coverage()["sent"];
+    sim.run_for(Duration::from_secs(5));
+    assert_eq!(sim.coverage()["sent"], sent, "the window is full");
+    sim.pause(sender);
+    sim.run_for(Duration::from_secs(20));
+    sim.resume(sender);
+    sim.run_for(Duration::from_secs(30));
+    let read = sim.coverage()["read"];
+    sim.run_for(Duration::from_secs(5));
+    assert!(sim.coverage()["read"] > read + 400, "{:?}", sim.coverage());
+}
+
 /// Runs a program that uses many functions, on a schedule that is drawn from a seed.
 fn busy(seed: u64) -> Report {
     let draw = Draw {

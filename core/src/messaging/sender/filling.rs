@@ -1,6 +1,6 @@
 //! Writes the frames of a sender into datagrams.
 
-use super::{Link, Sender};
+use super::{EpochCheck, Link, Sender};
 use crate::base::{Instant, Stats};
 use crate::messaging::Limits;
 use crate::messaging::frame::{Head, LaneId, MAX_FRAGMENT, Open, Skip};
@@ -70,6 +70,12 @@ impl Sender {
         if let Some(to) = lane.skip_to_send() {
             write_frame(writer, kind::SKIP, &Skip { lane: id, epoch, to })?;
             lane.skip_was_sent(now);
+        }
+        if id == LaneId::Ordered && self.epoch_check == EpochCheck::Due {
+            // A repeated SKIP changes nothing, and the peer answers it with ACK or STALE.
+            let to = lane.skip_to();
+            write_frame(writer, kind::SKIP, &Skip { lane: id, epoch, to })?;
+            self.epoch_check = EpochCheck::after(now);
         }
         if lane.probe_due() {
             if let Some((sequence, sent)) = lane.peek_oldest(|ticket| self.outgoing.contains_key(&ticket)) {

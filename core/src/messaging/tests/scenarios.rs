@@ -354,6 +354,42 @@ fn requests_run_once_when_receiver_loses_state() {
 }
 
 #[test]
+fn silent_sender_learns_that_receiver_lost_state() {
+    let mut net = Net::new(2);
+    net.request(0, 1, 1, named(1), Duration::from_secs(3600));
+    net.run(ms(10_000));
+    assert_eq!(net.answers(0), [], "a slow handler is no failure");
+    // The sender has nothing more to send, and its first checks are lost.
+    net.act(1, |m, cx| m.member_left(cx, id(0), LeaveReason::Failed));
+    net.loss_permille = 1000;
+    net.run(ms(5000));
+    net.loss_permille = 0;
+    net.run(ms(1100));
+    assert_eq!(net.answers(0), [(1, Err(DeliveryError::OutcomeUnknown))]);
+    assert_eq!(net.peers[1].received.len(), 1);
+}
+
+#[test]
+fn epoch_is_checked_only_while_a_reply_is_awaited() {
+    let mut net = Net::new(2);
+    net.request(0, 1, 1, named(1), LONG);
+    net.run(ms(100));
+    let checks = alloc::rc::Rc::new(core::cell::Cell::new(0));
+    let counted = alloc::rc::Rc::clone(&checks);
+    net.filter = Some(Box::new(move |_, frame, _| {
+        counted.set(counted.get() + u32::from(frame == kind::SKIP));
+        true
+    }));
+    net.run(ms(3000));
+    assert_eq!(checks.get(), 3);
+    let to = net.peers[1].received[0].reply_to.unwrap();
+    net.act(1, |m, cx| m.reply(cx, to, Bytes::new())).unwrap();
+    net.run(ms(5000));
+    assert_eq!(net.answers(0), [(1, Ok(Bytes::new()))]);
+    assert_eq!(checks.get(), 3);
+}
+
+#[test]
 fn unsent_messages_are_sent_in_next_epoch() {
     let mut net = Net::with(
         2,
