@@ -187,9 +187,10 @@ pub(super) fn restart(sim: &mut Sim<Users>, cluster: &Cluster, random: &mut Rand
         sim.inject(FaultKind::Crash { host: exception }, bound + grace + REPEATED);
     }
     if is_planned {
-        // The last leader would wait for the lease of a process that has crashed before.
+        // The last leader would wait for the lease of a process that has crashed before. An earlier leader may have
+        // granted it, with a higher `max_ttl` than that of this leader.
         let is_free = |sim: &Sim<Users>| status(sim, cluster.leader).locks.held == 0;
-        sim.run_until(lock_bound(config), is_free);
+        sim.run_until(lock_bound(config) + max_ttl.unwrap_or_default(), is_free);
         stop_all(sim);
     } else if survives {
         for &host in cluster.voters.iter().filter(|&&host| host != exception) {
