@@ -14,13 +14,18 @@ use quorate_driver::locks::RunOutcome;
 use quorate_driver::{Cluster, Lease, LeaseState, LockError, LockGuard, LostReason, WorkError};
 use serde::Serialize;
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 use subtle::ConstantTimeEq as _;
 
-/// The held locks, by token.
+/// The locks that are held for clients.
 #[derive(Default)]
-pub(crate) struct Leases(Mutex<BTreeMap<u64, Held>>);
+pub(crate) struct Leases {
+    by_token: Mutex<BTreeMap<u64, Held>>,
+    /// Time of the last sweep, in whole seconds on the clock of the node.
+    last_sweep: AtomicU64,
+}
 
 /// A lock that is held for a client.
 struct Held {
@@ -101,7 +106,16 @@ pub(crate) enum OnClose {
 
 impl Leases {
     fn locks(&self) -> MutexGuard<'_, BTreeMap<u64, Held>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.by_token.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Forgets the locks that have neither a connection nor a lease. A sweep visits all locks, so it happens at most once a
+    /// second.
+    fn sweep(&self, now: Duration) {
+        if self.last_sweep.fetch_max(now.as_secs(), Ordering::Relaxed) < now.as_secs() {
+            self.locks()
+                .retain(|_, held| held.connections > 0 || !has_ended(held.guard.state()));
+        }
     }
 
     /// Keeps a lock for a client, and returns the response whose lines report its state. The lock is renewed as long as
@@ -145,11 +159,8 @@ impl Leases {
             may_be_in_use: false,
         };
         let connection = Connection::new(&self, &mut held, terms.on_close);
-        let mut locks = self.locks();
-        // Locks whose connection was lost stay here until their leases have ended.
-        locks.retain(|_, held| held.connections > 0 || !has_ended(held.guard.state()));
-        locks.insert(lease.token(), held);
-        drop(locks);
+        self.sweep(api.cluster.now());
+        self.locks().insert(lease.token(), held);
         let start = (connection, api.cluster.clone(), state);
         let changes = stream::unfold(start, move |(connection, cluster, known)| async move {
             if has_ended(known) {

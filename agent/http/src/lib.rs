@@ -51,7 +51,7 @@ pub use caller::Caller;
 use async_lock::OnceCell;
 use core::convert::Infallible;
 use core::fmt;
-use core::pin::Pin;
+use core::pin::{Pin, pin};
 use core::task::{Context, Poll};
 use core::time::Duration;
 use http::header::{ALLOW, CONTENT_SECURITY_POLICY};
@@ -145,7 +145,7 @@ impl Api {
     }
 
     async fn answer<B: http_body::Body>(
-        self,
+        &self,
         arrived: Duration,
         request: Request<B>,
     ) -> Result<Response<Body>, Problem>
@@ -162,7 +162,7 @@ impl Api {
         if is_get && matches!(path, "/livez" | "/readyz") {
             let answer = match path {
                 "/livez" => node::live(&self.cluster).await,
-                _ => status::ready(&self).await,
+                _ => status::ready(self).await,
             };
             // A client without the token learns only the status, which is all that the probe of a platform needs.
             let status = answer
@@ -196,7 +196,7 @@ impl Api {
                     })?;
                     let body = body.to_bytes();
                     let on_close = self.on_close(&query, head.extensions.get())?;
-                    let request = locks::acquire(&self, arrived, &key, &body, on_close);
+                    let request = pin!(locks::acquire(self, arrived, &key, &body, on_close));
                     self.unless_sent_away(query.text("holding")?, request).await
                 }
                 Method::DELETE => {
@@ -249,7 +249,7 @@ impl Api {
                     [query.text("prefix")?, query.text("after")?].map(Option::unwrap_or_default);
                 locks::list(&self.cluster, locks::Keys { prefix, after }).await
             }
-            "/v1/status" => status::status(&self).await,
+            "/v1/status" => status::status(self).await,
             "/v1/jobs" => jobs::list(&self.cluster, query.text("prefix")?.unwrap_or_default()).await,
             "/v1/shards" => shards::list(&self.cluster).await,
             "/v1/members" => node::members(&self.cluster).await,
@@ -287,8 +287,11 @@ where
     fn call(&mut self, request: Request<B>) -> Self::Future {
         // The deadlines of leases count from here, so that a slow request makes them earlier.
         let arrived = self.cluster.now();
-        let answer = self.clone().answer(arrived, request);
-        Box::pin(async move { Ok(answer.await.unwrap_or_else(Problem::into_response)) })
+        let api = self.clone();
+        Box::pin(async move {
+            let answer = api.answer(arrived, request).await;
+            Ok(answer.unwrap_or_else(Problem::into_response))
+        })
     }
 }
 

@@ -122,7 +122,8 @@ pub(crate) async fn acquire(
         let mut job = cluster.job(key).priority(request.priority).wait(wait);
         job = ttl.into_iter().fold(job, Job::ttl);
         job = metadata.fold(job, |job, (name, value)| job.metadata(name, value));
-        match job.begin_run(plan).await {
+        // The box keeps this large future out of the future of each request, which is copied several times.
+        match Box::pin(job.begin_run(plan)).await {
             Ok(Some((guard, due))) => Ok((guard, Some(due))),
             Ok(None) => {
                 return Err(Problem::new(

@@ -35,6 +35,15 @@ async fn text(response: Response<Body>) -> String {
     String::from_utf8(body.to_bytes().to_vec()).expect("UTF-8")
 }
 
+/// Each request allocates and copies this future. Nested futures can double its size without any sign in the source.
+#[tokio::test]
+async fn future_of_request_is_small() {
+    let cluster = start_with(Config::default()).await;
+    let mut api = quorate_http::api(&cluster, Access::unix_socket());
+    let size = size_of_val(&*api.call(Request::new(Empty::<Bytes>::new())));
+    assert!(size <= 8 << 10, "it has {size} bytes");
+}
+
 #[tokio::test]
 async fn page_needs_only_its_own_server() {
     let cluster = quorate::start_test_nodes(Config::default(), 1)

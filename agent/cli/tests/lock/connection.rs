@@ -144,6 +144,19 @@ fn lock_is_held_until_deadline_when_close_is_no_certain_release() {
 }
 
 #[test]
+fn lock_without_connection_is_forgotten_only_when_its_lease_has_ended() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    let (_, long) = hold_with(&agent, "long", LONG_TTL, "");
+    let (_, short) = hold_with(&agent, "short", Duration::from_secs(2), "");
+    wait_until("a grant has removed the ended lock", || {
+        drop(hold(&agent, "other", LONG_TTL));
+        status(&agent, "GET", &short) == "404"
+    });
+    assert_eq!(status(&agent, "DELETE", &long), "200");
+}
+
+#[test]
 fn lock_is_kept_beyond_first_deadline_only_when_grant_is_confirmed() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);
