@@ -5,19 +5,27 @@ use anyhow::{Context as _, ensure};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
+use std::io::Write as _;
 use std::path::Path;
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::net::UnixStream;
+use tokio::net::unix::pipe::Receiver;
 
+/// A connection that waits only for answers. tokio's `UnixStream` also waits for room to write, and Linux reports such room
+/// whenever the agent reads a request. The clients of the other systems use TCP, which has no such wake-ups.
 struct Connection {
-    stream: BufReader<UnixStream>,
+    /// A request always fits into the socket, because the agent has read the previous request.
+    requests: std::os::unix::net::UnixStream,
+    answers: BufReader<Receiver>,
     line: String,
 }
 
 impl Connection {
     async fn open(socket: &Path) -> anyhow::Result<Self> {
+        let stream = UnixStream::connect(socket).await?.into_std()?;
         Ok(Self {
-            stream: BufReader::new(UnixStream::connect(socket).await?),
+            requests: stream.try_clone()?,
+            answers: BufReader::new(Receiver::from_owned_fd_unchecked(stream.into())?),
             line: String::new(),
         })
     }
@@ -26,7 +34,7 @@ impl Connection {
     async fn skip_to(&mut self, first: &[char]) -> anyhow::Result<&str> {
         loop {
             self.line.clear();
-            let length = self.stream.read_line(&mut self.line).await?;
+            let length = self.answers.read_line(&mut self.line).await?;
             ensure!(length > 0, "the agent has closed the connection");
             if self.line.starts_with(first) {
                 return Ok(&self.line);
@@ -44,7 +52,7 @@ impl Connection {
         let length = body.len();
         let request =
             format!("{method} {path} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {length}\r\n\r\n{body}");
-        self.stream.write_all(request.as_bytes()).await?;
+        self.requests.write_all(request.as_bytes())?;
         let is_success = self.skip_to(&['H']).await?.starts_with("HTTP/1.1 2");
         let line = self.skip_to(&['{', '[']).await?;
         ensure!(is_success, "{method}: {line}");
