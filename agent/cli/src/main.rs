@@ -22,6 +22,10 @@ use output::note;
 use std::io::{self, Write as _};
 use std::process::ExitCode;
 
+#[cfg(target_env = "musl")]
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The exit code for wrong arguments, as in sysexits.h.
 const USAGE: i32 = 64;
 
