@@ -198,11 +198,13 @@ fn coverage_lists_counters() {
     );
     let never = report["never"].as_array().expect("names");
     let counters = report["coverage"].as_object().expect("counts");
-    assert!(
-        never
-            .iter()
-            .all(|name| counters[name.as_str().expect("the name is a string")] == 0)
-    );
+    // Only this situation needs `--beyond`.
+    let missing = counters
+        .iter()
+        .filter(|(name, count)| **count == 0 && *name != "more-voters-alive-than-may-be");
+    let missing: Vec<_> = missing.map(|(name, _)| name.as_str()).collect();
+    assert!(missing.contains(&"promotion-repeated-after-lost-answer"));
+    assert_eq!(*never, missing);
 }
 
 #[test]

@@ -155,14 +155,11 @@ situations! {
 
 const COUNT: usize = NAMES.len();
 
-/// First situation that occurs only with more voters alive than allowed. So do all after it.
-const ONLY_BEYOND: Situation = Situation::AssumptionBroken;
-
 /// Returns whether a situation occurs only with more voters alive than allowed ([`Draw::beyond`]).
 ///
 /// [`Draw::beyond`]: crate::Draw::beyond
 pub fn only_beyond(name: &str) -> bool {
-    NAMES[ONLY_BEYOND as usize..].contains(&name)
+    name == NAMES[Situation::AssumptionBroken as usize]
 }
 
 #[derive(Clone, Debug, Default)]

@@ -104,7 +104,7 @@ impl Total {
         }
     }
 
-    /// Adds the rules that apply in the scenarios, which reach situations that random runs miss.
+    /// Adds the rules and the situations of the scenarios, because random runs can miss the rarest ones.
     fn add_scenarios(&mut self, jobs: usize) -> anyhow::Result<()> {
         let scenarios: Vec<_> = scenario::all().collect();
         let work = |number: u64| simulate(&scenarios[number as usize].schedule, None);
@@ -115,6 +115,9 @@ impl Total {
             |_, report| {
                 for (name, count) in report.rules {
                     self.rules.entry(name).or_default().scenarios += u64::from(count.applied > 0);
+                }
+                for (name, count) in report.coverage {
+                    *self.coverage.entry(name).or_default() += count;
                 }
                 Ok(ControlFlow::Continue(()))
             },
