@@ -19,6 +19,8 @@ const MAX_SHRUNK: usize = 10;
 const SHRINK_BUDGET: usize = 300;
 /// Maximum number of violations that are printed. Later ones are only counted.
 const MAX_PRINTED: usize = 100;
+/// The only situation for which a scenario is enough. Random runs have to reach all others.
+const RAREST_SITUATION: &str = "promotion-repeated-after-lost-answer";
 /// Number of seeds from which on `coverage` fails if a rare situation never occurred, or a rule never applied.
 const ENOUGH_SEEDS: u64 = 500;
 
@@ -104,7 +106,7 @@ impl Total {
         }
     }
 
-    /// Adds the rules and the situations of the scenarios, because random runs can miss the rarest ones.
+    /// Adds the counts of the rules and of [`RAREST_SITUATION`] in the scenarios, which reach what random runs miss.
     fn add_scenarios(&mut self, jobs: usize) -> anyhow::Result<()> {
         let scenarios: Vec<_> = scenario::all().collect();
         let work = |number: u64| simulate(&scenarios[number as usize].schedule, None);
@@ -116,9 +118,8 @@ impl Total {
                 for (name, count) in report.rules {
                     self.rules.entry(name).or_default().scenarios += u64::from(count.applied > 0);
                 }
-                for (name, count) in report.coverage {
-                    *self.coverage.entry(name).or_default() += count;
-                }
+                let count = report.coverage.get(RAREST_SITUATION).unwrap_or(&0);
+                *self.coverage.entry(RAREST_SITUATION).or_default() += count;
                 Ok(ControlFlow::Continue(()))
             },
         )
