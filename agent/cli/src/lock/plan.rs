@@ -1,6 +1,5 @@
 //! When the processes of a command get SIGTERM and SIGKILL.
 
-use super::processes::Processes;
 use nix::sys::signal::Signal;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -40,15 +39,15 @@ impl Plan {
         }
     }
 
-    /// Sends the signals that are due.
-    pub(super) fn enforce(&mut self, now: u64, processes: &Processes) {
+    /// Calls `send` with each signal that is due.
+    pub(super) fn enforce(&mut self, now: u64, send: impl Fn(Signal)) {
         // After the end of the lease, a paused command must not continue, not even to handle SIGTERM.
         if self.kill_at <= now {
-            processes.send(Signal::SIGKILL);
+            send(Signal::SIGKILL);
         } else if self.term_at.take_if(|term_at| *term_at <= now).is_some() {
-            processes.send(Signal::SIGTERM);
+            send(Signal::SIGTERM);
             // A stopped process handles the signal only after it was continued.
-            processes.send(Signal::SIGCONT);
+            send(Signal::SIGCONT);
         }
     }
 

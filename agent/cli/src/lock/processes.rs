@@ -66,9 +66,7 @@ impl Processes {
         let known = self.groups.clone();
         self.include_all_sessions();
         self.refresh();
-        for &group in self.groups.difference(&known) {
-            let _ = killpg(Pid::from_raw(group), Signal::SIGTERM);
-        }
+        send_to(&(&self.groups - &known), Signal::SIGTERM);
     }
 
     pub(super) fn add_group(&mut self, group: Pid) {
@@ -83,6 +81,12 @@ impl Processes {
         self.groups.is_empty()
     }
 
+    /// Returns whether the first process of a known group is alive. It needs no search.
+    pub(super) fn has_live_leader(&self) -> bool {
+        let mut leaders = self.groups.iter().copied().filter_map(Process::read);
+        leaders.any(|process| process.group == process.pid && !process.is_zombie)
+    }
+
     /// Returns whether a process can work now, because it is not stopped.
     pub(super) fn is_any_awake(&self) -> bool {
         self.members(self.candidates()).any(|process| process.is_awake)
@@ -95,9 +99,12 @@ impl Processes {
 
     /// Sends a signal to all groups that exist now.
     pub(super) fn send(&self, signal: Signal) {
-        for group in self.find_groups() {
-            let _ = killpg(Pid::from_raw(group), signal);
-        }
+        send_to(&self.find_groups(), signal);
+    }
+
+    /// Sends a signal to the groups of the last refresh. It never blocks.
+    pub(super) fn send_without_search(&self, signal: Signal) {
+        send_to(&self.groups, signal);
     }
 
     /// Returns the name and the id of each process.
@@ -157,6 +164,12 @@ impl Processes {
             // For `killpg`, 0 and 1 have special meanings.
             is_alive && process.group > 1 && !self.foreign.contains(&process.group)
         })
+    }
+}
+
+fn send_to(groups: &BTreeSet<i32>, signal: Signal) {
+    for &group in groups {
+        let _ = killpg(Pid::from_raw(group), signal);
     }
 }
 

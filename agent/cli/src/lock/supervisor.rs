@@ -158,7 +158,8 @@ impl<'a, 'job> Supervisor<'a, 'job> {
             self.timed_out = true;
             self.ending_since.get_or_insert(now);
             self.command.processes.include_all_sessions();
-            self.time_limit.enforce(now, &self.command.processes);
+            self.time_limit
+                .enforce(now, |signal| self.command.processes.send(signal));
         }
     }
 
@@ -191,7 +192,7 @@ impl<'a, 'job> Supervisor<'a, 'job> {
         plan.begin(now);
         // The agent can report at any time that the lease has ended.
         plan.kill_at = plan.kill_at.min(self.held.lease.plan().kill_at);
-        plan.enforce(now, &self.command.processes);
+        plan.enforce(now, |signal| self.command.processes.send(signal));
         self.stopping = Some(plan);
         self.ending_since.get_or_insert(now);
         self.instruct_watchdog();

@@ -11,7 +11,7 @@ use crate::client::{self, Client};
 use crate::output::note;
 use anyhow::Context as _;
 use hyper::Method;
-use nix::sys::signal::SigSet;
+use nix::sys::signal::{SigSet, Signal};
 use serde::{Deserialize, Serialize};
 use std::io::{self, BufRead as _, BufReader, ErrorKind, Read as _, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -19,6 +19,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
 use std::path::PathBuf;
 use std::process::{Child, Command};
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
 use std::time::Duration;
 use std::{env, thread};
 
@@ -51,6 +52,10 @@ impl Order {
     /// Returns whether the command has to be stopped when this order is due. Otherwise the lock stays held until the
     /// wrapper continues, because only the wrapper can learn how the command has ended, and record its run.
     fn finds_work(&mut self) -> bool {
+        // The wrapper may be late because its own search hangs.
+        if !self.is_suspended && self.processes.has_live_leader() {
+            return true;
+        }
         self.processes.refresh();
         match self.is_suspended {
             true => self.processes.is_any_awake(),
@@ -194,19 +199,40 @@ fn await_failure(input: &UnixStream) -> (Option<Order>, &'static str) {
 /// Stops the processes of the command, and returns when none is left.
 fn stop(plan: &mut Plan, processes: &mut Processes) {
     let began = now_ms();
-    plan.begin(began);
     processes.include_all_sessions();
+    // SIGTERM follows the second search, which also finds the groups that were created during the first.
+    search(processes, plan.kill_at);
     // One search can miss a process that starts another one and ends.
     let mut was_empty = false;
     loop {
-        processes.refresh();
+        search(processes, plan.kill_at);
         let is_empty = processes.is_empty();
         if !is_empty {
-            plan.enforce(now_ms(), processes);
+            // The plan begins only now, so that the searches do not shorten the time after SIGTERM.
+            plan.begin(now_ms());
+            plan.enforce(now_ms(), |signal| processes.send_without_search(signal));
             thread::sleep(plan.sleep(now_ms(), Some(began)));
         } else if was_empty {
             return;
         }
         was_empty = is_empty;
     }
+}
+
+/// Refreshes the processes. If that lasts until `kill_at`, the known groups get SIGKILL meanwhile.
+///
+/// A search reads files of all processes in `/proc`, which can take seconds on a busy host.
+fn search(processes: &mut Processes, kill_at: u64) {
+    let (_searching, ended) = sync_channel::<()>(0);
+    let (plan, known) = (Plan::new(kill_at, 0), processes.clone());
+    // If the thread cannot start, the signal follows the search.
+    let _ = thread::Builder::new().spawn(move || {
+        while now_ms() < kill_at {
+            if ended.recv_timeout(plan.sleep(now_ms(), None)) != Err(RecvTimeoutError::Timeout) {
+                return;
+            }
+        }
+        known.send_without_search(Signal::SIGKILL);
+    });
+    processes.refresh();
 }

@@ -73,7 +73,7 @@ const CASES: &[(&str, &str, Expected)] = &[
     ("nohup, SIGHUP to the group", "start nohup $W sh -c 'touch ready; sleep 1; echo finished'; kill -HUP -$job; finish", Same("finished, exit 0")),
     ("SIGTERM to the group", r#"start $W sh -c "$IDLE"; kill -TERM -$job; finish; settle"#, Same("exit 143")),
     ("SIGHUP to the group", r#"start $W sh -c "$IDLE"; kill -HUP -$job; finish; settle"#, Same("exit 129")),
-    ("SIGTERM, slow cleanup", r#"start $W sh -c "(trap 'sleep 2; echo clean >out; exit' TERM; $IDLE); true"
+    ("SIGTERM, slow cleanup", r#"start $W sh -c "(trap 'sleep 4; echo clean >out; exit' TERM; $IDLE); true"
         kill -TERM -$job; finish; settle; cat out"#, Same("exit 143, clean")),
     ("SIGKILL to the group", r#"start $W sh -c "trap 'echo TERM; exit' TERM; $IDLE"; kill -KILL -$job; wait; settle"#, Differs("", "TERM")),
     ("SIGTERM to the wrapper", "start $W sh -c 'echo >ready; exec sleep 100'; kill -TERM $job; finish",
@@ -141,7 +141,7 @@ fn command_behaves_as_under_flock_when_lock_is_healthy() {
     let agent = Agent::dev(&folder);
     let (program, socket) = (env!("CARGO_BIN_EXE_quorate"), agent.socket.display());
     // A cleanup that takes longer than --kill-after shows that no SIGKILL follows.
-    let lock = format!("{program} lock --quiet --kill-after 1500ms --socket {socket}");
+    let lock = format!("{program} lock --quiet --kill-after 3s --socket {socket}");
     let compare = |index: usize| {
         let (_, script, _) = CASES[index];
         let [wrapper, try_wrapper] = ["", "--try"].map(|flag| format!("{lock} {flag} k{index} --"));

@@ -22,12 +22,44 @@ struct Run {
 
 impl Run {
     fn start(script: &str) -> Self {
+        Self::start_with(|agent| agent.lock(&["--ttl", "6s", "k", "--", "sh", "-c", script]))
+    }
+
+    /// Starts a script where a file of an unrelated process in `/proc` is a pipe, so that each search waits.
+    /// Returns `None` if the system does not permit that.
+    fn start_with_slow_proc(ttl: &str, script: &str) -> Option<Self> {
+        let unshare = ["--map-root-user", "--mount"];
+        let file = format!("/proc/{}/stat", std::process::id());
+        let mount = ["mount", "--bind", "/dev/null", &file];
+        let status = Command::new("unshare").args(unshare).args(mount).status();
+        if !status.is_ok_and(|status| status.success()) {
+            let is_required = std::env::var_os("QUORATE_TEST_NETWORKS").is_some();
+            assert!(
+                !is_required,
+                "no namespace, although QUORATE_TEST_NETWORKS is set"
+            );
+            eprintln!("skipped: the system permits no namespace for mounts");
+            return None;
+        }
+        let script = format!("mkfifo pipe && mount --bind pipe {file} || exit; {script}");
+        Some(Self::start_with(|agent| {
+            let lock = agent.lock(&["--ttl", ttl, "--kill-after", "3s", "k", "--", "sh", "-c", &script]);
+            let mut command = Command::new("unshare");
+            command
+                .args(unshare)
+                .arg(lock.get_program())
+                .args(lock.get_args());
+            command
+        }))
+    }
+
+    fn start_with(wrapper: impl FnOnce(&Agent) -> Command) -> Self {
         let folder = Folder::new();
         let agent = Agent::dev(&folder);
         fs::write(folder.path("work"), WORK).expect("a file");
         let late = "until [ -e orphaned ]; do sleep 0.02; done; . ./work";
         fs::write(folder.path("late"), late).expect("a file");
-        let mut command = agent.lock(&["--ttl", "6s", "k", "--", "sh", "-c", script]);
+        let mut command = wrapper(&agent);
         // A wrapper that stops its own group must not stop the tests.
         command.current_dir(&folder.0).process_group(0);
         command.stderr(File::create(folder.path("stderr")).expect("a file"));
@@ -68,6 +100,15 @@ impl Run {
         };
         wait_until("the watchdog runs", || find().is_some());
         send_signal("KILL", find().expect("found before").0);
+    }
+
+    /// Lets each slow read of `/proc` return, until the lock is free.
+    fn unblock_proc(&self) {
+        wait_until("the lock is free", || {
+            let pipe = self.folder.path("pipe");
+            File::options().read(true).write(true).open(pipe).expect("a pipe");
+            !self.is_held()
+        });
     }
 
     /// Checks that the work gets SIGTERM, and ends before the lock is free.
@@ -117,6 +158,41 @@ fn work_is_stopped_when_wrapper_is_killed() {
             });
         }
     });
+}
+
+#[test]
+fn work_gets_sigterm_when_search_takes_longer_than_kill_after() {
+    // The work starts in a new group while the first search waits.
+    let script = "touch pid; (timeout 100 sh work >/dev/null & sleep 4; touch waited) >pipe; sleep 100";
+    let Some(mut run) = Run::start_with_slow_proc("30s", script) else {
+        return;
+    };
+    run.signal("KILL");
+    assert_eq!(run.code(), None);
+    wait_until("the search has waited", || {
+        run.folder.path("waited").exists() && !run.read("pid").is_empty()
+    });
+    run.unblock_proc();
+    run.assert_stopped();
+}
+
+#[test]
+fn work_is_killed_when_search_hangs() {
+    for signal in ["KILL", "STOP"] {
+        let Some(mut run) = Run::start_with_slow_proc("12s", "exec sh work") else {
+            return;
+        };
+        // The wrapper names the group of the command to the watchdog before it forwards any signal.
+        run.signal("TERM");
+        wait_until("the signal is forwarded", || run.folder.path("term").exists());
+        run.signal(signal);
+        wait_until(signal, || !run.is_working());
+        // The search could still find other work.
+        assert!(run.is_held());
+        run.unblock_proc();
+        run.signal("KILL");
+        assert_eq!(run.code(), None);
+    }
 }
 
 #[test]
