@@ -33,6 +33,7 @@ jobs:
           - .ci/run hosts
           - .ci/run bench
           - .ci/run lab simulation
+          - .ci/run bugs
           - .ci/run fuzz
           - .ci/release minimum-rust
     steps:
