@@ -216,4 +216,18 @@ mod tests {
         peers.expire(NOW + config.tuning.heartbeat_timeout, &config);
         assert!(!peers.is_peer(node(2)));
     }
+
+    #[test]
+    fn skewed_clock_is_reported_once_while_it_lasts() {
+        let mut peers = Peers::default();
+        peers.session_opened(node(2), Role::Voter);
+        let (right, wrong) = (announcement(2).wall, WallTime::default());
+        let events = [right, wrong, wrong, right, wrong].map(|wall| {
+            with_context(&Config::default(), NOW, |cx| {
+                peers.record(cx, wall, announcement(2));
+                cx.events.len()
+            })
+        });
+        assert_eq!(events, [0, 1, 0, 0, 1]);
+    }
 }

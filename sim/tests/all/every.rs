@@ -1,8 +1,8 @@
 //! Jobs with a schedule, while clocks jump and hosts fail.
 
-use crate::secs;
+use crate::{ms, secs};
 use futures_lite::future::zip;
-use quorate_core::Locks;
+use quorate_core::{Instant, Locks};
 use quorate_sim::quorate::{Cluster, ClusterEvent, Job, Schedule};
 use quorate_sim::{Duration, FaultKind, Host, Sim};
 use std::cell::RefCell;
@@ -104,6 +104,17 @@ fn each_minute(cluster: &Cluster) -> Job<Schedule> {
 
 fn hourly(cluster: &Cluster) -> Job<Schedule> {
     cluster.job("job").every(secs(HOUR))
+}
+
+#[test]
+fn run_begins_within_50_ms_of_its_time() {
+    let mut service = Service::start(&[0], each_minute, Ok(()));
+    service
+        .sim
+        .run_for(Instant::from_millis(59_999) - service.sim.now());
+    assert_eq!(service.log.take().begun, [(Host(0), 0)]);
+    service.sim.run_for(ms(51));
+    assert_eq!(service.log.take().begun, [(Host(0), 60)]);
 }
 
 #[test]

@@ -69,7 +69,10 @@ fn failover_takes_less_than_50_ms_when_client_has_no_seat() {
 
 #[test]
 fn failover_takes_one_write_more_when_there_is_a_witness() {
-    assert!(median_failover(true, 5, |_| config().locks(Locks::witness(WITNESS))) < ms(100));
+    for count in [2, 5] {
+        let time = median_failover(true, count, |_| config().locks(Locks::witness(WITNESS)));
+        assert!(time < ms(100), "{count} replicas: {time:?}");
+    }
 }
 
 #[test]

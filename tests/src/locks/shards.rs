@@ -116,6 +116,7 @@ async fn shards_are_balanced_when_replicas_join_and_leave(rt: Runtime) {
     let (nodes, board) = (group(rt).await, Board::default());
     let (shards, topic) = (nodes[2].shards("s", 16), nodes[2].topic::<(), String>("key"));
     assert_eq!(shards.owner(0).await, Ok(None));
+    assert_eq!(nodes[2].shards("s", 1000).shard_of("abc"), 249);
     let serve = |node: &Cluster| {
         let key =
             |(), caller: quorate::Caller| async { Ok(caller.lease.ok_or("no lease")?.key().to_owned()) };

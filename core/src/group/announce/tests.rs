@@ -138,15 +138,24 @@ fn many_observers_take_turns_for_news() {
 }
 
 #[test]
-fn later_voter_answers_leader_once_in_each_interval() {
+fn later_voter_answers_only_leader_once_in_each_interval() {
     let mut voter = Tested::new(200, 0);
     for name in 1..=SMALL_CLUSTER as u8 {
         voter.state.peers.member_joined(node(name), Role::Voter);
     }
-    let leader = node(1);
-    voter.state.peers.session_opened(leader, Role::Voter);
-    voter.at(NOW, |state, cx| state.announce_to(cx, [leader]));
-    let answers = |now| is_unknown_to_leader(view!(voter.state, now, &voter.config), leader);
-    assert!(!answers(NOW));
-    assert!(answers(NOW + voter.config.tuning.heartbeat_interval));
+    let interval = voter.config.tuning.heartbeat_interval;
+    let (leader, follower) = (1, 2);
+    let sighting = Some((testing::sighting(testing::group_of(leader), 1), Duration::ZERO));
+    let mut answers = |sender, now| {
+        let announcement = Announcement {
+            sighting,
+            ..testing::announcement(sender)
+        };
+        voter.hear(now, announcement);
+        voter.state.peers.announced_at(node(sender)) == Some(now)
+    };
+    assert!(answers(leader, NOW));
+    assert!(!answers(follower, NOW));
+    assert!(!answers(leader, NOW + interval / 2));
+    assert!(answers(leader, NOW + interval));
 }

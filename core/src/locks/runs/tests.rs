@@ -47,6 +47,8 @@ fn removal_cancels_only_records_with_lower_tokens() {
     // The next run carries the removal, so the removed record loses although it has the later `due`.
     let next = after(Some(&removal), 6, Some(10));
     assert_eq!(run(99, 4).merge(&next), next);
+    // So does a run that has learned of the removal only in a merge.
+    assert_eq!(run(10, 6).merge(&removal).merge(&run(99, 4)), next);
 }
 
 #[test]
@@ -55,6 +57,7 @@ fn removal_and_next_run_count_when_tokens_have_fallen() {
     let removal = after(Some(&wrong), 5, None);
     assert_eq!(wrong.merge(&removal), removal);
     let next = after(Some(&removal), 6, Some(10));
+    assert_eq!((removal.token, next.token), (wrong.token, wrong.token));
     assert_eq!(removal.merge(&next).merge(&wrong), next);
     let again = after(Some(&next), 7, None);
     assert_eq!(next.merge(&again), again);

@@ -3,8 +3,8 @@
 use super::contention::contend;
 use super::{BEST_EFFORT, NODES, Stage, run};
 use crate::{ms, secs};
-use quorate_core::{Duration, Instant, LockEvent, LockRequest, LostReason};
-use quorate_sim::{FaultKind, Grant, HostSet, NodeIndex, SOON, StepResult, takeover_bound};
+use quorate_core::{Duration, Instant, LockEvent, LockRequest, Locks, LostReason, Role};
+use quorate_sim::{FaultKind, Grant, HostSet, NodeIndex, SOON, StepResult, config, takeover_bound};
 use std::collections::BTreeSet;
 
 const KEY: &str = "the lock";
@@ -206,6 +206,29 @@ fn holder_keeps_lock_when_one_follower_lacks_grant() {
         cluster.await_grant(behind, waiter, SOON)?;
         cluster.release(behind, waiter)?;
         check_service(cluster)
+    });
+}
+
+/// An observer has no log to abandon. It still has to tell its holder at once that the lock's group has yielded.
+#[test]
+fn observer_loses_its_lock_when_partition_heals() {
+    run(BEST_EFFORT, |cluster| {
+        let (old, [a, b]) = (cluster.leader()?, cluster.followers()?);
+        let observer = cluster.join(config().locks(Locks::best_effort()).role(Role::Observer));
+        cluster.run_for(secs(5));
+        cluster.partition(&[old, observer], &[a, b]);
+        let bound = takeover_bound(cluster.config());
+        cluster.run_for(bound * 2 + ANNOUNCE_BOUND);
+        let ours = cluster.acquire(observer, request().ttl(secs(30)))?;
+        let theirs = cluster.acquire(a, request().ttl(secs(30)))?;
+        cluster.heal();
+        let merge_bound = cluster.config().tuning.heal_interval * 2 + ANNOUNCE_BOUND;
+        await_new_leader(cluster, old, merge_bound)?;
+        cluster.run_for(ANNOUNCE_BOUND);
+        let reason = lost(cluster, ours).map(|(_, reason)| reason);
+        assert_eq!(reason, Some(LostReason::Conflict));
+        assert_held(cluster, &[theirs]);
+        Ok(())
     });
 }
 

@@ -70,6 +70,20 @@ fn observer_without_seeds_finds_leader_and_then_stops_reading() {
 }
 
 #[test]
+fn observer_without_leader_reads_often_at_first_and_then_rarely() {
+    let mut sim = Stage::new(1);
+    let observer = sim.start(replica().role(Role::Observer));
+    let [early, _, late] = [10, 50, 60].map(|seconds| {
+        let before = sim.node_of(observer).stats().witness_reads;
+        sim.run_for(secs(seconds));
+        sim.node_of(observer).stats().witness_reads - before
+    });
+    // The interval grows from 1 s to 10 s, and each node adds up to a quarter.
+    assert!((7..=10).contains(&early), "{early}");
+    assert!((4..=6).contains(&late), "{late}");
+}
+
+#[test]
 fn replica_is_ready_long_before_takeover_when_leader_is_dead() {
     let mut sim = Stage::new(1);
     let old = start(&mut sim, 1);

@@ -331,6 +331,23 @@ fn standby_is_promoted_when_leader_crashes_early_in_brief_outage() {
 }
 
 #[test]
+fn standby_calls_failing_witness_each_second_only_while_it_may_promote_itself() {
+    for seed in SEEDS {
+        let (mut sim, nodes) = start_two(seed);
+        sim.inject(witness_away(WitnessFault::Error), secs(60));
+        sim.crash(nodes[0]);
+        // The standby may promote itself for a third of `max_ttl`. Then its interval grows to 3 s.
+        let [early, _, late] = [10, 5, 15].map(|seconds| {
+            let before = sim.node_of(nodes[1]).stats().witness_failures;
+            sim.run_for(secs(seconds));
+            sim.node_of(nodes[1]).stats().witness_failures - before
+        });
+        assert!((9..=10).contains(&early), "seed {seed}: {early}");
+        assert!((3..=5).contains(&late), "seed {seed}: {late}");
+    }
+}
+
+#[test]
 fn next_start_needs_no_wait_when_standby_leaves_just_after_crash_of_leader() {
     for seed in SEEDS {
         let (mut sim, nodes) = start_two(seed);
