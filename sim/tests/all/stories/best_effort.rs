@@ -209,7 +209,7 @@ fn holder_keeps_lock_when_one_follower_lacks_grant() {
     });
 }
 
-/// An observer has no log to abandon. It still has to tell its holder at once that the lock's group has yielded.
+/// An observer has no log to abandon. Its lock still has to end at once when the lock's group yields.
 #[test]
 fn observer_loses_its_lock_when_partition_heals() {
     run(BEST_EFFORT, |cluster| {
