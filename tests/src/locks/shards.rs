@@ -4,6 +4,7 @@ use super::{LONG, SHORT, group, group_with_faulty_node};
 use crate::{Runtime, TIMEOUT, finish, shutdown, spawn_until_dropped, wait_until, wait_until_async};
 use core::future::pending;
 use core::time::Duration;
+use quorate::locks::LockFilter;
 use quorate::{Cluster, Lease, LockError, MessageError, NodeId};
 use smol::future::zip;
 use std::collections::BTreeMap;
@@ -134,6 +135,12 @@ async fn shards_are_balanced_when_replicas_join_and_leave(rt: Runtime) {
         request_each().await;
         let starts = board.settle(rt, &nodes[..joined], 16).await;
         assert_eq!(starts, 16 / joined);
+        if joined == 1 {
+            let locks = nodes[0].list_locks(LockFilter::new().key("s/*")).all();
+            let locks = finish(rt, "a list", locks).await.expect("a quorum is present");
+            let moves: Vec<_> = locks.iter().map(|lock| lock.get("moves")).collect();
+            assert_eq!(moves, [None; 16], "no shard has moved yet");
+        }
     }
     replicas.remove(0);
     request_each().await;
