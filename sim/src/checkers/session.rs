@@ -11,7 +11,7 @@ use crate::observe::{Datagram, Observer, Provenance, SimEvent};
 use crate::world::{NodeIndex, Process, World};
 use challenges::Openings;
 use quorate_core::{ClusterEvent, DropReason, Duration, Event, Instant};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 /// Number of counters that a session tells apart, including the newest one: `WINDOW` of the core's replay window.
@@ -77,6 +77,8 @@ struct NodeState {
     /// Number of datagrams that it may still send to an address, although its peer has another one. Each authentic
     /// datagram from that address permits one.
     challenges: BTreeMap<SocketAddr, u32>,
+    /// For each process: the addresses that it had when this node sent sealed datagrams there.
+    destinations: Vec<BTreeSet<SocketAddr>>,
     handshakes: u64,
     /// Number of handshakes and re-keys at the last check, and when that number last rose.
     renewals: u64,
@@ -183,18 +185,10 @@ impl Session {
             "{}",
             violation("which no process sent".to_owned())
         )?;
-        // The sender may not know yet that this process has moved.
-        let had_addr = || self.truth.borrow().owners(datagram.to).contains(&node);
-        // A replayed datagram of this process can make the sender challenge the address of another process.
-        let is_challenge = self
-            .states
-            .get(sender.0)
-            .is_some_and(|state| state.challenges.contains_key(&datagram.to));
-        let other = datagram
-            .recipient
-            .filter(|&intended| intended != node && !is_challenge && !had_addr());
+        let other = datagram.recipient.filter(|&recipient| recipient != node);
+        let is_misdirected = other.is_some_and(|other| self.may_confuse(sender, node, other));
         check!(
-            DatagramOpensOnlyAtRecipient,
+            DatagramOpensOnlyAtRecipient.unless(is_misdirected),
             other.is_none(),
             "{}",
             violation(format!("which {sender} sent to {}", other.unwrap_or(node)))
@@ -218,6 +212,19 @@ impl Session {
             *state.challenges.entry(datagram.from).or_default() += 1;
         }
         Ok(())
+    }
+
+    /// Returns whether `sender` may have sent a datagram for `peer` to an address of `other`. A replay does not show that
+    /// address, because it has a destination of its own.
+    fn may_confuse(&self, sender: NodeIndex, peer: NodeIndex, other: NodeIndex) -> bool {
+        let Some(state) = self.states.get(sender.0) else {
+            return false;
+        };
+        state.destinations.get(other.0).into_iter().flatten().any(|addr| {
+            // The sender may not know yet that its peer has moved. A replayed datagram of the peer can also make the
+            // sender challenge the address of another process.
+            self.truth.borrow().owners(*addr).contains(&peer) || state.challenges.contains_key(addr)
+        })
     }
 
     fn on_refused(
@@ -272,6 +279,9 @@ impl Session {
             return Ok(());
         };
         let state = slot(&mut self.states, sender.0);
+        if let Some(recipient) = datagram.recipient {
+            slot(&mut state.destinations, recipient.0).insert(datagram.to);
+        }
         let is_allowed = |&to: &NodeIndex| state.is_allowed(to);
         let is_proved = datagram.recipient.as_ref().is_some_and(is_allowed)
             || self.truth.borrow().owners(datagram.to).iter().any(is_allowed);

@@ -171,8 +171,8 @@ impl Lease {
     /// This is a promise that stays valid if other nodes restart, and if the lock is reported as lost in the meantime.
     /// It does not hold for best-effort locks, or if the assumptions of `docs/design/safety.md` are broken.
     ///
-    /// A lock is renewed automatically after each third of its [`ttl`](Lease::ttl). If it was revoked or the node is
-    /// shut down, it is not renewed: work under the lock has this much time to end.
+    /// A lock is renewed automatically after each third of its [`ttl`](Lease::ttl), or earlier. If it was revoked or the
+    /// node is shut down, it is not renewed: work under the lock has this much time to end.
     ///
     /// The first lease after a wait in the queue takes at most 3 s (`waiter_ttl`), because the group does not know yet
     /// whether its holder is alive. The node renews it at once, so it has its whole length one round trip later.

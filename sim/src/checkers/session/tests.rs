@@ -45,6 +45,46 @@ fn opened_datagram_is_reported_when_not_authentic_or_new() {
     expect_violation(&mut sim, &sim_event, "session", "as it did before");
 }
 
+/// Shows the checkers that the first process has opened a replay of this datagram.
+fn open_replay(sim: &mut Sim, original: Datagram) {
+    sim.notify(&SimEvent::Sent {
+        datagram: &original,
+        fate: Fate::Lost,
+    });
+    let datagram = &Datagram {
+        to: sim.addr(A),
+        provenance: Provenance::Replayed,
+        ..original
+    };
+    sim.notify(&SimEvent::Arrived {
+        node: A,
+        datagram,
+        received_before: false,
+        opened: true,
+    });
+}
+
+#[test]
+fn opened_replay_is_reported_when_original_was_for_another_process() {
+    let mut sim = cluster();
+    let mut original = datagram(&sim);
+    (original.recipient, original.to) = (Some(C), sim.addr(C));
+    open_replay(&mut sim, original);
+    let violation = sim.violations().first().expect("a violation");
+    assert!(violation.message.contains("sent to process 2"), "{violation}");
+}
+
+#[test]
+fn opened_replay_is_allowed_when_original_went_to_earlier_address() {
+    let mut sim = cluster();
+    let mut original = datagram(&sim);
+    sim.rebind(A, "10.0.0.1:6000".parse().unwrap());
+    sim.rebind(C, original.to);
+    original.recipient = Some(C);
+    open_replay(&mut sim, original);
+    assert_eq!(sim.violations(), []);
+}
+
 #[test]
 fn new_datagram_is_reported_when_refused_as_replayed() {
     let mut sim = cluster();

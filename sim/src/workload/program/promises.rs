@@ -104,10 +104,17 @@ impl User {
         let guard = cluster.lock(key).ttl(SECOND).acquire().await?;
         // The first renewal can come at once.
         guard.changed(guard.state()).await;
+        let (renewed_at, lease) = (self.env.now(), guard.remaining());
         // While it is in flight, the renewal of another lease of this process can repeat it.
         self.env.sleep(IN_TIME).await;
-        self.takes(SECOND / 3 - IN_TIME, "a renewal", guard.changed(guard.state()))
-            .await?;
+        let renewal = self.env.timeout(SECOND / 3, guard.changed(guard.state())).await;
+        // A leader with a witness may grant less than the ttl. A renewal also goes out early together with another one.
+        let took = self.env.now() - renewed_at;
+        check!(
+            CallTakesItsTime,
+            renewal.is_some() && took + IN_TIME >= lease / 3,
+            "the renewal of a lease of {lease:?} takes {took:?}, and not a third of the lease"
+        )?;
         for ttl in [max_ttl, SECOND] {
             guard.set_ttl(ttl).await?;
             self.env.sleep(IN_TIME).await;
