@@ -30,6 +30,8 @@ const HANDSHAKE_WINDOW: Duration = Duration::from_secs(10);
 /// it.
 const HANDSHAKES: u64 = 60;
 const HANDSHAKES_EACH: u64 = 40;
+/// Minimum time for which a process may answer a datagram from an address that is not proved.
+const ANSWER_TIME: Duration = Duration::from_secs(1);
 /// Time within which a session in use is re-keyed: 150 s until the responder begins, and three attempts of 7 s.
 const MAX_SESSION_AGE: Duration = Duration::from_secs(171);
 /// Minimum time between two events about an unknown key at the same address, as in `docs/design/wire.md`.
@@ -66,6 +68,14 @@ impl Recent {
     }
 }
 
+/// Number of datagrams that a process may still send to an address, although its peer has another one. Each authentic
+/// datagram from that address permits one.
+#[derive(Debug, Default)]
+struct Credit {
+    datagrams: u32,
+    raised_at: Instant,
+}
+
 #[derive(Debug, Default)]
 struct NodeState {
     opened: Recent,
@@ -74,9 +84,7 @@ struct NodeState {
     bad_seals: u64,
     /// Processes with which it has or had a session, one bit for each.
     session_peers: Vec<u64>,
-    /// Number of datagrams that it may still send to an address, although its peer has another one. Each authentic
-    /// datagram from that address permits one.
-    challenges: BTreeMap<SocketAddr, u32>,
+    challenges: BTreeMap<SocketAddr, Credit>,
     /// For each process: the addresses that it had when this node sent sealed datagrams there.
     destinations: Vec<BTreeSet<SocketAddr>>,
     handshakes: u64,
@@ -209,7 +217,9 @@ impl Session {
         )?;
         state.allow(sender);
         if datagram.from != self.truth.borrow().node(sender).addr && state.challenges.len() < 1_024 {
-            *state.challenges.entry(datagram.from).or_default() += 1;
+            let credit = state.challenges.entry(datagram.from).or_default();
+            credit.datagrams += 1;
+            credit.raised_at = world.now();
         }
         Ok(())
     }
@@ -288,8 +298,8 @@ impl Session {
         let credit = state
             .challenges
             .get_mut(&datagram.to)
-            .filter(|credit| !is_proved && **credit > 0);
-        let is_challenge = credit.map(|credit| *credit -= 1).is_some();
+            .filter(|credit| !is_proved && credit.datagrams > 0);
+        let is_challenge = credit.map(|credit| credit.datagrams -= 1).is_some();
         check!(
             AddressIsProvedFirst.unless(is_challenge),
             is_proved,
@@ -359,7 +369,10 @@ impl Session {
                 made <= HANDSHAKES + HANDSHAKES_EACH * count,
                 "{index} completed {made} handshakes within {HANDSHAKE_WINDOW:?}, among {count} processes"
             )?;
-            state.challenges.clear();
+            // A driver answers a datagram in a later step, and this check can come between the two steps.
+            state
+                .challenges
+                .retain(|_, credit| now < credit.raised_at + ANSWER_TIME);
         }
         Ok(())
     }

@@ -1,4 +1,4 @@
-use super::{REMEMBERED, Recent, SEALED, WINDOW, is_behind};
+use super::{HANDSHAKE_WINDOW, REMEMBERED, Recent, SEALED, WINDOW, is_behind};
 use crate::checkers::testing::{
     A, B, C, CheckerSet, cluster, datagram, expect_violation, member, secs, with_stranger,
 };
@@ -180,6 +180,45 @@ fn sealed_datagram_is_reported_when_attacker_forwarded_no_challenge() {
         fate: Fate::Lost,
     };
     expect_violation(&mut sim, &sim_event, "session", "never proved");
+}
+
+#[test]
+fn unproved_address_may_get_a_prompt_answer_but_no_late_one() {
+    let answer_after = |sim: &mut Sim, number, delay| {
+        let received = Datagram {
+            number,
+            from: ATTACKER,
+            ..datagram(sim)
+        };
+        sim.notify(&SimEvent::Arrived {
+            node: A,
+            datagram: &received,
+            received_before: false,
+            opened: true,
+        });
+        sim.run_for(delay);
+        let answer = Datagram {
+            sender: Some(A),
+            recipient: None,
+            from: sim.addr(A),
+            to: ATTACKER,
+            ..received
+        };
+        sim.notify(&SimEvent::Sent {
+            datagram: &answer,
+            fate: Fate::Lost,
+        });
+    };
+    let mut sim = cluster();
+    // The nodes have not counted these datagrams.
+    sim.remove_checker("bounds");
+    // The delays cover a whole window, so the checker removes old credits during one of them.
+    for step in 1..=30 {
+        answer_after(&mut sim, step << 40, HANDSHAKE_WINDOW / 20);
+    }
+    assert_eq!(sim.violations(), []);
+    answer_after(&mut sim, 31 << 40, 2 * HANDSHAKE_WINDOW);
+    assert!(sim.violations()[0].message.contains("never proved"));
 }
 
 #[test]
