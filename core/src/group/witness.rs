@@ -290,7 +290,9 @@ impl WitnessCalls {
             };
             (known_at.max(since) + interval, Step::Read)
         } else {
-            error(view).map(|_| (known_at + routine_interval(view), Step::Read))?
+            // After a stale read, only a further read lets a learner become the standby.
+            let is_outdated = view.raft.group().is_some() && !can_stand_by(view);
+            (is_outdated || error(view).is_some()).then(|| (known_at + routine_interval(view), Step::Read))?
         })
     }
 

@@ -185,6 +185,33 @@ fn leader_goes_on_alone_while_standby_answers_late() {
 }
 
 #[test]
+fn replica_is_standby_again_when_it_loses_its_seat_after_a_stale_read() {
+    let mut misled = 0;
+    for seed in 0..20 {
+        let (mut sim, nodes) = start_two(seed);
+        let [to, from] = nodes.map(|node| hosts(&sim, node));
+        // The record from before the first group names no group.
+        let is_misled = |sim: &Stage| {
+            let record = sim.node_of(nodes[1]).locks().witness().record();
+            record.is_some_and(|record| record.group.is_none())
+        };
+        let end = sim.now() + secs(10);
+        while !is_misled(&sim) && sim.now() < end {
+            let how = WitnessFault::Stale;
+            sim.inject(FaultKind::Witness { hosts: from, how }, ms(100));
+            sim.run_for(ms(100));
+        }
+        sim.inject(FaultKind::OneWay { from, to }, secs(1));
+        sim.run_for(secs(1));
+        assert_eq!(standby(&sim), None, "seed {seed}");
+        misled += u32::from(is_misled(&sim));
+        sim.run_for(secs(10));
+        assert_eq!(standby(&sim), Some(nodes[1]), "seed {seed}");
+    }
+    assert!(misled > 0, "no last read was stale");
+}
+
+#[test]
 fn standby_repeats_its_promotion_when_answer_is_lost() {
     for seed in SEEDS {
         let (mut sim, nodes) = start_two(seed);
