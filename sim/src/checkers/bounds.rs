@@ -14,6 +14,8 @@ use quorate_core::{Duration, Instant, MAX_DATAGRAM, Stats};
 const MAX_WAKES_PER_SECOND: u64 = 2_000;
 /// Maximum wake-ups of a process at the same instant, without a datagram in between.
 const MAX_WAKES_AT_ONCE: u32 = 200;
+/// Additional wake-ups for each page of a list. A leader with the only seat answers its own user without a datagram.
+const WAKES_PER_PAGE: u32 = 2;
 /// Maximum datagrams per second of a node without messages, and the additional number for each member that it lists.
 const MAX_SENT_PER_SECOND: u64 = 3_000;
 const SENT_EACH: u64 = 100;
@@ -157,6 +159,10 @@ impl Bounds {
     }
 
     fn on_command(&mut self, world: &World, node: NodeIndex, command: &Command) {
+        if matches!(command, Command::ListLocks { .. }) {
+            let load = slot(&mut self.loads, node.0);
+            load.wakes_at_once = load.wakes_at_once.saturating_sub(WAKES_PER_PAGE);
+        }
         let (payload, targets) = match command {
             Command::Send { to, payload, .. } | Command::Request { to, payload, .. } => {
                 let all = *to == quorate_core::Target::All;

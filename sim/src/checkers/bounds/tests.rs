@@ -1,7 +1,7 @@
 use crate::checkers::testing::{A, B, CheckerSet, cluster, datagram, expect_violation, secs};
 use crate::observe::{Fate, SimEvent};
 use crate::sim::Sim;
-use quorate_core::Duration;
+use quorate_core::{Duration, LockFilter};
 
 #[test]
 fn excessive_sizes_wakes_and_datagrams_are_reported() {
@@ -136,4 +136,21 @@ fn wrong_datagram_counter_is_reported() {
         "{:?}",
         sim.violations()
     );
+}
+
+#[test]
+fn page_of_a_list_may_take_two_wake_ups_but_not_three() {
+    for (wakes, is_busy) in [(2, false), (3, true)] {
+        let mut sim = cluster();
+        for _ in 0..250 {
+            sim.with(A, |cx| cx.list_locks(LockFilter::default(), None).ok());
+            for _ in 0..wakes {
+                let late = Duration::ZERO;
+                sim.notify(&SimEvent::Woke { node: A, late });
+            }
+        }
+        let first = sim.violations().first();
+        let is_reported = first.map(|first| first.message.starts_with("NoBusyTimer"));
+        assert_eq!(is_reported, is_busy.then_some(true), "{first:?}");
+    }
 }
