@@ -78,6 +78,19 @@ mod tests {
     }
 
     #[test]
+    fn newer_group_has_lower_rank_when_it_is_in_its_grace() {
+        let rank_of = |token_base, is_open| {
+            let group = Sighting {
+                is_open,
+                ..sighting(group_of(1), token_base)
+            };
+            rank(LockMode::ClusterSize, &group)
+        };
+        assert!(rank_of(2, false) < rank_of(1, true));
+        assert!(rank_of(1, false) < rank_of(2, false));
+    }
+
+    #[test]
     fn older_group_stays_only_in_best_effort_cluster() {
         let at = |secs: u64| Instant::from_millis(secs * 1000);
         for (cluster_size, other_is_older, stays) in [

@@ -180,6 +180,12 @@ impl Membership {
     /// Applies a live record that replaces the stored record of a member.
     pub(super) fn update(&mut self, cx: &mut Context<'_>, record: &Record, source: Source) {
         let id = record.id;
+        debug_assert!(
+            self.table
+                .get(id)
+                .is_some_and(|ours| record.rank().corrects(ours.record().rank())),
+            "the incarnation of a member never falls, unless another member has invented it"
+        );
         self.table.set_state(record);
         self.detector.update_suspicion(lend!(self, cx), id);
         if record.state == State::Alive && self.get(id).is_some_and(|member| member.addr != record.addr) {
@@ -329,6 +335,16 @@ impl Membership {
             return false;
         }
         let id = entry.member().id;
+        debug_assert!(
+            !self.is_quarantined(id),
+            "a process in quarantine is not a member"
+        );
+        debug_assert!(
+            self.table
+                .record(cx.now, id)
+                .is_none_or(|tombstone| entry.record().rank().corrects(tombstone.rank())),
+            "a departed member returns only in a higher incarnation"
+        );
         cx.emit(ClusterEvent::MemberJoined(entry.member().clone()));
         self.table.insert(entry);
         // Another member may have introduced it, so readiness no longer waits for its own JOIN.

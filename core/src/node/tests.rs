@@ -177,6 +177,22 @@ fn encrypted_nodes_exchange_request_and_reply() {
 }
 
 #[test]
+fn statistics_count_each_datagram_when_two_nodes_meet() {
+    let mut nodes = vec![
+        (addr(1), node(config(), 1)),
+        (addr(2), node(config().seed("10.0.0.1"), 2)),
+    ];
+    let from_first = core::cell::Cell::new(0);
+    run_with_nat(&mut nodes, at(0), at(2_000), |from, to| {
+        from_first.update(|count| count + u64::from(from == addr(1)));
+        (from, to)
+    });
+    assert!(from_first.get() > 2);
+    assert_eq!(nodes[0].1.stats().datagrams_sent, from_first.get());
+    assert_eq!(nodes[1].1.stats().datagrams_received, from_first.get());
+}
+
+#[test]
 fn peer_is_dialled_when_message_has_no_session() {
     let mut nodes = vec![
         (addr(1), node(config(), 1)),
