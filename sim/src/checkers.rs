@@ -1,11 +1,8 @@
 //! Rules that must hold in every run, whatever goes wrong.
 //!
-//! Each checker is an [`Observer`] that checks one part of the protocol against the true events. The checkers share
-//! one record of these events (`truth`). It is updated last: while a checker handles an event, the record still has
-//! the state before it. Each rule has a name, and is counted (`rules`).
-//!
-//! A checker reports a violation only if no correct node could have behaved in this way, given the true state of the
-//! network, the clocks and the processes. Where that cannot be known, it reports nothing.
+//! Each checker is an [`Observer`] that checks one part of the protocol against the true events. Each rule has a name,
+//! and is counted. Rules about time apply only in ordinary runs, and only where no fault explains a delay.
+//! `docs/design/checkers.md` describes them.
 
 // First, because the other modules use its macros.
 #[macro_use]
@@ -14,6 +11,7 @@ pub(crate) mod rules;
 mod bounds;
 mod clocks;
 mod consensus;
+mod exotic;
 mod locks;
 mod membership;
 mod messaging;
@@ -24,8 +22,7 @@ mod session;
 mod standby;
 #[cfg(test)]
 mod testing;
-mod timers;
-pub(crate) mod truth;
+mod truth;
 mod usage;
 mod witness;
 
@@ -46,28 +43,27 @@ pub fn all() -> Vec<Box<dyn Observer>> {
     let consensus = consensus::Consensus::new(truth.clone(), tally.clone());
     let consensus: consensus::Shared = Rc::new(RefCell::new(consensus));
     vec![
+        // First, because later checkers read its groups.
+        Box::new(consensus.clone()),
+        Box::new(exotic::Exotic::new(consensus.clone())),
         Box::new(membership::Membership::new(truth.clone())),
-        Box::new(session::Session::new(truth.clone())),
+        Box::new(session::Session::new()),
         Box::new(messaging::Messaging::new(truth.clone())),
         Box::new(bounds::Bounds::new(truth.clone())),
-        Box::new(timers::Timers::new(truth.clone())),
-        Box::new(usage::Usage::new(truth.clone())),
+        Box::new(usage::Usage::default()),
         Box::new(promises::Promises::default()),
-        // Before the checkers that read its groups.
-        Box::new(consensus.clone()),
         Box::new(runs::Runs::new(consensus.clone(), tally.clone())),
         Box::new(locks::Locks::new(truth.clone(), consensus.clone(), tally.clone())),
         Box::new(witness::Witness::new(consensus.clone(), tally.clone())),
         Box::new(standby::Standby::new(tally.clone())),
-        Box::new(premises::Premises::new(consensus.clone())),
-        Box::new(locks::Progress::new(truth.clone(), consensus, tally.clone())),
+        Box::new(premises::Premises::new(consensus)),
         Box::new(Coverage::new(tally)),
         // Last, so that all others see the state before the event.
         Box::new(TruthRecorder(truth)),
     ]
 }
 
-/// Updates the shared record of true events. Never reports a violation.
+/// Updates the shared record of disturbances. Never reports a violation.
 struct TruthRecorder(Shared);
 
 impl Observer for TruthRecorder {

@@ -7,7 +7,6 @@ mod tests;
 use crate::fault::FaultKind;
 use crate::observe::{Command, Datagram, Fate, Observer, Provenance, SimEvent};
 use crate::world::{NodeIndex, World};
-pub(crate) use combinations::{Overlap, Overlapped};
 use quorate_core::{
     ClusterEvent, DeliveryError, DropReason, Duration, Event, Instant, LeaveReason, Node, RejectReason,
     SendRefusal,
@@ -155,13 +154,6 @@ situations! {
 
 const COUNT: usize = NAMES.len();
 
-/// Returns whether a situation occurs only with more voters alive than allowed ([`Draw::beyond`]).
-///
-/// [`Draw::beyond`]: crate::Draw::beyond
-pub fn only_beyond(name: &str) -> bool {
-    name == NAMES[Situation::AssumptionBroken as usize]
-}
-
 #[derive(Clone, Debug, Default)]
 struct NodeState {
     /// Live processes that it removed from its member list, each with its incarnation at that time.
@@ -195,11 +187,6 @@ impl Default for Tally {
 impl Tally {
     pub(crate) fn count(&self, situation: Situation) {
         self.add(situation, 1);
-    }
-
-    /// Counts an action on a lock that is in the middle of another one.
-    pub(crate) fn count_overlap(&self, state: Overlapped, action: Overlap) {
-        self.count_combination(combinations::OVERLAPS[state as usize][action as usize]);
     }
 
     fn count_combination(&self, name: &'static str) {

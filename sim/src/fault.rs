@@ -5,6 +5,9 @@ use quorate_core::Duration;
 use std::fmt;
 use std::str::FromStr;
 
+/// Maximum drift in both directions that the default settings allow, in millionths.
+pub(crate) const MAX_DRIFT: i32 = 10_000;
+
 /// A machine of the simulated cluster, counted from 0. It keeps its home address and its clocks when its process is
 /// replaced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -476,6 +479,25 @@ impl FaultKind {
         "delete-record",
         "max-ttl",
     ];
+
+    /// Returns whether the fault is *exotic*: a steady clock that jumps, stops or drifts by more than 1 %, a process with
+    /// other settings, a deleted record, or a running process that changes its address. An attacker who replays datagrams
+    /// from an address of its own counts too, because that address can become the address of a process.
+    ///
+    /// Only one drawn schedule in eight has such faults, and the checkers then apply no rule about time.
+    pub const fn is_exotic(&self) -> bool {
+        match *self {
+            Self::Drift { ppm, .. } => ppm < -MAX_DRIFT || MAX_DRIFT < ppm,
+            Self::Replay { spoofed, .. } => !spoofed,
+            Self::Jump { .. }
+            | Self::Freeze { .. }
+            | Self::Stranger { .. }
+            | Self::DeleteRecord
+            | Self::Rebind { .. }
+            | Self::Swap { .. } => true,
+            _ => false,
+        }
+    }
 
     /// Returns the name of the kind.
     pub const fn name(&self) -> &'static str {

@@ -64,8 +64,6 @@ mod world;
 
 pub use app::{App, Cx, Idle, Recorder};
 pub use check::{Outcome, check};
-#[cfg(feature = "checkers")]
-pub use coverage::only_beyond;
 pub use fault::{Corruption, Delay, Difference, DnsFault, Fault, FaultKind, Host, HostSet, WitnessFault};
 pub use frame::FrameType;
 pub use network::{Captured, Link};

@@ -2,7 +2,6 @@
 
 mod content;
 mod groups;
-mod load;
 mod single;
 #[cfg(test)]
 mod tests;
@@ -50,6 +49,8 @@ fn drive_built_in(
     checkers: bool,
     observers: Vec<Box<dyn Observer>>,
 ) -> (Report, Vec<Box<dyn Observer>>) {
+    // Only the checkers notice when a run becomes exotic.
+    crate::checkers::rules::set_exotic(!checkers);
     if !schedule.program {
         let build = |builder: Builder| build_with_users(schedule, builder.checkers(checkers));
         return drive(schedule, observers, build, |sim| {
@@ -220,9 +221,6 @@ fn recover<A: App>(sim: &mut Sim<A>, bound: Duration) -> Option<Duration> {
 fn check_users(sim: &mut Sim<Users>, config: &Config, schedule: &Schedule) {
     check_operations(sim, config);
     content::check(sim);
-    if schedule.single_faults > 0 {
-        load::run(sim, config, schedule);
-    }
     for number in 0..schedule.single_faults {
         single::run(sim, schedule, number);
     }
@@ -328,7 +326,7 @@ fn await_trials(sim: &mut Sim<Users>, config: &Config, members: &[NodeIndex]) {
             failed.unwrap_or_default()
         ));
         sim.expect(check!(
-            OperationsEndInCalm,
+            OperationsWorkInCalm,
             pending.is_empty() || sim.now() <= end,
             "a message, request or lock of {pending:?} has no outcome"
         ));

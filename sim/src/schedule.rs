@@ -74,7 +74,9 @@ pub struct Schedule {
     pub small: bool,
     /// Cryptography of the nodes.
     pub crypto: Crypto,
-    /// Whether members find each other by a DNS name. Otherwise, their seeds are the addresses of the first two hosts.
+    /// Whether members with a witness also have seeds. Otherwise they find each other through its record.
+    pub seeds: bool,
+    /// Whether the seed is a DNS name. Otherwise, the seeds are the addresses of the first two hosts.
     pub by_name: bool,
     /// Whether the sender of a datagram to a dead process gets an ICMP error. During the chaos, some of these errors are
     /// lost or late, and others are forged.
@@ -83,7 +85,6 @@ pub struct Schedule {
     /// program uses the driver, as real applications do.
     pub program: bool,
     /// Number of single faults that the built-in users meet after the recovery, 0 to 100. The seed chooses them.
-    /// With at least one, the users first work in a quiet cluster, where each operation has a time limit.
     pub single_faults: u8,
     /// Duration of the faults and the load, at most 24 h. Afterwards all faults end, and the cluster has to recover.
     pub chaos: Duration,
@@ -108,6 +109,7 @@ impl Default for Schedule {
             fast: false,
             small: false,
             crypto: Crypto::Simulated,
+            seeds: true,
             by_name: true,
             hints: false,
             program: false,

@@ -323,11 +323,6 @@ impl<A: App> Sim<A> {
         }
     }
 
-    #[cfg(test)]
-    pub(crate) fn remove_checker(&mut self, name: &str) {
-        self.observers.retain(|observer| observer.name() != name);
-    }
-
     /// # Panics
     /// Unless violations are collected.
     fn report_violation(&mut self, source: &'static str, message: String) {

@@ -123,13 +123,6 @@ impl Users {
         self.run_due(cx);
     }
 
-    /// Begins the load of locks again, until [`stop`](Self::stop).
-    pub(crate) fn resume_locks(&mut self, cx: &mut Cx<'_>) {
-        self.until = Instant::FAR_FUTURE;
-        self.locks.start(cx);
-        self.run_due(cx);
-    }
-
     /// Sends a message of this size and a request to a member. Both must succeed. If a queue is full, they are sent
     /// later.
     pub fn start_trial(&mut self, cx: &mut Cx<'_>, peer: NodeId, size: usize) {

@@ -147,9 +147,8 @@ pub struct World {
     /// Processes at all other addresses.
     pub(crate) elsewhere: BTreeMap<SocketAddr, NodeIndex>,
     pub(crate) healed: Option<Instant>,
-    /// Since when the run promises a recovered cluster on a fast network without faults. The rules for speed apply only then.
-    #[cfg(feature = "checkers")]
-    pub(crate) quiet_since: Option<Instant>,
+    /// Whether a process has ever changed its address.
+    pub(crate) has_moved_process: bool,
 }
 
 impl World {
@@ -163,8 +162,7 @@ impl World {
             homes: Vec::new(),
             elsewhere: BTreeMap::new(),
             healed: None,
-            #[cfg(feature = "checkers")]
-            quiet_since: None,
+            has_moved_process: false,
         }
     }
 

@@ -101,7 +101,7 @@ impl Command {
 #[derive(Clone, Debug, PartialEq, Args)]
 pub(crate) struct DrawArgs {
     /// Run N members, or draw the number from A to B (1 to 64).
-    #[arg(long, value_name = "N|A-B", default_value = "3-7", value_parser = Nodes::from_str)]
+    #[arg(long, value_name = "N|A-B", default_value = "2-7", value_parser = Nodes::from_str)]
     pub(crate) nodes: Nodes,
     /// Inject faults and run users for M simulated minutes (0 to 1440, fractions allowed).
     #[arg(long, value_name = "M", default_value = "2", value_parser = Minutes::from_str)]
@@ -112,7 +112,7 @@ pub(crate) struct DrawArgs {
     /// Drop P percent of all datagrams in addition to the other faults (0 to 100, in steps of 0.1).
     #[arg(long, value_name = "P", value_parser = Loss::from_str)]
     pub(crate) loss: Option<Loss>,
-    /// Run more voters than the settings allow. Two groups may then exist at once, without guarantees between them.
+    /// Give each run more voters than the settings allow. Two groups may then exist at once, without guarantees between them.
     #[arg(long)]
     pub(crate) beyond: bool,
 }
@@ -132,7 +132,7 @@ impl DrawArgs {
 impl Default for DrawArgs {
     fn default() -> Self {
         Self {
-            nodes: Nodes { first: 3, last: 7 },
+            nodes: Nodes { first: 2, last: 7 },
             minutes: Minutes(2.0),
             faults: Kinds::ALL,
             loss: None,

@@ -7,7 +7,7 @@ use super::output::{Progress, as_string, duration, grouped, hash, json_line, sig
 use super::simulate::simulate;
 use super::table::Table;
 use super::violation::{self, Finding, print_shrunk, repro_of_seed};
-use quorate_sim::{FaultKind, Kinds, Report, Schedule, Violation, only_beyond, scenario};
+use quorate_sim::{FaultKind, Kinds, Report, Schedule, Violation, scenario};
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -134,10 +134,9 @@ impl Total {
         empty.map(|(&name, _)| name).collect()
     }
 
-    /// Returns the situations that could have occurred and never did.
-    fn zeros(&self, draw: &DrawArgs) -> Vec<&'static str> {
+    /// Returns the situations that never occurred.
+    fn zeros(&self) -> Vec<&'static str> {
         let zeros = self.coverage.iter().filter(|(_, count)| **count == 0);
-        let zeros = zeros.filter(|(name, _)| draw.beyond || !only_beyond(name));
         zeros.map(|(&name, _)| name).collect()
     }
 }
@@ -202,7 +201,7 @@ pub(crate) fn run(args: &args::Run, out: &mut dyn Write) -> anyhow::Result<Verdi
     };
     match args.json {
         true => json_line(out, &summary)?,
-        false => print(out, &summary, &args.draw, &total.zeros(&args.draw))?,
+        false => print(out, &summary, &args.draw, &total.zeros())?,
     }
     Ok(Verdict::bad_if(summary.failed > 0))
 }
@@ -341,7 +340,7 @@ pub(crate) fn coverage(args: &args::Run, out: &mut dyn Write) -> anyhow::Result<
         total.add_scenarios(args.jobs.count())?;
     }
     progress.clear();
-    let (zeros, empty_rules) = (total.zeros(&args.draw), total.empty_rules());
+    let (zeros, empty_rules) = (total.zeros(), total.empty_rules());
     if args.json {
         let report = Coverage {
             event: "coverage",

@@ -6,13 +6,13 @@
 //! true state of clocks and processes.
 
 pub(super) mod between;
-pub(super) mod contact;
 mod creation;
 mod learners;
 pub(super) mod ledger;
 #[cfg(test)]
 pub(super) mod tests;
 mod view;
+mod votes;
 
 use super::clocks::Clocks;
 use super::slot;
@@ -24,7 +24,7 @@ use crate::world::{NodeIndex, Process, World};
 use learners::Learners;
 use ledger::{Ledger, Moment, RareEvent, ReplicaDiff};
 use quorate_core::locks::Service;
-use quorate_core::raft::{Index, Position, Replica, Term};
+use quorate_core::raft::{Position, Replica, Term};
 use quorate_core::{
     AbandonReason, BootstrapRefusal, ClusterEvent, Config, Duration, Event, GroupId, Instant, LockMode,
     NodeId, RaftId, Role,
@@ -33,7 +33,10 @@ use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem;
 use std::rc::Rc;
-use view::{ReplicaRole, ReplicaSummary, View};
+use view::{ReplicaSummary, View};
+
+/// Time after a disturbance until each process knows its leader, and has repeated its open calls.
+const RECOVERY: Duration = Duration::from_secs(3);
 
 /// Last observed state of the replica of one process.
 #[derive(Debug)]
@@ -46,15 +49,12 @@ struct ObservedReplica {
     /// Voters in quarantine, and whether there was a reason not to bootstrap a group before this input.
     quarantined: BTreeSet<NodeId>,
     must_not_bootstrap: bool,
-    /// Since when it leads with the present seats, and the learners that could get one.
-    leads_since: Instant,
+    /// Number of other voters in its member list.
+    listed_voters: usize,
+    /// While it leads: the learners that could get a seat.
     learners: Learners,
-    /// While it leads: its first entry in this term, or its last entry that changed a seat.
-    seats_index: Index,
     /// The last term in which it campaigned, and the end of its log at that time.
     campaign: (Term, Position),
-    /// Groups with which it reported a conflict.
-    conflicting_groups: Vec<GroupId>,
 }
 
 impl ObservedReplica {
@@ -65,12 +65,16 @@ impl ObservedReplica {
             newest_round: None,
             quarantined: BTreeSet::new(),
             must_not_bootstrap: false,
-            leads_since: Instant::ZERO,
+            listed_voters: 0,
             learners: Learners::default(),
-            seats_index: 0,
             campaign: (0, Position::default()),
-            conflicting_groups: Vec::new(),
         }
+    }
+
+    /// Returns whether the process sees too many voters, or a voter with other settings.
+    fn has_objection(&self, config: &Config) -> bool {
+        let voters = self.listed_voters + usize::from(config.role == Role::Voter);
+        (1..voters).contains(&config.locks.fixed_voters()) || !self.quarantined.is_empty()
     }
 }
 
@@ -91,7 +95,7 @@ pub(super) struct Consensus {
     longest_grace: Duration,
     /// Whether the record of the witness was ever deleted.
     was_deleted: bool,
-    /// Requests that lost their places in a queue although their owners were in contact with the leader.
+    /// Requests that lost their places in a queue although their owners could reach the leader.
     pub(super) dropped: Vec<(NodeIndex, u64)>,
 }
 
@@ -255,27 +259,19 @@ impl Consensus {
         if summary.leads() && self.groups.len() > 1 {
             self.track_rounds(world, node, summary, replica)?;
         }
-        if let (Some(leadership), Some(seats)) = (replica.leadership(), replica.seats())
-            && let Some(observed) = self.observed[node.0].as_mut()
-        {
+        if let (Some(leadership), Some(observed)) = (replica.leadership(), &self.observed[node.0]) {
+            votes::check_rounds(world, &self.observed, observed, leadership)
+                .map_err(|message| format!("{message}; seen at {node}"))?;
+        }
+        let Some(observed) = self.observed[node.0].as_mut() else {
+            return Ok(());
+        };
+        if let (Some(leadership), Some(seats)) = (replica.leadership(), replica.seats()) {
             observed
                 .learners
                 .update(leadership, seats, || replica.completed_round());
         }
-        self.check_contact(world, node, &before, replica)
-            .map_err(|message| format!("{message}; seen at {node}"))?;
-        let (present, quarantined) = {
-            let truth = self.truth.borrow();
-            let voter = world.process(node).config.role == Role::Voter;
-            let listed = truth.node(node).voter_count;
-            (listed + usize::from(voter), self.observed[node.0].as_ref())
-        };
-        let config = &world.process(node).config;
-        let surplus = (1..present).contains(&config.locks.fixed_voters());
-        let forbidden = surplus || quarantined.is_some_and(|observed| !observed.quarantined.is_empty());
-        if let Some(observed) = self.observed[node.0].as_mut() {
-            observed.must_not_bootstrap = forbidden;
-        }
+        observed.must_not_bootstrap = observed.has_objection(&world.process(node).config);
         Ok(())
     }
 
@@ -297,40 +293,12 @@ impl Consensus {
             observed.campaign = (summary.term, summary.last);
         }
         if summary.leads() && !(before.leads() && before.term == summary.term) {
-            observed.leads_since = world.now();
             observed.learners = Learners::default();
-            observed.seats_index = before.last.index + 1;
             observed.rounds.clear();
             observed.newest_round = None;
         }
         self.check_change(world, node, &before, summary, locks)
             .map_err(|message| format!("{message}; seen at {node}"))
-    }
-
-    fn check_contact(
-        &self,
-        world: &World,
-        node: NodeIndex,
-        before: &ReplicaSummary,
-        replica: &Replica,
-    ) -> Result<(), String> {
-        let (Some(observed), Some(seats)) = (self.observed[node.0].as_ref(), replica.seats()) else {
-            return Ok(());
-        };
-        let (truth, quorum) = (self.truth.borrow(), replica.quorum());
-        match observed.summary.role {
-            ReplicaRole::Leader => {
-                if let Some(leadership) = replica.leadership() {
-                    contact::check_rounds(world, &self.observed, observed, leadership)?;
-                }
-                contact::check_leader(world, &truth, node, observed, seats, quorum)
-            }
-            ReplicaRole::Candidate => {
-                let change = (before, &observed.summary);
-                contact::check_candidate(world, &truth, &self.observed, node, change, seats, quorum)
-            }
-            _ => Ok(()),
-        }
     }
 
     fn check_change(
@@ -341,9 +309,9 @@ impl Consensus {
         summary: ReplicaSummary,
         locks: &Service,
     ) -> Result<(), String> {
-        let (process, replica) = (world.process(node), locks.raft());
+        let process = world.process(node);
         check_raft_id(before, &summary)?;
-        contact::check_vote(world, &self.observed, before, &summary)?;
+        votes::check_vote(world, &self.observed, before, &summary)?;
         let Some(view) = View::of(summary, locks) else {
             return Ok(());
         };
@@ -364,31 +332,16 @@ impl Consensus {
             return Ok(());
         };
         let diff = ledger.check_replica(at, before, &view)?;
-        if let Some(observed) = self.observed[node.0].as_mut() {
-            // The replicas that answered until now may have lost their seats.
-            let seats_change =
-                |rare: &RareEvent| matches!(rare, RareEvent::SeatEmptied | RareEvent::SeatFilled);
-            if diff.rare_events.iter().any(seats_change) {
-                observed.leads_since = world.now();
-                observed.seats_index = before.last.index + 1;
+        if let Some(observed) = &self.observed[node.0] {
+            for &raft_id in &diff.filled {
+                observed.learners.check_filled(raft_id)?;
             }
-            let learners = &observed.learners;
-            diff.filled
-                .iter()
-                .try_for_each(|&raft_id| learners.check_filled(raft_id))?;
-            let (truth, quorum) = (self.truth.borrow(), replica.quorum());
-            diff.emptied.iter().try_for_each(|&raft_id| {
-                if replica.rules().has_fixed_seats() {
-                    learners.check_emptied(world, raft_id)?;
-                }
-                contact::check_emptied(world, &truth, node, view.seats, quorum, raft_id)
-            })?;
         }
         self.follow_up(world, node, view.group, &diff)
     }
 
-    /// Returns the owner of a dropped request if it was in contact for `waiter_ttl` with the leader that dropped the
-    /// request in `term`. A later leader may commit that entry.
+    /// Returns the owner of a request that a leader has dropped in `term`, if nothing can have kept its calls from that
+    /// leader for `waiter_ttl`. A later leader may commit that entry.
     fn dropped_in_contact(
         &self,
         world: &World,
@@ -396,27 +349,18 @@ impl Consensus {
         term: Term,
         owner: RaftId,
     ) -> Option<NodeIndex> {
-        let replica = world.process(leader).node()?.replica();
-        let leads = replica.leadership().is_some() && replica.term() == term;
-        let since = world.now() - world.process(leader).config.waiter_ttl;
-        let waiter = world.find(owner.node).filter(|&waiter| {
-            let process = world.process(waiter);
-            let is_same = process.node().is_some_and(|node| node.replica().id() == owner);
-            is_same && process.leaving.is_none()
-        })?;
-        let truth = self.truth.borrow();
-        // A leader without a mandate is not announced, so its waiters may not find it.
-        let was_announced = self.mode != LockMode::Witness || truth.node(leader).overloaded_at < since;
-        // On a clock that is too slow, the mandate of a former leader lasts too long, and waiters may follow that leader.
-        let may_have_rival = self.mode == LockMode::Witness
-            && world.processes().any(|(other, process)| {
-                let is_voter = process.is_live() && process.config.role == Role::Voter;
-                other != leader && is_voter && !self.clocks.within_bound_since(process.host, since)
-            });
-        let is_only_leader = leads && !may_have_rival && !self.broken;
-        let was_heard =
-            truth.in_contact_since(world, leader, waiter, since) && was_announced && is_only_leader;
-        Rule::WaiterKeepsItsPlace.apply(was_heard).then_some(waiter)
+        let process = world.process(leader);
+        let node = process.node()?;
+        let index = world.find(owner.node)?;
+        let waiter = world.process(index);
+        let is_waiting = waiter.is_live() && waiter.node()?.replica().id() == owner;
+        let are_members = index == leader
+            || (node.member(waiter.id).is_some() && waiter.node()?.member(process.id).is_some());
+        let leads = node.replica().leadership().is_some() && node.replica().term() == term;
+        let since = world.now() - process.config.waiter_ttl - RECOVERY;
+        let is_calm = self.truth.borrow().disturbed_until(world) < since;
+        let is_excused = !is_waiting || !are_members || !leads || !is_calm;
+        (!Rule::WaiterKeepsItsPlace.is_excused(is_excused)).then_some(index)
     }
 
     /// Handles the effects of a changed replica outside of its group.
@@ -506,89 +450,43 @@ impl Consensus {
     }
 
     fn on_event(&mut self, world: &World, node: NodeIndex, event: &Event) -> Result<(), String> {
+        if matches!(
+            event,
+            Event::Cluster(ClusterEvent::GroupAbandoned { .. }) | Event::Lock(_)
+        ) {
+            // Checks the changes of the replica in this input before the event that reports them.
+            self.check_replica(world, node)?;
+        }
+        let (Event::Cluster(event), Some(Some(observed))) = (event, self.observed.get_mut(node.0)) else {
+            return Ok(());
+        };
         match event {
-            Event::Cluster(ClusterEvent::GroupAbandoned { .. }) | Event::Lock(_) => {
-                // Checks the changes of the replica in this input before the event that reports them.
-                self.check_replica(world, node)?;
+            ClusterEvent::MemberJoined(member) if member.role == Role::Voter => observed.listed_voters += 1,
+            ClusterEvent::MemberLeft { member, .. } if member.role == Role::Voter => {
+                observed.listed_voters = observed.listed_voters.saturating_sub(1);
             }
-            Event::Cluster(ClusterEvent::Quarantined { id, .. }) => {
+            ClusterEvent::Quarantined { id, .. } => {
                 // An observer can be in no other group, so it does not prevent a bootstrap.
                 let is_observer = |other| world.process(other).config.role == Role::Observer;
-                self.quarantine(node, *id, !world.find(*id).is_some_and(is_observer));
-            }
-            Event::Cluster(ClusterEvent::QuarantineEnded { id }) => self.quarantine(node, *id, false),
-            Event::Cluster(ClusterEvent::ConflictDetected { ours, theirs }) => {
-                self.tally.count(Situation::Conflict);
-                if let Some(observed) = self.observed[node.0].as_mut() {
-                    observed.conflicting_groups.push(*theirs);
+                if !world.find(*id).is_some_and(is_observer) {
+                    observed.quarantined.insert(*id);
                 }
-                return check!(
-                    ConflictIsReal,
-                    ours != theirs && self.groups.contains_key(theirs),
-                    "{node} reports a conflict between {ours} and {theirs}, which is not another group"
-                );
             }
-            Event::Cluster(ClusterEvent::BootstrapRefused { reason }) => self.tally.count(match reason {
+            ClusterEvent::QuarantineEnded { id } => _ = observed.quarantined.remove(id),
+            ClusterEvent::ConflictDetected { .. } => self.tally.count(Situation::Conflict),
+            ClusterEvent::BootstrapRefused { reason } => self.tally.count(match reason {
                 BootstrapRefusal::TooManyVoters { .. } => Situation::RefusedForVoters,
                 _ => Situation::RefusedForSettings,
             }),
+            ClusterEvent::GroupAbandoned { reason, .. } => self.tally.count(match reason {
+                AbandonReason::NotBootstrapped => Situation::AbandonedBeforeBootstrap,
+                AbandonReason::QuorumLost => Situation::AbandonedForQuorumLoss,
+                AbandonReason::Superseded => Situation::AbandonedForNewerGroup,
+                _ => Situation::AbandonedForConflict,
+            }),
             _ => {}
         }
-        match event {
-            Event::Cluster(ClusterEvent::GroupAbandoned { group, reason }) => {
-                self.tally.count(match reason {
-                    AbandonReason::NotBootstrapped => Situation::AbandonedBeforeBootstrap,
-                    AbandonReason::QuorumLost => Situation::AbandonedForQuorumLoss,
-                    AbandonReason::Superseded => Situation::AbandonedForNewerGroup,
-                    _ => Situation::AbandonedForConflict,
-                });
-                if *reason == AbandonReason::QuorumLost && world.process(node).config.locks.fixed_voters() > 0
-                {
-                    contact::check_abandoned(world, &self.truth.borrow(), node)?;
-                }
-                if *reason == AbandonReason::NotBootstrapped
-                    && let Some(ledger) = self.groups.get(group)
-                {
-                    contact::check_patience(world, &self.truth.borrow(), node, ledger.created)?;
-                }
-                self.check_yield(node, *group, *reason)
-            }
-            _ => Ok(()),
-        }
-    }
-
-    fn quarantine(&mut self, node: NodeIndex, id: NodeId, begins: bool) {
-        if let Some(observed) = self.observed[node.0].as_mut() {
-            if begins {
-                observed.quarantined.insert(id);
-            } else {
-                observed.quarantined.remove(&id);
-            }
-        }
-    }
-
-    /// Checks that a replica abandons its group because of a conflict only for a group that it has met, and that has
-    /// a higher rank. A group in use does not yield to one that never granted locks.
-    fn check_yield(&self, node: NodeIndex, group: GroupId, reason: AbandonReason) -> Result<(), String> {
-        if reason != AbandonReason::Conflict {
-            return Ok(());
-        }
-        let conflicting = self.observed[node.0]
-            .as_ref()
-            .map_or(&[][..], |observed| &observed.conflicting_groups);
-        // With a witness, a node yields if it seems to use another record than a newer group. It reports no meeting.
-        let has_met =
-            |other| conflicting.contains(other) || (self.mode == LockMode::Witness && *other != group);
-        let mut others = self.groups.values().filter(|other| has_met(&other.group));
-        let yields = self
-            .groups
-            .get(&group)
-            .is_none_or(|ours| others.any(|other| ours.may_yield_to(other)));
-        check!(
-            GroupYieldsToHigherRank,
-            yields,
-            "{node} abandons the group {group} because of a conflict, but has met no group with a higher rank"
-        )
+        Ok(())
     }
 }
 

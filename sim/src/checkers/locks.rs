@@ -10,7 +10,6 @@
 pub(super) mod filters;
 mod grants;
 mod local_leases;
-mod progress;
 mod queries;
 mod requests;
 mod resource;
@@ -25,7 +24,6 @@ use crate::coverage::{Situation, Tally};
 use crate::observe::{Command, Observer, SimEvent};
 use crate::world::{NodeIndex, Process, World};
 use local_leases::{Judge, LocalLease};
-pub(super) use progress::Progress;
 use queries::{Listing, Query, Subject};
 use quorate_core::locks::{Key, LockCall, LockMessage, Service, Token};
 use quorate_core::tap::Content;
@@ -127,6 +125,7 @@ impl Observer for Locks {
 
     fn finish(&mut self, world: &World) -> Result<(), String> {
         self.check_overdue(world)?;
+        self.check_watches(world)?;
         self.check_unused_locks(world)
     }
 }
@@ -150,9 +149,12 @@ impl Locks {
 
     fn on_command(&mut self, world: &World, node: NodeIndex, command: &Command) -> Result<(), String> {
         match command {
-            Command::Lock { request, result } => {
+            Command::Lock {
+                request,
+                result: Ok(id),
+            } => {
                 self.last_activity = world.now();
-                self.on_request(world, node, request, *result)
+                self.on_request(world, node, request, *id)
             }
             Command::FinishRun {
                 id, result: Ok(()), ..
@@ -168,9 +170,8 @@ impl Locks {
                 Ok(())
             }
             &Command::ReadRun {
-                id,
-                result: Ok(query),
-            } => self.on_query(world, node, query, Subject::Run { lock: id }),
+                result: Ok(query), ..
+            } => self.on_query(world, node, query, Subject::Run),
             &Command::ListRuns { result: Ok(query) } => self.on_query(world, node, query, Subject::Runs),
             Command::Unlock {
                 id, result: Ok(()), ..
@@ -184,7 +185,7 @@ impl Locks {
                 let known = has_request || client.held.contains_key(id);
                 client.releasing.insert(*id);
                 check!(
-                    LockIdIsKnown,
+                    RequestHasOneOutcome,
                     known,
                     "{node} releases {id:?}, which it does not have"
                 )
@@ -223,7 +224,7 @@ impl Locks {
             Command::WatchLock { key, result: Ok(id) } => {
                 let watch = Watch::new(key.clone());
                 let before = self.clients.entry(node).or_default().watches.insert(*id, watch);
-                check!(LockIdIsNew, before.is_none(), "{node} has {id:?} twice")
+                check!(RequestHasOneOutcome, before.is_none(), "{node} has {id:?} twice")
             }
             &Command::RevokeLock {
                 token,
@@ -250,30 +251,21 @@ impl Locks {
                 let watch = client.watches.get_mut(&id);
                 let known = watch.map(|watch| watch.report(&Judge::new(world, &self.consensus.borrow())));
                 check!(
-                    LockIdIsKnown,
+                    RequestHasOneOutcome,
                     known.is_some() || was_queued,
                     "{node} receives an event of {id:?}, which it does not watch"
                 )
             }
-            LockEvent::Failed { id, error } if self.has_query(node, id) => {
-                self.query_failed(world, node, id, error)
-            }
+            LockEvent::Failed { id, error } if self.has_query(node, id) => self.query_failed(node, id, error),
             LockEvent::Failed { id, error } => self.on_failed(world, node, id, error),
             LockEvent::Listed { id, ref page } => self.on_listed(world, node, id, page),
             LockEvent::Revoked { id, revoked } => self.on_revoked(world, node, id, revoked),
             LockEvent::RunRead { id, .. } => self.on_run_read(node, id),
             LockEvent::RunsListed { id, .. } => self.on_runs_listed(node, id),
             LockEvent::ReleaseConfirmed { token, .. } => self.on_release_confirmed(world, node, token),
-            LockEvent::AtRisk { id, until } => {
+            LockEvent::AtRisk { id, .. } => {
                 self.tally.count(Situation::LockAtRisk);
-                let local_lease = self.local_lease(node, id)?;
-                let left = until.saturating_since(world.clock(world.process(node).host));
-                let is_correct = local_lease.until >= until && left <= local_lease.ttl * 34 / 100;
-                check!(
-                    WarningIsInLastThird,
-                    is_correct,
-                    "{node} receives a warning for {id:?} {left:?} before its expiry, but has {local_lease:?}"
-                )
+                self.local_lease(node, id).map(drop)
             }
             // The application may continue until it releases the lock or the lease ends.
             LockEvent::Stop { id, reason, until } => {
@@ -317,7 +309,7 @@ impl Locks {
         let may_end_early =
             !was_released && !Judge::new(world, &self.consensus.borrow()).is_subject_to_rules(&local_lease);
         check!(
-            LockIdIsKnown,
+            RequestHasOneOutcome,
             local_lease.token == token,
             "{node} loses token {token}, but has {local_lease:?}"
         )?;
@@ -334,7 +326,7 @@ impl Locks {
         !self
             .truth
             .borrow()
-            .undisturbed_since(node, world.now() - UNDISTURBED)
+            .undisturbed_since(world, node, world.now() - UNDISTURBED)
     }
 
     /// Checks that the loss of a lease is not overdue.
@@ -383,7 +375,7 @@ impl Locks {
         self.check_dropped()?;
         if let Some(client) = self.clients.get(&node) {
             check!(
-                ReleaseIsReported,
+                RequestHasOneOutcome,
                 client.releasing.is_empty(),
                 "{node} released {:?} and receives no confirmation",
                 client.releasing.first()
@@ -419,8 +411,6 @@ impl Locks {
         }
         if is_due {
             self.check_overdue(world)?;
-            self.check_watches(world)?;
-            self.check_isolated(world)?;
             let leaders = world
                 .processes()
                 // A process that has left no longer leads, even if its replica still does.

@@ -7,19 +7,20 @@ mod tests;
 
 use super::truth::{LATE, Shared};
 use super::{Interval, describe_id, slot};
-use crate::fault::{FaultKind, Host};
 use crate::observe::{Command, Observer, SimEvent};
 use crate::world::{NodeIndex, World};
 use bytes::Bytes;
-use outcome::CLEAR;
 use quorate_core::{
     ClusterEvent, Duration, Event, Instant, LeaveReason, Message, NodeId, ReplyRefusal, ReplyTo, RequestId,
-    SendId, SendRefusal, Target,
+    SendId, Target,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of messages that are followed on one path.
 const MAX_IN_TRANSIT: usize = 200_000;
+/// Time without a loss after which all datagrams that were lost before have been retransmitted and received.
+/// Retransmissions are at most 2 s apart.
+const CLEAR: Duration = Duration::from_millis(4_500);
 
 /// A message or a request, with the id that its sender gave it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -31,9 +32,6 @@ enum Op {
 #[derive(Debug)]
 struct Pending {
     payload: Bytes,
-    to: Option<NodeId>,
-    /// When it was sent, in true time. If it waited for a quorum: when it got its targets.
-    sent_at: Instant,
     /// Deadline on the clock of its host.
     deadline: Instant,
     /// Targets without an outcome. `None` while it waits for a quorum and has no targets.
@@ -42,8 +40,6 @@ struct Pending {
     skipped: Vec<NodeIndex>,
     /// Replies to it, with the processes that gave them.
     replies: Vec<(NodeIndex, Bytes)>,
-    /// Whether there was a quorum at any time since it was sent.
-    had_quorum: bool,
     cancelled: bool,
 }
 
@@ -55,8 +51,8 @@ struct Item {
     sent_at: Instant,
     /// Deadline on the clock of the sender's host.
     deadline: Instant,
-    /// When the sender learned that it is in the receiver's queue.
-    acknowledged: Option<Instant>,
+    /// Whether the sender has learned that it is in the receiver's queue.
+    is_acknowledged: bool,
 }
 
 /// Messages from one process to another, in order. The first queue has those to this receiver alone, the second one
@@ -69,9 +65,7 @@ struct Channel {
     order_unknown: bool,
     /// Whether two messages with the same payload were in transit at the same time.
     same_payloads: bool,
-    /// When the sender last reported that the receiver is no longer a member.
-    removed_receiver: Option<Instant>,
-    /// Whether the receiver ever reported that of the sender. Then it has lost its state for the sender's messages.
+    /// Whether the receiver has ever removed the sender from its members. Then it has lost its state for these messages.
     removed_by_receiver: bool,
     /// Whether the sender has removed the receiver without a goodbye, and has not listed it again.
     is_absent: bool,
@@ -96,9 +90,6 @@ struct NodeState {
 pub(super) struct Messaging {
     truth: Shared,
     states: Vec<NodeState>,
-    /// Hosts whose application takes no messages, by fault. When the last such fault ended, by host.
-    unread: BTreeMap<usize, Host>,
-    read_since: BTreeMap<Host, Instant>,
     overdue_interval: Interval,
 }
 
@@ -129,19 +120,6 @@ impl Observer for Messaging {
                 self.on_stopped(node);
                 Ok(())
             }
-            SimEvent::FaultBegan {
-                number,
-                kind: FaultKind::Unread { host },
-            } => {
-                self.unread.insert(number, host);
-                Ok(())
-            }
-            SimEvent::FaultEnded { number } => {
-                if let Some(host) = self.unread.remove(&number) {
-                    self.read_since.insert(host, world.now());
-                }
-                Ok(())
-            }
             _ => Ok(()),
         }
     }
@@ -149,6 +127,7 @@ impl Observer for Messaging {
     fn finish(&mut self, world: &World) -> Result<(), String> {
         let truth = self.truth.borrow();
         let now = world.now();
+        let is_calm = truth.disturbed_until(world) < now - CLEAR;
         for (index, state) in self.states.iter().enumerate() {
             let from = NodeIndex(index);
             for (&to, channel) in &state.channels {
@@ -156,11 +135,13 @@ impl Observer for Messaging {
                 if !process.is_live() {
                     continue;
                 }
-                let undisturbed = process.paused.is_none() && truth.undisturbed_since(to, now - CLEAR);
-                let is_connected = undisturbed
-                    && truth.lists_since(from, to, now - CLEAR)
-                    && truth.lists_since(to, from, now - CLEAR)
-                    && truth.connected_since(world, from, to, now - CLEAR);
+                let undisturbed = truth.undisturbed_since(world, to, now - CLEAR);
+                let lists = |node: NodeIndex, other: NodeIndex| {
+                    let node = world.process(node).node();
+                    node.is_some_and(|node| node.member(world.process(other).id).is_some())
+                };
+                let is_connected =
+                    is_calm && world.process(from).is_live() && lists(from, to) && lists(to, from);
                 check!(
                     LostMessageIsReported.unless(!is_connected),
                     channel.unreported_loss.is_none_or(|at| at > now - CLEAR),
@@ -176,7 +157,7 @@ impl Observer for Messaging {
                     .items
                     .iter()
                     .flatten()
-                    .find(|item| item.acknowledged.is_some())
+                    .find(|item| item.is_acknowledged)
                     .map(|item| item.op);
                 check!(
                     AcknowledgedMessageArrives.unless(is_excused),
@@ -224,8 +205,6 @@ impl Messaging {
         Self {
             truth,
             states: Vec::new(),
-            unread: BTreeMap::new(),
-            read_since: BTreeMap::new(),
             overdue_interval: Interval::new(Duration::from_millis(250)),
         }
     }
@@ -240,39 +219,21 @@ impl Messaging {
                 to,
                 payload,
                 deadline,
-                result,
-            } => self.on_send(world, node, *to, payload, *deadline, result.map(Op::Send)),
+                result: Ok(id),
+            } => self.on_send(world, node, *to, payload, *deadline, Op::Send(*id)),
             Command::Request {
                 to,
                 payload,
                 deadline,
-                result,
-            } => self.on_send(world, node, *to, payload, *deadline, result.map(Op::Request)),
-            Command::Reply { to, payload, result } => self.on_reply(node, *to, payload, *result),
-            Command::Ignore(to) => {
-                self.state(node).unanswered.remove(to);
-                Ok(())
-            }
-            Command::CancelSend(id) => {
-                self.on_cancelled(node, Op::Send(*id));
-                Ok(())
-            }
-            Command::CancelRequest(id) => {
-                self.on_cancelled(node, Op::Request(*id));
-                Ok(())
-            }
-            Command::Lock { .. }
-            | Command::Unlock { .. }
-            | Command::ReadRun { .. }
-            | Command::ListRuns { .. }
-            | Command::FinishRun { .. }
-            | Command::StopRenewing { .. }
-            | Command::SetLockTtl { .. }
-            | Command::ListLocks { .. }
-            | Command::RevokeLock { .. }
-            | Command::WatchLock { .. }
-            | Command::Leave => Ok(()),
+                result: Ok(id),
+            } => self.on_send(world, node, *to, payload, *deadline, Op::Request(*id)),
+            Command::Reply { to, payload, result } => return self.on_reply(node, *to, payload, *result),
+            Command::Ignore(to) => _ = self.state(node).unanswered.remove(to),
+            Command::CancelSend(id) => self.on_cancelled(node, Op::Send(*id)),
+            Command::CancelRequest(id) => self.on_cancelled(node, Op::Request(*id)),
+            _ => {}
         }
+        Ok(())
     }
 
     fn on_send(
@@ -282,39 +243,12 @@ impl Messaging {
         to: Target,
         payload: &Bytes,
         deadline: Option<Instant>,
-        result: Result<Op, SendRefusal>,
-    ) -> Result<(), String> {
+        op: Op,
+    ) {
         let process = world.process(node);
         let Some(core_node) = process.node() else {
-            return Ok(());
+            return;
         };
-        let max = process.config.max_message_size;
-        let op = match result {
-            Ok(op) => op,
-            Err(error) => {
-                let is_correct = match error {
-                    SendRefusal::TooLarge {
-                        size,
-                        max: reported_max,
-                    } => size == payload.len() && reported_max == max && size > max,
-                    SendRefusal::UnknownPeer(peer) => core_node.member(peer).is_none(),
-                    SendRefusal::Leaving => process.leaving.is_some() || process.ended.is_some(),
-                    _ => true,
-                };
-                return check!(
-                    MessageIsRefusedForReason,
-                    is_correct,
-                    "{node} refuses a message of {} bytes for a wrong reason: {error}",
-                    payload.len()
-                );
-            }
-        };
-        check!(
-            MessageIsValid,
-            payload.len() <= max && process.leaving.is_none(),
-            "{node} accepts a message of {} bytes; at most {max} are allowed, and none while it leaves",
-            payload.len()
-        )?;
         let (held, targets) = match to {
             Target::Node(peer) => (false, vec![peer]),
             Target::All if core_node.has_quorum() || core_node.quorum_size() == 0 => {
@@ -338,7 +272,7 @@ impl Messaging {
             payload: payload.clone(),
             sent_at: world.now(),
             deadline,
-            acknowledged: None,
+            is_acknowledged: false,
         };
         for target in targets.iter().filter_map(|&id| world.find(id)) {
             state.dispatch(target, to == Target::All, item.clone());
@@ -351,20 +285,13 @@ impl Messaging {
             op,
             Pending {
                 payload: payload.clone(),
-                to: match to {
-                    Target::Node(peer) => Some(peer),
-                    Target::All => None,
-                },
-                sent_at: world.now(),
                 deadline,
                 open_targets: (!held).then_some(targets),
                 skipped: Vec::new(),
                 replies: Vec::new(),
-                had_quorum: !held,
                 cancelled: false,
             },
         );
-        Ok(())
     }
 
     /// Events that were queued before the cancellation may still follow until the node settles.
@@ -392,7 +319,7 @@ impl Messaging {
             return Ok(());
         }
         let (caller, request) = require!(
-            ReplyNeedsOpenRequest,
+            ReplyFitsRequest,
             request_source,
             "{node} accepts a reply to a request that is not open: answered before, or never delivered to its application"
         )?;
@@ -435,10 +362,7 @@ impl Messaging {
             }
             Event::Cluster(ClusterEvent::MemberLeft { member, reason }) => {
                 if let Some(other) = world.find(member.id) {
-                    let now = world.now();
-                    let channel = self.state(node).channel(other);
-                    channel.removed_receiver = Some(now);
-                    channel.is_absent = *reason != LeaveReason::Left;
+                    self.state(node).channel(other).is_absent = *reason != LeaveReason::Left;
                     self.state(other).channel(node).removed_by_receiver = true;
                     if *reason == LeaveReason::Left {
                         self.state(node)
@@ -468,14 +392,12 @@ impl Messaging {
                 continue;
             };
             pending.open_targets = Some(members.clone());
-            pending.sent_at = world.now();
-            pending.had_quorum = true;
             let item = Item {
                 op,
                 payload: pending.payload.clone(),
-                sent_at: pending.sent_at,
+                sent_at: world.now(),
                 deadline: pending.deadline,
-                acknowledged: None,
+                is_acknowledged: false,
             };
             for target in members.iter().filter_map(|&id| world.find(id)) {
                 state.dispatch(target, true, item.clone());
@@ -497,7 +419,7 @@ impl Messaging {
             )
         };
         let from = require!(
-            MessageHasSender,
+            MessageArrivesOnceInOrder,
             world.find(message.from).filter(|&from| from != node),
             "{}",
             violation(", which is not another process")
@@ -539,8 +461,8 @@ impl Messaging {
         for _ in 0..=position {
             if let Some(passed) = received.replace(channel.items[queue].pop_front()).flatten() {
                 check!(
-                    AcknowledgedMessageIsNotSkipped.unless(order_unknown || channel.removed_by_receiver),
-                    passed.acknowledged.is_none(),
+                    AcknowledgedMessageArrives.unless(order_unknown || channel.removed_by_receiver),
+                    !passed.is_acknowledged,
                     "{}",
                     violation(&format!(
                         ", before {:?}, which was sent earlier and acknowledged",
@@ -568,7 +490,7 @@ impl Messaging {
             // The receiver learns the remaining time, so a delay of that datagram makes its deadline later.
             let is_given_up = !order_unknown
                 && clock(from).saturating_since(deadline) > LATE
-                && self.truth.borrow().connected_since(world, from, node, sent_at);
+                && self.truth.borrow().disturbed_until(world) < sent_at;
             let before_deadline =
                 !is_given_up && message.deadline.is_some_and(|deadline| deadline > clock(node));
             let previous = self.state(node).unanswered.insert(to, (from, Some(id)));
@@ -578,7 +500,12 @@ impl Messaging {
                 "{}",
                 violation(", after its deadline")
             )?;
-            check!(RequestArrivesOnce, previous.is_none(), "{}", violation(" twice"))?;
+            check!(
+                MessageArrivesOnceInOrder,
+                previous.is_none(),
+                "{}",
+                violation(" twice")
+            )?;
         }
         Ok(())
     }
@@ -595,12 +522,8 @@ impl Messaging {
             .iter_mut()
             .filter_map(|state| state.channels.get_mut(&node))
         {
-            // `removed_receiver` and `removed_by_receiver` stay, because the last datagram of the stopped process may
-            // be in transit.
             *channel = Channel {
                 order_unknown: true,
-                removed_receiver: channel.removed_receiver,
-                removed_by_receiver: channel.removed_by_receiver,
                 ..Channel::default()
             };
         }

@@ -2,20 +2,30 @@
 //!
 //! A rule that never applies checks nothing, and a rule that is mostly excused checks little. `quorate-sim coverage`
 //! shows both. An excuse has to follow from the true history, never from a verdict of the node that is checked.
+//!
+//! No rule has an excuse for an [exotic](crate::FaultKind::is_exotic) fault, unless `docs/design/safety.md` states that
+//! exception. A rule that would need such an excuse is listed under `ordinary`, and is off in exotic runs.
 
 use crate::report::RuleCount;
 use crate::world::{NodeIndex, World};
 use std::cell::Cell;
 use std::collections::BTreeMap;
 
-/// Returns the content of an `Option` that a rule requires, or else the message with the name of the rule.
+/// Returns the rule with this name, or the value of this expression.
+macro_rules! rule {
+    ($rule:expr) => {{
+        #[allow(unused_imports, reason = "the rule can be a variable")]
+        use $crate::checkers::rules::Rule::*;
+        let rule: $crate::checkers::rules::Rule = $rule;
+        rule
+    }};
+}
+
+/// Returns the content of an `Option` that a rule requires, or else the message with the name of the rule. This also
+/// applies in exotic runs, because the checker cannot go on without that content.
 macro_rules! require {
     ($rule:expr, $option:expr, $($message:tt)+) => {{
-        let rule: $crate::checkers::rules::Rule = {
-            #[allow(unused_imports, reason = "the rule can be a variable")]
-            use $crate::checkers::rules::Rule::*;
-            $rule
-        };
+        let rule = rule!($rule);
         match rule.apply($option) {
             Some(content) => Ok(content),
             None => Err(format!("{rule:?}: {}", format_args!($($message)+))),
@@ -26,119 +36,129 @@ macro_rules! require {
 /// Checks a rule, which can have an excuse: `check!(Name.unless(is_excused), holds, "message")`.
 macro_rules! check {
     ($rule:ident.unless($is_excused:expr), $($rest:tt)+) => {
-        match $crate::checkers::rules::Rule::$rule.is_excused($is_excused) {
+        match rule!($rule).is_excused($is_excused) {
             true => Ok(()),
             false => check!($rule, $($rest)+),
         }
     };
-    ($rule:expr, $holds:expr, $($message:tt)+) => {
-        require!($rule, bool::then_some($holds, ()), $($message)+)
-    };
+    ($rule:expr, $holds:expr, $($message:tt)+) => {{
+        let holds: bool = $holds;
+        match rule!($rule) {
+            rule if rule.is_off() => Ok(()),
+            rule => require!(rule, holds.then_some(()), $($message)+),
+        }
+    }};
 }
 
 macro_rules! rules {
-    ($($name:ident,)+) => {
+    (always { $($always:ident,)+ } ordinary { $($ordinary:ident,)+ }) => {
         /// A rule of the checkers, of the calm phase, or of the built-in program.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-        pub(crate) enum Rule { $($name,)+ }
+        pub(crate) enum Rule { $($always,)+ $($ordinary,)+ }
 
-        const NAMES: &[&str] = &[$(stringify!($name),)+];
+        const NAMES: &[&str] = &[$(stringify!($always),)+ $(stringify!($ordinary),)+];
+        /// Number of the first rule that applies only in ordinary runs.
+        const FIRST_ORDINARY: usize = [$(Rule::$always,)+].len();
     };
 }
 
 rules! {
-    // program
-    RecoveredNodeIsHealthy, HandleKnowsMembers, WatchIsCurrent, RevocationReachesHolder, DroppedLockReachesWaiter,
-    RunIsDoneOnce, PlannedRunIsDoneOrReported, ShardHasOneWorker, ReplyComesFromHandler, ShardsEvenOut,
-    GaugesReturnToZero, WorkersFitCapacity, RequestRunsAtMostOnce, RefusedRequestDoesNotRun, TopicKeepsOrder,
-    AllLocksAreHeld, WorkStopsWithLease, LeaseIsConsistent, ReleaseEndsLease, LeaderKnowsItsLease,
-    SkippedRunHasSucceeded, PagesObeyFilter, HandlerRunsUnderLease, EachNodeAnswersOnce, LoopEndsOnlyAtShutdown,
-    ClosedNodeRefuses, BurstIsAnswered, CountersMatchEvents, OutcomeIsRecorded, RequestWaitsForState,
-    ReturnedWorkResumesAfterPause, CallTakesItsTime, ListShowsRequests, ErrorNamesCause, LeaseFollowsTtl,
-    // bounds
-    DatagramFits, NoBusyTimer, TimerIsOnTime, WakeUpsAreBounded, DatagramsAreBounded, TimerFires, CountersRise,
-    DatagramsAreCounted,
-    // consensus
-    ObserversHaveNoLog, WaiterKeepsItsPlace, ObserversHaveNoSeat, ConflictIsReal, GroupYieldsToHigherRank,
-    ReplicaIdRises, TokenFloorRises, ReplicaKeepsItsGroup, TermAndCommitRise, OneVotePerTerm,
-    OlderGroupCommitsNothing, OlderGroupCompletesNoRound, TokensRiseAcrossGroups, LeaderHearsQuorum,
-    QuorumStaysWhenSeatIsEmptied, RoundsNeedBootstrap, ElectionNeedsPreVotes, AbandonNeedsNewQuorum,
-    BootstrapGetsItsTime, BootstrapWaitsForAllVoters, VoteNeedsCampaign, VoteNeedsLongerLog, TokensBeginAtWallClock,
-    TokensBeginAboveFloors, BootstrapNeedsAgreement, SeatIsReal, SeatNeedsCaughtUpLearner, EmptiedSeatHasSuccessor,
-    CreatorLeadsFirst, OneBootstrapPerGroup, SeatsAreInRange, OnlySeatsLead, OneLeaderPerTerm, LeaderHasVotes,
-    LeaderHasCommittedEntries, CommitIsInLog, SnapshotIsCommitted, CommittedEntriesStay, CommitNeedsQuorum,
-    LogIsWellFormed, StateFollowsLog, TableFollowsLog, SnapshotRestoresTable, SeatsFollowLog, LogsMatch,
-    OneSeatPerName, OneSeatChangeAtATime, SeatChangeNeedsOwnTerm, GroupWaitsForGrace, EffectFitsChange,
-    TableShowsChange, QueueIsServedInOrder,
-    // locks
-    LockIdIsKnown, LockIdIsNew, WarningIsInLastThird, StopIsWithinLease, LeaseIsNotLostEarly, LossIsOnTime,
-    LocalLeaseEndsFirst, ReleaseIsReported, LeaseFitsRequest, GrantIsCommitted, GrantFitsRequest,
-    TokenIsReportedOnce, RenewalExtendsValidLease, OlderGroupHasNoLease, HoldersFitCapacity, TokensRise,
-    AbandonStopsHolders, FirstLeaseIsShort, LeaderOutlastsHolder, ListObeysFilter,
-    ListIsComplete, QueryHasOneAnswer, QueryFailsForReason, QueryEndsInTime, AnswerFitsQuery,
-    ConfirmedReleaseIsCommitted, RevocationIsTrue, ListedHolderIsReal, ListIsLinearizable, ListIsSorted,
-    RequestIsRefusedForReason, RequestIsValid, RequestFailsForReason, RequestHasOneOutcome, FenceAdmitsHolder,
-    FenceRefusesEarlierGrant, RequestTimesOutAtDeadline, NoQuorumIsTrue, IsolationIsReported, FreeLockReachesWaiter,
-    TableIsBounded, RequestEndsInTime, LeavingEndsRequests, TableForgetsLeavers, TableForgetsUnusedLocks,
-    WatcherKnowsState,
-    // progress
-    OperationKeepsSending, OperationIsAnsweredAtOnce,
-    // membership
-    NoEventAfterLeaving, ReadyIsReportedOnce, QuarantineIsConsistent, MemberIsReal, MemberIsCompatible,
-    JoinsAndDeparturesAlternate, LeaverStaysAway, ReturnNeedsHigherIncarnation, IncarnationRises, GoodbyeIsReal,
-    ReplacementIsReal, ReplacedMemberHasEnded, QuorumEventIsTrue, QuarantineNeedsOtherSettings,
-    IsolatedNodeForgetsMembers, QuorumChangeIsReported, MemberHasSource, GoodbyeIsNoFailure, ReachableMemberStays,
-    PauseIsNoEvidence, FailureNeedsIndirectProbes, LeavingNeedsRequest, LeavingSaysGoodbye, LeavingEndsWithAcks,
-    LeavingEndsInTime, FinalListIsExact, OldKeyIsUnused, FailureIsDetectedInTime, ListMatchesEvents,
-    AddressFollowsMove, FinalDetailsAreTrue, ReadyIsInTime, ReadyNodeListsAll,
-    // messaging
-    LostMessageIsReported, AcknowledgedMessageArrives, MessageIsRefusedForReason, MessageIsValid,
-    ReplyNeedsOpenRequest, MessageHasSender, MessageArrivesOnceInOrder, AcknowledgedMessageIsNotSkipped,
-    ExpiredRequestIsDropped, RequestArrivesOnce, OneOutcomePerTarget, DeliveryFailsForReason, ReplyFitsRequest,
-    MessageArrivesOnGoodPath, OutcomeIsInTime,
-    // premises
-    ReplicaAdoptsHigherTerm, BootstrapVoteNeedsRequest, VoteNeedsBootstrap, VoteNeedsRequest, AckNeedsOfferedRound,
-    AckNeedsStoredEntry, LeaderCountsOnlyAnswers, RoundNeedsQuorum, LeaderServesInOwnTerm,
-    ElectionNeedsReceivedVotes, BootstrapNeedsReceivedVotes, BootstrapRespectsReceivedFloors,
-    FloorIsAboveKnownTokens, LeaseAnswersCall, GrantNeedsLaterQuorum, RenewalNeedsLaterRound,
-    EndedLeaseIsNotRenewed, QueueGrantIsShort, RepeatedGrantIsShort, LeaseIsWithinCommittedTtl,
-    LeaderCoversPromises, LeaseExpiresAfterPromises, OnlyLeaverLosesLocks, LeaseNeedsReply,
-    // promises
-    PromisesFitCapacity,
-    // runs
-    WitnessKeepsRuns, RunIsReadUnderLock, RunIsNotInvented, RunIsNotRepeated, RunIsNotEarly,
-    // session
-    OnlyAuthenticDatagramsOpen, DatagramOpensOnlyAtRecipient, DatagramOpensOnce, AuthenticDatagramIsNotForged,
-    NewDatagramIsNotReplayed, AddressIsProvedFirst, UnknownKeyIsReportedRarely, SessionIsRekeyed,
-    HandshakesAreBounded, StaleChallengeIsRefused,
-    // standby
-    PromotionIsStoredFirst, QuorumIncludesStandby, StandbyIsNamedInRenewal, OnlyNamedStandbyIsPromoted,
-    PromotionBeginsLaterTerm,
-    // timers
-    BrokenSessionIsReplaced, PartnerGetsHeartbeats, MemberKeepsSending,
-    // usage
-    NumbersArePlausible, HalfOpenSessionExpires, MemoryIsBounded,
-    // witness
-    RecordIsWellFormed, RecordIsWrittenOnce, WriteFollowsRead, ReleaseNeedsEmptyTable, MandateNeedsWrite,
-    MandateFitsWrite, TokensStayBelowCeiling, LeaseFitsMandate, EmptyWitnessNeedsWait, CeilingRises,
-    TakeoverWaitsForHold, TakeoverRaisesCeiling, RenewalKeepsGroupAndTerm, HoldCoversLeases,
-    // calm
-    RecoveryLasts, VotersLearnCommits, MembersFindEachOther, ProgramEndsInCalm, ProgramWorksInCalm,
-    DriverReturnsToIdle, OperationsWorkInCalm, OperationsEndInCalm, StatusIsTrue, GroupOpensInTime,
-    PauseWhenLeaderLeaves, PauseWhenWitnessIsTroubled, PauseWithHintOfTwo, PauseWhenOneOfTwoEnds,
-    PauseWhenLeaderFails, PauseWithHint, PauseWhenFollowerEnds, PauseWhenOneLinkIsCut, PauseWithoutOptionalFrames,
-    PauseWhenFramesAreRepeated, PauseOfConnectedMajority, LeavingIsQuick, RestartedVoterGetsSeat,
-    LeaderOutlastsFaultOfOthers, HolderKeepsLock, RestartFormsGroup, NewGroupOpensAfterGrace, ThroughputFitsPath,
-    CalmWorkIsBounded, ProblemNamesCause, ServedMemberHasNoProblem, ForecastIsTrue, LocksOutlastWitness,
-    LocksReturnWithWitness, WitnessLoadIsLow, LossCostsRoundTrips,
+    always {
+        // promises
+        PromisesFitCapacity,
+        // consensus
+        ObserversHaveNoLog, ObserversHaveNoSeat, ReplicaIdRises, TokenFloorRises, ReplicaKeepsItsGroup,
+        TermAndCommitRise, OneVotePerTerm, OlderGroupCommitsNothing, OlderGroupCompletesNoRound,
+        TokensRiseAcrossGroups, RoundsNeedBootstrap, VoteNeedsCampaign, VoteNeedsLongerLog, TokensBeginAtWallClock,
+        TokensBeginAboveFloors, BootstrapNeedsAgreement, SeatIsReal, SeatNeedsCaughtUpLearner, CreatorLeadsFirst,
+        OneBootstrapPerGroup, SeatsAreInRange, OnlySeatsLead, OneLeaderPerTerm, LeaderHasVotes,
+        LeaderHasCommittedEntries, CommitIsInLog, SnapshotIsCommitted, CommittedEntriesStay, CommitNeedsQuorum,
+        LogIsWellFormed, StateFollowsLog, TableFollowsLog, SnapshotRestoresTable, SeatsFollowLog, LogsMatch,
+        OneSeatPerName, OneSeatChangeAtATime, SeatChangeNeedsOwnTerm, GroupWaitsForGrace, EffectFitsChange,
+        TableShowsChange, QueueIsServedInOrder,
+        // premises
+        ReplicaAdoptsHigherTerm, BootstrapVoteNeedsRequest, VoteNeedsBootstrap, VoteNeedsRequest,
+        AckNeedsOfferedRound, AckNeedsStoredEntry, LeaderCountsOnlyAnswers, RoundNeedsQuorum, LeaderServesInOwnTerm,
+        ElectionNeedsReceivedVotes, BootstrapNeedsReceivedVotes, BootstrapRespectsReceivedFloors,
+        FloorIsAboveKnownTokens, LeaseAnswersCall, GrantNeedsLaterQuorum, RenewalNeedsLaterRound,
+        EndedLeaseIsNotRenewed, QueueGrantIsShort, RepeatedGrantIsShort, LeaseIsWithinCommittedTtl,
+        LeaderCoversPromises, LeaseExpiresAfterPromises, OnlyLeaverLosesLocks, LeaseNeedsReply,
+        // witness
+        RecordIsWellFormed, RecordIsWrittenOnce, WriteFollowsRead, ReleaseNeedsEmptyTable, MandateNeedsWrite,
+        MandateFitsWrite, TokensStayBelowCeiling, LeaseFitsMandate, EmptyWitnessNeedsWait, CeilingRises,
+        TakeoverWaitsForHold, TakeoverRaisesCeiling, RenewalKeepsGroupAndTerm, HoldCoversLeases,
+        // standby
+        PromotionIsStoredFirst, QuorumIncludesStandby, StandbyIsNamedInRenewal, OnlyNamedStandbyIsPromoted,
+        PromotionBeginsLaterTerm,
+        // runs
+        WitnessKeepsRuns, RunIsReadUnderLock, RunIsNotInvented, RunIsNotRepeated, RunIsNotEarly,
+        // locks
+        RequestHasOneOutcome, GrantIsCommitted, GrantFitsRequest, LeaseFitsRequest, RenewalExtendsValidLease,
+        StopIsWithinLease, LeaseIsNotLostEarly, LossIsOnTime, LocalLeaseEndsFirst, OlderGroupHasNoLease,
+        HoldersFitCapacity, TokensRise, FenceRefusesEarlierGrant, AbandonStopsHolders, FirstLeaseIsShort,
+        LeaderOutlastsHolder, ConfirmedReleaseIsCommitted, RevocationIsTrue, ListedHolderIsReal, ListObeysFilter,
+        TableForgetsUnusedLocks,
+        // membership
+        NoEventAfterLeaving, JoinsAndDeparturesAlternate, MemberIsCompatible, GoodbyeIsReal, QuorumEventIsTrue,
+        ListMatchesEvents, FinalListIsExact, OldKeyIsUnused,
+        // messaging
+        MessageArrivesOnceInOrder, AcknowledgedMessageArrives, OneOutcomePerTarget, ReplyFitsRequest,
+        // session
+        OnlyAuthenticDatagramsOpen, DatagramOpensOnce, HandshakesAreBounded,
+        // bounds and usage
+        DatagramFits, DatagramsAreBounded, NoBusyTimer, MemoryIsBounded, NumbersArePlausible,
+        // calm
+        MembersFindEachOther, GroupOpensInTime, OperationsWorkInCalm, RecoveryLasts, VotersLearnCommits,
+        // program
+        WorkersFitCapacity,
+    }
+    ordinary {
+        // locks
+        RequestEndsInTime, WaiterKeepsItsPlace, FreeLockReachesWaiter, ListIsComplete, ListIsLinearizable,
+        WatcherKnowsState,
+        // membership
+        MemberIsReal, LeaverStaysAway, LeavingEndsInTime,
+        // messaging
+        OutcomeIsInTime, ExpiredRequestIsDropped, LostMessageIsReported,
+        // session
+        DatagramOpensOnlyAtRecipient,
+        // calm
+        StatusIsTrue, ProgramEndsInCalm, ProgramWorksInCalm, DriverReturnsToIdle,
+        PauseWhenLeaderLeaves, PauseWhenWitnessIsTroubled, PauseWithHintOfTwo, PauseWhenOneOfTwoEnds,
+        PauseWhenLeaderFails, PauseWithHint, PauseWhenFollowerEnds, PauseWhenOneLinkIsCut, PauseWithoutOptionalFrames,
+        PauseWhenFramesAreRepeated, PauseOfConnectedMajority, LeavingIsQuick, RestartedVoterGetsSeat,
+        LeaderOutlastsFaultOfOthers, HolderKeepsLock, RestartFormsGroup, NewGroupOpensAfterGrace, ThroughputFitsPath,
+        CalmWorkIsBounded, ProblemNamesCause, ServedMemberHasNoProblem, ForecastIsTrue, LocksOutlastWitness,
+        LocksReturnWithWitness, WitnessLoadIsLow, LossCostsRoundTrips,
+        // program
+        RecoveredNodeIsHealthy, HandleKnowsMembers, WatchIsCurrent, RevocationReachesHolder, DroppedLockReachesWaiter,
+        RunIsDoneOnce, PlannedRunIsDoneOrReported, ShardHasOneWorker, ReplyComesFromHandler, ShardsEvenOut,
+        GaugesReturnToZero, RequestRunsAtMostOnce, RefusedRequestDoesNotRun, TopicKeepsOrder,
+        AllLocksAreHeld, WorkStopsWithLease, LeaseIsConsistent, ReleaseEndsLease, LeaderKnowsItsLease,
+        SkippedRunHasSucceeded, PagesObeyFilter, HandlerRunsUnderLease, EachNodeAnswersOnce, LoopEndsOnlyAtShutdown,
+        ClosedNodeRefuses, BurstIsAnswered, CountersMatchEvents, OutcomeIsRecorded, RequestWaitsForState,
+        ReturnedWorkResumesAfterPause, CallTakesItsTime, ListShowsRequests, ErrorNamesCause, LeaseFollowsTtl,
+    }
 }
 
 thread_local! {
     /// How often each rule applied and was excused. A run stays on one thread.
     static COUNTS: [[Cell<u64>; 2]; NAMES.len()] = const { [const { [Cell::new(0), Cell::new(0)] }; NAMES.len()] };
+    /// Whether the run on this thread has become exotic.
+    static IS_EXOTIC: Cell<bool> = const { Cell::new(false) };
+}
+
+/// Switches the rules for ordinary runs off or on, for the run on this thread.
+pub(crate) fn set_exotic(is_exotic: bool) {
+    IS_EXOTIC.set(is_exotic);
 }
 
 impl Rule {
+    /// Returns whether this rule applies only in ordinary runs, and the present run is exotic.
+    pub(crate) fn is_off(self) -> bool {
+        self as usize >= FIRST_ORDINARY && IS_EXOTIC.get()
+    }
+
     /// Counts that this rule applies to a value.
     pub(crate) fn apply<T>(self, value: T) -> T {
         COUNTS.with(|counts| counts[self as usize][0].update(|count| count + 1));
@@ -147,7 +167,9 @@ impl Rule {
 
     /// Counts an excuse if there is one, and returns whether there is one.
     pub(crate) fn is_excused(self, is_excused: bool) -> bool {
-        COUNTS.with(|counts| counts[self as usize][1].update(|count| count + u64::from(is_excused)));
+        if is_excused && !self.is_off() {
+            COUNTS.with(|counts| counts[self as usize][1].update(|count| count + 1));
+        }
         is_excused
     }
 }
@@ -193,6 +215,15 @@ pub(crate) fn with_hosts(world: &World, message: String) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_ordinary_rule_is_off_when_run_is_exotic() {
+        for is_exotic in [true, false] {
+            set_exotic(is_exotic);
+            assert_eq!(check!(RequestEndsInTime, false, "late").is_ok(), is_exotic);
+            assert!(check!(WorkersFitCapacity, false, "two workers").is_err());
+        }
+    }
 
     #[test]
     fn rule_is_counted_and_named() {

@@ -1,4 +1,4 @@
-//! Counters of combinations: a fault that meets a process in a certain state, and two operations on one lock.
+//! Counters of combinations: a fault that meets a process in a certain state.
 
 use crate::fault::{FaultKind, HostSet};
 use crate::world::{Process, World};
@@ -26,32 +26,9 @@ const FAULTS: [[&str; 4]; 9] = product!(
     ["crash", "pause", "leave", "cut"]
 );
 
-pub(super) const OVERLAPS: [[&str; 3]; 2] =
-    product!(["ttl-changing", "stopping"], ["release", "set-ttl", "stop"]);
-
-/// An operation in progress on a held lock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Overlapped {
-    ChangingTtl,
-    Stopping,
-}
-
-/// An action on a held lock.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Overlap {
-    Release,
-    SetTtl,
-    Stop,
-}
-
 /// Returns the names of all combinations that can occur.
 pub(super) fn names() -> impl Iterator<Item = &'static str> {
-    // A holder is told to stop only once.
-    FAULTS
-        .into_iter()
-        .flatten()
-        .chain(OVERLAPS.into_iter().flatten())
-        .filter(|&name| name != "stopping+stop")
+    FAULTS.into_iter().flatten()
 }
 
 /// Returns the combinations of a fault that begins now.

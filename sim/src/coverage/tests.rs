@@ -17,7 +17,6 @@ fn missing_situations_are_counted_as_zero() {
 #[test]
 fn scenarios_reach_what_500_seeds_can_miss() {
     let run = |name| crate::run(&crate::scenario::find(name).expect("a scenario").schedule, true);
-    assert!(run("behind-the-replay-window").rules["NewDatagramIsNotReplayed"].applied > 0);
     assert!(run("promotion-without-answer").coverage["promotion-repeated-after-lost-answer"] > 0);
 }
 

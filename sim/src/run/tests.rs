@@ -174,23 +174,6 @@ fn invalid_schedules_are_refused_by_all_functions() {
     }
 }
 
-#[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
-fn message_of_maximum_size_must_arrive_in_the_calm() {
-    // The users send only requests, so the message is one of the trial.
-    let schedule = Schedule {
-        workload: Workload {
-            messages: 0,
-            ..busy(1, Vec::new()).workload
-        },
-        ..busy(1, vec![fault(40, 20, FaultKind::Unread { host: Host(1) })])
-    };
-    assert_eq!(run(&schedule, true).violation, None);
-    let _planted = crate::mutant::plant(Some("expired-requests-keep-their-bytes"));
-    let violation = run(&schedule, true).violation.expect("a violation");
-    assert!(violation.message.contains("was never delivered"), "{violation}");
-}
-
 /// Returns three voters with the built-in users, after their recovery.
 fn recovered(seed: u64) -> (Sim<Users>, Schedule) {
     let schedule = Schedule {
@@ -247,4 +230,22 @@ fn built_in_program_checks_the_api() {
     let report = run(&schedule, true);
     assert_eq!(report.violation, None);
     assert_eq!(report.coverage["program checked"], 3);
+}
+
+/// With this loss, leaders remove members and add them again, and groups meet and yield.
+const LOSSY: &str = "hosts 5
+cluster_size 0
+fast true
+chaos 30s
+messages 0
+requests 0
+locks 267
+5s +25s burst-loss from=* to=* permille=650 burst=32";
+
+#[test]
+fn best_effort_groups_break_no_rule_under_heavy_loss() {
+    for seed in 21..41 {
+        let schedule: Schedule = LOSSY.parse().expect("the schedule is valid");
+        assert_eq!(run(&Schedule { seed, ..schedule }, true).violation, None);
+    }
 }

@@ -291,6 +291,7 @@ impl Schedule {
         visit("fast", Field::Flag(&mut self.fast));
         visit("small", Field::Flag(&mut self.small));
         visit("crypto", Field::Choice(&mut self.crypto));
+        visit("seeds", Field::Flag(&mut self.seeds));
         visit("by_name", Field::Flag(&mut self.by_name));
         visit("hints", Field::Flag(&mut self.hints));
         visit("program", Field::Flag(&mut self.program));

@@ -13,7 +13,7 @@ mod service;
 mod tests;
 
 use super::{Crypto, Invalid, Kinds, MAX_CHAOS, MAX_FAULTS, MAX_HOSTS, Schedule, Workload};
-use crate::fault::{Fault, FaultKind, HostSet};
+use crate::fault::{Fault, FaultKind, HostSet, MAX_DRIFT};
 use crate::random::Random;
 use quorate_core::{Duration, MAX_CLUSTER_SIZE};
 pub(crate) use service::min_hosts;
@@ -21,20 +21,24 @@ use std::ops::RangeInclusive;
 
 /// Number of single faults after the recovery.
 const SINGLE_FAULTS: u8 = 6;
+/// With this number of allowed kinds or fewer, each kind occurs more often, and in each run.
+const FEW_KINDS: usize = 4;
 
 /// Options for drawn schedules.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Draw {
-    /// Number of hosts, a range within 1 to 64. Default 3 to 7.
+    /// Number of hosts, a range within 1 to 64. Default 2 to 7.
     pub hosts: RangeInclusive<usize>,
-    /// Duration of the faults and the load, at most 24 h. Default 2 minutes.
+    /// Duration of the faults and the load, at most 24 h. Default 2 minutes. The chaos of a schedule is longer by its
+    /// `max_ttl`, because the first start waits that long for locks.
     pub chaos: Duration,
-    /// Kinds of faults that may occur. Default all. With 4 kinds or fewer, each occurs more often.
+    /// Kinds of faults that may occur. Default all. With 4 kinds or fewer, each occurs more often, and
+    /// [exotic](FaultKind::is_exotic) faults can occur in each run.
     pub kinds: Kinds,
     /// Datagrams per thousand that are lost on all links during the whole chaos, in addition to all faults. At most
     /// 1,000. Default `None`.
     pub loss: Option<u16>,
-    /// Whether there are more voters than seats. This breaks the assumption under which groups bootstrap: two groups
+    /// Whether each run has more voters than seats. This breaks the assumption under which groups bootstrap: two groups
     /// may work at the same time, and nothing is guaranteed between them. Default `false`.
     pub beyond: bool,
 }
@@ -42,7 +46,7 @@ pub struct Draw {
 impl Default for Draw {
     fn default() -> Self {
         Self {
-            hosts: 3..=7,
+            hosts: 2..=7,
             chaos: Duration::from_secs(120),
             kinds: Kinds::ALL,
             loss: None,
@@ -85,50 +89,52 @@ impl Schedule {
     /// Draws the schedule of a seed. The same seed and options give the same schedule. Options that [`Draw::validate`]
     /// refuses are changed to the nearest allowed values.
     ///
-    /// In two minutes a run has about 30 faults. A third of them affect only one type of frame, and a quarter are
+    /// In two minutes a run has about 50 faults. A fifth of them affect only one type of frame, and a quarter are
     /// [aimed](Fault::on). Of the others, a run leaves out each kind with probability 1/2. One run in 16 has hardly any
     /// of them, and one in 16 has several times as many. One in 8 also has crashes of several hosts at the same time.
     ///
-    /// All faults end no later than the chaos. Unless [`Draw::beyond`] is set, there are never more living voters than
-    /// fixed seats. Three runs in eight have a witness, and a platform that scales and replaces their members. A third
-    /// of these runs begin with two voters, so that the group has a standby.
+    /// Seven runs in eight are *ordinary*. Two thirds of these have a witness, and a platform that scales and replaces
+    /// their members. Of the runs with a witness, half have no seeds, and half begin with two voters. One run in eight is
+    /// *exotic*: it can have [exotic faults](FaultKind::is_exotic), best-effort locks, or more voters than seats.
+    ///
+    /// All faults end no later than the chaos.
     pub fn draw(seed: u64, options: &Draw) -> Self {
-        let high = (*options.hosts.end()).clamp(1, MAX_HOSTS);
-        let low = (*options.hosts.start()).clamp(1, high);
-        let hosts = Random::new(seed, "hosts", 0).between(low as u64, high as u64) as usize;
-        let mut observers = draw_observers(seed, hosts);
-        let cluster_size = draw_cluster_size(seed, hosts - observers, options.beyond);
-        let witness = cluster_size == 0 && !Random::new(seed, "witness-setting", 0).one_in(4);
-        if witness && hosts >= 2 && !options.beyond && Random::new(seed, "two voters", 0).one_in(3) {
-            observers = hosts - 2;
-        }
+        let one_in = |times, purpose| Random::new(seed, purpose, 0).one_in(times);
+        let is_exotic = options.beyond || one_in(8, "exotic");
+        let setting = Setting::draw(seed, is_exotic, options.beyond);
+        let witness = setting == Setting::Witness;
+        let (hosts, observers) = draw_hosts(seed, &options.hosts, witness && one_in(2, "two voters"));
+        let cluster_size = setting.draw_cluster_size(seed, hosts - observers);
+        let max_ttl = draw_max_ttl(seed);
+        let has_single_faults = options.kinds == Kinds::ALL && !is_exotic;
         let mut schedule = Self {
             seed,
             hosts,
             observers,
             cluster_size,
-            voters: cluster_size > 0 && Random::new(seed, "voters", 0).one_in(3),
-            witness,
-            max_ttl: draw_max_ttl(seed, options.beyond),
-            fast: Random::new(seed, "fast", 0).one_in(2),
-            small: Random::new(seed, "small", 0).one_in(4),
-            crypto: match Random::new(seed, "crypto", 0).one_in(16) {
+            voters: cluster_size > 0 && one_in(3, "voters"),
+            // More voters than a fixed group can have need a witness.
+            witness: cluster_size == 0 && setting != Setting::BestEffort,
+            max_ttl,
+            fast: one_in(2, "fast"),
+            small: one_in(4, "small"),
+            crypto: match one_in(16, "crypto") {
                 true => Crypto::Real,
                 false => Crypto::Simulated,
             },
-            by_name: witness || !Random::new(seed, "by_name", 0).one_in(4),
-            hints: Random::new(seed, "hints", 0).one_in(2),
-            program: Random::new(seed, "program", 0).one_in(4),
-            single_faults: if options.kinds == Kinds::ALL {
-                SINGLE_FAULTS
-            } else {
-                0
-            },
-            chaos: options.chaos.min(MAX_CHAOS),
+            seeds: !witness || one_in(2, "seeds"),
+            by_name: witness || !one_in(4, "by_name"),
+            hints: one_in(2, "hints"),
+            program: one_in(4, "program"),
+            single_faults: if has_single_faults { SINGLE_FAULTS } else { 0 },
+            chaos: options.chaos.saturating_add(max_ttl).min(MAX_CHAOS),
             workload: draw_workload(seed, hosts),
             faults: Vec::new(),
         };
-        schedule.faults = schedule.draw_faults(options);
+        schedule.faults = schedule.draw_faults(options.kinds);
+        if !is_exotic && options.kinds.len() > FEW_KINDS {
+            schedule.faults = schedule.faults.into_iter().filter_map(as_ordinary).collect();
+        }
         if let Some(permille) = options.loss {
             let (from, to) = (HostSet::ALL, HostSet::ALL);
             let permille = permille.min(1000);
@@ -142,8 +148,7 @@ impl Schedule {
         schedule
     }
 
-    fn draw_faults(&self, options: &Draw) -> Vec<Fault> {
-        let allowed = options.kinds;
+    fn draw_faults(&self, allowed: Kinds) -> Vec<Fault> {
         let mut present = Kinds::NONE;
         for name in FaultKind::NAMES {
             if Random::new(self.seed, name, u64::MAX).one_in(2) {
@@ -160,10 +165,10 @@ impl Schedule {
             _ => 1000,
         };
         // With few allowed kinds, a run would have too few faults.
-        let boost = 8 / allowed.len().clamp(1, 8) as u64;
+        let boost = (2 * FEW_KINDS / allowed.len().clamp(1, 2 * FEW_KINDS)) as u64;
         let moments = self.draw_moments();
         let mut faults = combinations::draw(self);
-        if options.beyond {
+        if self.has_surplus_voters() {
             for fault in combinations::draw_initial_split(self) {
                 if faults.iter().all(|other| !excludes(&fault, other)) {
                     faults.push(fault);
@@ -197,6 +202,10 @@ impl Schedule {
         // the schedule would change.
         faults.retain(|fault| allowed.contains(fault.kind.name()));
         faults
+    }
+
+    fn has_surplus_voters(&self) -> bool {
+        (1..self.hosts - self.observers).contains(&usize::from(self.cluster_size))
     }
 
     /// Draws moments at which several faults begin together, because these find more bugs than single faults.
@@ -238,35 +247,82 @@ impl Schedule {
     }
 }
 
-fn draw_observers(seed: u64, hosts: usize) -> usize {
-    let mut random = Random::new(seed, "observers", 0);
-    if random.one_in(4) {
-        random.between(1, 2).min(hosts as u64 - 1) as usize
+/// The setting for locks of a run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Setting {
+    Witness,
+    /// As many fixed seats as voters.
+    FixedSeats,
+    /// Fewer fixed seats than voters.
+    SurplusVoters,
+    BestEffort,
+}
+
+impl Setting {
+    fn draw(seed: u64, is_exotic: bool, beyond: bool) -> Self {
+        let choices: &[Self] = if beyond {
+            &[Self::SurplusVoters]
+        } else if is_exotic {
+            &[
+                Self::Witness,
+                Self::FixedSeats,
+                Self::SurplusVoters,
+                Self::BestEffort,
+            ]
+        } else {
+            &[Self::Witness, Self::Witness, Self::FixedSeats]
+        };
+        Random::new(seed, "setting", 0).choose(choices)
+    }
+
+    /// Draws the number of fixed seats. It is 0 if the seats follow the replicas.
+    fn draw_cluster_size(self, seed: u64, voters: usize) -> u8 {
+        let most = u64::from(MAX_CLUSTER_SIZE);
+        let voters = voters as u64;
+        match self {
+            Self::SurplusVoters if voters > 1 => {
+                Random::new(seed, "beyond", 0).between(1, most.min(voters - 1)) as u8
+            }
+            Self::SurplusVoters | Self::FixedSeats if voters <= most => voters as u8,
+            _ => 0,
+        }
+    }
+}
+
+/// Draws the number of hosts, and of observers among them.
+fn draw_hosts(seed: u64, allowed: &RangeInclusive<usize>, has_two_voters: bool) -> (usize, usize) {
+    let high = (*allowed.end()).clamp(1, MAX_HOSTS);
+    let low = (*allowed.start()).clamp(1, high);
+    let mut random = Random::new(seed, "hosts", 0);
+    let hosts = random.between(low as u64, high as u64) as usize;
+    let has_observers = random.one_in(4);
+    if has_two_voters && high >= 2 {
+        let hosts = if has_observers { hosts.max(2) } else { low.max(2) };
+        return (hosts, hosts - 2);
+    }
+    let observers = if has_observers {
+        random.between(1, 2) as usize
     } else {
         0
-    }
+    };
+    (hosts, observers.min(hosts - 1))
 }
 
-/// Draws as many seats as there are voters, or in half of the runs no fixed number. With `beyond`, draws fewer seats than voters.
-fn draw_cluster_size(seed: u64, voters: usize, beyond: bool) -> u8 {
-    let is_fixed = Random::new(seed, "cluster_size", 0).one_in(2);
-    if beyond && voters > 1 {
-        return Random::new(seed, "beyond", 0).between(1, voters as u64 - 1) as u8;
-    }
-    u8::try_from(voters)
-        .ok()
-        .filter(|&size| is_fixed && size <= MAX_CLUSTER_SIZE)
-        .unwrap_or(0)
-}
-
-/// Draws mostly short leases. A new group waits as long before it opens, and that should not take most of the run.
-/// With `beyond`, long ones are more frequent, so that groups meet during a grace.
-fn draw_max_ttl(seed: u64, beyond: bool) -> Duration {
+/// Draws the default in half of the runs. With the short leases of the other runs, more leases and groups end.
+fn draw_max_ttl(seed: u64) -> Duration {
     let mut random = Random::new(seed, "max_ttl", 0);
-    match random.one_in(if beyond { 3 } else { 12 }) {
-        true => Duration::from_secs(30),
+    match random.one_in(2) {
+        true => Schedule::default().max_ttl,
         false => random.scaled_millis(1_000, 10_000),
     }
+}
+
+/// Returns the fault as an ordinary run may have it: a drift stays within the limit, and other exotic faults are left out.
+fn as_ordinary(mut fault: Fault) -> Option<Fault> {
+    if let FaultKind::Drift { ppm, .. } = &mut fault.kind {
+        *ppm = (*ppm).clamp(-MAX_DRIFT, MAX_DRIFT);
+    }
+    (!fault.kind.is_exotic()).then_some(fault)
 }
 
 /// Draws the load. Its sum over all hosts is limited, because many short runs find more than a few long ones. The

@@ -92,6 +92,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "paused-then-clock-jumps",
     "paused-without-a-direct-way",
     "large-messages",
+    "reply-of-earlier-term",
 ];
 
 /// Returns all scenarios, the simplest ones first.

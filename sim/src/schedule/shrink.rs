@@ -207,6 +207,7 @@ const LOAD_REDUCTIONS: &[fn(&mut Workload)] = &[
 
 const SIMPLER_SETTINGS: &[fn(&mut Schedule)] = &[
     |run| run.crypto = Crypto::Simulated,
+    |run| run.seeds = true,
     |run| run.by_name = false,
     |run| run.hints = false,
     |run| run.program = false,

@@ -285,9 +285,10 @@ fn member_config(schedule: &Schedule, host: Host) -> Config {
     if schedule.small && schedule.cluster_size > 1 {
         config = config.tune(|tuning| tuning.log_entries(64_usize));
     }
-    if schedule.by_name {
+    let has_seeds = schedule.seeds || !schedule.witness;
+    if has_seeds && schedule.by_name {
         config = config.seed(CLUSTER);
-    } else {
+    } else if has_seeds {
         for first in (0..schedule.hosts.min(2)).map(Host) {
             config = config.seed(home_of(first).to_string());
         }

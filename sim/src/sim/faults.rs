@@ -193,14 +193,6 @@ impl<A: App> Sim<A> {
         self.notify(&SimEvent::Healed);
     }
 
-    /// Runs a cluster that has recovered and meets no fault. In this time, the checkers apply their rules for speed.
-    #[cfg(feature = "checkers")]
-    pub(crate) fn run_quietly(&mut self, duration: Duration) {
-        self.world.quiet_since = Some(self.world.now);
-        self.run_for(duration);
-        self.world.quiet_since = None;
-    }
-
     /// Returns the time until all datagrams in flight have arrived. Healing does not shorten their delays.
     #[cfg(feature = "checkers")]
     pub(crate) fn longest_flight(&self) -> Duration {

@@ -275,6 +275,7 @@ impl<A: App> Sim<A> {
     /// datagrams to the old one are lost.
     pub fn rebind(&mut self, index: NodeIndex, addr: SocketAddr) {
         let old = std::mem::replace(&mut self.world.processes[index.0].addr, addr);
+        self.world.has_moved_process = true;
         if self.world.process_at(old) == Some(index) {
             self.world.set_process_at(old, None);
         }

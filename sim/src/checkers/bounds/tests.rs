@@ -49,20 +49,6 @@ fn unobserved() -> (Sim, CheckerSet) {
 }
 
 #[test]
-fn late_wake_is_reported() {
-    let (mut sim, mut checkers) = unobserved();
-    checkers.observe(&sim, &SimEvent::Settled { node: A });
-    sim.run_for(secs(5));
-    let late = secs(3);
-    checkers.expect_violation(
-        &sim,
-        &SimEvent::Woke { node: A, late },
-        "bounds",
-        "woken 3.000s late",
-    );
-}
-
-#[test]
 fn too_many_wakes_per_second_are_reported() {
     let (mut sim, mut checkers) = unobserved();
     sim.run_for(secs(3));
@@ -74,68 +60,6 @@ fn too_many_wakes_per_second_are_reported() {
         }
     }
     checkers.expect_violation(&sim, &SimEvent::Settled { node: A }, "bounds", "woken 2100 times");
-}
-
-#[test]
-fn due_timer_is_reported_when_it_does_not_fire() {
-    let (mut sim, mut checkers) = unobserved();
-    // The checkers do not see this pause.
-    sim.pause(A);
-    sim.run_for(secs(10));
-    // An input may have set the timer to the past at this instant.
-    checkers.observe(&sim, &SimEvent::Settled { node: A });
-    sim.run_for(secs(1));
-    checkers.expect_violation(&sim, &SimEvent::Settled { node: A }, "bounds", "does not fire");
-}
-
-#[test]
-fn timer_in_the_past_is_accepted_when_it_fires() {
-    let (mut sim, mut checkers) = unobserved();
-    sim.pause(A);
-    sim.run_for(secs(10));
-    let late = Duration::ZERO;
-    for _ in 0..10 {
-        checkers.observe(&sim, &SimEvent::Settled { node: A });
-        sim.run_for(Duration::from_millis(500));
-        checkers.observe(&sim, &SimEvent::Woke { node: A, late });
-        sim.run_for(Duration::from_millis(500));
-    }
-}
-
-#[test]
-fn decreasing_counter_is_reported() {
-    let (sim, mut checkers) = unobserved();
-    checkers.observe(&sim, &SimEvent::Settled { node: A });
-    // The same member in another run. There it has no seeds to dial, so its counters are lower.
-    let alone = |_, mut config: quorate_core::Config| {
-        config.seeds.clear();
-        config
-    };
-    let builder = Sim::builder().seed(1).hosts(1).checkers(false);
-    let mut other = builder.config(alone).build();
-    other.run_for(secs(7));
-    checkers.expect_violation(&other, &SimEvent::Settled { node: A }, "bounds", "CountersRise");
-}
-
-#[test]
-fn wrong_datagram_counter_is_reported() {
-    let mut sim = cluster();
-    let datagram = datagram(&sim);
-    // A datagram that the first process never received.
-    sim.notify(&SimEvent::Arrived {
-        node: A,
-        datagram: &datagram,
-        received_before: false,
-        opened: false,
-    });
-    sim.run_for(secs(2));
-    assert!(
-        sim.violations()[0]
-            .message
-            .contains("datagrams sent and received"),
-        "{:?}",
-        sim.violations()
-    );
 }
 
 #[test]

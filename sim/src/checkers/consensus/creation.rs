@@ -2,7 +2,7 @@
 
 use super::ledger::{Ledger, Rules};
 use super::view::{ReplicaSummary, View};
-use super::{Consensus, between, contact};
+use super::{Consensus, between};
 use crate::checkers::describe_id;
 use crate::coverage::Situation;
 use crate::world::{NodeIndex, World};
@@ -70,11 +70,6 @@ impl Consensus {
             ledger.opened_in_time =
                 members().all(|process| self.clocks.within_bound_since(process.host, since));
         }
-        if rules.is_fixed() && view.summary.raft_id.generation == 0 {
-            let process = world.process(node);
-            let uptime = world.clock(process.host).saturating_since(process.started_local);
-            contact::check_wait(config, uptime, ledger.bootstrap.seats.len())?;
-        }
         if !rules.is_fixed() && !self.groups.is_empty() {
             self.tally.count(Situation::GroupTakenOver);
         }
@@ -87,20 +82,13 @@ impl Consensus {
         }
         // A reason counts only if it existed before and after this input. Otherwise, the creator may not have known
         // it yet, or it had just ended.
-        let forbidden = |index: NodeIndex| {
-            let truth = self.truth.borrow();
-            let observed = self.observed[index.0].as_ref();
-            let present = truth.node(index).voter_count + 1;
-            let (before, quarantined) = observed.map_or((false, false), |observed| {
-                (observed.must_not_bootstrap, !observed.quarantined.is_empty())
-            });
-            let surplus = rules.is_fixed() && present > rules.seats;
-            before && (surplus || quarantined)
-        };
+        let observed = self.observed[node.0].as_ref();
+        let is_forbidden =
+            observed.is_some_and(|observed| observed.must_not_bootstrap && observed.has_objection(config));
         // The write of a takeover was sent some time before.
         check!(
             BootstrapNeedsAgreement.unless(rules.mode == LockMode::Witness),
-            !forbidden(node),
+            !is_forbidden,
             "the creator of the group {} lists too many voters or a node with other settings",
             view.group
         )?;

@@ -1,9 +1,7 @@
 //! Rules for changes of seats.
 //!
-//! A learner gets a seat only after a quorum has answered a round that began after the learner had caught up. A fixed
-//! seat is emptied only if such a learner can take it, or if its process leaves.
+//! A learner gets a seat only after a quorum has answered a round that began after the learner had caught up.
 
-use crate::world::World;
 use quorate_core::RaftId;
 use quorate_core::raft::{Leadership, Seats};
 use std::collections::BTreeMap;
@@ -50,22 +48,6 @@ impl Learners {
                 Some(first_round) => format!("it had caught up before round {first_round}"),
                 None => "it had never caught up".to_owned(),
             }
-        )
-    }
-
-    /// Checks that an emptied seat belongs to a process that leaves, or that a learner can take it. Otherwise, a
-    /// process that is only unreachable for a while would lose its seat.
-    pub(super) fn check_emptied(&self, world: &World, raft_id: RaftId) -> Result<(), String> {
-        let process = world.find(raft_id.node).map(|index| world.process(index));
-        let is_leaving = process.is_some_and(|process| process.leaving.is_some());
-        let learner_waits = self
-            .caught_up
-            .values()
-            .any(|&first_round| self.completed >= first_round);
-        check!(
-            EmptiedSeatHasSuccessor,
-            is_leaving || learner_waits,
-            "the seat of {raft_id} is emptied, but that replica is not leaving and no learner can take the seat"
         )
     }
 

@@ -68,8 +68,6 @@ pub(super) enum RareEvent {
 pub(super) struct ReplicaDiff {
     /// Replicas that were given a seat.
     pub(super) filled: Vec<RaftId>,
-    /// Replicas whose seats were emptied.
-    pub(super) emptied: Vec<RaftId>,
     /// Whether an entry was committed that was not known to be committed before.
     pub(super) committed: bool,
     /// For an `Open` that the leader appended: the instant since which its clock must have been within the bound on
@@ -204,21 +202,6 @@ impl Ledger {
     /// Returns whether its `Bootstrap` was committed.
     pub(in crate::checkers) fn is_bootstrapped(&self) -> bool {
         !self.committed.is_empty()
-    }
-
-    /// Returns whether `Open` is committed.
-    pub(in crate::checkers) fn is_open(&self) -> bool {
-        self.committed.last().is_some_and(|last| last.state.is_open)
-    }
-
-    /// Returns whether this group may yield to another group, as far as the nodes can know which groups are open.
-    pub(super) fn may_yield_to(&self, other: &Self) -> bool {
-        let is_older = self.bootstrap.token_base <= other.bootstrap.token_base;
-        match self.rules.mode {
-            LockMode::BestEffort => self.bootstrap.token_base >= other.bootstrap.token_base,
-            LockMode::Witness => is_older,
-            _ => other.is_open() || (is_older && self.tokens.is_none()) || !self.is_open(),
-        }
     }
 
     /// Compares a replica that has changed with its earlier state `before`, which may belong to another group.

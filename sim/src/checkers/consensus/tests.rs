@@ -2,12 +2,12 @@ mod creation;
 
 use super::ledger::Rules;
 use super::ledger::tests::{FakeReplica, RULES, TestLedger, acquire, raft_id};
+use super::view::ReplicaRole;
 use super::*;
 use crate::checkers::testing::{A, B, C, cluster, secs};
 use crate::fault::{FaultKind, Host};
 use crate::schedule::Schedule;
 use crate::sim::Sim;
-use quorate_core::ClusterEvent;
 use quorate_core::raft::{Command as Entry, Position};
 use quorate_core::{Duration, RaftId};
 
@@ -158,63 +158,6 @@ fn younger_group_is_reported_when_tokens_are_lower() {
         error.contains("is not above token 101 of the older group"),
         "{error}"
     );
-}
-
-/// A cluster of three whose checkers have seen every event.
-struct TestCluster(Sim);
-
-impl TestCluster {
-    /// Returns three members with an open group.
-    fn new() -> Self {
-        let mut sim = cluster();
-        sim.run_for(secs(40));
-        assert_eq!(sim.violations(), []);
-        let open = |node: NodeIndex| {
-            sim.node_of(node)
-                .replica()
-                .decisions()
-                .is_some_and(|decisions| decisions.is_open)
-        };
-        assert!([A, B, C].into_iter().all(open));
-        Self(sim)
-    }
-
-    fn group(&self) -> GroupId {
-        self.0.node_of(A).replica().group().unwrap()
-    }
-
-    #[track_caller]
-    fn expect_violation(&mut self, sim_event: &SimEvent<'_>, expected: &str) {
-        self.0.notify(sim_event);
-        // Other checkers may report the impossible event too.
-        let mut violations = self.0.violations().iter();
-        let violation = violations.find(|violation| violation.source == "consensus");
-        let violation = violation.expect("the checker reports a violation");
-        assert!(violation.message.contains(expected), "{violation}");
-    }
-
-    #[track_caller]
-    fn expect_event_violation(mut self, node: NodeIndex, event: Event, expected: &str) {
-        self.expect_violation(&SimEvent::Event { node, event: &event }, expected);
-    }
-}
-
-#[test]
-fn conflict_is_reported_when_no_other_group_exists() {
-    let cluster = TestCluster::new();
-    let group = cluster.group();
-    let reason = AbandonReason::Conflict;
-    cluster.expect_event_violation(
-        B,
-        Event::Cluster(ClusterEvent::GroupAbandoned { group, reason }),
-        "has met no group with a higher rank",
-    );
-    let cluster = TestCluster::new();
-    let conflict = Event::Cluster(ClusterEvent::ConflictDetected {
-        ours: group,
-        theirs: group,
-    });
-    cluster.expect_event_violation(B, conflict, "which is not another group");
 }
 
 #[test]

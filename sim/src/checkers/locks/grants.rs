@@ -47,7 +47,7 @@ impl Locks {
         )?;
         let group = ledger.group;
         check!(
-            TokenIsReportedOnce,
+            TokensRise,
             self.reported_tokens.insert((group, token)),
             "token {token} of the group {group} is reported twice"
         )?;
@@ -149,7 +149,7 @@ impl Locks {
             .get_mut(&node)
             .and_then(|client| client.held.get_mut(&id));
         require!(
-            LockIdIsKnown,
+            RequestHasOneOutcome,
             held,
             "{node} receives an event of {id:?}, which it does not hold"
         )
@@ -160,7 +160,7 @@ impl Locks {
         let client = self.clients.entry(node).or_default();
         client.finishing.remove(&id);
         require!(
-            LockIdIsKnown,
+            RequestHasOneOutcome,
             client.held.remove(&id),
             "{node} receives an event of {id:?}"
         )

@@ -116,11 +116,6 @@ impl<'a> Judge<'a> {
         self.consensus.clocks().within_bound_since(host, since)
     }
 
-    /// Returns whether there was ever more than one group without a quorum.
-    pub(super) const fn is_split(&self) -> bool {
-        self.consensus.is_split()
-    }
-
     /// Returns whether the rules for leases apply to a local lease.
     ///
     /// They apply if the clock of the holder was within the bound, and so was that of the leader that expired the

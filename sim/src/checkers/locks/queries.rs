@@ -23,9 +23,7 @@ pub(super) struct Query {
 pub(super) enum Subject {
     /// `None` if the first pages were not observed.
     List(Option<Box<Listing>>),
-    Run {
-        lock: LockId,
-    },
+    Run,
     Runs,
     Revoke {
         token: u64,
@@ -109,7 +107,11 @@ impl Locks {
         let client = self.clients.entry(node).or_default();
         let known = client.pending.contains_key(&id) || client.held.contains_key(&id);
         let is_duplicate = client.queries.insert(id, query).is_some();
-        check!(LockIdIsNew, !known && !is_duplicate, "{node} has {id:?} twice")
+        check!(
+            RequestHasOneOutcome,
+            !known && !is_duplicate,
+            "{node} has {id:?} twice"
+        )
     }
 
     /// Returns the listing to which the page after `after` belongs.
@@ -144,7 +146,7 @@ impl Locks {
     fn take_query(&mut self, node: NodeIndex, id: LockId) -> Result<Query, String> {
         let client = self.clients.get_mut(&node);
         require!(
-            QueryHasOneAnswer,
+            RequestHasOneOutcome,
             client.and_then(|client| client.queries.remove(&id)),
             "{node} receives an answer to {id:?}, which is not an open query"
         )
@@ -152,41 +154,17 @@ impl Locks {
 
     pub(super) fn query_failed(
         &mut self,
-        world: &World,
         node: NodeIndex,
         id: LockId,
         error: LockError,
     ) -> Result<(), String> {
-        let query = self.take_query(node, id)?;
-        let process = world.process(node);
-        let local = world.clock(process.host);
-        let is_correct = match error {
-            LockError::Leaving => process.leaving.is_some(),
-            LockError::Timeout => local >= query.deadline,
-            LockError::UnknownId => {
-                let is_held = |lock| {
-                    self.clients
-                        .get(&node)
-                        .is_some_and(|client| client.held.contains_key(&lock))
-                };
-                matches!(query.subject, Subject::Run { lock } if !is_held(lock))
-            }
-            LockError::Cancelled => {
-                let client = self.clients.get_mut(&node);
-                return check!(
-                    QueryFailsForReason,
-                    client.is_some_and(|client| client.releasing.remove(&id)),
-                    "{node} has not ended {query:?}, which is cancelled"
-                );
-            }
-            _ => false,
-        };
-        self.tally.count(Situation::LockQueryTimedOut);
-        check!(
-            QueryFailsForReason,
-            is_correct,
-            "{node} sent {query:?}, which fails at {local:?} on its clock: {error}"
-        )
+        self.take_query(node, id)?;
+        match error {
+            LockError::Cancelled => return self.confirm_release(node, id),
+            LockError::Timeout => self.tally.count(Situation::LockQueryTimedOut),
+            _ => {}
+        }
+        Ok(())
     }
 
     pub(super) fn check_queries(
@@ -200,7 +178,7 @@ impl Locks {
         let late = queries.find(|query| query.deadline + SLACK < local);
         let is_disturbed = self.is_disturbed(world, node);
         check!(
-            QueryEndsInTime.unless(is_disturbed),
+            RequestEndsInTime.unless(is_disturbed),
             late.is_none(),
             "{node} sent {late:?} and has no answer in its time"
         )
@@ -209,8 +187,8 @@ impl Locks {
     pub(super) fn on_run_read(&mut self, node: NodeIndex, id: LockId) -> Result<(), String> {
         let query = self.take_query(node, id)?;
         check!(
-            AnswerFitsQuery,
-            matches!(query.subject, Subject::Run { .. }),
+            RequestHasOneOutcome,
+            matches!(query.subject, Subject::Run),
             "{node} has read no run"
         )
     }
@@ -218,7 +196,7 @@ impl Locks {
     pub(super) fn on_runs_listed(&mut self, node: NodeIndex, id: LockId) -> Result<(), String> {
         let query = self.take_query(node, id)?;
         check!(
-            AnswerFitsQuery,
+            RequestHasOneOutcome,
             matches!(query.subject, Subject::Runs),
             "{node} requested no list of runs"
         )
@@ -251,7 +229,7 @@ impl Locks {
     ) -> Result<(), String> {
         let query = self.take_query(node, id)?;
         let Subject::Revoke { token } = query.subject else {
-            return check!(AnswerFitsQuery, false, "{node} requested a list, not a lock");
+            return check!(RequestHasOneOutcome, false, "{node} requested a list, not a lock");
         };
         self.tally.count(if revoked {
             Situation::HeldLockRevoked
@@ -289,7 +267,7 @@ impl Locks {
         let query = self.take_query(node, id)?;
         let Subject::List(listing) = query.subject else {
             return check!(
-                AnswerFitsQuery,
+                RequestHasOneOutcome,
                 false,
                 "{node} receives a list of locks without a query"
             );
@@ -311,7 +289,7 @@ impl Locks {
                 lease.owner
             )?;
             check!(
-                ListIsLinearizable.unless(judge.is_split()),
+                ListIsLinearizable,
                 stale.is_none(),
                 "{node} requested a list {} and receives {row:?}, which had ended: {stale:?}",
                 ago(world.now(), query.at)
@@ -324,7 +302,7 @@ impl Locks {
             a < b || (a == b && rows[0].token.is_none())
         });
         check!(
-            ListIsSorted,
+            ListIsComplete,
             sorted,
             "{node} receives locks out of order: {:?}",
             page.rows

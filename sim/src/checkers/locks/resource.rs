@@ -85,7 +85,7 @@ impl Resources {
         {
             tally.count(Situation::StaleWrite);
             return check!(
-                FenceAdmitsHolder.unless(!judge.are_ordered(local_lease, highest)),
+                TokensRise.unless(!judge.are_ordered(local_lease, highest)),
                 !is_valid,
                 "a write of {} to {} with token {} is refused during its local lease: there was one with token {}",
                 local_lease.node,

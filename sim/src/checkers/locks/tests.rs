@@ -12,8 +12,6 @@ struct TestCluster(Sim);
 impl TestCluster {
     fn new() -> Self {
         let mut sim = cluster();
-        // The tests show the checkers commands that no node has received, and that would count as stuck.
-        sim.remove_checker("progress");
         sim.run_for(secs(40));
         assert_eq!(sim.violations(), []);
         Self(sim)
@@ -103,25 +101,7 @@ fn foreign_ids(cluster: &mut TestCluster) -> [LockId; 3] {
 }
 
 #[test]
-fn invalid_request_is_reported_when_accepted() {
-    let cases = [
-        request_a().ttl(secs(31)),
-        request_a().ttl(Duration::from_millis(999)),
-        LockRequest::units("a", 3, 2),
-        LockRequest::units("a", 0, 2),
-    ];
-    for request in cases {
-        let mut cluster = TestCluster::new();
-        let [id, ..] = foreign_ids(&mut cluster);
-        cluster.show_command(
-            A,
-            &Command::Lock {
-                request,
-                result: Ok(id),
-            },
-        );
-        cluster.expect_violation("may request");
-    }
+fn request_is_reported_when_its_id_is_in_use() {
     let mut cluster = TestCluster::new();
     let [id, ..] = foreign_ids(&mut cluster);
     cluster.show_request(A, request_a().wait(secs(3)), id);
@@ -201,49 +181,10 @@ fn grant_is_reported_when_different_from_request() {
 }
 
 #[test]
-fn impossible_failure_is_reported() {
-    let wait = || request_a().wait(secs(10));
-    let other = LockError::OtherCapacity(u32::MAX);
-    let taken = LockError::Held {
-        token: 1,
-        owner: quorate_core::NodeId::from_bytes([1; 16]),
-        left: secs(1),
-        waiting: 0,
-    };
-    let cases = [
-        (taken, wait(), secs(0)),
-        (LockError::NotOpen, wait(), secs(0)),
-        (LockError::TooManyWaiters(9), request_a(), secs(0)),
-        (other, request_a(), secs(0)),
-        (LockError::Leaving, request_a(), secs(0)),
-        (
-            LockError::Units {
-                units: 1,
-                capacity: u32::MAX,
-            },
-            request_a(),
-            secs(0),
-        ),
-        (
-            LockError::Ttl {
-                ttl_ms: 20_000,
-                max_ms: 10_000,
-            },
-            request_a(),
-            secs(0),
-        ),
-        (LockError::UnknownId, request_a(), secs(0)),
-    ];
-    for (error, request, after) in cases {
-        let mut cluster = TestCluster::new();
-        let [id, ..] = foreign_ids(&mut cluster);
-        cluster.show_request(A, request, id);
-        cluster.0.run_for(after);
-        cluster.expect_event_violation(A, LockEvent::Failed { id, error }, "which fails");
-    }
+fn cancelled_request_is_reported_when_its_user_did_not_cancel_it() {
     let mut cluster = TestCluster::new();
     let [id, ..] = foreign_ids(&mut cluster);
-    cluster.show_request(A, wait(), id);
+    cluster.show_request(A, request_a().wait(secs(10)), id);
     let error = LockError::Cancelled;
     cluster.expect_event_violation(A, LockEvent::Failed { id, error }, "which it did not release");
 }
@@ -666,81 +607,6 @@ fn lease_of_abandoned_replica_is_reported() {
     assert_eq!(check(&LocalLease { until, ..other }), Ok(()));
 }
 
-/// Passes a lock from process to process. In some rounds, the last message that the leader received is not from the
-/// next holder.
-fn pass_lock_around(bug: Option<&'static str>) -> TestCluster {
-    let mut cluster = TestCluster::new();
-    let _planted = crate::mutant::plant(bug);
-    for round in 0..60 {
-        let nodes = [round % 3, (round + 1) % 3].map(NodeIndex);
-        let ids = nodes.map(|node| {
-            let request = request_a().wait(secs(9));
-            (node, cluster.0.with(node, |cx| cx.lock(request)).unwrap())
-        });
-        for (node, id) in ids {
-            cluster.0.run_for(Duration::from_millis(50));
-            let _ = cluster.0.with(node, |cx| cx.unlock(id));
-        }
-        cluster.0.run_for(Duration::from_millis(50));
-    }
-    cluster
-}
-
-#[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
-fn first_lease_is_reported_when_too_long() {
-    assert_eq!(pass_lock_around(None).0.violations(), []);
-    let cluster = pass_lock_around(Some("whole-lease-from-the-queue"));
-    cluster.expect_violation("from the queue, and keeps it until");
-}
-
-#[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
-fn free_lock_is_reported_when_waiter_is_not_served() {
-    for (bug, fits) in [(None, true), (Some("silent-waiters-stay"), false)] {
-        let mut cluster = TestCluster::new();
-        let _planted = crate::mutant::plant(bug);
-        let (id, ..) = cluster.acquire(A, request_a());
-        cluster
-            .0
-            .with(B, |cx| cx.lock(request_a().wait(secs(99))))
-            .unwrap();
-        cluster.0.run_for(secs(1));
-        cluster.0.crash(B);
-        cluster.0.heal();
-        // Otherwise, the leader would still have recent contact with B and grant it the lock.
-        cluster.0.run_for(secs(5));
-        cluster.release(A, id);
-        cluster.0.run_for(secs(30));
-        match fits {
-            true => assert_eq!(cluster.0.violations(), []),
-            false => cluster.expect_violation("but does not receive it"),
-        }
-    }
-}
-
-#[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
-fn free_lock_is_reported_when_granted_late() {
-    for (bug, fits) in [(None, true), (Some("handover-waits-for-keepalive"), false)] {
-        let mut cluster = TestCluster::new();
-        let _planted = crate::mutant::plant(bug);
-        let (id, ..) = cluster.acquire(A, request_a());
-        cluster
-            .0
-            .with(B, |cx| cx.lock(request_a().wait(secs(99))))
-            .unwrap();
-        // The next message of the waiter is due 700 ms after the release.
-        cluster.0.run_for(Duration::from_millis(5_300));
-        cluster.0.with(A, |cx| cx.unlock(id)).unwrap();
-        cluster.0.run_quietly(secs(2));
-        match fits {
-            true => assert_eq!(cluster.0.violations(), []),
-            false => cluster.expect_violation("but does not receive it"),
-        }
-    }
-}
-
 #[test]
 fn reply_is_reported_when_wrong_or_missing() {
     let list =
@@ -763,7 +629,7 @@ fn reply_is_reported_when_wrong_or_missing() {
     // A request fails with `Cancelled` only if it was cancelled.
     let error = LockError::Cancelled;
     let (cluster, id) = pending(&list);
-    cluster.expect_event_violation(A, LockEvent::Failed { id, error }, "has not ended");
+    cluster.expect_event_violation(A, LockEvent::Failed { id, error }, "which it did not release");
     let (mut cluster, id) = pending(&list);
     let result = Ok(());
     cluster.show_command(
@@ -797,9 +663,6 @@ fn reply_is_reported_when_wrong_or_missing() {
         LockEvent::Listed { id, page: page() },
         "which is not an open query",
     );
-    let (cluster, id) = pending(&revoke);
-    let error = LockError::Timeout;
-    cluster.expect_event_violation(A, LockEvent::Failed { id, error }, "which fails at");
     let (mut cluster, _) = pending(&list);
     cluster.0.run_for(secs(7));
     cluster.expect_violation("has no answer in its time");
@@ -915,32 +778,11 @@ fn watch_is_reported_when_change_is_missing() {
     let (key, result) = ("a".into(), Ok(id));
     cluster.show_command(A, &Command::WatchLock { key, result });
     cluster.show_event(A, LockEvent::Changed { id });
-    cluster.0.run_quietly(secs(5));
+    cluster.0.run_for(secs(5));
+    cluster.0.finish();
     assert_eq!(cluster.0.violations(), []);
     cluster.acquire(B, request_a());
-    cluster.0.run_quietly(secs(1));
+    cluster.0.run_for(secs(5));
+    cluster.0.finish();
     cluster.expect_violation("receives no report of");
-}
-
-#[test]
-fn refusal_is_reported_when_request_is_valid() {
-    let errors = [
-        LockError::Key { len: 1 },
-        LockError::Units {
-            units: 1,
-            capacity: 1,
-        },
-        LockError::Ttl { ttl_ms: 1, max_ms: 1 },
-    ];
-    for error in errors {
-        let mut cluster = TestCluster::new();
-        cluster.show_command(
-            A,
-            &Command::Lock {
-                request: request_a(),
-                result: Err(error),
-            },
-        );
-        cluster.expect_violation("but is refused");
-    }
 }

@@ -6,8 +6,8 @@ use crate::world::World;
 use quorate_core::locks::{RequestNumber, Table, Token};
 use quorate_core::{Duration, RaftId};
 
-/// Maximum time until a change is reported on a quiet network.
-const REPORT_TIME: Duration = Duration::from_millis(30);
+/// Maximum time from a change or a disturbance until the watchers have a report. A client repeats each watch every second.
+const REPORT_TIME: Duration = Duration::from_secs(3);
 
 /// The holders and waiters of a lock. Each holder has its units, and whether it is revoked.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -55,11 +55,13 @@ impl Watch {
 }
 
 impl Locks {
-    /// **Watches** Whatever was lost before, a watcher knows the state of the lock once the network is quiet.
+    /// **Watches** Whatever was lost before, a watcher knows the state of the lock at the end of the run.
     pub(super) fn check_watches(&self, world: &World) -> Result<(), String> {
-        let (now, truth, consensus) = (world.now(), self.truth.borrow(), self.consensus.borrow());
+        let now = world.now();
+        let disturbed_until = self.truth.borrow().disturbed_until(world);
+        let consensus = self.consensus.borrow();
         let judge = Judge::new(world, &consensus);
-        let Some(ledger) = judge.current_group().filter(|_| world.quiet_since.is_some()) else {
+        let Some(ledger) = judge.current_group() else {
             return Ok(());
         };
         for (&node, client) in &self.clients {
@@ -67,10 +69,9 @@ impl Locks {
                 let changed_at = ledger.changed_at(key).unwrap_or(ledger.created);
                 let Some(known) = known else { continue };
                 let state = LockState::of(ledger.table(), key);
-                let is_stale = *known != state && changed_at + REPORT_TIME < now;
                 check!(
-                    WatcherKnowsState.unless(truth.was_overloaded(now)),
-                    !is_stale,
+                    WatcherKnowsState.unless(now <= changed_at.max(disturbed_until) + REPORT_TIME),
+                    *known == state,
                     "{node} watches {key} and knows {known:?}, but receives no report of {state:?} from {}",
                     ago(now, changed_at)
                 )?;

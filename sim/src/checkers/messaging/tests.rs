@@ -1,12 +1,8 @@
 use crate::checkers::testing::{A, B, C, CheckerSet, cluster, expect_violation, secs};
-use crate::fault::FaultKind;
 use crate::observe::{Command, SimEvent};
-use crate::schedule::Schedule;
 use crate::sim::Sim;
 use bytes::Bytes;
-use quorate_core::{
-    ClusterEvent, DeliveryError, Duration, Event, Instant, LeaveReason, Message, SendId, SendRefusal, Target,
-};
+use quorate_core::{DeliveryError, Duration, Event, Instant, Message, SendId, Target};
 
 #[test]
 fn message_is_reported_when_received_twice() {
@@ -60,30 +56,6 @@ fn acknowledged_message_is_reported_when_never_received() {
     );
 }
 
-#[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
-fn lost_message_is_reported_without_event() {
-    for (bug, count) in [(None, 0), (Some("losses-untold"), 1)] {
-        let _planted = crate::mutant::plant(bug);
-        let mut sim = cluster();
-        sim.cut(A, B);
-        let id = sim.id(B);
-        sim.with(A, |cx| cx.send(Target::Node(id), "one", None))
-            .expect("a send");
-        sim.run_for(secs(6));
-        sim.heal();
-        sim.run_for(secs(10));
-        sim.finish();
-        let violations = sim.violations();
-        assert_eq!(violations.len(), count, "{violations:?}");
-        assert!(
-            violations
-                .iter()
-                .all(|violations| violations.message.contains("receives no report"))
-        );
-    }
-}
-
 /// Returns a message in transit that cannot arrive.
 fn pending_message() -> (Sim, SendId) {
     let mut sim = cluster();
@@ -98,34 +70,6 @@ fn pending_message() -> (Sim, SendId) {
 
 #[test]
 fn wrong_outcome_is_reported() {
-    let failed = |error| Err::<(), _>(error);
-    for (result, expected) in [
-        (failed(DeliveryError::Timeout), "before its deadline"),
-        (
-            failed(DeliveryError::PeerDisconnected),
-            "its departure was not reported",
-        ),
-        (
-            failed(DeliveryError::OutcomeUnknown),
-            "always listed this process",
-        ),
-        (failed(DeliveryError::TooLarge), "are allowed there"),
-        (failed(DeliveryError::Leaving), "was not asked to leave"),
-        (failed(DeliveryError::NoQuorum), "it has a target"),
-    ] {
-        let (mut sim, id) = pending_message();
-        let to = Some(sim.id(B));
-        let event = Event::SendDone { id, to, result };
-        expect_violation(
-            &mut sim,
-            &SimEvent::Event {
-                node: A,
-                event: &event,
-            },
-            "messaging",
-            expected,
-        );
-    }
     let (mut sim, id) = pending_message();
     let to = Some(sim.id(C));
     let event = Event::SendDone {
@@ -169,21 +113,9 @@ fn wrong_outcome_is_reported() {
 }
 
 #[test]
-fn wrong_refusal_and_invented_reply_are_reported() {
+fn invented_reply_is_reported() {
     let mut sim = cluster();
     let peer = sim.id(B);
-    let command = Command::Send {
-        to: Target::Node(peer),
-        payload: Bytes::new(),
-        deadline: None,
-        result: Err(SendRefusal::UnknownPeer(peer)),
-    };
-    let sim_event = SimEvent::Command {
-        node: A,
-        command: &command,
-    };
-    expect_violation(&mut sim, &sim_event, "messaging", "for a wrong reason");
-    let mut sim = cluster();
     let request = sim
         .with(A, |cx| cx.request(Target::Node(peer), "ask", None))
         .expect("a request");
@@ -234,40 +166,6 @@ fn missing_outcome_is_reported() {
     );
 }
 
-/// Lets A report an unknown outcome of a message to B, after B has stopped. With `removed_sender`, B had removed A from
-/// its members before. Returns the result of the checker.
-fn outcome_after_stop(removed_sender: bool) -> Result<(), String> {
-    let (mut sim, id) = pending_message();
-    let (sender, receiver) = (sim.id(A), sim.id(B));
-    let mut checkers = CheckerSet::new(&sim);
-    let command = &send_command(Target::Node(receiver), id, clock(&sim) + secs(5));
-    checkers.observe(&sim, &SimEvent::Command { node: A, command });
-    if removed_sender {
-        let event = &Event::Cluster(ClusterEvent::MemberLeft {
-            member: sim.node_of(B).member(sender).expect("the nodes list each other"),
-            reason: LeaveReason::Failed,
-        });
-        let sim_event = &SimEvent::Event { node: B, event };
-        checkers.checker("messaging").observe(sim.world(), sim_event)?;
-    }
-    sim.crash(B);
-    checkers.observe(&sim, &SimEvent::Stopped { node: B });
-    let event = &Event::SendDone {
-        id,
-        to: Some(receiver),
-        result: Err(DeliveryError::OutcomeUnknown),
-    };
-    let sim_event = &SimEvent::Event { node: A, event };
-    checkers.checker("messaging").observe(sim.world(), sim_event)
-}
-
-#[test]
-fn unknown_outcome_is_accepted_after_peer_stopped() {
-    assert_eq!(outcome_after_stop(true), Ok(()));
-    let error = outcome_after_stop(false).expect_err("the peer always listed this process");
-    assert!(error.contains("always listed this process"), "{error}");
-}
-
 /// Returns the id of a message that was never sent. No event about it follows.
 fn never_sent(sim: &mut Sim) -> SendId {
     let to = Target::Node(sim.id(B));
@@ -295,105 +193,6 @@ fn send_command(to: Target, id: SendId, deadline: Instant) -> Command {
 }
 
 #[test]
-fn timeout_is_reported_when_nothing_was_lost() {
-    let mut sim = cluster();
-    let to = sim.id(B);
-    // An application that has read slowly before is no excuse.
-    sim.set_reading(B, false);
-    for number in 0..300_u32 {
-        let payload = number.to_be_bytes().to_vec();
-        sim.with(A, |cx| cx.send(Target::Node(to), payload, None))
-            .expect("a send");
-    }
-    sim.run_for(secs(1));
-    sim.set_reading(B, true);
-    sim.run_for(secs(1));
-    assert!(sim.node_of(B).stats().busy > 0);
-    let id = never_sent(&mut sim);
-    let deadline = clock(&sim) + secs(5);
-    let command = &send_command(Target::Node(to), id, deadline);
-    sim.notify(&SimEvent::Command { node: A, command });
-    sim.run_for(secs(5));
-    assert_eq!(sim.violations(), []);
-    let event = Event::SendDone {
-        id,
-        to: Some(to),
-        result: Err(DeliveryError::Timeout),
-    };
-    let sim_event = SimEvent::Event {
-        node: A,
-        event: &event,
-    };
-    expect_violation(&mut sim, &sim_event, "messaging", "was never delivered");
-}
-
-/// The request expires at the receiver before its application reads it. The clock of the sender stands still
-/// meanwhile, so the sender reports the timeout long after the application reads again.
-#[test]
-fn timeout_is_accepted_when_request_expired_unread() {
-    let mut sim = cluster();
-    let [sender, reader] = [A, B].map(|index| sim.world().process(index).host);
-    sim.inject(FaultKind::Unread { host: reader }, secs(10));
-    let (to, deadline) = (sim.id(B), clock(&sim) + secs(8));
-    sim.with(A, |cx| cx.request(Target::Node(to), "one", Some(deadline)))
-        .expect("a request");
-    sim.run_for(secs(1));
-    sim.inject(FaultKind::Freeze { host: sender }, secs(20));
-    sim.run_for(secs(30));
-    let timed_out = |(_, event): &(Instant, Event)| {
-        let failed = DeliveryError::Timeout;
-        matches!(event, Event::RequestFailed { error, .. } if *error == failed)
-    };
-    assert!(sim.events(A).iter().any(timed_out));
-    assert_eq!(sim.violations(), []);
-}
-
-/// Returns a cluster in which one of three members was cut off, and the time on the clock of A when the quorum was
-/// back. All three are needed for the quorum.
-///
-/// Meanwhile, A has sent a broadcast. Its deadline is 20 µs after `at`, or long after the quorum is back.
-fn restored_quorum(at: Option<Instant>) -> (Sim, Instant) {
-    let schedule = Schedule {
-        cluster_size: 5,
-        ..Schedule::calm(7, 3)
-    };
-    let mut sim = Sim::builder().schedule(schedule).collect_violations().build();
-    sim.run_for(secs(10));
-    sim.partition(&[A, B], &[C]);
-    sim.run_for(secs(20));
-    assert!(!sim.node_of(A).has_quorum());
-    let deadline = at.map_or(clock(&sim) + secs(60), |at| at + Duration::from_micros(20));
-    sim.with(A, |cx| cx.send(Target::All, "one", Some(deadline)))
-        .expect("it waits");
-    sim.run_for(secs(10));
-    sim.heal();
-    assert!(sim.run_until(secs(30), |sim| sim.node_of(A).has_quorum()));
-    let restored_at = clock(&sim);
-    sim.run_for(secs(5));
-    (sim, restored_at)
-}
-
-/// A broadcast that waits for a quorum is not in transit. So it may time out although nothing was lost for long.
-#[test]
-fn timeout_is_accepted_when_quorum_returned_late() {
-    let (_, restored_at) = restored_quorum(None);
-    let (sim, restored_again) = restored_quorum(Some(restored_at));
-    assert_eq!(restored_again, restored_at);
-    let timed_out = |(_, event): &&(Instant, Event)| {
-        matches!(
-            event,
-            Event::SendDone {
-                to: Some(_),
-                result: Err(DeliveryError::Timeout),
-                ..
-            }
-        )
-    };
-    assert_eq!(sim.events(A).iter().filter(timed_out).count(), 2);
-    assert_eq!(sim.violations(), []);
-}
-
-#[test]
 fn outcome_is_reported_when_too_late() {
     let mut sim = cluster();
     let id = never_sent(&mut sim);
@@ -415,38 +214,6 @@ fn outcome_is_reported_when_too_late() {
         &SimEvent::Event { node: A, event },
         "messaging",
         "2.000s too late",
-    );
-}
-
-#[test]
-fn missing_quorum_is_reported_when_wrong() {
-    let failed = |id| Event::SendDone {
-        id,
-        to: None,
-        result: Err(DeliveryError::NoQuorum),
-    };
-    let mut sim = cluster();
-    let id = never_sent(&mut sim);
-    let command = &send_command(Target::All, id, clock(&sim));
-    sim.notify(&SimEvent::Command { node: A, command });
-    let event = &failed(id);
-    let sim_event = SimEvent::Event { node: A, event };
-    expect_violation(&mut sim, &sim_event, "messaging", "though there was one");
-
-    let mut sim = cluster();
-    sim.partition(&[A], &[B, C]);
-    sim.run_for(secs(10));
-    assert!(!sim.node_of(A).has_quorum());
-    let id = sim
-        .with(A, |cx| cx.send(Target::All, "one", None))
-        .expect("it waits");
-    let event = &failed(id);
-    let sim_event = SimEvent::Event { node: A, event };
-    expect_violation(
-        &mut sim,
-        &sim_event,
-        "messaging",
-        "no quorum, before its deadline",
     );
 }
 

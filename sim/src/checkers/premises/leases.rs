@@ -69,6 +69,14 @@ struct Arrival {
     has_ended: BTreeMap<Token, bool>,
 }
 
+impl Arrival {
+    /// Returns whether the call arrived before this entry was appended, which grants its lock. The commit of a grant
+    /// shows a quorum after the call, as a round does.
+    fn precedes(&self, grant: Option<Index>) -> bool {
+        grant.is_some_and(|index| index > self.last)
+    }
+}
+
 /// The calls that a leader has received, by their stamps. Equal stamps of two clients are rare, and only make the checks
 /// weaker.
 #[derive(Debug, Default)]
@@ -81,15 +89,29 @@ struct Calls {
     stamps: BTreeSet<Instant>,
     /// The stamps of earlier terms. They are kept because a reply can wait in the outbox.
     earlier_stamps: BTreeSet<Instant>,
+    /// The arrivals of earlier terms, each with the last round that a quorum has answered in its term.
+    earlier_arrivals: Vec<(BTreeMap<Instant, Arrival>, Round)>,
 }
 
 impl Calls {
-    fn for_next_term(mut self) -> Self {
+    /// Ends a term in which a quorum has answered the round `confirmed`.
+    fn for_next_term(mut self, confirmed: Round) -> Self {
         self.earlier_stamps.extend(self.stamps);
+        self.earlier_arrivals.push((self.arrivals, confirmed));
         Self {
             earlier_stamps: self.earlier_stamps,
+            earlier_arrivals: self.earlier_arrivals,
             ..Self::default()
         }
+    }
+
+    /// Returns whether the process had the right to answer this call in an earlier term. That reply can wait for a
+    /// session until the process leads again. `grant` is the entry that grants the lock, if the reply is a grant.
+    fn was_answerable(&self, stamp: Instant, grant: Option<Index>) -> bool {
+        self.earlier_arrivals.iter().any(|(arrivals, confirmed)| {
+            let arrival = arrivals.get(&stamp);
+            arrival.is_some_and(|arrival| *confirmed > arrival.round || arrival.precedes(grant))
+        })
     }
 
     /// Records a copy of a call. Returns the arrival of its first copy, unless that arrival is no longer kept.
@@ -123,6 +145,8 @@ pub(super) struct Lessor {
     /// The end of the log and the round after the last input. A call is observed only after it was handled.
     last: Index,
     round: Round,
+    /// The newest round that a quorum has answered.
+    confirmed: Round,
     calls: Calls,
     /// The promises of the present input. They are checked when the ledger has the commits of this input.
     unchecked: Vec<Promise>,
@@ -142,7 +166,7 @@ impl Lessor {
             *self = Self {
                 term: Some(term),
                 last: now.replica.last().index,
-                calls: std::mem::take(&mut self.calls).for_next_term(),
+                calls: std::mem::take(&mut self.calls).for_next_term(self.confirmed),
                 ..Self::default()
             };
         }
@@ -202,11 +226,12 @@ impl Lessor {
             .replica
             .leadership()
             .map_or(0, |leadership| leadership.round());
+        self.confirmed = history.confirmed;
         if now.service.leases().is_some() && !std::mem::replace(&mut self.serves, true) {
             self.check_restart(now, ledger)?;
         }
         for promise in std::mem::take(&mut self.unchecked) {
-            self.check_promise(now, history.confirmed, ledger, promise)?;
+            self.check_promise(now, ledger, promise)?;
         }
         self.check_new_entries(now)
     }
@@ -231,13 +256,7 @@ impl Lessor {
         Ok(())
     }
 
-    fn check_promise(
-        &mut self,
-        now: &Now<'_>,
-        confirmed: Round,
-        ledger: &Ledger,
-        promise: Promise,
-    ) -> Result<(), String> {
+    fn check_promise(&mut self, now: &Now<'_>, ledger: &Ledger, promise: Promise) -> Result<(), String> {
         let Promise { token, lease, .. } = promise;
         check!(
             LeaseAnswersCall,
@@ -248,11 +267,14 @@ impl Lessor {
         else {
             return Ok(());
         };
+        let granting_entry = promise.is_grant.then_some(grant.index);
+        let precedes_grant = call.precedes(granting_entry);
+        if !precedes_grant && self.calls.was_answerable(promise.sent_at, granting_entry) {
+            return Ok(());
+        }
         let require = |holds, rule: Rule| check!(rule, holds, "sends {promise:?} for a call with {call:?}");
-        // The commit of a grant shows a quorum after the call, as a round does.
-        let precedes_grant = promise.is_grant && grant.index > call.last;
         require(
-            precedes_grant || confirmed > call.round,
+            precedes_grant || self.confirmed > call.round,
             if promise.is_grant {
                 Rule::GrantNeedsLaterQuorum
             } else {
@@ -424,9 +446,30 @@ mod tests {
     fn copy_counts_as_first_when_it_arrives_in_next_term() {
         let mut calls = Calls::default();
         record(&mut calls, 5, 9);
-        let mut calls = calls.for_next_term();
+        let mut calls = calls.for_next_term(9);
         assert!(calls.has_received(Instant::from_millis(5)));
         assert!(!calls.has_received(Instant::from_millis(6)));
         assert_eq!(record(&mut calls, 5, 1), Some(1));
+    }
+
+    #[test]
+    fn call_was_answerable_only_when_its_term_had_later_round_or_grant() {
+        let stamp = Instant::from_millis(5);
+        for (confirmed, grant, expected) in [
+            (9, None, false),
+            (10, None, true),
+            (9, Some(0), false),
+            (9, Some(1), true),
+        ] {
+            let mut calls = Calls::default();
+            record(&mut calls, 5, 9);
+            assert!(!calls.was_answerable(stamp, grant));
+            let calls = calls.for_next_term(confirmed);
+            assert_eq!(
+                calls.was_answerable(stamp, grant),
+                expected,
+                "{confirmed} {grant:?}"
+            );
+        }
     }
 }

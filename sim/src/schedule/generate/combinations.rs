@@ -1,8 +1,8 @@
 //! Draws combinations of faults that are rare by chance and difficult for a group.
 
-use super::draws::{MAX_DRIFT, draw_side};
+use super::draws::draw_side;
 use super::excludes;
-use crate::fault::{Delay, Fault, FaultKind, Host, HostSet};
+use crate::fault::{Delay, Fault, FaultKind, Host, HostSet, MAX_DRIFT};
 use crate::random::Random;
 use crate::schedule::Schedule;
 use quorate_core::Duration;

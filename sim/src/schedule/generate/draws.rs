@@ -1,6 +1,8 @@
 //! Draws faults of each kind.
 
-use crate::fault::{Corruption, Delay, Difference, DnsFault, FaultKind, Host, HostSet, WitnessFault};
+use crate::fault::{
+    Corruption, Delay, Difference, DnsFault, FaultKind, Host, HostSet, MAX_DRIFT, WitnessFault,
+};
 use crate::frame::FrameType;
 use crate::random::Random;
 use crate::schedule::Schedule;
@@ -8,9 +10,6 @@ use quorate_core::Duration;
 
 /// Minimum time between the steps of a rotation. Members switch to a new key within 30 s.
 pub(super) const ROTATION_STEP: Duration = Duration::from_secs(31);
-
-/// Maximum drift in both directions that the default settings allow, in millionths.
-pub(super) const MAX_DRIFT: i32 = 10_000;
 
 /// How one kind of fault is drawn.
 pub(super) struct Plan {
@@ -233,7 +232,7 @@ impl Plan {
             FaultKind::Rebind { host } => host.0 < run.hosts,
             // As with `rebind`, a process has to stay at the first seed address.
             FaultKind::Swap { host, with } => host != with && (run.by_name || (host.0 > 0 && with.0 > 0)),
-            FaultKind::Dns { .. } => run.by_name,
+            FaultKind::Dns { .. } => run.seeds && run.by_name,
             FaultKind::Split { .. } => run.hosts >= 2,
             FaultKind::Bridge { .. } => run.hosts >= 3,
             // In a ring of three, all hosts reach each other.

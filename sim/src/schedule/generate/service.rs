@@ -1,11 +1,11 @@
 //! Draws the schedules of [`simulate`](crate::simulate): the settings of the user, only faults under which quorate keeps
 //! its guarantees, and a platform that scales and replaces the replicas.
 
-use super::{Draw, excludes};
+use super::excludes;
 use crate::fault::{Fault, FaultKind, Host, HostSet};
 use crate::frame::FrameType;
 use crate::random::Random;
-use crate::schedule::Schedule;
+use crate::schedule::{Kinds, Schedule};
 use quorate_core::{Config, DEFAULT_LOCK_TTL, Duration, LockMode};
 use std::ops::RangeInclusive;
 
@@ -44,7 +44,7 @@ impl Schedule {
             false => schedule.draw_platform(replicas),
         };
         let kept_one_in = random.choose(&[1, 3, 10]);
-        let mut others = schedule.draw_faults(&Draw::default());
+        let mut others = schedule.draw_faults(Kinds::ALL);
         others.retain(|_| random.one_in(kept_one_in));
         let others: Vec<_> = others
             .into_iter()

@@ -26,7 +26,9 @@ fn same_seed_draws_same_schedule() {
 #[test]
 fn every_kind_has_one_plan() {
     let mut names: Vec<_> = draws::PLANS.iter().map(|plan| plan.name).collect();
-    let run = drawn_schedules().find(|run| run.witness).unwrap();
+    let run = drawn_schedules()
+        .find(|run| run.witness && run.seeds && run.hosts > 3)
+        .unwrap();
     for plan in draws::PLANS {
         let drawn = (0..100).find_map(|number| plan.draw(&mut Random::new(1, "test", number), &run));
         assert_eq!(drawn.unwrap().1.name(), plan.name);
@@ -66,7 +68,7 @@ fn drawn_schedules_are_valid() {
             let schedule = Schedule::draw(seed, &options);
             assert_eq!(schedule.validate(), Ok(()), "seed {seed}");
             assert!(options.hosts.contains(&schedule.hosts));
-            assert!(schedule.faults.iter().all(|fault| fault.end() <= options.chaos));
+            assert!(schedule.faults.iter().all(|fault| fault.end() <= schedule.chaos));
         }
     }
 }
@@ -148,9 +150,13 @@ fn single_allowed_kind_occurs_often() {
             ..Draw::default()
         };
         let (mut runs_with_fault, mut faults) = (0, 0);
-        let needs_witness = matches!(*name, "witness" | "delete-record" | "max-ttl");
+        let has_effect = |run: &Schedule| match *name {
+            "witness" | "delete-record" | "max-ttl" => run.witness,
+            "dns" => run.seeds,
+            _ => run.hosts > 3,
+        };
         let schedules = (0..).map(|seed| Schedule::draw(seed, &options));
-        for schedule in schedules.filter(|run| run.witness || !needs_witness).take(40) {
+        for schedule in schedules.filter(has_effect).take(40) {
             assert!(schedule.faults.iter().all(|fault| fault.kind.name() == *name));
             runs_with_fault += usize::from(!schedule.faults.is_empty());
             faults += schedule.faults.len();
@@ -169,7 +175,8 @@ fn single_allowed_kind_occurs_often() {
     let [only] = faults.as_slice() else {
         panic!("{faults:?}");
     };
-    assert_eq!(only.to_string(), "0s +120s loss from=* to=* permille=50");
+    assert!(only.to_string().ends_with("s loss from=* to=* permille=50"));
+    assert_eq!(only.duration, Schedule::draw(1, &none).chaos);
 }
 
 #[test]
@@ -179,7 +186,7 @@ fn number_of_faults_follows_its_distribution() {
     let at = |permille: usize| counts[permille * counts.len() / 1000];
     let percentiles = [at(0), at(50), at(100), at(500), at(900), at(940), at(999)];
     println!("faults in a run, 0 5 10 50 90 94 99.9 %: {percentiles:?}");
-    assert!(at(50) <= 20 && at(100) >= 14 && (32..=47).contains(&at(500)) && at(900) <= 75 && at(970) >= 90);
+    assert!(at(50) <= 25 && at(100) >= 20 && (45..=60).contains(&at(500)) && at(900) <= 95 && at(970) >= 90);
     assert!(at(999) <= 600);
 }
 
@@ -200,46 +207,49 @@ fn every_kind_occurs_in_some_runs_only() {
     println!("{runs:?}");
     for name in FaultKind::NAMES {
         let share = share(runs.get(name).copied().unwrap_or(0));
-        // Several combinations add crashes, and the platform adds the other three kinds.
-        let is_added = matches!(*name, "crash" | "leave" | "split" | "crowd");
-        let most = if is_added { 0.63 } else { 0.53 };
-        assert!((0.05..most).contains(&share), "{name} in {share} of the runs");
+        assert!((0.005..0.8).contains(&share), "{name} in {share} of the runs");
     }
 }
 
 #[test]
 fn cluster_settings_have_expected_shares() {
+    type Matches = fn(&Schedule) -> bool;
+    let witness = 7.0 / 8.0 * 2.0 / 3.0 + 1.0 / 8.0 / 4.0;
+    let cases: [(&str, Matches, f64); 9] = [
+        ("a witness", |run| run.witness, witness),
+        ("no seeds", |run| !run.seeds, witness / 2.0),
+        ("two replicas", |run| run.witness && run.hosts == 2, 0.3),
+        (
+            "the default max_ttl",
+            |run| run.max_ttl == Duration::from_secs(30),
+            0.5,
+        ),
+        ("the default timers", |run| !run.fast, 0.5),
+        ("voters", |run| run.voters, 0.12),
+        ("real cryptography", |run| run.crypto == Crypto::Real, 1.0 / 16.0),
+        ("no load", |run| run.workload == Workload::default(), 1.0 / 16.0),
+        ("the program", |run| run.program, 0.25),
+    ];
     let runs: Vec<_> = drawn_schedules().collect();
-    let count = |matches: fn(&Schedule) -> bool| share(runs.iter().filter(|run| matches(run)).count());
-    let is_near = |share: f64, expected: f64| (share - expected).abs() < 0.04;
-    assert!(is_near(count(|run| run.crypto == Crypto::Real), 1.0 / 16.0));
-    assert!(is_near(count(|run| run.fast), 0.5));
-    assert!(is_near(count(|run| run.by_name), 0.375 + 0.625 * 0.75));
-    assert!(is_near(count(|run| run.observers > 0), 0.125 + 0.875 * 0.25));
-    assert!(count(|run| run.witness && run.hosts - run.observers == 2) > 0.1);
-    assert!(is_near(count(|run| run.cluster_size == 0), 0.5));
-    assert!(is_near(count(|run| run.witness), 0.375));
-    assert!(is_near(
-        count(|run| run.workload == Workload::default()),
-        1.0 / 16.0
-    ));
-    assert!(is_near(count(|run| run.program), 1.0 / 4.0));
-    for hosts in 3..=7 {
-        assert!(is_near(
-            share(runs.iter().filter(|run| run.hosts == hosts).count()),
-            0.2
-        ));
+    for (name, matches, expected) in cases {
+        let share = share(runs.iter().filter(|run| matches(run)).count());
+        assert!((share - expected).abs() < 0.04, "{name} in {share} of the runs");
     }
+    assert!((2..=7).all(|hosts| share(runs.iter().filter(|run| run.hosts == hosts).count()) > 0.08));
 }
 
-/// The assumption under which groups bootstrap: there are never more living voters than seats.
 #[test]
-fn voters_never_exceed_seats() {
-    for schedule in drawn_schedules() {
-        let voters = schedule.hosts - schedule.observers;
-        assert!(voters >= 1);
-        assert!(schedule.cluster_size == 0 || usize::from(schedule.cluster_size) == voters);
+fn one_run_in_eight_is_exotic_and_has_no_single_faults() {
+    let mut exotic = 0;
+    for run in drawn_schedules() {
+        let is_best_effort = run.cluster_size == 0 && !run.witness;
+        if is_best_effort || run.has_surplus_voters() || run.faults.iter().any(|fault| fault.kind.is_exotic())
+        {
+            assert_eq!(run.single_faults, 0, "{run}");
+            exotic += 1;
+        }
     }
+    assert!((0.1..0.14).contains(&share(exotic)), "{exotic}");
 }
 
 #[test]
@@ -263,18 +273,8 @@ fn voters_exceed_seats_with_beyond() {
 }
 
 #[test]
-fn group_settings_have_expected_shares() {
+fn many_fixed_groups_lose_a_quorum_at_once() {
     let runs: Vec<_> = drawn_schedules().filter(|run| run.cluster_size > 0).collect();
-    let count = |matches: fn(&Schedule) -> bool| {
-        runs.iter().filter(|run| matches(run)).count() as f64 / runs.len() as f64
-    };
-    let (short, long) = (
-        count(|run| run.max_ttl <= Duration::from_secs(10)),
-        count(|run| run.max_ttl == Duration::from_secs(30)),
-    );
-    assert!((0.85..0.97).contains(&short) && (short + long - 1.0).abs() < 1e-9);
-    assert!((0.28..0.39).contains(&count(|run| run.voters)));
-    assert!((0.9..0.97).contains(&count(|run| run.workload.locks > 0)));
     // At least a quorum of hosts crash within half a second.
     let together = |run: &Schedule| {
         let crashes: Vec<_> = faults_of(run, "crash").map(|fault| fault.at).collect();
@@ -351,7 +351,7 @@ fn drifts_are_drawn_inside_and_beyond_limit() {
         }
     }
     assert!(
-        within_limit > 200 && at_limit > 50 && beyond_limit > 200,
+        within_limit > 200 && at_limit > 50 && beyond_limit > 20,
         "{within_limit} {at_limit} {beyond_limit}"
     );
 }

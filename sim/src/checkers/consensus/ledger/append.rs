@@ -120,10 +120,7 @@ impl Ledger {
                         diff.rare_events.push(RareEvent::SeatFilled);
                         diff.filled.push(raft_id);
                     }
-                    SeatChange::Empty(raft_id) => {
-                        diff.rare_events.push(RareEvent::SeatEmptied);
-                        diff.emptied.push(raft_id);
-                    }
+                    SeatChange::Empty(_) => diff.rare_events.push(RareEvent::SeatEmptied),
                 }
                 self.check_seat_change(index, view)
             }

@@ -518,35 +518,3 @@ fn seats_are_reported_when_they_do_not_follow_from_log() {
     a.seats.apply(SeatChange::Fill(raft_id(3)));
     test.expect_violation(&a, "do not follow from its log");
 }
-
-#[test]
-fn open_group_does_not_yield_to_one_that_never_opened() {
-    let group = |commands: &[Command]| {
-        let (mut test, [mut a, ..]) = bootstrapped_group(RULES);
-        test.now = at(11);
-        for command in commands {
-            a.append(command.clone());
-        }
-        test.check_all(&[&a, &a.follower(2)]);
-        a.commit(a.summary.last.index);
-        test.check(&a).unwrap();
-        test.ledger
-    };
-    let ours = group(&[Command::Open, acquire(raft_id(1))]);
-    assert!(!ours.may_yield_to(&group(&[Command::Noop])));
-    assert!(ours.may_yield_to(&group(&[Command::Open])));
-    // The other group may not have known yet that this one was open.
-    assert!(group(&[Command::Open]).may_yield_to(&group(&[Command::Noop])));
-    assert!(group(&[Command::Noop]).may_yield_to(&group(&[Command::Noop])));
-}
-
-#[test]
-fn best_effort_group_yields_only_to_older_group() {
-    let rules = Rules {
-        mode: LockMode::BestEffort,
-        ..WITNESS_RULES
-    };
-    let group = |token_base| TestLedger::new(&FakeReplica::creator(1, &[1], token_base), rules, at(1)).ledger;
-    assert!(group(200).may_yield_to(&group(100)));
-    assert!(!group(100).may_yield_to(&group(200)));
-}

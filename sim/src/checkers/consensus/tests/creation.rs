@@ -2,9 +2,7 @@
 
 use super::*;
 use crate::checkers::consensus::ObservedReplica;
-use crate::checkers::testing::member;
 use quorate_core::raft::Seats;
-use quorate_core::{ClusterEvent, Locks};
 
 /// A cluster of three and its checker, in which no process has a group yet.
 struct BootstrapTest {
@@ -16,14 +14,9 @@ struct BootstrapTest {
 impl BootstrapTest {
     fn new() -> Self {
         let sim = cluster();
-        let truth = truth::Shared::default();
-        let mut checker = Consensus::new(truth.clone(), Tally::default());
+        let mut checker = Consensus::new(truth::Shared::default(), Tally::default());
         for (node, process) in sim.world().processes() {
-            let config = &process.config;
-            checker.on_started(sim.world(), node, config);
-            truth
-                .borrow_mut()
-                .observe(sim.world(), &SimEvent::Started { node, config });
+            checker.on_started(sim.world(), node, &process.config);
         }
         let wall_base = between::wall_base(sim.world(), A);
         let mut test = Self {
@@ -115,17 +108,10 @@ fn bootstrap_is_reported_when_creator_saw_objection() {
     assert_eq!(try_bootstrap(true, false), Ok(()));
     assert_eq!(try_bootstrap(false, true), Ok(()));
     // The maximum number of voters, and one more.
-    for (others, is_refused) in [(&[B, C][..], false), (&[B, C, NodeIndex(3)], true)] {
+    for (others, is_refused) in [(2, false), (3, true)] {
         let mut test = BootstrapTest::new();
         test.observed(A).must_not_bootstrap = true;
-        test.sim.start(crate::config().locks(Locks::cluster_size(3)));
-        for &other in others {
-            let mut listed = member(&test.sim);
-            listed.id = test.sim.id(other);
-            let event = &Event::Cluster(ClusterEvent::MemberJoined(listed));
-            let mut truth = test.checker.truth.borrow_mut();
-            truth.observe(test.sim.world(), &SimEvent::Event { node: A, event });
-        }
+        test.observed(A).listed_voters = others;
         let result = test.bootstrap(test.seats(), 5, 0);
         assert_eq!(result.is_err_and(|error| error.contains(expected)), is_refused);
     }
