@@ -11,11 +11,13 @@ mod ages;
 mod call;
 mod change;
 mod client;
-pub(crate) mod codec;
+mod codec;
 mod departed;
+mod error;
 mod holders;
 mod key;
 mod lease;
+mod limits;
 mod list;
 mod mandate;
 mod numbers;
@@ -26,19 +28,22 @@ mod service;
 mod table;
 mod tokens;
 
-pub use call::{Denial, Grant, LockCall, LockMessage, LockReply, LockSpec, RunCall};
+pub use call::{Denial, Grant, LockCall, LockMessage, LockReply, LockSpec, Reply, RunCall};
 pub(crate) use change::is_readable;
 pub use change::{Change, Effect};
 pub use client::Client;
 pub(crate) use departed::DepartedOwners;
+pub use error::LockError;
 pub use key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
+pub use lease::Leases;
+pub use limits::LockLimits;
+pub(crate) use limits::MAX_LIST;
 #[cfg(feature = "simulation")]
-pub(crate) use lease::MAX_REPLICAS_PER_NODE;
-pub use lease::{Leases, LockLimits, Reply};
+pub(crate) use limits::MAX_REPLICAS_PER_NODE;
 pub use list::{LockCursor, LockFilter, LockPage, LockRow, matches_pattern};
 pub use mandate::{Purpose, Signature, WitnessRecord, WitnessState};
-pub use numbers::{RequestNumber, SentAt, Token};
-pub use outcome::{LockError, LockEvent, LockId, LostReason};
+pub use numbers::{LockId, RequestNumber, SentAt, Token};
+pub use outcome::{LockEvent, LostReason};
 pub use request::{FinishedRun, LockRequest};
 pub(crate) use runs::median;
 pub use runs::{Attempt, MAX_EARLY_START, RunBatch, RunOutcome, RunRecord, RunState};
@@ -72,7 +77,7 @@ impl Actions {
     /// token.
     fn confirm_release(&mut self, to: RaftId, token: Token) {
         match self.replies.last_mut() {
-            Some((last, LockReply::Released { tokens })) if *last == to && tokens.len() < codec::MAX_LIST => {
+            Some((last, LockReply::Released { tokens })) if *last == to && tokens.len() < MAX_LIST => {
                 tokens.push(token);
             }
             _ => self.replies.push((

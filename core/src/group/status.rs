@@ -236,7 +236,7 @@ pub(super) fn log_usage(locks: &crate::locks::Service, usage: &mut crate::base::
     );
     // Entries that are not applied cannot be compacted. As many as `log_limit` may wait for a quorum. In addition, each
     // lease and each waiter may have an entry for its end, which is never delayed. One message may end many leases.
-    let ends = table.tokens().count() + table.waiters().count() + crate::locks::codec::MAX_LIST;
+    let ends = table.tokens().count() + table.waiters().count() + crate::locks::MAX_LIST;
     // A leader keeps more entries for peers that catch up.
     let kept = crate::raft::MAX_KEPT_ENTRIES;
     let max_entries = rules.log_limit.max(table.locks().len()) + rules.log_limit + ends + kept;

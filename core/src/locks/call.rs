@@ -5,11 +5,14 @@ use super::key::Key;
 use super::list::{LockCursor, LockFilter, LockPage};
 use super::numbers::{RequestNumber, SentAt, Token};
 use super::runs::{RunBatch, RunRecord};
-use crate::base::{NodeId, WallTime};
+use crate::base::{NodeId, RaftId, WallTime};
 use crate::wire::kind::{LOCK_CALL, LOCK_REPLY};
 use crate::wire::wire;
 use alloc::vec::Vec;
 use bytes::Bytes;
+
+/// A reply and its recipient.
+pub type Reply = (RaftId, LockReply);
 
 /// Parameters of a lock request.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -4,7 +4,6 @@ use super::call::{Denial, LockSpec};
 use super::key::Key;
 use super::numbers::{RequestNumber, Token};
 use super::runs::RunBatch;
-use super::table::Table;
 use crate::base::{NodeId, RaftId};
 use crate::raft::{Command, Message};
 use crate::wire::{Wire as _, wire};
@@ -246,18 +245,4 @@ pub enum Effect {
         /// Token of the lock.
         token: Token,
     },
-}
-
-impl Effect {
-    /// Returns the lock whose holders or waiters have changed. `table` is the table after the change.
-    pub(super) fn changed_key<'a>(&'a self, table: &'a Table) -> Option<&'a Key> {
-        match self {
-            Self::Granted { key, .. } | Self::Queued { key, .. } | Self::Freed { key, .. } => Some(key),
-            Self::Ended { key, .. } => key.as_ref(),
-            Self::Revoked { token, .. } => table.holder(*token).map(|(key, _)| key),
-            Self::Denied { .. } | Self::NotGranted { .. } | Self::Raised { .. } | Self::Recorded { .. } => {
-                None
-            }
-        }
-    }
 }

@@ -18,14 +18,14 @@ mod replies;
 mod tests;
 
 use super::Actions;
+use super::error::LockError;
 use super::key::Key;
-use super::lease::LockLimits;
-use super::numbers::{RequestNumber, Token};
-use super::outcome::{LockError, LockId, LostReason};
+use super::limits::LockLimits;
+use super::numbers::{LockId, RequestNumber, Token};
+use super::outcome::LostReason;
 use super::runs::{RunBatch, Runs};
 use crate::base::{Duration, GroupId, Instant, NodeId, RaftId};
 use acquires::Acquires;
-pub(super) use acquires::Deadline;
 use leases::LocalLeases;
 use link::Link;
 use queries::Queries;
@@ -35,8 +35,6 @@ use releases::Releases;
 /// First and maximum interval between copies of a call. The first is shorter if the leader is known to be fast.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
 const MAX_RESEND_AFTER: Duration = Duration::from_secs(1);
-/// Maximum number of open lock requests. The same limit applies to watches, and to other queries.
-pub(super) const MAX_OPEN_REQUESTS: usize = 1024;
 
 /// Lock client of one node.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Default)]

@@ -5,33 +5,13 @@
 #[cfg(test)]
 mod tests;
 
-use super::key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
+use super::key::{Key, MAX_METADATA_BYTES};
+use super::limits::{MAX_BATCH_BYTES, MAX_LIST};
 use super::list::{LockCursor, LockFilter, LockPage, LockRow};
 use super::runs::{Attempt, RunBatch, RunOutcome, RunRecord};
 use crate::wire::{Output, Reader, Wire, put_flags, read_flags, wire};
 use alloc::vec::Vec;
 use bytes::Bytes;
-
-const RAFT_ID_LEN: usize = 20;
-/// Size of a [`LockSpec`] without key and metadata: both lengths, units, capacity, priority, wait, ttl.
-const LOCK_SPEC_LEN: usize = 1 + 2 + 4 + 4 + 1 + 1 + 4;
-/// Maximum size of a change. The largest one is an acquire.
-pub(crate) const MAX_CHANGE_BYTES: usize =
-    1 + RAFT_ID_LEN + 8 + 8 + LOCK_SPEC_LEN + MAX_KEY_BYTES + MAX_METADATA_BYTES;
-const _: () = assert!(MAX_CHANGE_BYTES <= crate::raft::codec::MAX_DATA_BYTES);
-/// Maximum size of a [`RunBatch`]. A change has room for it beside its kind, owner, number and `room`.
-pub(super) const MAX_BATCH_BYTES: usize = MAX_CHANGE_BYTES - (1 + RAFT_ID_LEN + 8 + 4);
-/// Maximum number of tokens or requests in one frame. A token with its lease takes 12 bytes.
-pub(crate) const MAX_LIST: usize = 80;
-/// Size of a [`LockRow`] without key and metadata: both lengths, capacity, waiting, owner, token, units, ttl, time
-/// left, age, flags.
-const ROW_LEN: usize = 1 + 2 + 4 + 4 + RAFT_ID_LEN + 8 + 4 + 4 + 4 + 4 + 1;
-/// Maximum size of all rows in a page. The largest possible row fits.
-pub(crate) const MAX_PAGE_BYTES: usize = ROW_LEN + MAX_KEY_BYTES + MAX_METADATA_BYTES;
-/// Maximum size of the frame of a page without its rows: head, request number, count, and a cursor with the longest
-/// key.
-const PAGE_LEN: usize = 36 + 1 + 8 + 1 + 1 + (1 + MAX_KEY_BYTES + 1 + 16);
-const _: () = assert!(PAGE_LEN + MAX_PAGE_BYTES <= crate::wire::MAX_FRAME_BODY);
 
 /// An 8-bit length and UTF-8.
 impl Wire for Key {

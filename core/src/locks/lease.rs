@@ -5,6 +5,7 @@
 
 mod calls;
 mod granting;
+mod page;
 #[cfg(test)]
 mod tests;
 mod watches;
@@ -14,80 +15,24 @@ use super::ages::Ages;
 use super::call::{Grant, LockReply, LockSpec};
 use super::change::Change;
 use super::key::Key;
-use super::list::{LockCursor, LockFilter, page};
+use super::limits::LockLimits;
+use super::list::{LockCursor, LockFilter};
 use super::numbers::{RequestNumber, SentAt, Token};
 use super::table::{Holder, Table};
-use super::tokens::FLOOR_AHEAD;
-use crate::base::{Config, Duration, Instant, RaftId, RisingMap, RisingSet};
+use crate::base::{Duration, Instant, RaftId, RisingMap, RisingSet};
 use crate::raft::Round;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
+pub(super) use page::page;
 use watches::Watches;
 
-/// Limits of leases and of the lock table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct LockLimits {
-    /// Maximum length of a lease, in milliseconds.
-    pub max_ttl: u32,
-    /// Maximum error of the rate of a clock, in thousandths.
-    pub drift_permille: u16,
-    /// Silence after which a waiter is dropped, in milliseconds. Also the maximum length of a lease from the queue
-    /// until its holder renews it.
-    pub waiter_ttl: u32,
-    /// Maximum number of waiters for one lock.
-    pub max_waiters: u32,
-    /// Maximum number of locks.
-    pub max_locks: u32,
-    /// Maximum size of the table in bytes, as [`Table::bytes`] counts.
-    pub max_bytes: u32,
-    /// Whether leases and tokens are limited by a mandate from a witness.
-    pub needs_mandate: bool,
-    /// Number of tokens that one write to the witness allows.
-    pub tokens_per_write: u64,
-}
-
-/// Minimum length of a lease, in milliseconds.
-pub(super) const MIN_TTL: u32 = 1000;
-/// How far a request number may be above `lowest_open`. This bounds the requests that the table remembers.
-pub(super) const MAX_OPEN: u64 = 4096;
-/// Maximum number of replicas of one process that may use locks in one group.
-///
-/// A process continues as another replica when it abandons its group, and it rarely comes back to the same group.
-pub(crate) const MAX_REPLICAS_PER_NODE: usize = 16;
 /// Maximum number of replies that wait for a quorum round. Beyond it there is no reply, and the client repeats its
 /// call.
 const MAX_PENDING: usize = 4096;
 /// Interval between repetitions of a revocation to the holder.
 const RESEND_AFTER: Duration = Duration::from_millis(250);
 
-impl Default for LockLimits {
-    /// Returns the limits of a cluster with default settings.
-    fn default() -> Self {
-        Self::new(&Config::default())
-    }
-}
-
 impl LockLimits {
-    pub(crate) fn new(config: &Config) -> Self {
-        // Every duration that the configuration allows fits.
-        let millis = |duration: Duration| u32::try_from(duration.as_millis()).unwrap_or(u32::MAX);
-        Self {
-            needs_mandate: config.locks.witness_url().is_some(),
-            max_ttl: millis(config.max_ttl),
-            drift_permille: config.drift_permille,
-            waiter_ttl: millis(config.waiter_ttl),
-            max_waiters: config.max_waiters,
-            max_locks: config.max_locks,
-            max_bytes: config.max_lock_bytes,
-            tokens_per_write: FLOOR_AHEAD,
-        }
-    }
-
-    /// Returns the maximum size of the records of planned runs, in bytes. Locks always have the rest of the table.
-    pub(crate) const fn room_for_runs(self) -> u32 {
-        self.max_bytes / 4
-    }
-
     /// **SAFETY (leader's clock)** Returns the latest end of a lease at its holder, if the call was received at `at`.
     /// This clock may be fast, so the maximum drift is added.
     fn deadline(self, at: Instant, lease: u32) -> Instant {
@@ -175,9 +120,6 @@ enum Query {
     /// Release of tokens above the last token in this leader's table.
     Release { tokens: Vec<Token> },
 }
-
-/// A reply and its recipient.
-pub type Reply = (RaftId, LockReply);
 
 /// The state of the leader's log when a call arrives.
 #[derive(Clone, Copy, Debug)]

@@ -1,15 +1,8 @@
 //! Lists of locks: filters, rows and pages.
 
-#[cfg(test)]
-mod tests;
-
-use super::codec::MAX_PAGE_BYTES;
+use super::error::LockError;
 use super::key::Key;
-use super::numbers::{RequestNumber, Token};
-use super::outcome::LockError;
-use super::table::Table;
-use crate::base::{Duration, Instant, NodeId, RaftId};
-use crate::wire::Wire as _;
+use crate::base::{Duration, NodeId, RaftId};
 use alloc::boxed::Box;
 use alloc::vec::Vec;
 use bytes::Bytes;
@@ -91,7 +84,7 @@ impl LockFilter {
         }
     }
 
-    fn matches(&self, row: &LockRow) -> bool {
+    pub(super) fn matches(&self, row: &LockRow) -> bool {
         let key = self
             .key
             .as_ref()
@@ -171,8 +164,10 @@ fn pairs(metadata: &[u8]) -> impl Iterator<Item = (&str, &str)> {
 ///
 /// The run time is at most proportional to the product of both lengths.
 pub fn matches_pattern(pattern: &str, text: &str) -> bool {
-    let (pattern, text): (Vec<char>, Vec<char>) = (pattern.chars().collect(), text.chars().collect());
-    let (mut p, mut t) = (0, 0);
+    let pattern: Vec<char> = pattern.chars().collect();
+    let text: Vec<char> = text.chars().collect();
+    let mut p = 0;
+    let mut t = 0;
     // Position of the last `*`, and the end of the text that it matches.
     let mut star: Option<(usize, usize)> = None;
     while t < text.len() {
@@ -180,20 +175,17 @@ pub fn matches_pattern(pattern: &str, text: &str) -> bool {
             star = Some((p, t));
             p += 1;
         } else if p < pattern.len() && (pattern[p] == '?' || pattern[p] == text[t]) {
-            (p, t) = (p + 1, t + 1);
+            p += 1;
+            t += 1;
         } else if let Some((at, reached)) = star {
             star = Some((at, reached + 1));
-            (p, t) = (at + 1, reached + 1);
+            p = at + 1;
+            t = reached + 1;
         } else {
             return false;
         }
     }
     pattern[p..].iter().all(|&c| c == '*')
-}
-
-/// Returns the part of a pattern before its first wildcard. Every match begins with it.
-fn literal_prefix(pattern: &str) -> &str {
-    pattern.split(['*', '?']).next().unwrap_or("")
 }
 
 /// One page of holders and waiters.
@@ -207,93 +199,38 @@ pub struct LockPage {
     pub next: Option<LockCursor>,
 }
 
-/// Maximum number of rows examined for one page. Otherwise a filter without matches would keep the coordinator busy.
-const MAX_EXAMINED: usize = 4096;
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use alloc::string::ToString as _;
 
-/// Returns a page with as many rows as fit into one frame.
-pub(super) fn page(
-    table: &Table,
-    filter: &LockFilter,
-    after: Option<&LockCursor>,
-    now: Instant,
-    deadline: impl Fn(Token) -> Option<Instant>,
-    since: impl Fn(RaftId, RequestNumber) -> Option<Instant>,
-) -> LockPage {
-    let age_ms = |owner, request| {
-        let age = since(owner, request).map_or(Duration::ZERO, |since| now - since);
-        u32::try_from(age.as_millis()).unwrap_or(u32::MAX)
-    };
-    let mut page = LockPage::default();
-    let mut room = MAX_PAGE_BYTES;
-    let mut last: Option<LockCursor> = None;
-    let prefix = filter.key.as_deref().map_or("", literal_prefix);
-    let from = after.map_or(prefix, |after| prefix.max(&*after.key));
-    let locks = table.locks_from(from);
-    // A filter for one key must not examine the whole table.
-    let locks = locks.take_while(|(key, _)| key.starts_with(prefix));
-    let rows = locks.flat_map(|(key, lock)| {
-        let waiting = u32::try_from(lock.waiting()).unwrap_or(u32::MAX);
-        let cursor = |is_waiter, place| LockCursor {
-            key: key.clone(),
-            is_waiter,
-            place,
-        };
-        let row = LockRow {
-            key: key.clone(),
-            capacity: lock.capacity(),
-            waiting,
-            owner: RaftId::first(NodeId::from_bytes([0; 16])),
-            token: None,
-            units: 0,
-            ttl_ms: 0,
-            left_ms: None,
-            age_ms: 0,
-            revoked: false,
-            metadata: Bytes::new(),
-        };
-        let waiter_row = row.clone();
-        let (deadline, age_ms) = (&deadline, &age_ms);
-        let holders = table.holders_of(lock).map(move |(token, holder)| {
-            let left = deadline(token).map_or(Duration::ZERO, |until| until - now);
-            let row = LockRow {
-                owner: holder.owner,
-                token: Some(token.0),
-                units: holder.units,
-                ttl_ms: holder.ttl,
-                left_ms: Some(u32::try_from(left.as_millis()).unwrap_or(u32::MAX)),
-                age_ms: age_ms(holder.owner, holder.request),
-                revoked: holder.revoked,
-                metadata: holder.metadata.clone(),
-                ..row.clone()
-            };
-            (cursor(false, (token.0, 0)), row)
-        });
-        let waiters = lock.places().map(move |(place, waiter)| {
-            let row = LockRow {
-                owner: waiter.owner,
-                units: waiter.spec.units,
-                ttl_ms: waiter.spec.ttl,
-                age_ms: age_ms(waiter.owner, waiter.request),
-                metadata: waiter.spec.metadata.clone(),
-                ..waiter_row.clone()
-            };
-            (cursor(true, place.order()), row)
-        });
-        holders.chain(waiters)
-    });
-    let rows = rows.filter(|(cursor, _)| after.is_none_or(|end| cursor > end));
-    for (examined, (cursor, row)) in rows.enumerate() {
-        let is_match = filter.matches(&row);
-        let len = row.wire_len();
-        if examined >= MAX_EXAMINED || (is_match && len > room) {
-            page.next = last;
-            break;
+    #[test]
+    fn patterns_match_with_wildcards() {
+        for (pattern, text, expected) in [
+            ("*", "", true),
+            ("a*", "abc", true),
+            ("*c", "abc", true),
+            ("a*c*e", "abcde", true),
+            ("a*c*e", "abcd", false),
+            ("?", "ä", true),
+            ("?", "", false),
+            ("a", "ab", false),
+            ("**a", "bca", true),
+        ] {
+            assert_eq!(matches_pattern(pattern, text), expected, "{pattern} {text}");
         }
-        last = Some(cursor);
-        if is_match {
-            room -= len;
-            page.rows.push(row);
-        }
+        // The run time does not explode.
+        let text = "a".repeat(255);
+        assert!(!matches_pattern(&("a*".repeat(100) + "b"), &text));
     }
-    page
+
+    #[test]
+    fn metadata_ends_at_first_invalid_pair() {
+        assert_eq!(pairs(&[]).count(), 0);
+        assert_eq!(pairs(&[9, 1, b'a']).count(), 0);
+        let shown: Vec<_> = pairs(&[2, 1, b'a', 0, 1, b'b', 7])
+            .map(|pair| pair.1.to_string())
+            .collect();
+        assert_eq!(shown, ["b"]);
+    }
 }

@@ -8,7 +8,7 @@ mod record;
 #[cfg(test)]
 mod tests;
 
-use super::lease::LockLimits;
+use super::limits::LockLimits;
 use super::tokens::{MAX_CLOCK_BASE, is_plausible_token};
 use crate::base::{Duration, GroupId, Instant, NodeId, RaftId, WallTime};
 use crate::event::WitnessCall;

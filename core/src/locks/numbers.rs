@@ -1,6 +1,5 @@
 //! The numbers in lock messages. Each has its own type, because a message often has several of them in a row.
 
-use super::outcome::LockId;
 use crate::base::Instant;
 use crate::wire::wire;
 use core::fmt;
@@ -41,6 +40,19 @@ number! {
     /// When a client sent a call, in nanoseconds on the client's clock. The leader has another clock, so it only
     /// repeats this number in its reply.
     SentAt
+}
+
+/// Identifies a lock request, and the lock once it is granted. Lists, revocations and watches have such an id too.
+/// Unique in this process.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LockId(pub(crate) u64);
+
+#[cfg(feature = "simulation")]
+impl LockId {
+    /// Returns the number of the request, as the table of locks has it.
+    pub const fn number(self) -> u64 {
+        self.0
+    }
 }
 
 impl Token {

@@ -1,9 +1,8 @@
 //! Lock requests of the application.
 
 use super::call::LockSpec;
-use super::client::Deadline;
+use super::error::LockError;
 use super::key::{Key, MAX_METADATA_BYTES};
-use super::outcome::LockError;
 use super::runs::Attempt;
 use crate::base::{Config, DEFAULT_LOCK_TTL, Duration, Instant};
 use alloc::string::String;
@@ -11,6 +10,15 @@ use alloc::vec::Vec;
 
 /// Maximum number of pairs of metadata.
 const MAX_PAIRS: usize = 16;
+
+/// When a lock request ends without a lock.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct Deadline {
+    /// While no leader has answered it.
+    pub answer: Instant,
+    /// While it waits in the queue.
+    pub queue: Instant,
+}
 
 /// A request for a lock, see [`Node::lock`](crate::Node::lock).
 ///

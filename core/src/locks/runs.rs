@@ -9,10 +9,9 @@ mod record;
 mod tests;
 pub(super) mod text;
 
-use super::codec::{MAX_BATCH_BYTES, MAX_LIST, MAX_PAGE_BYTES};
+use super::error::LockError;
 use super::key::Key;
-use super::outcome::LockError;
-use super::table::cost;
+use super::limits::{MAX_BATCH_BYTES, MAX_LIST, MAX_PAGE_BYTES, cost};
 use crate::base::{Duration, WallTime};
 use crate::wire::Wire as _;
 use alloc::collections::{BTreeMap, BTreeSet};

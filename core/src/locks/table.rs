@@ -10,7 +10,8 @@ mod views;
 use super::call::{Denial, LockSpec};
 use super::change::{Change, Effect};
 use super::holders::Holders;
-use super::key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
+use super::key::Key;
+use super::limits::cost;
 use super::numbers::{RequestNumber, Token};
 use super::runs::Runs;
 use crate::base::{NodeId, RaftId, RisingMap};
@@ -577,16 +578,4 @@ impl Table {
             .map(|(&raft_id, _)| raft_id)
             .take_while(move |raft_id| raft_id.node == node)
     }
-}
-
-/// Bytes that each holder and waiter takes in addition to its key and metadata. Otherwise many readers of a short key
-/// would take almost nothing.
-const OVERHEAD: usize = 64;
-
-/// Maximum of [`cost`].
-pub(super) const MAX_COST: usize = OVERHEAD + MAX_KEY_BYTES + MAX_METADATA_BYTES;
-
-/// Returns the size of a holder or waiter in the table, in bytes.
-pub(super) fn cost(key: &Key, metadata: &[u8]) -> usize {
-    OVERHEAD + key.len() + metadata.len()
 }

@@ -5,11 +5,12 @@ use super::link::Link;
 use super::{Actions, MAX_RESEND_AFTER, RESEND_AFTER};
 use crate::base::{Duration, Instant, RisingMap};
 use crate::locks::call::{Denial, Grant, LockCall, LockReply, LockSpec};
-use crate::locks::codec::MAX_LIST;
+use crate::locks::error::LockError;
 use crate::locks::key::Key;
-use crate::locks::lease::MAX_OPEN;
-use crate::locks::numbers::{RequestNumber, SentAt};
-use crate::locks::outcome::{LockError, LockEvent, LockId};
+use crate::locks::limits::{MAX_LIST, MAX_OPEN};
+use crate::locks::numbers::{LockId, RequestNumber, SentAt};
+use crate::locks::outcome::LockEvent;
+use crate::locks::request::Deadline;
 use alloc::vec::Vec;
 
 /// The first retransmission of a new request waits one more timeout for each `BURST` requests that are open.
@@ -19,15 +20,6 @@ const UNANSWERED_AFTER: Duration = Duration::from_secs(1);
 /// Minimum time between the acquires of two new numbers. If each denial is lost, the leader answers the second copy of
 /// each acquire with a cancel, and the request would be renumbered in each round trip.
 const RENUMBER_AFTER: Duration = Duration::from_millis(10);
-
-/// When a lock request ends without a lock.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub struct Deadline {
-    /// While no leader has answered it.
-    pub answer: Instant,
-    /// While it waits in the queue.
-    pub queue: Instant,
-}
 
 /// The facts that a granted request passes on to its local lease.
 #[derive(Clone, Copy, Debug)]

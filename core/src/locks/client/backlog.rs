@@ -2,8 +2,8 @@
 
 use super::{MAX_RESEND_AFTER, RESEND_AFTER};
 use crate::base::{Duration, Instant, RisingMap, RisingSet, Timers};
-use crate::locks::codec::MAX_LIST;
 use crate::locks::key::Key;
+use crate::locks::limits::MAX_LIST;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 

@@ -1,14 +1,14 @@
 //! Commands of the application.
 
-use super::{Actions, Client, Deadline, MAX_OPEN_REQUESTS};
+use super::{Actions, Client};
 use crate::base::Instant;
 use crate::locks::call::{LockCall, LockSpec, RunCall};
+use crate::locks::error::LockError;
 use crate::locks::key::Key;
-use crate::locks::lease::MIN_TTL;
+use crate::locks::limits::{MAX_OPEN_REQUESTS, MIN_TTL};
 use crate::locks::list::{LockCursor, LockFilter};
-use crate::locks::numbers::{RequestNumber, Token};
-use crate::locks::outcome::{LockError, LockId};
-use crate::locks::request::FinishedRun;
+use crate::locks::numbers::{LockId, RequestNumber, Token};
+use crate::locks::request::{Deadline, FinishedRun};
 
 impl Client {
     /// Requests a lock.

@@ -4,10 +4,11 @@ use super::acquires::OpenRequest;
 use super::{Actions, MAX_RESEND_AFTER, burst};
 use crate::base::{Duration, GroupId, Instant, RisingMap, RisingSet};
 use crate::locks::call::{Grant, LockCall};
-use crate::locks::codec::MAX_LIST;
+use crate::locks::error::LockError;
 use crate::locks::key::Key;
-use crate::locks::numbers::{SentAt, Token};
-use crate::locks::outcome::{LockError, LockEvent, LockId, LostReason};
+use crate::locks::limits::MAX_LIST;
+use crate::locks::numbers::{LockId, SentAt, Token};
+use crate::locks::outcome::{LockEvent, LostReason};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 

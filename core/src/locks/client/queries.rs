@@ -1,12 +1,14 @@
 //! Lists, revocations, watches and reads of runs: calls that do not change the leases and requests of this client.
 
-use super::{Actions, MAX_OPEN_REQUESTS, MAX_RESEND_AFTER, RESEND_AFTER, burst};
+use super::{Actions, MAX_RESEND_AFTER, RESEND_AFTER, burst};
 use crate::base::{Duration, Instant};
 use crate::locks::call::{LockCall, RunCall};
+use crate::locks::error::LockError;
 use crate::locks::key::Key;
+use crate::locks::limits::MAX_OPEN_REQUESTS;
 use crate::locks::list::LockPage;
-use crate::locks::numbers::{RequestNumber, Token};
-use crate::locks::outcome::{LockError, LockEvent, LockId};
+use crate::locks::numbers::{LockId, RequestNumber, Token};
+use crate::locks::outcome::LockEvent;
 use crate::locks::runs::RunRecord;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;

@@ -6,10 +6,10 @@ use super::link::Link;
 use super::records::Records;
 use crate::base::{GroupId, Instant, Timers};
 use crate::locks::call::LockCall;
-use crate::locks::codec::MAX_LIST;
 use crate::locks::key::Key;
-use crate::locks::numbers::Token;
-use crate::locks::outcome::{LockEvent, LockId};
+use crate::locks::limits::MAX_LIST;
+use crate::locks::numbers::{LockId, Token};
+use crate::locks::outcome::LockEvent;
 use alloc::collections::{BTreeMap, BTreeSet};
 
 /// The tokens that must not begin a local lease, because the client releases them or may have released them.

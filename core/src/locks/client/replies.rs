@@ -3,9 +3,10 @@
 use super::{Actions, Client};
 use crate::base::{GroupId, Instant, RaftId, WallTime};
 use crate::locks::call::{Grant, LockReply};
+use crate::locks::error::LockError;
 use crate::locks::key::Key;
 use crate::locks::numbers::{RequestNumber, Token};
-use crate::locks::outcome::{LockError, LockEvent, LostReason};
+use crate::locks::outcome::{LockEvent, LostReason};
 use crate::locks::runs::{RunRecord, RunState};
 
 impl Client {

@@ -8,6 +8,7 @@ mod runs;
 
 use super::*;
 use crate::locks::call::{Denial, LockReply};
+use crate::locks::request::Deadline;
 use crate::locks::{Grant, RequestNumber, SentAt, Token};
 use crate::locks::{LockCall, LockEvent, LockFilter, LockSpec};
 use alloc::vec;

@@ -4,6 +4,7 @@ use super::*;
 use crate::base::{GroupId, NodeId, RaftId, WallTime};
 use crate::locks::call::{Denial, LockCall, LockMessage, LockReply, LockSpec};
 use crate::locks::change::Change;
+use crate::locks::key::MAX_KEY_BYTES;
 use crate::locks::table::Table;
 use crate::locks::{Grant, RequestNumber, RunCall, SentAt, Token};
 use crate::raft::{Envelope, codec::put_envelope};
@@ -209,7 +210,7 @@ fn filter(g: &mut Gen) -> LockFilter {
 
 fn page(g: &mut Gen) -> LockPage {
     let (table, now) = (table(g), crate::base::Instant::ZERO);
-    crate::locks::list::page(&table, &filter(g), None, now, |_| None, |_, _| None)
+    crate::locks::lease::page(&table, &filter(g), None, now, |_| None, |_, _| None)
 }
 
 fn denial(g: &mut Gen) -> Denial {
@@ -485,7 +486,7 @@ fn sample_page(owner: RaftId) -> LockPage {
     let now = crate::base::Instant::from_millis(1000);
     let deadline = |_| Some(crate::base::Instant::from_millis(10_000));
     let since = |_, _| Some(crate::base::Instant::ZERO);
-    crate::locks::list::page(&table, &LockFilter::new(), None, now, deadline, since)
+    crate::locks::lease::page(&table, &LockFilter::new(), None, now, deadline, since)
 }
 
 /// Returns changes that fill every part of a table.

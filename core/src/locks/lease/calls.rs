@@ -1,14 +1,13 @@
 //! Calls of clients, and the limits that apply to them.
 
-use super::{
-    Actions, LeaseContext, Leases, LogState, MAX_OPEN, MAX_REPLICAS_PER_NODE, MIN_TTL, Query, Receipt,
-};
+use super::{Actions, LeaseContext, Leases, LogState, Query, Receipt};
 use crate::base::RaftId;
 use crate::locks::call::{Denial, LockCall, LockReply, LockSpec};
 use crate::locks::change::Change;
 use crate::locks::key::MAX_METADATA_BYTES;
+use crate::locks::limits::{MAX_COST, MAX_OPEN, MAX_REPLICAS_PER_NODE, MIN_TTL, cost};
 use crate::locks::numbers::{RequestNumber, SentAt, Token};
-use crate::locks::table::{Lock, MAX_COST, Table, cost};
+use crate::locks::table::{Lock, Table};
 use crate::raft::Round;
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;

@@ -8,7 +8,9 @@ mod watches;
 use super::*;
 use crate::base::NodeId;
 use crate::locks::Key;
+use crate::locks::call::Reply;
 use crate::locks::call::{Denial, LockCall, LockSpec};
+use crate::locks::limits::MAX_OPEN;
 use alloc::vec;
 use bytes::Bytes;
 

@@ -10,6 +10,7 @@ use crate::locks::call::LockReply;
 use crate::locks::change::Effect;
 use crate::locks::key::Key;
 use crate::locks::numbers::RequestNumber;
+use crate::locks::table::Table;
 use alloc::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of watches. Beyond it, the leader reports a possible change each time a client repeats its call.
@@ -75,7 +76,7 @@ impl Watches {
     /// Records which lock an effect has changed.
     pub(super) fn record(&mut self, cx: &LeaseContext<'_>, effect: &Effect) {
         if !self.watches.is_empty() {
-            self.changed.extend(effect.changed_key(cx.table).cloned());
+            self.changed.extend(changed_key(effect, cx.table).cloned());
         }
     }
 
@@ -97,5 +98,18 @@ impl Watches {
                 }
             }
         }
+    }
+}
+
+/// Returns the lock whose holders or waiters an effect has changed. `table` is the table after the change.
+fn changed_key<'a>(effect: &'a Effect, table: &'a Table) -> Option<&'a Key> {
+    match effect {
+        Effect::Granted { key, .. } | Effect::Queued { key, .. } | Effect::Freed { key, .. } => Some(key),
+        Effect::Ended { key, .. } => key.as_ref(),
+        Effect::Revoked { token, .. } => table.holder(*token).map(|(key, _)| key),
+        Effect::Denied { .. }
+        | Effect::NotGranted { .. }
+        | Effect::Raised { .. }
+        | Effect::Recorded { .. } => None,
     }
 }

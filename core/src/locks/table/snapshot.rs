@@ -1,9 +1,10 @@
 //! Encoding of the lock table in snapshots.
 
-use super::{Holder, Lock, Owner, Place, Record, Request, Table, Waiter, cost};
+use super::{Holder, Lock, Owner, Place, Record, Request, Table, Waiter};
 use crate::base::RaftId;
 use crate::locks::codec::metadata;
 use crate::locks::key::Key;
+use crate::locks::limits::cost;
 use crate::locks::numbers::{RequestNumber, Token};
 use crate::locks::runs::{RunBatch, Runs};
 use crate::wire::{Output, Reader, Wire, put_flags, read_flags, wire};

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::base::{NodeId, RaftId, WallTime};
-use crate::locks::codec::MAX_BATCH_BYTES;
+use crate::locks::limits::MAX_BATCH_BYTES;
 use crate::locks::{Attempt, RunOutcome};
 use crate::wire::Wire as _;
 use alloc::vec::Vec;

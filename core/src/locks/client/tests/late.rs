@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::locks::client::backlog::MAX_PENDING;
-use crate::locks::codec::MAX_LIST;
-use crate::locks::lease::MAX_OPEN;
+use crate::locks::limits::MAX_LIST;
+use crate::locks::limits::MAX_OPEN;
 
 fn other_group() -> GroupId {
     GroupId {

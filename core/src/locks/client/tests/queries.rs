@@ -1,6 +1,7 @@
 //! Tests of queries and watches.
 
 use super::*;
+use crate::locks::limits::MAX_OPEN_REQUESTS;
 
 #[test]
 fn queries_end_with_reply_or_timeout() {

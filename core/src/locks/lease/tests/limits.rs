@@ -3,7 +3,7 @@
 use super::queues::{contested, units};
 use super::*;
 use crate::locks::key::{MAX_KEY_BYTES, MAX_METADATA_BYTES};
-use crate::locks::table::MAX_COST;
+use crate::locks::limits::{MAX_COST, MAX_REPLICAS_PER_NODE};
 
 /// Returns the refused clients with the reasons, in order.
 fn refused(leader: &mut Leader) -> Vec<(RaftId, Denial)> {

@@ -2,9 +2,10 @@
 
 use super::*;
 use crate::locks::change::Change;
-use crate::locks::{LockRequest, LockSpec};
+use crate::locks::{LockError, LockRequest, LockSpec};
 use alloc::format;
 use alloc::string::{String, ToString as _};
+use alloc::vec::Vec;
 
 fn raft_id(name: u8) -> RaftId {
     RaftId::first(NodeId::from_bytes([name; 16]))
@@ -167,36 +168,6 @@ fn list_examines_only_keys_with_literal_prefix() {
     let on_db = LockFilter::new().metadata("on", "db");
     assert_eq!(all(&table, &on_db), all(&sample(), &on_db));
     assert_eq!(all(&table, &on_db).len(), 1);
-}
-
-#[test]
-fn patterns_match_with_wildcards() {
-    for (pattern, text, expected) in [
-        ("*", "", true),
-        ("a*", "abc", true),
-        ("*c", "abc", true),
-        ("a*c*e", "abcde", true),
-        ("a*c*e", "abcd", false),
-        ("?", "ä", true),
-        ("?", "", false),
-        ("a", "ab", false),
-        ("**a", "bca", true),
-    ] {
-        assert_eq!(matches_pattern(pattern, text), expected, "{pattern} {text}");
-    }
-    // The run time does not explode.
-    let text = "a".repeat(255);
-    assert!(!matches_pattern(&("a*".repeat(100) + "b"), &text));
-}
-
-#[test]
-fn metadata_ends_at_first_invalid_pair() {
-    assert_eq!(pairs(&[]).count(), 0);
-    assert_eq!(pairs(&[9, 1, b'a']).count(), 0);
-    let shown: Vec<_> = pairs(&[2, 1, b'a', 0, 1, b'b', 7])
-        .map(|pair| pair.1.to_string())
-        .collect();
-    assert_eq!(shown, ["b"]);
 }
 
 #[test]

@@ -1,0 +1,238 @@
+//! Errors of lock requests.
+
+use super::limits::MAX_OPEN_REQUESTS;
+use crate::base::{Duration, NodeId, WallTime};
+
+/// Why a request for a lock, a list, a revocation or a watch failed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+#[non_exhaustive]
+pub enum LockError {
+    /// The key is empty or longer than 255 bytes.
+    #[error("key has {len} bytes; it must have 1 to 255")]
+    Key {
+        /// Length of the key, in bytes.
+        len: usize,
+    },
+    /// The ttl is shorter than 1 s or longer than `max_ttl`.
+    #[error("ttl is {ttl_ms} ms; it must be 1000 ms to max_ttl ({max_ms} ms)")]
+    Ttl {
+        /// Requested ttl, in milliseconds.
+        ttl_ms: u128,
+        /// `max_ttl` of the cluster, in milliseconds.
+        max_ms: u32,
+    },
+    /// The metadata is too large, or the length of a name is invalid.
+    #[error(
+        "metadata has {len} bytes (number of pairs: {pairs}); at most 511 bytes in 16 pairs, three of them for each pair, and each name 1 to 255 bytes"
+    )]
+    Metadata {
+        /// Bytes of all names and values, plus three for each pair. The maximum is 511.
+        len: usize,
+        /// Number of pairs. The maximum is 16.
+        pairs: usize,
+    },
+    /// `units` is 0 or higher than the capacity.
+    #[error("units is {units}; it must be 1 to the capacity ({capacity}), which is at least 1")]
+    Units {
+        /// Requested units.
+        units: u32,
+        /// Total units of the lock.
+        capacity: u32,
+    },
+    /// A pattern of a [filter](crate::LockFilter) is too short or too long.
+    #[error("{field} of the filter has {len} bytes; it must have {least} to 255")]
+    Pattern {
+        /// Part of the filter that has the pattern.
+        field: &'static str,
+        /// Length of the pattern, in bytes.
+        len: usize,
+        /// Minimum length, in bytes. The maximum is 255.
+        least: usize,
+    },
+    /// The lock is held or waited for, and the request does not wait.
+    #[error("held by {owner}, length of the queue: {waiting}")]
+    Held {
+        /// Token of the first holder; 0 if the lock has only waiters.
+        token: u64,
+        /// Process of the first holder, or of the first waiter if there is no holder.
+        owner: NodeId,
+        /// Remaining time of the holder's lease, unless it is renewed. This is the time on the coordinator's clock. At the
+        /// holder the lease ends slightly earlier, because the coordinator allows for clocks that drift.
+        left: Duration,
+        /// Number of waiters.
+        waiting: u32,
+    },
+    /// The lock exists with this capacity. All users of a key have to give the same capacity.
+    #[error("this lock has a capacity of {}{}", .0, kind(*.0))]
+    OtherCapacity(u32),
+    /// The lock already has this number of waiters, the maximum (`max_waiters`).
+    #[error("too many requests wait for this lock (limit max_waiters = {0})")]
+    TooManyWaiters(u32),
+    /// The lock table has reached `max_locks` or `max_lock_bytes`.
+    #[error("the table of locks is full (max_locks, max_lock_bytes)")]
+    TableFull,
+    /// This node has too many open requests. The limit is 1,024 for locks, the same for watches, and the same for
+    /// lists and revocations together.
+    #[error("too many open lock requests (limit {MAX_OPEN_REQUESTS})")]
+    TooManyRequests,
+    /// This run, or a later one with the same key, has finished.
+    #[error("this run, or a later one, has finished")]
+    RunFinished,
+    /// The run is planned for more than 5 s after the time of the cluster.
+    #[error(
+        "the run is planned for {due}, and it is {now} by the voters' clocks; a run begins at most 5 s early: wait, or correct the clock that is wrong"
+    )]
+    RunTooEarly {
+        /// When the run is planned.
+        due: WallTime,
+        /// The time of the cluster: the median of the voters' wall clocks.
+        now: WallTime,
+    },
+    /// The run would begin later than the caller allows.
+    #[error(
+        "the run is planned for {due}, and it is {now} by the voters' clocks; it may begin at most {max_delay:?} late"
+    )]
+    RunTooLate {
+        /// When the run is planned.
+        due: WallTime,
+        /// The time of the cluster: the median of the voters' wall clocks.
+        now: WallTime,
+        /// The limit of the caller.
+        max_delay: Duration,
+    },
+    /// The record of the job names a run in the future. Either the voters' clocks are behind now, or they were ahead
+    /// when that run began. In the second case, no run of the job begins until then, unless the record is removed.
+    #[error(
+        "a run of this job that is planned for {finished} is recorded as finished, but it is only {now} by the voters' clocks: correct the clocks if they are behind, or else remove the record with remove_run"
+    )]
+    RunInFuture {
+        /// When the recorded run was planned.
+        finished: WallTime,
+        /// The time of the cluster: the median of the voters' wall clocks.
+        now: WallTime,
+    },
+    /// The run may have finished, but records of its age were dropped for lack of room.
+    #[error(
+        "the run is planned for {due}, and may have finished: records of runs up to {forgotten} were dropped for lack of room. Use one key for each job, or raise max_lock_bytes"
+    )]
+    RunForgotten {
+        /// When the run is planned.
+        due: WallTime,
+        /// When the newest of the dropped runs was planned.
+        forgotten: WallTime,
+    },
+    /// The group does not grant locks yet, because leases of an earlier group may still be valid.
+    #[error("the group does not grant locks yet: leases of an earlier group may still be valid")]
+    NotOpen,
+    /// Too few voters are present to grant a lock.
+    #[error("no quorum: too few voters answer ({answering}, and {needed} are needed)")]
+    NoQuorum {
+        /// Number of voters that answer, this node included.
+        answering: usize,
+        /// Number of voters that are needed to grant locks.
+        needed: usize,
+    },
+    /// The node has no setting for locks.
+    #[error("this node has no setting for locks")]
+    NotConfigured,
+    /// The request was not granted or answered before its deadline.
+    #[error("not granted in time")]
+    Timeout,
+    /// The application cancelled the request.
+    #[error("cancelled before the coordinator replied")]
+    Cancelled,
+    /// This node is leaving the cluster, or has left it.
+    #[error("this node is leaving the cluster")]
+    Leaving,
+    /// This node has no request and no lock with this id.
+    #[error("this node has no lock with this id")]
+    UnknownId,
+}
+
+impl LockError {
+    /// Replaces the ttl in the error by the requested one, which may be too long for the wire format.
+    pub(crate) const fn with_ttl(self, ttl: Duration) -> Self {
+        match self {
+            Self::Ttl { max_ms, .. } => Self::Ttl {
+                ttl_ms: ttl.as_millis(),
+                max_ms,
+            },
+            other => other,
+        }
+    }
+
+    /// Returns the minimum time after which a retry makes sense; `None` if the same request would fail again. If many
+    /// processes retry, add a random time of up to the same length.
+    ///
+    /// A lock stays held as long as its holder renews it. Use [`LockRequest::wait`] to wait for it in the queue.
+    ///
+    /// [`LockRequest::wait`]: crate::LockRequest::wait
+    pub fn retry_after(&self) -> Option<Duration> {
+        Some(match *self {
+            // The time grows with the queue, up to the end of the holder's lease.
+            Self::Held { left, waiting, .. } => {
+                let queue_time = Duration::from_millis(50) * (waiting.min(98) + 1);
+                queue_time.min(left.max(Duration::from_millis(50)))
+            }
+            Self::TooManyWaiters(_) | Self::NotOpen | Self::NoQuorum { .. } => Duration::from_secs(1),
+            Self::TableFull => Duration::from_secs(5),
+            Self::TooManyRequests => Duration::from_millis(50),
+            Self::Timeout => Duration::ZERO,
+            Self::RunTooEarly { due, now } => due.saturating_since(now),
+            _ => return None,
+        })
+    }
+}
+
+/// Describes the kind of lock that has this capacity.
+const fn kind(capacity: u32) -> &'static str {
+    match capacity {
+        u32::MAX => ": it is no semaphore",
+        _ => "",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_delay_grows_with_queue_and_lease() {
+        let retry_after_ms = |waiting, left| {
+            let error = LockError::Held {
+                token: 1,
+                owner: NodeId::from_bytes([1; 16]),
+                left: Duration::from_millis(left),
+                waiting,
+            };
+            error.retry_after().map(|after| after.as_millis())
+        };
+        assert_eq!(retry_after_ms(0, 60_000), Some(50));
+        assert_eq!(retry_after_ms(9, 60_000), Some(500));
+        assert_eq!(retry_after_ms(u32::MAX, 60_000), Some(4_950));
+        // Not longer than the holder's lease, but at least 50 ms.
+        assert_eq!(retry_after_ms(9, 300), Some(300));
+        assert_eq!(retry_after_ms(0, 0), Some(50));
+    }
+
+    #[test]
+    fn retry_delay_is_none_for_permanent_errors() {
+        for error in [
+            LockError::OtherCapacity(2),
+            LockError::Leaving,
+            LockError::UnknownId,
+            LockError::Cancelled,
+        ] {
+            assert_eq!(error.retry_after(), None, "{error}");
+        }
+        for error in [
+            LockError::Timeout,
+            LockError::TooManyRequests,
+            LockError::TooManyWaiters(8),
+            LockError::NotOpen,
+            LockError::TableFull,
+        ] {
+            assert!(error.retry_after().is_some(), "{error}");
+        }
+    }
+}

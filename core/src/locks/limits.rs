@@ -1,0 +1,100 @@
+//! Limits that the client, the leader and the table share, and the sizes of their messages.
+
+use super::key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
+use super::tokens::FLOOR_AHEAD;
+use crate::base::{Config, Duration};
+
+/// Minimum length of a lease, in milliseconds.
+pub(super) const MIN_TTL: u32 = 1000;
+/// How far a request number may be above `lowest_open`. This bounds the requests that the table remembers.
+pub(super) const MAX_OPEN: u64 = 4096;
+/// Maximum number of replicas of one process that may use locks in one group.
+///
+/// A process continues as another replica when it abandons its group, and it rarely comes back to the same group.
+pub(crate) const MAX_REPLICAS_PER_NODE: usize = 16;
+/// Maximum number of open lock requests. The same limit applies to watches, and to other queries.
+pub(super) const MAX_OPEN_REQUESTS: usize = 1024;
+
+const RAFT_ID_LEN: usize = 20;
+/// Size of a `LockSpec` without key and metadata: both lengths, units, capacity, priority, wait, ttl.
+const LOCK_SPEC_LEN: usize = 1 + 2 + 4 + 4 + 1 + 1 + 4;
+/// Maximum size of a change. The largest one is an acquire.
+pub(crate) const MAX_CHANGE_BYTES: usize =
+    1 + RAFT_ID_LEN + 8 + 8 + LOCK_SPEC_LEN + MAX_KEY_BYTES + MAX_METADATA_BYTES;
+const _: () = assert!(MAX_CHANGE_BYTES <= crate::raft::codec::MAX_DATA_BYTES);
+/// Maximum size of a `RunBatch`. A change has room for it beside its kind, owner, number and `room`.
+pub(super) const MAX_BATCH_BYTES: usize = MAX_CHANGE_BYTES - (1 + RAFT_ID_LEN + 8 + 4);
+/// Maximum number of tokens or requests in one frame. A token with its lease takes 12 bytes.
+pub(crate) const MAX_LIST: usize = 80;
+/// Size of a `LockRow` without key and metadata: both lengths, capacity, waiting, owner, token, units, ttl, time
+/// left, age, flags.
+const ROW_LEN: usize = 1 + 2 + 4 + 4 + RAFT_ID_LEN + 8 + 4 + 4 + 4 + 4 + 1;
+/// Maximum size of all rows in a page. The largest possible row fits.
+pub(crate) const MAX_PAGE_BYTES: usize = ROW_LEN + MAX_KEY_BYTES + MAX_METADATA_BYTES;
+/// Maximum size of the frame of a page without its rows: head, request number, count, and a cursor with the longest
+/// key.
+const PAGE_LEN: usize = 36 + 1 + 8 + 1 + 1 + (1 + MAX_KEY_BYTES + 1 + 16);
+const _: () = assert!(PAGE_LEN + MAX_PAGE_BYTES <= crate::wire::MAX_FRAME_BODY);
+
+/// Limits of leases and of the lock table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct LockLimits {
+    /// Maximum length of a lease, in milliseconds.
+    pub max_ttl: u32,
+    /// Maximum error of the rate of a clock, in thousandths.
+    pub drift_permille: u16,
+    /// Silence after which a waiter is dropped, in milliseconds. Also the maximum length of a lease from the queue
+    /// until its holder renews it.
+    pub waiter_ttl: u32,
+    /// Maximum number of waiters for one lock.
+    pub max_waiters: u32,
+    /// Maximum number of locks.
+    pub max_locks: u32,
+    /// Maximum size of the table in bytes, as [`Table::bytes`](super::Table::bytes) counts.
+    pub max_bytes: u32,
+    /// Whether leases and tokens are limited by a mandate from a witness.
+    pub needs_mandate: bool,
+    /// Number of tokens that one write to the witness allows.
+    pub tokens_per_write: u64,
+}
+
+impl Default for LockLimits {
+    /// Returns the limits of a cluster with default settings.
+    fn default() -> Self {
+        Self::new(&Config::default())
+    }
+}
+
+impl LockLimits {
+    pub(crate) fn new(config: &Config) -> Self {
+        // Every duration that the configuration allows fits.
+        let millis = |duration: Duration| u32::try_from(duration.as_millis()).unwrap_or(u32::MAX);
+        Self {
+            needs_mandate: config.locks.witness_url().is_some(),
+            max_ttl: millis(config.max_ttl),
+            drift_permille: config.drift_permille,
+            waiter_ttl: millis(config.waiter_ttl),
+            max_waiters: config.max_waiters,
+            max_locks: config.max_locks,
+            max_bytes: config.max_lock_bytes,
+            tokens_per_write: FLOOR_AHEAD,
+        }
+    }
+
+    /// Returns the maximum size of the records of planned runs, in bytes. Locks always have the rest of the table.
+    pub(crate) const fn room_for_runs(self) -> u32 {
+        self.max_bytes / 4
+    }
+}
+
+/// Bytes that each holder and waiter takes in addition to its key and metadata. Otherwise many readers of a short key
+/// would take almost nothing.
+const OVERHEAD: usize = 64;
+
+/// Maximum of [`cost`].
+pub(super) const MAX_COST: usize = OVERHEAD + MAX_KEY_BYTES + MAX_METADATA_BYTES;
+
+/// Returns the size of a holder or waiter in the table, in bytes.
+pub(super) fn cost(key: &Key, metadata: &[u8]) -> usize {
+    OVERHEAD + key.len() + metadata.len()
+}
