@@ -18,7 +18,6 @@ mod stats;
 mod status;
 mod time;
 mod timers;
-#[cfg(feature = "simulation")]
 mod usage;
 
 pub use config::*;
@@ -33,7 +32,6 @@ pub use rising::{RisingMap, RisingSet};
 pub use stats::{DropReason, Metric, MetricValue, Stats};
 pub use status::*;
 pub use time::{Duration, Instant, WallTime};
-#[cfg(feature = "simulation")]
 pub use usage::{Usage, UsageRow};
 
 pub(crate) use addr::{canonical, is_shareable};

@@ -8,10 +8,9 @@
 mod tests;
 mod virtual_seeds;
 
-#[cfg(feature = "simulation")]
-use crate::base::Usage;
 use crate::base::{
-    Config, Duration, GroupId, Instant, LockMode, NodeId, NotReady, Seed, canonical, earliest, is_shareable,
+    Config, Duration, GroupId, Instant, LockMode, NodeId, NotReady, Seed, Usage, canonical, earliest,
+    is_shareable,
 };
 use crate::crypto::Rng;
 use crate::event::{ClusterEvent, ResolveId, ResolveRequest};
@@ -462,7 +461,6 @@ impl Discovery {
         self.dials.pop_front()
     }
 
-    #[cfg(feature = "simulation")]
     pub(crate) fn usage(&self, config: &Config, usage: &mut Usage) {
         let answer = self.sources.iter().map(|source| source.addrs.len()).max();
         usage.row(

@@ -37,7 +37,9 @@ mod testing;
 mod view;
 mod witness;
 
-use crate::base::{Config, ConsensusStatus, DropReason, Duration, Instant, LockMode, NodeId, Role, WallTime};
+use crate::base::{
+    Config, ConsensusStatus, DropReason, Duration, Instant, LockMode, NodeId, Role, Usage, WallTime,
+};
 use crate::crypto::{Rng, Stream};
 use crate::discovery::Writer;
 use crate::event::{LeaveReason, WitnessCall, WitnessCallId};
@@ -595,8 +597,7 @@ impl Participant {
         status::status(view, &self.phase, &self.client, &self.reports, describe)
     }
 
-    #[cfg(feature = "simulation")]
-    pub(crate) fn usage(&self, config: &Config, usage: &mut crate::base::Usage) {
+    pub(crate) fn usage(&self, config: &Config, usage: &mut Usage) {
         let max_seats = usize::from(crate::base::MAX_CLUSTER_SIZE);
         self.peers.usage(config, usage);
         self.sightings.usage(usage);

@@ -37,9 +37,7 @@ pub use error::LockError;
 pub use key::{Key, MAX_KEY_BYTES, MAX_METADATA_BYTES};
 pub use lease::Leases;
 pub use limits::LockLimits;
-pub(crate) use limits::MAX_LIST;
-#[cfg(feature = "simulation")]
-pub(crate) use limits::MAX_REPLICAS_PER_NODE;
+pub(crate) use limits::{MAX_LIST, MAX_REPLICAS_PER_NODE};
 pub use list::{LockCursor, LockFilter, LockPage, LockRow, matches_pattern};
 pub use mandate::{Purpose, Signature, WitnessRecord, WitnessState};
 pub use numbers::{LockId, RequestNumber, SentAt, Token};

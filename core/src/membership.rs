@@ -27,7 +27,7 @@ mod table;
 mod tests;
 mod tombstones;
 
-use crate::base::{Config, DropReason, Duration, Instant, Member, NodeId, Timers, canonical};
+use crate::base::{Config, DropReason, Duration, Instant, Member, NodeId, Timers, Usage, canonical};
 use crate::crypto::{Rng, Stream};
 use crate::outbox::{BadFrame, Context};
 use crate::wire::{Reader, kind};
@@ -330,8 +330,7 @@ impl Membership {
         self.detector.health().get()
     }
 
-    #[cfg(feature = "simulation")]
-    pub(crate) fn usage(&self, config: &Config, usage: &mut crate::base::Usage) {
+    pub(crate) fn usage(&self, config: &Config, usage: &mut Usage) {
         let (members, tombstones) = (config.tuning.max_members, config.tuning.max_tombstones);
         usage.row("members", self.table.len(), members);
         usage.row("tombstones", self.table.tombstones().ids().count(), tombstones);

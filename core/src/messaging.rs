@@ -21,7 +21,6 @@ mod receiver;
 mod sender;
 #[cfg(test)]
 mod tests;
-#[cfg(feature = "simulation")]
 mod usage;
 
 use crate::base::{

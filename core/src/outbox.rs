@@ -1,8 +1,6 @@
 //! Outgoing frames, queued per peer until a datagram has room for them.
 
-#[cfg(feature = "simulation")]
-use crate::base::Usage;
-use crate::base::{Config, DropReason, Instant, NodeId, Stats};
+use crate::base::{Config, DropReason, Instant, NodeId, Stats, Usage};
 use crate::event::{ClusterEvent, Event};
 use crate::wire::{FRAME_HEADER_LEN, FrameWriter, MAX_FRAME_BODY, put_frame};
 use alloc::collections::{BTreeMap, VecDeque};
@@ -130,7 +128,6 @@ impl Outbox {
         self.queues.len()
     }
 
-    #[cfg(feature = "simulation")]
     pub(crate) fn usage(&self, config: &Config, usage: &mut Usage) {
         let bytes = self
             .queues

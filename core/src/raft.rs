@@ -26,7 +26,6 @@ mod seats;
 pub use decisions::Decisions;
 pub(crate) use entry::MAX_TOKEN_BASE;
 pub use entry::{Bootstrap, Command, Committed, Entry, Index, Position, Round, Term};
-#[cfg(feature = "simulation")]
 pub(crate) use log::MAX_KEPT_ENTRIES;
 pub use log::{Log, Snapshot};
 pub use message::{Envelope, Message};

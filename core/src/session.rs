@@ -27,7 +27,7 @@ mod tests;
 
 use crate::base::{
     Config, DropReason, Duration, Instant, KeyId, KeyRing, KeyUsage, NodeId, NotReady, Path,
-    QuarantineReason, Quarantined, RejectReason, Role, Settings, canonical, earliest,
+    QuarantineReason, Quarantined, RejectReason, Role, Settings, Usage, canonical, earliest,
 };
 use crate::crypto::{Crypto, KeyRng, Rng, Stream};
 use crate::node::TransmitError;
@@ -445,8 +445,7 @@ impl Sessions {
         self.keys.flavor() == ProtocolFlavor::Secured
     }
 
-    #[cfg(feature = "simulation")]
-    pub(crate) fn usage(&self, config: &Config, usage: &mut crate::base::Usage) {
+    pub(crate) fn usage(&self, config: &Config, usage: &mut Usage) {
         self.table.usage(config, usage);
         self.dialer.usage(config, usage);
         let max_reserved = config.tuning.max_dials + config.tuning.max_sessions * table::PER_PEER;

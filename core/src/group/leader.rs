@@ -254,7 +254,6 @@ impl Leader {
         self.leaving.retain(|&peer, _| leadership.peer(peer).is_some());
     }
 
-    #[cfg(feature = "simulation")]
     pub(super) fn follower_count(&self) -> usize {
         self.contacts.len().max(self.learners.len())
     }

@@ -1,7 +1,7 @@
 //! The other nodes: members, sessions, and the last announcement of each peer.
 
 use super::announcement::Announcement;
-use crate::base::{Config, Duration, IdMap, Instant, NodeId, Role, WallTime};
+use crate::base::{Config, Duration, IdMap, Instant, NodeId, Role, Usage, WallTime};
 use crate::event::{ClusterEvent, LeaveReason};
 use crate::outbox::Context;
 use crate::wire::kind;
@@ -186,8 +186,7 @@ impl Peers {
         voters.filter_map(move |peer| peer.recent(now, config))
     }
 
-    #[cfg(feature = "simulation")]
-    pub(super) fn usage(&self, config: &Config, usage: &mut crate::base::Usage) {
+    pub(super) fn usage(&self, config: &Config, usage: &mut Usage) {
         let max_peers = config.tuning.max_sessions + config.tuning.max_members;
         usage.row("consensus peers", self.peers.len(), max_peers);
         usage.row("listed members", self.members.len(), config.tuning.max_members);

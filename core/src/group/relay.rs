@@ -5,7 +5,7 @@
 
 use super::peers::Peers;
 use super::view::View;
-use crate::base::{Duration, GroupId, Instant, NodeId, Role, SMALL_CLUSTER};
+use crate::base::{Duration, GroupId, Instant, NodeId, Role, SMALL_CLUSTER, Usage};
 use crate::crypto::Rng;
 use crate::locks::LockMessage;
 use crate::outbox::{BadFrame, Context};
@@ -64,8 +64,7 @@ impl Routes {
         Ok(Some(envelope))
     }
 
-    #[cfg(feature = "simulation")]
-    pub(super) fn usage(&self, usage: &mut crate::base::Usage) {
+    pub(super) fn usage(&self, usage: &mut Usage) {
         usage.row("relay routes", self.relays.len(), MAX_ROUTES);
     }
 }

@@ -6,7 +6,7 @@
 
 use super::flight::{Flight, MAX_MESSAGES, Place, content};
 use super::locks::send;
-use crate::base::{Duration, Instant, NodeId, RaftId, Rtt, Timers, earliest};
+use crate::base::{Duration, Instant, NodeId, RaftId, Rtt, Timers, Usage, earliest};
 use crate::locks::{LockMessage, Service, Table, Token};
 use crate::outbox::Context;
 use crate::raft::{Envelope, Index, Message, Replica};
@@ -157,8 +157,7 @@ impl Repair {
         }
     }
 
-    #[cfg(feature = "simulation")]
-    pub(super) fn usage(&self, usage: &mut crate::base::Usage) {
+    pub(super) fn usage(&self, usage: &mut Usage) {
         usage.row("early appends", self.early.len(), MAX_MESSAGES);
     }
 }

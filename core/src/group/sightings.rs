@@ -1,6 +1,6 @@
 //! The leaders that this node has heard of, and when each last had a quorum.
 
-use crate::base::{Config, Duration, GroupId, Instant, RaftId};
+use crate::base::{Config, Duration, GroupId, Instant, RaftId, Usage};
 use crate::raft::Term;
 use alloc::collections::BTreeMap;
 
@@ -85,8 +85,7 @@ impl Sightings {
         self.0.get(&group)
     }
 
-    #[cfg(feature = "simulation")]
-    pub(super) fn usage(&self, usage: &mut crate::base::Usage) {
+    pub(super) fn usage(&self, usage: &mut Usage) {
         usage.row("sightings", self.0.len(), MAX_SIGHTINGS);
     }
 }

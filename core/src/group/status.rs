@@ -7,7 +7,7 @@ use super::view::View;
 use super::{Phase, founding, lost, witness};
 use crate::base::{
     ConsensusProblem, ConsensusRole, ConsensusStatus, Duration, GroupId, LockCounts, LockMode, NodeId,
-    RaftId, Replication,
+    RaftId, Replication, Usage,
 };
 use crate::locks::Client;
 use crate::raft::{Leadership, RaftRole, Replica};
@@ -224,8 +224,7 @@ pub(super) fn is_settled(raft: &Replica, peers: &Peers) -> bool {
 }
 
 /// Adds the sizes of the lock table and of the log.
-#[cfg(feature = "simulation")]
-pub(super) fn log_usage(locks: &crate::locks::Service, usage: &mut crate::base::Usage) {
+pub(super) fn log_usage(locks: &crate::locks::Service, usage: &mut Usage) {
     let (rules, table) = (locks.raft().rules(), locks.table());
     // The leader counts only the replicas in applied entries.
     let max_replicas = crate::locks::MAX_REPLICAS_PER_NODE + rules.max_uncommitted() as usize;

@@ -127,7 +127,6 @@ impl MissingDetails {
         self.due.clear(id);
     }
 
-    #[cfg(feature = "simulation")]
     pub(super) fn len(&self) -> usize {
         self.by_id.len()
     }

@@ -13,7 +13,7 @@ use super::neighbours::Neighbours;
 use super::peers::Peers;
 use super::scope::{Scope, Timer};
 use super::suspicion::{Health, Suspicion};
-use crate::base::{Config, IdMap, Instant, NodeId, SMALL_CLUSTER};
+use crate::base::{Config, IdMap, Instant, NodeId, SMALL_CLUSTER, Usage};
 use crate::outbox::BadFrame;
 use crate::wire::{Wire as _, kind};
 use alloc::vec::Vec;
@@ -131,8 +131,7 @@ impl Detector {
         self.prober.pop_recipient()
     }
 
-    #[cfg(feature = "simulation")]
-    pub(super) fn usage(&self, usage: &mut crate::base::Usage) {
+    pub(super) fn usage(&self, usage: &mut Usage) {
         usage.row("indirect probes", self.indirect.len(), MAX_INDIRECT);
     }
 

@@ -5,7 +5,7 @@ use super::peers::Peers;
 use super::record::{NO_ADDR, RECORDS_PER_FRAME, is_reachable, put_records};
 use super::scope::{Scope, Timer};
 use super::suspicion::ceil_log2;
-use crate::base::{Duration, NodeId};
+use crate::base::{Duration, NodeId, Usage};
 use crate::outbox::BadFrame;
 use crate::wire::{Reader, Wire, kind, wire};
 use alloc::collections::{BTreeMap, VecDeque};
@@ -144,8 +144,7 @@ pub(super) struct Exchanges {
 }
 
 impl Exchanges {
-    #[cfg(feature = "simulation")]
-    pub(super) fn usage(&self, usage: &mut crate::base::Usage) {
+    pub(super) fn usage(&self, usage: &mut Usage) {
         usage.row("exchanges from peers", self.pulls.len(), MAX_EXCHANGES);
         usage.row("exchanges to peers", self.pushes.len(), MAX_EXCHANGES);
         usage.row("exchanges waiting", self.queued.len(), MAX_QUEUED);

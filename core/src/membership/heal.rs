@@ -1,7 +1,7 @@
 //! Reconnects to failed members: dials their last addresses, one at a time, for three days.
 
 use super::scope::{Scope, Timer};
-use crate::base::{Duration, Instant, NodeId};
+use crate::base::{Duration, Instant, NodeId, Usage};
 use alloc::collections::BTreeMap;
 use core::net::SocketAddr;
 
@@ -28,8 +28,7 @@ struct Address {
 pub(super) struct Lost(BTreeMap<NodeId, Address>);
 
 impl Lost {
-    #[cfg(feature = "simulation")]
-    pub(super) fn usage(&self, usage: &mut crate::base::Usage) {
+    pub(super) fn usage(&self, usage: &mut Usage) {
         usage.row("lost members", self.0.len(), MAX_LOST);
     }
 

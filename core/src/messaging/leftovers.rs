@@ -1,6 +1,7 @@
 //! The acknowledged messages of departed members that the application has not read yet.
 
 use super::Limits;
+use crate::base::Usage;
 use crate::event::Message;
 use alloc::collections::VecDeque;
 
@@ -30,8 +31,7 @@ impl Leftovers {
         Some(message)
     }
 
-    #[cfg(feature = "simulation")]
-    pub(super) fn usage(&self, limits: &Limits, usage: &mut crate::base::Usage) {
+    pub(super) fn usage(&self, limits: &Limits, usage: &mut Usage) {
         let bytes = self.messages.iter().map(|message| message.payload.len()).sum();
         usage.row("leftover messages", self.messages.len(), limits.queue_messages);
         usage.row("leftover bytes", bytes, limits.window_bytes);

@@ -10,7 +10,6 @@ mod acknowledging;
 
 use super::frame::{Begin, Fragment, Head, LaneId, Open, Ranges, ReplyStatus, Skip};
 use super::numbers::{Epoch, Generation, Sequence};
-#[cfg(feature = "simulation")]
 use super::usage::ChannelUsage;
 use super::{ACK_DELAY, ACK_EVERY, Limits, RECEIVE_WINDOW};
 use crate::base::{DropReason, Duration, Instant, NodeId, Stats};
@@ -614,7 +613,6 @@ impl Receiver {
         }
     }
 
-    #[cfg(feature = "simulation")]
     pub(super) fn count(&self, usage: &mut ChannelUsage) {
         usage.inbox_messages = self.queue.len();
         usage.inbox_bytes = self.queue.iter().map(|queued| queued.payload.len()).sum();

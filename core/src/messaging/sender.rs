@@ -10,7 +10,6 @@ use super::frame::{Ack, Head, LaneId, Opened, Refused, ReplyStatus};
 use super::lane::Lane;
 use super::numbers::{Epoch, Generation, Sequence, Ticket};
 use super::outgoing::{Outgoing, Phase};
-#[cfg(feature = "simulation")]
 use super::usage::ChannelUsage;
 use crate::base::{DeliveryError, DropReason, Instant, NodeId, Rtt, Stats};
 use crate::outbox::{BadFrame, Context};
@@ -520,7 +519,6 @@ impl Sender {
         }
     }
 
-    #[cfg(feature = "simulation")]
     pub(super) fn count(&self, usage: &mut ChannelUsage) {
         usage.open_requests = self.open_requests.len();
         for message in self.outgoing.values() {

@@ -1,9 +1,7 @@
 //! Read access to the state of a node.
 
 use super::{Node, State};
-#[cfg(feature = "simulation")]
-use crate::base::Usage;
-use crate::base::{Config, ConsensusProblem, ConsensusStatus, NodeId};
+use crate::base::{Config, ConsensusProblem, ConsensusStatus, NodeId, Usage};
 use crate::base::{Instant, Member, MemberState, NotReady, Quarantined, Stats, Status};
 use alloc::format;
 use alloc::string::ToString as _;
@@ -53,7 +51,6 @@ impl Node {
     /// in a few hundred inputs, not for each.
     ///
     /// Events are not included: they wait without a limit until they are polled.
-    #[cfg(feature = "simulation")]
     pub fn usage(&self) -> Usage {
         let mut usage = Usage::default();
         self.sessions.usage(&self.config, &mut usage);

@@ -1,8 +1,6 @@
 //! Broadcasts that wait until a quorum of voters is present.
 
-#[cfg(feature = "simulation")]
-use crate::base::Usage;
-use crate::base::{Config, DeliveryError, Instant, NodeId, SendRefusal};
+use crate::base::{Config, DeliveryError, Instant, NodeId, SendRefusal, Usage};
 use crate::event::{Event, RequestId, SendId};
 use crate::outbox::Context;
 use alloc::collections::VecDeque;
@@ -74,7 +72,6 @@ impl WaitingBroadcasts {
         Some(waiting)
     }
 
-    #[cfg(feature = "simulation")]
     pub(super) fn usage(&self, config: &Config, usage: &mut Usage) {
         let bytes = self.waiting.iter().map(|waiting| waiting.payload.len()).sum();
         usage.row(

@@ -55,7 +55,6 @@ pub(super) const MAX_KEPT_BYTES: usize = 16 << 20;
 /// Approximate memory of an entry besides its encoded content, in bytes.
 const OVERHEAD: usize = 64;
 /// Maximum number of entries in such a log.
-#[cfg(feature = "simulation")]
 pub(crate) const MAX_KEPT_ENTRIES: usize = MAX_KEPT_BYTES / OVERHEAD;
 
 fn size(entry: &Entry) -> usize {

@@ -8,7 +8,7 @@ use super::message::{
 };
 use super::scope::Scope;
 use super::state::{Handshake, Session};
-use crate::base::{DropReason, Duration, Instant, NodeId, NotReady, Path, Timers};
+use crate::base::{Config, DropReason, Duration, Instant, NodeId, NotReady, Path, Timers, Usage};
 use crate::crypto::Noise;
 use crate::wire::Wire as _;
 use alloc::collections::{BTreeMap, VecDeque};
@@ -96,8 +96,7 @@ impl Dialer {
         }
     }
 
-    #[cfg(feature = "simulation")]
-    pub(super) fn usage(&self, config: &crate::base::Config, usage: &mut crate::base::Usage) {
+    pub(super) fn usage(&self, config: &Config, usage: &mut Usage) {
         usage.row("dials", self.active.len(), config.tuning.max_dials);
         usage.row("dial candidates", self.queue.len(), config.tuning.max_candidates);
     }

@@ -63,7 +63,6 @@ impl Indexes {
     }
 
     /// Returns the number of indexes whose session does not exist yet.
-    #[cfg(any(test, feature = "simulation"))]
     pub(super) fn reserved(&self) -> usize {
         self.0
             .values()

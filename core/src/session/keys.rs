@@ -146,7 +146,6 @@ impl UnknownKeys {
         recent.map(|&(_, addr, key)| (addr, key))
     }
 
-    #[cfg(feature = "simulation")]
     pub(super) fn len(&self) -> usize {
         self.seen.len()
     }

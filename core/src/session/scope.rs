@@ -56,7 +56,6 @@ impl Outputs {
         Some(path)
     }
 
-    #[cfg(any(test, feature = "simulation"))]
     pub(super) fn datagram_count(&self) -> usize {
         self.transmits.len()
     }

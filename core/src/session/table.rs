@@ -5,7 +5,7 @@ use super::index::{IndexUse, SessionIndex};
 use super::scope::Scope;
 use super::state::{Phase, Session};
 use super::{Limits, SessionEvent};
-use crate::base::{DropReason, Duration, IdMap, Instant, NodeId, Timers};
+use crate::base::{Config, DropReason, Duration, IdMap, Instant, NodeId, Timers, Usage};
 use crate::wire::kind;
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -308,8 +308,7 @@ impl SessionTable {
         }));
     }
 
-    #[cfg(feature = "simulation")]
-    pub(super) fn usage(&self, config: &crate::base::Config, usage: &mut crate::base::Usage) {
+    pub(super) fn usage(&self, config: &Config, usage: &mut Usage) {
         let per_peer = || self.peers.values().map(|peer| peer.sessions.len());
         let confirmed = self
             .sessions

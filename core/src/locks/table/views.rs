@@ -63,7 +63,6 @@ impl Table {
     }
 
     /// Returns the highest number of replicas of one process.
-    #[cfg(feature = "simulation")]
     pub(crate) fn most_replicas(&self) -> usize {
         let (mut most, mut last, mut raft_ids) = (0, None, 0);
         for node in self.owners() {
