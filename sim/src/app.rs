@@ -1,12 +1,12 @@
 //! Applications without I/O, and how they use their node.
 
 use bytes::Bytes;
+use chacha20::ChaCha8Rng;
 use quorate_core::{
     Duration, Event, Instant, LockCursor, LockError, LockFilter, LockId, LockRequest, Message, NodeId,
     ReplyRefusal, ReplyTo, RequestId, SendId, SendRefusal, Target, WallTime,
 };
 use quorate_driver::journal::Node;
-use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 
 /// An application on one process: a state machine that receives events and acts through its [`Cx`].

@@ -1,8 +1,8 @@
 //! Name resolution and its faults.
 
 use crate::fault::DnsFault;
+use chacha20::ChaCha8Rng;
 use quorate_core::Duration;
-use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

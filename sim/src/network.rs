@@ -9,8 +9,8 @@ pub use link::Link;
 
 use crate::fault::{Corruption, FaultKind, Host};
 use crate::observe::{Datagram, Fate, Provenance};
+use chacha20::ChaCha8Rng;
 use quorate_core::{Duration, Instant, tap};
-use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};

@@ -1,7 +1,7 @@
 //! Random numbers with a separate stream for each purpose.
 
+use chacha20::ChaCha8Rng;
 use quorate_core::Duration;
-use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 
 /// Random numbers for one purpose. The number of draws here has no effect on other purposes.

@@ -5,7 +5,7 @@
 
 use crate::base::Duration;
 use crate::crypto::derive;
-use rand_chacha::{ChaCha8Rng, ChaCha20Rng};
+use chacha20::{ChaCha8Rng, ChaCha20Rng};
 use rand_core::{Rng as _, SeedableRng as _};
 use zeroize::Zeroize as _;
 
@@ -30,7 +30,7 @@ pub(crate) const fn scramble(mut z: u64) -> u64 {
 }
 
 /// Random numbers that may become known after their use: jitter, shuffles, indexes, epochs.
-#[derive(Clone, Debug)]
+#[derive(Debug)]
 pub(crate) struct Rng(ChaCha8Rng);
 
 impl Rng {

@@ -1,8 +1,8 @@
 //! Draws delays with integer arithmetic, so that results are the same on every machine.
 
 use crate::fault::Delay;
+use chacha20::ChaCha8Rng;
 use quorate_core::Duration;
-use rand_chacha::ChaCha8Rng;
 use rand_core::Rng as _;
 
 /// Draws an integer below `bound`, which must not be 0. The bias is below one in 2^32 for all bounds in use.

@@ -5,13 +5,13 @@ use crate::app::{App, Recorder};
 use crate::fault::{FaultKind, Host};
 use crate::observe::{Observer, SimEvent};
 use crate::world::{NodeIndex, World};
+use chacha20::ChaCha8Rng;
 use quorate_core::locks::Table;
 use quorate_core::raft::{Decisions, Replica};
 use quorate_core::{
     ClusterEvent, Config, Duration, Event, Instant, LeaveReason, LockError, LockEvent, LockId, LockRequest,
     NodeId, Role,
 };
-use rand_chacha::ChaCha8Rng;
 use rand_core::{Rng as _, SeedableRng as _};
 use std::collections::BTreeSet;
 use std::ops::{Deref, DerefMut};
