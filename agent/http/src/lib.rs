@@ -127,7 +127,7 @@ impl Api {
 
     /// Returns the effect of the end of the connection on which a request for a lock has arrived.
     fn on_close(&self, query: &Query<'_>, caller: Option<&Caller>) -> Result<OnClose, Problem> {
-        let asks = match query.text("release_on_close")?.as_deref() {
+        let asks = match query.text("release_on_close").as_deref() {
             None | Some("false") => false,
             Some("true") => true,
             Some(text) => {
@@ -187,7 +187,7 @@ impl Api {
         if let Some(key) = path.strip_prefix("/v1/locks/") {
             let key = decode(key)?;
             return match head.method {
-                Method::GET if query.text("watch")?.is_some() => locks::watch(&self.cluster, key).await,
+                Method::GET if query.text("watch").is_some() => locks::watch(&self.cluster, key).await,
                 Method::GET => locks::info(&self.cluster, &key).await,
                 Method::POST => {
                     let body = Limited::new(body, MAX_BODY).collect().await;
@@ -197,7 +197,7 @@ impl Api {
                     let body = body.to_bytes();
                     let on_close = self.on_close(&query, head.extensions.get())?;
                     let request = pin!(locks::acquire(self, arrived, &key, &body, on_close));
-                    self.unless_sent_away(query.text("holding")?, request).await
+                    self.unless_sent_away(query.text("holding"), request).await
                 }
                 Method::DELETE => {
                     locks::revoke(&self.cluster, &key, query.number("token")?, head.extensions.get()).await
@@ -207,7 +207,7 @@ impl Api {
         }
         if let Some(token) = path.strip_prefix("/v1/leases/") {
             let token = number("token", token)?;
-            let secret = query.text("secret")?;
+            let secret = query.text("secret");
             return match head.method {
                 Method::GET | Method::PUT => {
                     let now_ms = query.number("now_ms")?;
@@ -222,7 +222,7 @@ impl Api {
                     self.leases.share(token, secret.as_deref(), on_close)
                 }
                 Method::DELETE => {
-                    let (name, is_finished) = (query.text("outcome")?, query.flag("finished")?);
+                    let (name, is_finished) = (query.text("outcome"), query.flag("finished")?);
                     let report = Report {
                         outcome: jobs::outcome(name.as_deref(), is_finished, self.is_draining())?,
                         is_lost: query.flag("lost")?,
@@ -246,14 +246,14 @@ impl Api {
             }
             "/v1/locks" => {
                 let [prefix, after] =
-                    [query.text("prefix")?, query.text("after")?].map(Option::unwrap_or_default);
+                    [query.text("prefix"), query.text("after")].map(Option::unwrap_or_default);
                 locks::list(&self.cluster, locks::Keys { prefix, after }).await
             }
             "/v1/status" => status::status(self).await,
-            "/v1/jobs" => jobs::list(&self.cluster, query.text("prefix")?.unwrap_or_default()).await,
+            "/v1/jobs" => jobs::list(&self.cluster, query.text("prefix").unwrap_or_default()).await,
             "/v1/shards" => shards::list(&self.cluster).await,
             "/v1/members" => node::members(&self.cluster).await,
-            "/v1/events" if query.text("recent")?.is_some() => Ok(node::recent_events(&self.cluster)),
+            "/v1/events" if query.text("recent").is_some() => Ok(node::recent_events(&self.cluster)),
             "/v1/events" => Ok(node::events(&self.cluster)),
             _ => Err(Problem::not_found(format!("there is no {path:?} here"))),
         }
@@ -320,7 +320,7 @@ impl Problem {
     }
 }
 
-/// Decodes a part of a URL, once.
+/// Decodes a part of a path, once.
 fn decode(text: &str) -> Result<String, Problem> {
     let text = percent_decode_str(text).decode_utf8();
     let text = text.map_err(|_| Problem::bad_request("the URL is not UTF-8 after it was decoded"))?;
@@ -340,17 +340,14 @@ fn number(name: &str, text: &str) -> Result<u64, Problem> {
 struct Query<'a>(&'a str);
 
 impl Query<'_> {
-    fn text(&self, name: &str) -> Result<Option<String>, Problem> {
-        let pairs = self
-            .0
-            .split('&')
-            .map(|pair| pair.split_once('=').unwrap_or((pair, "")));
-        let mut values = pairs.filter(|&(key, _)| key == name);
-        values.next().map(|(_, value)| decode(value)).transpose()
+    /// Returns the first value with this name, decoded as in an HTML form: `+` stands for a space.
+    fn text(&self, name: &str) -> Option<String> {
+        let (_, value) = form_urlencoded::parse(self.0.as_bytes()).find(|(key, _)| key == name)?;
+        Some(value.into_owned())
     }
 
     fn flag(&self, name: &str) -> Result<bool, Problem> {
-        match self.text(name)?.as_deref() {
+        match self.text(name).as_deref() {
             None | Some("false") => Ok(false),
             Some("true") => Ok(true),
             Some(text) => Err(Problem::bad_request(format!(
@@ -360,6 +357,6 @@ impl Query<'_> {
     }
 
     fn number(&self, name: &str) -> Result<Option<u64>, Problem> {
-        self.text(name)?.map(|text| number(name, &text)).transpose()
+        self.text(name).map(|text| number(name, &text)).transpose()
     }
 }

@@ -45,6 +45,24 @@ async fn future_of_request_is_small() {
 }
 
 #[tokio::test]
+async fn plus_is_a_space_only_when_it_is_in_the_query() {
+    let nodes = quorate::start_test_nodes(Config::default(), 1).await;
+    let cluster = nodes.expect("a free port").remove(0);
+    let _with_space = cluster.lock("my job").acquire().await.expect("a lock");
+    let _with_plus = cluster.lock("my+job").acquire().await.expect("a lock");
+    let mut api = quorate_http::api(&cluster, Access::unix_socket());
+    for (path, key, other_key) in [
+        ("/v1/locks?prefix=my+job", "my job", "my+job"),
+        ("/v1/locks?prefix=my%20job", "my job", "my+job"),
+        ("/v1/locks?prefix=my%2Bjob", "my+job", "my job"),
+        ("/v1/locks/my+job", "my+job", "my job"),
+    ] {
+        let body = text(get(&mut api, path).await).await;
+        assert!(body.contains(key) && !body.contains(other_key), "{path}: {body}");
+    }
+}
+
+#[tokio::test]
 async fn page_needs_only_its_own_server() {
     let cluster = quorate::start_test_nodes(Config::default(), 1)
         .await
