@@ -1,5 +1,6 @@
 //! [`Cluster`], the handle through which an application uses its node.
 
+pub(crate) mod command;
 mod concurrent;
 mod events;
 mod health;
@@ -17,6 +18,7 @@ use crate::error::{Closed, DriverError, ReadyError};
 use crate::schedule::system_time;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
+use command::Command;
 use concurrent::unless;
 use core::future::poll_fn;
 use core::net::SocketAddr;
@@ -36,7 +38,7 @@ pub use topics::{Answer, Answers, Caller, HandlerError, Topic};
 
 pub(crate) use health::obstacle_of;
 pub(crate) use locks::Hold;
-pub(crate) use shared::{COMMAND_QUEUE, Command, Handle, Shared, View};
+pub(crate) use shared::{Handle, Shared, View};
 pub(crate) use slot::{OpKey, Writer as SlotWriter, lock};
 pub(crate) use topics::{Queues, Received, ReplyPath};
 

@@ -12,11 +12,11 @@ mod records;
 mod runs;
 mod watch;
 
-use super::shared::{Command, Handle};
+use super::command::{Command, LockCommand};
+use super::shared::Handle;
 use super::slot::Wake;
 use super::work::Work;
 use super::{Call, Cluster};
-use crate::driver::LockCommand;
 use crate::error::{LockError, WorkError};
 use crate::log;
 pub use all::LockAllBuilder;

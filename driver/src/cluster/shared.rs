@@ -1,13 +1,13 @@
-//! State that the driver shares with all handles, and the commands that handles send to it.
+//! State that the driver shares with all handles.
 
+use super::command::Command;
 use super::events::{History, Subscriber};
 use super::locks::Runs;
 use super::roles::Roles;
 use super::shards::AllShards;
-use super::slot::{OpKey, Reader, Writer, lock};
+use super::slot::{OpKey, Reader, lock};
 use super::topics::{Queues, ReplyPath};
 use super::work::Works;
-use crate::driver::{LockCommand, Message, Outcome};
 use crate::error::{Closed, DriverError};
 use crate::io::SteadyClock;
 use alloc::collections::BTreeMap;
@@ -18,26 +18,8 @@ use core::mem;
 use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use core::task::Waker;
 use event_listener::Event;
-use quorate_core::{
-    ClusterEvent, Duration, Instant, KeyRing, Member, NodeId, NotReady, Stats, Status, WallTime,
-};
+use quorate_core::{ClusterEvent, Instant, Member, NodeId, NotReady, WallTime};
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
-
-/// Maximum number of commands that are queued for the driver.
-pub(crate) const COMMAND_QUEUE: usize = 256;
-
-/// Commands from handles to the driver.
-#[derive(Debug)]
-pub(crate) enum Command {
-    Send(Message, Writer<Outcome>),
-    Status(Writer<Status>),
-    Stats(Writer<Stats>),
-    RefreshSeeds,
-    SetKeys(KeyRing, Writer<()>),
-    Lock(LockCommand),
-    /// Answered after this time.
-    Sleep(Duration, Writer<()>),
-}
 
 /// State that handles can read without a command to the driver.
 #[derive(Debug, Default)]

@@ -1,8 +1,8 @@
 //! Tests of the calls from the application to the driver.
 
-use super::shared::{Command, Handle, Shared, View};
+use super::command::{Command, Outcome};
+use super::shared::{Handle, Shared, View};
 use super::{Call, OpKey, Wake, slot};
-use crate::driver::Outcome;
 use crate::io::SteadyClock;
 use alloc::sync::Arc;
 use alloc::vec::Vec;

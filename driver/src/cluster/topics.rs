@@ -4,10 +4,9 @@ mod answers;
 mod queues;
 mod serve;
 
-use super::shared::Command;
+use super::command::{Awaited, Command, Message, Outcome, Recipients};
 use super::slot::Wake;
 use super::{Call, Cluster};
-use crate::driver::{Awaited, Message, Outcome, Recipients};
 use crate::envelope::Envelope;
 use crate::error::{Closed, LockError, MessageError};
 use alloc::format;

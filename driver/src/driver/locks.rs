@@ -1,39 +1,15 @@
 //! Connects the node's lock events with the handles that wait for them, and maintains the local lease of each holder.
 
 use super::Node;
+use crate::cluster::command::{LockCommand, RunPage};
 use crate::cluster::{Hold, Lease, OpKey, Shared, SlotWriter};
 use crate::log;
 use alloc::sync::Arc;
-use alloc::vec::Vec;
 use quorate_core::{
-    ClusterEvent, Duration, FinishedRun, Histogram, Instant, LockCursor, LockError, LockEvent, LockFilter,
-    LockId, LockKey, LockPage, LockRequest, LostReason, NodeId, RisingMap, RisingSet, RunRecord, RunState,
-    Stats,
+    ClusterEvent, Duration, FinishedRun, Histogram, Instant, LockError, LockEvent, LockId, LockKey, LockPage,
+    LockRequest, LostReason, NodeId, RisingMap, RisingSet, RunState, Stats,
 };
 use tracing::Span;
-
-/// Keys of jobs, each with its record.
-type RunPage = Vec<(LockKey, RunRecord)>;
-
-/// A lock operation of a handle, with the slot for its result.
-#[derive(Debug)]
-pub(crate) enum LockCommand {
-    Acquire(LockRequest, Span, SlotWriter<Result<Hold, LockError>>),
-    /// Releases a lock. The answer is whether the group has confirmed the release.
-    Release(Hold, SlotWriter<bool>),
-    ReadRun(LockId, SlotWriter<Result<RunState, LockError>>),
-    ListRuns(Option<LockKey>, SlotWriter<Result<RunPage, LockError>>),
-    /// Records a run and releases its lock. The answer is whether the run was recorded before the lease ended.
-    FinishRun(Hold, FinishedRun, SlotWriter<bool>),
-    SetTtl(LockId, Duration, SlotWriter<Result<(), LockError>>),
-    List(
-        LockFilter,
-        Option<LockCursor>,
-        SlotWriter<Result<LockPage, LockError>>,
-    ),
-    Revoke(u64, SlotWriter<Result<bool, LockError>>),
-    Watch(LockKey, SlotWriter<Result<(), LockError>>),
-}
 
 /// The recipient of the node's events for one id.
 enum Entry {

@@ -5,6 +5,7 @@
 //! share, nor loses its order.
 
 use super::Node;
+use crate::cluster::command::{Awaited, Message, Outcome, Recipients};
 use crate::cluster::{OpKey, Queues, Received, ReplyPath, Shared, SlotWriter};
 use crate::envelope::decode_reply;
 use crate::error::MessageError;
@@ -13,44 +14,11 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use bytes::Bytes;
-use quorate_core::{Config, Duration, Instant, NodeId, RequestId, Target};
+use quorate_core::{Config, Instant, NodeId, RequestId, Target};
 
 /// A topic takes at most one in this many of the open requests that the other topics leave in a lane. By default, that
 /// is 256 for the first topic.
 const SHARE: usize = 5;
-
-/// A message or request of a topic.
-#[derive(Debug)]
-pub(crate) struct Message {
-    pub(crate) topic: Bytes,
-    pub(crate) to: Recipients,
-    pub(crate) payload: Bytes,
-    pub(crate) timeout: Duration,
-    pub(crate) awaited: Awaited,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Recipients {
-    Node(NodeId),
-    All { with_self: bool },
-}
-
-/// The outcomes that the caller waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Awaited {
-    Departure,
-    Answers,
-    DepartureAndAnswers,
-}
-
-/// An outcome of a [`Message`].
-#[derive(Debug)]
-pub(crate) enum Outcome {
-    /// The message was not sent to any node. No further outcome follows.
-    Refused(MessageError),
-    Departed,
-    Answer(NodeId, Result<Bytes, MessageError>),
-}
 
 /// A message that waits for room, or for a quorum.
 struct Waiting {

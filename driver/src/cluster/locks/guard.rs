@@ -1,9 +1,9 @@
 //! The guard that holds a lock and releases it when dropped.
 
 use super::lease::{Hold, Lease};
-use crate::cluster::shared::{Command, Handle};
+use crate::cluster::command::{Command, LockCommand};
+use crate::cluster::shared::Handle;
 use crate::cluster::slot::{Wake, Writer, slot};
-use crate::driver::LockCommand;
 use crate::error::{Closed, LockError, WorkError};
 use alloc::sync::Arc;
 use core::future::poll_fn;

@@ -3,8 +3,7 @@
 use super::lock_key;
 use super::query::Query;
 use crate::cluster::Cluster;
-use crate::cluster::shared::Command;
-use crate::driver::LockCommand;
+use crate::cluster::command::{Command, LockCommand};
 use crate::error::LockError;
 use alloc::string::String;
 use alloc::vec::Vec;

@@ -2,8 +2,7 @@
 
 use super::runs::time;
 use crate::cluster::Cluster;
-use crate::cluster::shared::Command;
-use crate::driver::LockCommand;
+use crate::cluster::command::{Command, LockCommand};
 use crate::error::LockError;
 use alloc::collections::BTreeMap;
 use alloc::string::String;

@@ -2,10 +2,9 @@
 
 use super::query::Query;
 use super::{LockInfo, lock_key};
-use crate::cluster::shared::Command;
+use crate::cluster::command::{Command, LockCommand};
 use crate::cluster::slot::Wake;
 use crate::cluster::{Call, Cluster};
-use crate::driver::LockCommand;
 use crate::error::{Closed, LockError};
 use alloc::string::String;
 use core::future::poll_fn;

@@ -2,7 +2,7 @@
 
 use super::Format;
 use crate::cluster::Call;
-use crate::driver::Outcome;
+use crate::cluster::command::Outcome;
 use crate::error::MessageError;
 use alloc::vec::Vec;
 use core::fmt;
