@@ -4,6 +4,7 @@ pub(crate) mod command;
 mod concurrent;
 mod events;
 mod health;
+mod jobs;
 mod locks;
 mod roles;
 mod shards;
@@ -26,9 +27,10 @@ use core::pin::pin;
 use core::task::Poll;
 pub use events::Events;
 pub use health::Health;
+pub use jobs::{Job, LastRun, RunPlan};
 pub use locks::{
-    Election, Job, LastRun, Leader, Leaders, Leadership, Lease, LeaseState, LockAllBuilder, LockBuilder,
-    LockGuard, LockInfo, LockPages, LockRow, LockWatch, RunPlan,
+    Election, Leader, Leaders, Leadership, Lease, LeaseState, LockAllBuilder, LockBuilder, LockGuard,
+    LockInfo, LockPages, LockRow, LockWatch,
 };
 use quorate_core::{Config, Duration, Instant, KeyRing, Member, NodeId, Security, Stats, Status};
 pub use shards::{Shards, ShardsInfo};

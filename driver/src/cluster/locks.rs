@@ -2,14 +2,10 @@
 
 mod all;
 mod elect;
-mod every;
 mod guard;
-mod job;
 mod lease;
 mod list;
 mod query;
-mod records;
-mod runs;
 mod watch;
 
 use super::command::{Command, LockCommand};
@@ -26,15 +22,12 @@ use alloc::sync::Arc;
 use core::pin::{Pin, pin};
 pub use elect::{Election, Leader, Leaders, Leadership};
 pub use guard::LockGuard;
-pub use job::{Job, RunPlan};
 pub use lease::{Lease, LeaseState};
 pub use list::{LockInfo, LockPages, LockRow};
 use quorate_core::{Duration, LockKey, LockRequest};
 pub use watch::LockWatch;
 
 pub(crate) use lease::Hold;
-pub use records::LastRun;
-pub(crate) use runs::Runs;
 
 /// # Locks
 ///
@@ -126,7 +119,7 @@ impl Cluster {
 }
 
 /// Checks the length of a key.
-fn lock_key(key: &str) -> Result<LockKey, LockError> {
+pub(super) fn lock_key(key: &str) -> Result<LockKey, LockError> {
     LockKey::new(key).ok_or_else(|| quorate_core::LockError::Key { len: key.len() }.into())
 }
 
@@ -136,7 +129,7 @@ fn lock_key(key: &str) -> Result<LockKey, LockError> {
 #[must_use = "no request is sent until `acquire`, `try_acquire` or `run` is awaited"]
 pub struct LockBuilder {
     handle: Arc<Handle>,
-    request: LockRequest,
+    pub(super) request: LockRequest,
     /// Whether the request can choose its number of units.
     divisible: bool,
     has_units: bool,

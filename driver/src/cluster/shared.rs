@@ -2,7 +2,7 @@
 
 use super::command::Command;
 use super::events::{History, Subscriber};
-use super::locks::Runs;
+use super::jobs::Runs;
 use super::roles::Roles;
 use super::shards::AllShards;
 use super::slot::{OpKey, Reader, lock};

@@ -130,7 +130,7 @@ impl LockGuard {
     }
 
     /// Reads what the cluster knows about the planned job of this lock. Cancel safe.
-    pub(super) async fn read_run(&self) -> Result<RunState, Refusal> {
+    pub(crate) async fn read_run(&self) -> Result<RunState, Refusal> {
         self.call(|slot| Command::Lock(LockCommand::ReadRun(self.hold.0.id(), slot)))
             .await
     }
@@ -158,7 +158,7 @@ impl LockGuard {
     /// committed the record before the lease ended.
     ///
     /// The lock is released even if the future is dropped.
-    pub(super) async fn write_run(self, attempt: Option<Attempt>) -> bool {
+    pub(crate) async fn write_run(self, attempt: Option<Attempt>) -> bool {
         let run = self.finished_run(attempt);
         self.hand_to_driver(|hold, slot| LockCommand::FinishRun(hold, run, slot))
             .await

@@ -1,6 +1,6 @@
 //! The holder's view of its lock, based on the clock of this process.
 
-use super::runs::OpenRun;
+use crate::cluster::jobs::OpenRun;
 use crate::cluster::shared::Shared;
 use crate::cluster::slot::{OpKey, lock};
 use crate::cluster::unless;
@@ -360,7 +360,7 @@ impl Lease {
     }
 
     /// Returns why [`run`](Self::run) has stopped the work.
-    pub(super) fn stop_reason(&self) -> LostReason {
+    pub(crate) fn stop_reason(&self) -> LostReason {
         match self.held() {
             Err(NotHeld::Lost(reason)) => reason,
             // The work was stopped before the lease ended.
@@ -433,7 +433,7 @@ impl Lease {
         is_kept
     }
 
-    pub(super) fn open_run(&self) -> MutexGuard<'_, Option<OpenRun>> {
+    pub(crate) fn open_run(&self) -> MutexGuard<'_, Option<OpenRun>> {
         lock(&self.0.run)
     }
 

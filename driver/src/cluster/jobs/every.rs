@@ -3,10 +3,10 @@
 //! Each turn of the loop takes the lock of the job, and reads the record of the job and the time of the cluster. These
 //! two decide which run is due. The clocks of this node decide only when the next turn begins.
 
+use super::Job;
 use super::runs::{OpenRun, Reporter};
-use super::{Job, Lease};
 use crate::cluster::work::{Work, end_of_loop};
-use crate::cluster::{Cluster, unless};
+use crate::cluster::{Cluster, Lease, unless};
 use crate::error::{LockError, WorkError};
 use crate::schedule::{Schedule, before, system_time};
 use alloc::format;

@@ -1,9 +1,12 @@
 //! Planned jobs, whose runs one replica does.
 
-use super::runs::{OpenRun, time};
-use super::{LastRun, Lease, LockBuilder, LockGuard, lock_key};
-use crate::cluster::work::Work;
-use crate::cluster::{Cluster, unless};
+mod every;
+mod records;
+mod runs;
+
+use super::locks::lock_key;
+use super::work::Work;
+use super::{Cluster, Lease, LockBuilder, LockGuard, unless};
 use crate::error::{LockError, WorkError};
 use crate::schedule::{Schedule, before, system_time};
 use alloc::format;
@@ -12,6 +15,9 @@ use core::ops::RangeInclusive;
 use core::pin::pin;
 use quorate_core::LockError as Refusal;
 use quorate_core::{Duration, Instant, LockKey, RunOutcome, RunState, WallTime};
+pub use records::LastRun;
+use runs::time;
+pub(super) use runs::{OpenRun, Runs};
 use std::time::SystemTime;
 
 /// Maximum time between two attempts at a run that is not due yet. The voters' clocks can jump in the meantime.
@@ -48,13 +54,13 @@ impl Cluster {
 #[derive(Clone, Debug)]
 #[must_use = "no run begins until `run` or `once` is awaited"]
 pub struct Job<S = ()> {
-    pub(super) cluster: Cluster,
+    cluster: Cluster,
     lock: LockBuilder,
-    pub(super) max_delay: Option<Duration>,
+    max_delay: Option<Duration>,
     timeout: Option<Duration>,
     /// The first and the longest wait after a failed attempt.
-    pub(super) backoff: (Duration, Duration),
-    pub(super) schedule: S,
+    backoff: (Duration, Duration),
+    schedule: S,
 }
 
 /// The run that [`Job::begin_run`] begins.
@@ -195,7 +201,7 @@ impl<S> Job<S> {
     }
 
     /// Takes the lock of the job, and reads its record. The first attempt of the caller was at `began`.
-    pub(super) async fn acquire(&self, began: Instant) -> Result<(LockGuard, RunState), LockError> {
+    async fn acquire(&self, began: Instant) -> Result<(LockGuard, RunState), LockError> {
         loop {
             let guard = self.lock.clone().wait(self.wait_left(began)).acquire().await?;
             let read = guard.run(pin!(guard.read_run())).await;
@@ -213,7 +219,7 @@ impl<S> Job<S> {
 
     /// Does the work of a run under the lock of its job, and records the outcome before the lock is released. `describe`
     /// returns the text of an error for the log.
-    pub(super) async fn work<T, E, F>(
+    async fn work<T, E, F>(
         &self,
         guard: LockGuard,
         work: impl FnOnce(Lease) -> F,

@@ -1,8 +1,7 @@
 //! The runs that wait or work on this node. Each run that has begun reports its end, however that end comes.
 
-use super::Lease;
 use crate::cluster::slot::lock;
-use crate::cluster::{Cluster, Shared};
+use crate::cluster::{Cluster, Lease, Shared};
 use crate::log;
 use crate::schedule::system_time;
 use alloc::collections::BTreeMap;
@@ -213,14 +212,14 @@ impl OpenRun {
     }
 
     /// Sets the outcome. The work of a run that was reported as interrupted can still succeed or fail.
-    pub(super) fn set_outcome(&mut self, outcome: RunOutcome, error: String) {
+    pub(crate) fn set_outcome(&mut self, outcome: RunOutcome, error: String) {
         self.must_report |= outcome != self.outcome;
         self.outcome = outcome;
         self.error = error;
     }
 
     /// Ends the run without a report, because its work has not begun.
-    pub(super) fn discard(mut self) {
+    pub(crate) fn discard(mut self) {
         self.must_report = false;
     }
 
@@ -229,7 +228,7 @@ impl OpenRun {
     }
 
     /// Returns the attempt for the record of the job.
-    pub(super) fn to_attempt(&self) -> Attempt {
+    pub(crate) fn to_attempt(&self) -> Attempt {
         Attempt {
             due: self.due,
             ended: Some(self.reporter.shared.wall()),
@@ -240,7 +239,7 @@ impl OpenRun {
     }
 
     /// Reports the outcome, unless it is reported already.
-    pub(super) fn close(&mut self) {
+    pub(crate) fn close(&mut self) {
         lock(&self.reporter.shared.runs.0).open.remove(&self.id);
         if !mem::take(&mut self.must_report) {
             return;
