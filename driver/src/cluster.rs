@@ -2,11 +2,11 @@
 
 pub(crate) mod command;
 mod concurrent;
+mod endpoints;
 mod events;
 mod health;
 mod jobs;
 mod locks;
-mod roles;
 mod shards;
 mod shared;
 mod slot;

@@ -27,7 +27,7 @@ use futures_util::future::{Either, select};
 pub use overview::ShardsInfo;
 use planner::{Planner, ShardLock};
 use quorate_core::{Duration, LockFilter, NodeId};
-use replicas::{PREFIX, Replica, SetId, Stage};
+use replicas::{PREFIX, ReplicaInfo, SetId, Stage};
 pub(crate) use running::AllShards;
 use running::{Running, StopReason};
 use std::sync::Mutex;
@@ -66,7 +66,7 @@ impl Cluster {
     /// ```
     pub fn shards(&self, name: impl Into<String>, count: usize) -> Shards {
         Shards {
-            group: Group::new(self, name.into(), Names::numbered(count)),
+            set: ShardSet::new(self, name.into(), Names::numbered(count)),
             parse: |name| name.parse().unwrap_or_default(),
         }
     }
@@ -87,7 +87,7 @@ impl Cluster {
         names: impl IntoIterator<Item: AsRef<str>>,
     ) -> Shards<String> {
         Shards {
-            group: Group::new(self, name.into(), Names::new(names)),
+            set: ShardSet::new(self, name.into(), Names::new(names)),
             parse: |name| name.into(),
         }
     }
@@ -108,13 +108,13 @@ impl Cluster {
 #[derive(Clone, Debug)]
 #[must_use = "this node runs no shard until `run` is awaited"]
 pub struct Shards<S = usize> {
-    group: Group,
+    set: ShardSet,
     parse: fn(&str) -> S,
 }
 
 /// The parts of [`Shards`] that are the same for numbers and names.
 #[derive(Clone, Debug)]
-struct Group {
+struct ShardSet {
     cluster: Cluster,
     name: String,
     ttl: Option<Duration>,
@@ -176,7 +176,7 @@ impl Shards {
     /// # }
     /// ```
     pub fn shard_of(&self, key: impl AsRef<[u8]>) -> usize {
-        shard_of(key.as_ref(), self.group.names().id.count)
+        shard_of(key.as_ref(), self.set.names().id.count)
     }
 }
 
@@ -196,8 +196,8 @@ impl Shards<String> {
     /// [`LockError::Invalid`] for more than 10,000 names, for an empty name, and if `NAME/SHARD` has more than 255 bytes.
     /// The earlier names stay then.
     pub fn set_names(&self, names: impl IntoIterator<Item: AsRef<str>>) -> Result<(), LockError> {
-        let (names, known) = (Names::new(names), &self.group.known);
-        self.group.check(&names)?;
+        let (names, known) = (Names::new(names), &self.set.known);
+        self.set.check(&names)?;
         *lock(&known.names) = Arc::new(names);
         known.names_changed.notify(usize::MAX);
         Ok(())
@@ -207,7 +207,7 @@ impl Shards<String> {
 impl<S> Shards<S> {
     /// Sets the length of the leases, as [`LockBuilder::ttl`] does. If a replica dies, its shards pause this long.
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.group.ttl = Some(ttl);
+        self.set.ttl = Some(ttl);
         self
     }
 
@@ -216,7 +216,7 @@ impl<S> Shards<S> {
     ///
     /// When this node stops, the limit of [`Cluster::shutdown_within`] applies instead.
     pub fn finish_within(mut self, limit: Duration) -> Self {
-        self.group.finish_within = limit;
+        self.set.finish_within = limit;
         self
     }
 
@@ -240,12 +240,12 @@ impl<S> Shards<S> {
     /// # Cancel safety
     /// Dropping the future drops the work of all shards, and then passes them to the other replicas.
     pub async fn run<F: Future<Output = ()>>(self, work: impl Fn(S, Lease) -> F) -> Result<(), WorkError> {
-        let Self { group, parse } = self;
-        group.check(&group.names())?;
-        let shared = &group.cluster.handle.shared;
+        let Self { set, parse } = self;
+        set.check(&set.names())?;
+        let shared = &set.cluster.handle.shared;
         let running = Running::new(Arc::clone(shared));
         let work = move |name: &str, lease| work(parse(name), lease);
-        match select(pin!(group.take_part(&running)), pin!(running.run(&group, &work))).await {
+        match select(pin!(set.take_part(&running)), pin!(running.run(&set, &work))).await {
             Either::Left((error, _)) | Either::Right((Err(error), _)) => Err(error.into()),
             Either::Right((Ok(()), _)) => end_of_loop(shared).await,
         }
@@ -264,8 +264,9 @@ impl<S> Shards<S> {
         &self,
         shard: N,
     ) -> impl Future<Output = Result<Option<NodeId>, LockError>> + use<'_, S, N> {
-        let (group, shard) = (&self.group, shard.to_string());
-        async move { group.owner(&shard).await }
+        let set = &self.set;
+        let shard = shard.to_string();
+        async move { set.owner(&shard).await }
     }
 
     /// Sends a request to the replica that runs a shard, which may be this node, and returns the reply of its handler for
@@ -285,24 +286,25 @@ impl<S> Shards<S> {
         topic: &'a Topic<Q, R>,
         request: &Q,
     ) -> impl Future<Output = Result<R, ShardError>> + use<'a, S, N, Q, R> {
-        let (group, shard) = (&self.group, shard.to_string());
-        let payload = group.check_shard(&shard).map_err(MessageError::Lookup);
-        let payload = payload.and_then(|()| topic.encode(true, &group.key(&shard), request));
+        let set = &self.set;
+        let shard = shard.to_string();
+        let payload = set.check_shard(&shard).map_err(MessageError::Lookup);
+        let payload = payload.and_then(|()| topic.encode(true, &set.key(&shard), request));
         async move {
             let (shard, replica) = (&shard, &Mutex::new(None));
             let find = move |has_failed| async move {
-                let owner = group.find(shard, has_failed).await.map_err(MessageError::Lookup);
+                let owner = set.find(shard, has_failed).await.map_err(MessageError::Lookup);
                 // A replica that has left may no longer be a member when the error is known.
-                *lock(replica) = owner.as_ref().ok().and_then(|&owner| Some(group.name_of(owner?)));
+                *lock(replica) = owner.as_ref().ok().and_then(|&owner| Some(set.name_of(owner?)));
                 owner
             };
             let reply = async { topic.request_holder(payload?, find).await };
             reply.await.map_err(|cause| {
                 if !matches!(cause, MessageError::Failed(_)) {
-                    lock(&group.known.owners).remove(shard);
+                    lock(&set.known.owners).remove(shard);
                 }
                 ShardError {
-                    shard: group.key(shard),
+                    shard: set.key(shard),
                     replica: lock(replica).take(),
                     cause,
                 }
@@ -311,7 +313,7 @@ impl<S> Shards<S> {
     }
 }
 
-impl Group {
+impl ShardSet {
     fn new(cluster: &Cluster, name: String, names: Names) -> Self {
         Self {
             cluster: cluster.clone(),
@@ -330,11 +332,11 @@ impl Group {
         Arc::clone(&lock(&self.known.names))
     }
 
-    /// Waits until the names are not those of `set`. Cancel safe.
-    async fn names_differ(&self, set: SetId) {
+    /// Waits until the names are not those of `set_id`. Cancel safe.
+    async fn names_differ(&self, set_id: SetId) {
         loop {
             let listener = self.known.names_changed.listen();
-            if self.names().id != set {
+            if self.names().id != set_id {
                 return;
             }
             listener.await;
@@ -346,15 +348,15 @@ impl Group {
         let mut held = None;
         let following = async {
             loop {
-                let own = Replica {
+                let own = ReplicaInfo {
                     id: self.cluster.id(),
                     since: None,
-                    set: self.names().id,
+                    set_id: self.names().id,
                     stage: Stage::New,
                 };
                 let guard = self.publish(own).await?;
                 let since = Some(guard.token());
-                let held = held.insert((guard, Replica { since, ..own }));
+                let held = held.insert((guard, ReplicaInfo { since, ..own }));
                 match select(
                     pin!(self.keep_published(held)),
                     pin!(Planner::new(self, running).run()),
@@ -375,26 +377,26 @@ impl Group {
         // the work finishes here.
         if let Some((guard, own)) = held {
             let stage = Stage::Finishing;
-            let _finishing = self.publish(Replica { stage, ..own }).await;
+            let _finishing = self.publish(ReplicaInfo { stage, ..own }).await;
             drop(guard);
             pending().await
         }
         pending().await
     }
 
-    async fn publish(&self, own: Replica) -> Result<LockGuard, LockError> {
+    async fn publish(&self, own: ReplicaInfo) -> Result<LockGuard, LockError> {
         let request = own.describe(self.with_ttl(self.cluster.lock_shared(self.replicas_key())));
         self.cluster.retry(|| request.clone().acquire()).await
     }
 
     /// Replaces the lock of this replica whenever its metadata has changed. Returns `Ok` when the lock is lost.
-    async fn keep_published(&self, held: &mut (LockGuard, Replica)) -> Result<(), LockError> {
+    async fn keep_published(&self, held: &mut (LockGuard, ReplicaInfo)) -> Result<(), LockError> {
         let cluster = &self.cluster;
         let settles_at = cluster.instant() + SETTLES_AFTER;
         loop {
             let (guard, mut own) = (&held.0, held.1);
             let replace = async move {
-                let changed = self.names_differ(own.set);
+                let changed = self.names_differ(own.set_id);
                 if own.stage != Stage::New {
                     changed.await;
                 } else if cluster
@@ -404,7 +406,7 @@ impl Group {
                 {
                     own.stage = Stage::Settled;
                 }
-                own.set = self.names().id;
+                own.set_id = self.names().id;
                 Ok::<_, LockError>((self.publish(own).await?, own))
             };
             match unless(guard.lost(), replace).await {
@@ -415,11 +417,11 @@ impl Group {
     }
 
     /// Returns the replicas that have this replica's number of shards. The oldest replica decides that number.
-    fn replicas(&self, info: &LockInfo) -> Result<Vec<Replica>, LockError> {
-        let (mut replicas, own) = (Replica::all(info), self.names().id.numbered());
-        match replicas.first().map(|oldest| oldest.set.numbered()) {
+    fn replicas(&self, info: &LockInfo) -> Result<Vec<ReplicaInfo>, LockError> {
+        let (mut replicas, own) = (ReplicaInfo::all(info), self.names().id.numbered());
+        match replicas.first().map(|oldest| oldest.set_id.numbered()) {
             Some(others) if others != own => return Err(LockError::OtherShardCount { own, others }),
-            _ => replicas.retain(|replica| replica.set.numbered() == own),
+            _ => replicas.retain(|replica| replica.set_id.numbered() == own),
         }
         Ok(replicas)
     }

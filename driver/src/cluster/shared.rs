@@ -1,9 +1,9 @@
 //! State that the driver shares with all handles.
 
 use super::command::Command;
+use super::endpoints::Endpoints;
 use super::events::{History, Subscriber};
 use super::jobs::Runs;
-use super::roles::Roles;
 use super::shards::AllShards;
 use super::slot::{OpKey, Reader, lock};
 use super::topics::{Queues, ReplyPath};
@@ -39,7 +39,7 @@ pub(crate) struct View {
 pub(crate) struct Shared {
     pub(crate) doorbell: Doorbell,
     pub(crate) topics: Queues,
-    pub(crate) roles: Roles,
+    pub(crate) endpoints: Endpoints,
     pub(crate) works: Works,
     pub(crate) runs: Runs,
     pub(crate) shards: AllShards,
@@ -71,7 +71,7 @@ impl Shared {
         Self {
             doorbell: Doorbell::default(),
             topics: Queues::default(),
-            roles: Roles::default(),
+            endpoints: Endpoints::default(),
             works: Works::default(),
             runs: Runs::default(),
             shards: AllShards::new(),

@@ -37,11 +37,11 @@ impl<I: Io> Driver<I> {
     }
 
     /// Returns the number of items stored for handles: operations in progress, locks and their alarms, work, messages
-    /// for handlers, replies, runs, roles and timers.
+    /// for handlers, replies, runs, endpoints and timers.
     pub fn pending(&self) -> usize {
         let shared = &self.shared;
         let waiting = usize::from(!self.backlog.is_empty()) + usize::from(self.too_early.is_some());
-        let of_tasks = shared.works.len() + shared.runs.len() + shared.roles.len() + self.sleepers.len();
+        let of_tasks = shared.works.len() + shared.runs.len() + shared.endpoints.len() + self.sleepers.len();
         self.outgoing.len() + self.locks.len() + waiting + of_tasks
     }
 

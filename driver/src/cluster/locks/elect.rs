@@ -1,7 +1,7 @@
 //! Elections: an election is a lock whose holder is the leader and publishes a value.
 
 use super::{Lease, LockBuilder, LockGuard, LockRow, LockWatch};
-use crate::cluster::roles::Role;
+use crate::cluster::endpoints::Endpoint;
 use crate::cluster::work::{Work, end_of_loop};
 use crate::cluster::{Cluster, RESTART_PAUSE, Topic, lock, unless};
 use crate::error::{Closed, LockError, MessageError, WorkError};
@@ -90,8 +90,12 @@ impl Election {
             cluster, lock, value, ..
         } = self;
         let guard = lock.metadata(VALUE, value.clone()).acquire().await?;
-        let role = Role::new(&cluster, guard.lease());
-        Ok(Leadership { role, guard, value })
+        let endpoint = Endpoint::new(&cluster, guard.lease());
+        Ok(Leadership {
+            endpoint,
+            guard,
+            value,
+        })
     }
 
     /// Campaigns, and runs `work` whenever this process is the leader, until the node shuts down. Then it returns `Ok`,
@@ -138,7 +142,7 @@ impl Election {
             .cluster
             .handle
             .shared
-            .roles
+            .endpoints
             .permit(self.lock.request.key.as_bytes());
         permit.map(|permit| permit.lease)
     }
@@ -230,7 +234,7 @@ impl Election {
 #[derive(Debug)]
 #[must_use = "a leadership ends as soon as it is dropped"]
 pub struct Leadership {
-    role: Role,
+    endpoint: Endpoint,
     guard: LockGuard,
     value: String,
 }
@@ -252,7 +256,7 @@ impl Leadership {
     /// # Cancel safety
     /// The leadership ends even if the future is dropped.
     pub async fn step_down(self) -> Result<(), LockError> {
-        self.role.close().await;
+        self.endpoint.close().await;
         self.guard.release().await
     }
 }

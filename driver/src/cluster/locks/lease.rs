@@ -79,7 +79,7 @@ struct State {
     /// The value that the work has shared with the handlers of requests.
     value: Option<Arc<dyn Any + Send + Sync>>,
     /// Whether the work of a leader or a shard runs under this lease.
-    has_role: bool,
+    has_endpoint: bool,
 }
 
 impl State {
@@ -284,7 +284,7 @@ impl Lease {
             let mut state = lock(&self.0.state);
             // Nothing would drop the value of a lease that no request can reach.
             state
-                .has_role
+                .has_endpoint
                 .then(|| state.value.replace(Arc::<T>::clone(&value)))
         };
         self.wake();
@@ -296,14 +296,14 @@ impl Lease {
         self.wait(|lease| {
             let is_held = lease.is_held();
             let state = lock(&lease.0.state);
-            (state.value.is_some() || !state.has_role || !is_held).then(|| state.value.clone())
+            (state.value.is_some() || !state.has_endpoint || !is_held).then(|| state.value.clone())
         })
         .await
     }
 
     /// Records that the work of a leader or a shard begins or has ended.
-    pub(crate) fn set_role(&self, has_role: bool) {
-        lock(&self.0.state).has_role = has_role;
+    pub(crate) fn set_endpoint(&self, has_endpoint: bool) {
+        lock(&self.0.state).has_endpoint = has_endpoint;
         self.wake();
     }
 

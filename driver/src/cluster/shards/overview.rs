@@ -1,7 +1,7 @@
 //! Shows which replica runs how many shards.
 
 use super::planner::ShardLock;
-use super::replicas::{PREFIX, Replica};
+use super::replicas::{PREFIX, ReplicaInfo};
 use super::{MAX_COUNT, for_each_lock};
 use crate::cluster::{Cluster, LockInfo};
 use crate::error::LockError;
@@ -47,9 +47,9 @@ impl Cluster {
         }
         let mut sets = BTreeMap::new();
         for (name, info) in holders {
-            let replicas = Replica::all(&info);
+            let replicas = ReplicaInfo::all(&info);
             if let Some(oldest) = replicas.first() {
-                let numbers = 0..oldest.set.numbered().min(MAX_COUNT);
+                let numbers = 0..oldest.set_id.numbered().min(MAX_COUNT);
                 let mut locks: BTreeMap<String, ShardLock> = numbers
                     .map(|number| (number.to_string(), ShardLock::default()))
                     .collect();
@@ -57,7 +57,7 @@ impl Cluster {
                     locks.entry(shard.into()).or_default().add(row)
                 })
                 .await?;
-                sets.insert(name, self.summarise(oldest.set.count, &replicas, locks));
+                sets.insert(name, self.summarise(oldest.set_id.count, &replicas, locks));
             }
         }
         Ok(sets)
@@ -66,7 +66,7 @@ impl Cluster {
     fn summarise(
         &self,
         count: usize,
-        replicas: &[Replica],
+        replicas: &[ReplicaInfo],
         locks: BTreeMap<String, ShardLock>,
     ) -> ShardsInfo {
         let alive = replicas.iter().filter(|replica| !replica.is_lost(self));

@@ -1,9 +1,9 @@
 //! Lists the locks of the shards when something has changed, and starts and stops the shards of this replica.
 
 use super::plan::{Shard, Taker, plan};
-use super::replicas::{Replica, Stage};
+use super::replicas::{ReplicaInfo, Stage};
 use super::running::{Running, StopReason};
-use super::{Group, MOVES, Names};
+use super::{MOVES, Names, ShardSet};
 use crate::cluster::{LockRow, LockWatch, unless};
 use crate::error::LockError;
 use alloc::collections::BTreeSet;
@@ -36,12 +36,12 @@ struct History {
 
 /// The state that a replica keeps from one plan to the next.
 pub(super) struct Planner<'a> {
-    group: &'a Group,
+    set: &'a ShardSet,
     running: &'a Running,
     names: Arc<Names>,
     /// One entry for each of the names.
     history: Vec<History>,
-    replicas: Vec<Replica>,
+    replicas: Vec<ReplicaInfo>,
     /// The replicas that were lost at the last check.
     lost: BTreeSet<NodeId>,
     /// Whether a replica has died, and some shards have had no owner since.
@@ -51,10 +51,10 @@ pub(super) struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    pub(super) fn new(group: &'a Group, running: &'a Running) -> Self {
-        let names = group.names();
+    pub(super) fn new(set: &'a ShardSet, running: &'a Running) -> Self {
+        let names = set.names();
         Self {
-            group,
+            set,
             running,
             history: vec![History::default(); names.list.len()],
             names,
@@ -67,7 +67,7 @@ impl<'a> Planner<'a> {
 
     /// Follows the replicas and the names. Returns only after an error.
     pub(super) async fn run(mut self) -> Result<Infallible, LockError> {
-        let (cluster, key) = (&self.group.cluster, self.group.replicas_key());
+        let (cluster, key) = (&self.set.cluster, self.set.replicas_key());
         let mut watch = cluster.retry(|| cluster.watch_lock(&key)).await?;
         // The first report of a watch is no change.
         watch.next().await;
@@ -75,10 +75,10 @@ impl<'a> Planner<'a> {
         loop {
             self.follow_names();
             let began = cluster.instant();
-            let shards = cluster.retry(|| self.group.list(&self.names)).await?;
+            let shards = cluster.retry(|| self.set.list(&self.names)).await?;
             // The replicas come last, because a long list would make them outdated.
             let info = cluster.retry(|| cluster.lock_info(&key)).await?;
-            self.update_replicas(self.group.replicas(&info)?);
+            self.update_replicas(self.set.replicas(&info)?);
             let took = (cluster.instant() - began).min(MAX_LIST_TIME);
             let open = self.carry_out(&shards, took);
             pause = if open == was_open {
@@ -93,8 +93,8 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn update_replicas(&mut self, replicas: Vec<Replica>) {
-        let cluster = &self.group.cluster;
+    fn update_replicas(&mut self, replicas: Vec<ReplicaInfo>) {
+        let cluster = &self.set.cluster;
         let lost = replicas.iter().filter(|replica| replica.is_lost(cluster));
         let lost_before = mem::replace(&mut self.lost, lost.map(|replica| replica.id).collect());
         // A replica that leaves is never suspected. It is listed without being a member only for a moment.
@@ -109,7 +109,7 @@ impl<'a> Planner<'a> {
     }
 
     fn follow_names(&mut self) {
-        let names = self.group.names();
+        let names = self.set.names();
         if names.id != self.names.id {
             let known = |name: &Arc<str>| Some(self.history[self.names.place(name)?]);
             self.history = names
@@ -125,17 +125,18 @@ impl<'a> Planner<'a> {
 
     /// Waits until the next list is due: after `pause`, or without it when something has changed.
     async fn wait(&self, watch: &mut LockWatch, pause: Option<Duration>) -> Result<(), LockError> {
-        let (group, set) = (self.group, self.names.id);
-        let cluster = &group.cluster;
-        let routine = ROUTINE.0 + ROUTINE.1 * u32::try_from(set.count).unwrap_or(u32::MAX);
+        let set = self.set;
+        let set_id = self.names.id;
+        let cluster = &set.cluster;
+        let routine = ROUTINE.0 + ROUTINE.1 * u32::try_from(set_id.count).unwrap_or(u32::MAX);
         let until = cluster.instant() + pause.unwrap_or(routine);
         loop {
             let step = until.saturating_since(cluster.instant()).min(CHECK_INTERVAL);
-            let change = cluster.within(step, unless(group.names_differ(set), watch.next()));
+            let change = cluster.within(step, unless(set.names_differ(set_id), watch.next()));
             if let Some(change) = change.await {
                 return change.map_or(Ok(()), |info| info.map(drop).ok_or(LockError::Closed));
             }
-            let is_lost = |replica: &Replica| replica.is_lost(cluster);
+            let is_lost = |replica: &ReplicaInfo| replica.is_lost(cluster);
             let has_trouble = self.running.has_requests() || self.replicas.iter().any(is_lost);
             if until <= cluster.instant() || (pause.is_none() && has_trouble) {
                 return Ok(());
@@ -146,12 +147,12 @@ impl<'a> Planner<'a> {
     /// Returns the replicas that may get shards, and whether all replicas are new.
     fn takers(&self) -> (Vec<Taker>, bool) {
         let is_present =
-            |replica: &&Replica| replica.stage != Stage::Finishing && !self.lost.contains(&replica.id);
-        let is_settled = |replica: &Replica| replica.stage == Stage::Settled;
+            |replica: &&ReplicaInfo| replica.stage != Stage::Finishing && !self.lost.contains(&replica.id);
+        let is_settled = |replica: &ReplicaInfo| replica.stage == Stage::Settled;
         let is_cold = !self.replicas.iter().filter(is_present).any(is_settled);
         // A replica with other names may not know a shard. It plans together with the replicas that have its names.
         let agrees =
-            |replica: &&Replica| replica.set == self.names.id || replica.id == self.group.cluster.id();
+            |replica: &&ReplicaInfo| replica.set_id == self.names.id || replica.id == self.set.cluster.id();
         let agreeing = || self.replicas.iter().filter(is_present).filter(agrees);
         // A replica that keeps crashing is always new, and would take the shards of its last process down again.
         let avoids_new = self.has_death && agreeing().any(is_settled);
@@ -182,7 +183,7 @@ impl<'a> Planner<'a> {
         let plan = plan(&takers, &shards);
         let takes_unclaimed = self.is_stuck(&shards, PATIENCE.max(took * 8));
 
-        let me = Some(self.group.cluster.id());
+        let me = Some(self.set.cluster.id());
         let load = shards.iter().filter(|shard| shard.owner == me).count();
         // After a cold start, no shard has state that is worth keeping.
         let limit = if is_cold { load } else { FEW.0.max(load / FEW.1) };
@@ -213,13 +214,13 @@ impl<'a> Planner<'a> {
         let differing = self
             .replicas
             .iter()
-            .filter(|replica| replica.set != self.names.id);
+            .filter(|replica| replica.set_id != self.names.id);
         moving.count() + differing.count() + self.lost.len() + usize::from(self.running.has_requests())
     }
 
     /// Returns whether shards without an owner have stayed without a request for too long.
     fn is_stuck(&mut self, shards: &[Shard], patience: Duration) -> bool {
-        let now = self.group.cluster.instant();
+        let now = self.set.cluster.instant();
         let count = shards.iter().filter(|&&shard| shard == Shard::default()).count();
         let (before, since) = self.unclaimed;
         let has_progress = count == 0 || before == 0 || count < before;

@@ -27,11 +27,11 @@ pub(super) enum Stage {
 
 /// The facts that a replica publishes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Replica {
+pub(super) struct ReplicaInfo {
     pub(super) id: NodeId,
     /// The token of its first lock, which orders the replicas by age. `None` in the request for that lock.
     pub(super) since: Option<u64>,
-    pub(super) set: SetId,
+    pub(super) set_id: SetId,
     pub(super) stage: Stage,
 }
 
@@ -53,20 +53,20 @@ impl SetId {
     }
 }
 
-impl Replica {
+impl ReplicaInfo {
     pub(super) fn describe(self, mut request: LockBuilder) -> LockBuilder {
         let stage = match self.stage {
             Stage::New => "new",
             Stage::Settled => "settled",
             Stage::Finishing => "finishing",
         };
-        for (name, number) in [(SINCE, self.since), (NAMES, self.set.names)] {
+        for (name, number) in [(SINCE, self.since), (NAMES, self.set_id.names)] {
             if let Some(number) = number {
                 request = request.metadata(name, number.to_string());
             }
         }
         request
-            .metadata(COUNT, self.set.count.to_string())
+            .metadata(COUNT, self.set_id.count.to_string())
             .metadata(STAGE, stage)
     }
 
@@ -75,7 +75,7 @@ impl Replica {
         Some(Self {
             id: row.owner,
             since: number(SINCE).or(row.token),
-            set: SetId {
+            set_id: SetId {
                 count: row.get(COUNT)?.parse().ok()?,
                 names: number(NAMES),
             },

@@ -1,8 +1,8 @@
 //! The shards that this replica requests or runs.
 
-use super::{Group, MOVES};
+use super::{MOVES, ShardSet};
 use crate::cluster::concurrent::Tasks;
-use crate::cluster::roles::Role;
+use crate::cluster::endpoints::Endpoint;
 use crate::cluster::work::Work;
 use crate::cluster::{Lease, LockGuard, RESTART_PAUSE, Shared, lock, unless};
 use crate::error::LockError;
@@ -184,7 +184,7 @@ impl Running {
     /// Runs the shards that are started. Returns `Ok` when the node shuts down and all work has ended.
     pub(super) async fn run<F: Future<Output = ()>>(
         &self,
-        group: &Group,
+        set: &ShardSet,
         work: &impl Fn(&str, Lease) -> F,
     ) -> Result<(), LockError> {
         let Tasks(tasks) = &mut Tasks(FuturesUnordered::new());
@@ -193,7 +193,7 @@ impl Running {
             let new = mem::take(&mut lock(&self.state).new);
             tasks.extend(
                 new.into_iter()
-                    .map(|name| Box::pin(self.run_shard(group, name, work))),
+                    .map(|name| Box::pin(self.run_shard(set, name, work))),
             );
             if !tasks.is_empty() {
                 unless(added, tasks.next()).await.flatten().transpose()?;
@@ -206,16 +206,16 @@ impl Running {
     /// Runs a shard until it is given up, or the node shuts down.
     async fn run_shard<F: Future<Output = ()>>(
         &self,
-        group: &Group,
+        set: &ShardSet,
         name: Arc<str>,
         work: &impl Fn(&str, Lease) -> F,
     ) -> Result<(), LockError> {
-        let cluster = &group.cluster;
+        let cluster = &set.cluster;
         loop {
             let acquire = async {
                 let _turn = self.shared.shards.requests.acquire().await;
                 let moves = self.with_entry(&name, |entry| entry.moves).unwrap_or(0);
-                let mut request = group.with_ttl(cluster.lock(group.key(&name)));
+                let mut request = set.with_ttl(cluster.lock(set.key(&name)));
                 if moves > 0 {
                     request = request.metadata(MOVES, moves.to_string());
                 }
@@ -226,7 +226,7 @@ impl Running {
                     Err(_) | Ok((_, None | Some(Err(LockError::Closed)))) => break,
                     Ok((work, Some(guard))) => (work, guard?),
                 };
-            if self.work_on(group, &name, &guard, work).await {
+            if self.work_on(set, &name, &guard, work).await {
                 // The lock stays held, because another replica would take a free shard.
                 let pause = unless(guard.finish_requested(), cluster.sleep(RESTART_PAUSE));
                 unless(self.stop_requested(&name), pause).await;
@@ -240,23 +240,23 @@ impl Running {
     /// Does the work of a shard under its lock. Returns whether the work has returned although the shard stays.
     async fn work_on<F: Future<Output = ()>>(
         &self,
-        group: &Group,
+        set: &ShardSet,
         name: &str,
         guard: &LockGuard,
         work: &impl Fn(&str, Lease) -> F,
     ) -> bool {
-        let cluster = &group.cluster;
-        let mut report = Report::begin(self, group, name, guard.token());
-        let role = Role::new(cluster, guard.lease());
+        let cluster = &set.cluster;
+        let mut report = Report::begin(self, set, name, guard.token());
+        let endpoint = Endpoint::new(cluster, guard.lease());
         let given_up = async {
             self.stop_requested(name).await;
             guard.request_finish();
-            if !group.finish_within.is_zero() {
-                let _ = cluster.sleep(group.finish_within).await;
+            if !set.finish_within.is_zero() {
+                let _ = cluster.sleep(set.finish_within).await;
             }
         };
         let ended = unless(given_up, guard.run(pin!(work(name, guard.lease())))).await;
-        role.close().await;
+        endpoint.close().await;
         report.reason = match self.with_entry(name, |entry| entry.stop).flatten() {
             _ if self.shared.works.is_finishing() => "this replica stops",
             _ if ended == Some(None) => "its lock was lost",
@@ -287,13 +287,13 @@ impl Entry {
 /// Counts and logs the work of a shard, also if the work is dropped or panics.
 struct Report<'a> {
     running: &'a Running,
-    group: &'a Group,
+    set: &'a ShardSet,
     name: &'a str,
     reason: &'static str,
 }
 
 impl<'a> Report<'a> {
-    fn begin(running: &'a Running, group: &'a Group, name: &'a str, token: u64) -> Self {
+    fn begin(running: &'a Running, set: &'a ShardSet, name: &'a str, token: u64) -> Self {
         let is_move = running.with_entry(name, |entry| {
             entry.is_running = true;
             mem::take(&mut entry.is_move)
@@ -306,10 +306,10 @@ impl<'a> Report<'a> {
         } else {
             "it had no owner"
         };
-        log::shard_began(group.cluster.id(), &group.name, name, token, reason);
+        log::shard_began(set.cluster.id(), &set.name, name, token, reason);
         Self {
             running,
-            group,
+            set,
             name,
             reason: "the future of `run` has ended",
         }
@@ -321,6 +321,6 @@ impl Drop for Report<'_> {
         let counts = &self.running.shared.shards;
         counts.running.fetch_sub(1, Ordering::Relaxed);
         counts.stopped.fetch_add(1, Ordering::Relaxed);
-        log::shard_stopped(self.group.cluster.id(), &self.group.name, self.name, self.reason);
+        log::shard_stopped(self.set.cluster.id(), &self.set.name, self.name, self.reason);
     }
 }

@@ -161,7 +161,7 @@ impl<Q, R> Topic<Q, R> {
         let call = || {
             let permit = match &*envelope.holder_of {
                 [] => None,
-                key => Some(shared.roles.permit(key).ok_or(MessageError::NoHolder)?),
+                key => Some(shared.endpoints.permit(key).ok_or(MessageError::NoHolder)?),
             };
             let value = (self.requests.read)(envelope.value).map_err(MessageError::BadRequest)?;
             let lease = permit.as_ref().map(|permit| permit.lease.clone());

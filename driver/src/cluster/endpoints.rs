@@ -8,24 +8,24 @@ use core::pin::pin;
 use quorate_core::LockKey;
 use std::sync::Mutex;
 
-/// The [`Role`]s of a node that accept requests.
+/// The [`Endpoint`]s of a node that accept requests.
 #[derive(Debug, Default)]
-pub(crate) struct Roles(Mutex<BTreeMap<LockKey, Permit>>);
+pub(crate) struct Endpoints(Mutex<BTreeMap<LockKey, Permit>>);
 
-/// The permission to handle a request for the holder of a lock. [`Role::close`] waits until all permits are dropped.
+/// The permission to handle a request for the holder of a lock. [`Endpoint::close`] waits until all permits are dropped.
 #[derive(Clone, Debug)]
 pub(super) struct Permit {
     pub(super) lease: Lease,
     _open: Sender<Infallible>,
 }
 
-impl Roles {
+impl Endpoints {
     #[cfg(feature = "simulation")]
     pub(crate) fn len(&self) -> usize {
         lock(&self.0).len()
     }
 
-    /// Returns a permit of the role with this key, if its lock is held now.
+    /// Returns a permit of the endpoint with this key, if its lock is held now.
     pub(super) fn permit(&self, key: &[u8]) -> Option<Permit> {
         let key = LockKey::new(str::from_utf8(key).ok()?)?;
         let permit = lock(&self.0).get(&key).cloned();
@@ -35,22 +35,22 @@ impl Roles {
 
 /// While this value exists, the node accepts the requests for the holder of a lock.
 #[derive(Debug)]
-pub(super) struct Role {
+pub(super) struct Endpoint {
     cluster: Cluster,
     lease: Lease,
     /// Closes when the last permit is dropped.
     permits: Receiver<Infallible>,
 }
 
-impl Role {
+impl Endpoint {
     pub(super) fn new(cluster: &Cluster, lease: Lease) -> Self {
-        lease.set_role(true);
+        lease.set_endpoint(true);
         let (_open, permits) = async_channel::bounded(1);
         let permit = Permit {
             lease: lease.clone(),
             _open,
         };
-        lock(&cluster.handle.shared.roles.0).insert(lease.lock_key().clone(), permit);
+        lock(&cluster.handle.shared.endpoints.0).insert(lease.lock_key().clone(), permit);
         Self {
             cluster: cluster.clone(),
             lease,
@@ -68,19 +68,22 @@ impl Role {
     }
 
     fn withdraw(&self) {
-        self.lease.set_role(false);
-        let (mut roles, key) = (lock(&self.cluster.handle.shared.roles.0), self.lease.lock_key());
+        self.lease.set_endpoint(false);
+        let (mut endpoints, key) = (
+            lock(&self.cluster.handle.shared.endpoints.0),
+            self.lease.lock_key(),
+        );
         // This node may have lost the lock and acquired it again.
-        if roles
+        if endpoints
             .get(key)
             .is_some_and(|permit| permit.lease.token() == self.lease.token())
         {
-            roles.remove(key);
+            endpoints.remove(key);
         }
     }
 }
 
-impl Drop for Role {
+impl Drop for Endpoint {
     fn drop(&mut self) {
         self.withdraw();
         self.lease.unshare();
