@@ -264,6 +264,7 @@ impl<I: Io> Driver<I> {
             Stage::Commands(left) => {
                 if left == COMMAND_BOUND {
                     self.cancel_abandoned();
+                    self.send_replies();
                 }
                 self.take_command(left);
             }
@@ -355,9 +356,10 @@ impl<I: Io> Driver<I> {
     fn take_command(&mut self, left: usize) {
         match self.commands.try_recv() {
             Ok(command) => {
-                // Operations that were cancelled before this command was sent must end first, even if both happened
-                // during this pass.
+                // Cancellations and replies from before this command must take effect first, even if all of them
+                // happened during this pass.
                 self.cancel_abandoned();
+                self.send_replies();
                 self.handle_command(self.io.now(), command);
                 self.more |= left == 1;
                 self.stage = match left {
@@ -399,12 +401,10 @@ impl<I: Io> Driver<I> {
         }
     }
 
+    /// Cancels the operations whose futures or guards were dropped.
     fn cancel_abandoned(&mut self) {
         for key in self.shared.take_abandoned() {
             self.cancel(key);
-        }
-        for (path, reply) in self.shared.take_closed_requests() {
-            self.close_request(self.io.now(), path, reply);
         }
     }
 
@@ -415,6 +415,7 @@ impl<I: Io> Driver<I> {
         };
         // Work and handlers that have just ended have released locks and given replies.
         self.cancel_abandoned();
+        self.send_replies();
         let now = self.io.now();
         let has_replies = !self.backlog.is_empty() || self.node.has_replies_in_flight();
         let at = match (is_idle, has_replies) {

@@ -11,8 +11,15 @@ use quorate_core::{Duration, Instant};
 pub(super) const SERVE_WITHIN: Duration = Duration::from_secs(1);
 
 impl<I: Io> Driver<I> {
+    /// Passes on the replies of the application, and closes the requests that it has dropped.
+    pub(super) fn send_replies(&mut self) {
+        for (path, reply) in self.shared.take_closed_requests() {
+            self.close_request(self.io.now(), path, reply);
+        }
+    }
+
     /// Replies to a request, or closes it without a reply. The reply waits if the lane has no room.
-    pub(super) fn close_request(&mut self, now: Instant, path: ReplyPath, reply: Option<Bytes>) {
+    fn close_request(&mut self, now: Instant, path: ReplyPath, reply: Option<Bytes>) {
         match (path, reply) {
             (ReplyPath::Own(number), Some(reply)) => self.outgoing.on_own_reply(number, reply),
             // The request stays open until its deadline, as it does for a peer.
