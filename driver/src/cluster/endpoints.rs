@@ -69,10 +69,8 @@ impl Endpoint {
 
     fn withdraw(&self) {
         self.lease.set_endpoint(false);
-        let (mut endpoints, key) = (
-            lock(&self.cluster.handle.shared.endpoints.0),
-            self.lease.lock_key(),
-        );
+        let mut endpoints = lock(&self.cluster.handle.shared.endpoints.0);
+        let key = self.lease.lock_key();
         // This node may have lost the lock and acquired it again.
         if endpoints
             .get(key)

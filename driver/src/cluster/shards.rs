@@ -8,6 +8,7 @@ mod plan;
 mod planner;
 mod replicas;
 mod running;
+mod steps;
 
 use super::work::end_of_loop;
 use super::{Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockRow, Topic, lock, unless};
@@ -25,12 +26,13 @@ use core::pin::pin;
 use event_listener::Event;
 use futures_util::future::{Either, select};
 pub use overview::ShardsInfo;
-use planner::{Planner, ShardLock};
+use planner::Planner;
 use quorate_core::{Duration, LockFilter, NodeId};
 use replicas::{PREFIX, ReplicaInfo, SetId, Stage};
 pub(crate) use running::AllShards;
 use running::{Running, StopReason};
 use std::sync::Mutex;
+use steps::ShardLock;
 use twox_hash::XxHash64;
 
 /// Maximum number of shards: half of the default `max_locks`.

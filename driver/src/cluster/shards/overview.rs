@@ -1,7 +1,7 @@
 //! Shows which replica runs how many shards.
 
-use super::planner::ShardLock;
 use super::replicas::{PREFIX, ReplicaInfo};
+use super::steps::ShardLock;
 use super::{MAX_COUNT, for_each_lock};
 use crate::cluster::{Cluster, LockInfo};
 use crate::error::LockError;

@@ -114,13 +114,14 @@ impl Running {
         }
     }
 
-    /// Gives up a shard. Returns whether that is news.
-    pub(super) fn stop(&self, name: &str, reason: StopReason) -> bool {
-        let mut state = lock(&self.state);
-        state
-            .entries
-            .get_mut(name)
-            .is_some_and(|entry| entry.stop(reason))
+    /// Returns whether a shard is requested or runs, and has not been given up.
+    pub(super) fn is_kept(&self, name: &str) -> bool {
+        self.with_entry(name, |entry| entry.stop.is_none()) == Some(true)
+    }
+
+    /// Gives up a shard.
+    pub(super) fn stop(&self, name: &str, reason: StopReason) {
+        self.with_entry(name, |entry| entry.stop(reason));
     }
 
     /// Gives up a shard whose work has not begun. A list can be older than the grant of a lock.
@@ -276,11 +277,9 @@ impl Drop for Running {
 }
 
 impl Entry {
-    fn stop(&mut self, reason: StopReason) -> bool {
-        let is_news = self.stop.is_none();
+    fn stop(&mut self, reason: StopReason) {
         self.stop.get_or_insert(reason);
         self.changed.notify(usize::MAX);
-        is_news
     }
 }
 
