@@ -3,6 +3,7 @@
 mod every;
 mod records;
 mod runs;
+mod turn;
 
 use super::locks::lock_key;
 use super::work::Work;

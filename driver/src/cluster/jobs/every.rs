@@ -5,46 +5,21 @@
 
 use super::Job;
 use super::runs::{OpenRun, Reporter};
+use super::turn::{Facts, Progress, SHORTEST};
 use crate::cluster::work::{Work, end_of_loop};
 use crate::cluster::{Cluster, Lease, unless};
 use crate::error::{LockError, WorkError};
-use crate::schedule::{Schedule, before, system_time};
+use crate::schedule::Schedule;
 use alloc::format;
-use alloc::string::{String, ToString};
+use alloc::string::ToString;
 use core::fmt::Display;
 use core::future::pending;
-use core::iter::successors;
-use quorate_core::{ClusterEvent, Duration, Instant, LockKey, WallTime};
+use quorate_core::{Duration, Instant, LockKey, WallTime};
 use std::time::SystemTime;
 
 const DEFAULT_MAX_DELAY: Duration = Duration::from_secs(3600);
-/// Minimum of all durations of a job.
-const SHORTEST: Duration = Duration::from_millis(1);
-/// Smallest difference between two wall times.
-const TICK: Duration = Duration::from_micros(1);
-/// Maximum time between two turns. The voters' clocks can jump while the clocks of this node do not.
-const MAX_PAUSE: Duration = Duration::from_secs(600);
 /// Maximum time until a pause notices that the wall clock of this node has jumped.
 const CLOCK_CHECK: Duration = Duration::from_secs(1);
-/// Maximum number of missed runs that one turn counts. A jump of the clocks can pass millions of runs.
-const MAX_MISSED: u32 = 1000;
-
-/// The state that the loop keeps from turn to turn.
-struct Progress {
-    started: Instant,
-    /// Runs up to this time have finished, or were reported as missed. `None` before the first turn.
-    settled: Option<WallTime>,
-    retry: Option<Retry>,
-}
-
-/// The failed attempts of this node at one run.
-#[derive(Clone, Copy)]
-struct Retry {
-    due: WallTime,
-    attempts: u32,
-    /// End of the backoff.
-    at: Instant,
-}
 
 impl Job<Schedule> {
     /// Sets how long this replica waits after a failed attempt at a run. The wait doubles from `first` (at least 1 ms;
@@ -72,9 +47,9 @@ impl Job<Schedule> {
     /// - After [`Cluster::shutdown_within`], running work may finish, and no attempt begins. Work that stops
     ///   early has to return an error, because `Ok` records the run as finished.
     ///
-    /// The events [`RunFinished`](ClusterEvent::RunFinished), [`RunFailed`](ClusterEvent::RunFailed),
-    /// [`RunInterrupted`](ClusterEvent::RunInterrupted), [`RunOverdue`](ClusterEvent::RunOverdue) and
-    /// [`RunsMissed`](ClusterEvent::RunsMissed), the log and [`Cluster::stats`] report the outcomes.
+    /// The events [`RunFinished`](crate::ClusterEvent::RunFinished), [`RunFailed`](crate::ClusterEvent::RunFailed),
+    /// [`RunInterrupted`](crate::ClusterEvent::RunInterrupted), [`RunOverdue`](crate::ClusterEvent::RunOverdue) and
+    /// [`RunsMissed`](crate::ClusterEvent::RunsMissed), the log and [`Cluster::stats`] report the outcomes.
     /// [`Cluster::list_jobs`] lists the last attempt of each job.
     ///
     /// # Clocks
@@ -97,11 +72,7 @@ impl Job<Schedule> {
         F: Future<Output = Result<(), E>>,
     {
         self.validate()?;
-        let mut progress = Progress {
-            started: self.cluster.instant(),
-            settled: None,
-            retry: None,
-        };
+        let mut progress = Progress::new(self.cluster.instant());
         loop {
             let pause = match self.turn(&mut progress, &mut work).await {
                 Ok(pause) => pause,
@@ -142,101 +113,39 @@ impl Job<Schedule> {
         let cluster = &self.cluster;
         let (_work, locked) = Work::begin(&cluster.handle.shared, self.acquire(cluster.instant())).await?;
         let (guard, state) = locked?;
-        let (key, max_delay) = (String::from(guard.key()), self.limit());
-        let mut pause = Pause::begin(cluster, MAX_PAUSE);
-        if let Some(next) = self.schedule.after(state.now) {
-            pause.limit(next.saturating_since(state.now));
+        let key = guard.lock_key().clone();
+        let mut pause = Pause::begin(cluster, Duration::MAX);
+        let facts = Facts {
+            key: &key,
+            schedule: &self.schedule,
+            max_delay: self.limit(),
+            backoff: self.backoff,
+            state,
+            began: pause.began,
+        };
+        let turn = progress.plan_turn(&facts);
+        for event in &turn.events {
+            Reporter::of(cluster).report(event);
         }
-        let latest = self.schedule.latest(state.now);
-        let Some((due, planned)) = latest.and_then(|due| Some((due, system_time(due)?))) else {
+        pause.limit(turn.pause);
+        let Some(attempt) = turn.attempt else {
             return Ok(pause);
         };
 
-        let delay = state.now.saturating_since(due);
-        let permission = state.check(due, max_delay);
-        let is_settled = delay > max_delay || permission == Err(quorate_core::LockError::RunFinished);
-        let settled = if is_settled { due } else { before(due, TICK) };
-        if progress.settled < Some(due) && state.finished == Some(due) && state.succeeded < Some(due) {
-            self.report(ClusterEvent::RunFailed {
-                key: key.clone(),
-                due: planned,
-                attempt: 1,
-                error: WorkError::<&str>::FailedBefore { due: planned }.to_string(),
-            });
+        let run = OpenRun::new(cluster, key.clone(), attempt.due..=attempt.due);
+        run.begin(&guard, attempt.due, Some(pause.began), attempt.number);
+        let work = |lease| {
+            let work = work(attempt.planned, lease);
+            // The error becomes text at once, so that this future is `Send` even if the error is not.
+            async move { work.await.map_err(|error| format!("{error:#}")) }
+        };
+        let work = self.work(guard, work, |error| WorkError::Failed(error).to_string());
+        match unless(self.watch_next(&key, state.now), work).await {
+            // The node keeps sending a record that was not confirmed in time.
+            Some(Ok(()) | Err(WorkError::NotRecorded)) => progress.finish(attempt),
+            _ => pause.limit(progress.fail(&facts, attempt, cluster.instant())),
         }
-        let known = progress.settled.replace(settled).max(state.finished);
-        let started = before(state.now, pause.began - progress.started);
-        self.report_missed(&key, known.unwrap_or(started), settled);
-        if is_settled {
-            return Ok(pause);
-        }
-
-        let mut retry = progress.retry.filter(|retry| retry.due == due).unwrap_or(Retry {
-            due,
-            attempts: 0,
-            at: pause.began,
-        });
-        if retry.at <= pause.began {
-            let work = |lease| {
-                let work = work(planned, lease);
-                // The error becomes text at once, so that this future is `Send` even if the error is not.
-                async move { work.await.map_err(|error| format!("{error:#}")) }
-            };
-            retry.attempts = retry.attempts.saturating_add(1);
-            if let Err(refusal) = permission {
-                self.report(ClusterEvent::RunFailed {
-                    key,
-                    due: planned,
-                    attempt: retry.attempts,
-                    error: WorkError::<&str>::of_run(refusal).to_string(),
-                });
-            } else {
-                let key = guard.lock_key().clone();
-                let run = OpenRun::new(cluster, key.clone(), due..=due);
-                run.begin(&guard, due, Some(pause.began), retry.attempts);
-                let work = self.work(guard, work, |error| WorkError::Failed(error).to_string());
-                // The node keeps sending a record that was not confirmed in time.
-                if let Some(Ok(()) | Err(WorkError::NotRecorded)) =
-                    unless(self.watch_next(&key, state.now), work).await
-                {
-                    progress.settled = Some(due);
-                    return Ok(pause);
-                }
-            }
-            retry.at = cluster.instant() + self.backoff_after(retry.attempts);
-            progress.retry = Some(retry);
-        }
-        pause.limit(retry.at - pause.began);
-        // If the backoff is too long, a turn at the end of `max_delay` reports the missed run.
-        pause.limit((max_delay - delay).saturating_add(SHORTEST));
         Ok(pause)
-    }
-
-    fn backoff_after(&self, attempts: u32) -> Duration {
-        let factor = 2_u32.saturating_pow(attempts - 1);
-        let (first, longest) = self.backoff;
-        first.saturating_mul(factor).min(longest)
-    }
-
-    /// Reports the runs after `known` and up to `until` as missed.
-    fn report_missed(&self, key: &str, known: WallTime, until: WallTime) {
-        let Some(last) = self.schedule.latest(until).filter(|&last| last > known) else {
-            return;
-        };
-        let runs = successors(self.schedule.after(known), |&run| self.schedule.after(run));
-        let counted = runs.take_while(|&run| run <= last).zip(1..=MAX_MISSED).last();
-        let count = counted.map_or(1, |(_, count)| count);
-        if let Some(last) = system_time(last) {
-            self.report(ClusterEvent::RunsMissed {
-                key: key.into(),
-                last,
-                count,
-            });
-        }
-    }
-
-    fn report(&self, event: ClusterEvent) {
-        Reporter::of(&self.cluster).report(&event);
     }
 
     /// Reports the run that works now as overdue when the next run is due. Never returns.
