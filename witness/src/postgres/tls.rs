@@ -3,6 +3,9 @@
 //! rustls verifies certificates by the rules of the web. The recipes of that manual create certificates that these rules
 //! refuse: a server that is its own authority, certificates of X.509 version 1, and names only in the common name.
 
+#[cfg(test)]
+mod tests;
+
 use super::url::{Host, Roots, SslMode, Url};
 use crate::Error;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -301,23 +304,5 @@ impl ServerCertVerifier for Verifier {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.algorithms.supported_schemes()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn star_stands_for_exactly_one_label() {
-        for (name, host, expected) in [
-            ("DB", "db", true),
-            ("*.shop", "db.shop", true),
-            ("*.shop", "a.db.shop", false),
-            ("*.shop", "shop", false),
-            ("db", "db.shop", false),
-        ] {
-            assert_eq!(matches_host(name, host), expected, "{name} {host}");
-        }
     }
 }

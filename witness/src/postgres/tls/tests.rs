@@ -1,0 +1,209 @@
+//! Tests with the good and forged certificates that the script `make-certificates` describes.
+
+use super::*;
+use CertificateError::{BadSignature, Expired, NotValidForName, NotValidYet, UnknownIssuer};
+use rustls::version::{TLS12, TLS13};
+use rustls::{ClientConnection, Connection, ServerConfig, ServerConnection, SupportedProtocolVersion};
+use std::time::Duration;
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// Returns the stored text from the entry with this name on.
+fn stored(name: &str) -> &'static [u8] {
+    let all = include_str!("certificates.pem");
+    let heading = format!("# {name}");
+    all.split_once(&heading).expect(name).1.as_bytes()
+}
+
+/// Returns the certificates with these names, which spaces separate.
+fn certificates(names: &str) -> Vec<CertificateDer<'static>> {
+    let read = |name| CertificateDer::from_pem_slice(stored(&format!("{name}.crt"))).unwrap();
+    names.split_whitespace().map(read).collect()
+}
+
+/// Returns the time since 1970 at which the certificates were made. They are valid for 30 days.
+fn made_at() -> Duration {
+    let root = parse(&certificates("root")[0]).unwrap();
+    root.tbs_certificate.validity.not_before.to_unix_duration()
+}
+
+fn provider() -> Arc<crypto::CryptoProvider> {
+    #[allow(deprecated, reason = "the same provider as in `connector`")]
+    Arc::new(crypto::ring::default_provider())
+}
+
+fn verifier(roots: Option<&str>, checks_name: bool) -> Verifier {
+    Verifier {
+        roots: roots.map(certificates),
+        checks_name,
+        algorithms: provider().signature_verification_algorithms,
+    }
+}
+
+/// Verifies a chain that begins with the certificate of the server.
+fn verify(verifier: &Verifier, chain: &str, host: &str, now: Duration) -> Result<(), CertificateError> {
+    let chain = certificates(chain);
+    let host = ServerName::try_from(host).unwrap();
+    let now = UnixTime::since_unix_epoch(now);
+    let result = verifier.verify_server_cert(&chain[0], &chain[1..], &host, &[], now);
+    result.map(drop).map_err(reason)
+}
+
+/// Returns why a certificate was refused, without the details that rustls adds.
+fn reason(error: rustls::Error) -> CertificateError {
+    match error {
+        rustls::Error::InvalidCertificate(reason) => match reason {
+            CertificateError::ExpiredContext { .. } => Expired,
+            CertificateError::NotValidYetContext { .. } => NotValidYet,
+            CertificateError::NotValidForNameContext { .. } => NotValidForName,
+            reason => reason,
+        },
+        error => panic!("{error}"),
+    }
+}
+
+#[test]
+fn certificate_is_accepted_only_when_a_trusted_authority_has_signed_it() {
+    for (roots, chain, expected) in [
+        ("root", "server", Ok(())),
+        ("own root", "server", Ok(())),
+        ("root", "forged", Err(BadSignature)),
+        ("own", "server root", Err(UnknownIssuer)),
+        ("", "server", Err(UnknownIssuer)),
+        ("root", "v1", Ok(())),
+        ("root", "v1-forged", Err(UnknownIssuer)),
+        ("own", "v1 root", Err(UnknownIssuer)),
+        ("root", "by-intermediate intermediate", Ok(())),
+        ("root", "by-intermediate", Err(UnknownIssuer)),
+        // A trusted certificate of a server is valid for that server, and signs nothing.
+        ("own", "own", Ok(())),
+        ("server", "server", Ok(())),
+        ("server", "by-server", Err(UnknownIssuer)),
+        ("server", "v1-by-server", Err(UnknownIssuer)),
+        ("root", "v1-by-server server", Err(UnknownIssuer)),
+    ] {
+        let result = verify(&verifier(Some(roots), false), chain, "any.host", made_at() + DAY);
+        assert_eq!(result, expected, "{roots}: {chain}");
+    }
+}
+
+#[test]
+fn name_is_accepted_only_when_the_certificate_has_it() {
+    for (chain, host, expected) in [
+        ("server", "db.shop", Ok(())),
+        ("server", "10.0.0.1", Ok(())),
+        ("server", "10.0.0.2", Err(NotValidForName)),
+        // The common name counts only without an alternative name of the host's kind.
+        ("server", "other.shop", Err(NotValidForName)),
+        ("by-intermediate intermediate", "db.shop", Ok(())),
+        ("v1", "db.shop", Ok(())),
+        ("v1", "db.bank", Err(NotValidForName)),
+        ("own", "db.shop", Ok(())),
+        ("own", "db.bank", Err(NotValidForName)),
+    ] {
+        let result = verify(&verifier(Some("root own"), true), chain, host, made_at() + DAY);
+        assert_eq!(result, expected, "{chain}: {host}");
+    }
+}
+
+/// rustls has no variants for most of these reasons.
+#[test]
+fn certificate_is_refused_when_its_issuer_may_not_sign_it() {
+    for (roots, chain, host, is_accepted) in [
+        ("own", "own-forged", "db.shop", false),
+        ("root", "by-server server", "db.shop", false),
+        ("limited", "within-limit", "db.shop", true),
+        ("limited", "beyond-limit", "db.bank", false),
+        ("limited", "common-name-beyond-limit", "db.bank", false),
+        ("limited", "v1-beyond-limit", "db.bank", false),
+    ] {
+        let result = verify(&verifier(Some(roots), true), chain, host, made_at() + DAY);
+        assert_eq!(result.is_ok(), is_accepted, "{roots}: {chain}: {result:?}");
+    }
+}
+
+#[test]
+fn certificate_is_refused_when_the_time_is_outside_its_validity() {
+    let verifier = verifier(Some("root own"), true);
+    for chain in ["server", "v1", "own"] {
+        for (now, expected) in [
+            (made_at() - DAY, Err(NotValidYet)),
+            (made_at() + DAY * 29, Ok(())),
+            (made_at() + DAY * 31, Err(Expired)),
+        ] {
+            assert_eq!(verify(&verifier, chain, "db.shop", now), expected, "{chain}");
+        }
+    }
+}
+
+/// Passes the bytes that one side has to send to the other side.
+fn transfer(from: &mut Connection, to: &mut Connection) -> Result<(), rustls::Error> {
+    let mut bytes = Vec::new();
+    from.write_tls(&mut bytes).unwrap();
+    let mut unread = &bytes[..];
+    while !unread.is_empty() {
+        to.read_tls(&mut unread).unwrap();
+        to.process_new_packets()?;
+    }
+    Ok(())
+}
+
+/// Connects to a server that shows a certificate and signs with a key. The client has no roots, so it accepts each certificate.
+fn handshake(
+    version: &'static SupportedProtocolVersion,
+    certificate: &str,
+    key: &str,
+) -> Result<(), rustls::Error> {
+    let key = PrivateKeyDer::from_pem_slice(stored(&format!("{key}.key"))).unwrap();
+    let key = provider().key_provider.load_private_key(key)?;
+    let identity = SingleCertAndKey::from(CertifiedKey::new(certificates(certificate), key));
+    let server = ServerConfig::builder_with_provider(provider())
+        .with_protocol_versions(&[version])?
+        .with_no_client_auth()
+        .with_cert_resolver(Arc::new(identity));
+    let client = ClientConfig::builder_with_provider(provider())
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier(None, false)))
+        .with_no_client_auth();
+    let host = ServerName::try_from("any.host").unwrap();
+    let mut server = ServerConnection::new(Arc::new(server))?.into();
+    let mut client = ClientConnection::new(Arc::new(client), host)?.into();
+    for _round_trip in 0..2 {
+        transfer(&mut client, &mut server)?;
+        transfer(&mut server, &mut client)?;
+    }
+    assert!(!client.is_handshaking());
+    Ok(())
+}
+
+#[test]
+fn handshake_fails_when_the_server_lacks_the_key_of_its_certificate() {
+    for version in [&TLS12, &TLS13] {
+        for (certificate, key, expected) in [
+            ("server", "server", Ok(())),
+            ("server", "v1", Err(BadSignature)),
+            ("v1", "v1", Ok(())),
+            ("v1", "server", Err(BadSignature)),
+        ] {
+            let result = handshake(version, certificate, key).map_err(reason);
+            assert_eq!(
+                result, expected,
+                "{version:?}: {certificate} with the key of {key}"
+            );
+        }
+    }
+}
+
+#[test]
+fn star_stands_for_exactly_one_label() {
+    for (name, host, expected) in [
+        ("DB", "db", true),
+        ("*.shop", "db.shop", true),
+        ("*.shop", "a.db.shop", false),
+        ("*.shop", "shop", false),
+        ("db", "db.shop", false),
+    ] {
+        assert_eq!(matches_host(name, host), expected, "{name} {host}");
+    }
+}
