@@ -351,15 +351,21 @@ impl Consensus {
     ) -> Option<NodeIndex> {
         let process = world.process(leader);
         let node = process.node()?;
-        let index = world.find(owner.node)?;
+        let is_owner = |&index: &NodeIndex| {
+            let process = world.process(index);
+            process.is_live() && process.node().is_some_and(|node| node.replica().id() == owner)
+        };
+        // The rule holds if the replica that made the request has ended.
+        let Some(index) = world.find(owner.node).filter(is_owner) else {
+            return Rule::WaiterKeepsItsPlace.apply(None);
+        };
         let waiter = world.process(index);
-        let is_waiting = waiter.is_live() && waiter.node()?.replica().id() == owner;
         let are_members = index == leader
             || (node.member(waiter.id).is_some() && waiter.node()?.member(process.id).is_some());
         let leads = node.replica().leadership().is_some() && node.replica().term() == term;
         let since = world.now() - process.config.waiter_ttl - RECOVERY;
         let is_calm = self.truth.borrow().disturbed_until(world) < since;
-        let is_excused = !is_waiting || !are_members || !leads || !is_calm;
+        let is_excused = !are_members || !leads || !is_calm;
         (!Rule::WaiterKeepsItsPlace.is_excused(is_excused)).then_some(index)
     }
 

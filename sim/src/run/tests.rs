@@ -249,3 +249,15 @@ fn best_effort_groups_break_no_rule_under_heavy_loss() {
         assert_eq!(run(&Schedule { seed, ..schedule }, true).violation, None);
     }
 }
+
+#[test]
+fn programs_find_each_other_when_pods_have_no_seeds() {
+    let schedule = Schedule {
+        witness: true,
+        seeds: false,
+        max_ttl: secs(1),
+        ..Schedule::calm(1, 2)
+    };
+    let program = || async |_cluster: Cluster, _: Env| std::future::pending::<()>().await;
+    assert_eq!(run_program(&schedule, program).violation, None);
+}

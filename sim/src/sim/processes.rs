@@ -17,6 +17,7 @@ use std::net::SocketAddr;
 /// Parameters of a new process.
 pub(super) struct StartParams {
     pub(super) host: Host,
+    pub(super) addr: SocketAddr,
     pub(super) attempt: u32,
     pub(super) config: Config,
     pub(super) seed: [u8; 32],
@@ -113,6 +114,10 @@ impl<A: App> Sim<A> {
         // Tasks of the previous process can outlive its node. They end now.
         self.clear(host);
         let config = self.configs[host.0].clone();
+        let mut addr = home_of(host);
+        if self.has_pods {
+            addr.set_ip(self.unused_addr().ip());
+        }
         let host_state = &mut self.world.hosts[host.0];
         host_state.starts += 1;
         // Each process has its own stream.
@@ -123,6 +128,7 @@ impl<A: App> Sim<A> {
         let wall = host_state.clock.wall(self.world.now);
         StartParams {
             host,
+            addr,
             attempt: host_state.starts,
             config,
             seed,
@@ -137,12 +143,7 @@ impl<A: App> Sim<A> {
     pub(super) fn add_process(&mut self, params: StartParams, member: bool, mut engine: Engine) -> NodeIndex {
         let host = params.host;
         let index = NodeIndex(self.world.processes.len());
-        let addr = home_of(host);
-        let addr = if self.has_pods {
-            SocketAddr::new(self.unused_addr().ip(), addr.port())
-        } else {
-            addr
-        };
+        let addr = params.addr;
         if let Some(other) = self.world.process_at(addr) {
             // Another process can still have this address after a swap. It returns to its own address, if that is free.
             let home = home_of(self.world.process(other).host);

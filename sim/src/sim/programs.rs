@@ -13,7 +13,7 @@ use crate::report::panic_message;
 use crate::schedule::Crypto;
 use crate::trace::TraceHash;
 use crate::twice;
-use crate::world::{Engine, NodeIndex, home_of, host_of};
+use crate::world::{Engine, NodeIndex, host_of};
 use quorate_core::{ConfigError, Duration};
 use quorate_driver::journal::Keep;
 use quorate_driver::runtime::{Driver, Setup};
@@ -92,7 +92,7 @@ impl<A: App> Sim<A> {
             attempt, app_stream, ..
         } = params;
         let clock = self.world.program_clock(Some(host));
-        let io = SimIo::new(clock.clone(), home_of(host), filter);
+        let io = SimIo::new(clock.clone(), params.addr, filter);
         let mut setup = Setup::new(params.config.clone(), params.seed);
         if params.config.locks.witness_url().is_some() {
             setup = setup.witness(params.mailbox.clone());

@@ -229,6 +229,8 @@ impl Plan {
         };
         let has_effect = match kind {
             FaultKind::Witness { .. } | FaultKind::DeleteRecord | FaultKind::MaxTtl { .. } => run.witness,
+            // Behind NAT, the record has a wrong address, so the members need seeds.
+            FaultKind::Rebind { .. } | FaultKind::Swap { .. } if !run.seeds => false,
             FaultKind::Rebind { host } => host.0 < run.hosts,
             // As with `rebind`, a process has to stay at the first seed address.
             FaultKind::Swap { host, with } => host != with && (run.by_name || (host.0 > 0 && with.0 > 0)),

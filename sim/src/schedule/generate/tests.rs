@@ -152,7 +152,7 @@ fn single_allowed_kind_occurs_often() {
         let (mut runs_with_fault, mut faults) = (0, 0);
         let has_effect = |run: &Schedule| match *name {
             "witness" | "delete-record" | "max-ttl" => run.witness,
-            "dns" => run.seeds,
+            "dns" | "rebind" | "swap" => run.seeds,
             _ => run.hosts > 3,
         };
         let schedules = (0..).map(|seed| Schedule::draw(seed, &options));
