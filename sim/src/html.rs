@@ -20,14 +20,11 @@ mod tests;
 use crate::fault::Host;
 use crate::observe::{Fate, Provenance, Violation};
 use crate::recording::{
-    Cause, Change, Class, Flight, FlightOutcome, MemberStatus, Process, Recording, Update,
+    Change, Class, Flight, FlightOutcome, MemberStatus, Process, Recording, Update,
 };
 use crate::world::NodeIndex;
 use quorate_core::{Duration, Role};
 use serde_json::{Value, json};
-
-#[doc(hidden)]
-pub use crate::recording::Observation;
 
 const VIEWER: &str = include_str!("html/viewer.html");
 const STYLE: &str = include_str!("html/viewer.css");
@@ -104,15 +101,12 @@ fn data(recording: &Recording, about: &About<'_>) -> Value {
         .iter()
         .map(|violation| json!([time(violation.at), violation.source, violation.message]));
     let faults = recording.faults.iter().map(|period| {
-        let is_affected = |&host: &usize| match &period.cause {
-            Cause::Simulated(kind) => kind.affects(Host(host)),
-            Cause::Real { hosts, .. } => hosts.contains(&Host(host)),
-        };
+        let is_affected = |&host: &usize| period.kind.affects(Host(host));
         let hosts: Vec<_> = (0..recording.hosts).filter(is_affected).collect();
         json!([
             time(period.began),
             period.ended.map(time),
-            period.cause.text(),
+            period.kind.to_string(),
             hosts
         ])
     });
@@ -161,7 +155,6 @@ fn data(recording: &Recording, about: &About<'_>) -> Value {
         "title": about.title,
         "seed": format!("{:#x}", about.seed),
         "traceHash": format!("{:016x}", about.trace_hash),
-        "real": recording.is_real,
         "schedule": about.schedule,
         "end": time(end),
         "hosts": recording.hosts,

@@ -3,12 +3,11 @@
 mod data;
 mod flights;
 mod locks;
-mod real;
 #[cfg(test)]
 mod tests;
 mod text;
 
-use crate::fault::Host;
+use crate::fault::{FaultKind, Host};
 use crate::observe::{Command, Datagram, Fate, Observer, Provenance, SimEvent};
 use crate::world::{NodeIndex, START, World, host_of};
 use data::Drops;
@@ -18,10 +17,9 @@ use quorate_core::{Config, DropReason, Duration, Event, Stats};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use data::{
-    Arrival, Cause, Change, Class, FaultPeriod, Flight, FlightOutcome, LockPeriod, MemberStatus, Pause,
+    Arrival, Change, Class, FaultPeriod, Flight, FlightOutcome, LockPeriod, MemberStatus, Pause,
     Process, Recent, RunEvent, Update, View, Wait,
 };
-pub use real::Observation;
 
 /// Records a run: datagrams and their fates, events and commands of processes, their member lists,
 /// locks and faults. [`html::page`](crate::html::page) draws it.
@@ -44,8 +42,6 @@ pub struct Recording {
     pub(crate) locks: Recent<LockPeriod>,
     pub(crate) waits: Recent<Wait>,
     open_periods: OpenPeriods,
-    /// Whether the run was on real hosts.
-    pub(crate) is_real: bool,
     pub(crate) hosts: usize,
     /// Time of the last event.
     pub(crate) end: Duration,
@@ -68,7 +64,6 @@ impl Recording {
             locks: Recent::new(limit),
             open_periods: OpenPeriods::default(),
             waits: Recent::new(limit),
-            is_real: false,
             hosts: 0,
             end: Duration::ZERO,
             in_transit: BTreeSet::new(),
@@ -318,12 +313,12 @@ impl Recording {
         self.record_event(Some(node), Class::Process, "goes on", "");
     }
 
-    fn fault_began(&mut self, number: usize, cause: Cause) {
+    fn fault_began(&mut self, number: usize, kind: FaultKind) {
         let (began, ended) = (self.end, None);
-        self.record_fault_event(cause.text(), "begins");
+        self.record_fault_event(kind, "begins");
         self.faults.push(FaultPeriod {
             number,
-            cause,
+            kind,
             began,
             ended,
         });
@@ -340,14 +335,14 @@ impl Recording {
             return;
         };
         period.ended = Some(self.end);
-        let text = period.cause.text();
-        self.record_fault_event(text, "ends");
+        let kind = period.kind;
+        self.record_fault_event(kind, "ends");
     }
 
-    fn record_fault_event(&mut self, text: String, verb: &str) {
+    fn record_fault_event(&mut self, kind: FaultKind, verb: &str) {
         self.flights.mark_fault();
-        let kind = text.split(' ').next().unwrap_or_default();
-        self.record_event(None, Class::Fault, format!("{kind} {verb}"), text);
+        let label = format!("{} {verb}", kind.name());
+        self.record_event(None, Class::Fault, label, kind.to_string());
     }
 }
 
@@ -371,7 +366,7 @@ impl Observer for Recording {
             SimEvent::Stopped { node } => self.stopped(node),
             SimEvent::Paused { node } => self.paused(node),
             SimEvent::Resumed { node } => self.resumed(node),
-            SimEvent::FaultBegan { number, kind } => self.fault_began(number, Cause::Simulated(kind)),
+            SimEvent::FaultBegan { number, kind } => self.fault_began(number, kind),
             SimEvent::FaultEnded { number } => self.fault_ended(number),
             SimEvent::Healed => self.record_event(None, Class::Fault, "healed", "all faults are over"),
             SimEvent::Sent { datagram, fate } => self.sent(world, datagram, fate),

@@ -1,7 +1,6 @@
 //! The options, and the course of a run.
 
 mod agent;
-mod capture;
 mod check;
 mod database;
 mod dns;
@@ -9,7 +8,6 @@ mod faults;
 mod history;
 mod hosts;
 mod network;
-mod page;
 mod postgres;
 mod replica;
 mod sandbox;
@@ -71,7 +69,7 @@ struct Args {
     /// Another version of the command. An agent changes between the two at each restart of its host.
     #[arg(long, value_name = "FILE")]
     other_quorate: Option<PathBuf>,
-    /// Folder for the page, the history, the database and the logs. Those of an earlier run are replaced.
+    /// Folder for the history, the database and the logs. Those of an earlier run are replaced.
     #[arg(long, value_name = "FOLDER", default_value = "target/chaos")]
     output: PathBuf,
     /// Be the first process in the sandbox.
@@ -111,7 +109,6 @@ fn run(args: &Args) -> anyhow::Result<u8> {
     sandbox::prepare()?;
     network::create()?;
     let history = History::new();
-    let capture = capture::Capture::start()?;
     let database = database::Database::start()?;
     let mut hosts = Hosts::new(args, history.clone())?;
     inject_faults(args, &mut hosts, &history)?;
@@ -122,11 +119,8 @@ fn run(args: &Args) -> anyhow::Result<u8> {
     let run = history.run();
     let rows = database.rows()?;
     let violations = check::check(&run, &rows);
-    let page = args.output.join("run.html");
     write(&args.output.join("history.jsonl"), run.to_json_lines()?)?;
     write(&args.output.join("database.sqlite"), database.contents()?)?;
-    let packets = capture.take(history.start);
-    write(&page, page::render(args.seed, &run, &packets, &violations))?;
     let (result, code) = match (violations.is_empty(), interrupted) {
         (false, _) => ("failed", 1),
         (true, true) => ("interrupted", INTERRUPTED),
@@ -135,9 +129,8 @@ fn run(args: &Args) -> anyhow::Result<u8> {
     let summary = Summary {
         result,
         seed: args.seed,
-        datagrams: packets.len(),
         dns_queries,
-        page: page.display().to_string(),
+        output: args.output.display().to_string(),
         ..Summary::new(&run, &violations)
     };
     match args.json {

@@ -9,7 +9,7 @@ function showHeader(goTo) {
   document.title = run.title || "A run of quorate";
   $("title").textContent = document.title;
   const fact = (name, value) => make("span", "", `${name} `, make("b", "", String(value)));
-  $("facts").append(fact("seed", run.seed), run.real ? fact("hosts", "real") : fact("trace hash", run.traceHash));
+  $("facts").append(fact("seed", run.seed), fact("trace hash", run.traceHash));
   showVerdict(goTo);
   if (faults.length > 0) $("faults").append(`${counted(faults.length + run.leftOut.faults, "fault")}:`, ...faultButtons(faults, goTo));
   else $("faults").append("No faults.");

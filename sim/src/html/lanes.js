@@ -79,7 +79,6 @@ function drawLives(ctx, lane, place, at, colours) {
 
 /** Draws the locks of a host for comparison: thin by the leader's table, thick by the local lease. */
 function drawLocks(ctx, lane, place, at, colours) {
-  if (run.real) return;
   const { y, left, right } = place;
   for (const lock of locks) {
     if (lock.lane !== lane) continue;

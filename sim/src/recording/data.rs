@@ -137,28 +137,11 @@ pub(crate) struct Change {
     pub(crate) update: Update,
 }
 
-/// A fault in the simulator or on real hosts.
-#[derive(Debug)]
-pub(crate) enum Cause {
-    Simulated(FaultKind),
-    Real { text: String, hosts: Vec<Host> },
-}
-
-impl Cause {
-    /// Returns the kind of the fault, followed by its parameters.
-    pub(crate) fn text(&self) -> String {
-        match self {
-            Self::Simulated(kind) => kind.to_string(),
-            Self::Real { text, .. } => text.clone(),
-        }
-    }
-}
-
 /// A fault and its duration.
 #[derive(Debug)]
 pub(crate) struct FaultPeriod {
     pub(super) number: usize,
-    pub(crate) cause: Cause,
+    pub(crate) kind: FaultKind,
     pub(crate) began: Duration,
     pub(crate) ended: Option<Duration>,
 }

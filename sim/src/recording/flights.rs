@@ -5,13 +5,10 @@ use quorate_core::Duration;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
 
-/// A violation keeps this many times as many datagrams as the start or the end of a fault.
-const VIOLATION_WEIGHT: u64 = 16;
-
 /// At most `limit` datagrams, numbered from 0 in the order in which they were sent.
 ///
-/// A quarter are the latest ones, because a simulation ends at its first violation. The others are those nearest to a
-/// violation, or to the start or the end of a fault.
+/// A quarter are the latest ones, because a simulation ends at its first violation. The others are those nearest to the
+/// start or the end of a fault.
 #[derive(Debug, Default)]
 pub(crate) struct Flights {
     limit: usize,
@@ -20,10 +17,9 @@ pub(crate) struct Flights {
     /// Distance and number of each datagram that is not among the latest. The greatest is removed first.
     removable: BinaryHeap<(u64, Reverse<u64>)>,
     faults: Marks,
-    violations: Marks,
 }
 
-/// Numbers of the first datagrams after events of one type, in ascending order.
+/// Numbers of the first datagrams after the starts and ends of faults, in ascending order.
 #[derive(Debug, Default)]
 struct Marks(VecDeque<u64>);
 
@@ -56,8 +52,7 @@ impl Flights {
     pub(super) fn push(&mut self, flight: Flight) -> Option<(u64, Flight)> {
         self.items.insert(self.next_number, flight);
         if let Some(number) = self.next_number.checked_sub(self.limit as u64 / 4) {
-            let to_violation = self.violations.distance(number) / VIOLATION_WEIGHT;
-            let distance = self.faults.distance(number).min(to_violation);
+            let distance = self.faults.distance(number);
             self.removable.push((distance, Reverse(number)));
         }
         self.next_number += 1;
@@ -70,10 +65,6 @@ impl Flights {
 
     pub(super) fn mark_fault(&mut self) {
         self.faults.push(self.next_number);
-    }
-
-    pub(super) fn mark_violation(&mut self) {
-        self.violations.push(self.next_number);
     }
 
     pub(super) const fn next_number(&self) -> u64 {

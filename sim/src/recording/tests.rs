@@ -82,7 +82,7 @@ fn latest_items_are_kept_without_faults() {
 }
 
 #[test]
-fn datagrams_are_kept_around_faults_and_violations() {
+fn datagrams_are_kept_around_faults() {
     let mut sim = three_members(200);
     sim.run_for(secs(58));
     sim.inject(FaultKind::Pause { host: Host(1) }, secs(60));
@@ -96,31 +96,6 @@ fn datagrams_are_kept_around_faults_and_violations() {
     assert_eq!(recording(&sim).datagrams(), 200);
     assert!([60, 120, 180].iter().all(|&at| is_kept(recording(&sim), at)));
     assert!(![30, 90, 150].iter().any(|&at| is_kept(recording(&sim), at)));
-
-    let datagram = recording(&sim)
-        .flights
-        .iter()
-        .next()
-        .expect("some are kept")
-        .datagram;
-    let mut real = Recording::new(200);
-    for at in 0..2_000 {
-        if at == 500 {
-            real.record(secs(at), Observation::Violation);
-        }
-        let (from, to, arrival) = (Host(0), Host(1), Err(Fate::Lost));
-        real.record(
-            secs(at),
-            Observation::Sent {
-                datagram,
-                from,
-                to,
-                arrival,
-            },
-        );
-    }
-    assert!((460..540).all(|at| is_kept(&real, at)));
-    assert!(!is_kept(&real, 300) && !is_kept(&real, 1_000));
 }
 
 #[test]

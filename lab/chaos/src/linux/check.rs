@@ -7,9 +7,15 @@ use super::database::Row;
 use super::history::{Event, Run};
 use super::workload::KEYS;
 use super::{HOSTS, PATIENCE};
-use quorate_sim::Violation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+
+/// A broken rule, with its time since the start of the run.
+pub(super) struct Violation {
+    pub(super) rule: &'static str,
+    pub(super) at: Duration,
+    pub(super) message: String,
+}
 
 /// Returns all violations in the order of time.
 pub(super) fn check(run: &Run, rows: &[Row]) -> Vec<Violation> {
@@ -44,11 +50,11 @@ pub(super) fn check(run: &Run, rows: &[Row]) -> Vec<Violation> {
 pub(super) fn has_overlap(run: &Run) -> bool {
     check(run, &[])
         .iter()
-        .any(|violation| violation.source == "overlap")
+        .any(|violation| violation.rule == "overlap")
 }
 
-const fn violation(source: &'static str, at: Duration, message: String) -> Violation {
-    Violation { message, source, at }
+const fn violation(rule: &'static str, at: Duration, message: String) -> Violation {
+    Violation { rule, at, message }
 }
 
 fn holders(run: &Run, key: &str, found: &mut Vec<Violation>) {

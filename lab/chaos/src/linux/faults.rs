@@ -105,7 +105,7 @@ pub(super) fn draw(seed: u64, kinds: &[Kind]) -> impl Iterator<Item = Fault> {
     })
 }
 
-pub(super) fn describe(kind: &str, hosts: &[usize]) -> String {
+fn describe(kind: &str, hosts: &[usize]) -> String {
     match hosts {
         [host] => format!("{kind} host {host}"),
         [first, second] => format!("{kind} hosts {first} and {second}"),

@@ -121,12 +121,8 @@ impl History {
 /// A lock request and its results.
 #[derive(Default)]
 pub(super) struct Operation {
-    pub(super) process: usize,
     pub(super) host: usize,
     pub(super) key: String,
-    pub(super) requested: Duration,
-    /// Time of the grant, the failure, or the end of the process.
-    pub(super) answered: Option<Duration>,
     pub(super) hold: Option<Hold>,
     pub(super) lost: Option<Duration>,
     pub(super) written: Option<Duration>,
@@ -161,14 +157,9 @@ impl Run {
         for &Record { at, ref event } in &records {
             match *event {
                 Event::Started { process, host, .. } => drop(hosts.insert(process, host)),
-                Event::Ended(process) => {
-                    for (_, operation) in operations.range_mut((process, 0)..(process + 1, 0)) {
-                        operation.answered.get_or_insert(at);
-                    }
-                }
                 Event::Lock(process, request, ref step) => {
                     let operation = operations.entry((process, request)).or_default();
-                    (operation.process, operation.host) = (process, hosts[&process]);
+                    operation.host = hosts[&process];
                     operation.apply(at, step);
                 }
                 Event::Healed => healed = at,
@@ -219,11 +210,10 @@ impl Run {
 impl Operation {
     fn apply(&mut self, at: Duration, step: &Step) {
         match *step {
-            Step::Requested(ref key) => (self.key, self.requested) = (key.clone(), at),
-            Step::Failed(_) => self.answered = Some(at),
+            Step::Requested(ref key) => self.key.clone_from(key),
+            Step::Failed(_) => {}
             Step::Held(token) => {
                 let from = self.hold.map_or(at, |hold| hold.from);
-                self.answered = Some(from);
                 self.hold = Some(Hold { token, from, to: at });
             }
             Step::Lost => self.lost = Some(at),

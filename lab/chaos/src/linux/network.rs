@@ -35,10 +35,6 @@ pub(super) fn on_host(host: usize) -> Command {
     command
 }
 
-pub(super) fn host_of(ip: Ipv4Addr) -> usize {
-    ip.octets()[2].into()
-}
-
 /// Replaces the address of a host with the next one in its subnet.
 pub(super) fn next_address(host: usize, old: Option<Ipv4Addr>) -> anyhow::Result<Ipv4Addr> {
     let next = old.map(|ip| ip.octets()[3] + 1).filter(|&next| next < 255);

@@ -1,9 +1,9 @@
 //! The result of a run, as text and as JSON.
 
+use super::check::Violation;
 use super::history::{Event, Run, Step};
 use super::hosts::has_agent;
 use super::workload::SHORT_KEYS;
-use quorate_sim::Violation;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,12 +18,11 @@ pub(super) struct Summary {
     pub(super) seed: u64,
     pub(super) seconds: u64,
     pub(super) operations: Operations,
-    pub(super) datagrams: usize,
     pub(super) dns_queries: usize,
     pub(super) faults: BTreeMap<String, Faults>,
     pub(super) longest_without_grant_ms: Gaps,
     pub(super) violations: Vec<Finding>,
-    pub(super) page: String,
+    pub(super) output: String,
 }
 
 #[derive(Default, Serialize)]
@@ -71,7 +70,7 @@ impl Gaps {
 impl Summary {
     pub(super) fn new(run: &Run, violations: &[Violation]) -> Self {
         let finding = |violation: &Violation| Finding {
-            rule: violation.source,
+            rule: violation.rule,
             at_ms: violation.at.as_millis(),
             message: violation.message.clone(),
         };
@@ -122,9 +121,8 @@ impl fmt::Display for Summary {
             result,
             seed,
             seconds,
-            datagrams,
             dns_queries,
-            page,
+            output,
             ..
         } = self;
         let Operations {
@@ -138,7 +136,7 @@ impl fmt::Display for Summary {
         } = self.operations;
         writeln!(
             f,
-            "seed {seed}: {seconds} s, {datagrams} datagrams, {dns_queries} DNS queries"
+            "seed {seed}: {seconds} s, {dns_queries} DNS queries"
         )?;
         writeln!(
             f,
@@ -159,6 +157,6 @@ impl fmt::Display for Summary {
         for Finding { rule, at_ms, message } in self.violations.iter().take(MAX_PRINTED) {
             writeln!(f, "{rule} at {:.3} s: {message}", *at_ms as f64 / 1e3)?;
         }
-        writeln!(f, "{result}: {} violations, see {page}", self.violations.len())
+        writeln!(f, "{result}: {} violations, see {output}", self.violations.len())
     }
 }

@@ -40,7 +40,7 @@ impl Case {
 
     fn rules(self) -> Vec<&'static str> {
         let violations = check(&Run::new(self.records), &self.rows);
-        violations.iter().map(|violation| violation.source).collect()
+        violations.iter().map(|violation| violation.rule).collect()
     }
 }
 
