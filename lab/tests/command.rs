@@ -174,10 +174,9 @@ fn scenarios_are_listed_printed_and_run() {
     let file = temp_path("calm.txt");
     fs::write(&file, quorate_sim("scenario calm --text").stdout).expect("a file is written");
     let file_report = json(&format!("repro {} --json", file.display()), 0);
-    let run = json("scenario calm --json", 0);
-    assert_eq!(run["event"], "scenario");
-    assert_eq!(run["scenarios"][0]["name"], "calm");
-    assert_eq!(run["scenarios"][0]["trace_hash"], file_report["trace_hash"]);
+    let run = text(&quorate_sim("scenario calm").stdout);
+    let hash = file_report["trace_hash"].as_str().expect("the hash is a string");
+    assert!(run.lines().any(|line| line.starts_with("calm ") && line.contains(hash)), "{run}");
 }
 
 #[test]
@@ -191,20 +190,15 @@ fn show_writes_page() {
 
 #[test]
 fn coverage_lists_counters() {
-    let report = json(&format!("coverage --seeds 2 {TINY} --json"), 0);
-    assert_eq!(
-        (&report["event"], &report["seeds"]),
-        (&"coverage".into(), &2.into())
-    );
-    let never = report["never"].as_array().expect("names");
-    let counters = report["coverage"].as_object().expect("counts");
-    // Only this situation needs `--beyond`.
-    let missing = counters
-        .iter()
-        .filter(|(name, count)| **count == 0 && *name != "more-voters-alive-than-may-be");
-    let missing: Vec<_> = missing.map(|(name, _)| name.as_str()).collect();
-    assert!(missing.contains(&"promotion-repeated-after-lost-answer"));
-    assert_eq!(*never, missing);
+    let output = quorate_sim(&format!("coverage --seeds 2 {TINY}"));
+    let printed = text(&output.stdout);
+    assert_eq!(output.status.code(), Some(0), "{printed}");
+    let is_missing = |name: &str| {
+        let row = printed.lines().find(|line| line.starts_with(name));
+        row.expect("each counter has a row").contains("NEVER")
+    };
+    assert!(is_missing("promotion-repeated-after-lost-answer"), "{printed}");
+    assert!(!is_missing("MembersFindEachOther"), "{printed}");
 }
 
 #[test]
@@ -293,8 +287,6 @@ fn coverage_names_the_seed_of_a_violation() {
     assert_eq!(output.status.code(), Some(1));
     let printed = text(&output.stdout);
     assert!(printed.contains("again: cargo sim repro 0x0 "), "{printed}");
-    let report = json(&format!("coverage --seeds 1 {BUGGY_RUN} --json"), 1);
-    assert_eq!(report["failed"], 1);
 }
 
 #[test]

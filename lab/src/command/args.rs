@@ -53,7 +53,7 @@ pub(crate) enum Command {
         after_help = "Example:\n  quorate-sim coverage --seeds 500",
         allow_negative_numbers = true
     )]
-    Coverage(Run),
+    Coverage(Batch),
     /// Run handwritten scenarios, or list them if no name is given.
     #[command(
         after_help = "Examples:\n  quorate-sim scenario all\n  quorate-sim scenario split-halves --text > mine.txt"
@@ -86,7 +86,8 @@ impl Command {
     pub(crate) const fn needs_copy(&self) -> bool {
         match self {
             Self::Plant(_) | Self::Hostile(_) => true,
-            Self::Run(args) | Self::Coverage(args) => args.plant.is_some(),
+            Self::Run(args) => args.batch.plant.is_some(),
+            Self::Coverage(args) => args.plant.is_some(),
             Self::Repro(args) => args.single.plant.is_some(),
             Self::Shrink(args) => args.single.plant.is_some(),
             Self::Show(args) => args.single.plant.is_some(),
@@ -158,8 +159,9 @@ impl fmt::Display for DrawArgs {
     }
 }
 
+/// Arguments that select many runs.
 #[derive(Debug, Args)]
-pub(crate) struct Run {
+pub(crate) struct Batch {
     /// Run the first N seeds, or those from A to B inclusive, decimal or 0x (1 to 10,000,000 seeds).
     #[arg(long, value_name = "N|A-B", default_value = "1000", value_parser = Seeds::from_str)]
     pub(crate) seeds: Seeds,
@@ -170,6 +172,12 @@ pub(crate) struct Run {
     pub(crate) plant: Option<&'static str>,
     #[command(flatten)]
     pub(crate) jobs: Jobs,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Run {
+    #[command(flatten)]
+    pub(crate) batch: Batch,
     /// Print JSON only: one line per violation, and a summary as the last line.
     #[arg(long)]
     pub(crate) json: bool,
@@ -245,9 +253,6 @@ pub(crate) struct Scenario {
     /// Print the schedule instead of running it.
     #[arg(long, requires = "name")]
     pub(crate) text: bool,
-    /// Print one line of JSON only.
-    #[arg(long)]
-    pub(crate) json: bool,
 }
 
 #[derive(Debug, Args)]
@@ -312,9 +317,6 @@ pub(crate) struct Hostile {
     pub(crate) plant: Option<&'static str>,
     #[command(flatten)]
     pub(crate) jobs: Jobs,
-    /// Print one line of JSON only.
-    #[arg(long)]
-    pub(crate) json: bool,
 }
 
 #[derive(Debug, Args)]

@@ -8,14 +8,13 @@ mod recovery;
 use super::Verdict;
 use super::args::{self, Seeds};
 use super::batch::{in_order, interrupted, stop_on_interrupt};
-use super::output::{Progress, json_line};
+use super::output::Progress;
 use crate::forged::{ForgedFrame, ReceivedFrame};
 use crate::mutant::plant;
 use crate::panics;
 use quorate_core::FRAME_KINDS;
 use quorate_sim::{Duration, NodeId, Schedule};
 use recovery::{Recovery, frames_of, run_forged};
-use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;
 use std::ops::ControlFlow;
@@ -83,22 +82,6 @@ struct Case {
     leaves: bool,
 }
 
-/// Damage that a case caused. The field names are part of the command's interface.
-#[derive(Serialize)]
-struct Finding {
-    case: String,
-    what: String,
-}
-
-#[derive(Serialize)]
-struct Summary {
-    event: &'static str,
-    frames: usize,
-    failed: Vec<Finding>,
-    /// Frame types that were never sent. [`STORY`] has to be extended for them.
-    never_sent: Vec<&'static str>,
-}
-
 pub(crate) fn run(args: &args::Hostile, out: &mut dyn Write) -> anyhow::Result<Verdict> {
     stop_on_interrupt()?;
     let story = match &args.story {
@@ -114,7 +97,7 @@ pub(crate) fn run(args: &args::Hostile, out: &mut dyn Write) -> anyhow::Result<V
         sent.extend(frames.iter().map(|frame| frame.kind));
         cases.extend(of_setting);
     }
-    let never_sent = FRAME_KINDS
+    let never_sent: Vec<_> = FRAME_KINDS
         .iter()
         .filter(|&(kind, _)| *kind < FIRST_SESSION_KIND && !sent.contains(kind))
         .map(|&(_, name)| name)
@@ -136,26 +119,21 @@ pub(crate) fn run(args: &args::Hostile, out: &mut dyn Write) -> anyhow::Result<V
         },
         |number, result| {
             frames += 1;
-            let case = cases[number as usize].to_string();
-            failed.extend(result.map(|what| Finding { case, what }));
+            failed.extend(result.map(|what| format!("{}: {what}", cases[number as usize])));
             progress.step("");
             Ok(ControlFlow::Continue(()))
         },
     )?;
     progress.clear();
-    let summary = Summary {
-        event: "hostile",
-        frames,
-        failed,
-        never_sent,
-    };
-    match args.json {
-        true => json_line(out, &summary)?,
-        false => print(&summary, out)?,
+    for damage in &failed {
+        writeln!(out, "{damage}")?;
     }
-    Ok(Verdict::bad_if(
-        !summary.failed.is_empty() || !summary.never_sent.is_empty(),
-    ))
+    for name in &never_sent {
+        writeln!(out, "{name} is never sent: extend the story of `hostile`")?;
+    }
+    let interrupted = if interrupted() { ", interrupted" } else { "" };
+    writeln!(out, "{frames} forged frames, {} with lasting damage{interrupted}", failed.len())?;
+    Ok(Verdict::bad_if(!failed.is_empty() || !never_sent.is_empty()))
 }
 
 /// Returns the first lasting damage that a frame of this type does only with the bug.
@@ -171,23 +149,6 @@ pub(super) fn detect(frame: &str, bug: &'static str) -> anyhow::Result<Option<St
     };
     let mut cases = cases.iter().take_while(|_| !interrupted());
     Ok(cases.find_map(|case| damage(case, Some(bug)).filter(|_| damage(case, None).is_none())))
-}
-
-fn print(summary: &Summary, out: &mut dyn Write) -> anyhow::Result<()> {
-    for Finding { case, what } in &summary.failed {
-        writeln!(out, "{case}: {what}")?;
-    }
-    for name in &summary.never_sent {
-        writeln!(out, "{name} is never sent: extend the story of `hostile`")?;
-    }
-    let interrupted = if interrupted() { ", interrupted" } else { "" };
-    writeln!(
-        out,
-        "{} forged frames, {} with lasting damage{interrupted}",
-        summary.frames,
-        summary.failed.len()
-    )?;
-    Ok(())
 }
 
 /// Returns all frames that nodes receive in a run of the story.

@@ -67,8 +67,8 @@ struct Total {
     rules: BTreeMap<&'static str, RuleTotal>,
 }
 
-/// How often a rule applied and was excused in all runs. The field names are part of the command's interface.
-#[derive(Debug, Default, Serialize)]
+/// How often a rule applied and was excused in all runs.
+#[derive(Debug, Default)]
 struct RuleTotal {
     applied: u64,
     excused: u64,
@@ -151,7 +151,8 @@ fn fold(total: u64, hash: u64) -> u64 {
 
 /// Runs all seeds, prints their violations, and shrinks the schedules of the first `max_shrunk` of them.
 fn total(
-    args: &args::Run,
+    args: &args::Batch,
+    json: bool,
     max_shrunk: usize,
     progress: &mut Progress,
     out: &mut dyn Write,
@@ -167,7 +168,7 @@ fn total(
         {
             let schedule = Schedule::draw(seed, &draw);
             let shrinks = total.findings.len() < max_shrunk;
-            let finding = report_violation(args, schedule, &violation, shrinks, progress, out)?;
+            let finding = report_violation(args, json, schedule, &violation, shrinks, progress, out)?;
             total.findings.push(finding);
         }
         let note = match total.failed {
@@ -180,9 +181,10 @@ fn total(
     Ok(total)
 }
 
-pub(crate) fn run(args: &args::Run, out: &mut dyn Write) -> anyhow::Result<Verdict> {
+pub(crate) fn run(run: &args::Run, out: &mut dyn Write) -> anyhow::Result<Verdict> {
+    let args = &run.batch;
     let mut progress = Progress::new("seeds", args.seeds.count());
-    let total = total(args, MAX_SHRUNK, &mut progress, out)?;
+    let total = total(args, run.json, MAX_SHRUNK, &mut progress, out)?;
     progress.clear();
     let wall = progress.elapsed().as_secs_f64();
     let summary = Summary {
@@ -199,7 +201,7 @@ pub(crate) fn run(args: &args::Run, out: &mut dyn Write) -> anyhow::Result<Verdi
         coverage: total.coverage.clone(),
         interrupted: interrupted(),
     };
-    match args.json {
+    match run.json {
         true => json_line(out, &summary)?,
         false => print(out, &summary, &args.draw, &total.zeros())?,
     }
@@ -208,7 +210,8 @@ pub(crate) fn run(args: &args::Run, out: &mut dyn Write) -> anyhow::Result<Verdi
 
 /// Shrinks and prints a violation at once, before the other seeds are finished.
 fn report_violation(
-    args: &args::Run,
+    args: &args::Batch,
+    json: bool,
     schedule: Schedule,
     violation: &Violation,
     shrinks: bool,
@@ -227,7 +230,7 @@ fn report_violation(
     });
     let finding = Finding::new(violation, &shrunk.schedule, repro);
     progress.clear();
-    if args.json {
+    if json {
         let event = ViolationEvent {
             event: "violation",
             finding: &finding,
@@ -320,39 +323,15 @@ fn write_wrapped(out: &mut dyn Write, head: &str, items: &[impl AsRef<str>]) -> 
     writeln!(out, "{}", line.trim_end())
 }
 
-#[derive(Serialize)]
-struct Coverage<'a> {
-    event: &'static str,
-    seeds: u64,
-    /// Number of seeds with a violation.
-    failed: u64,
-    coverage: &'a BTreeMap<&'static str, u64>,
-    never: &'a [&'static str],
-    rules: &'a BTreeMap<&'static str, RuleTotal>,
-    empty_rules: &'a [&'static str],
-}
-
-pub(crate) fn coverage(args: &args::Run, out: &mut dyn Write) -> anyhow::Result<Verdict> {
+pub(crate) fn coverage(args: &args::Batch, out: &mut dyn Write) -> anyhow::Result<Verdict> {
     let mut progress = Progress::new("seeds", args.seeds.count());
-    let mut total = total(args, 0, &mut progress, out)?;
+    let mut total = total(args, false, 0, &mut progress, out)?;
     let enough = total.seeds >= ENOUGH_SEEDS;
     if enough {
         total.add_scenarios(args.jobs.count())?;
     }
     progress.clear();
     let (zeros, empty_rules) = (total.zeros(), total.empty_rules());
-    if args.json {
-        let report = Coverage {
-            event: "coverage",
-            seeds: total.seeds,
-            failed: total.failed,
-            coverage: &total.coverage,
-            never: &zeros,
-            rules: &total.rules,
-            empty_rules: &empty_rules,
-        };
-        json_line(out, &report)?;
-    } else {
         let mut table = Table::with_text_from(2, &["situation", "times", ""]);
         for (name, &count) in &total.coverage {
             let mark = if count == 0 { "NEVER" } else { "" };
@@ -371,7 +350,6 @@ pub(crate) fn coverage(args: &args::Run, out: &mut dyn Write) -> anyhow::Result<
         if total.failed > 0 {
             writeln!(out, "{} seeds with violations: see above", total.failed)?;
         }
-    }
     Ok(Verdict::bad_if(
         total.failed > 0 || (enough && zeros.len() + empty_rules.len() > 0),
     ))

@@ -6,9 +6,9 @@ fn parse(line: &str) -> Result<Command, clap::Error> {
     Cli::try_parse_from(words).map(|cli| cli.command)
 }
 
-fn run(line: &str) -> Run {
+fn run(line: &str) -> Batch {
     match parse(line) {
-        Ok(Command::Run(args)) => args,
+        Ok(Command::Run(args)) => args.batch,
         other => panic!("{line}: {other:?}"),
     }
 }
@@ -92,7 +92,7 @@ fn parsed_defaults_equal_draw_defaults() {
     let args = run("run");
     assert_eq!(args.seeds, Seeds { first: 0, last: 999 });
     assert_eq!(args.draw, DrawArgs::default());
-    assert!(args.jobs.count() >= 1 && !args.json);
+    assert!(args.jobs.count() >= 1);
     let draw = args.draw.draw();
     assert_eq!(draw, Draw::default());
 }
