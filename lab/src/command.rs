@@ -4,7 +4,6 @@ mod args;
 mod batch;
 mod explore;
 mod hostile;
-mod liveness;
 mod mutants;
 mod output;
 mod plant;
@@ -69,7 +68,6 @@ fn run(command: &Command) -> anyhow::Result<ExitCode> {
         Command::Plant(args) => plant::run(args, &mut out),
         Command::Explore(args) => explore::run(args, &mut out),
         Command::Hostile(args) => hostile::run(args, &mut out),
-        Command::Liveness(args) => liveness::run(args, &mut out),
     }?;
     out.flush()?;
     Ok(match verdict {

@@ -138,7 +138,6 @@ fn invalid_commands_exit_with_2_and_message() {
         ("repro /does/not/exist", "/does/not/exist"),
         ("scenario no-such-thing", "no-such-thing"),
         ("repro calm --nodes 5", "--nodes"),
-        ("liveness --row no-such-row", "no row"),
         (&format!("repro {broken}"), "line 2"),
         (
             "show calm -o /does/not/exist/run.html",
@@ -176,7 +175,11 @@ fn scenarios_are_listed_printed_and_run() {
     let file_report = json(&format!("repro {} --json", file.display()), 0);
     let run = text(&quorate_sim("scenario calm").stdout);
     let hash = file_report["trace_hash"].as_str().expect("the hash is a string");
-    assert!(run.lines().any(|line| line.starts_with("calm ") && line.contains(hash)), "{run}");
+    assert!(
+        run.lines()
+            .any(|line| line.starts_with("calm ") && line.contains(hash)),
+        "{run}"
+    );
 }
 
 #[test]
@@ -199,24 +202,6 @@ fn coverage_lists_counters() {
     };
     assert!(is_missing("promotion-repeated-after-lost-answer"), "{printed}");
     assert!(!is_missing("MembersFindEachOther"), "{printed}");
-}
-
-#[test]
-fn liveness_row_has_documented_fields() {
-    let report = json("liveness --seeds 3 --row whole --row rejoin --json", 0);
-    assert_eq!(report["event"], "liveness");
-    let rows = report["rows"].as_array().expect("rows");
-    assert_eq!(rows.len(), 3);
-    for row in rows {
-        assert!(row["name"].is_string());
-        assert_eq!((&row["seeds"], &row["never"]), (&3.into(), &0.into()), "{row}");
-        let at = |name: &str| row[name].as_f64().expect("milliseconds");
-        assert!(
-            0.0 < at("median_ms") && at("median_ms") <= at("p99_ms") && at("p99_ms") <= at("p999_ms"),
-            "{row}"
-        );
-        assert!(at("p999_ms") <= at("bound_ms"), "{row}");
-    }
 }
 
 #[test]

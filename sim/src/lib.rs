@@ -92,7 +92,7 @@ pub use schedule::{
     shrink,
 };
 pub use sim::{Builder, RELEASED_WITNESS, Sim, WITNESS, block_on};
-/// Shared by the tests and the trials of `quorate-sim liveness`.
+/// Steps and views for the tests of quorate.
 #[doc(hidden)]
 #[cfg(feature = "checkers")]
 pub use sim::{Grant, SOON, Stage, StepResult, takeover_bound};

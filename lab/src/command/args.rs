@@ -65,12 +65,6 @@ pub(crate) enum Command {
         allow_negative_numbers = true
     )]
     Plant(Plant),
-    /// Measure detection and recovery times over many seeds.
-    #[command(
-        after_help = "Example:\n  quorate-sim liveness --seeds 1000",
-        allow_negative_numbers = true
-    )]
-    Liveness(Liveness),
     /// Visit and check every state that a few replicas can reach within bounds.
     #[command(
         after_help = "Examples:\n  quorate-sim explore\n  quorate-sim explore --config election\n  quorate-sim explore --break refill-without-round"
@@ -93,7 +87,6 @@ impl Command {
             Self::Show(args) => args.single.plant.is_some(),
             Self::Explore(args) => args.rules.is_some(),
             Self::Scenario(args) => args.plant.is_some(),
-            Self::Liveness(_) => false,
         }
     }
 }
@@ -317,27 +310,6 @@ pub(crate) struct Hostile {
     pub(crate) plant: Option<&'static str>,
     #[command(flatten)]
     pub(crate) jobs: Jobs,
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct Liveness {
-    /// Run N seeds for each row (1 to 1,000,000). The 99.9th percentile needs 1,000.
-    #[arg(long, value_name = "N", default_value = "300", value_parser = ranged::<u32>(1, 1_000_000))]
-    pub(crate) seeds: u32,
-    /// Measure only rows whose names contain TEXT. Repeat the option for several texts.
-    #[arg(long = "row", value_name = "TEXT")]
-    rows: Vec<String>,
-    #[command(flatten)]
-    pub(crate) jobs: Jobs,
-    /// Print one line of JSON only.
-    #[arg(long)]
-    pub(crate) json: bool,
-}
-
-impl Liveness {
-    pub(crate) fn selects(&self, name: &str) -> bool {
-        self.rows.is_empty() || self.rows.iter().any(|text| name.contains(text.as_str()))
-    }
 }
 
 /// Seeds from `first` to `last`, inclusive.

@@ -132,7 +132,11 @@ pub(crate) fn run(args: &args::Hostile, out: &mut dyn Write) -> anyhow::Result<V
         writeln!(out, "{name} is never sent: extend the story of `hostile`")?;
     }
     let interrupted = if interrupted() { ", interrupted" } else { "" };
-    writeln!(out, "{frames} forged frames, {} with lasting damage{interrupted}", failed.len())?;
+    writeln!(
+        out,
+        "{frames} forged frames, {} with lasting damage{interrupted}",
+        failed.len()
+    )?;
     Ok(Verdict::bad_if(!failed.is_empty() || !never_sent.is_empty()))
 }
 

@@ -332,24 +332,24 @@ pub(crate) fn coverage(args: &args::Batch, out: &mut dyn Write) -> anyhow::Resul
     }
     progress.clear();
     let (zeros, empty_rules) = (total.zeros(), total.empty_rules());
-        let mut table = Table::with_text_from(2, &["situation", "times", ""]);
-        for (name, &count) in &total.coverage {
-            let mark = if count == 0 { "NEVER" } else { "" };
-            table.row(vec![(*name).into(), grouped(count as f64), mark.into()]);
-        }
-        table.print(out)?;
-        print_rules(&total, out)?;
-        let (seeds, counters) = (grouped(total.seeds as f64), total.coverage.len());
-        writeln!(
-            out,
-            "{seeds} seeds: {} of {counters} situations never occurred, and {} of {} rules never applied",
-            zeros.len(),
-            empty_rules.len(),
-            total.rules.len()
-        )?;
-        if total.failed > 0 {
-            writeln!(out, "{} seeds with violations: see above", total.failed)?;
-        }
+    let mut table = Table::with_text_from(2, &["situation", "times", ""]);
+    for (name, &count) in &total.coverage {
+        let mark = if count == 0 { "NEVER" } else { "" };
+        table.row(vec![(*name).into(), grouped(count as f64), mark.into()]);
+    }
+    table.print(out)?;
+    print_rules(&total, out)?;
+    let (seeds, counters) = (grouped(total.seeds as f64), total.coverage.len());
+    writeln!(
+        out,
+        "{seeds} seeds: {} of {counters} situations never occurred, and {} of {} rules never applied",
+        zeros.len(),
+        empty_rules.len(),
+        total.rules.len()
+    )?;
+    if total.failed > 0 {
+        writeln!(out, "{} seeds with violations: see above", total.failed)?;
+    }
     Ok(Verdict::bad_if(
         total.failed > 0 || (enough && zeros.len() + empty_rules.len() > 0),
     ))

@@ -48,7 +48,12 @@ pub(crate) fn run(args: &args::Scenario, out: &mut dyn Write) -> anyhow::Result<
             .recovered_after
             .map_or_else(|| "-".to_owned(), |after| after.as_millis().to_string());
         let verdict = if finding.is_some() { "VIOLATION" } else { "" };
-        table.row(vec![scenario.name.into(), recovered, hash(report.trace_hash), verdict.into()]);
+        table.row(vec![
+            scenario.name.into(),
+            recovered,
+            hash(report.trace_hash),
+            verdict.into(),
+        ]);
         findings.extend(finding);
         progress.step("");
         Ok(ControlFlow::Continue(()))

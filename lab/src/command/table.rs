@@ -11,11 +11,6 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Creates a table with numbers in all columns but the first.
-    pub(crate) fn new(header: &[&str]) -> Self {
-        Self::with_text_from(usize::MAX, header)
-    }
-
     /// Creates a table with text from `column` on.
     pub(crate) fn with_text_from(column: usize, header: &[&str]) -> Self {
         Self {

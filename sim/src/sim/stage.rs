@@ -1,4 +1,4 @@
-//! A simulation together with the steps and views that trials and tests share.
+//! A simulation together with the steps and views that tests share.
 
 use super::{Builder, Sim};
 use crate::app::{App, Recorder};
@@ -67,11 +67,11 @@ pub struct Grant {
     pub until: Instant,
 }
 
-/// A [`Sim`] with the steps and views that trials and tests share. It can be used like the `Sim` itself.
+/// A [`Sim`] with the steps and views that tests share. It can be used like the `Sim` itself.
 #[derive(Debug)]
 pub struct Stage<A: App = Recorder> {
     sim: Sim<A>,
-    /// For the choices of a trial, independent of those of the simulation.
+    /// For the choices of a test, independent of those of the simulation.
     rng: ChaCha8Rng,
 }
 

@@ -1,6 +1,6 @@
 //! Groups: bootstrap, opening, elections, seats, and the loss of a quorum.
-//!
-//! Cold starts, total restarts and rolling updates are tested with their trials, in `lab/src/command/liveness`.
+
+mod restarts;
 
 use crate::{ms, named, secs};
 use quorate_core::{
@@ -331,6 +331,35 @@ fn isolated_leader_steps_down() {
     let losses: BTreeSet<_> = losses.collect();
     assert!(losses.contains(&CoordinatorLostReason::Silent), "{losses:?}");
     assert!(!losses.contains(&CoordinatorLostReason::Left), "{losses:?}");
+}
+
+#[test]
+fn only_isolated_voter_reports_problem() {
+    for isolates_leader in [false, true] {
+        let mut cluster = open(5, 3);
+        let victim = match isolates_leader {
+            true => cluster.leader().unwrap(),
+            false => cluster.followers().unwrap()[0],
+        };
+        let others = others(&cluster, victim);
+        cluster.partition(&[victim], &others);
+        cluster
+            .request_lock(victim, LockRequest::new("k").wait(secs(60)))
+            .unwrap();
+        cluster.run_for(secs(15));
+        let own = status(&cluster, victim);
+        assert_eq!(
+            own.problem,
+            Some(ConsensusProblem::NoQuorum {
+                answering: 1,
+                needed: 2
+            })
+        );
+        assert_eq!(own.locks.own_unanswered, 1);
+        for node in others {
+            assert_eq!(status(&cluster, node).problem, None);
+        }
+    }
 }
 
 #[test]

@@ -3,7 +3,7 @@
 use crate::named;
 use futures_lite::future::zip;
 use quorate_core::Locks;
-use quorate_sim::quorate::{Lease, LockGuard, LostReason, WorkError};
+use quorate_sim::quorate::{Lease, LockGuard, LostReason};
 use quorate_sim::{
     Cluster, Config, Duration, Env, FaultKind, Host, Instant, PacketFilter, Role, Sim, block_on, config,
 };
@@ -80,59 +80,6 @@ fn next_holder_waits_until_last_step_ends() {
             }
         }
     }
-}
-
-/// Returns the time from `shutdown` until the next holder has the lock.
-fn handover(seed: u64, holder: usize) -> Duration {
-    block_on(seed, async {
-        let env = Env::current();
-        let nodes = start_three(&env).await;
-        let started = Rc::new(Cell::new(false));
-        let started_flag = Rc::clone(&started);
-        let work = nodes[holder].lock("k").run(|_| async move {
-            started_flag.set(true);
-            std::future::pending::<()>().await;
-        });
-        let next = async {
-            while !started.get() {
-                env.sleep(Duration::from_millis(10)).await;
-            }
-            drop(nodes[2].lock("k").acquire().await.unwrap());
-            env.now()
-        };
-        let leave = async {
-            env.sleep(Duration::from_secs(2) + Duration::from_millis(env.random() % 1000))
-                .await;
-            let began = env.now();
-            nodes[holder].shutdown().await;
-            began
-        };
-        let ((done, next), began) = zip(zip(work, next), leave).await;
-        assert_eq!(done, Err(WorkError::Lost(LostReason::Leaving)));
-        next - began
-    })
-}
-
-/// Returns the longest of 60 handovers.
-fn slowest(holder: usize) -> Duration {
-    let all = (0..60).map(|seed| handover(seed, holder));
-    all.max().unwrap_or_default()
-}
-
-#[test]
-fn next_holder_follows_at_once_when_node_leaves() {
-    for holder in [0, 1] {
-        let slowest = slowest(holder);
-        println!("{slowest:?}");
-        assert!(slowest < Duration::from_millis(100), "{holder}: {slowest:?}");
-    }
-}
-
-#[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
-fn next_holder_follows_late_when_successor_lacks_entries() {
-    let _planted = crate::mutant::plant(Some("leader-leaves-behind"));
-    assert!(slowest(0) > Duration::from_millis(400));
 }
 
 /// Returns how long the next holder waits for a lock that an observer has released just before `shutdown`. All

@@ -18,6 +18,7 @@ mod logs;
 mod messages;
 mod observers;
 mod once;
+mod pauses;
 mod pictures;
 mod programs;
 mod repair;

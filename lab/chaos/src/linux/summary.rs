@@ -134,10 +134,7 @@ impl fmt::Display for Summary {
             writes,
             fenced,
         } = self.operations;
-        writeln!(
-            f,
-            "seed {seed}: {seconds} s, {dns_queries} DNS queries"
-        )?;
+        writeln!(f, "seed {seed}: {seconds} s, {dns_queries} DNS queries")?;
         writeln!(
             f,
             "locks: {requests} requests, {failed} failed, {library} grants by the library, {agent} by agents, {lost} lost"

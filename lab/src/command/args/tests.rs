@@ -134,7 +134,6 @@ fn invalid_values_report_flag_and_range() {
         ("repro 1 --plant nonsense", "--plant", "nonsense"),
         ("shrink 1 --budget x", "--budget", "from 1 to 1000000"),
         ("show 1 --events 1", "--events", "from 100 to 1000000"),
-        ("liveness --seeds 0", "--seeds", "from 1 to 1000000"),
     ] {
         let error = parse(line).expect_err(line);
         let text = error.to_string();
