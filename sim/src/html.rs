@@ -19,9 +19,7 @@ mod tests;
 
 use crate::fault::Host;
 use crate::observe::{Fate, Provenance, Violation};
-use crate::recording::{
-    Change, Class, Flight, FlightOutcome, MemberStatus, Process, Recording, Update,
-};
+use crate::recording::{Change, Class, Flight, FlightOutcome, MemberStatus, Process, Recording, Update};
 use crate::world::NodeIndex;
 use quorate_core::{Duration, Role};
 use serde_json::{Value, json};

@@ -17,8 +17,8 @@ use quorate_core::{Config, DropReason, Duration, Event, Stats};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(crate) use data::{
-    Arrival, Change, Class, FaultPeriod, Flight, FlightOutcome, LockPeriod, MemberStatus, Pause,
-    Process, Recent, RunEvent, Update, View, Wait,
+    Arrival, Change, Class, FaultPeriod, Flight, FlightOutcome, LockPeriod, MemberStatus, Pause, Process,
+    Recent, RunEvent, Update, View, Wait,
 };
 
 /// Records a run: datagrams and their fates, events and commands of processes, their member lists,

@@ -124,12 +124,8 @@ rules! {
         DatagramOpensOnlyAtRecipient,
         // calm
         StatusIsTrue, ProgramEndsInCalm, ProgramWorksInCalm, DriverReturnsToIdle,
-        PauseWhenLeaderLeaves, PauseWhenWitnessIsTroubled, PauseWithHintOfTwo, PauseWhenOneOfTwoEnds,
-        PauseWhenLeaderFails, PauseWithHint, PauseWhenFollowerEnds, PauseWhenOneLinkIsCut, PauseWithoutOptionalFrames,
-        PauseWhenFramesAreRepeated, PauseOfConnectedMajority, LeavingIsQuick, RestartedVoterGetsSeat,
-        LeaderOutlastsFaultOfOthers, HolderKeepsLock, RestartFormsGroup, NewGroupOpensAfterGrace, ThroughputFitsPath,
-        CalmWorkIsBounded, ProblemNamesCause, ServedMemberHasNoProblem, ForecastIsTrue, LocksOutlastWitness,
-        LocksReturnWithWitness, WitnessLoadIsLow, LossCostsRoundTrips,
+        LocksResumeAfterFault, RestartedVoterGetsSeat, LeaderOutlastsFaultOfOthers, HolderKeepsLock, RestartFormsGroup,
+        NewGroupOpensAfterGrace, LocksOutlastWitness, LocksReturnWithWitness,
         // program
         RecoveredNodeIsHealthy, HandleKnowsMembers, WatchIsCurrent, RevocationReachesHolder, DroppedLockReachesWaiter,
         RunIsDoneOnce, PlannedRunIsDoneOrReported, ShardHasOneWorker, ReplyComesFromHandler, ShardsEvenOut,

@@ -187,25 +187,22 @@ fn recovered(seed: u64) -> (Sim<Users>, Schedule) {
 }
 
 #[test]
-fn single_faults_are_reported_only_when_the_cluster_is_slow() {
-    for delay in [Duration::from_micros(200), Duration::from_millis(40)] {
-        let (mut sim, schedule) = recovered(1);
-        sim.set_link(sim.link().delay(delay, delay));
-        for number in 0..8 {
-            single::run(&mut sim, &schedule, number);
-        }
-        let sources: Vec<_> = sim
-            .violations()
-            .iter()
-            .map(|violation| violation.source)
-            .collect();
-        assert_eq!(
-            sources.first(),
-            (delay.as_millis() > 0).then_some(&"calm"),
-            "{:?}",
-            sim.violations()
-        );
+fn single_faults_are_reported_only_when_locks_do_not_resume() {
+    let (mut sim, schedule) = recovered(1);
+    for number in 0..4 {
+        single::run(&mut sim, &schedule, number);
     }
+    assert_eq!(sim.violations(), []);
+    for number in 0..4 {
+        let no_requests = FaultKind::DropFrames {
+            from: HostSet::ALL,
+            to: HostSet::ALL,
+            frame: crate::FrameType::of("acquire"),
+        };
+        sim.inject(no_requests, secs(600));
+        single::run(&mut sim, &schedule, number);
+    }
+    assert!(sim.violations()[0].message.starts_with("LocksResumeAfterFault"));
 }
 
 #[test]

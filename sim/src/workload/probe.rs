@@ -38,25 +38,24 @@ impl Probe {
         }
     }
 
-    /// Begins an attempt, unless one is open. It requests each of these locks twice, so that half of the grants come
-    /// from the queue.
-    pub(crate) fn attempt(&mut self, cx: &mut Cx<'_>, locks: usize) {
+    /// Begins an attempt, unless one is open. It requests one lock twice, so that the second grant comes from the queue.
+    pub(crate) fn attempt(&mut self, cx: &mut Cx<'_>) {
         if !self.open.is_empty() {
             return;
         }
         self.began = cx.true_time();
-        for number in 0..2 * locks {
-            match cx.lock(LockRequest::new(format!("probe {} {}", cx.id(), number / 2)).wait(Duration::MAX)) {
+        for _ in 0..2 {
+            match cx.lock(LockRequest::new(format!("probe {}", cx.id())).wait(Duration::MAX)) {
                 Ok(id) => self.open.push(id),
                 Err(error) => self.error = Some(error),
             }
         }
     }
 
-    /// Begins an attempt for one lock that also lists locks, unless an attempt is open.
+    /// Begins an attempt that also lists locks, unless an attempt is open.
     pub(crate) fn attempt_with_list(&mut self, cx: &mut Cx<'_>) {
         if self.open.is_empty() {
-            self.attempt(cx, 1);
+            self.attempt(cx);
             self.open
                 .extend(cx.list_locks(LockFilter::new().key("none"), None));
         }
@@ -67,9 +66,9 @@ impl Probe {
         (!self.open.is_empty()).then_some(self.began)
     }
 
-    /// Returns when the last attempt began.
-    pub(crate) const fn began(&self) -> Instant {
-        self.began
+    /// Returns whether [`start`](Self::start) was called after the last [`stop`](Self::stop).
+    pub(crate) const fn is_started(&self) -> bool {
+        self.held.is_some()
     }
 
     pub(crate) const fn error(&self) -> Option<LockError> {

@@ -68,6 +68,47 @@ fn no_lock_is_lost_when_each_request_takes_5_seconds() {
 }
 
 #[test]
+fn no_replica_reports_problem_when_each_request_takes_5_seconds() {
+    for seed in SEEDS {
+        let mut sim = start(seed, 3);
+        sim.inject(witness_away(WitnessFault::Delayed), secs(100));
+        for _ in 0..600 {
+            sim.run_for(ms(100));
+            for node in sim.voters() {
+                assert_eq!(problem(&sim, node), None, "seed {seed}, {node}");
+            }
+        }
+    }
+}
+
+#[test]
+fn holder_knows_when_its_lock_ends_when_witness_fails() {
+    use WitnessFault::{Error, ReadOnly, Silent, SilentWrites};
+    for (seed, how) in SEEDS.zip([Error, ReadOnly, Silent, SilentWrites]) {
+        let mut sim = start(seed, 3);
+        let holder = seats(&sim)[1];
+        let grant = hold(&mut sim, holder);
+        sim.inject(witness_away(how), secs(100));
+        sim.run_for(MAX_TTL / 2);
+        let problem = problem(&sim, holder);
+        let Some(ConsensusProblem::WitnessFails {
+            locks_lost_in: Some(forecast),
+            ..
+        }) = problem
+        else {
+            panic!("{how:?}: {problem:?}");
+        };
+        let began = sim.now();
+        assert!(sim.run_until(MAX_TTL, |sim| !sim.is_held(grant)), "{how:?}");
+        let lasted = sim.now() - began;
+        assert!(
+            lasted.abs_diff(forecast) <= MAX_TTL / 10,
+            "{how:?}: {lasted:?}, and not {forecast:?}"
+        );
+    }
+}
+
+#[test]
 fn no_lock_is_lost_in_rollout_when_each_request_takes_5_seconds() {
     for seed in SEEDS {
         let mut sim = start(seed, 3);
