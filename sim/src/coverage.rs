@@ -8,8 +8,8 @@ use crate::fault::FaultKind;
 use crate::observe::{Command, Datagram, Fate, Observer, Provenance, SimEvent};
 use crate::world::{NodeIndex, World};
 use quorate_core::{
-    ClusterEvent, DeliveryError, DropReason, Duration, Event, Instant, LeaveReason, Node, RejectReason,
-    SendRefusal,
+    ClusterEvent, Config, DeliveryError, DropReason, Duration, Event, Instant, LeaveReason, Node,
+    RejectReason, SendRefusal,
 };
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -34,6 +34,8 @@ macro_rules! situations {
 }
 
 situations! {
+    WitnessWithoutSeeds "witness-without-seeds",
+    DefaultTimers "default-timers",
     CrossingHandshakes "simultaneous-handshakes",
     Rekey "re-key",
     RotationDone "key-rotation-completed",
@@ -238,6 +240,18 @@ impl Coverage {
             self.states.resize_with(node.0 + 1, NodeState::default);
         }
         &mut self.states[node.0]
+    }
+
+    fn count_settings(&self, config: &Config) {
+        if config.locks.witness_url().is_some() && config.seeds.is_empty() {
+            self.count(Situation::WitnessWithoutSeeds);
+        }
+        let default = Config::default();
+        if config.max_ttl == default.max_ttl
+            && config.tuning.election_timeout == default.tuning.election_timeout
+        {
+            self.count(Situation::DefaultTimers);
+        }
     }
 
     fn on_sent(&mut self, world: &World, datagram: &Datagram, fate: Fate) {
@@ -480,7 +494,8 @@ impl Observer for Coverage {
             SimEvent::Undelivered { .. } => self.count(Situation::SocketFull),
             SimEvent::Event { node, event } => self.on_event(world, node, event),
             SimEvent::Command { node, command } => self.on_command(world, node, command),
-            SimEvent::Started { .. } => {
+            SimEvent::Started { config, .. } => {
+                self.count_settings(config);
                 self.live += 1;
                 if std::mem::take(&mut self.all_stopped) {
                     self.count(Situation::AllStopped);

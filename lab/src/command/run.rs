@@ -64,6 +64,8 @@ struct Total {
     trace_hash: u64,
     faults: BTreeMap<&'static str, u64>,
     coverage: BTreeMap<&'static str, u64>,
+    /// For each situation, the number of runs in which it occurred.
+    runs: BTreeMap<&'static str, u64>,
     rules: BTreeMap<&'static str, RuleTotal>,
 }
 
@@ -95,6 +97,9 @@ impl Total {
             let sum = self.rules.entry(name).or_default();
             sum.applied += count.applied;
             sum.excused += count.excused;
+        }
+        for (&name, &count) in &report.coverage {
+            *self.runs.entry(name).or_default() += u64::from(count > 0);
         }
         for (sum, counts) in [
             (&mut self.faults, &report.faults),
@@ -332,10 +337,16 @@ pub(crate) fn coverage(args: &args::Batch, out: &mut dyn Write) -> anyhow::Resul
     }
     progress.clear();
     let (zeros, empty_rules) = (total.zeros(), total.empty_rules());
-    let mut table = Table::with_text_from(2, &["situation", "times", ""]);
+    let mut table = Table::with_text_from(3, &["situation", "times", "share of runs", ""]);
     for (name, &count) in &total.coverage {
         let mark = if count == 0 { "NEVER" } else { "" };
-        table.row(vec![(*name).into(), grouped(count as f64), mark.into()]);
+        let share = 100 * total.runs.get(name).unwrap_or(&0) / total.seeds.max(1);
+        table.row(vec![
+            (*name).into(),
+            grouped(count as f64),
+            format!("{share} %"),
+            mark.into(),
+        ]);
     }
     table.print(out)?;
     print_rules(&total, out)?;

@@ -109,7 +109,7 @@ fn draw_options_round_trip_through_command_line() {
     let options = args.draw.to_string();
     assert_eq!(options, "--nodes 5 --minutes 0.5 --faults loss,crash --loss 2.5");
     assert_eq!(run(&format!("run {options}")).draw, args.draw);
-    assert_eq!(run("run").draw.to_string(), "--nodes 3-7 --minutes 2");
+    assert_eq!(run("run").draw.to_string(), "--nodes 2-7 --minutes 2");
     assert_eq!(run("run --minutes 0.1").draw.draw().chaos, Duration::from_secs(6));
 }
 
