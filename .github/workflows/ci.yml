@@ -30,11 +30,8 @@ jobs:
         command:
           - .ci/run lint
           - .ci/run tests
-          - .ci/run hosts
-          - .ci/run bench
           - .ci/run lab simulation
-          - .ci/run bugs
-          - .ci/run fuzz
+          - .ci/run runtimes command_tests chaos
           - .ci/release minimum-rust
     steps:
       - uses: actions/checkout@v5

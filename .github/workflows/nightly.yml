@@ -1,4 +1,4 @@
-# The long checks, which guard against slow decay.
+# The checks that are too long for each commit, and the comparison with other systems.
 name: Nightly
 
 on:
@@ -23,4 +23,6 @@ jobs:
         with:
           init-shell: none
       - run: rustup component add clippy rustfmt
-      - run: .ci/run nightly
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/run full
+      - run: .ci/bench compare
