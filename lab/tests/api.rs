@@ -1,4 +1,5 @@
-//! Checks that the program of the random runs calls each public method.
+//! Checks that the program of the random runs calls each public method that waits, because a fault can meet such a
+//! method at any point.
 //!
 //! The test reads text. A name that several types have must occur at least once for each of them.
 
@@ -6,44 +7,20 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-/// Types whose methods only read or build a value. They cannot meet a fault, and have unit tests.
-const VALUES: &[&str] = &[
-    "Bytes",
-    "Config",
-    "ConfigError",
-    "KeyRing",
-    "LockError",
-    "Locks",
-    "NodeId",
-    "PacketFilter",
-    "Schedule",
-    "SecretKey",
-    "WorkError",
-    "config::Tuning",
-    "config::WitnessUrl",
-    "locks::RunOutcome",
-    "status::ConsensusProblem",
-    "status::DropReason",
-    "status::Histogram",
-    "status::NotReady",
-    "status::Stats",
-    "witness::Error",
-];
-
 /// Methods that the program does not call, and the reason.
 const EXCEPTIONS: &[(&str, &str)] = &[
     (
         "Cluster::set_keys",
         "the fault `rotate` changes the keys of all nodes",
     ),
-    ("Cluster::topic", "it is `byte_topic` with a codec"),
     (
         "witness::Witness",
         "the driver calls it, and the simulator implements it",
     ),
 ];
 
-/// Returns each method in `src/api.txt`, with its type. The functions are left out: they start real runtimes.
+/// Returns each method in `src/api.txt` that returns a future, with its type. The functions are left out, because they
+/// start real runtimes.
 fn methods(list: &str) -> Vec<(&str, &str)> {
     let name = |text| str::split(text, ['<', '(', ':']).next().unwrap_or_default();
     let (mut owner, mut is_function, mut methods) = ("", false, Vec::new());
@@ -52,14 +29,17 @@ fn methods(list: &str) -> Vec<(&str, &str)> {
             owner = line.split([' ', '<', '(']).nth(1).unwrap_or_default();
             is_function = line.starts_with("fn ");
         } else if let Some((_, signature)) = line.split_once(" fn ") {
-            methods.extend((!is_function).then(|| (owner, name(signature))));
+            let waits = line.contains("async fn") || signature.contains("-> impl Future");
+            if waits && !is_function {
+                methods.push((owner, name(signature)));
+            }
         }
     }
     methods
 }
 
 #[test]
-fn random_program_calls_each_public_method() {
+fn random_program_calls_each_async_method() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let read = |path: &Path| fs::read_to_string(root.join(path)).expect("a file of the repository");
     let files = fs::read_dir(root.join("sim/src/workload/program")).expect("the modules of the program");
@@ -70,11 +50,11 @@ fn random_program_calls_each_public_method() {
     let mut owners = BTreeMap::<_, Vec<_>>::new();
     for (owner, method) in methods(&list) {
         let path = format!("{owner}::{method}");
-        if !VALUES.contains(&owner) && !EXCEPTIONS.iter().any(|&(name, _)| name == owner || name == path) {
+        if !EXCEPTIONS.iter().any(|&(name, _)| name == owner || name == path) {
             owners.entry(method).or_default().push(owner);
         }
     }
-    assert!(owners.len() > 80, "the list has another format");
+    assert!(owners.len() > 40, "the list has another format");
     owners.retain(|method, owners| {
         let calls =
             [".{}(", ".{}::<", "::{}("].map(|call| source.matches(&call.replace("{}", method)).count());

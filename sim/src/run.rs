@@ -17,7 +17,7 @@ use crate::report::{Report, drive, observed};
 use crate::schedule::{Schedule, Workload};
 use crate::sim::{Builder, Sim};
 use crate::twice;
-use crate::workload::program::{EVENS_OUT, Phase, Program};
+use crate::workload::program::{Phase, Program, SHARD_CHECKS};
 use crate::workload::{MAX_USERS, TRIAL_SIZE, Users};
 use crate::world::{NodeIndex, START};
 use quorate_core::{Config, Duration};
@@ -233,11 +233,11 @@ fn check_program(sim: &mut Sim<Idle>, config: &Config, program: &Program) {
         members.extend(sim.apps().map(|(index, _)| index));
     }
     // Each open operation may hold its lock for some seconds, and a planned run waits for the records of all members.
-    // The checks of single calls wait for timeouts.
+    // The other checks wait for a few runs of the schedule.
     let limit = lock_bound(config)
         + Duration::from_secs(10) * members.len() as u32
         + 10 * config.tuning.heartbeat_timeout
-        + EVENS_OUT
+        + SHARD_CHECKS
         + Duration::from_secs(30);
     for phase in [Phase::Load, Phase::Checks, Phase::End] {
         program.begin(phase);
@@ -256,7 +256,7 @@ fn check_program(sim: &mut Sim<Idle>, config: &Config, program: &Program) {
         for &index in &members {
             let error = program.error(index);
             sim.expect(check!(
-                ProgramWorksInCalm,
+                OperationsWorkInCalm,
                 error.is_none(),
                 "{index} fails: {}",
                 error.unwrap_or_default()

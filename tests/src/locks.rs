@@ -174,12 +174,15 @@ async fn try_lock_error_names_holder(rt: Runtime) {
             .await
             .expect_err("taken");
         let LockError::Held {
-            token, waiting: 0, ..
+            token,
+            owner,
+            waiting: 0,
+            ..
         } = refused
         else {
             panic!("{refused:?}");
         };
-        assert_eq!(token, held.token());
+        assert_eq!((token, owner), (held.token(), nodes[0].id()));
     }
     let short = nodes[1].lock("k").wait(Duration::from_millis(200)).acquire();
     let error = finish(rt, "the end of the wait", short).await.expect_err("held");

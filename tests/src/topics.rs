@@ -22,6 +22,12 @@ scenarios! {
     topics_keep_their_messages_apart,
 }
 
+// This scenario measures time, so it needs a simulated clock.
+scenarios! {
+    on [simulated]:
+    requests_wait_when_handlers_reach_concurrency,
+}
+
 /// Two modules each get their own messages, in order, from all nodes.
 async fn topics_keep_their_messages_apart(rt: Runtime) {
     let nodes = cluster(rt, 3, local_config).await;
@@ -196,6 +202,24 @@ fn request_many(
         rt.spawn(async move { _ = sender.try_send(topic.request(to, &Bytes::new()).await) });
     }
     results
+}
+
+#[cfg(feature = "simulated")]
+async fn requests_wait_when_handlers_reach_concurrency(rt: Runtime) {
+    let node = crate::start(rt, config()).await;
+    let topic = node.byte_topic("t").concurrency(3);
+    let handler = move |bytes, _| async move {
+        rt.sleep(Duration::from_secs(1)).await;
+        Ok(bytes)
+    };
+    let _serving = spawn_until_dropped(rt, topic.serve(handler));
+    let results = request_many(rt, &topic, node.id(), 7);
+    rt.sleep(Duration::from_millis(500)).await;
+    for answered in [3, 6, 7] {
+        rt.sleep(Duration::from_secs(1)).await;
+        assert_eq!(results.len(), answered);
+    }
+    shutdown(rt, vec![node]).await;
 }
 
 /// Only 1 MiB of replies can be in flight to one peer.

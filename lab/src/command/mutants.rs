@@ -62,6 +62,8 @@ pub(crate) struct Mutant {
     pub(crate) test: Option<String>,
     /// The test in `sim/tests/all` that fails with it.
     pub(crate) story: Option<String>,
+    /// The test of the public API in `tests/src` that fails with it in the simulator.
+    pub(crate) api_test: Option<String>,
     #[serde(default, rename = "edit")]
     edits: Vec<Edit>,
 }
@@ -151,6 +153,8 @@ pub(crate) enum Suite {
     Core,
     /// The tests in `sim/tests`.
     Simulator,
+    /// The tests in `tests/src`.
+    Api,
 }
 
 /// Runs a test without the bug and with it. Returns where it fails with the bug. Only for the program of the copy.
@@ -167,6 +171,7 @@ pub(crate) fn test_failure(suite: Suite, test: &str, bug: &str) -> anyhow::Resul
                 "--package=quorate-lab",
                 "--test=all",
             ]),
+            Suite::Api => cargo.args(["--package=quorate-tests", "--lib"]),
         };
         cargo.output().context("cannot start cargo")
     };

@@ -59,7 +59,7 @@ pub(crate) fn run(args: &args::Plant, out: &mut dyn Write) -> anyhow::Result<Ver
             ..args.draw.clone()
         };
         let mut catches = Vec::new();
-        let is_aimed = [&bug.scenario, &bug.hostile, &bug.test, &bug.story]
+        let is_aimed = [&bug.scenario, &bug.hostile, &bug.test, &bug.story, &bug.api_test]
             .iter()
             .any(|way| way.is_some())
             || config_for(&bug.name).is_some();
@@ -146,6 +146,9 @@ fn aimed_search(bug: &'static Mutant) -> anyhow::Result<Option<(&'static str, St
     } else if let Some(story) = &bug.story {
         let what = mutants::test_failure(Suite::Simulator, story, name)?;
         ("test", format!("plant {name} --quick"), what)
+    } else if let Some(test) = &bug.api_test {
+        let what = mutants::test_failure(Suite::Api, &format!("{test}::simulated"), name)?;
+        ("test", format!("plant {name} --quick"), what)
     } else {
         let _planted = plant(Some(name));
         let report = config_for(name).map(|config| explore(&config.with(name), interrupted));
@@ -229,27 +232,4 @@ fn print(row: &Row, out: &mut dyn Write) -> anyhow::Result<()> {
         row.name
     )?;
     Ok(out.flush()?)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// After a change of the protocol, a scenario may no longer reach the situation that it was written for.
-    #[test]
-    #[ignore = "needs deliberate bugs: lab/README.md"]
-    fn scenarios_detect_the_bugs_that_name_them() {
-        let aimed: Vec<_> = mutants::all()
-            .iter()
-            .filter(|bug| bug.scenario.is_some())
-            .collect();
-        assert!(!aimed.is_empty());
-        for bug in aimed {
-            assert!(
-                aimed_search(bug).unwrap().is_some(),
-                "{} is not detected",
-                bug.name
-            );
-        }
-    }
 }

@@ -110,7 +110,7 @@ rules! {
         // calm
         MembersFindEachOther, GroupOpensInTime, OperationsWorkInCalm, RecoveryLasts, VotersLearnCommits,
         // program
-        WorkersFitCapacity,
+        WorkersFitCapacity, WorkStopsWithLease,
     }
     ordinary {
         // locks
@@ -123,17 +123,14 @@ rules! {
         // session
         DatagramOpensOnlyAtRecipient,
         // calm
-        StatusIsTrue, ProgramEndsInCalm, ProgramWorksInCalm, DriverReturnsToIdle,
+        StatusIsTrue, ProgramEndsInCalm, DriverReturnsToIdle,
         LocksResumeAfterFault, RestartedVoterGetsSeat, LeaderOutlastsFaultOfOthers, HolderKeepsLock, RestartFormsGroup,
         NewGroupOpensAfterGrace, LocksOutlastWitness, LocksReturnWithWitness,
         // program
-        RecoveredNodeIsHealthy, HandleKnowsMembers, WatchIsCurrent, RevocationReachesHolder, DroppedLockReachesWaiter,
-        RunIsDoneOnce, PlannedRunIsDoneOrReported, ShardHasOneWorker, ReplyComesFromHandler, ShardsEvenOut,
-        GaugesReturnToZero, RequestRunsAtMostOnce, RefusedRequestDoesNotRun, TopicKeepsOrder,
-        AllLocksAreHeld, WorkStopsWithLease, LeaseIsConsistent, ReleaseEndsLease, LeaderKnowsItsLease,
-        SkippedRunHasSucceeded, PagesObeyFilter, HandlerRunsUnderLease, EachNodeAnswersOnce, LoopEndsOnlyAtShutdown,
-        ClosedNodeRefuses, BurstIsAnswered, CountersMatchEvents, OutcomeIsRecorded, RequestWaitsForState,
-        ReturnedWorkResumesAfterPause, CallTakesItsTime, ListShowsRequests, ErrorNamesCause, LeaseFollowsTtl,
+        RecoveredNodeIsHealthy, WatchIsCurrent, PlannedRunIsDoneOrReported, ShardHasOneWorker, ReplyComesFromHandler,
+        ShardsEvenOut, ShardsComeToRest, GaugesReturnToZero, RequestRunsAtMostOnce, RefusedRequestDoesNotRun,
+        TopicKeepsOrder, AllLocksAreHeld, LeaseIsConsistent, ReleaseEndsLease, LeaderKnowsItsLease,
+        SkippedRunHasSucceeded, HandlerRunsUnderLease, EachNodeAnswersOnce, LoopEndsOnlyAtShutdown, BurstIsAnswered,
     }
 }
 

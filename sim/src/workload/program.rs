@@ -7,20 +7,18 @@ mod calm;
 mod ledger;
 mod locks;
 mod messages;
-mod promises;
 mod services;
-mod stats;
 
 use crate::fault::FaultKind;
 use crate::program::Env;
 use crate::random::Random;
 use crate::schedule::Schedule;
 use crate::world::{NodeIndex, START};
-pub(crate) use calm::EVENS_OUT;
+pub(crate) use calm::SHARD_CHECKS;
 use ledger::Ledger;
 use quorate_core::{Duration, Instant};
-use quorate_driver::Cluster;
-use services::Plan;
+use quorate_driver::{Cluster, Election, Shards};
+use services::{NAMED, NUMBERED, Plan};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -50,8 +48,6 @@ pub(crate) struct Program {
     plan: Plan,
     /// Whether a wall clock can be wrong, so that a process plans a run for hours later.
     has_wrong_time: bool,
-    /// The lowest `max_ttl` of any process.
-    min_ttl: Duration,
     ledger: Rc<Ledger>,
     phase: Cell<Phase>,
     /// The last phase that each process has finished.
@@ -62,20 +58,6 @@ pub(crate) struct Program {
 
 impl Program {
     pub(crate) fn new(schedule: &Schedule) -> Rc<Self> {
-        let later_ttls = schedule.faults.iter().filter_map(|fault| match fault.kind {
-            FaultKind::MaxTtl { to } => Some(to),
-            _ => None,
-        });
-        let changes_max_ttl = later_ttls.clone().next().is_some();
-        let breaks_assumption = |kind| match kind {
-            FaultKind::DeleteRecord => changes_max_ttl,
-            FaultKind::Drift { ppm, .. } => ppm.abs() > 10_000,
-            FaultKind::Jump { .. } | FaultKind::Freeze { .. } => true,
-            _ => false,
-        };
-        let is_exclusive = (schedule.witness
-            || schedule.hosts - schedule.observers <= usize::from(schedule.cluster_size))
-            && !schedule.faults.iter().any(|fault| breaks_assumption(fault.kind));
         Rc::new(Self {
             until: START + schedule.chaos,
             plan: Plan::draw(schedule),
@@ -85,8 +67,7 @@ impl Program {
                     FaultKind::Wall { .. } | FaultKind::Blackout { .. } | FaultKind::Jump { .. }
                 )
             }),
-            min_ttl: later_ttls.fold(schedule.max_ttl, Duration::min),
-            ledger: Rc::new(Ledger::new(is_exclusive)),
+            ledger: Rc::new(Ledger::new(schedule)),
             phase: Cell::new(Phase::Load),
             finished: RefCell::default(),
             errors: RefCell::default(),
@@ -121,15 +102,20 @@ impl Program {
 
     /// Runs in each process.
     pub(crate) async fn run(self: Rc<Self>, cluster: Cluster, env: Env) {
+        let election = cluster.elect(ELECTION);
+        let named = cluster.named_shards(NAMED, self.plan.names());
+        let numbered = cluster.shards(NUMBERED, self.plan.numbered);
         let user = || User {
             program: Rc::clone(&self),
             cluster: cluster.clone(),
+            election: election.clone(),
+            named: named.clone(),
+            numbered: numbered.clone(),
             env: env.clone(),
             random: Random::new(env.random(), "user", 0),
         };
         env.spawn(user().serve());
         env.spawn(user().serve_large());
-        let counts = user().count_events();
         // A large cluster has only a few users.
         if env.host().is_some_and(|host| host.0 < super::MAX_USERS) {
             let (subscriber, mut loops) = user().subscribe().await;
@@ -148,16 +134,20 @@ impl Program {
             }
             self.finish(&env, Phase::Checks).await;
             loops.into_iter().for_each(crate::Task::cancel);
-            user().check_stats(&counts).await;
+            user().check_gauges().await;
         }
         self.finish(&env, Phase::End).await;
     }
 }
 
-/// One task of a process.
+/// One task of a process. All tasks share the handles of the election and of the shards for the life of the process,
+/// because these handles remember who has answered the last request.
 struct User {
     program: Rc<Program>,
     cluster: Cluster,
+    election: Election,
+    named: Shards<String>,
+    numbered: Shards,
     env: Env,
     random: Random,
 }
@@ -213,17 +203,7 @@ impl User {
             8..14 => _ = cluster.ping_coordinator(time).await,
             14..20 => _ = cluster.health().await,
             20..26 => _ = self.env.timeout(time, cluster.wait_for_quorum()).await,
-            _ => {
-                if self.env.timeout(time, cluster.closed()).await.is_some() {
-                    cluster.leaving().await;
-                    let result = cluster.lock("late").await;
-                    self.report(check!(
-                        ClosedNodeRefuses,
-                        result.is_err(),
-                        "a closed node grants a lock"
-                    ));
-                }
-            }
+            _ => _ = self.env.timeout(time, cluster.closed()).await,
         }
     }
 }

@@ -15,6 +15,12 @@ scenarios! {
     requests_reach_leader_when_it_changes,
 }
 
+// This scenario measures time, so it needs a simulated clock.
+scenarios! {
+    on [simulated]:
+    request_waits_for_state_which_ends_with_leadership,
+}
+
 /// All nodes see the elected leader, and its successor after it has stepped down.
 async fn all_nodes_see_elected_leader(rt: Runtime) {
     let nodes = group(rt).await;
@@ -198,5 +204,27 @@ async fn requests_reach_leader_when_it_changes(rt: Runtime) {
             assert_eq!((handled.try_recv(), handled.len()), (Ok(n), 0));
         }
     }
+    shutdown(rt, nodes).await;
+}
+
+#[cfg(feature = "simulated")]
+async fn request_waits_for_state_which_ends_with_leadership(rt: Runtime) {
+    let nodes = group(rt).await;
+    let handler = |(), caller: quorate::Caller| async move { Ok(*caller.state::<u8>().await?) };
+    let _serving = crate::spawn_until_dropped(rt, nodes[0].topic("t").serve(handler));
+    let (election, topic) = (nodes[1].elect("boss"), nodes[1].topic::<(), u8>("t"));
+    let leadership = nodes[0].elect("boss").campaign().await.expect("elected");
+    let share = async {
+        rt.sleep(Duration::from_secs(1)).await;
+        leadership.share(7_u8)
+    };
+    let (reply, state) = zip(election.request(&topic, &()), share).await;
+    assert_eq!(reply, Ok(7));
+
+    let _lease = leadership.lease();
+    leadership.step_down().await.expect("the node was the leader");
+    assert_eq!(std::sync::Arc::strong_count(&state), 1);
+    let reply = election.request(&topic, &()).await;
+    assert_eq!(reply, Err(quorate::MessageError::NoHolder));
     shutdown(rt, nodes).await;
 }

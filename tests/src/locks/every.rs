@@ -25,6 +25,12 @@ scenarios! {
     scheduled_runs_are_done_once_when_all_replicas_take_part,
 }
 
+// This scenario measures time, so it needs a simulated clock.
+scenarios! {
+    on [simulated]:
+    schedule_reports_each_failed_overdue_and_missed_run,
+}
+
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Returns a period whose latest run was planned for `ago`, and whose next run is decades away.
@@ -279,5 +285,45 @@ async fn run_is_interrupted_when_dropped_and_final_failure_is_no_success(rt: Run
         finish(rt, "a run", skipped).await,
         Err(WorkError::FailedBefore { due })
     );
+    shutdown(rt, nodes).await;
+}
+
+/// The first run succeeds, the second fails in each attempt, and the third takes three and a half periods.
+#[cfg(feature = "simulated")]
+async fn schedule_reports_each_failed_overdue_and_missed_run(rt: Runtime) {
+    const PERIOD: Duration = Duration::from_secs(1);
+    let nodes = group(rt).await;
+    let (node, job) = (&nodes[0], nodes[0].job("job"));
+    let first = job.due(PERIOD) + PERIOD;
+    let until_first = first.duration_since(node.system_time()).expect("a later time");
+    rt.sleep(until_first + PERIOD / 10).await;
+    let number = |due: SystemTime| due.duration_since(first).expect("a later run").as_secs();
+    let mut events = node.events();
+    let scheduled = job.every(PERIOD).backoff(PERIOD / 8, PERIOD / 4);
+    let running = scheduled.run(|due, _| async move {
+        match number(due) {
+            1 => return Err("no disk"),
+            2 => rt.sleep(PERIOD * 7 / 2).await,
+            _ => {}
+        }
+        Ok(())
+    });
+    while_running(running, rt.sleep(PERIOD * 57 / 10)).await;
+    let mut seen = Vec::new();
+    while let Some(Some(event)) = crate::within(rt, PERIOD, events.next()).await {
+        seen.push(match event {
+            ClusterEvent::RunFinished { due, .. } => ("finished", number(due), 1),
+            ClusterEvent::RunFailed { due, attempt, .. } => ("failed", number(due), attempt),
+            ClusterEvent::RunOverdue { due, .. } => ("overdue", number(due), 1),
+            ClusterEvent::RunsMissed { last, count, .. } => ("missed", number(last), count),
+            _ => continue,
+        });
+    }
+    let mut expected = vec![("finished", 0, 1)];
+    expected.extend((1..=5).map(|attempt| ("failed", 1, attempt)));
+    expected.extend([("missed", 1, 1), ("overdue", 2, 1), ("finished", 2, 1)]);
+    expected.extend([("missed", 4, 2), ("finished", 5, 1)]);
+    assert_eq!(seen, expected);
+    assert_eq!(counts(node).await, [3, 5, 3]);
     shutdown(rt, nodes).await;
 }

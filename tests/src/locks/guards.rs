@@ -38,6 +38,12 @@ scenarios! {
     panic_in_work_releases_lock,
 }
 
+// This scenario measures time, so it needs a simulated clock.
+scenarios! {
+    on [simulated]:
+    revoked_lease_is_stopping_until_it_ends,
+}
+
 /// A holder that is cut off loses its lock by its own clock, before the next holder gets it.
 async fn disconnected_holder_loses_lock_before_next_grant(rt: Runtime) {
     let (nodes, third) = group_with_faulty_node(rt).await;
@@ -213,6 +219,22 @@ async fn lease_can_be_shortened_and_extended(rt: Runtime) {
         Err(LockError::Lost(LostReason::Revoked))
     );
     assert_eq!(guard.release().await, Ok(()), "its lease has not ended");
+    shutdown(rt, nodes).await;
+}
+
+#[cfg(feature = "simulated")]
+async fn revoked_lease_is_stopping_until_it_ends(rt: Runtime) {
+    use quorate::LeaseState;
+    let nodes = group(rt).await;
+    let guard = acquire(rt, &nodes[0], "k").await;
+    assert_eq!(nodes[1].revoke(guard.token()).await, Ok(true));
+    let reason = guard.lost().await;
+    let until = nodes[0].now() + guard.remaining();
+    let stopping = LeaseState::Stopping { reason, until };
+    assert_eq!((guard.state(), guard.should_finish()), (stopping, true));
+    assert_eq!(guard.changed(stopping).await, LeaseState::Lost(reason));
+    assert!((until..until + Duration::from_millis(10)).contains(&nodes[0].now()));
+    assert_eq!(guard.release().await, Err(LockError::Lost(LostReason::Revoked)));
     shutdown(rt, nodes).await;
 }
 

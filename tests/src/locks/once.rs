@@ -11,6 +11,13 @@ scenarios! {
     each_planned_run_is_done_once,
 }
 
+// These scenarios measure time, so they need a simulated clock.
+scenarios! {
+    on [simulated]:
+    record_has_outcome_and_duration_of_each_attempt,
+    waiting_run_is_replaced_when_later_run_waits,
+}
+
 const DAY: Duration = Duration::from_secs(24 * 3600);
 
 async fn once(
@@ -64,5 +71,63 @@ async fn each_planned_run_is_done_once(rt: Runtime) {
         );
     }
     assert_eq!(once(rt, &nodes[0], due(1), Ok(0)).await, Ok(Some(0)));
+    shutdown(rt, nodes).await;
+}
+
+#[cfg(feature = "simulated")]
+async fn record_has_outcome_and_duration_of_each_attempt(rt: Runtime) {
+    use quorate::locks::{RunOutcome, RunPlan};
+    let nodes = group(rt).await;
+    let (job, time) = (nodes[0].job("job"), Duration::from_secs(1));
+    let due = job.due(Duration::from_secs(60));
+    let expect_record = async |outcome| {
+        rt.sleep(time).await;
+        let last = job.last_run().await.expect("a list").expect("a record");
+        assert_eq!((last.due, last.outcome), (due, outcome));
+        assert_eq!(last.took.map(|took| took.as_secs()), Some(1));
+    };
+    let endless = |_| core::future::pending::<Result<(), ()>>();
+    let result = job.clone().timeout(time).once(due, endless).await;
+    assert_eq!(result, Err(WorkError::TimedOut(time)));
+    expect_record(RunOutcome::Failed { retry: true }).await;
+    for outcome in [RunOutcome::Interrupted, RunOutcome::Succeeded] {
+        let run = job.clone().begin_run(RunPlan::At(due)).await;
+        let (guard, _) = run.expect("a lock").expect("an open run");
+        rt.sleep(time).await;
+        match outcome {
+            RunOutcome::Interrupted => drop(guard),
+            _ => guard.finish_run(outcome).await.expect("a record"),
+        }
+        expect_record(outcome).await;
+    }
+    let again = job.begin_run(RunPlan::UnlessWithin(DAY)).await;
+    assert!(matches!(again, Ok(None)), "{again:?}");
+    let stats = nodes[0].stats().await.expect("the node runs");
+    assert_eq!(
+        [stats.runs_failed, stats.runs_interrupted, stats.runs_finished],
+        [1; 3]
+    );
+    shutdown(rt, nodes).await;
+}
+
+#[cfg(feature = "simulated")]
+async fn waiting_run_is_replaced_when_later_run_waits(rt: Runtime) {
+    let nodes = group(rt).await;
+    let run = |day| {
+        let work = move |_| async move {
+            rt.sleep(Duration::from_secs(2)).await;
+            Ok::<_, ()>(day)
+        };
+        nodes[0].job("job").once(SystemTime::UNIX_EPOCH + day * DAY, work)
+    };
+    let later = async {
+        rt.sleep(Duration::from_millis(100)).await;
+        zip(run(2), run(3)).await
+    };
+    let (first, (second, third)) = zip(run(1), later).await;
+    assert_eq!(
+        [first, second, third],
+        [Ok(Some(1)), Err(WorkError::Replaced), Ok(Some(3))]
+    );
     shutdown(rt, nodes).await;
 }

@@ -15,6 +15,12 @@ scenarios! {
     status_counts_locks_and_requests,
 }
 
+// This scenario measures time, so it needs a simulated clock.
+scenarios! {
+    on [simulated]:
+    watch_reports_release_when_its_futures_are_dropped,
+}
+
 /// Each node can list all locks, and revoke them.
 async fn all_nodes_list_and_revoke_locks(rt: Runtime) {
     let nodes = group(rt).await;
@@ -103,6 +109,9 @@ async fn filters_return_matching_rows(rt: Runtime) {
     let mut waiter = pin!(nodes[2].lock("jobs/b").metadata("who", "waits").acquire());
     assert!(poll_once(waiter.as_mut()).await.is_pending());
     wait_for_counts(rt, &nodes[0], "jobs/b", (1, 1)).await;
+    let info = finish(rt, "an answer", nodes[0].lock_info("jobs/b")).await;
+    let holder = &info.expect("an answer").holders[0];
+    assert_eq!((holder.ttl, holder.waiting), (b.ttl(), 1));
     let list = async |filter: LockFilter, owner: Option<&str>| {
         let mut pages = nodes[1].list_locks(filter);
         if let Some(owner) = owner {
@@ -194,6 +203,28 @@ async fn watch_reports_each_change(rt: Runtime) {
         nodes[0].watch_lock("").await,
         Err(LockError::Invalid(_))
     ));
+    shutdown(rt, nodes).await;
+}
+
+#[cfg(feature = "simulated")]
+async fn watch_reports_release_when_its_futures_are_dropped(rt: Runtime) {
+    let (nodes, guard) = group_with_holder(rt).await;
+    let mut watches = Vec::new();
+    for node in &nodes {
+        let mut watch = node.watch_lock("k").await.expect("a watch");
+        assert!(watch.next().await.is_some_and(|info| !info.is_free()));
+        watches.push(watch);
+    }
+    drop(guard);
+    for mut watch in watches {
+        let mut last = None;
+        // Each future has less than a round trip, so most are dropped before they are done.
+        for _ in 0..200 {
+            let next = within(rt, Duration::from_micros(50), watch.next()).await;
+            last = next.flatten().or(last);
+        }
+        assert!(last.is_some_and(|info| info.is_free()));
+    }
     shutdown(rt, nodes).await;
 }
 

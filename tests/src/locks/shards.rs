@@ -30,6 +30,7 @@ scenarios! {
     shards_are_seldom_listed_when_nothing_changes,
     shard_stays_and_pauses_a_second_when_its_work_returns,
     shard_without_state_does_not_block_requests_for_other_shards,
+    shard_has_time_to_finish_when_its_name_is_removed,
     shards_are_taken_when_another_replica_does_not_follow_the_plan,
 }
 
@@ -579,5 +580,20 @@ async fn shard_without_state_does_not_block_requests_for_other_shards(rt: Runtim
     let topic = topic.timeout(Duration::from_secs(2));
     assert!(shards.request(0, &topic, &()).await.is_err());
     assert_eq!(shards.request(1, &topic, &()).await, Ok(7));
+    shutdown(rt, nodes).await;
+}
+
+#[cfg(feature = "simulated")]
+async fn shard_has_time_to_finish_when_its_name_is_removed(rt: Runtime) {
+    let nodes = group(rt).await;
+    let shards = nodes[0].named_shards("s", ["old"]).finish_within(SHORT);
+    let _running = spawn_until_dropped(rt, shards.clone().run(|_, _| pending()));
+    rt.sleep(SHORT).await;
+    shards.set_names(["new"]).expect("a valid name");
+    for (wait, running) in [(SHORT * 9 / 10, 2), (SHORT / 5, 1)] {
+        rt.sleep(wait).await;
+        let stats = nodes[0].stats().await.expect("the node runs");
+        assert_eq!(stats.shards_running, running);
+    }
     shutdown(rt, nodes).await;
 }

@@ -2,24 +2,26 @@
 
 use super::messages::{BURST, LARGE};
 use super::services::{NAMED, NUMBERED, SCHEDULED};
-use super::{ELECTION, IN_TIME, User};
+use super::{IN_TIME, User};
 use crate::program::Task;
 use bytes::Bytes;
-use quorate_core::{Duration, MAX_EARLY_START, RunOutcome};
-use quorate_driver::locks::RunPlan;
+use quorate_core::{Duration, MAX_EARLY_START};
 use quorate_driver::{LockError, MessageError};
 use std::cell::{Cell, RefCell};
 use std::error::Error;
 use std::rc::Rc;
-use std::time::SystemTime;
 
 const WATCHED: &str = "lock 2";
 /// Time in which a shard without a worker gets one: the pause after work that has returned, and a pause of the planner.
 const SHARD_RESUMES: Duration = Duration::from_millis(2_500);
 /// Time in which the numbers of shards even out: the 30 s in which a replica is new, and the moves.
-pub(crate) const EVENS_OUT: Duration = Duration::from_secs(45);
+const EVENS_OUT: Duration = Duration::from_secs(45);
+/// Time in which no work of a shard may begin. It includes several routine lists of each planner.
+const REST: Duration = Duration::from_secs(30);
+/// Maximum time for which a process watches the shards.
+pub(crate) const SHARD_CHECKS: Duration = EVENS_OUT.saturating_add(REST);
 
-pub(super) type Checked = Result<(), Box<dyn Error>>;
+type Checked = Result<(), Box<dyn Error>>;
 
 /// The last items of a watch and of an election's stream: the tokens of the holders, and the token of the leader.
 #[derive(Debug, Default)]
@@ -42,7 +44,7 @@ impl User {
                 subscriber.holders.replace(None);
             }));
         }
-        if let Ok(mut leaders) = self.cluster.elect(ELECTION).observe().await {
+        if let Ok(mut leaders) = self.election.observe().await {
             let subscriber = Rc::clone(&subscriber);
             tasks.push(self.env.spawn(async move {
                 while let Some(leader) = leaders.next().await {
@@ -58,15 +60,11 @@ impl User {
         let key = format!("own {}", self.env);
         drop(self.cluster.lock(&key).acquire().await?);
         self.check_node().await?;
-        self.check_watches(&key, subscriber).await?;
-        self.check_handover(&key).await?;
-        self.check_jobs(&key).await?;
-        self.check_outcomes(&key).await?;
-        self.check_late_state(&key).await?;
+        self.check_watches(subscriber).await?;
         self.check_shards().await?;
-        self.check_returned_work(&key).await?;
-        self.check_promises(&key).await?;
-        self.check_burst().await
+        self.check_burst().await?;
+        self.check_schedule().await?;
+        self.check_rest().await
     }
 
     /// Full queues only make requests wait.
@@ -118,92 +116,32 @@ impl User {
             gauges == truth,
             "the gauges are {gauges:?}, and not {truth:?}"
         )?;
-        let is_known = cluster.members().len() == status.members_alive + status.members_suspect
-            && cluster
-                .events()
-                .recent()
-                .last()
-                .is_some_and(|&(at, _)| at <= cluster.now());
         Ok(check!(
-            HandleKnowsMembers,
-            is_known,
+            FinalListIsExact,
+            cluster.members().len() == status.members_alive + status.members_suspect,
             "{:?} lists other members than {status:?}",
             cluster.local_addr()
         )?)
     }
 
-    async fn check_watches(&self, key: &str, subscriber: &Subscriber) -> Checked {
+    async fn check_watches(&self, subscriber: &Subscriber) -> Checked {
         let cluster = &self.cluster;
         let info = cluster.lock_info(WATCHED).await?;
         let holders = info.holders.iter().map(|row| row.token).collect();
-        let leader = cluster.elect(ELECTION).leader().await?.map(|leader| leader.token);
+        let leader = self.election.leader().await?.map(|leader| leader.token);
         check!(
             WatchIsCurrent,
             subscriber.holders.take() == Some(holders),
             "a watch has a stale state"
         )?;
-        check!(
+        Ok(check!(
             WatchIsCurrent,
             subscriber.leader.get() == Some(leader),
             "an observer of an election has a stale leader"
-        )?;
-
-        let guard = cluster.lock(key).acquire().await?;
-        let mut watch = cluster.watch_lock(key).await?;
-        watch.next().await;
-        drop(guard);
-        let mut info = None;
-        // Less than a round trip, so most of these futures are dropped before they are done.
-        for _ in 0..100 {
-            let next = self.env.timeout(Duration::from_micros(50), watch.next());
-            info = next.await.flatten().or(info);
-        }
-        Ok(check!(
-            WatchIsCurrent,
-            info.is_some_and(|info| info.is_free()),
-            "a watch does not report a release"
         )?)
     }
 
-    async fn check_handover(&self, key: &str) -> Checked {
-        let (cluster, env) = (&self.cluster, &self.env);
-        for revokes in [false, true] {
-            let guard = cluster.lock(key).acquire().await?;
-            let lock = cluster.lock(key);
-            let next = env.spawn(async move { lock.acquire().await.map(drop) });
-            env.sleep(IN_TIME).await;
-            if revokes {
-                let is_noticed = cluster.revoke(guard.token()).await?
-                    && env.timeout(IN_TIME, guard.lost()).await.is_some();
-                check!(
-                    RevocationReachesHolder,
-                    is_noticed,
-                    "a holder does not notice a revocation"
-                )?;
-            }
-            drop(guard);
-            let is_granted = env.timeout(IN_TIME, next).await.transpose()?.is_some();
-            check!(
-                DroppedLockReachesWaiter,
-                is_granted,
-                "a dropped lock does not reach its waiter"
-            )?;
-        }
-        Ok(())
-    }
-
-    async fn check_jobs(&self, key: &str) -> Checked {
-        let (job, due) = (self.cluster.job(key), SystemTime::UNIX_EPOCH + IN_TIME);
-        let once = || job.clone().once(due, async |_| Ok::<_, &str>(()));
-        let runs = [once().await.ok(), once().await.ok()];
-        let last = job.last_run().await?.map(|run| run.due);
-        let is_done = runs == [Some(Some(())), Some(None)] && last == Some(due);
-        check!(
-            RunIsDoneOnce,
-            is_done,
-            "two calls for one run return {runs:?}, and its record has {last:?}"
-        )?;
-
+    async fn check_schedule(&self) -> Checked {
         // A run can have been done early, while clocks were ahead.
         let (ledger, time) = (
             &self.program.ledger,
@@ -215,88 +153,6 @@ impl User {
             PlannedRunIsDoneOrReported,
             ledger.runs(SCHEDULED) != before,
             "no run is done or reported in {time:?} from {began:?} on"
-        )?)
-    }
-
-    /// The record of a job has the outcome of each attempt, also if its guard is dropped.
-    async fn check_outcomes(&self, key: &str) -> Checked {
-        let job = self.cluster.job(key);
-        let outcomes = [
-            RunOutcome::Interrupted,
-            RunOutcome::Failed { retry: true },
-            RunOutcome::Succeeded,
-        ];
-        let due = SystemTime::UNIX_EPOCH + 2 * IN_TIME;
-        for outcome in outcomes {
-            let (guard, _) = job
-                .clone()
-                .begin_run(RunPlan::At(due))
-                .await?
-                .ok_or("an unfinished run is skipped")?;
-            self.env.sleep(IN_TIME).await;
-            match outcome {
-                RunOutcome::Interrupted => drop(guard),
-                _ => guard.finish_run(outcome).await?,
-            }
-            self.env.sleep(IN_TIME).await;
-            let last = job.last_run().await?;
-            let is_recorded = last.as_ref().is_some_and(|last| {
-                let took = last.took.unwrap_or_default();
-                (last.due, last.outcome) == (due, outcome) && (IN_TIME..2 * IN_TIME).contains(&took)
-            });
-            check!(
-                OutcomeIsRecorded,
-                is_recorded,
-                "after {outcome:?}, the record has {last:?}"
-            )?;
-        }
-        Ok(())
-    }
-
-    /// A request for a leader waits until that leader has shared its state. The state ends with the leadership.
-    async fn check_late_state(&mut self, key: &str) -> Checked {
-        let (election, topic, payload) = (
-            self.cluster.elect(key),
-            self.topic(),
-            self.draw_payload(None, 400),
-        );
-        let leadership = election.clone().campaign().await?;
-        let request = self
-            .env
-            .spawn(async move { election.request(&topic, &payload).await });
-        self.env.sleep(IN_TIME).await;
-        let (state, _lease) = (leadership.share(leadership.token()), leadership.lease());
-        let result = request.await;
-        check!(
-            RequestWaitsForState,
-            result.is_ok(),
-            "a request returns {result:?}"
-        )?;
-        leadership.step_down().await?;
-        let owners = std::sync::Arc::strong_count(&state);
-        Ok(check!(
-            ReleaseEndsLease,
-            owners == 1,
-            "the state of a former leader has {owners} owners"
-        )?)
-    }
-
-    /// The work of a shard that always returns at once begins once a second.
-    async fn check_returned_work(&self, key: &str) -> Checked {
-        let starts = Cell::new(0);
-        let running = self
-            .cluster
-            .shards(key, 1)
-            .run(|_, _| async { starts.update(|starts| starts + 1) });
-        self.env
-            .timeout(Duration::from_millis(4_500), running)
-            .await
-            .transpose()?;
-        let starts = starts.get();
-        Ok(check!(
-            ReturnedWorkResumesAfterPause,
-            (3..=5).contains(&starts),
-            "the work of a shard begins {starts} times in 4.5 s"
         )?)
     }
 
@@ -313,30 +169,34 @@ impl User {
     }
 
     async fn check_shards(&mut self) -> Checked {
-        let named = self.draw_shard();
-        let [payload, second] = [(); 2].map(|()| self.draw_payload(None, 5_000));
-        let (plan, ledger) = (&self.program.plan, &self.program.ledger);
-        let keys = (0..plan.named).map(|number| format!("{NAMED}/t{number}"));
-        for key in keys.chain((0..plan.numbered).map(|number| format!("{NUMBERED}/{number}"))) {
-            let has_worker = self
-                .becomes_true(SHARD_RESUMES, async || ledger.count_workers(&key) == 1)
-                .await;
+        let ledger = &self.program.ledger;
+        for key in self.program.plan.shard_keys() {
+            let has_worker = async || ledger.workers(&key).len() == 1;
             check!(
                 ShardHasOneWorker,
-                has_worker,
-                "{key} has {} workers",
-                ledger.count_workers(&key)
+                self.becomes_true(SHARD_RESUMES, has_worker).await,
+                "{key} has workers with the tokens {:?}",
+                ledger.workers(&key)
             )?;
         }
-        let (shards, topic) = (self.shards(), self.topic());
-        let is_answered = match shards.request(&named, &topic, &payload).await {
-            // A receiver that had declared this node failed has lost track of its messages, and the first answer says so.
-            Err(error) if error.cause == MessageError::Disconnected => {
-                shards.request(named, &topic, &second).await? == second
-            }
-            reply => reply? == payload,
-        };
-        check!(ReplyComesFromHandler, is_answered, "a shard gives another reply")?;
+        // The handle can still remember owners from the time of the chaos.
+        for name in self.program.plan.names() {
+            let (topic, mut payload) = (self.topic(), self.draw_payload(None, 5_000));
+            let reply = match self.named.request(&name, &topic, &payload).await {
+                // A receiver that had declared this node failed has lost track of its messages, and the first answer
+                // says so.
+                Err(error) if error.cause == MessageError::Disconnected => {
+                    payload = self.draw_payload(None, 5_000);
+                    self.named.request(&name, &topic, &payload).await?
+                }
+                reply => reply?,
+            };
+            check!(
+                ReplyComesFromHandler,
+                reply == payload,
+                "a shard gives another reply"
+            )?;
+        }
 
         let is_even = async || {
             self.cluster.list_shards().await.is_ok_and(|sets| {
@@ -356,12 +216,50 @@ impl User {
             "the shards stay uneven: {:?}",
             self.cluster.list_shards().await
         )?;
-        let numbered = self.cluster.shards(NUMBERED, plan.numbered);
-        let has_owner = async || matches!(numbered.owner(numbered.shard_of(&payload)).await, Ok(Some(_)));
+        let shard = self.numbered.shard_of(self.env.to_string());
+        let has_owner = async || matches!(self.numbered.owner(shard).await, Ok(Some(_)));
         Ok(check!(
             ShardHasOneWorker,
             self.becomes_true(SHARD_RESUMES, has_owner).await,
             "a shard has no owner"
         )?)
+    }
+
+    /// Each shard keeps its worker after the shards have evened out. New work would have a new token.
+    async fn check_rest(&self) -> Checked {
+        let ledger = &self.program.ledger;
+        let keys = self.program.plan.shard_keys();
+        let workers: Vec<_> = keys.map(|key| (ledger.workers(&key), key)).collect();
+        self.env.sleep(REST).await;
+        for (before, key) in workers {
+            let after = ledger.workers(&key);
+            check!(
+                ShardsComeToRest,
+                after == before,
+                "the workers of {key} had the tokens {before:?}, and have {after:?} after {REST:?}"
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Checks the gauges of a node when all of its tasks have ended.
+    pub(super) async fn check_gauges(self) {
+        self.env.sleep(IN_TIME).await;
+        let Ok(stats) = self.cluster.stats().await else {
+            return;
+        };
+        let gauges = [
+            stats.locks_held,
+            stats.lock_requests_open,
+            stats.runs_late,
+            stats.shards_running,
+            stats.shards_unowned,
+            stats.lock_waits.count().abs_diff(stats.lock_holds.count()),
+        ];
+        self.report(check!(
+            GaugesReturnToZero,
+            gauges == [0; 6],
+            "an idle node has the gauges {gauges:?}"
+        ));
     }
 }

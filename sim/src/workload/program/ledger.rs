@@ -1,10 +1,14 @@
 //! The true history of the tasks of all processes.
 
+use crate::fault::FaultKind;
 use crate::program::Env;
-use quorate_core::NodeId;
+use crate::schedule::Schedule;
+use crate::world::START;
+use quorate_core::{Duration, Instant, NodeId};
 use quorate_driver::Lease;
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::rc::Rc;
 use std::time::SystemTime;
 
@@ -19,8 +23,8 @@ impl Share {
 
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
-    /// Whether the documented assumptions hold, so that the holders of a lock never exceed its capacity.
-    is_exclusive: bool,
+    /// The true times in which the holders of a lock may exceed its capacity.
+    exceptions: Vec<Range<Instant>>,
     last_number: Cell<u64>,
     /// The leases under which tasks work, by the numbers of their claims.
     claims: RefCell<BTreeMap<u64, (Lease, Share)>>,
@@ -43,10 +47,37 @@ impl Drop for Claim {
     }
 }
 
+/// Returns the true times in which a schedule breaks an assumption of docs/design/safety.md, or in which the leases of
+/// such a time can still last.
+fn exceptions(schedule: &Schedule) -> Vec<Range<Instant>> {
+    // With best-effort locks, the size is 0.
+    if !schedule.witness && schedule.hosts - schedule.observers > usize::from(schedule.cluster_size) {
+        return vec![Instant::ZERO..Instant::FAR_FUTURE];
+    }
+    let later_ttls = schedule.faults.iter().filter_map(|fault| match fault.kind {
+        FaultKind::MaxTtl { to } => Some(to),
+        _ => None,
+    });
+    let changes_max_ttl = later_ttls.clone().next().is_some();
+    // A mandate from such a time lasts for `max_ttl`, and so does the last lease that it allows.
+    let aftermath = 2 * later_ttls.fold(schedule.max_ttl, Duration::max);
+    let breaches = schedule.faults.iter().filter(|fault| match fault.kind {
+        FaultKind::DeleteRecord => changes_max_ttl,
+        FaultKind::Drift { .. } | FaultKind::Jump { .. } | FaultKind::Freeze { .. } => fault.kind.is_exotic(),
+        _ => false,
+    });
+    let times = breaches.map(|fault| {
+        // An aimed fault waits for its frame.
+        let end = fault.on.map_or(fault.end(), |_| schedule.chaos);
+        START + fault.at..START + end + aftermath
+    });
+    times.collect()
+}
+
 impl Ledger {
-    pub(super) fn new(is_exclusive: bool) -> Self {
+    pub(super) fn new(schedule: &Schedule) -> Self {
         Self {
-            is_exclusive,
+            exceptions: exceptions(schedule),
             ..Self::default()
         }
     }
@@ -68,8 +99,9 @@ impl Ledger {
                 |(other, _): &&(Lease, _)| other.key() == lease.key() && !other.remaining().is_zero();
             let holders: Vec<_> = claims.values().filter(is_valid).collect();
             let units: u64 = holders.iter().map(|(_, share)| u64::from(share.0)).sum();
+            let is_excused = self.exceptions.iter().any(|time| time.contains(&env.true_time()));
             check!(
-                WorkersFitCapacity.unless(!self.is_exclusive),
+                WorkersFitCapacity.unless(is_excused),
                 units <= share.1.into(),
                 "these leases have time left: {holders:?}"
             )
@@ -78,10 +110,39 @@ impl Ledger {
         Claim(Rc::clone(self), number)
     }
 
-    /// Returns the number of tasks that work under a lock.
-    pub(super) fn count_workers(&self, key: &str) -> usize {
+    /// Does the work of a lock, a leader, a run or a shard, for `time` or until it has to finish.
+    ///
+    /// The driver must drop the work before its lease ends. Otherwise the end of the lease wakes the work, which then
+    /// reports a violation.
+    pub(super) async fn work(self: Rc<Self>, env: Env, lease: Lease, share: Share, time: Duration) {
+        let check_lease = || {
+            check!(
+                WorkStopsWithLease,
+                lease.is_held(),
+                "work goes on after the end of {lease:?}"
+            )
+            .unwrap_or_else(|message| env.fail(message));
+        };
+        check_lease();
+        let _claim = self.claim(&env, &lease, share);
+        lease.share(lease.token());
+        let must_finish = env.timeout(time, lease.finish_requested()).await.is_some();
+        check_lease();
+        if must_finish {
+            let last_step = Duration::from_millis(env.random() % 500);
+            env.timeout(last_step, lease.ended()).await;
+            check_lease();
+        }
+    }
+
+    /// Returns the tokens of the tasks that work under a lock, including tasks whose leases have ended.
+    pub(super) fn workers(&self, key: &str) -> Vec<u64> {
         let claims = self.claims.borrow();
-        claims.values().filter(|(lease, _)| lease.key() == key).count()
+        let leases = claims.values().map(|(lease, _)| lease);
+        leases
+            .filter(|lease| lease.key() == key)
+            .map(Lease::token)
+            .collect()
     }
 
     /// Returns whether a message has reached the handler of a node, or with `None` of any node.

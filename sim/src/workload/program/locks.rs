@@ -1,10 +1,11 @@
 //! Random operations on locks, elections, jobs and lists.
 
+use super::User;
 use super::ledger::{Claim, Share};
-use super::{ELECTION, User};
 use quorate_core::{Duration, LockFilter, RunOutcome};
 use quorate_driver::locks::RunPlan;
 use quorate_driver::{Lease, LeaseState, LockBuilder, LockGuard};
+use std::rc::Rc;
 
 impl User {
     pub(super) fn draw_ttl(&mut self) -> Duration {
@@ -37,7 +38,7 @@ impl User {
         (request.ttl(self.draw_ttl()), share)
     }
 
-    pub(super) fn claim(&self, lease: &Lease, share: Share) -> Claim {
+    fn claim(&self, lease: &Lease, share: Share) -> Claim {
         self.program.ledger.claim(&self.env, lease, share)
     }
 
@@ -80,18 +81,8 @@ impl User {
         self.env.sleep(time).await;
     }
 
-    /// Works in steps. The driver must run no step after the end of the lease.
-    pub(super) async fn work(&self, lease: Lease, share: Share, time: Duration) {
-        let _claim = self.claim(&lease, share);
-        lease.share(lease.token());
-        for _ in 0..4 {
-            self.env.sleep(time / 4).await;
-            self.report(check!(
-                WorkStopsWithLease,
-                lease.is_held(),
-                "work goes on after the end of {lease:?}"
-            ));
-        }
+    fn work(&self, lease: Lease, share: Share, time: Duration) -> impl Future<Output = ()> + use<> {
+        Rc::clone(&self.program.ledger).work(self.env.clone(), lease, share, time)
     }
 
     /// Uses a guard in several steps that follow each other closely, and releases it.
@@ -145,7 +136,7 @@ impl User {
 
     pub(super) async fn use_election(&mut self) {
         let (value, time) = (self.draw_text(), self.random.scaled_millis(1, 2_000));
-        let election = self.cluster.elect(ELECTION).value(&value).ttl(self.draw_ttl());
+        let election = self.election.clone().value(&value).ttl(self.draw_ttl());
         let election = election.priority(self.random.below(2) as u8);
         if self.random.one_in(2) {
             // The loop would go on until the shutdown.
@@ -169,10 +160,11 @@ impl User {
 
     pub(super) async fn use_jobs(&mut self) {
         let (time, fails) = (self.random.scaled_millis(1, 2_000), self.random.one_in(8));
-        let (key, period) = (
-            self.random.choose(&["job", "job", "other job"]),
-            Duration::from_secs(5),
-        );
+        // Half of the attempts compete for the first job.
+        let any_job = self.random.below(self.program.plan.jobs);
+        let number = self.random.choose(&[0, any_job]);
+        let key = &self.program.plan.job_key(number);
+        let period = Duration::from_secs(5);
         let mut job = self.cluster.job(key).ttl(self.draw_ttl());
         if self.program.has_wrong_time {
             job = job.wait(Duration::from_secs(30));
@@ -188,7 +180,7 @@ impl User {
             0 => return drop(job.last_run().await),
             1 => return drop(self.cluster.list_jobs().await),
             // The checker of runs says little about a job after a removal.
-            2 if key != "job" => return drop(job.remove_run().await),
+            2 if number > 0 => return drop(job.remove_run().await),
             2..6 => {
                 let plan = self.random.choose(&[
                     RunPlan::At(due),
@@ -201,6 +193,7 @@ impl User {
                     if self.random.one_in(8) {
                         return drop(guard.release().await);
                     }
+                    let _claim = self.claim(&guard, Share::EXCLUSIVE);
                     self.env.sleep(time).await;
                     ledger.on_run(key, (!fails).then_some(due));
                     let failure = RunOutcome::Failed {
@@ -234,8 +227,7 @@ impl User {
     pub(super) async fn use_lists(&mut self) {
         let (cluster, all) = (&self.cluster, LockFilter::new());
         let (own, soon) = (cluster.id(), self.random.scaled_millis(1, 2_000));
-        let choice = self.random.below(8);
-        let mut pages = match choice {
+        let mut pages = match self.random.below(8) {
             0 => cluster.list_locks(all.metadata("text", "x*")),
             1 => cluster.list_locks(all.owner(own)),
             2 => cluster.list_locks(all).owner_name(&cluster.config().name),
@@ -249,20 +241,6 @@ impl User {
             false => pages.all().await.ok(),
         };
         let rows = rows.unwrap_or_default();
-        let excluded = rows.iter().find(|row| match choice {
-            0 => row.get("text").is_none(),
-            1 => row.owner != own,
-            2 => cluster
-                .member(row.owner)
-                .is_some_and(|member| member.name != cluster.config().name),
-            4 => row.left.is_none_or(|left| left > soon),
-            _ => false,
-        });
-        self.report(check!(
-            PagesObeyFilter,
-            excluded.is_none(),
-            "filter {choice} selects {excluded:?}"
-        ));
         if let Some(token) = rows
             .get(self.random.below(rows.len() as u64) as usize)
             .and_then(|row| row.token)

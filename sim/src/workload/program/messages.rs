@@ -1,7 +1,7 @@
 //! Random messages and requests, and their handler.
 
+use super::User;
 use super::ledger::Ledger;
-use super::{ELECTION, User};
 use bytes::Bytes;
 use quorate_core::{Duration, NodeId};
 use quorate_driver::{Caller, MessageError, Topic};
@@ -14,6 +14,8 @@ pub(super) const LARGE: &str = "large";
 pub(super) const BURST: u64 = 300;
 /// Length of the number and the lane at the start of each payload, in bytes.
 const HEADER: usize = 16;
+/// Bytes that the driver adds to a payload for a node. A request for a leader or a shard also has the key of its lock.
+const ENVELOPE: usize = 7 + TOPIC.len();
 
 /// The two sequences of one task's messages that keep their order: those for single nodes, and those for all nodes.
 #[derive(Clone, Copy, Debug)]
@@ -43,13 +45,29 @@ impl User {
         self.cluster.byte_topic(TOPIC)
     }
 
-    /// Creates a message of at most this size that differs from all others. A few are too long.
-    pub(super) fn draw_payload(&mut self, lane: Option<u64>, max_size: u64) -> Bytes {
+    /// Creates a message that differs from all others.
+    fn payload(&self, lane: Option<u64>, size: u64) -> Bytes {
         let number = self.program.ledger.next_number();
         let mut payload = [number, lane.unwrap_or(0)].map(u64::to_le_bytes).concat();
-        let max_size = if self.random.one_in(8) { max_size } else { 400 };
-        payload.resize(self.random.scale(HEADER as u64, max_size) as usize, number as u8);
+        payload.resize(size as usize, number as u8);
         payload.into()
+    }
+
+    /// Creates a message of at most this size. Most messages are short.
+    pub(super) fn draw_payload(&mut self, lane: Option<u64>, max_size: u64) -> Bytes {
+        let max_size = if self.random.one_in(8) { max_size } else { 400 };
+        let size = self.random.scale(HEADER as u64, max_size);
+        self.payload(lane, size)
+    }
+
+    /// Creates a message of any size. A few have exactly the size `max_message_size`, and a few are one byte too long.
+    fn draw_any_payload(&mut self, lane: Option<u64>) -> Bytes {
+        let limit = (self.cluster.config().max_message_size - ENVELOPE) as u64;
+        match self.random.below(64) {
+            0 => self.payload(lane, limit),
+            1 => self.payload(lane, limit + 1),
+            _ => self.draw_payload(lane, limit),
+        }
     }
 
     pub(super) async fn serve_large(self) {
@@ -129,13 +147,13 @@ impl User {
             2..12 => self.send_to_one(&topic, lanes.single).await,
             12..20 => self.send_to_all(topic, lanes.all).await,
             20..24 => {
-                let payload = self.draw_payload(None, 5_000);
-                let result = self.cluster.elect(ELECTION).request(&topic, &payload).await;
+                let payload = self.draw_any_payload(None);
+                let result = self.election.request(&topic, &payload).await;
                 self.on_result(&payload, None, result.map(Some));
             }
             _ => {
-                let (payload, shard) = (self.draw_payload(None, 5_000), self.draw_shard());
-                let result = self.shards().request(shard, &topic, &payload).await;
+                let (payload, shard) = (self.draw_any_payload(None), self.draw_shard());
+                let result = self.named.request(shard, &topic, &payload).await;
                 self.on_result(&payload, None, result.map(Some).map_err(|error| error.cause));
             }
         }
@@ -187,7 +205,7 @@ impl User {
                 break;
             }
         }
-        let payload = self.draw_payload(Some(lane), 100_000);
+        let payload = self.draw_any_payload(Some(lane));
         let result = match self.random.one_in(2) {
             true => topic.send(to, &payload).await.map(|()| None),
             false => topic.request(to, &payload).await.map(Some),
@@ -196,7 +214,7 @@ impl User {
     }
 
     async fn send_to_all(&mut self, topic: Topic<Bytes, Bytes>, lane: u64) {
-        let (payload, with_self) = (self.draw_payload(Some(lane), 20_000), self.random.one_in(2));
+        let (payload, with_self) = (self.draw_any_payload(Some(lane)), self.random.one_in(2));
         let topic = if with_self { topic } else { topic.without_self() };
         let mut receivers = Vec::new();
         let mut on_answer = |user: &Self, from, result| {

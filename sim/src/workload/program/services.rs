@@ -4,8 +4,9 @@ use super::User;
 use super::ledger::Share;
 use crate::random::Random;
 use crate::schedule::Schedule;
+use quorate_core::locks::MAX_KEY_BYTES;
 use quorate_core::{ClusterEvent, Duration};
-use quorate_driver::{Lease, Shards, WorkError};
+use quorate_driver::{Lease, WorkError};
 use std::rc::Rc;
 
 pub(super) const NAMED: &str = "tenants";
@@ -19,6 +20,10 @@ pub(super) struct Plan {
     pub(super) named: usize,
     pub(super) numbered: usize,
     pub(super) period: Duration,
+    /// The number of jobs without a schedule.
+    pub(super) jobs: u64,
+    /// The length of their keys, in bytes. The record of a witness has no room for many long keys.
+    job_key_bytes: usize,
 }
 
 impl Plan {
@@ -30,7 +35,24 @@ impl Plan {
             named: random.scale(1, most) as usize,
             numbered: random.scale(1, 4) as usize,
             period: random.scaled_millis(1_000, 8_000),
+            jobs: random.scale(2, 64),
+            job_key_bytes: random.choose(&[8, 64, MAX_KEY_BYTES]),
         }
+    }
+
+    /// Returns the names of the named shards.
+    pub(super) fn names(&self) -> impl Iterator<Item = String> + use<> {
+        (0..self.named).map(|number| format!("t{number}"))
+    }
+
+    /// Returns the keys of the locks of all shards.
+    pub(super) fn shard_keys(&self) -> impl Iterator<Item = String> + use<> {
+        let named = self.names().map(|name| format!("{NAMED}/{name}"));
+        named.chain((0..self.numbered).map(|number| format!("{NUMBERED}/{number}")))
+    }
+
+    pub(super) fn job_key(&self, number: u64) -> String {
+        format!("{:.<1$}", format!("job {number}"), self.job_key_bytes)
     }
 }
 
@@ -58,18 +80,10 @@ impl User {
             .await
             .is_some();
         self.report(check!(
-            LoopEndsOnlyAtShutdown.unless(!self.env.is_member()),
+            LoopEndsOnlyAtShutdown,
             is_leaving,
             "a loop returns {result:?}"
         ));
-    }
-
-    fn names(&self) -> impl Iterator<Item = String> + use<> {
-        (0..self.program.plan.named).map(|number| format!("t{number}"))
-    }
-
-    pub(super) fn shards(&self) -> Shards<String> {
-        self.cluster.named_shards(NAMED, self.names())
     }
 
     pub(super) fn draw_shard(&mut self) -> String {
@@ -80,21 +94,11 @@ impl User {
     fn shard_work<S>(&self) -> impl Fn(S, Lease) -> std::pin::Pin<Box<dyn Future<Output = ()>>> + use<S> {
         let (program, env) = (Rc::clone(&self.program), self.env.clone());
         move |_, lease| {
-            let (program, env) = (Rc::clone(&program), env.clone());
-            Box::pin(async move {
-                let _claim = program.ledger.claim(&env, &lease, Share::EXCLUSIVE);
-                lease.share(lease.token());
-                let time = Duration::from_millis(env.random() % 400_000);
-                let returns = env.true_time() + time < program.until;
-                env.timeout(
-                    if returns { time } else { Duration::MAX },
-                    lease.finish_requested(),
-                )
-                .await;
-                if lease.should_finish() {
-                    env.sleep(Duration::from_millis(env.random() % 200)).await;
-                }
-            })
+            let mut time = Duration::from_millis(env.random() % 400_000);
+            if env.true_time() + time >= program.until {
+                time = Duration::MAX;
+            }
+            Box::pin(Rc::clone(&program.ledger).work(env.clone(), lease, Share::EXCLUSIVE, time))
         }
     }
 
@@ -102,13 +106,15 @@ impl User {
         let start = |user: &mut Self| {
             let (ttl, finish) = (user.draw_ttl(), user.random.choose(&[0, 100, 1_000]));
             let named = user
-                .shards()
+                .named
+                .clone()
                 .ttl(ttl)
                 .finish_within(Duration::from_millis(finish));
-            let numbered = user.cluster.shards(NUMBERED, user.program.plan.numbered);
+            let numbered = user.numbered.clone();
             // For a while, this replica has only some of the names.
-            let some: Vec<_> = user.names().filter(|_| !user.random.one_in(4)).collect();
-            let (all, env) = (user.names(), user.env.clone());
+            let plan = &user.program.plan;
+            let some: Vec<_> = plan.names().filter(|_| !user.random.one_in(4)).collect();
+            let (all, env) = (plan.names(), user.env.clone());
             let longest = user.program.until.saturating_since(env.true_time()) / 2;
             let [before, pause] = [(); 2].map(|()| user.random.scaled_millis(1, 20_000).min(longest));
             let changing = named.clone();
@@ -137,14 +143,12 @@ impl User {
             let running = job.backoff(period / 8, period).run(move |due, lease| {
                 let (program, env) = (Rc::clone(&program), env.clone());
                 async move {
-                    let _claim = program.ledger.claim(&env, &lease, Share::EXCLUSIVE);
                     let (has_chaos, luck) = (env.true_time() < program.until, env.random() % 16);
-                    env.sleep(if has_chaos && luck == 0 {
-                        2 * period
-                    } else {
-                        period / 16
-                    })
-                    .await;
+                    let is_overdue = has_chaos && luck == 0;
+                    let time = if is_overdue { 2 * period } else { period / 16 };
+                    Rc::clone(&program.ledger)
+                        .work(env, lease, Share::EXCLUSIVE, time)
+                        .await;
                     if has_chaos && luck == 1 {
                         return Err("on purpose");
                     }
