@@ -42,7 +42,7 @@ async fn wait_for_departure(rt: Runtime, events: &mut Events, id: NodeId) -> Lea
 async fn nodes_join_by_name_address_and_gossip(rt: Runtime) {
     let a = start(rt, config().name("a")).await;
     let by_name = rt.seed_by_name(a.local_addr());
-    let b = start(rt, config().name("b").metadata(*b"zone=2").seed(by_name)).await;
+    let b = start(rt, config().name("b").metadata([9; 512]).seed(by_name)).await;
     let c = start(rt, config().role(Role::Observer).seed(b.local_addr().to_string())).await;
     let nodes = [a, b, c];
     wait_for_members(rt, &nodes).await;
@@ -52,7 +52,7 @@ async fn nodes_join_by_name_address_and_gossip(rt: Runtime) {
     let details = || {
         nodes[2]
             .member(nodes[1].id())
-            .is_some_and(|m| m.name == "b" && m.metadata == "zone=2")
+            .is_some_and(|m| m.name == "b" && m.metadata[..] == [9; 512])
     };
     wait_until(rt, "name and metadata", details).await;
     wait_until(rt, "the role", || {

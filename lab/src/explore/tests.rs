@@ -98,35 +98,6 @@ fn reductions_lose_nothing() {
     }
 }
 
-/// One deliberate bug for each rule.
-#[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
-fn search_finds_violation_when_rule_is_left_out() {
-    let cases = [
-        ("bootstrap-with-surplus-seats", "seats of"),
-        ("vote-twice-in-a-term", "both lead"),
-        ("duplicate-answers-counted", "which was committed before"),
-        (
-            "majority-of-filled-seats",
-            "appended after the committed Bootstrap",
-        ),
-        ("token-floor-ignored", "do not rise from group to group"),
-        ("grace-left-out", "have local leases"),
-        ("snapshot-loses-open", "their state machines differ"),
-        ("new-leader-cuts-leases", "does not wait"),
-        ("expired-lease-revives", "starts a local lease"),
-        ("lease-outlasts-mandate", "holds until tick"),
-    ];
-    for (bug, expected) in cases {
-        let _planted = crate::mutant::plant(Some(bug));
-        let config = config_for(bug).expect("a config shows the bug").with(bug);
-        let report = search(&config);
-        let violation = report.violation.unwrap_or_default();
-        assert!(violation.contains(expected), "{bug}: {violation:?}");
-        assert!(report.trace.len() >= report.depth);
-    }
-}
-
 /// No deliberate bug shows this violation first. So one replica creates the same group twice, with different seats.
 #[test]
 fn mismatching_logs_are_detected() {

@@ -136,15 +136,15 @@ fn client_reaches_leader_through_other_members() {
     }
 }
 
-/// A voter without a seat never campaigns, and has no early reason to doubt its leader. Returns how long such a voter
-/// keeps a lock from the next waiter while it receives nothing.
-fn learner_hold_time(bug: Option<&'static str>) -> Option<Duration> {
+/// A voter without a seat never campaigns, and has no early reason to doubt its leader. It must not keep a lock from
+/// the next waiter while it receives nothing.
+#[test]
+fn unreachable_learner_loses_lock_within_seconds() {
     let schedule = Schedule {
         witness: true,
         max_ttl: Duration::from_secs(30),
         ..Schedule::calm(1, 4)
     };
-    let _planted = crate::mutant::plant(bug);
     let mut sim = Stage::from(Sim::builder().schedule(schedule));
     sim.run_for(Duration::from_secs(40));
     let seated = |node: &NodeIndex| sim.replica(*node).is_seated();
@@ -164,17 +164,11 @@ fn learner_hold_time(bug: Option<&'static str>) -> Option<Duration> {
     let released_at = sim.now();
     sim.run_for(Duration::from_secs(60));
     assert_eq!(sim.violations(), []);
-    let next = sim.grant(voters[1], ids[2])?;
-    Some(next.at - released_at)
-}
-
-#[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
-fn unreachable_learner_loses_lock_within_seconds() {
-    let kept = learner_hold_time(None).expect("the next waiter has the lock");
+    let next = sim
+        .grant(voters[1], ids[2])
+        .expect("the next waiter has the lock");
+    let kept = next.at - released_at;
     assert!(kept < Duration::from_secs(12), "{kept:?}");
-    let bug = "deaf-learners-ask-on";
-    assert!(learner_hold_time(Some(bug)).is_none_or(|longer| longer > kept * 2));
 }
 
 /// A holder leaves while no release can be committed. The next leader learned of the departure before its election: in

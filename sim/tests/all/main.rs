@@ -15,7 +15,6 @@ mod links;
 mod lock_rate;
 mod locks;
 mod logs;
-mod messages;
 mod observers;
 mod once;
 mod pauses;
@@ -29,12 +28,7 @@ mod scale;
 mod services;
 mod stories;
 mod tokio_code;
-mod traffic;
 mod witness;
-
-// Some ignored tests plant deliberate bugs.
-#[path = "../../src/mutant.rs"]
-mod mutant;
 
 use quorate_core::Locks;
 use quorate_sim::{Config, Duration, config};

@@ -1,7 +1,8 @@
 //! Each test causes one problem, and checks that it is repaired within the documented time.
 
 use crate::secs;
-use quorate_core::{LeaveReason, Locks, Role};
+use bytes::Bytes;
+use quorate_core::{ClusterEvent, Event, LeaveReason, Locks, Role, Target};
 use quorate_sim::{Duration, Link, NodeIndex, Sim, Stage, config};
 use std::net::SocketAddr;
 
@@ -76,13 +77,6 @@ fn nodes_settle_after_address_swap() {
     for seed in 26..36 {
         assert!(settles_after_swap(seed), "seed {seed}");
     }
-}
-
-#[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
-fn nodes_that_announce_old_address_do_not_settle() {
-    let _planted = crate::mutant::plant(Some("moved-node-stays-there"));
-    assert!(!settles_after_swap(30));
 }
 
 #[test]
@@ -227,5 +221,68 @@ fn reused_address_causes_no_repeated_handshakes() {
         let handshake_count = handshakes(&sim, &current);
         sim.run_for(secs(60));
         assert_eq!(handshakes(&sim, &current) - handshake_count, 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn messages_arrive_after_partition() {
+    let (mut sim, nodes) = Stage::with_members(6, 2, config());
+    let (a, b) = (nodes[0], nodes[1]);
+    let to = Target::Node(sim.id(b));
+    sim.cut(a, b);
+    for _ in 0..10 {
+        sim.with(a, |node| node.send(to, Bytes::new(), Some(node.now() + secs(20))))
+            .unwrap();
+    }
+    sim.run_for(secs(2));
+    sim.heal();
+    assert!(
+        sim.run_until(secs(4), |w| w.messages(b).len() == 10),
+        "{}",
+        sim.messages(b).len()
+    );
+}
+
+/// One of three processes is paused: for longer than the failure timeout, or only for longer than the deadline of a
+/// message.
+#[test]
+fn paused_process_is_notified_of_lost_messages() {
+    for (pause, deadline) in [
+        (secs(20), secs(5)),
+        (Duration::from_millis(1_000), Duration::from_millis(300)),
+    ] {
+        let (mut sim, nodes) = Stage::with_members(8, 3, config());
+        let (sender, paused) = (nodes[0], nodes[2]);
+        sim.run_for(secs(5));
+        sim.pause(paused);
+        sim.run_for(pause / 2);
+        let send = |sim: &mut Sim| {
+            let sent = sim.with(sender, |cx| {
+                cx.send(Target::All, Bytes::new(), Some(cx.now() + deadline))
+            });
+            sent.unwrap();
+        };
+        send(&mut sim);
+        sim.run_for(pause / 2);
+        sim.resume(paused);
+        sim.run_for(secs(10));
+        let from = sim.id(sender);
+        let loss_reports = |node: NodeIndex| {
+            let lost = Event::Cluster(ClusterEvent::MessagesLost { from });
+            sim.events(node)
+                .iter()
+                .filter(|(_, event)| *event == lost)
+                .count()
+        };
+        assert_eq!(
+            (loss_reports(paused), loss_reports(nodes[1])),
+            (1, 0),
+            "{pause:?}"
+        );
+        let before = sim.messages(paused).len();
+        send(&mut sim);
+        sim.run_for(secs(1));
+        assert_eq!(sim.messages(paused).len(), before + 1);
+        assert_eq!(sim.violations(), []);
     }
 }

@@ -86,10 +86,3 @@ fn replacement_is_seated_within_seconds_when_locks_are_busy() {
         "{meanwhile} locks in place of {before}"
     );
 }
-
-#[test]
-#[ignore = "needs deliberate bugs: lab/README.md"]
-fn replacement_gets_no_seat_when_its_snapshot_is_replaced() {
-    let _planted = crate::mutant::plant(Some("snapshot-replaced-while-sent"));
-    assert_eq!(replace().0, None);
-}

@@ -2,7 +2,6 @@
 //! they take.
 
 mod best_effort;
-mod bugs;
 mod contention;
 mod faults;
 mod table;

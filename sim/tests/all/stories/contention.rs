@@ -63,14 +63,14 @@ pub(super) fn contend(
 /// Two members request one lock at the same instant, and wait, thirty times. Both get it, one after the other, with
 /// rising tokens.
 #[test]
-pub(super) fn two_simultaneous_requests_are_granted_in_turn() {
+fn two_simultaneous_requests_are_granted_in_turn() {
     run(QUORUM, |cluster| simultaneous_requests(cluster, 2));
 }
 
 /// Three members request one lock at the same instant, and wait, thirty times. All get it, one after the other, with
 /// rising tokens.
 #[test]
-pub(super) fn three_simultaneous_requests_are_granted_in_turn() {
+fn three_simultaneous_requests_are_granted_in_turn() {
     run(QUORUM, |cluster| simultaneous_requests(cluster, NODES));
 }
 
@@ -94,7 +94,7 @@ fn simultaneous_requests(cluster: &mut Stage, count: usize) -> StepResult {
 /// Three members request one lock at the same instant, and do not wait, thirty times. One gets it. The others receive
 /// the token of the holder.
 #[test]
-pub(super) fn one_request_is_granted_when_three_try_at_once() {
+fn one_request_is_granted_when_three_try_at_once() {
     run(QUORUM, |cluster| {
         for round in 0..ROUNDS {
             let nodes = cluster.voters();
@@ -128,7 +128,7 @@ pub(super) fn one_request_is_granted_when_three_try_at_once() {
 /// Datagrams take so long that every request is retransmitted before its reply arrives. Each request is granted once,
 /// and no token is wasted. Two holders that wait for each other's lock both time out.
 #[test]
-pub(super) fn request_is_granted_once_when_retransmitted() {
+fn request_is_granted_once_when_retransmitted() {
     run(QUORUM, |cluster| {
         let normal_link = cluster.link();
         let (one_way, leader) = (ms(150), cluster.leader()?);
@@ -179,7 +179,7 @@ pub(super) fn request_is_granted_once_when_retransmitted() {
 
 /// Two tasks of one process request one lock. They exclude each other as if they were two processes.
 #[test]
-pub(super) fn tasks_of_one_process_exclude_each_other() {
+fn tasks_of_one_process_exclude_each_other() {
     run(QUORUM, |cluster| {
         for node in cluster.voters() {
             let first = cluster.acquire(node, request())?;
@@ -288,7 +288,7 @@ fn members_share_lock_for_an_hour_under_loss() {
 }
 
 /// Lets all three members contend for one lock.
-pub(super) fn contention(cluster: &mut Stage, duration: Duration) -> StepResult {
+fn contention(cluster: &mut Stage, duration: Duration) -> StepResult {
     let hold = ms(50);
     let until = cluster.now() + duration;
     let nodes = cluster.voters();

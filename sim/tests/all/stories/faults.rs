@@ -30,7 +30,7 @@ fn commit_without_reply(
 /// The message that grants a lock is lost, for a free lock and for a waiter. The requester has the lock within a
 /// second, with the only token that was granted.
 #[test]
-pub(super) fn requester_gets_lock_when_grant_is_lost() {
+fn requester_gets_lock_when_grant_is_lost() {
     run(QUORUM, |cluster| {
         let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
         let before = cluster.counter()?;
@@ -68,7 +68,7 @@ pub(super) fn requester_gets_lock_when_grant_is_lost() {
 /// A waiter can send but no longer receive when the lock is granted to it. The next waiter gets the lock soon after,
 /// before a whole lease has passed.
 #[test]
-pub(super) fn next_waiter_gets_lock_when_first_receives_nothing() {
+fn next_waiter_gets_lock_when_first_receives_nothing() {
     run(QUORUM, |cluster| {
         let (leader, [a, cut_off]) = (cluster.leader()?, cluster.followers()?);
         let holder = cluster.acquire(a, request())?;
@@ -100,7 +100,7 @@ pub(super) fn next_waiter_gets_lock_when_first_receives_nothing() {
 
 /// The release of a lock is lost. The waiter has the lock within a second, before the lease expires.
 #[test]
-pub(super) fn waiter_gets_lock_when_release_is_lost() {
+fn waiter_gets_lock_when_release_is_lost() {
     run(QUORUM, |cluster| {
         let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
         let first = cluster.acquire(a, request())?;
@@ -123,7 +123,7 @@ pub(super) fn waiter_gets_lock_when_release_is_lost() {
 
 /// A denial arrives late, when the member has requested the lock again and holds it. The member keeps the lock.
 #[test]
-pub(super) fn holder_keeps_lock_when_earlier_denial_is_late() {
+fn holder_keeps_lock_when_earlier_denial_is_late() {
     run(QUORUM, |cluster| {
         let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
         let holder = cluster.acquire(a, request())?;
@@ -163,7 +163,7 @@ pub(super) fn holder_keeps_lock_when_earlier_denial_is_late() {
 /// A waiter cancels its request while the grant is in flight. The cancellation arrives, or is lost. The application
 /// never receives the grant, and the next waiter gets the lock.
 #[test]
-pub(super) fn next_waiter_gets_lock_when_first_cancels_during_grant() {
+fn next_waiter_gets_lock_when_first_cancels_during_grant() {
     run(QUORUM, |cluster| {
         [false, true]
             .into_iter()
@@ -228,7 +228,7 @@ fn late_grant(cluster: &mut Stage, cancel_is_lost: bool) -> StepResult {
 /// A lock is revoked, and the holder receives the revocation before the grant. It never has a local lease for that
 /// grant. The next member gets the lock, and then the first one.
 #[test]
-pub(super) fn grant_is_ignored_when_revocation_arrives_first() {
+fn grant_is_ignored_when_revocation_arrives_first() {
     run(QUORUM, |cluster| {
         let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
         let before = cluster.replica(leader).last().index;
@@ -270,7 +270,7 @@ pub(super) fn grant_is_ignored_when_revocation_arrives_first() {
 /// A holder crashes. After 200 ms, a new process starts at its address and requests the lock too. The lock stays held
 /// until the lease expires. Then the waiter gets it, and then the new process.
 #[test]
-pub(super) fn lock_stays_held_when_holder_restarts_at_its_address() {
+fn lock_stays_held_when_holder_restarts_at_its_address() {
     run(QUORUM, |cluster| {
         let ttl = secs(5);
         let [a, b] = cluster.followers()?;
@@ -312,7 +312,7 @@ pub(super) fn lock_stays_held_when_holder_restarts_at_its_address() {
 /// A member crashes that neither holds the lock nor waits for it. The holder's lease is never at risk, and a minute
 /// later its release passes the lock on at once.
 #[test]
-pub(super) fn holder_keeps_lock_when_another_member_crashes() {
+fn holder_keeps_lock_when_another_member_crashes() {
     run(QUORUM, |cluster| {
         let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
         let holder = cluster.acquire(a, request().ttl(secs(2)))?;
@@ -337,7 +337,7 @@ pub(super) fn holder_keeps_lock_when_another_member_crashes() {
 /// A holder crashes while another member waits, thirty times. Every third holder is the leader. Every waiter gets the
 /// lock after the lease has expired and, if necessary, a new leader is elected.
 #[test]
-pub(super) fn waiter_gets_lock_each_time_holder_crashes() {
+fn waiter_gets_lock_each_time_holder_crashes() {
     run(QUORUM, |cluster| {
         const ROUNDS: usize = 30;
         let ttl = secs(2);
@@ -379,7 +379,7 @@ pub(super) fn waiter_gets_lock_each_time_holder_crashes() {
 /// A member leaves, a new process at its address gets a lock, and all datagrams of the first are replayed. The new
 /// process keeps the lock and stays a member.
 #[test]
-pub(super) fn new_process_keeps_lock_when_old_datagrams_are_replayed() {
+fn new_process_keeps_lock_when_old_datagrams_are_replayed() {
     run(QUORUM, |cluster| {
         let [a, b] = cluster.followers()?;
         let host = cluster.host(a);

@@ -57,7 +57,7 @@ fn crash_leader(cluster: &mut Stage) -> StepResult {
 /// The holder of a lock has a long lease, and the waiter requests a short one. The waiter gets the lock with its own
 /// short lease. When it crashes, the lock is free after that lease.
 #[test]
-pub(super) fn waiter_gets_lock_with_its_own_ttl() {
+fn waiter_gets_lock_with_its_own_ttl() {
     run(QUORUM, |cluster| {
         let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
         let (long, short) = (secs(30), secs(4));
@@ -95,7 +95,7 @@ fn row_summary(row: &LockRow) -> (bool, Vec<(String, String)>) {
 /// The holder and the waiter of a lock set metadata. A listing shows the metadata of both, also after the waiter gets
 /// the lock and after a leader change.
 #[test]
-pub(super) fn metadata_stays_when_holder_and_leader_change() {
+fn metadata_stays_when_holder_and_leader_change() {
     run(QUORUM, |cluster| {
         let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
         let expected_row = |is_holder: bool, name: &str| {
@@ -142,7 +142,7 @@ pub(super) fn metadata_stays_when_holder_and_leader_change() {
 /// All members acquire locks of all kinds, several at a time, and leaders crash. No token is granted twice, and each is
 /// higher than all earlier tokens.
 #[test]
-pub(super) fn tokens_are_unique_and_rise_while_leaders_crash() {
+fn tokens_are_unique_and_rise_while_leaders_crash() {
     run(QUORUM, |cluster| {
         const ROUNDS: u64 = 40;
         let (mut all, mut highest) = (BTreeSet::new(), 0);
@@ -203,7 +203,7 @@ pub(super) fn tokens_are_unique_and_rise_while_leaders_crash() {
 /// Locks are listed by parts of their keys and metadata, by owner, and by state. Each listing has exactly the locks
 /// that match.
 #[test]
-pub(super) fn listing_has_locks_that_match_its_filter() {
+fn listing_has_locks_that_match_its_filter() {
     run(QUORUM, |cluster| {
         let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
         let held = [
@@ -290,7 +290,7 @@ pub(super) fn listing_has_locks_that_match_its_filter() {
 /// Many locks are listed page by page, while others are acquired and released and another leader is elected. Each lock
 /// that is held all the time is listed exactly once, in order.
 #[test]
-pub(super) fn pages_list_each_lock_once_while_table_changes() {
+fn pages_list_each_lock_once_while_table_changes() {
     run(QUORUM, |cluster| {
         const LOCKS: usize = 300;
         let [a, b] = cluster.followers()?;
