@@ -4,7 +4,6 @@
 mod command;
 mod explore;
 mod forged;
-#[path = "../../sim/src/mutant.rs"]
 mod mutant;
 mod panics;
 

@@ -41,9 +41,6 @@ mod dns;
 mod fault;
 mod frame;
 pub mod html;
-// Tests of the checkers plant deliberate bugs.
-#[cfg(test)]
-mod mutant;
 mod network;
 mod observe;
 mod program;

@@ -27,8 +27,8 @@ const EDITED: &[&str] = &[
     "sim/src",
     "lab/src",
 ];
-/// Modules that belong to the core in the copy, each with its package.
-const MOVED: &[(&str, &str)] = &[("lab", "forged"), ("sim", "mutant")];
+/// Modules of the lab that belong to the core in the copy.
+const MOVED: &[&str] = &["forged", "mutant"];
 
 const FILES: &[&str] = &[
     include_str!("../../mutants/build.toml"),
@@ -164,7 +164,7 @@ pub(crate) fn test_failure(suite: Suite, test: &str, bug: &str) -> anyhow::Resul
         cargo.args(["test", test]).env("QUORATE_MUTANT", bug);
         match suite {
             Suite::Core => cargo.args(["--package=quorate-core", "--lib", "--all-features"]),
-            // With the same packages as for the ignored tests, cargo can use their build.
+            // With the same packages as for `cargo lab`, cargo can use their build.
             Suite::Simulator => cargo.args([
                 "--profile=sim",
                 "--package=quorate-sim",
@@ -210,11 +210,8 @@ pub(crate) fn write_copy() -> anyhow::Result<PathBuf> {
     let mut files = BTreeMap::new();
     read_dir(root, Path::new(""), &mut files)?;
     edit(&mut files)?;
-    for (package, module) in MOVED {
-        let (from, to) = (
-            format!("{package}/src/{module}.rs"),
-            format!("core/src/{module}.rs"),
-        );
+    for module in MOVED {
+        let (from, to) = (format!("lab/src/{module}.rs"), format!("core/src/{module}.rs"));
         let export = format!("pub(crate) use quorate_core::{module}::*;\n");
         let code = files
             .insert(from.as_str().into(), export.into_bytes())
