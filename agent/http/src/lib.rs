@@ -183,7 +183,7 @@ impl Api {
             _ if is_page => return Ok(page()),
             _ => {}
         }
-        let query = Query(head.uri.query().unwrap_or(""));
+        let query = Query::new(head.uri.query().unwrap_or(""))?;
         if let Some(key) = path.strip_prefix("/v1/locks/") {
             let key = decode(key)?;
             return match head.method {
@@ -339,7 +339,13 @@ fn number(name: &str, text: &str) -> Result<u64, Problem> {
 /// The part of a URL after `?`.
 struct Query<'a>(&'a str);
 
-impl Query<'_> {
+impl<'a> Query<'a> {
+    /// Refuses a query that is not UTF-8, because the parser would silently replace those bytes.
+    fn new(query: &'a str) -> Result<Self, Problem> {
+        decode(query)?;
+        Ok(Self(query))
+    }
+
     /// Returns the first value with this name, decoded as in an HTML form: `+` stands for a space.
     fn text(&self, name: &str) -> Option<String> {
         let (_, value) = form_urlencoded::parse(self.0.as_bytes()).find(|(key, _)| key == name)?;

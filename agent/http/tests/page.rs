@@ -63,6 +63,13 @@ async fn plus_is_a_space_only_when_it_is_in_the_query() {
 }
 
 #[tokio::test]
+async fn query_is_refused_when_it_is_not_utf_8() {
+    let cluster = start_with(Config::default()).await;
+    let mut api = quorate_http::api(&cluster, Access::unix_socket());
+    assert_eq!(get(&mut api, "/v1/locks?prefix=%FF").await.status(), 400);
+}
+
+#[tokio::test]
 async fn page_needs_only_its_own_server() {
     let cluster = quorate::start_test_nodes(Config::default(), 1)
         .await
