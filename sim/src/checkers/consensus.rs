@@ -360,6 +360,7 @@ impl Consensus {
             return Rule::WaiterKeepsItsPlace.apply(None);
         };
         let waiter = world.process(index);
+        // After a partition, no datagram is lost until the two dial each other again. The recovery bounds that time.
         let are_members = index == leader
             || (node.member(waiter.id).is_some() && waiter.node()?.member(process.id).is_some());
         let leads = node.replica().leadership().is_some() && node.replica().term() == term;

@@ -1,7 +1,7 @@
 //! The names of all rules, and how often each one applies.
 //!
 //! A rule that never applies checks nothing, and a rule that is mostly excused checks little. `quorate-sim coverage`
-//! shows both. An excuse has to follow from the true history, never from a verdict of the node that is checked.
+//! shows both. An excuse has to follow from the true history, or from facts that another rule checks.
 //!
 //! No rule has an excuse for an [exotic](crate::FaultKind::is_exotic) fault, unless `docs/design/safety.md` states that
 //! exception. A rule that would need such an excuse is listed under `ordinary`, and is off in exotic runs.
@@ -109,8 +109,11 @@ rules! {
         DatagramFits, DatagramsAreBounded, NoBusyTimer, MemoryIsBounded, NumbersArePlausible,
         // calm
         MembersFindEachOther, GroupOpensInTime, OperationsWorkInCalm, RecoveryLasts, VotersLearnCommits,
+        ProgramEndsInCalm, DriverReturnsToIdle,
         // program
-        WorkersFitCapacity, WorkStopsWithLease,
+        WorkersFitCapacity, WorkStopsWithLease, HandlerRunsUnderLease, AllLocksAreHeld, LeaseIsConsistent,
+        ReleaseEndsLease, LeaderKnowsItsLease, SkippedRunHasSucceeded, RequestRunsAtMostOnce,
+        RefusedRequestDoesNotRun, TopicKeepsOrder,
     }
     ordinary {
         // locks
@@ -123,14 +126,12 @@ rules! {
         // session
         DatagramOpensOnlyAtRecipient,
         // calm
-        StatusIsTrue, ProgramEndsInCalm, DriverReturnsToIdle,
-        LocksResumeAfterFault, RestartedVoterGetsSeat, LeaderOutlastsFaultOfOthers, HolderKeepsLock, RestartFormsGroup,
-        NewGroupOpensAfterGrace, LocksOutlastWitness, LocksReturnWithWitness,
+        StatusIsTrue, LocksResumeAfterFault, RestartedVoterGetsSeat, LeaderOutlastsFaultOfOthers, HolderKeepsLock,
+        RestartFormsGroup, NewGroupOpensAfterGrace, LocksOutlastWitness, LocksReturnWithWitness,
         // program
         RecoveredNodeIsHealthy, WatchIsCurrent, PlannedRunIsDoneOrReported, ShardHasOneWorker, ReplyComesFromHandler,
-        ShardsEvenOut, ShardsComeToRest, GaugesReturnToZero, RequestRunsAtMostOnce, RefusedRequestDoesNotRun,
-        TopicKeepsOrder, AllLocksAreHeld, LeaseIsConsistent, ReleaseEndsLease, LeaderKnowsItsLease,
-        SkippedRunHasSucceeded, HandlerRunsUnderLease, EachNodeAnswersOnce, LoopEndsOnlyAtShutdown, BurstIsAnswered,
+        ShardsEvenOut, ShardsComeToRest, GaugesReturnToZero, EachNodeAnswersOnce, LoopEndsOnlyAtShutdown,
+        BurstIsAnswered,
     }
 }
 

@@ -220,3 +220,23 @@ fn members_leave_at_once_when_all_leave() {
         }
     }
 }
+
+#[test]
+fn twenty_nodes_converge_under_loss() {
+    let mut sim = Stage::new(13);
+    sim.set_link(Link::default().loss(50).duplicates(50));
+    let nodes = sim.join_all(20, config());
+    assert!(sim.run_until(secs(20), Stage::is_whole));
+    let id = sim
+        .with(nodes[0], |n| n.send(Target::All, Bytes::from("x"), None))
+        .unwrap();
+    sim.run_for(secs(6));
+    let ok = sim
+        .events(nodes[0])
+        .iter()
+        .filter(|(_, e)| matches!(e, Event::SendDone { id: i, result: Ok(()), .. } if *i == id));
+    assert_eq!(ok.count(), 19);
+    for &node in &nodes[1..] {
+        assert_eq!(sim.messages(node).len(), 1);
+    }
+}

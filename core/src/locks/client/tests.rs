@@ -157,16 +157,28 @@ fn lock_is_at_risk_when_renewals_are_unanswered() {
     let out = timeout(&mut client, 3333);
     let (sent_at, tokens) = (SentAt(3_333_000_000), vec![Token(101)]);
     assert_eq!(out.calls, [LockCall::Renew { sent_at, tokens }]);
-    let mut events = Vec::new();
+    let mut out = Actions::default();
     while let Some(next) = client.poll_timeout()
         && next < at(9900)
     {
-        let mut out = Actions::default();
         client.handle_timeout(next, &mut out);
-        events.extend(out.events);
     }
     let until = at(9900);
-    assert_eq!(events, [LockEvent::AtRisk { id, until }]);
+    assert_eq!(out.events, [LockEvent::AtRisk { id, until }]);
+    assert!(out.calls.len() >= 6, "the renewal is repeated in each second");
+}
+
+#[test]
+fn request_is_repeated_each_second_when_it_gets_no_reply() {
+    let mut client = client();
+    client.acquire(at(0), spec(10_000), None).unwrap();
+    for second in 0..4 {
+        let calls = timeout(&mut client, second * 1000).calls;
+        assert!(
+            matches!(calls[..], [LockCall::Acquire { .. }]),
+            "{second}: {calls:?}"
+        );
+    }
 }
 
 #[test]

@@ -66,8 +66,7 @@ impl Locks {
             return Ok(());
         };
         let now = world.now();
-        let may_grant = decisions.is_open && service.has_mandate(world.clock(world.process(leader).host));
-        let locks = service.table().locks().filter(|_| may_grant);
+        let locks = service.table().locks().filter(|_| decisions.is_open);
         let free = locks.filter_map(|(key, lock)| {
             let next = lock
                 .queue()

@@ -269,35 +269,39 @@ impl Lessor {
         };
         let granting_entry = promise.is_grant.then_some(grant.index);
         let precedes_grant = call.precedes(granting_entry);
-        if !precedes_grant && self.calls.was_answerable(promise.sent_at, granting_entry) {
-            return Ok(());
-        }
         let require = |holds, rule: Rule| check!(rule, holds, "sends {promise:?} for a call with {call:?}");
-        require(
-            precedes_grant || self.confirmed > call.round,
-            if promise.is_grant {
-                Rule::GrantNeedsLaterQuorum
-            } else {
-                Rule::RenewalNeedsLaterRound
-            },
-        )?;
-        require(
-            promise.is_grant || call.has_ended.get(&token) != Some(&true),
-            Rule::EndedLeaseIsNotRenewed,
-        )?;
         let is_short = Duration::from_millis(lease.into()) <= now.config.waiter_ttl;
+        let holder = now.service.table().holder(token);
         require(
             is_short || !(promise.is_grant && grant.queued),
             Rule::QueueGrantIsShort,
         )?;
         require(
+            holder.is_none_or(|(_, holder)| lease <= holder.ttl),
+            Rule::LeaseIsWithinCommittedTtl,
+        )?;
+        // The other rules compare the reply with the arrival of the call in this term.
+        let quorum_rule = match promise.is_grant {
+            true => Rule::GrantNeedsLaterQuorum,
+            false => Rule::RenewalNeedsLaterRound,
+        };
+        if quorum_rule
+            .is_excused(!precedes_grant && self.calls.was_answerable(promise.sent_at, granting_entry))
+        {
+            return Ok(());
+        }
+        require(precedes_grant || self.confirmed > call.round, quorum_rule)?;
+        require(
+            promise.is_grant || call.has_ended.get(&token) != Some(&true),
+            Rule::EndedLeaseIsNotRenewed,
+        )?;
+        require(
             is_short || !promise.is_grant || precedes_grant,
             Rule::RepeatedGrantIsShort,
         )?;
-        let Some((_, holder)) = now.service.table().holder(token) else {
+        if holder.is_none() {
             return Ok(());
-        };
-        require(lease <= holder.ttl, Rule::LeaseIsWithinCommittedTtl)?;
+        }
         self.owe(
             now,
             token,
