@@ -53,7 +53,8 @@ fn group_config() -> Config {
         .locks(crate::witness())
         .max_ttl(LONG)
         .waiter_ttl(TIMEOUT)
-        .tune(|tuning| tuning.leave_wait(Duration::from_millis(200)))
+        // On a busy machine, a node that leaves sooner can end its group, and the next group waits for `max_ttl`.
+        .tune(|tuning| tuning.leave_wait(TIMEOUT / 6))
 }
 
 /// Returns settings with which a lock needs two of three nodes.
