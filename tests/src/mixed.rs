@@ -22,7 +22,7 @@ fn group_config() -> Config {
         .locks(crate::witness())
         .max_ttl(LONG)
         .waiter_ttl(TIMEOUT)
-        .tune(|tuning| tuning.leave_wait(Duration::from_millis(200)))
+        .tune(|tuning| tuning.leave_wait(TIMEOUT / 6))
 }
 
 /// A node in its own thread, on its own runtime.

@@ -414,4 +414,20 @@ mod tests {
         }
         assert!(exchanges.pushes.is_empty());
     }
+
+    #[test]
+    fn one_page_ends_exchange_when_records_are_equal() {
+        let mut bench = Bench::with_members(2 * RECORDS_PER_FRAME as u8);
+        let (mut exchanges, peers) = (Exchanges::default(), Peers::default());
+        // The same value plays both sides of the exchange.
+        bench.call(|cx| exchanges.pull(cx, id(1)));
+        let mut answer = |bench: &mut Bench| {
+            let frames = bench.take_frames(kind::DIGEST);
+            assert_eq!(frames.len(), 1);
+            let page = bench.call(|cx| exchanges.handle_digest(cx, &peers, id(1), &frames[0].1));
+            page.unwrap().map(|page| page.is_last)
+        };
+        assert_eq!(answer(&mut bench), None, "the request is no page");
+        assert_eq!(answer(&mut bench), Some(true));
+    }
 }

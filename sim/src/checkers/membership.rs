@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Tolerance for the time that leaving takes.
 const SLACK: Duration = Duration::from_secs(1);
 
-/// What the events of one process have told its application.
+/// The state that the events of one process have reported to its application.
 #[derive(Debug, Default)]
 struct Reported {
     members: BTreeMap<NodeId, Member>,

@@ -293,4 +293,19 @@ mod tests {
             assert!(peer.may_send_update(5), "a new commit index needs no credit");
         }
     }
+
+    #[test]
+    fn second_refusal_counts_only_after_next_round() {
+        let mut peer = Progress::new(5);
+        peer.on_match(5, 1);
+        peer.next = 100;
+        assert!(peer.on_refusal(5, 3));
+        peer.on_match(10, 1);
+        peer.next = 20;
+        peer.on_round(3);
+        assert!(!peer.on_refusal(10, 3), "the refusal may be a late one");
+        peer.on_round(4);
+        assert!(peer.on_refusal(10, 4));
+        assert_eq!(peer.next(), 11);
+    }
 }

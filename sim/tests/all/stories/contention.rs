@@ -125,7 +125,7 @@ fn one_request_is_granted_when_three_try_at_once() {
     });
 }
 
-/// Datagrams take so long that every request is retransmitted before its reply arrives. Each request is granted once,
+/// Datagrams are slow, so every request is retransmitted before its reply arrives. Each request is granted once,
 /// and no token is wasted. Two holders that wait for each other's lock both time out.
 #[test]
 fn request_is_granted_once_when_retransmitted() {
