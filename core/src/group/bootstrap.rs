@@ -218,6 +218,22 @@ mod tests {
     }
 
     #[test]
+    fn vote_binds_for_one_election_timeout() {
+        let (mut node, mut search) = (Tested::new(1, 3), Search::default());
+        search.on_vote_sent(NOW, replica(3));
+        let end = NOW + node.config.tuning.election_timeout;
+        for (now, is_free) in [(end - Duration::from_millis(1), false), (end, true)] {
+            let fresh = Announcement {
+                fresh: true,
+                ..announcement(2)
+            };
+            node.hear(now, fresh);
+            let view = view!(node.state, now, &node.config);
+            assert_eq!(search.would_vote_for(view, replica(2)), is_free);
+        }
+    }
+
+    #[test]
     fn candidate_without_votes_gives_others_the_next_chance() {
         let (mut node, mut search) = (Tested::new(1, 3), Search::default());
         let mut steps_at = |now| {
