@@ -177,3 +177,15 @@ fn invalid_record_is_read_rarely_when_another_node_leads() {
     let read_at = view.witness.known_at.unwrap() + spread(view, Duration::from_secs(1));
     assert_eq!(view.witness.plan(view, None, None), Some((read_at, Step::Read)));
 }
+
+#[test]
+fn answer_to_earlier_call_does_not_end_open_call() {
+    let mut calls = WitnessCalls::default();
+    calls.begin(Instant::ZERO, Step::Read, WitnessCall::Read);
+    let (earlier, _) = calls.take_call().unwrap();
+    assert!(calls.finish(earlier).is_some());
+    calls.begin(Instant::ZERO, Step::Check, WitnessCall::Check);
+    let (open, _) = calls.take_call().unwrap();
+    assert!(calls.finish(earlier).is_none());
+    assert!(calls.finish(open).is_some());
+}
