@@ -549,7 +549,8 @@ async fn shard_stays_and_pauses_a_second_when_its_work_returns(rt: Runtime) {
         let starts = Arc::clone(&starts);
         let work = move |_, _| {
             starts.lock().expect("no panic").push((node, rt.now()));
-            async {}
+            // If the work took no time, a missing pause would stop the simulated clock instead of failing the test.
+            async move { rt.sleep(Duration::from_millis(1)).await }
         };
         spawn_until_dropped(rt, nodes[node].shards("s", 1).run(work))
     };
