@@ -71,7 +71,7 @@ struct Case {
 
 /// The cluster before the fault.
 struct Cluster {
-    /// The settings of the leader.
+    /// The settings of the next process on the host of the leader.
     config: Config,
     leader: NodeIndex,
     follower: NodeIndex,
@@ -93,8 +93,13 @@ pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule, number: u8) {
     cluster.inject(sim, random);
     let config = &cluster.config;
     sim.heal();
-    // Silence from before the end of the fault can still remove a member.
-    sim.run_for(config.tuning.heartbeat_timeout);
+    // Silence from before the end of the fault can still remove a member, or let a call to the witness time out.
+    let witness_timeout = config.locks.witness_url().map(|_| config.max_ttl / 3);
+    sim.run_for(
+        witness_timeout
+            .unwrap_or_default()
+            .max(config.tuning.heartbeat_timeout),
+    );
     await_recovery(sim, config);
     sim.run_for(2 * config.tuning.heartbeat_timeout);
     check_holders(sim, config);
@@ -147,11 +152,7 @@ impl Cluster {
             kinds.push(Kind::LinksAreCut);
         }
         let max_ttl = self.config.max_ttl;
-        if self.has_witness()
-            && sim
-                .apps()
-                .all(|(index, _)| sim.config_of(index).max_ttl == max_ttl)
-        {
+        if self.has_witness() && max_ttls(sim).all(|other| other == max_ttl) {
             kinds.push(Kind::WitnessIsLost);
             // With a shorter mandate, the leader has no time to hand over.
             if max_ttl >= Duration::from_secs(10) {
@@ -383,11 +384,16 @@ fn draw_silence(host: Host, random: &mut Random) -> FaultKind {
     ])
 }
 
+/// Returns the `max_ttl` of each running process. A process keeps the value that it has started with.
+fn max_ttls(sim: &Sim<Users>) -> impl Iterator<Item = Duration> {
+    sim.apps()
+        .map(|(index, _)| sim.world().process(index).config.max_ttl)
+}
+
 /// Checks that no member has lost the lock that it took before the fault, and releases these locks.
 fn check_holders(sim: &mut Sim<Users>, config: &Config) {
     // Two thirds of a lease remain when it is renewed. With a witness, the `max_ttl` of each leader limits all leases.
-    let max_ttls = sim.apps().map(|(index, _)| sim.config_of(index).max_ttl);
-    let is_lease_short = max_ttls.fold(config.max_ttl, Duration::min) < 2 * pause_bound(config);
+    let is_lease_short = max_ttls(sim).fold(config.max_ttl, Duration::min) < 2 * pause_bound(config);
     let mut holders = members(sim);
     holders.retain(|&index| sim.app(index).probe.is_started());
     for index in holders {
