@@ -9,9 +9,10 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
-/// Notes SIGTERM and continues, writes its process id, and outlasts the timeout of a test.
-const WORK: &str =
-    "trap 'touch term' TERM; echo $$ > tmp; mv tmp pid; for i in $(seq 1000); do sleep 0.1; done";
+/// Notes SIGTERM and continues, writes its process id, and outlasts the timeout of a test. It counts its steps before
+/// it writes the id, because a signal would also end `seq`.
+const WORK: &str = "trap 'touch term' TERM; steps=$(seq 1000); echo $$ > tmp; mv tmp pid; \
+    for i in $steps; do sleep 0.1; done";
 
 /// A script that runs `sh work` under the lock `k`.
 struct Run {
