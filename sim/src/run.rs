@@ -11,7 +11,7 @@ use crate::fault::Host;
 use crate::observe::{Observer, Violation};
 use crate::program::Env;
 use crate::recovery::{
-    CHECK_INTERVAL, current_group, list_errors, lock_bound, recovery_bound, unmet_requirement,
+    CHECK_INTERVAL, current_group, group_bound, list_errors, lock_bound, recovery_bound, unmet_requirement,
 };
 use crate::report::{Report, drive, observed};
 use crate::schedule::{Schedule, Workload};
@@ -194,7 +194,12 @@ fn detection_bound(config: &Config) -> Duration {
 
 /// Runs until every member lists all others, and until a group is open. Returns the time until the lists were correct.
 pub fn await_recovery<A: App>(sim: &mut Sim<A>, config: &Config) -> Option<Duration> {
-    let recovered = recover(sim, recovery_bound(config))?;
+    // Without seeds, replicas whose record names no living process meet only at the takeover.
+    let bound = match config.locks.witness_url() {
+        Some(_) if config.seeds.is_empty() => group_bound(config),
+        _ => recovery_bound(config),
+    };
+    let recovered = recover(sim, bound)?;
     groups::recover(sim, config);
     Some(recovered)
 }

@@ -6,7 +6,7 @@
 
 mod outage;
 
-use super::{await_recovery, await_trials, content, groups};
+use super::{await_recovery, await_trials, content, detection_bound, groups};
 use crate::fault::{FaultKind, Host, HostSet, WitnessFault};
 use crate::frame::FrameType;
 use crate::random::Random;
@@ -93,13 +93,7 @@ pub(super) fn run(sim: &mut Sim<Users>, schedule: &Schedule, number: u8) {
     cluster.inject(sim, random);
     let config = &cluster.config;
     sim.heal();
-    // Silence from before the end of the fault can still remove a member, or let a call to the witness time out.
-    let witness_timeout = config.locks.witness_url().map(|_| config.max_ttl / 3);
-    sim.run_for(
-        witness_timeout
-            .unwrap_or_default()
-            .max(config.tuning.heartbeat_timeout),
-    );
+    sim.run_for(detection_bound(config));
     await_recovery(sim, config);
     sim.run_for(2 * config.tuning.heartbeat_timeout);
     check_holders(sim, config);
