@@ -520,8 +520,7 @@ impl Participant {
                 .flatten()
                 .filter(|&at| at > self.handled_at)
                 .min(),
-            self.witness
-                .poll_timeout(view, self.phase.leader(), self.leaving.as_ref()),
+            witness::poll_timeout(view, self.phase.leader(), self.leaving.as_ref()),
             self.client.poll_timeout(),
             self.leases_timeout(now),
             self.repair.poll_timeout().map(|at| at.max(now)),

@@ -1,6 +1,7 @@
 //! The steps of a participant with a witness: it sends the calls that are due, and handles their answers.
 
-use super::{OpenCall, Step, Transfer, may_join, patience, timeout};
+use super::call::{Call, patience, timeout};
+use super::{Step, Transfer, may_join, next_call};
 use crate::base::{Duration, GroupId, LockMode};
 use crate::event::{
     AbandonReason, ClusterEvent, CoordinatorLostReason, WitnessAnswer, WitnessCall, WitnessCallId,
@@ -37,10 +38,7 @@ impl Participant {
             self.locks.end_mandate();
         }
         self.founding.plan_takeover(view!(self, cx));
-        if self.witness.open.is_none()
-            && let Some((at, step)) =
-                self.witness
-                    .plan(view!(self, cx), self.phase.leader(), self.leaving.as_ref())
+        if let Some((at, step)) = next_call(view!(self, cx), self.phase.leader(), self.leaving.as_ref())
             && at <= cx.now
         {
             self.call_witness(cx, step);
@@ -53,17 +51,14 @@ impl Participant {
     /// Reports the open call when it is overdue, and gives it up after its timeout.
     fn check_open_call(&mut self, cx: &mut Context<'_>) {
         let no_answer = |limit: Duration| format!("no answer within {} ms", limit.as_millis());
-        let (patience, timeout) = (patience(cx.config), timeout(cx.config));
-        if let Some(open) = self.witness.open.take_if(|open| open.sent_at + timeout <= cx.now) {
-            self.on_witness_miss(cx, open, Some(&no_answer(timeout)));
-        } else if let Some(open) = &mut self.witness.open
-            && !open.is_overdue
-            && open.sent_at + patience <= cx.now
-        {
-            open.is_overdue = true;
+        if let Some(call) = self.witness.open.give_up_if_due(cx.now, cx.config) {
+            self.on_witness_miss(cx, call, Some(&no_answer(timeout(cx.config))));
+        } else if self.witness.open.becomes_overdue(cx.now, cx.config) {
             // An earlier error says more than the delay.
             if !self.witness.is_failing() {
-                self.witness.fail(cx.now, &no_answer(patience), false);
+                self.witness
+                    .failures
+                    .fail(cx.now, &no_answer(patience(cx.config)), false);
                 self.announce_failure(cx);
             }
             cx.stats.witness_failures += 1;
@@ -81,12 +76,11 @@ impl Participant {
     fn follow_leader(&mut self, cx: &mut Context<'_>) {
         let leader = newest_leader(view!(self, cx));
         if self.phase.leader().is_some() {
-            // A successor keeps the failure of the leader before it, until its own write is confirmed.
-            self.witness.has_leader_failed |= self.witness.misses > 0 && self.witness.is_failing();
+            self.witness.failures.on_leading();
         } else if let Some((_, renews)) = leader {
-            self.witness.has_leader_failed = !renews;
+            self.witness.failures.set_leader_failed(!renews);
             if renews {
-                self.witness.leader_renewed_at = cx.now;
+                self.witness.knowledge.on_leader_renewing(cx.now);
             }
         }
         if !self.locks.raft().is_eligible() {
@@ -110,7 +104,7 @@ impl Participant {
             } else {
                 WitnessCall::Read
             };
-            return self.witness.begin(cx.now, step, call);
+            return self.witness.open.begin(cx.now, step, call);
         };
         let signature = Signature {
             nonce: u128::from_be_bytes(self.rng.bytes()),
@@ -121,7 +115,7 @@ impl Participant {
         };
         if let Some(call) = self.locks.begin_write(cx.now, purpose, signature) {
             cx.stats.witness_writes += 1;
-            return self.witness.begin(cx.now, step, call);
+            return self.witness.open.begin(cx.now, step, call);
         }
         debug_assert_eq!(
             purpose,
@@ -149,22 +143,22 @@ impl Participant {
 
     /// Handles the answer to a call. `cx.now` was read after the answer had arrived.
     pub(crate) fn handle_witness(&mut self, cx: &mut Context<'_>, id: WitnessCallId, answer: WitnessAnswer) {
-        let Some(open) = self.witness.finish(id) else {
+        let Some(call) = self.witness.open.finish(id) else {
             return;
         };
-        match (open.step, answer) {
-            (Step::Read, WitnessAnswer::Read(text)) => self.on_witness_read(cx, open, text.as_deref()),
-            (Step::Check, WitnessAnswer::Checked) => self.witness.on_success(cx.now, open),
-            (Step::Write(_), WitnessAnswer::Swapped(true)) => self.on_write_confirmed(cx, open),
-            (Step::Write(_), WitnessAnswer::Swapped(false)) => self.on_witness_miss(cx, open, None),
-            (_, WitnessAnswer::Failed(error)) => self.on_witness_miss(cx, open, Some(&error)),
-            _ => self.on_witness_miss(cx, open, Some("the answer does not fit the call")),
+        match (call.step, answer) {
+            (Step::Read, WitnessAnswer::Read(text)) => self.on_witness_read(cx, call, text.as_deref()),
+            (Step::Check, WitnessAnswer::Checked) => self.witness.failures.on_success(call),
+            (Step::Write(_), WitnessAnswer::Swapped(true)) => self.on_write_confirmed(cx, call),
+            (Step::Write(_), WitnessAnswer::Swapped(false)) => self.on_witness_miss(cx, call, None),
+            (_, WitnessAnswer::Failed(error)) => self.on_witness_miss(cx, call, Some(&error)),
+            _ => self.on_witness_miss(cx, call, Some("the answer does not fit the call")),
         }
         self.handle_changes(cx);
         self.wake_now = true;
     }
 
-    fn on_witness_read(&mut self, cx: &mut Context<'_>, open: OpenCall, text: Option<&str>) {
+    fn on_witness_read(&mut self, cx: &mut Context<'_>, call: Call, text: Option<&str>) {
         let before = self.locks.witness().record().map(|record| record.nonce);
         let mut actions = Actions::default();
         let is_replaced = self.locks.on_witness_read(cx.now, text, &mut actions);
@@ -179,7 +173,13 @@ impl Participant {
         let will_write =
             view.locks.has_own_record() || view.locks.witness().is_empty() || may_take_over || may_promote;
         let in_record = view.locks.witness().record().and_then(|record| record.group);
-        self.witness.on_read(cx.now, open, has_changed, will_write);
+        if self.witness.knowledge.on_read(cx.now, call, has_changed) {
+            self.witness.failures.set_leader_failed(false);
+        }
+        if !will_write {
+            self.witness.failures.on_nothing_to_write();
+        }
+        self.witness.failures.on_success(call);
         let had_other_record = self.witness.has_other_record();
         self.witness
             .same_record
@@ -194,7 +194,7 @@ impl Participant {
         }
     }
 
-    fn on_write_confirmed(&mut self, cx: &mut Context<'_>, open: OpenCall) {
+    fn on_write_confirmed(&mut self, cx: &mut Context<'_>, call: Call) {
         let takes_over = self.locks.witness().is_taking_over();
         if takes_over {
             self.abandon(cx, AbandonReason::QuorumLost);
@@ -207,23 +207,24 @@ impl Participant {
         self.locks.confirm_write(cx.now, &mut actions);
         self.apply(cx, actions);
         let term = self.locks.raft().term();
-        if open.step == Step::Write(Purpose::Promote) && term > term_before {
+        if call.step == Step::Write(Purpose::Promote) && term > term_before {
             self.probation.record_failure(cx.now);
             cx.stats.promotions += 1;
             cx.emit(ClusterEvent::Promoted { term, reason });
         }
         cx.stats.groups_bootstrapped += u64::from(takes_over && self.locks.raft().group().is_some());
-        self.witness.on_success(cx.now, open);
+        self.witness.failures.on_success(call);
+        self.witness.knowledge.on_written(cx.now, call);
         if !is_known {
-            self.witness.known_at = None;
+            self.witness.knowledge.forget();
         }
     }
 
-    fn on_witness_miss(&mut self, cx: &mut Context<'_>, open: OpenCall, error: Option<&str>) {
+    fn on_witness_miss(&mut self, cx: &mut Context<'_>, call: Call, error: Option<&str>) {
         let was_failing = self.witness.is_failing();
         self.locks.give_up_write();
-        self.witness.on_miss(cx.now, open.step, error);
-        cx.stats.witness_failures += u64::from(self.witness.is_failing() && !open.is_overdue);
+        self.witness.on_miss(cx.now, call.step, error);
+        cx.stats.witness_failures += u64::from(self.witness.is_failing() && !call.is_overdue);
         if self.witness.is_failing() && !was_failing {
             self.announce_failure(cx);
         }

@@ -1,6 +1,7 @@
 //! The problems with the witness that a node reports.
 
-use super::{leader_mandate_left, rewritten_within, timeout, transfer};
+use super::call::timeout;
+use super::{leader_mandate_left, rewritten_within, transfer};
 use crate::base::{ConsensusProblem, Duration, LockMode};
 use crate::group::view::View;
 use crate::locks::WitnessRecord;
@@ -16,11 +17,11 @@ pub(in crate::group) fn error<'a>(view: &View<'a>) -> Option<&'a str> {
             "the record of this node does not name the group of its coordinator, so they use different records. \
              Restart this node with a URL that leads to the same record",
         )
-    } else if let Some(failure) = &view.witness.failure {
-        Some(&failure.error)
+    } else if let Some(error) = view.witness.failures.error() {
+        Some(error)
     } else if view.locks.witness().is_invalid() {
         Some("its record is not valid: delete the record, unless a later version of quorate has written it")
-    } else if leads && view.witness.known_at.is_some() && !view.locks.has_own_record() {
+    } else if leads && view.witness.knowledge.known_at().is_some() && !view.locks.has_own_record() {
         Some("the record of this group was deleted or replaced, or reads are stale")
     } else {
         None
@@ -29,7 +30,7 @@ pub(in crate::group) fn error<'a>(view: &View<'a>) -> Option<&'a str> {
 
 /// Returns whether the witness fails for this leader, or has failed for the leader before it.
 pub(in crate::group) fn is_troubled(view: &View<'_>) -> bool {
-    error(view).is_some() || view.witness.has_leader_failed
+    error(view).is_some() || view.witness.failures.has_leader_failed()
 }
 
 /// Returns the failure of the witness, for this node or for its leader.
@@ -41,7 +42,7 @@ pub(in crate::group) fn failure(view: &View<'_>) -> Option<ConsensusProblem> {
         (Some(_), _) if !is_troubled(view) => return None,
         (Some(left), _) => (own.unwrap_or(LEADER_FAILS), Some(left)),
         (None, Some(left)) => (own.unwrap_or(LEADER_FAILS), Some(left)),
-        (None, None) if view.witness.has_leader_failed && !view.has_sighting() => {
+        (None, None) if view.witness.failures.has_leader_failed() && !view.has_sighting() => {
             (own.unwrap_or(LEADER_FAILS), Some(Duration::ZERO))
         }
         (None, None) if view.is_served() => (own?, None),
@@ -56,7 +57,7 @@ pub(in crate::group) fn failure(view: &View<'_>) -> Option<ConsensusProblem> {
 pub(in crate::group) fn has_outage(view: &View<'_>) -> bool {
     if view.raft.leadership().is_some() {
         // The other replicas need some time to try the witness.
-        let has_waited = view.now - view.witness.elected_at >= timeout(view.config);
+        let has_waited = view.now - view.witness.knowledge.elected_at() >= timeout(view.config);
         return has_waited
             && transfer::is_mandate_short(view)
             && error(view).is_some()
@@ -72,7 +73,9 @@ pub(in crate::group) fn has_outage(view: &View<'_>) -> bool {
 /// Returns the problem of a node that hears of no leader, if a leader keeps rewriting the record.
 pub(in crate::group) fn unreachable_leader(view: &View<'_>) -> Option<ConsensusProblem> {
     let record = view.locks.witness().record()?;
-    if view.now - view.witness.changed_at? >= rewritten_within(record.hold) || record.group.is_none() {
+    if view.now - view.witness.knowledge.changed_at()? >= rewritten_within(record.hold)
+        || record.group.is_none()
+    {
         return None;
     }
     let own_name = WitnessRecord::printable(&view.config.cluster_name);

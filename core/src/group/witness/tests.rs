@@ -3,7 +3,7 @@ use super::super::view::view;
 use super::*;
 use crate::base::Locks;
 use crate::event::WitnessAnswer;
-use alloc::string::ToString as _;
+use alloc::string::{String, ToString as _};
 use alloc::vec::Vec;
 
 /// A lone node with a `max_ttl` of 10 s, and its witness.
@@ -145,24 +145,6 @@ fn last_leader_releases_record_before_it_leaves() {
 }
 
 #[test]
-fn record_counts_as_rewritten_only_when_two_close_reads_differ() {
-    for (pause, has_changed, is_rewritten) in [(1, true, true), (1, false, false), (3, true, false)] {
-        let mut calls = WitnessCalls::default();
-        let read = |sent_at| OpenCall {
-            id: WitnessCallId(0),
-            step: Step::Read,
-            sent_at,
-            is_overdue: false,
-        };
-        calls.on_read(Instant::ZERO, read(Instant::ZERO), false, false);
-        // A slow answer does not count as a pause.
-        let sent_at = Instant::ZERO + READ_INTERVAL * pause;
-        calls.on_read(sent_at + READ_INTERVAL * 5, read(sent_at), has_changed, false);
-        assert_eq!(calls.changed_at.is_some(), is_rewritten, "{pause} {has_changed}");
-    }
-}
-
-#[test]
 fn invalid_record_is_read_rarely_when_another_node_leads() {
     let mut alone = Alone::new();
     alone.record = Some("not a record".into());
@@ -173,19 +155,8 @@ fn invalid_record_is_read_rarely_when_another_node_leads() {
         state.on_sighting(cx, sighting, Duration::ZERO)
     });
     let view = view!(alone.node.state, alone.now, &alone.node.config);
-    assert!(!needs_record(view));
-    let read_at = view.witness.known_at.unwrap() + spread(view, Duration::from_secs(1));
-    assert_eq!(view.witness.plan(view, None, None), Some((read_at, Step::Read)));
-}
-
-#[test]
-fn answer_to_earlier_call_does_not_end_open_call() {
-    let mut calls = WitnessCalls::default();
-    calls.begin(Instant::ZERO, Step::Read, WitnessCall::Read);
-    let (earlier, _) = calls.take_call().unwrap();
-    assert!(calls.finish(earlier).is_some());
-    calls.begin(Instant::ZERO, Step::Check, WitnessCall::Check);
-    let (open, _) = calls.take_call().unwrap();
-    assert!(calls.finish(earlier).is_none());
-    assert!(calls.finish(open).is_some());
+    let (at, step) = next_call(view, None, None).unwrap();
+    let pause = at - view.witness.knowledge.known_at().unwrap();
+    // The routine interval is 1 s, and this node adds a little to it. A node without a leader adds nothing.
+    assert!(step == Step::Read && pause.as_micros() == 1_000_976, "{pause:?}");
 }

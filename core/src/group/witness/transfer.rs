@@ -3,7 +3,7 @@
 //! The successor inherits the rest of the mandate. So a handover costs no lock, even if the successor cannot write
 //! either.
 
-use super::{MAX_MISSES, READ_INTERVAL, can_stand_by, error};
+use super::{READ_INTERVAL, can_stand_by, error};
 use crate::base::{Instant, RaftId};
 use crate::group::leader::Leader;
 use crate::group::leaving;
@@ -16,14 +16,18 @@ const REST: u32 = 4;
 /// Returns whether this node could keep a mandate if it led, as far as it can tell.
 pub(in crate::group) fn could_lead(view: &View<'_>) -> bool {
     let calls = view.witness;
-    let has_just_read = calls.known_at.is_some_and(|at| view.now - at < READ_INTERVAL * 2);
+    let has_just_read = calls
+        .knowledge
+        .known_at()
+        .is_some_and(|at| view.now - at < READ_INTERVAL * 2);
     // If commits hang, the checks of all replicas succeed and their writes fail. Each replica then leads once in
     // `max_ttl`.
     let has_tried = calls
-        .write_failed_at
+        .failures
+        .write_failed_at()
         .is_some_and(|at| view.now - at < view.config.max_ttl);
     // A standby reads all the time, so its last read may be from before an outage that hits both seats.
-    let is_outdated = view.raft.other_seat().is_some() && calls.known_at <= Some(calls.leader_renewed_at);
+    let is_outdated = view.raft.other_seat().is_some() && !calls.knowledge.is_newer_than_renewal();
     can_stand_by(view) && has_just_read && !has_tried && !is_outdated
 }
 
@@ -37,7 +41,7 @@ pub(super) fn is_mandate_short(view: &View<'_>) -> bool {
 pub(in crate::group) fn yields(view: &View<'_>) -> bool {
     view.raft.leadership().is_some()
         && error(view).is_some()
-        && (view.witness.misses >= MAX_MISSES || is_mandate_short(view))
+        && (view.witness.failures.has_many_misses() || is_mandate_short(view))
         && view
             .voters()
             .any(|voter| voter.reaches_witness && voter.stays() && voter.group() == view.raft.group())

@@ -1,0 +1,109 @@
+//! The one call to the witness that a node has open.
+
+use super::plan::Step;
+use crate::base::{Config, Duration, Instant};
+use crate::event::{WitnessCall, WitnessCallId};
+
+/// Minimum time that a call waits for its answer.
+const MIN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Returns the time after which a call is given up. A mandate lasts for that call, and for a read and a write after it.
+pub(super) fn timeout(config: &Config) -> Duration {
+    (config.max_ttl / 3).max(MIN_TIMEOUT)
+}
+
+/// Returns the time after which a call is reported as a failure, although it goes on.
+pub(super) fn patience(config: &Config) -> Duration {
+    (config.max_ttl / 5).max(MIN_TIMEOUT * 3 / 5)
+}
+
+/// A call that was sent.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Call {
+    pub(super) step: Step,
+    pub(super) sent_at: Instant,
+    /// Whether the call has taken longer than [`patience`].
+    pub(super) is_overdue: bool,
+}
+
+/// The call that waits for its answer, if there is one.
+#[derive(Debug, Default)]
+pub(super) struct OpenCall {
+    /// Number of calls so far, which is the id of the last call.
+    count: u64,
+    call: Option<Call>,
+    /// The request, until the driver has taken it.
+    unsent: Option<WitnessCall>,
+}
+
+impl OpenCall {
+    pub(super) fn step(&self) -> Option<Step> {
+        self.call.map(|call| call.step)
+    }
+
+    pub(super) fn begin(&mut self, now: Instant, step: Step, request: WitnessCall) {
+        debug_assert!(self.call.is_none(), "one call is open at a time");
+        self.count += 1;
+        self.call = Some(Call {
+            step,
+            sent_at: now,
+            is_overdue: false,
+        });
+        self.unsent = Some(request);
+    }
+
+    /// Returns the request once, unless the call has ended before.
+    pub(super) fn take_request(&mut self) -> Option<(WitnessCallId, WitnessCall)> {
+        let request = self.unsent.take()?;
+        self.call.map(|_| (WitnessCallId(self.count), request))
+    }
+
+    /// **SAFETY (swap)** Ends the call if it has this id. The answer to a call that was given up counts for nothing.
+    pub(super) fn finish(&mut self, id: WitnessCallId) -> Option<Call> {
+        self.call.take_if(|_| id.0 == self.count)
+    }
+
+    /// Ends the call if it has taken its [`timeout`].
+    pub(super) fn give_up_if_due(&mut self, now: Instant, config: &Config) -> Option<Call> {
+        self.call.take_if(|call| call.sent_at + timeout(config) <= now)
+    }
+
+    /// Returns `true` once, when the call has taken longer than [`patience`].
+    pub(super) fn becomes_overdue(&mut self, now: Instant, config: &Config) -> bool {
+        match &mut self.call {
+            Some(call) if !call.is_overdue && call.sent_at + patience(config) <= now => {
+                call.is_overdue = true;
+                true
+            }
+            _ => false,
+        }
+    }
+
+    /// Returns when the call becomes overdue, or is given up.
+    pub(super) fn poll_timeout(&self, config: &Config) -> Option<Instant> {
+        let call = self.call?;
+        let limit = if call.is_overdue {
+            timeout(config)
+        } else {
+            patience(config)
+        };
+        Some(call.sent_at + limit)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn answer_to_earlier_call_does_not_end_open_call() {
+        let mut open = OpenCall::default();
+        open.begin(Instant::ZERO, Step::Read, WitnessCall::Read);
+        let (earlier, _) = open.take_request().unwrap();
+        assert!(open.finish(earlier).is_some());
+        open.begin(Instant::ZERO, Step::Check, WitnessCall::Check);
+        let (later, _) = open.take_request().unwrap();
+        assert!(open.finish(earlier).is_none());
+        assert!(open.finish(later).is_some());
+    }
+}

@@ -1,0 +1,104 @@
+//! Finds the role of a node towards the witness, and the other facts of its [plan](super::plan).
+
+use super::plan::{Departure, Doubt, Facts, Pace, Renewal, Role};
+use super::{can_stand_by, error, is_released, leader_mandate_left};
+use crate::base::LockMode;
+use crate::group::leader::Leader;
+use crate::group::leaving::Leaving;
+use crate::group::sightings::max_age;
+use crate::group::standby::{self, Watch};
+use crate::group::view::View;
+use crate::locks::Purpose;
+
+/// Returns the facts, or `None` if this node has no use for the witness.
+pub(super) fn gather(view: &View<'_>, leader: Option<&Leader>, leaving: Option<&Leaving>) -> Option<Facts> {
+    if view.mode() != LockMode::Witness {
+        return None;
+    }
+    let (witness, offset) = (view.witness, view.raft.id().node.to_bytes()[0]);
+    // A promotion just before the departure would depose a leader that may be alive.
+    let watch = if leaving.is_some_and(Leaving::is_done) {
+        None
+    } else {
+        Watch::of(view)
+    };
+    Some(Facts {
+        now: view.now,
+        pace: Pace::new(view.config, view.peers.members().len(), offset),
+        role: role(view, leader)?,
+        known_at: witness.knowledge.known_at(),
+        is_empty: view.locks.witness().is_empty(),
+        may_write: witness.failures.may_write(),
+        may_take_over: view.takeover_at.is_some_and(|at| at <= view.now),
+        misses: witness.failures.misses(),
+        departure: leaving.and_then(|leaving| departure(view, leaving)),
+        watch,
+    })
+}
+
+fn role(view: &View<'_>, leader: Option<&Leader>) -> Option<Role> {
+    if view.raft.leadership().is_some() {
+        let renewal = renewal(view, leader);
+        Some(Role::Leader { renewal })
+    } else if !view.raft.is_eligible() {
+        // An observer needs the record only to find the cluster.
+        if view.is_leaving || !view.config.seeds.is_empty() || view.is_served() {
+            return None;
+        }
+        let unchanged_since = view.locks.witness().arrived().unwrap_or(view.started);
+        Some(Role::Observer { unchanged_since })
+    } else if may_have_to_lead(view) {
+        let is_seated = view.raft.is_seated();
+        Some(Role::Seeker { is_seated })
+    } else {
+        Some(Role::Follower { doubt: doubt(view) })
+    }
+}
+
+fn renewal(view: &View<'_>, leader: Option<&Leader>) -> Option<Renewal> {
+    if !view.locks.has_own_record() || standby::needs_own_name(view) {
+        return None;
+    }
+    let standby = leader.and_then(Leader::standby);
+    let can_wait = view.locks.has_mandate(view.now) && view.locks.has_confirmed_standby(standby);
+    Some(Renewal {
+        purpose: standby.map_or(Purpose::Renew, |_| Purpose::NameStandby),
+        written_at: if can_wait {
+            view.witness.knowledge.written_at()
+        } else {
+            None
+        },
+        has_unwritten_runs: view.locks.has_unwritten_runs(),
+    })
+}
+
+/// Returns whether a voter may have to take over, or has a log while the witness fails for its leader.
+fn may_have_to_lead(view: &View<'_>) -> bool {
+    // The wait for a takeover counts from the first read, so the reads begin before the last sighting has expired.
+    let is_silent = view.monitor.time_without_sighting(view.now) >= max_age(view.config) / 2;
+    let may_succeed = view.raft.group().is_some() && leader_mandate_left(view).is_some();
+    !view.is_leaving && view.takes_part() && (is_silent || !view.is_served() || may_succeed)
+}
+
+fn doubt(view: &View<'_>) -> Option<Doubt> {
+    let (witness, has_log) = (view.witness, view.raft.group().is_some());
+    if let Some(since) = witness.same_record.awaited_since() {
+        // The first read cannot wait for its turn if readiness depends on it, or if this node may become the standby.
+        // A read that was sent before this node heard of the leader may have missed the write of that leader.
+        let is_urgent = witness.knowledge.read_sent_at() < since && (!witness.has_joined || has_log);
+        return Some(Doubt { since, is_urgent });
+    }
+    // After a stale read, only a further read lets a learner become the standby.
+    let is_outdated = has_log && !can_stand_by(view);
+    (is_outdated || error(view).is_some()).then(Doubt::default)
+}
+
+fn departure(view: &View<'_>, leaving: &Leaving) -> Option<Departure> {
+    if leaving.closes() && !is_released(view) && view.locks.may_release_witness() {
+        Some(Departure::LastWrite(Purpose::Release))
+    } else if leaving.closes() || leaving.hands_over() {
+        Some(Departure::Silent)
+    } else {
+        None
+    }
+}
