@@ -112,7 +112,7 @@ pub(super) struct Flight {
     /// Whether the follower has acknowledged a message of this flight. Until then, it may lack messages that were
     /// given up, and only Raft can repeat those.
     has_ack: bool,
-    /// Number of probes since the last acknowledgement.
+    /// Number of probes since the last acknowledgement that has ended the backoff.
     probes: u32,
     /// When the next message counts as lost, or a lost one may be sent.
     repair_at: Option<Instant>,
@@ -140,8 +140,10 @@ impl Flight {
         let Some((start, end)) = content(&envelope.message) else {
             return;
         };
-        if self.sent.back().is_none_or(|last| last.end != start) {
+        if self.sent.back().is_some_and(|last| last.end != start) {
             self.clear();
+        }
+        if self.sent.is_empty() {
             self.progress_at = now;
         }
         let bytes = envelope.message.wire_len() + OVERHEAD;
@@ -187,6 +189,7 @@ impl Flight {
 
     /// Records that a message has arrived. `is_answered` is whether the follower's reply is for this very message.
     fn on_arrival(&mut self, now: Instant, index: usize, is_answered: bool) {
+        let is_alone = self.sent.len() == 1;
         let Some(sent) = self.sent.get_mut(index) else {
             return;
         };
@@ -195,7 +198,11 @@ impl Flight {
             State::Lost => {}
             State::InFlight => self.congestion.on_acked(now, sent.sent_at, sent.bytes),
         }
-        self.probes = 0;
+        // If each message is alone and times out too early, only a longer timeout gives a true sample. So the next
+        // message inherits the backoff (Karn's algorithm, RFC 6298, section 5).
+        if !(is_alone && sent.retransmitted) {
+            self.probes = 0;
+        }
         let rtt = now - sent.sent_at;
         // A retransmitted message shows only a lower bound of the round trip. That counts if it is above the estimate:
         // on a path that has become much slower, each message times out and there are no other samples.

@@ -40,15 +40,20 @@ fn follower_catches_up_soon_after_short_outage() {
 
 #[test]
 fn entries_are_sent_once_after_link_becomes_slower() {
-    let (mut sim, leader, _) = two_voters(1);
-    let [fast, slow] = [ms(1), ms(15)].map(|delay| {
-        sim.set_link(Link::default().delay(delay, delay));
-        request_locks(&mut sim, leader, 20, ms(50));
-        let before = sim.node_of(leader).stats().bytes_sent;
-        request_locks(&mut sim, leader, 100, ms(50));
-        sim.node_of(leader).stats().bytes_sent - before
-    });
-    assert!(slow < fast * 11 / 10, "{slow} bytes in place of {fast}");
+    for seed in 0..6 {
+        let (mut sim, leader, _) = two_voters(seed);
+        let [fast, slow] = [ms(1), ms(15)].map(|delay| {
+            sim.set_link(Link::default().delay(delay, delay));
+            request_locks(&mut sim, leader, 20, ms(50));
+            let before = sim.node_of(leader).stats().bytes_sent;
+            request_locks(&mut sim, leader, 100, ms(50));
+            sim.node_of(leader).stats().bytes_sent - before
+        });
+        assert!(
+            slow < fast * 11 / 10,
+            "seed {seed}: {slow} bytes in place of {fast}"
+        );
+    }
 }
 
 #[test]
