@@ -41,6 +41,45 @@ tests:
             exp_annotations:
               summary: "The witness fails for alpha. Repair it, or all locks can be lost."
 
+  - name: a copy of the record is reported at once
+    interval: 1m
+    input_series:
+      - { series: 'quorate_witness_copied{job="quorate", instance="alpha"}', values: 0 0 1 }
+    alert_rule_test:
+      - { alertname: QuorateWitnessCopied, eval_time: 1m }
+      - alertname: QuorateWitnessCopied
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, severity: critical }
+            exp_annotations:
+              summary: "Another process uses a copy of the record of alpha. `quorate check` has its address."
+
+  - name: a full witness is reported at once
+    interval: 1m
+    input_series:
+      - { series: 'quorate_witness_full{job="quorate", instance="alpha"}', values: 0 0 1 }
+    alert_rule_test:
+      - { alertname: QuorateWitnessFull, eval_time: 1m }
+      - alertname: QuorateWitnessFull
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, severity: warning }
+            exp_annotations:
+              summary: "Some jobs of alpha do not fit into the witness. Use fewer or shorter keys."
+
+  - name: the wait of a new standby is no alert
+    interval: 1m
+    input_series:
+      - { series: 'quorate_lacks_standby{job="quorate", instance="alpha"}', values: 0 1 1 0 1 1 1 }
+    alert_rule_test:
+      - { alertname: QuorateNoStandby, eval_time: 2m }
+      - alertname: QuorateNoStandby
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: alpha, severity: warning }
+            exp_annotations:
+              summary: "alpha sees two replicas and no standby. A crash of the coordinator costs all locks."
+
   - name: surplus voters are reported at once
     interval: 1m
     input_series:

@@ -24,6 +24,26 @@ groups:
         annotations:
           summary: "The witness fails for {{ $labels.instance }}. Repair it, or all locks can be lost."
 
+      - alert: QuorateWitnessCopied
+        expr: quorate_witness_copied == 1
+        labels: { severity: critical }
+        annotations:
+          summary: "Another process uses a copy of the record of {{ $labels.instance }}. `quorate check` has its address."
+
+      - alert: QuorateWitnessFull
+        expr: quorate_witness_full == 1
+        labels: { severity: warning }
+        annotations:
+          summary: "Some jobs of {{ $labels.instance }} do not fit into the witness. Use fewer or shorter keys."
+
+      # After failures, a replica waits for up to a minute before it becomes the standby.
+      - alert: QuorateNoStandby
+        expr: quorate_lacks_standby == 1
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} sees two replicas and no standby. A crash of the coordinator costs all locks."
+
       - alert: QuorateSurplusVoters
         expr: quorate_surplus_voters > 0
         labels: { severity: critical }

@@ -6,7 +6,7 @@
 //! #[tokio::main]
 //! async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //!     let key = SecretKey::parse(&std::fs::read_to_string("/etc/orders/key")?)?;
-//!     let config = Config::default().key(key).locks(Locks::witness("postgres://db/shop"));
+//!     let config = Config::default().key(key).locks(Locks::witness("postgres://db/shop?row=orders"));
 //!     let cluster = quorate::start(config).await?;
 //!
 //!     let guard = cluster.lock("orders/export").acquire().await?;

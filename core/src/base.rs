@@ -9,6 +9,7 @@ mod histogram;
 mod id;
 mod id_map;
 mod path;
+mod record_version;
 mod rising;
 mod rtt;
 #[cfg(feature = "serde")]
@@ -37,6 +38,7 @@ pub use usage::{Usage, UsageRow};
 pub(crate) use addr::{canonical, is_shareable};
 pub(crate) use congestion::Congestion;
 pub(crate) use id_map::{Id, IdMap};
+pub(crate) use record_version::RecordVersion;
 pub(crate) use rtt::{ACK_DELAY, Rtt};
 pub(crate) use time::earliest;
 pub(crate) use timers::Timers;

@@ -9,13 +9,11 @@ mod tests;
 mod virtual_seeds;
 
 use crate::base::{
-    Config, Duration, GroupId, Instant, LockMode, NodeId, NotReady, Seed, Usage, canonical, earliest,
-    is_shareable,
+    Config, Duration, Instant, LockMode, NodeId, NotReady, Seed, Usage, canonical, earliest, is_shareable,
 };
 use crate::crypto::Rng;
 use crate::event::{ClusterEvent, ResolveId, ResolveRequest};
 use crate::outbox::Context;
-use crate::raft::Term;
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -70,20 +68,10 @@ enum Contact {
     Own(Instant),
 }
 
-/// The node that has last written the record of the witness. Its address is dialled like a seed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Writer {
-    pub(crate) addr: SocketAddr,
-    /// With another group or term, another process may have the address.
-    pub(crate) group: Option<GroupId>,
-    pub(crate) term: Term,
-}
-
 /// Seeds, their addresses, and when to resolve and dial them.
 #[derive(Debug)]
 pub(crate) struct Discovery {
     sources: Vec<Source>,
-    writer: Option<Writer>,
     virtual_seeds: VirtualSeeds,
     contacts: BTreeMap<SocketAddr, Contact>,
     requests: VecDeque<ResolveRequest>,
@@ -123,7 +111,6 @@ impl Discovery {
         };
         let mut this = Self {
             sources: seeds.into_iter().map(source).collect(),
-            writer: None,
             virtual_seeds: VirtualSeeds::default(),
             contacts: BTreeMap::new(),
             requests: VecDeque::new(),
@@ -193,35 +180,13 @@ impl Discovery {
         }
     }
 
-    /// Sets the writer of the record, while this node hears no leader. Each new writer is dialled at once.
-    pub(crate) fn set_writer(&mut self, config: &Config, now: Instant, writer: Option<Writer>) {
-        let before = core::mem::replace(&mut self.writer, writer);
-        if before == writer {
-            return;
-        }
-        // Only the present writer may exceed the limit. An earlier writer would stay if a seed names its address.
-        if let Some(Writer { addr, .. }) = before
-            && self.contacts.len() > config.tuning.max_candidates
-        {
-            self.contacts.remove(&addr);
-        }
-        if let Some(Writer { addr, .. }) = writer
-            && self.contacts.insert(addr, Contact::Dialing) != Some(Contact::Dialing)
-        {
-            self.dials.push_back(addr);
-        }
-        self.dial_new(config, now);
-    }
-
     /// Dials every address of a seed that was not dialled before.
     fn dial_new(&mut self, config: &Config, now: Instant) {
         // Drop addresses that are no longer in an answer. This bounds the map by the size of the answers.
-        let named = |addr: &SocketAddr| {
-            self.writer.is_some_and(|writer| writer.addr == *addr) || is_named(&self.sources, addr)
-        };
+        let named = |addr: &SocketAddr| is_named(&self.sources, addr);
         self.contacts
             .retain(|addr, contact| named(addr) && !matches!(contact, Contact::Own(until) if *until <= now));
-        self.virtual_seeds.retain(|addr| is_named(&self.sources, addr));
+        self.virtual_seeds.retain(named);
         for addr in self.sources.iter().flat_map(|source| &source.addrs) {
             if self.contacts.len() >= config.tuning.max_candidates {
                 break;
@@ -399,9 +364,8 @@ impl Discovery {
 
     /// Returns whether the seeds name an address at which no node answers.
     pub(crate) fn has_silent_seed(&self) -> bool {
-        let mut contacts = self.contacts.iter();
-        contacts
-            .any(|(addr, contact)| matches!(contact, Contact::Silent { .. }) && is_named(&self.sources, addr))
+        let mut contacts = self.contacts.values();
+        contacts.any(|contact| matches!(contact, Contact::Silent { .. }))
     }
 
     /// Returns why the seeds lead to no member, if a reason is known.
@@ -466,8 +430,7 @@ impl Discovery {
         usage.row(
             "seed addresses",
             self.contacts.len(),
-            // The writer of the record always has room.
-            config.tuning.max_candidates + 1,
+            config.tuning.max_candidates,
         );
         usage.row("worst addresses of a seed", answer.unwrap_or(0), MAX_ANSWER);
     }

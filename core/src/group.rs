@@ -41,7 +41,6 @@ use crate::base::{
     Config, ConsensusStatus, DropReason, Duration, Instant, LockMode, NodeId, Role, Usage, WallTime,
 };
 use crate::crypto::{Rng, Stream};
-use crate::discovery::Writer;
 use crate::event::{LeaveReason, WitnessCall, WitnessCallId};
 use crate::locks::{Actions, Client, DepartedOwners, LockLimits, Service, is_readable};
 use crate::outbox::{BadFrame, Context};
@@ -123,8 +122,8 @@ pub(crate) struct Participant {
     reports: Reports,
     witness: WitnessCalls,
     probation: Probation,
-    /// The address for the record of the witness, unless `advertise` is set.
-    local_addr: Option<SocketAddr>,
+    /// The addresses for the record of the witness, unless `advertise` is set.
+    local_addrs: Vec<SocketAddr>,
     leaving: Option<Leaving>,
     /// State of the replica at the last call of `handle_changes`. The next five fields belong to that state.
     last_state: ReplicaState,
@@ -179,7 +178,7 @@ impl Participant {
             reports: Reports::default(),
             witness: WitnessCalls::default(),
             probation: Probation::default(),
-            local_addr: None,
+            local_addrs: Vec::new(),
             leaving: None,
             last_state: ReplicaState::default(),
             monitor: Monitor::without_group(now),
@@ -205,10 +204,6 @@ impl Participant {
         self.locks.set_wall(now, wall);
     }
 
-    pub(crate) const fn set_local_addr(&mut self, addr: SocketAddr) {
-        self.local_addr = Some(addr);
-    }
-
     /// Handles the opening of a session with a peer.
     pub(crate) fn peer_up(&mut self, cx: &mut Context<'_>, id: NodeId, role: Role) {
         self.peers.session_opened(id, role);
@@ -227,6 +222,11 @@ impl Participant {
         self.peers.member_joined(id, role);
         self.monitor.record_return(id);
         self.departed_owners.remove(id);
+    }
+
+    /// Records the address at which this node reaches a member.
+    pub(crate) fn set_member_addr(&mut self, id: NodeId, addr: SocketAddr) {
+        self.peers.set_addr(id, addr);
     }
 
     /// Handles the departure of a member.
@@ -327,6 +327,12 @@ impl Participant {
             if sighting.leader == from && announce::is_unknown_to_leader(view!(self, cx), from.node) {
                 self.announce_to(cx, [from.node]);
             }
+        }
+        self.hear_version(cx, announcement.version);
+        if announcement.has_copy
+            && let Some(addr) = self.peers.voter_addr(from.node)
+        {
+            self.hear_of_copy(cx, addr);
         }
         self.wake_now |= announcement.has_outage && self.witness.hear_of_outage();
         self.wake_now |= self.peers.record(cx, self.locks.wall(cx.now), announcement);
@@ -453,6 +459,7 @@ impl Participant {
                 None => Monitor::without_group(cx.now),
             };
             self.founding = Founding::new(cx.config.locks.mode());
+            self.follow_versions(cx);
             self.restart_election_timer(cx);
         }
         if !state.has_phase_of(&before) {
@@ -508,7 +515,7 @@ impl Participant {
         // These instants stay after they have passed, if something else prevents a new group.
         let replace_at = [
             self.founding.poll_timeout(),
-            self.locks.takeover_at().filter(|_| !view.is_served()),
+            witness::wait_ends_at(view).filter(|_| !view.is_served()),
         ];
         let deadlines = [
             phase,
@@ -571,18 +578,6 @@ impl Participant {
             Founding::Witness { .. } => self.witness.has_joined() || !raft.is_eligible(),
             _ => status::is_settled(raft, &self.peers),
         }
-    }
-
-    /// Returns the writer of the record, if this node hears no leader and should dial that writer.
-    pub(crate) fn writer_to_dial(&self, now: Instant, config: &Config) -> Option<Writer> {
-        let record = self.locks.witness().record()?;
-        let addr = record.addr?;
-        let is_own = Some(addr) == config.advertise.or(self.local_addr);
-        (!is_own && !record.hold.is_zero() && !self.is_served(now, config)).then_some(Writer {
-            addr,
-            group: record.group,
-            term: record.term,
-        })
     }
 
     /// Returns the status. `describe` returns the name and the address of a member.

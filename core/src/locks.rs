@@ -39,6 +39,7 @@ pub use lease::Leases;
 pub use limits::LockLimits;
 pub(crate) use limits::{MAX_LIST, MAX_REPLICAS_PER_NODE};
 pub use list::{LockCursor, LockFilter, LockPage, LockRow, matches_pattern};
+pub(crate) use mandate::MAX_WRITER_ADDRS;
 pub use mandate::{Purpose, Signature, WitnessRecord, WitnessState};
 pub use numbers::{LockId, RequestNumber, SentAt, Token};
 pub use outcome::{LockEvent, LostReason};

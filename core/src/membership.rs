@@ -11,6 +11,7 @@ mod contact;
 mod details;
 mod detector;
 mod exchange;
+mod full_size;
 mod gossip;
 mod heal;
 mod indirect;
@@ -36,6 +37,7 @@ use core::net::SocketAddr;
 use details::MissingDetails;
 use detector::Detector;
 use exchange::Exchanges;
+use full_size::FullSize;
 use gossip::Gossip;
 use heal::Lost;
 use leave::Leave;
@@ -78,6 +80,7 @@ pub(crate) struct Membership {
     exchanges: Exchanges,
     details: MissingDetails,
     lost: Lost,
+    full_size: FullSize,
     leave: Leave,
     /// Processes in quarantine. The session layer limits their number.
     quarantined: BTreeSet<NodeId>,
@@ -110,6 +113,7 @@ impl Membership {
             exchanges: Exchanges::default(),
             details: MissingDetails::default(),
             lost: Lost::default(),
+            full_size: FullSize::default(),
             leave: Leave::NotStarted,
             quarantined: BTreeSet::new(),
             timers: Timers::default(),
@@ -132,6 +136,7 @@ impl Membership {
         self.check_isolation(cx);
         let scope = lend!(self, cx);
         match kind {
+            kind::HEARTBEAT if self.full_size.handle_heartbeat(scope, from, body) => {}
             kind::HEARTBEAT => {
                 let verdict = self.detector.handle_heartbeat(scope, from, body)?;
                 self.apply_verdict(cx, verdict);
@@ -187,6 +192,15 @@ impl Membership {
                 break;
             };
             self.handle_timer(cx, timer, late);
+        }
+        // This needs no timer of its own, because heartbeats or probes wake each node that has members.
+        if !self.leave.has_started() {
+            let (now, config) = (cx.now, cx.config);
+            let answers = |id| {
+                let contact = self.detector.contact(id);
+                self.peers.contains(id) && contact.is_some_and(|contact| contact.is_responsive(now, config))
+            };
+            self.full_size.send_due(lend!(self, cx), answers);
         }
     }
 
@@ -248,6 +262,12 @@ impl Membership {
         if due.is_some_and(|at| soon.contains(&at)) {
             self.detector.send_heartbeats(lend!(self, cx), &mut self.peers);
         }
+    }
+
+    /// Returns the addresses of the members whose path loses datagrams of full size.
+    pub(crate) fn narrow_paths(&self) -> impl Iterator<Item = SocketAddr> {
+        let members = self.full_size.narrow_paths().filter_map(|id| self.get(id));
+        members.map(|member| member.addr)
     }
 
     /// Probes a member at once, and asks the `helpers` to do the same. A missing answer has no effect on the member.

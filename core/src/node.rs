@@ -19,7 +19,7 @@ use crate::group::Participant;
 use crate::membership::Membership;
 use crate::messaging::Messaging;
 use crate::outbox::{Context, Outbox};
-use crate::session::{Opened, Sessions};
+use crate::session::{Opened, Received, Sessions};
 use crate::wire::{Frame, Frames, kind};
 use alloc::boxed::Box;
 use alloc::collections::{BTreeSet, VecDeque};
@@ -216,16 +216,23 @@ impl Node {
         }
         self.stats.datagrams_received += 1;
         self.stats.bytes_received += datagram.len() as u64;
-        let opened = self
+        let received = self
             .sessions
             .handle_datagram(context!(self, now), from.into(), datagram);
-        if let Some(opened) = opened {
-            // This datagram may complete a handshake. The other parts have to know the peer before they receive its
-            // frames.
-            self.drain_sessions(now);
-            self.participant.peer_heard(context!(self, now), opened.peer);
-            let frames = datagram.get(opened.frames.clone()).unwrap_or_default();
-            self.route(now, &opened, frames);
+        match received {
+            Some(Received::Frames(opened)) => {
+                // This datagram may complete a handshake. The other parts have to know the peer before they receive
+                // its frames.
+                self.drain_sessions(now);
+                self.participant.peer_heard(context!(self, now), opened.peer);
+                let frames = datagram.get(opened.frames.clone()).unwrap_or_default();
+                self.route(now, &opened, frames);
+            }
+            Some(Received::Answer(dial)) => {
+                let verdict = self.judge_answer(now, dial.answer());
+                self.sessions.end_dial(context!(self, now), *dial, verdict);
+            }
+            None => {}
         }
         self.settle(now);
     }
@@ -360,10 +367,10 @@ impl Node {
         }
     }
 
-    /// Sets the address of this node's socket, with the IP address at which other machines reach it. The node writes
-    /// the address into the record of the witness unless `advertise` is set, so that nodes without seeds find it.
-    pub const fn set_local_addr(&mut self, addr: SocketAddr) {
-        self.participant.set_local_addr(addr);
+    /// Sets the addresses at which other machines may reach this node's socket, the likeliest first. Unless `advertise`
+    /// is set, the node writes the first four into the record of the witness, so that nodes without seeds find it.
+    pub fn set_local_addrs(&mut self, addrs: &[SocketAddr]) {
+        self.participant.set_local_addrs(addrs);
     }
 
     /// Records that the operating system refused to send a datagram to this address, and counts it in [`Stats`].

@@ -26,14 +26,16 @@ mod table;
 mod tests;
 
 use crate::base::{
-    Config, DropReason, Duration, Instant, KeyId, KeyRing, KeyUsage, NodeId, NotReady, Path,
-    QuarantineReason, Quarantined, RejectReason, Role, Settings, Usage, canonical, earliest,
+    Config, DropReason, Duration, Instant, KeyId, KeyRing, KeyUsage, LockMode, NodeId, NotReady, Path,
+    QuarantineReason, Quarantined, RecordVersion, RejectReason, Role, Settings, Usage, canonical, earliest,
 };
 use crate::crypto::{Crypto, KeyRng, Rng, Stream};
 use crate::node::TransmitError;
 use crate::outbox::Context;
 use crate::wire::{HEADER_LEN, Kind, MAX_DATAGRAM, ProtocolFlavor, Wire as _, kind};
 use accept::Acceptor;
+pub(crate) use admit::{Answer, AnsweredDial};
+use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::net::SocketAddr;
@@ -113,6 +115,12 @@ pub(crate) struct Opened {
     session: SessionIndex,
 }
 
+/// The part of a datagram that the node has to handle.
+pub(crate) enum Received {
+    Frames(Opened),
+    Answer(Box<AnsweredDial>),
+}
+
 /// Times and counters of a session. Most are not in the config, because all members must use the same values. Tests
 /// shorten them.
 #[derive(Clone, Copy, Debug)]
@@ -176,6 +184,9 @@ pub(crate) struct Sessions {
     rng: Rng,
     out: Outputs,
     limits: Limits,
+    /// The version that the answers to dials carry.
+    record_version: RecordVersion,
+    has_witness: bool,
 }
 
 /// Builds the [`Scope`] of a call to a part. It is a macro because it borrows single fields.
@@ -215,16 +226,27 @@ impl Sessions {
             rng: Rng::new(seed, Stream::Session),
             out: Outputs::default(),
             limits: Limits::new(config),
+            record_version: RecordVersion::default(),
+            has_witness: config.locks.mode() == LockMode::Witness,
         }
     }
 
-    /// Decrypts a sealed datagram in place and returns the position of its frames. Handles all other datagrams itself.
+    pub(crate) const fn set_record_version(&mut self, version: RecordVersion) {
+        self.record_version = version;
+    }
+
+    /// Returns whether the cluster has a witness. An observer without a setting for locks learns that from its peers.
+    pub(crate) const fn has_witness(&self) -> bool {
+        self.has_witness
+    }
+
+    /// Handles a datagram. A sealed datagram is decrypted in place.
     pub(crate) fn handle_datagram(
         &mut self,
         cx: &mut Context<'_>,
         from: Path,
         datagram: &mut [u8],
-    ) -> Option<Opened> {
+    ) -> Option<Received> {
         let from = Path {
             remote: canonical(from.remote),
             ..from
@@ -240,7 +262,7 @@ impl Sessions {
         cx: &mut Context<'_>,
         from: Path,
         datagram: &mut [u8],
-    ) -> Result<Option<Opened>, DropReason> {
+    ) -> Result<Option<Received>, DropReason> {
         let kind = match *datagram {
             [flavor, kind, ..] if flavor == self.keys.flavor() as u8 => Kind::from_u8(kind),
             [0x70 | 0x71 | 0x7f, _, ..] => return Err(DropReason::OtherFlavor),
@@ -251,11 +273,11 @@ impl Sessions {
         }
         let scope = lend!(self, cx);
         match kind.ok_or(DropReason::Malformed)? {
-            Kind::Sealed => return self.handle_sealed(cx, from, datagram),
+            Kind::Sealed => return Ok(self.handle_sealed(cx, from, datagram)?.map(Received::Frames)),
             Kind::Hello => self.acceptor.handle_hello(scope, from, datagram)?,
             Kind::Challenge => self.dialer.handle_challenge(scope, from.remote, datagram)?,
             Kind::M1 => self.handle_m1(cx, from, datagram)?,
-            Kind::M2 => self.handle_m2(cx, from, datagram)?,
+            Kind::M2 => return Ok(self.handle_m2(cx, from, datagram)?.map(Received::Answer)),
         }
         Ok(None)
     }
@@ -326,9 +348,9 @@ impl Sessions {
 
     /// Dials an address as soon as the limits allow.
     ///
-    /// Exactly one event reports the outcome: `Up`, `Quarantined`, `Rejected`, `DialedSelf` or `DialFailed`. Two
-    /// dials to the same address at the same time count as one. Returns `false` if the queue is full, or if the
-    /// expected peer is quarantined: the session layer itself dials such a peer regularly.
+    /// Unless the node refuses the answer, exactly one event reports the outcome: `Up`, `Quarantined`, `Rejected`,
+    /// `DialedSelf` or `DialFailed`. Two dials to the same address at the same time count as one. Returns `false` if the
+    /// queue is full, or if the expected peer is quarantined: the session layer itself dials such a peer regularly.
     pub(crate) fn dial(&mut self, cx: &mut Context<'_>, addr: SocketAddr, expected: Option<NodeId>) -> bool {
         if expected.is_some_and(|peer| self.is_quarantined(peer)) {
             return false;

@@ -131,7 +131,14 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
         }
         ClusterEvent::WitnessFailed(problem) => log!(warn, %problem, "the witness fails"),
         ClusterEvent::WitnessFull => log!(warn, "{event}"),
+        &ClusterEvent::WitnessCopied { addr } => {
+            let problem = ConsensusProblem::WitnessCopied { addr };
+            log!(warn, %addr, %problem, "another process uses a copy of the record");
+        }
         ClusterEvent::WitnessRecovered => log!(info, "the witness works again"),
+        ClusterEvent::LargeDatagramsLost { addr } => {
+            log!(warn, %addr, "the path to a member loses datagrams of full size: raise the MTU of the network or VPN to 1280");
+        }
         ClusterEvent::ClockSkewed { id, by } => {
             log!(warn, peer = %id, by_ms = ms(*by), "the wall clock of a peer differs by more than an hour");
         }

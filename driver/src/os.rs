@@ -13,6 +13,7 @@ pub use aead::RingAead;
 pub use alarm::{Alarm, MAX_SLEEP, Timer};
 #[cfg(feature = "ring")]
 use alloc::boxed::Box;
+use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 pub use clock::Clock;
@@ -75,9 +76,27 @@ pub fn resolve_blocking(host: &str) -> io::Result<Vec<IpAddr>> {
     Ok((host, 0).to_socket_addrs()?.map(|addr| addr.ip()).collect())
 }
 
+/// Returns the addresses of this machine for a socket that is bound to `any`: the source address of the route to a
+/// witness, and then one address of each other interface and family. Other replicas may be on any of these networks.
+pub(crate) fn local_ips(any: IpAddr, witness: Option<IpAddr>) -> Vec<IpAddr> {
+    let first = source_ip(any, witness);
+    let mut addrs = if_addrs::get_if_addrs().unwrap_or_default();
+    addrs.retain(|it| it.is_oper_up() && !it.is_loopback() && !it.is_link_local());
+    addrs.retain(|it| any.is_ipv6() || it.ip().is_ipv4());
+    addrs.sort_by_key(|it| it.ip() != first);
+    // An interface can have many IPv6 addresses, and the record has room for few.
+    let mut networks = BTreeSet::new();
+    addrs.retain(|it| networks.insert((it.name.clone(), it.ip().is_ipv4())));
+    let others = addrs
+        .iter()
+        .map(if_addrs::Interface::ip)
+        .filter(|&ip| ip != first);
+    [first].into_iter().chain(others).collect()
+}
+
 /// Returns the source address of the route to a witness, for a socket that is bound to `any`. If the witness is unknown
 /// or on loopback, returns that of the default route. Without one, returns loopback. Sends nothing.
-pub(crate) fn source_ip(any: IpAddr, witness: Option<IpAddr>) -> IpAddr {
+fn source_ip(any: IpAddr, witness: Option<IpAddr>) -> IpAddr {
     // These addresses are reserved for documentation, so they have no route of their own.
     let elsewhere = [
         Ipv4Addr::new(203, 0, 113, 1).into(),

@@ -167,6 +167,10 @@ pub enum WitnessFault {
     LostAnswers,
     /// Writes arrive up to 3 minutes late.
     LateWrites,
+    /// The calls go to a copy of the record, which is made when the fault begins. Writes to it are lost when the fault
+    /// ends, like those to a primary database before its failover. **This breaks the promise of a witness**, so drawn
+    /// schedules do not have it.
+    Copy,
 }
 
 /// Setting in which a [stranger](FaultKind::Stranger) differs from the cluster.
@@ -182,6 +186,12 @@ pub enum Difference {
     Key,
     /// No secret key, see [`Config::insecure`](quorate_core::Config::insecure).
     Insecure,
+    /// Another service with the same key and settings, no seeds, and a record of its own. It gets the address of the
+    /// process that has ended last. Without a witness, this works like `ClusterSize`.
+    Record,
+    /// Another service with the same key and settings, no seeds, and a copy of the record that is two writes old, as
+    /// from a restored dump. Without a witness, this works like `ClusterSize`.
+    CopiedRecord,
 }
 
 /// Kind of a fault, with its parameters. [`FaultKind::name`] is its name on the command line and in schedules.
@@ -481,7 +491,7 @@ impl FaultKind {
     ];
 
     /// Returns whether the fault is *exotic*: a steady clock that jumps, stops or drifts by more than 1 %, a process with
-    /// other settings, a deleted record, or a running process that changes its address. An attacker who replays datagrams
+    /// other settings, a deleted or copied record, or a running process that changes its address. An attacker who replays datagrams
     /// from an address of its own counts too, because that address can become the address of a process.
     ///
     /// Only one drawn schedule in eight has such faults, and the checkers then apply no rule about time.
@@ -493,6 +503,10 @@ impl FaultKind {
             | Self::Freeze { .. }
             | Self::Stranger { .. }
             | Self::DeleteRecord
+            | Self::Witness {
+                how: WitnessFault::Copy,
+                ..
+            }
             | Self::Rebind { .. }
             | Self::Swap { .. } => true,
             _ => false,

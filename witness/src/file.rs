@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, thread};
 
 /// Maximum number of bytes that are read. A longer file is not a record.
-const MAX_LEN: u64 = 8192;
+const MAX_LEN: u64 = 16_384;
 
 type Job = Box<dyn FnOnce(&Path) + Send>;
 

@@ -38,7 +38,6 @@ pub(crate) fn open(lease: &str) -> Result<AnyWitness, Error> {
     Ok(AnyWitness::named(
         Pool::start(kubernetes)?,
         format!("kubernetes:{lease}"),
-        None,
     ))
 }
 

@@ -10,7 +10,7 @@
 //! | URL | feature | needs |
 //! |---|---|---|
 //! | `kubernetes:NAME`, `kubernetes:NAMESPACE/NAME` | `kubernetes` | the verbs `get`, `create` and `update` for this Lease |
-//! | `postgres://USER:PASSWORD@HOST/DATABASE?schema=NAME&row=NAME` | `postgres` | `select`, `insert` and `update` on the table `quorate_witness`, or the right to create it |
+//! | `postgres://USER:PASSWORD@HOST/DATABASE?row=NAME` | `postgres` | `select`, `insert` and `update` on the table `quorate.quorate_witness`, or the right to create it |
 //! | `file:PATH` | `file` | a local directory that all replicas share |
 //!
 //! Each of them works on a thread of its own, so it runs on any executor. `docs/guide/witnesses.md` in the repository
@@ -40,7 +40,7 @@ use std::sync::Arc;
 /// Text that is never a record, because no node writes it.
 const NO_RECORD: &str = "quorate/1 check";
 
-/// A record that all replicas of a service can read and replace: one line of ASCII, of at most 4,096 bytes.
+/// A record that all replicas of a service can read and replace: one line of ASCII, of at most 8,192 bytes.
 ///
 /// Locks are exclusive only if `swap` is atomic, and a confirmed write is never undone. Reads may be stale, calls may
 /// fail or hang, and the clock of the witness is not used. The feature `suite` has tests for an implementation.
@@ -68,10 +68,16 @@ pub trait Witness: Send + Sync + 'static {
 
     /// Returns the IP address of the other system, if it is known. It must not block.
     ///
-    /// A node that is bound to all addresses of its machine advertises the address from which it reaches the other
-    /// system. With the default, `None`, it uses the address of its default route.
+    /// A node that is bound to all addresses of its machine writes some of them into the record, and first the address
+    /// from which it reaches the other system. With the default, `None`, the address of its default route comes first.
     fn server(&self) -> Option<IpAddr> {
         None
+    }
+
+    /// Returns a sentence for each risk that an operator should know of. Only `quorate doctor` calls it.
+    #[doc(hidden)]
+    fn warnings(&self) -> impl Future<Output = Result<Vec<String>, Error>> + Send {
+        async { Ok(Vec::new()) }
     }
 }
 
@@ -101,6 +107,7 @@ trait Boxed: Send + Sync {
     fn boxed_swap<'a>(&'a self, old: Option<&'a str>, new: &'a str) -> Call<'a, bool>;
     fn boxed_check(&self) -> Call<'_, ()>;
     fn boxed_server(&self) -> Option<IpAddr>;
+    fn boxed_warnings(&self) -> Call<'_, Vec<String>>;
 }
 
 impl<W: Witness> Boxed for W {
@@ -119,6 +126,10 @@ impl<W: Witness> Boxed for W {
     fn boxed_server(&self) -> Option<IpAddr> {
         self.server()
     }
+
+    fn boxed_warnings(&self) -> Call<'_, Vec<String>> {
+        Box::pin(self.warnings())
+    }
 }
 
 /// A witness of any type. Its clones share the witness.
@@ -126,22 +137,17 @@ impl<W: Witness> Boxed for W {
 pub struct AnyWitness {
     witness: Arc<dyn Boxed>,
     name: String,
-    warning: Option<&'static str>,
 }
 
 impl AnyWitness {
     /// Wraps a witness.
     pub fn new(witness: impl Witness) -> Self {
-        Self::named(witness, String::from("custom:"), None)
+        Self::named(witness, String::from("custom:"))
     }
 
-    fn named(witness: impl Witness, name: String, warning: Option<&'static str>) -> Self {
+    fn named(witness: impl Witness, name: String) -> Self {
         let witness = Arc::new(witness);
-        Self {
-            witness,
-            name,
-            warning,
-        }
+        Self { witness, name }
     }
 
     /// Creates the witness that a URL names; the [crate documentation](crate) lists the forms. Nothing is read or
@@ -154,7 +160,7 @@ impl AnyWitness {
             #[cfg(feature = "file")]
             Some(("file", path)) => {
                 let path = path.strip_prefix("//").unwrap_or(path);
-                Ok(Self::named(File::new(path)?, format!("file:{path}"), None))
+                Ok(Self::named(File::new(path)?, format!("file:{path}")))
             }
             #[cfg(feature = "kubernetes")]
             Some(("kubernetes", lease)) => kubernetes::open(lease),
@@ -170,11 +176,6 @@ impl AnyWitness {
     /// Returns the URL in its normal form, which nodes compare. It names the record, and has no credentials.
     pub fn name(&self) -> &str {
         &self.name
-    }
-
-    /// Returns a sentence for an operator if the URL is valid, but less safe than it could be.
-    pub const fn warning(&self) -> Option<&'static str> {
-        self.warning
     }
 }
 
@@ -193,6 +194,10 @@ impl Witness for AnyWitness {
 
     fn server(&self) -> Option<IpAddr> {
         self.witness.boxed_server()
+    }
+
+    async fn warnings(&self) -> Result<Vec<String>, Error> {
+        self.witness.boxed_warnings().await
     }
 }
 

@@ -45,6 +45,7 @@ pub(crate) trait Connection: Witness {
 enum Request {
     Read,
     Check,
+    Warnings,
     Swap { old: Option<String>, new: String },
 }
 
@@ -53,6 +54,7 @@ enum Request {
 struct Reply {
     record: Option<String>,
     has_swapped: bool,
+    warnings: Vec<String>,
 }
 
 type Caller = oneshot::Sender<Result<Reply, Error>>;
@@ -127,6 +129,10 @@ impl Witness for Pool {
 
     fn server(&self) -> Option<IpAddr> {
         *self.server.borrow()
+    }
+
+    async fn warnings(&self) -> Result<Vec<String>, Error> {
+        Ok(self.call(Request::Warnings).await?.warnings)
     }
 }
 
@@ -264,6 +270,10 @@ async fn send<C: Connection>(mut open: Open<C>, request: Request) -> Done<C> {
     let result = match request {
         Request::Read => connection.read().await.map(|record| reply.record = record),
         Request::Check => connection.check().await,
+        Request::Warnings => connection
+            .warnings()
+            .await
+            .map(|warnings| reply.warnings = warnings),
         Request::Swap { old, new } => {
             let swap = connection.swap(old.as_deref(), &new);
             swap.await.map(|has_swapped| reply.has_swapped = has_swapped)

@@ -5,6 +5,7 @@
 
 mod connect;
 mod passfile;
+mod table;
 mod tls;
 mod url;
 
@@ -30,8 +31,8 @@ const DURABLY: &str = "set local client_min_messages = warning; \
 
 pub(crate) fn open(url: &str) -> Result<AnyWitness, Error> {
     let url = Url::parse(url, |name| std::env::var(name).ok())?;
-    let (name, warning) = (url.normal_form(), url.warning());
-    Ok(AnyWitness::named(Pool::start(Postgres::new(url))?, name, warning))
+    let name = url.normal_form();
+    Ok(AnyWitness::named(Pool::start(Postgres::new(url))?, name))
 }
 
 /// The row of a witness, through one session.
@@ -77,23 +78,22 @@ impl Row {
         Ok(last)
     }
 
-    async fn insert(&self, new: &str) -> SqlResult {
+    async fn insert(&self, new: &str) -> Result<Outcome, Error> {
         let (table, row, new) = (self.table(), escape_literal(&self.url.row), escape_literal(new));
-        let insert =
-            format!("insert into {table} (name, record) values ({row}, {new}) on conflict (name) do nothing");
-        let result = self.run(&format!("{DURABLY}; {insert}")).await;
+        let insert = format!(
+            "{DURABLY}; insert into {table} (name, record) values ({row}, {new}) on conflict (name) do nothing"
+        );
+        let result = self.run(&insert).await;
         if !lacks_table(&result) {
-            return result;
+            return result.map_err(|error| self.describe_write(error));
         }
         // If several replicas create the table at once, some get an error although the table then exists.
-        let create =
-            format!("create table if not exists {table} (name text primary key, record text not null)");
-        let created = self.run(&create).await;
-        let result = self.run(&format!("{DURABLY}; {insert}")).await;
+        let created = self.create_table().await;
+        let result = self.run(&insert).await;
         if lacks_table(&result) {
             created?;
         }
-        result
+        result.map_err(describe)
     }
 }
 
@@ -118,7 +118,7 @@ impl Witness for Row {
                     format!("update {table} set record = {new} where name = {row} and record = {old}");
                 match self.run(&format!("{DURABLY}; {update}")).await {
                     result if lacks_table(&result) => Ok(Outcome::default()),
-                    result => result,
+                    result => result.map_err(|error| self.describe_write(error)),
                 }
             }
         };
@@ -128,7 +128,7 @@ impl Witness for Row {
                 "the wait for a synchronous standby was cancelled, so a failover could undo the write",
             ));
         }
-        Ok(result.map_err(describe)?.rows > 0)
+        Ok(result?.rows > 0)
     }
 
     /// The server checks the rights for a statement, and the primary key, even if it changes no row.
@@ -143,21 +143,19 @@ impl Witness for Row {
         );
         let result = self.run(&writes).await;
         if !lacks_table(&result) {
-            return match result.map_err(describe)?.rows {
+            return match result.map_err(|error| self.describe_write(error))?.rows {
                 0 => Err(Error::new(format_args!(
                     "a crash would empty the table: alter table {table} set logged"
                 ))),
                 _ => Ok(()),
             };
         }
-        let schema = escape_literal(&self.url.schema);
-        let may_create = format!("select 1 where has_schema_privilege({schema}, 'create')");
-        match self.run(&may_create).await.map_err(describe)?.rows {
-            0 => Err(Error::new(format_args!(
-                "permission denied to create the table {table}: create it, and grant select, insert and update"
-            ))),
-            _ => Ok(()),
-        }
+        self.plan_table().await.map(drop)
+    }
+
+    async fn warnings(&self) -> Result<Vec<String>, Error> {
+        let of_url = self.url.warning().map(str::to_owned);
+        Ok(of_url.into_iter().chain(self.risks().await?).collect())
     }
 
     fn server(&self) -> Option<IpAddr> {

@@ -16,7 +16,7 @@ const CLIENTS: usize = 8;
 /// Number of races for an existing record after each deletion, and number of deletions.
 const RACES: usize = 5;
 /// Maximum length of a record, in bytes.
-const MAX_LEN: usize = 4096;
+const MAX_LEN: usize = 8192;
 
 /// Tests a witness that has no record and no other users: of many concurrent swaps exactly one succeeds, also after a
 /// deletion, and a swap with an outdated record never succeeds.

@@ -27,8 +27,9 @@ use tracing::{error, info, warn};
 
 /// Interval at which a new agent checks whether its group has opened.
 const OPEN_CHECK: Duration = Duration::from_millis(100);
-/// Time that jobs get to finish without `--drain`. Service managers wait at least that long by default.
-const DEFAULT_DRAIN: Duration = Duration::from_secs(10);
+/// Time that jobs get to finish without `--drain`. Docker kills a container after 10 s, and the agent needs the
+/// rest of that time to stop its jobs and to leave.
+const DEFAULT_DRAIN: Duration = Duration::from_secs(5);
 /// Interval at which an agent checks whether its jobs have finished.
 const DRAIN_CHECK: Duration = Duration::from_millis(50);
 /// Time that clients have to read their last lines.

@@ -41,7 +41,7 @@ The same line in the crontab of each host runs a job on one of the hosts:
 .PP
 .RS
 .nf
-0 3 * * * /usr/local/bin/quorate once jobs/backup \-\- /usr/local/bin/backup
+0 3 * * * /usr/local/bin/quorate once \-\-within 20h jobs/backup \-\- /usr/local/bin/backup
 .fi
 .RE
 .SH SEE ALSO

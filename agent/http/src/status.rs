@@ -212,6 +212,19 @@ fn warnings_about_members(cluster: &Cluster, health: &Health, status: &Status) -
             "members that do not answer at present: {suspects}. Check their machines and the network"
         ));
     }
+    if status.consensus.lacks_standby {
+        warnings.push(
+            "the second of two replicas is not the standby, so a crash of the coordinator costs all locks. If that lasts \
+             for more than a minute, check its network and its access to the witness"
+                .to_owned(),
+        );
+    }
+    if status.consensus.is_witness_full {
+        warnings.push(ClusterEvent::WitnessFull.to_string());
+    }
+    for &addr in &status.narrow_paths {
+        warnings.push(ClusterEvent::LargeDatagramsLost { addr }.to_string());
+    }
     for &addr in &status.virtual_seeds {
         warnings.push(ClusterEvent::VirtualSeed { addr }.to_string());
     }

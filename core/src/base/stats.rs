@@ -251,10 +251,16 @@ stats! {
     can_decide: Gauge in boolean,
     /// 1 if the group has two seats and the witness names a standby, so that either seat may crash. Otherwise 0.
     has_standby: Gauge in boolean,
+    /// 1 if a cluster with a witness has two voters and no standby, so that a crash can cost all locks. Otherwise 0.
+    lacks_standby: Gauge in boolean,
     /// Number of live voters above the number that the settings allow, once there have been too many for a minute.
     surplus_voters: Gauge in members,
     /// 1 if the witness fails for this node or for the coordinator, otherwise 0.
     witness_fails: Gauge in boolean,
+    /// 1 if the records of some jobs do not fit into the witness, otherwise 0.
+    witness_full: Gauge in boolean,
+    /// 1 if another process uses a copy of the record of the witness, otherwise 0.
+    witness_copied: Gauge in boolean,
     /// Whole seconds until all locks are lost, while the witness fails for the coordinator. Otherwise 0.
     locks_lost_in: Gauge in seconds,
     /// Number of locks that this node holds.

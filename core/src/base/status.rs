@@ -318,6 +318,9 @@ pub struct Status {
     pub unknown_keys: Vec<(SocketAddr, KeyId)>,
     /// Seed addresses that lead to changing nodes, see [`ClusterEvent::VirtualSeed`](crate::ClusterEvent::VirtualSeed).
     pub virtual_seeds: Vec<SocketAddr>,
+    /// Addresses of voters whose path loses datagrams of full size, see
+    /// [`ClusterEvent::LargeDatagramsLost`](crate::ClusterEvent::LargeDatagramsLost).
+    pub narrow_paths: Vec<SocketAddr>,
     /// Local health of this node (Lifeguard), from 0 (good) to 8 (worst). Its probes wait 1 + `health` times as long.
     pub health: u8,
     /// SWIM incarnation of this node.
@@ -408,6 +411,11 @@ pub struct ConsensusStatus {
     /// Whether the record of the witness names a standby that can use the witness. A group with two seats survives
     /// the crash of its coordinator only then.
     pub has_standby: bool,
+    /// Whether the cluster has a witness and exactly two voters, `max_seats` allows a standby, and the coordinator has
+    /// named none.
+    pub lacks_standby: bool,
+    /// Whether the coordinator has more jobs than fit into the record of the witness.
+    pub is_witness_full: bool,
     /// Whether the group grants locks.
     pub open: bool,
     /// Time until the group grants locks, while it waits for the leases of another group to end.
@@ -514,6 +522,14 @@ pub enum ConsensusProblem {
         /// The `cluster_name` in the record.
         cluster_name: String,
     },
+    /// The record of another process is a copy of the record of this node. The group still grants locks.
+    #[error(
+        "the record of the process at {addr} is a copy of the one that this service writes. For another service, use another key. After a move of the database, stop the old replicas"
+    )]
+    WitnessCopied {
+        /// The address of that process.
+        addr: SocketAddr,
+    },
     /// Other members hear the coordinator, but its datagrams do not reach this node.
     #[error(
         "this node does not hear the coordinator {coordinator}, although other members do: let UDP pass from there to this node"
@@ -539,7 +555,7 @@ impl ConsensusProblem {
     /// Returns whether the group grants no locks while it has this problem.
     pub const fn blocks_locks(&self) -> bool {
         match self {
-            Self::SurplusVoters { .. } => false,
+            Self::SurplusVoters { .. } | Self::WitnessCopied { .. } => false,
             Self::WitnessFails { locks_lost_in, .. } => matches!(locks_lost_in, Some(left) if left.is_zero()),
             _ => true,
         }
@@ -597,4 +613,12 @@ pub enum RejectReason {
     /// It is leaving the cluster.
     #[error("it is leaving the cluster")]
     Leaving,
+    /// It has dialled another process, or cannot tell yet that both use the same record. This is routine, and is not
+    /// reported.
+    #[error("it has expected another process")]
+    NotExpected,
+    /// Its record is a copy of the record of this node. This is reported as
+    /// [`ClusterEvent::WitnessCopied`](crate::ClusterEvent::WitnessCopied).
+    #[error("its record is a copy")]
+    CopiedRecord,
 }

@@ -6,7 +6,6 @@ use crate::crypto::Stream;
 use crate::event::ClusterEvent;
 use crate::event::Event;
 use crate::outbox::Outbox;
-use alloc::string::ToString as _;
 use alloc::vec;
 
 struct Rig {
@@ -238,24 +237,4 @@ fn own_address_is_redialled_without_members() {
     assert_eq!(dials(at(10_000), true), []);
     assert_eq!(dials(at(60_000), false), []);
     assert_eq!(dials(at(120_000), true), [addr(1)]);
-}
-
-#[test]
-fn addresses_stay_bounded_when_writers_are_also_seeds() {
-    let mut config = (1..=12).fold(Config::default(), |config, last| {
-        config.seed(addr(last).to_string())
-    });
-    config.tuning.max_candidates = 8;
-    let mut rig = Rig::new(config);
-    rig.discovery.dial_new(&rig.config, at(0));
-    for last in 9..=12 {
-        let writer = Writer {
-            addr: addr(last),
-            group: None,
-            term: 0,
-        };
-        rig.discovery.set_writer(&rig.config, at(0), Some(writer));
-        assert_eq!(rig.discovery.contacts.len(), 9);
-        assert!(rig.discovery.contacts.contains_key(&writer.addr));
-    }
 }

@@ -161,6 +161,17 @@ pub enum ClusterEvent {
     /// The cluster has more jobs than fit into the record of the witness. A stop of all replicas forgets the jobs with
     /// the oldest runs. Only the coordinator reports this.
     WitnessFull,
+    /// The record of another process is a copy of the record of this node, see [`ConsensusProblem::WitnessCopied`].
+    WitnessCopied {
+        /// The address of that process.
+        addr: SocketAddr,
+    },
+    /// A voter answers small datagrams, but those of full size are lost on the way there or back. Large messages and
+    /// the log of locks then do not arrive.
+    LargeDatagramsLost {
+        /// The address of the voter.
+        addr: SocketAddr,
+    },
     /// The wall clock of a peer differs from the clock of this node by more than an hour.
     ///
     /// Only lock tokens and planned runs depend on wall clocks. Tokens can decrease if all voters stop and the first
@@ -350,7 +361,12 @@ impl fmt::Display for ClusterEvent {
             Self::WitnessFull => f.write_str(
                 "the witness has no room for all jobs, so a stop of all replicas forgets the oldest runs: use fewer or shorter keys",
             ),
+            &Self::WitnessCopied { addr } => ConsensusProblem::WitnessCopied { addr }.fmt(f),
             Self::WitnessRecovered => f.write_str("the witness works again"),
+            Self::LargeDatagramsLost { addr } => write!(
+                f,
+                "datagrams of 1200 bytes are lost between this node and {addr}, although small ones arrive: raise the MTU of the network or VPN to 1280"
+            ),
             Self::ClockSkewed { id, by } => write!(
                 f,
                 "the wall clock of {id} differs by {} s: set both clocks",

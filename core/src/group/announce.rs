@@ -145,9 +145,11 @@ impl Announcer {
             lost,
             leaving: view.is_leaving,
             reaches_witness: witness::could_lead(view),
-            has_other_record: view.witness.has_other_record(),
+            has_other_record: view.witness.has_other_record() || view.witness.has_copy(),
             has_outage: witness::has_outage(view),
             can_stand_by: witness::can_stand_by(view),
+            has_copy: view.witness.has_copy(),
+            version: view.witness.version(),
             floor: if view.mode() == LockMode::BestEffort {
                 view.raft.floor()
             } else {

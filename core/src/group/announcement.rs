@@ -1,7 +1,7 @@
 //! The frame ANNOUNCEMENT: the state of a node, and its latest sighting of a leader.
 
 use super::sightings::Sighting;
-use crate::base::{Duration, GroupId, Instant, NodeId, RaftId, WallTime};
+use crate::base::{Duration, GroupId, Instant, NodeId, RaftId, RecordVersion, WallTime};
 use crate::raft::{Position, Replica, Seats};
 use crate::wire::{Reader, Wire, known_flags, put_flags, wire};
 use alloc::vec::Vec;
@@ -45,6 +45,10 @@ pub(super) struct Announcement {
     pub(super) has_outage: bool,
     /// Whether the sender's last call to the witness has succeeded, it may write, and the record names its group.
     pub(super) can_stand_by: bool,
+    /// Whether the record of the sender is a copy.
+    pub(super) has_copy: bool,
+    /// The newest version of the record that the sender knows of.
+    pub(super) version: RecordVersion,
     /// The floor of the sender in a best-effort cluster, otherwise 0.
     pub(super) floor: u64,
     pub(super) log: Option<AnnouncedLog>,
@@ -104,6 +108,8 @@ impl Announcement {
             has_other_record: false,
             has_outage: false,
             can_stand_by: false,
+            has_copy: false,
+            version: RecordVersion::default(),
             floor: if has_floor { reader.u64()? } else { 0 },
             round_trip: if has_round_trip {
                 Some(Duration::from_micros(reader.u32()?.into()))
@@ -112,11 +118,17 @@ impl Announcement {
             },
         };
         // The last byte is left out if it is 0.
+        let has_version;
         [
             announcement.has_other_record,
             announcement.has_outage,
             announcement.can_stand_by,
+            announcement.has_copy,
+            has_version,
         ] = known_flags(reader.u8().unwrap_or(0));
+        if has_version {
+            announcement.version = Wire::read(reader)?;
+        }
         Some(announcement)
     }
 
@@ -147,6 +159,7 @@ impl Announcement {
                     sighting.mandate_left.is_some(),
                     sighting.awaits_runs,
                     sighting.has_standby,
+                    sighting.has_too_many_jobs,
                 ],
                 buf,
             );
@@ -163,9 +176,19 @@ impl Announcement {
         if let Some(round_trip) = self.round_trip {
             u32::try_from(round_trip.as_micros()).unwrap_or(u32::MAX).put(buf);
         }
-        let last_flags = [self.has_other_record, self.has_outage, self.can_stand_by];
+        let has_version = self.version != RecordVersion::default();
+        let last_flags = [
+            self.has_other_record,
+            self.has_outage,
+            self.can_stand_by,
+            self.has_copy,
+            has_version,
+        ];
         if last_flags.contains(&true) {
             put_flags(last_flags, buf);
+        }
+        if has_version {
+            self.version.put(buf);
         }
     }
 }
@@ -174,7 +197,13 @@ fn read_sighting(reader: &mut Reader<'_>) -> Option<(Sighting, Duration)> {
     let duration = |millis: u32| Duration::from_millis(millis.into());
     let (group, leader, term) = Wire::read(reader)?;
     let (age, token_base) = Wire::read(reader)?;
-    let [is_open, witness_fails, awaits_runs, has_standby] = known_flags(reader.u8()?);
+    let [
+        is_open,
+        witness_fails,
+        awaits_runs,
+        has_standby,
+        has_too_many_jobs,
+    ] = known_flags(reader.u8()?);
     let sighting = Sighting {
         group,
         leader,
@@ -185,6 +214,7 @@ fn read_sighting(reader: &mut Reader<'_>) -> Option<(Sighting, Duration)> {
         opens_after: duration(if is_open { 0 } else { reader.u32()? }),
         awaits_runs,
         has_standby,
+        has_too_many_jobs,
         mandate_left: if witness_fails {
             Some(duration(reader.u32()?))
         } else {
@@ -216,6 +246,8 @@ mod tests {
             has_other_record: false,
             has_outage: false,
             can_stand_by: false,
+            has_copy: false,
+            version: RecordVersion::default(),
             floor: 0,
             log: None,
             sighting: None,
@@ -242,6 +274,7 @@ mod tests {
         };
         let troubled = Announcement {
             has_other_record: true,
+            has_copy: true,
             ..bare.clone()
         };
         let named = Sighting {
@@ -250,6 +283,7 @@ mod tests {
         };
         let standby = Announcement {
             can_stand_by: true,
+            version: RecordVersion::new(Some(group), 258),
             sighting: Some((named, Duration::ZERO)),
             ..bare.clone()
         };
@@ -257,7 +291,7 @@ mod tests {
         for (name, announcement) in [("announcement.full", full), ("announcement.bare", bare)] {
             let mut buf = Vec::new();
             announcement.put(&mut buf);
-            assert!(buf.len() <= 448);
+            assert!(buf.len() <= 469);
             assert_eq!(Announcement::read(sender.node, &buf), Some(announcement));
             for cut in 0..buf.len() {
                 assert_eq!(Announcement::read(sender.node, &buf[..cut]), None, "cut at {cut}");

@@ -1,7 +1,7 @@
 //! Decides whether and when this node begins a group. Each setting for locks has its own way.
 
-use super::lost;
 use super::view::View;
+use super::{lost, witness};
 use crate::base::{BootstrapRefusal, Duration, Instant, LockMode, RaftId};
 use alloc::collections::BTreeSet;
 
@@ -94,7 +94,7 @@ impl Founding {
             return;
         };
         let may_take_over = is_fresh(view)
-            && view.locks.takeover_at().is_some_and(|at| at <= view.now)
+            && witness::wait_ends_at(view).is_some_and(|at| at <= view.now)
             && view.witness.allows_takeover(view.now, view.config);
         let wait = if view.cluster.is_cut_off {
             CUT_OFF_WAIT

@@ -146,6 +146,7 @@ impl Leader {
                 && self
                     .standby
                     .is_some_and(|standby| seats::can_stand_by(view, standby)),
+            has_too_many_jobs: view.locks.has_too_many_jobs(),
             mandate_left: mandate_left.map(|left| left + (view.now - confirmed)),
         })
     }

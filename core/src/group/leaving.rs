@@ -104,16 +104,16 @@ impl Leaving {
         let leads = !holds && !awaits_commit && view.raft.leadership().is_some();
         let successors = leader.map_or_else(Vec::new, |leader| successors(view, leader));
         let has_time = view.now + view.config.tuning.election_timeout * 2 < deadline;
-        let awaits_write = has_time && witness::is_renewing(view);
+        let prepares = has_time && (witness::is_renewing(view) || should_fill_third_seat(view));
         // A chosen successor campaigns even if it leaves too, so the handover goes on. If this leader emptied a seat now,
         // that replica would depart, and the successor would still need it for a quorum.
-        let has_successor = self.successor.is_some() || (!successors.is_empty() && !awaits_write);
+        let has_successor = self.successor.is_some() || (!successors.is_empty() && !prepares);
         self.hands_over = leads && can_replace_seats(view) && has_successor;
         let needs_successor = leads && !view.has_fixed_seats();
         // A closing leader renews nothing, so it removes the name of a standby before.
         self.closes = needs_successor
             && !self.hands_over
-            && !may_any_voter_stay(view)
+            && staying_voters(view) == 0
             && !witness::must_write_runs(view)
             && (view.seats().count() == 1 || !view.locks.may_have_standby());
         if holds {
@@ -122,7 +122,11 @@ impl Leaving {
         let is_needed = if self.closes {
             view.seats().count() > 1 || !witness::is_released(view)
         } else {
-            self.hands_over || needs_successor || awaits_commit || is_seat_needed(view)
+            self.hands_over
+                || needs_successor
+                || awaits_commit
+                || is_seat_needed(view)
+                || witness::is_shortening_wait(view)
         };
         if is_needed && view.now < deadline {
             self.stage = Stage::Needed { deadline };
@@ -149,9 +153,19 @@ pub(super) fn successors(view: &View<'_>, leader: &Leader) -> Vec<RaftId> {
         .collect()
 }
 
-/// Returns whether a member is a voter that has not announced that it leaves.
-fn may_any_voter_stay(view: &View<'_>) -> bool {
-    !view.peers.voters().iter().all(|&id| view.peers.is_leaving(id))
+/// Returns the number of members that are voters, and have not announced that they leave.
+fn staying_voters(view: &View<'_>) -> usize {
+    let voters = view.peers.voters().iter();
+    voters.filter(|&&id| !view.peers.is_leaving(id)).count()
+}
+
+/// Returns whether a leader of two seats should fill a third before it hands over. The successor of two seats changes
+/// no seat until it has written to the witness, and perhaps only the voter without a seat can do that.
+fn should_fill_third_seat(view: &View<'_>) -> bool {
+    view.witness.is_failing()
+        && view.seats().count() == 2
+        && !view.locks.may_have_standby()
+        && staying_voters(view) > 1
 }
 
 /// Returns whether the group still needs the seat of this node.

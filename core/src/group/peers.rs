@@ -5,7 +5,8 @@ use crate::base::{Config, Duration, IdMap, Instant, NodeId, Role, Usage, WallTim
 use crate::event::{ClusterEvent, LeaveReason};
 use crate::outbox::Context;
 use crate::wire::kind;
-use alloc::collections::BTreeSet;
+use alloc::collections::{BTreeMap, BTreeSet};
+use core::net::SocketAddr;
 
 /// Larger differences between wall clocks are reported, because tokens could fall when all nodes restart.
 const MAX_SKEW: Duration = Duration::from_secs(3600);
@@ -38,6 +39,7 @@ pub(super) struct Peers {
     members: BTreeSet<NodeId>,
     /// The members that are voters.
     voters: BTreeSet<NodeId>,
+    voter_addrs: BTreeMap<NodeId, SocketAddr>,
 }
 
 impl Peers {
@@ -67,9 +69,25 @@ impl Peers {
         debug_assert!(self.voters.len() <= self.members.len());
     }
 
+    /// Records the address of a member, if it is a voter.
+    pub(super) fn set_addr(&mut self, id: NodeId, addr: SocketAddr) {
+        if self.voters.contains(&id) {
+            self.voter_addrs.insert(id, addr);
+        }
+    }
+
+    pub(super) fn voter_addr(&self, id: NodeId) -> Option<SocketAddr> {
+        self.voter_addrs.get(&id).copied()
+    }
+
+    pub(super) fn is_connected_member(&self, id: NodeId) -> bool {
+        self.members.contains(&id) && self.has_session(id)
+    }
+
     pub(super) fn member_left(&mut self, id: NodeId, reason: LeaveReason) {
         self.members.remove(&id);
         self.voters.remove(&id);
+        self.voter_addrs.remove(&id);
         if reason.is_final()
             && let Some(peer) = self.peers.get_mut(&id)
         {

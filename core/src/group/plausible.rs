@@ -20,7 +20,7 @@ const BLOCK: u64 = 1 << 32;
 /// Maximum number of entries that a leader appends between two announcements.
 const MAX_NEW_ENTRIES: Index = 1 << 20;
 
-const fn is_in_reach(number: u64, known: u64) -> bool {
+pub(super) const fn is_in_reach(number: u64, known: u64) -> bool {
     number / BLOCK <= known / BLOCK + 1
 }
 

@@ -24,6 +24,8 @@ pub(super) struct Sighting {
     pub(super) awaits_runs: bool,
     /// Whether the record of the witness names a standby, and that standby can use the witness.
     pub(super) has_standby: bool,
+    /// Whether some records of jobs do not fit into the record of the witness.
+    pub(super) has_too_many_jobs: bool,
     /// Time from `confirmed` until the mandate ends, while the witness fails for the leader.
     pub(super) mandate_left: Option<Duration>,
 }

@@ -103,7 +103,9 @@ impl Watch {
         let is_recent = due_at - heard_at <= limit.max(timeout * 4);
         let record = view.locks.witness().record();
         let is_repeated = record.is_some_and(|record| record.term > view.raft.term());
-        let may_promote = view.locks.promotion_term().is_some() && (is_recent || is_repeated);
+        // A record that is behind may still have a name that the leader has removed.
+        let is_named = view.locks.promotion_term().is_some() && !view.witness.is_behind();
+        let may_promote = is_named && (is_recent || is_repeated);
         Some(Self {
             heard_at,
             suspects_at: if is_down(view, other) {

@@ -54,8 +54,12 @@ pub(super) fn status(
             ConsensusProblem::WitnessFails { .. }
                 | ConsensusProblem::CoordinatorUnreachable { .. }
                 | ConsensusProblem::WitnessShared { .. }
+                | ConsensusProblem::Refused(_)
         )
     );
+    let sighting = own_sighting(view, phase);
+    let could_have_standby =
+        view.mode() == LockMode::Witness && view.cluster.voters == 2 && view.config.max_seats > 1;
     ConsensusStatus {
         raft_id: raft.id(),
         role: role(raft, phase),
@@ -65,7 +69,9 @@ pub(super) fn status(
         last: raft.last().index,
         commit: raft.commit(),
         applied: raft.applied(),
-        has_standby: has_standby(view, phase),
+        has_standby: sighting.is_some_and(|sighting| sighting.has_standby),
+        lacks_standby: could_have_standby && sighting.is_some_and(|sighting| !sighting.has_standby),
+        is_witness_full: sighting.is_some_and(|sighting| sighting.has_too_many_jobs),
         open: raft.has_opened(),
         grace_left: if is_grace_useless { None } else { grace_left(view) },
         mandate_left: view.locks.mandate_left(view.now),
@@ -84,22 +90,23 @@ pub(super) fn status(
             bytes: table.bytes(),
         },
         surplus_voters: surplus.map_or(0, |(seen, allowed)| seen - allowed),
-        problem: problem.or(surplus.map(|(seen, allowed)| ConsensusProblem::SurplusVoters { seen, allowed })),
+        problem: problem
+            .or(surplus.map(|(seen, allowed)| ConsensusProblem::SurplusVoters { seen, allowed }))
+            .or_else(|| witness::copy_elsewhere(view)),
     }
 }
 
-/// Returns whether this node's leader has named a standby.
-fn has_standby(view: &View<'_>, phase: &Phase) -> bool {
+/// Returns the sighting of this node's leader.
+fn own_sighting(view: &View<'_>, phase: &Phase) -> Option<Sighting> {
     let is_relevant = |sighting: &&Sighting| {
         view.raft
             .group()
             .is_none_or(|ours| ours == sighting.group && sighting.term >= view.raft.term())
     };
-    let sighting = match phase.leader() {
+    match phase.leader() {
         Some(leader) => leader.sighting(view),
         None => view.preferred(view.live_sightings().filter(is_relevant)).copied(),
-    };
-    sighting.is_some_and(|sighting| sighting.has_standby)
+    }
 }
 
 /// Returns the seats in the newest log of a group that a voter has lately announced.
@@ -136,7 +143,9 @@ fn most_urgent(
 fn grace_left(view: &View<'_>) -> Option<Duration> {
     if !view.has_fixed_seats() && view.mode() != LockMode::Off {
         let waits = !view.is_served() && !view.locks.has_own_record();
-        return view.locks.takeover_at().filter(|_| waits).map(|at| at - view.now);
+        return witness::wait_ends_at(view)
+            .filter(|_| waits)
+            .map(|at| at - view.now);
     }
     if view.raft.leadership().is_some() || view.raft.is_open() {
         return view.raft.opens_at().map(|at| at - view.now);

@@ -3,7 +3,10 @@
 use super::Participant;
 use super::announcement::{AnnouncedLog, Announcement};
 use super::sightings::Sighting;
-use crate::base::{Config, Duration, GroupId, Instant, Locks, NodeId, RaftId, Role, Stats, WallTime};
+use crate::base::{
+    Config, Duration, GroupId, Instant, Locks, NodeId, RaftId, RecordVersion, Role, Stats, WallTime,
+};
+use crate::locks::WitnessRecord;
 use crate::outbox::{Context, Outbox};
 use crate::raft::{Command, Entry, Envelope, Index, Message, Position, Replica};
 use alloc::collections::VecDeque;
@@ -39,11 +42,21 @@ pub(super) fn announcement(name: u8) -> Announcement {
         has_other_record: false,
         has_outage: false,
         can_stand_by: false,
+        has_copy: false,
+        version: RecordVersion::default(),
         floor: 0,
         log: None,
         sighting: None,
         round_trip: None,
     }
+}
+
+/// Returns the record of a group after the write with this number.
+pub(super) fn record(group: GroupId, number: u64) -> WitnessRecord {
+    let text = alloc::format!(
+        "quorate/1 group={group} term=1 write={number} hold_ms=1 ceiling=1 leader=a number={number}"
+    );
+    WitnessRecord::parse(&text).unwrap()
 }
 
 /// Returns a log in which only the creator of the group has a seat.
@@ -64,6 +77,7 @@ pub(super) fn sighting(group: GroupId, token_base: u64) -> Sighting {
         opens_after: Duration::ZERO,
         awaits_runs: false,
         has_standby: false,
+        has_too_many_jobs: false,
         mandate_left: None,
     }
 }

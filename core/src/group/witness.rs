@@ -7,25 +7,37 @@ mod duties;
 mod facts;
 mod failures;
 mod knowledge;
+mod peers;
 mod plan;
 mod problems;
 mod same_record;
+mod seats;
 #[cfg(test)]
 mod tests;
 mod transfer;
+mod versions;
+mod wait;
 
 use super::leader::Leader;
 use super::leaving::Leaving;
 use super::view::View;
-use crate::base::{Config, Duration, Instant, LockMode};
+use crate::base::{Config, Duration, Instant, LockMode, RecordVersion};
 use crate::event::{WitnessCall, WitnessCallId};
+use crate::locks::Purpose;
 use call::OpenCall;
+use core::net::SocketAddr;
 use failures::Failures;
 use knowledge::Knowledge;
 use plan::{Planned, READ_INTERVAL, Step};
-pub(super) use problems::{error, failure, has_outage, is_troubled, unreachable_leader};
+pub(super) use problems::{copy_elsewhere, error, failure, has_outage, is_troubled, unreachable_leader};
 use same_record::SameRecord;
+use seats::SeatDials;
 pub(super) use transfer::{Transfer, could_lead, yields};
+use versions::Versions;
+use wait::TakeoverWait;
+
+/// Time for which a node reports a copy of its record after it has last heard of that copy.
+const COPY_REPORTED: Duration = Duration::from_secs(15);
 
 /// The calls of one node to the witness, and the facts from their answers.
 #[derive(Debug, Default)]
@@ -34,7 +46,13 @@ pub(super) struct WitnessCalls {
     knowledge: Knowledge,
     failures: Failures,
     same_record: SameRecord,
+    versions: Versions,
+    wait: TakeoverWait,
+    seats: SeatDials,
+    /// When this node last heard of a process whose record is a copy, and the address of that process.
+    last_copy: Option<(Instant, SocketAddr)>,
     has_joined: bool,
+    has_sent_shorter_wait: bool,
 }
 
 impl WitnessCalls {
@@ -58,6 +76,24 @@ impl WitnessCalls {
 
     pub(super) const fn has_other_record(&self) -> bool {
         self.same_record.differs()
+    }
+
+    pub(super) const fn version(&self) -> RecordVersion {
+        self.versions.newest()
+    }
+
+    pub(super) const fn is_behind(&self) -> bool {
+        self.versions.is_behind()
+    }
+
+    pub(super) fn has_copy(&self) -> bool {
+        self.versions.is_copy()
+    }
+
+    /// Returns the address of another process whose record is a copy.
+    fn copy_at(&self, now: Instant) -> Option<SocketAddr> {
+        let (heard_at, addr) = self.last_copy?;
+        (now - heard_at < COPY_REPORTED).then_some(addr)
     }
 
     /// Returns whether this node is sure enough that it has the record of the leaders that it has heard of.
@@ -103,6 +139,32 @@ fn next_call(view: &View<'_>, leader: Option<&Leader>, leaving: Option<&Leaving>
     plan::next_call(&facts::gather(view, leader, leaving)?)
 }
 
+/// Returns when the wait for a takeover ends; `None` if this node has no record to replace.
+pub(super) fn wait_ends_at(view: &View<'_>) -> Option<Instant> {
+    view.witness.wait.end(view.locks)
+}
+
+/// Returns whether a leaving voter should write the rest of its wait for a first group into the record.
+fn should_shorten_wait(view: &View<'_>) -> bool {
+    let (calls, witness) = (view.witness, view.locks.witness());
+    let Some((record, arrived)) = witness.record().zip(witness.arrived()) else {
+        return false;
+    };
+    // Each new record makes the other nodes count again. So the write is left to the node that has waited longest, and
+    // this node first needs some time to meet that node.
+    let writer = record.seats.first().map(|&(id, _)| id);
+    let is_left_to_writer = writer.is_some_and(|id| view.peers.voters().contains(&id));
+    let has_waited = view.now - arrived >= READ_INTERVAL && !calls.wait.has_restarted();
+    let can_write = calls.knowledge.known_at().is_some() && calls.failures.may_write() && !calls.is_failing();
+    let waits = record.group.is_none() && !record.hold.is_zero();
+    waits && has_waited && can_write && !is_left_to_writer && !calls.has_sent_shorter_wait
+}
+
+/// Returns whether a leaving voter has yet to send that write, or awaits its answer.
+pub(super) fn is_shortening_wait(view: &View<'_>) -> bool {
+    should_shorten_wait(view) || view.witness.open.step() == Some(Step::Write(Purpose::ShortenWait))
+}
+
 /// Returns the rest of another node's mandate, if the witness fails for that leader.
 fn leader_mandate_left(view: &View<'_>) -> Option<Duration> {
     let sighting = view.preferred(view.live_sightings())?;
@@ -125,17 +187,20 @@ fn may_join(view: &View<'_>) -> bool {
     // A released record is taken over at once, so the node waits for that leader.
     let has_no_leader = witness.record().is_some_and(|record| {
         let is_abandoned = unchanged_for.is_some_and(|time| time >= rewritten_within(record.hold));
-        !record.hold.is_zero() && (record.group.is_none() || is_abandoned)
+        let is_current = !calls.version().is_ahead_of(record.version());
+        !record.hold.is_zero() && (record.group.is_none() || (is_abandoned && is_current))
     });
-    let is_agreed = calls.same_record.awaited_since().is_none();
+    let is_agreed = calls.same_record.awaited_since().is_none() && !calls.has_copy();
     calls.failures.may_write() && is_agreed && (view.is_served() || has_no_leader)
 }
 
 /// Returns whether this node could replace its leader through the witness, as far as it can tell.
 pub(super) fn can_stand_by(view: &View<'_>) -> bool {
     let group = view.locks.witness().record().and_then(|record| record.group);
-    view.witness.failures.may_write()
-        && !view.witness.is_failing()
+    let calls = view.witness;
+    calls.failures.may_write()
+        && !calls.is_failing()
+        && !calls.is_behind()
         && group.is_some()
         && group == view.raft.group()
 }

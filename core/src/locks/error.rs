@@ -187,7 +187,7 @@ impl LockError {
 /// Describes the kind of lock that has this capacity.
 const fn kind(capacity: u32) -> &'static str {
     match capacity {
-        u32::MAX => ": it is no semaphore",
+        u32::MAX => ": it is not a semaphore",
         _ => "",
     }
 }

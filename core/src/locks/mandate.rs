@@ -17,6 +17,7 @@ use alloc::boxed::Box;
 use alloc::string::{String, ToString as _};
 use core::net::SocketAddr;
 
+pub(crate) use record::MAX_WRITER_ADDRS;
 pub use record::WitnessRecord;
 
 /// The reason for a write to the witness.
@@ -25,6 +26,9 @@ pub enum Purpose {
     /// **SAFETY (empty witness)** Gives an empty witness a record of no group. The record may have been deleted while
     /// leases run, so the first group waits for this record as for any other.
     Fill,
+    /// **SAFETY (empty witness)** Replaces a record of no group by another one, whose `hold` is the rest of the wait.
+    /// The next process then need not begin the wait again.
+    ShortenWait,
     /// Gives the leader a new mandate, and names no standby.
     Renew,
     /// Gives the leader a new mandate, and names the other one of two seats as the standby.
@@ -42,14 +46,16 @@ pub enum Purpose {
 pub struct Signature<'a> {
     /// A number that no other write has.
     pub nonce: u128,
+    /// The [`number`](WitnessRecord::number) of the write.
+    pub number: u64,
     /// The wall clock. The tokens of a new group begin above it.
     pub wall: WallTime,
     /// The name of this node, for people.
     pub name: &'a str,
     /// The `cluster_name` of this node, for people.
     pub cluster_name: &'a str,
-    /// The address at which other nodes reach this node.
-    pub addr: Option<SocketAddr>,
+    /// The [`seats`](WitnessRecord::seats) that other nodes dial.
+    pub seats: &'a [(NodeId, SocketAddr)],
 }
 
 /// The group, the term and the standby that a write names, and the last token or the token base of that group.
@@ -331,15 +337,13 @@ impl WitnessState {
         self.attempts + 1
     }
 
-    /// **SAFETY (hold)** Returns the `hold` of a record that is no release. It covers the leases of this writer, and
-    /// those under the old record, whose writer may have had a higher `max_ttl`.
-    fn next_hold(&self, now: Instant, limits: LockLimits) -> Duration {
-        let rest = self.seen().map_or(Duration::ZERO, |seen| {
+    /// **SAFETY (hold)** Returns the time within which all leases under the present record end.
+    fn rest_of_hold(&self, now: Instant, limits: LockLimits) -> Duration {
+        self.seen().map_or(Duration::ZERO, |seen| {
             let counted = u64::try_from((now - seen.arrived).as_millis()).unwrap_or(u64::MAX);
             let passed = counted.saturating_mul(1000) / (1000 + u64::from(limits.drift_permille));
             seen.record.hold.saturating_sub(Duration::from_millis(passed))
-        });
-        rest.max(Duration::from_millis(limits.max_ttl.into()))
+        })
     }
 
     /// **SAFETY (swap)** Begins a write that replaces exactly the content that this process has seen.
@@ -357,23 +361,29 @@ impl WitnessState {
             Content::Empty => (None, 0),
             Content::Unknown | Content::Invalid => return None,
         };
-        let mut hold = self.next_hold(now, limits);
-        if purpose == Purpose::Release {
-            // SAFETY (release): the mandate ends before the release is sent.
-            self.end_mandate();
-            hold = Duration::ZERO;
-        }
+        let rest = self.rest_of_hold(now, limits);
+        let hold = match purpose {
+            Purpose::Release => {
+                // SAFETY (release): the mandate ends before the release is sent.
+                self.end_mandate();
+                Duration::ZERO
+            }
+            Purpose::ShortenWait => rest,
+            // SAFETY (hold): the writer of the old record may have had a higher `max_ttl` than this writer.
+            _ => rest.max(Duration::from_millis(limits.max_ttl.into())),
+        };
         self.attempts += u64::from(purpose == Purpose::TakeOver);
         self.naming.take_if(|naming| naming.standby != claim.standby);
         let record = WitnessRecord {
             group: claim.group,
             term: claim.term,
             nonce: signature.nonce,
+            number: signature.number,
             hold,
             ceiling: old_ceiling.max(claim.token.saturating_add(limits.tokens_per_write)),
             leader: WitnessRecord::printable(signature.name),
             cluster_name: WitnessRecord::printable(signature.cluster_name),
-            addr: signature.addr,
+            seats: signature.seats.into(),
             standby: claim.standby,
             runs,
         };
@@ -438,7 +448,11 @@ impl WitnessState {
                 standby: standby?,
                 term,
             }),
-            Purpose::Fill | Purpose::Renew | Purpose::NameStandby | Purpose::Release => None,
+            Purpose::Fill
+            | Purpose::ShortenWait
+            | Purpose::Renew
+            | Purpose::NameStandby
+            | Purpose::Release => None,
         }
     }
 

@@ -26,7 +26,8 @@ const PUSH_RETRY: Duration = Duration::from_millis(400);
 
 /// DIGEST flag: a request for pages, not a page.
 const FLAG_REQUEST: u8 = 1;
-/// DIGEST_ACK flag: not an acknowledgement, but the refusal of a busy peer. The address of another member follows.
+/// DIGEST_ACK flag: not an acknowledgement, but the refusal of a busy peer. The address and the id of
+/// another member follow.
 const FLAG_BUSY: u8 = 1;
 
 /// The number of an exchange, chosen by the member that requests the records.
@@ -306,7 +307,7 @@ impl Exchanges {
                 FLAG_BUSY,
                 exchange,
                 0_u16,
-                other.map_or(NO_ADDR, |other| other.addr),
+                other.map_or((NO_ADDR, peer), |other| (other.addr, other.id)),
             );
             return cx.send(peer, kind::DIGEST_ACK, |buf| refusal.put(buf));
         }
@@ -362,14 +363,14 @@ impl Exchanges {
         Ok(())
     }
 
-    /// Handles the refusal of a busy peer, which names the address of another member.
+    /// Handles the refusal of a busy peer, which names another member.
     fn handle_busy(
         &mut self,
         cx: &mut Scope<'_>,
         peers: &Peers,
         from: NodeId,
         exchange: ExchangeId,
-        addr: SocketAddr,
+        (addr, id): (SocketAddr, NodeId),
     ) {
         let Some(pull) = self.pulls.get_mut(&from).filter(|pull| pull.exchange == exchange) else {
             return;
@@ -383,7 +384,7 @@ impl Exchanges {
             self.redirect(cx, from, id);
         } else {
             pull.alternative = Some(addr);
-            cx.dial(addr, None);
+            cx.dial(addr, Some(id));
         }
     }
 }

@@ -32,6 +32,10 @@ impl Lost {
         usage.row("lost members", self.0.len(), MAX_LOST);
     }
 
+    pub(super) fn addr(&self, id: NodeId) -> Option<SocketAddr> {
+        self.0.get(&id).map(|lost| lost.addr)
+    }
+
     /// Removes a member that has joined again or has left.
     pub(super) fn remove(&mut self, id: NodeId) {
         self.0.remove(&id);
@@ -72,7 +76,7 @@ impl Lost {
         if let Some(lost) = due.min_by_key(|lost| lost.next_dial) {
             lost.next_dial = cx.now + interval * lost.backoff;
             lost.backoff = (lost.backoff * 2).min(MAX_BACKOFF);
-            // Any process may answer: the failed member may have been replaced.
+            // Without a witness any process may answer, because the failed member may have been replaced.
             cx.dial(lost.addr, None);
         }
         let wait = cx.jittered(cx.config.tuning.heal_interval);

@@ -3,6 +3,7 @@
 use super::table::MemberTable;
 use crate::base::{Config, DropReason, Duration, Instant, NodeId, Timers};
 use crate::crypto::Rng;
+use crate::event::ClusterEvent;
 use crate::outbox::Context;
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -97,6 +98,10 @@ impl<'a> Scope<'a> {
     /// Queues one frame for a peer.
     pub(super) fn send(&mut self, to: NodeId, kind: u8, write: impl FnOnce(&mut Vec<u8>)) {
         self.node.send(to, kind, write);
+    }
+
+    pub(super) fn emit(&mut self, event: ClusterEvent) {
+        self.node.emit(event);
     }
 
     pub(super) fn count_drop(&mut self, reason: DropReason) {

@@ -7,7 +7,7 @@ use crate::event::{ClusterEvent, Event, LeaveReason};
 use crate::group::ClusterView;
 use crate::membership::Dial;
 use crate::outbox::Context;
-use crate::session::SessionEvent;
+use crate::session::{Answer, SessionEvent};
 
 impl Node {
     /// Passes events and changes between the parts until none is left.
@@ -26,8 +26,11 @@ impl Node {
         while let Some(Dial { addr, expect }) = self.membership.poll_dial() {
             self.sessions.dial(context!(self, now), addr, expect);
         }
-        let writer = self.participant.writer_to_dial(now, &self.config);
-        self.discovery.set_writer(&self.config, now, writer);
+        self.sessions
+            .set_record_version(self.participant.record_version());
+        while let Some(addr) = self.participant.poll_dial() {
+            self.sessions.dial(context!(self, now), addr, None);
+        }
         while let Some(addr) = self.discovery.poll_dial() {
             if !self.sessions.dial(context!(self, now), addr, None) {
                 // The dial queue is full. Discovery tries the address again later, as if there had been no answer.
@@ -58,6 +61,28 @@ impl Node {
             self.sessions.close_all(context!(self, now));
             self.events.push_back(Event::LeaveDone);
         }
+    }
+
+    /// Decides about a process that has answered a dial.
+    ///
+    /// Two services with a witness can have the same key and the same settings, and an address soon passes from one
+    /// service to the other. So only a seed leads to an unknown process.
+    pub(super) fn judge_answer(&mut self, now: Instant, answer: &Answer) -> Result<(), RejectReason> {
+        let Answer {
+            peer, addr, expected, ..
+        } = *answer;
+        let is_known = expected == Some(peer) || self.membership.was_at(addr, peer);
+        if is_known || self.discovery.is_seed(addr) || !self.sessions.has_witness() {
+            return Ok(());
+        }
+        let verdict = self.participant.judge_seat(context!(self, now), answer);
+        if verdict.is_err() {
+            self.membership
+                .found_at(context!(self, now), addr, peer, expected);
+            self.membership.dial_failed(addr);
+            self.drop_waiting_frames(expected);
+        }
+        verdict
     }
 
     pub(super) fn drain_sessions(&mut self, now: Instant) {
@@ -108,7 +133,12 @@ impl Node {
                 self.discovery.found_at(now, addr, self.id);
                 self.membership.dialed_self(context!(self, now), addr);
             }
-            SessionEvent::Rejected { addr, reason, .. } => {
+            SessionEvent::Rejected { peer, addr, reason } => {
+                self.participant
+                    .on_rejected(context!(self, now), peer, addr, reason);
+                if matches!(reason, RejectReason::NotExpected | RejectReason::CopiedRecord) {
+                    return;
+                }
                 let rejected = NotReady::Rejected { addr, reason };
                 self.discovery.dial_failed(context!(self, now), addr, rejected);
                 self.events
@@ -191,6 +221,10 @@ impl Node {
                 Event::Cluster(ClusterEvent::MemberJoined(member)) => {
                     self.messaging.member_joined(member.id);
                     self.participant.member_joined(member.id, member.role);
+                    self.participant.set_member_addr(member.id, member.addr);
+                }
+                Event::Cluster(ClusterEvent::MemberUpdated(member)) => {
+                    self.participant.set_member_addr(member.id, member.addr);
                 }
                 // The peer may have missed a key rotation. Dialling it shows it the missing key before it becomes
                 // ready. Only seeds are dialled: a HELLO under an unknown key proves nothing about its source.

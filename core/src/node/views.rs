@@ -76,7 +76,7 @@ impl Node {
     /// member only because of another key, another address family or `max_members` is not ready, although it could
     /// continue alone.
     pub fn not_ready(&self, now: Instant) -> Option<NotReady> {
-        let seed_problem = self.discovery.problem();
+        let seed_problem = self.discovery.problem().or_else(|| self.participant.obstacle());
         let lasting =
             seed_problem.as_ref().is_some_and(NotReady::is_lasting) && self.membership.member_count() == 0;
         if lasting {
@@ -91,6 +91,9 @@ impl Node {
             && let Some(&reason) = reasons.first()
         {
             return Some(NotReady::OtherSettings { addr: *addr, reason });
+        }
+        if let Some(obstacle) = self.participant.obstacle() {
+            return Some(obstacle);
         }
         let has_witness = self.config.locks.witness_url().is_some() && !self.is_settled();
         let undecided = || {
@@ -155,6 +158,7 @@ impl Node {
             key_usage: self.sessions.key_usage(),
             unknown_keys: self.sessions.unknown_keys(now),
             virtual_seeds: self.discovery.virtual_seeds(),
+            narrow_paths: self.membership.narrow_paths().collect(),
             health: self.membership.health(),
             incarnation: self.membership.own_incarnation(),
             consensus: self.consensus_status(now),

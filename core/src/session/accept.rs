@@ -9,7 +9,7 @@ use super::message::{
 };
 use super::scope::Scope;
 use super::state::{Handshake, Session};
-use crate::base::{DropReason, Path};
+use crate::base::{DropReason, Path, RecordVersion};
 use crate::crypto::EPHEMERAL_LEN;
 use crate::wire::{Kind, Wire as _};
 use alloc::boxed::Box;
@@ -101,6 +101,7 @@ impl Acceptor {
         &mut self,
         cx: &mut Scope<'_>,
         half_open: &mut HalfOpen,
+        version: RecordVersion,
         from: Path,
         datagram: &[u8],
     ) -> Result<Accepted, DropReason> {
@@ -145,6 +146,7 @@ impl Acceptor {
             info: *cx.own,
             index: local,
             observed: from.remote,
+            version,
         };
         let mut m2 = Vec::with_capacity(M1_LEN);
         (cx.keys.flavor() as u8, Kind::M2 as u8, opening.index).put(&mut m2);

@@ -62,8 +62,8 @@ struct Dial {
 /// A dial that has ended with an authenticated M2.
 pub(super) struct Answered {
     pub(super) caller: Caller,
-    /// The new session, and the address of this node as the responder sees it. `None` if the M2 is not valid.
-    pub(super) session: Option<(Session, SocketAddr)>,
+    /// The new session, and the payload of the M2. `None` if the M2 is not valid.
+    pub(super) session: Option<(Session, M2Payload)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -318,7 +318,7 @@ impl Dialer {
                 initiator: true,
                 parent: None,
             };
-            (Session::new(cx, handshake, from, &keys), answer.observed)
+            (Session::new(cx, handshake, from, &keys), answer)
         });
         let caller = dial.caller;
         Ok(Answered { caller, session })

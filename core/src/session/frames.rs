@@ -7,7 +7,7 @@ use crate::base::{DropReason, Path, RejectReason};
 use crate::outbox::{BadFrame, Context};
 use crate::wire::{FRAME_HEADER_LEN, Frames, HEADER_LEN, Header, TAG_LEN, Wire as _, kind, wire};
 
-wire! { enum RejectReason { 1 = OtherCluster, 2 = Full, 3 = Leaving } }
+wire! { enum RejectReason { 1 = OtherCluster, 2 = Full, 3 = Leaving, 4 = NotExpected, 5 = CopiedRecord } }
 
 impl Sessions {
     /// Decrypts a sealed datagram in place. Returns `None` if its frames are not for the other layers.

@@ -5,7 +5,7 @@
 
 use super::index::SessionIndex;
 use super::keys::SharedKey;
-use crate::base::{Duration, KeyId, LockMode, NodeId, Role, Settings};
+use crate::base::{Duration, KeyId, LockMode, NodeId, RecordVersion, Role, Settings};
 use crate::crypto::MESSAGE_OVERHEAD;
 use crate::crypto::{constant_time_eq, derive, mac128};
 use crate::wire::{Kind, Output, ProtocolFlavor, Reader, Wire, wire};
@@ -21,8 +21,9 @@ pub(super) const M1_CLEAR_LEN: usize = OPENING_LEN + 16;
 const RESERVED: usize = 3;
 /// Node id, versions, cluster name hash, settings, role, reserved bytes.
 pub(super) const M1_PAYLOAD_LEN: usize = 16 + 2 + 16 + 14 + 1 + RESERVED;
-/// Payload of M1, then the responder's session index and the initiator's address as the responder sees it.
-pub(super) const M2_PAYLOAD_LEN: usize = M1_PAYLOAD_LEN + 4 + 18;
+/// Payload of M1, then the responder's session index, the initiator's address as the responder sees it, and a version
+/// of the record.
+pub(super) const M2_PAYLOAD_LEN: usize = M1_PAYLOAD_LEN + 4 + 18 + 16;
 pub(super) const M1_LEN: usize = M1_CLEAR_LEN + MESSAGE_OVERHEAD + M1_PAYLOAD_LEN;
 pub(super) const M2_CLEAR_LEN: usize = 2 + 4;
 pub(super) const M2_LEN: usize = M2_CLEAR_LEN + MESSAGE_OVERHEAD + M2_PAYLOAD_LEN;
@@ -156,6 +157,9 @@ pub(super) struct M2Payload {
     pub(super) index: SessionIndex,
     /// Address of the initiator as the responder sees it.
     pub(super) observed: SocketAddr,
+    /// The newest version of the record of the witness that the responder knows of.
+    pub(super) version: RecordVersion,
 }
 
-wire! { struct M2Payload { info, index, observed } }
+wire! { struct RecordVersion { group, number } }
+wire! { struct M2Payload { info, index, observed, version } }

@@ -26,6 +26,8 @@ pub(super) struct Side {
     pub(super) events: Vec<SessionEvent>,
     /// Received frames of all other layers.
     pub(super) frames: Vec<(NodeId, u8, Vec<u8>)>,
+    /// The decision about each process that answers a dial.
+    pub(super) verdict: Result<(), RejectReason>,
 }
 
 pub(super) fn key(n: u8) -> SecretKey {
@@ -58,6 +60,7 @@ impl Side {
             stats: Stats::default(),
             events: Vec::new(),
             frames: Vec::new(),
+            verdict: Ok(()),
         }
     }
 
@@ -102,8 +105,14 @@ impl Side {
 
     pub(super) fn receive(&mut self, now: Instant, from: impl Into<Path>, mut datagram: Vec<u8>) {
         let from = from.into();
-        let opened = self.with(now, |s, cx| s.handle_datagram(cx, from, &mut datagram));
-        let Some(opened) = opened else { return };
+        let opened = match self.with(now, |s, cx| s.handle_datagram(cx, from, &mut datagram)) {
+            Some(Received::Frames(opened)) => opened,
+            Some(Received::Answer(dial)) => {
+                let verdict = self.verdict;
+                return self.with(now, |s, cx| s.end_dial(cx, *dial, verdict));
+            }
+            None => return,
+        };
         for frame in Frames::new(&datagram[opened.frames.clone()]) {
             if frame.kind >= 0x60 {
                 let _ = self.with(now, |s, cx| s.handle_frame(cx, &opened, frame.kind, frame.body));

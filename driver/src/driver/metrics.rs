@@ -19,6 +19,13 @@ impl<I: Io> Driver<I> {
         stats.has_quorum = status.has_quorum.into();
         stats.can_decide = obstacle_of(&status).is_none().into();
         stats.has_standby = status.consensus.has_standby.into();
+        stats.lacks_standby = status.consensus.lacks_standby.into();
+        stats.witness_full = status.consensus.is_witness_full.into();
+        stats.witness_copied = matches!(
+            status.consensus.problem,
+            Some(ConsensusProblem::WitnessCopied { .. })
+        )
+        .into();
         stats.surplus_voters = status.consensus.surplus_voters as u64;
         if let Some(ConsensusProblem::WitnessFails { locks_lost_in, .. }) = status.consensus.problem {
             stats.witness_fails = 1;

@@ -3,6 +3,7 @@
 use super::Node;
 use alloc::boxed::Box;
 use alloc::string::ToString as _;
+use alloc::vec::Vec;
 use core::net::SocketAddr;
 use core::pin::Pin;
 use core::task::{Context, Poll};
@@ -39,10 +40,8 @@ impl WitnessCaller {
         let Poll::Ready(answer) = future.as_mut().poll(cx) else {
             return false;
         };
-        // Each write follows an answer, so it has the present address of this machine.
-        if let Some(addr) = reachable_addr(self.bound, &self.witness) {
-            node.set_local_addr(addr);
-        }
+        // Each write follows an answer, so it has the present addresses of this machine.
+        node.set_local_addrs(&reachable_addrs(self.bound, &self.witness));
         // SAFETY (takeover): the wait for the leases of another group counts from this time. A time from before the
         // poll could be earlier than the record, if the process was stopped in between.
         node.handle_witness(now(), *id, answer);
@@ -51,15 +50,19 @@ impl WitnessCaller {
     }
 }
 
-/// Returns the address at which other machines reach the socket.
+/// Returns the addresses at which other machines may reach the socket, the likeliest first.
 #[cfg_attr(not(feature = "os"), expect(unused_variables))]
-fn reachable_addr(bound: SocketAddr, witness: &AnyWitness) -> Option<SocketAddr> {
-    #[cfg(feature = "os")]
-    if bound.ip().is_unspecified() {
-        let ip = crate::os::source_ip(bound.ip(), witness.server());
-        return Some(SocketAddr::new(ip, bound.port()));
+fn reachable_addrs(bound: SocketAddr, witness: &AnyWitness) -> Vec<SocketAddr> {
+    if !bound.ip().is_unspecified() {
+        return [bound].into();
     }
-    Some(bound).filter(|bound| !bound.ip().is_unspecified())
+    #[cfg(feature = "os")]
+    let ips = crate::os::local_ips(bound.ip(), witness.server());
+    #[cfg(not(feature = "os"))]
+    let ips = [];
+    ips.into_iter()
+        .map(|ip| SocketAddr::new(ip, bound.port()))
+        .collect()
 }
 
 async fn answer(witness: AnyWitness, call: WitnessCall) -> WitnessAnswer {

@@ -9,7 +9,7 @@
 //! With the feature `postgres`, one database is the witness and has the tenants. Either replica may crash:
 //!
 //! ```sh
-//! export QUORATE_INSECURE=true QUORATE_WITNESS=postgres://app@localhost/app
+//! export QUORATE_INSECURE=true QUORATE_WITNESS='postgres://app@localhost/app?row=tenants'
 //! psql "$QUORATE_WITNESS" -c "create table tenants (name text primary key); insert into tenants values ('acme'), ('globex')"
 //! QUORATE_BIND=127.0.0.1:5001 cargo run -p tenants --features postgres
 //! ```

@@ -11,6 +11,7 @@ mod network;
 mod postgres;
 mod replica;
 mod sandbox;
+mod staging;
 mod summary;
 mod workload;
 
@@ -57,6 +58,9 @@ struct Args {
     /// With --postgres: only hosts 0 and 1 vote, and faults hit them first. The other hosts are observers.
     #[arg(long, requires = "postgres")]
     two_voters: bool,
+    /// With --postgres: no replica has seeds, so all find each other through the witness.
+    #[arg(long, requires = "postgres")]
+    no_seeds: bool,
     /// Print the summary as one line of JSON.
     #[arg(long)]
     json: bool,

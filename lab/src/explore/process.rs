@@ -233,7 +233,8 @@ impl Process {
                     wall: wall_time(wall),
                     name: "",
                     cluster_name: "",
-                    addr: None,
+                    number: 0,
+                    seats: &[],
                 };
                 effects.write = self.locks.begin_write(clock, purpose, signature);
             }

@@ -56,6 +56,7 @@ const RULES: &[(&str, &str)] = &[
     ("release-before-own-term", "witness-election"),
     ("release-keeps-mandate", "witness-release"),
     ("empty-witness-is-free", "witness-deleted"),
+    ("first-wait-halved", "witness-shortened"),
     ("token-above-ceiling", "witness-tokens"),
     ("ceiling-ignored", "witness-tokens"),
     ("half-is-quorum", "witness-growth"),

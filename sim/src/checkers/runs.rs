@@ -132,6 +132,11 @@ impl Observer for Runs {
 
     fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String> {
         match *sim_event {
+            // A stranger does the jobs of another service.
+            SimEvent::Command { node, .. }
+            | SimEvent::Event { node, .. }
+            | SimEvent::RecordStored { node, .. }
+                if !world.process(node).member => {}
             SimEvent::Command { node, command } => return self.on_command(world, node, command),
             SimEvent::Event {
                 node,

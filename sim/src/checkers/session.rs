@@ -167,7 +167,9 @@ impl Session {
 }
 
 /// Returns whether two processes have no key in common. A stranger differs from members in a setting or in its key.
-/// So it has another key if the settings are equal.
+/// So it has another key if the settings are equal, unless it is another service with a witness.
 fn have_different_keys(a: &Process, b: &Process) -> bool {
-    a.member != b.member && super::membership::compatible(&a.config, &b.config)
+    a.member != b.member
+        && a.config.locks.witness_url().is_none()
+        && super::membership::compatible(&a.config, &b.config)
 }

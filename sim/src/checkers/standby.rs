@@ -30,6 +30,14 @@ impl Observer for Standby {
 
     fn observe(&mut self, world: &World, sim_event: &SimEvent<'_>) -> Result<(), String> {
         let (node, result) = match *sim_event {
+            // A stranger has a record of its own.
+            SimEvent::WitnessCalled { node, .. }
+            | SimEvent::Settled { node }
+            | SimEvent::RecordStored { node, .. }
+                if !world.process(node).member =>
+            {
+                return Ok(());
+            }
             SimEvent::WitnessCalled {
                 node,
                 call: WitnessCall::Swap { old, new },

@@ -348,10 +348,15 @@ fn check_write(
             "writes over another group or a later term",
         )?;
     }
-    let is_release = new.hold.is_zero() && !takes_over;
+    let needed = match new.group {
+        // A record of no group gives no mandate.
+        None => rest,
+        Some(_) if new.hold.is_zero() && !takes_over => Duration::ZERO,
+        Some(_) => rest.max(config.max_ttl),
+    };
     check!(
         HoldCoversLeases,
-        is_release || new.hold >= rest.max(config.max_ttl),
+        new.hold >= needed,
         "writes a hold that does not cover all leases",
     )
 }

@@ -93,14 +93,25 @@ choices! {
     Corruption { Flip = "flip", Truncate = "truncate", Extend = "extend", Garbage = "garbage" }
     WitnessFault {
         Error = "error", Silent = "silent", Slow = "slow", Delayed = "delayed", ReadOnly = "read-only",
-        SilentWrites = "silent-writes", Stale = "stale", LostAnswers = "lost-answers", LateWrites = "late-writes"
+        SilentWrites = "silent-writes", Stale = "stale", LostAnswers = "lost-answers", LateWrites = "late-writes",
+        Copy = "copy"
     }
     DnsFault {
         Error = "error", Timeout = "timeout", Stale = "stale", Partial = "partial", Empty = "empty", Wrong = "wrong"
     }
     Difference {
-        ClusterSize = "cluster-size", MaxTtl = "max-ttl", Name = "name", Key = "key", Insecure = "insecure"
+        ClusterSize = "cluster-size", MaxTtl = "max-ttl", Name = "name", Key = "key", Insecure = "insecure",
+        Record = "record", CopiedRecord = "copied-record"
     }
+}
+
+// A copy of the record can give a lock two holders, for example if it is new. So only scenarios have the last values.
+impl WitnessFault {
+    pub(super) const DRAWN: &'static [Self] = Self::ALL.split_at(Self::Copy as usize).0;
+}
+
+impl Difference {
+    pub(super) const DRAWN: &'static [Self] = Self::ALL.split_at(Self::Record as usize).0;
 }
 
 impl Choice for FrameType {

@@ -57,6 +57,8 @@ const TEXTS: &[(&str, &str)] = texts![
     "witness-times-out-after-healing",
     "witness-in-all-its-moods",
     "promotion-without-answer",
+    "witness-fails-over",
+    "dump-restored-for-staging",
     "stranger-of-each-kind",
     "rotation-under-loss",
     "crash-everyone-in-turn",

@@ -172,6 +172,17 @@ impl<A: App> Sim<A> {
         })
     }
 
+    /// Returns the number of the fault whose record a process uses now. `None` stands for the record of the cluster.
+    pub(super) fn other_record(&self, index: NodeIndex) -> Option<usize> {
+        let host = self.world.process(index).host;
+        let applies = |fault: &&ActiveFault| match fault.kind {
+            FaultKind::Witness { hosts, how } => hosts.contains(host) && how == WitnessFault::Copy,
+            FaultKind::Stranger { .. } => fault.extra_processes.contains(&index),
+            _ => false,
+        };
+        self.agenda.active.iter().rfind(applies).map(|fault| fault.number)
+    }
+
     /// Ends all faults, opens all cut links, and drops the faults that have not begun. Hosts get back the processes
     /// that faults have ended.
     ///
@@ -305,10 +316,11 @@ impl<A: App> Sim<A> {
                     self.start_extra(number, config, true);
                 }
             }
-            FaultKind::Stranger { differs } => {
-                let config = self.template_for(Host(self.world.hosts.len()));
-                self.start_extra(number, with_difference(config, differs), false);
-            }
+            FaultKind::Stranger { differs } => self.start_stranger(number, differs),
+            FaultKind::Witness {
+                how: WitnessFault::Copy,
+                ..
+            } => self.witness.copy(number, 0),
             FaultKind::Rebind { host } => {
                 if let Some(index) = self.running(host) {
                     self.assign_new_addr(index);
@@ -421,13 +433,40 @@ impl<A: App> Sim<A> {
         }
     }
 
+    fn start_stranger(&mut self, number: usize, differs: Difference) {
+        let template = self.template_for(Host(self.world.hosts.len()));
+        // A test may have started its members with other settings than those of the schedule.
+        let service = self
+            .configs
+            .iter()
+            .find(|config| config.locks.mode() == LockMode::Witness);
+        let (Some(service), Difference::Record | Difference::CopiedRecord) = (service, differs) else {
+            self.start_extra(number, with_difference(template, differs), false);
+            return;
+        };
+        let mut config = service.clone();
+        config.seeds.clear();
+        let stranger = self.start_extra(number, config, false);
+        if differs == Difference::CopiedRecord {
+            return self.witness.copy(number, 2);
+        }
+        self.witness.add_released(number);
+        let last_ended = self.world.processes.iter().max_by_key(|process| process.ended);
+        if let Some(addr) = last_ended.map(|process| process.addr)
+            && self.world.process_at(addr).is_none()
+        {
+            self.rebind(stranger, addr);
+        }
+    }
+
     /// Starts a process on a new host, for the duration of a fault.
-    fn start_extra(&mut self, number: usize, config: Config, member: bool) {
+    fn start_extra(&mut self, number: usize, config: Config, member: bool) -> NodeIndex {
         let host = self.add_host(config);
         let extra_process = self.start_on_as(host, member);
         if let Some(active) = self.agenda.active.iter_mut().find(|a| a.number == number) {
             active.extra_processes.push(extra_process);
         }
+        extra_process
     }
 
     fn rotate_to(&mut self, rotation: u32) {
@@ -580,7 +619,7 @@ impl<A: App> Sim<A> {
 
 /// Changes one setting, so that it differs from the cluster's.
 fn with_difference(config: Config, differs: Difference) -> Config {
-    // Another cluster has another witness, and the simulation has only one.
+    // This stranger must not use the record of the cluster.
     let config = match config.locks.mode() {
         LockMode::Witness => config.locks(Locks::cluster_size(15)),
         _ => config,
@@ -592,7 +631,7 @@ fn with_difference(config: Config, differs: Difference) -> Config {
     match differs {
         Difference::MaxTtl if size > 0 => config.max_ttl(Duration::from_secs(61)),
         // A stranger with the name of a voter would break the assumption of `voters`, so it gets another setting.
-        Difference::ClusterSize | Difference::MaxTtl => {
+        Difference::ClusterSize | Difference::MaxTtl | Difference::Record | Difference::CopiedRecord => {
             let size = if size == 15 { 14 } else { size + 1 };
             // The stranger may be a quorum by itself, so its log has to keep each entry until the checkers have seen it.
             let config = config.tune(|tuning| tuning.log_entries(Tuning::default().log_entries));

@@ -1,4 +1,4 @@
-//! The witness of a simulation: one record, and the calls that travel to it and back.
+//! The witness of a simulation: its record, and the calls that travel to it and back.
 
 use super::Sim;
 use crate::app::App;
@@ -9,7 +9,7 @@ use crate::world::NodeIndex;
 use chacha20::ChaCha8Rng;
 use quorate_core::{Duration, WitnessAnswer, WitnessCall, WitnessCallId, WitnessRecord};
 use quorate_driver::witness::{Error, RELEASED};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Poll, Waker};
@@ -27,6 +27,8 @@ const STALE_CONTENTS: usize = 8;
 pub(super) struct Witness {
     /// The newest content first.
     contents: VecDeque<Option<String>>,
+    /// The records that faults have added, by the number of the fault.
+    others: BTreeMap<usize, Option<String>>,
     rng: ChaCha8Rng,
 }
 
@@ -34,6 +36,7 @@ impl Witness {
     pub(super) fn new(rng: ChaCha8Rng) -> Self {
         Self {
             contents: [None].into(),
+            others: BTreeMap::new(),
             rng,
         }
     }
@@ -43,6 +46,17 @@ impl Witness {
         if self.contents == [None] {
             self.contents = [Some(RELEASED.into())].into();
         }
+    }
+
+    /// Gives a fault a copy of the record, as it was this number of writes ago.
+    pub(super) fn copy(&mut self, fault: usize, age: usize) {
+        let content = self.contents.get(age).cloned().flatten();
+        self.others.insert(fault, content);
+    }
+
+    /// Gives a fault a record of its own, which can be taken over at once.
+    pub(super) fn add_released(&mut self, fault: usize) {
+        self.others.insert(fault, Some(RELEASED.into()));
     }
 
     fn store(&mut self, content: Option<String>) {
@@ -167,7 +181,7 @@ impl<A: App> Sim<A> {
         let Some((Caller::Node(id), answer)) = answer else {
             return false;
         };
-        node.set_local_addr(addr);
+        node.set_local_addrs(&[addr]);
         node.handle_witness(local, id, answer);
         true
     }
@@ -266,17 +280,27 @@ impl<A: App> Sim<A> {
     }
 
     fn execute(&mut self, node: NodeIndex, call: WitnessCall, fault: Option<WitnessFault>) -> WitnessAnswer {
-        let Witness { contents, rng } = &mut self.witness;
+        let other = self.other_record(node);
+        let Witness {
+            contents,
+            others,
+            rng,
+        } = &mut self.witness;
+        let other = other.and_then(|fault| others.get_mut(&fault));
+        let present = other.as_deref().unwrap_or(&contents[0]);
         match call {
-            WitnessCall::Read if fault == Some(WitnessFault::Stale) => {
+            WitnessCall::Read if fault == Some(WitnessFault::Stale) && other.is_none() => {
                 WitnessAnswer::Read(contents[below(rng, contents.len() as u64) as usize].clone())
             }
-            WitnessCall::Read => WitnessAnswer::Read(contents[0].clone()),
+            WitnessCall::Read => WitnessAnswer::Read(present.clone()),
             WitnessCall::Check => WitnessAnswer::Checked,
-            WitnessCall::Swap { old, .. } if old != contents[0] => WitnessAnswer::Swapped(false),
+            WitnessCall::Swap { old, .. } if old != *present => WitnessAnswer::Swapped(false),
             WitnessCall::Swap { new, .. } => {
                 self.trace.bytes(new.as_bytes());
-                self.witness.store(Some(new.clone()));
+                match other {
+                    Some(content) => *content = Some(new.clone()),
+                    None => self.witness.store(Some(new.clone())),
+                }
                 self.notify(&SimEvent::RecordStored { node, record: &new });
                 WitnessAnswer::Swapped(true)
             }

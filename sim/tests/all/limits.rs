@@ -261,9 +261,14 @@ fn node_has_the_most_watches_and_lists() {
 
         assert_eq!(count_lost(&guards), 0);
         drop(guards);
+        let reports = watches.expect("room").into_iter().map(|mut watch| {
+            let is_freed = async move { while !watch.next().await.expect("the node runs").is_free() {} };
+            group.env.spawn(is_freed)
+        });
+        let reports: Vec<_> = reports.collect();
         let all_report = async {
-            for mut watch in watches.expect("room") {
-                while !watch.next().await.expect("the node runs").is_free() {}
+            for report in reports {
+                report.await;
             }
         };
         assert!(

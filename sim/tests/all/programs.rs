@@ -466,6 +466,11 @@ fn program_survives_pauses_slowness_and_clock_jumps() {
         })
         .collect();
     sim.run_for(Duration::from_secs(10));
+    // One of the hosts holds the lock now.
+    for host in (0..3).map(Host) {
+        sim.inject(FaultKind::Pause { host }, Duration::from_secs(7));
+    }
+    sim.run_for(Duration::from_secs(10));
     for host in (0..3).map(Host) {
         sim.inject(FaultKind::Pause { host }, Duration::from_secs(7));
         sim.run_for(Duration::from_secs(10));

@@ -1,6 +1,7 @@
 //! Stories about any number of replicas with the same settings: with a witness, with `voters`, and without a setting
 //! for locks. All timers have their default values.
 
+mod copies;
 mod runs;
 mod seedless;
 mod standby;

@@ -28,7 +28,8 @@ use tokio_util::io::InspectReader;
 /// that needs 5 s for each answer is reached.
 const MAX_SILENCE: Duration = Duration::from_secs(6);
 
-/// Returns whether the server is read-only, whether the session is our own, its process, and the time.
+/// Returns whether the server is read-only, whether the session is our own, its process, the time, and whether
+/// the server is a standby.
 ///
 /// In a session of our own, the server also ends the connection when the client has not answered for 25 s. A session
 /// that belongs to a pooler must keep its settings. It shows in two settings that this client sends when it logs in, and
@@ -36,6 +37,7 @@ const MAX_SILENCE: Duration = Duration::from_secs(6);
 const PREPARE: &str = "with session as (select bool_and(source = 'client') as is_own from pg_settings \
         where name in ('application_name', 'client_encoding')) \
     select current_setting('transaction_read_only'), is_own, pg_backend_pid(), extract(epoch from now()), \
+        pg_is_in_recovery(), \
         (select count(set_config(name, value, false)) from pg_settings join (values ('tcp_keepalives_idle', '10'), \
             ('tcp_keepalives_interval', '5'), ('tcp_keepalives_count', '3'), ('tcp_user_timeout', '25000')) \
             as wanted (name, value) using (name) where is_own) \
@@ -280,8 +282,16 @@ impl Session {
                 _ => None,
             });
         let column = |index: usize| row.as_ref().and_then(|row| row.try_get(index).ok()?);
+        if column(4) != Some("f") {
+            return Err(Error::new(
+                "the server is a read-only standby: name the primary in the URL",
+            ));
+        }
         if column(0) != Some("off") {
-            return Err(Error::new("the server is read-only: name the primary in the URL"));
+            return Err(Error::new(
+                "the server is a primary, but is set to read-only (default_transaction_read_only), as managed databases \
+                 are when their disk is full: allow writes again",
+            ));
         }
         if let (Some("t"), Some(pid), Some(now)) = (column(1), column(2), column(3)) {
             // A later session can have the same process id.

@@ -16,10 +16,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_postgres::config::{ChannelBinding, SslNegotiation};
 
-const FORM: &str = "postgres://USER:PASSWORD@HOST/DATABASE";
+const FORM: &str = "postgres://USER:PASSWORD@HOST/DATABASE?row=NAME";
 const DEFAULT_PORT: u16 = 5432;
-const DEFAULT_SCHEMA: &str = "public";
-const DEFAULT_ROW: &str = "quorate";
+/// Not `public`, because tools for migrations drop unknown tables there, and web APIs serve them.
+const DEFAULT_SCHEMA: &str = "quorate";
 /// Postgres cuts longer names of databases and schemas, so two names could stand for one.
 const MAX_NAME_LEN: usize = 63;
 /// The characters that are encoded in the normal form.
@@ -52,9 +52,18 @@ const PARAMETERS: &[(&str, Option<&str>)] = &[
     ("sslmode", Some("PGSSLMODE")),
     ("sslnegotiation", Some("PGSSLNEGOTIATION")),
     ("sslrootcert", Some("PGSSLROOTCERT")),
+    ("statement-cache-capacity", None),
     ("target_session_attrs", None),
     ("tcp_user_timeout", None),
     ("user", Some("PGUSER")),
+];
+/// The further names that sqlx has for parameters, so that a service can use one URL for both.
+const ALIASES: [(&str, &str); 5] = [
+    ("ssl-ca", "sslrootcert"),
+    ("ssl-cert", "sslcert"),
+    ("ssl-key", "sslkey"),
+    ("ssl-mode", "sslmode"),
+    ("ssl-root-cert", "sslrootcert"),
 ];
 /// The other parameters of `psql`. Their names are safe in an error, also behind a password.
 const UNSUPPORTED: &str = "gssdelegation gsslib krbsrvname load_balance_hosts max_protocol_version min_protocol_version \
@@ -190,14 +199,39 @@ impl Parameters {
         let mut may_be_password = query.contains('@');
         for pair in query.split('&').filter(|pair| !pair.is_empty()) {
             let (name, value) = pair.split_once('=').ok_or_else(malformed)?;
+            let alias = ALIASES.iter().find(|(alias, _)| *alias == name);
+            let name = alias.map_or(name, |&(_, name)| name);
             match PARAMETERS.iter().find(|(known, _)| *known == name) {
+                // For psql, `-c+` is an error. So this URL is for sqlx, which reads `+` as a space.
+                Some(("options", _)) if value.starts_with("-c+") => {
+                    parameters.set("options", &value.replace('+', " "))?;
+                }
                 Some((name, _)) => parameters.set(name, value)?,
                 None if pair == "ssl=true" => parameters.set("sslmode", "require")?,
+                None if name.starts_with("options") => parameters.add_option(name, value, may_be_password)?,
                 None => return Err(unsupported(name, may_be_password)),
             }
             may_be_password |= name == "password";
         }
         Ok(parameters)
+    }
+
+    /// Adds `options[SETTING]=VALUE`, with which sqlx sets one setting of the server.
+    fn add_option(&mut self, name: &str, value: &str, may_be_password: bool) -> Result<(), Error> {
+        let decoded = decode(name)?;
+        let setting = decoded
+            .strip_prefix("options[")
+            .and_then(|rest| rest.strip_suffix(']'));
+        let setting = setting.ok_or_else(|| unsupported(name, may_be_password))?;
+        // sqlx reads `+` as a space. The server splits the options at each space that is not escaped.
+        let value = decode(&value.replace('+', " "))?
+            .replace('\\', "\\\\")
+            .replace(' ', "\\ ");
+        let options = format!("{} -c {setting}={value}", self.get("options").unwrap_or_default());
+        self.set(
+            "options",
+            &utf8_percent_encode(options.trim_start(), ENCODED).to_string(),
+        )
     }
 
     fn set(&mut self, name: &'static str, encoded: &str) -> Result<(), Error> {
@@ -224,7 +258,7 @@ impl Parameters {
     }
 
     fn choice<T: Copy>(&self, name: &str, choices: &[(&str, T)]) -> Result<Option<T>, Error> {
-        let find = |value| choices.iter().find(|(text, _)| *text == value);
+        let find = |value| choices.iter().find(|(text, _)| text.eq_ignore_ascii_case(value));
         let names: Vec<_> = choices.iter().map(|&(text, _)| text).collect();
         let choose = |value| find(value).map(|&(_, choice)| choice);
         let error = || wrong(name, &format!("one of {}", names.join(", ")));
@@ -250,6 +284,9 @@ impl Parameters {
         match self.get(name).or(default) {
             Some(value) if value.len() <= MAX_NAME_LEN => Ok(value.to_owned()),
             Some(_) => Err(wrong(name, "a name of at most 63 bytes")),
+            None if name == "row" => Err(Error::new(
+                "a URL that names a row for this service, such as ?row=orders, because two services must not share one",
+            )),
             None => Err(Error::new(format_args!("{FORM}, with a database"))),
         }
     }
@@ -376,7 +413,7 @@ fn unsupported(name: &str, may_be_password: bool) -> Error {
     let is_word = name.len() <= 40
         && name
             .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_');
+            .all(|byte| byte.is_ascii_alphanumeric() || byte == b'_' || byte == b'-');
     let is_of_psql = UNSUPPORTED.split(' ').any(|known| known == name);
     match is_word && (is_of_psql || !may_be_password) {
         true => Error::new(format_args!(
@@ -422,7 +459,7 @@ impl Url {
         Ok(Self {
             hosts,
             schema: parameters.name("schema", Some(DEFAULT_SCHEMA))?,
-            row: parameters.name("row", Some(DEFAULT_ROW))?,
+            row: parameters.name("row", None)?,
             login: parameters.login(&database, ssl_mode)?,
             database,
             password: parameters.get("password").map(str::to_owned),
@@ -456,7 +493,7 @@ impl Url {
         let mut url = format!("postgres://{}/{database}", hosts.join(","));
         for (name, value, default) in [
             ("schema", &self.schema, DEFAULT_SCHEMA),
-            ("row", &self.row, DEFAULT_ROW),
+            ("row", &self.row, ""),
             ("hostaddr", &addrs.join(","), &",".repeat(hosts.len() - 1)),
         ] {
             if value != default {

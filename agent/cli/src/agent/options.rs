@@ -18,10 +18,10 @@ use std::time::Duration;
 pub(crate) struct Options {
     /// Run alone on this machine, without any configuration, also none from variables. Its locks hold on this machine only.
     #[arg(long, conflicts_with_all = [
-        "seed", "witness", "voters", "max_seats", "voter", "cluster_size", "bind", "key_file"
+        "seed", "witness", "voters", "max_seats", "voter", "cluster_size", "bind", "advertise", "key_file"
     ])]
     pub(crate) dev: bool,
-    /// Time that running jobs get to finish after SIGTERM. Default: 10s.
+    /// Time that running jobs get to finish after SIGTERM. Default: 5s.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     #[serde(deserialize_with = "duration")]
     pub(crate) drain: Option<Duration>,

@@ -9,6 +9,7 @@ use quorate::{Config, ConfigError, KeyRing, Locks, Role, StartError};
 use serde::Deserialize as _;
 use serde::de::DeserializeOwned;
 use std::fs;
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use toml::Spanned;
 use toml::de::{DeTable, Deserializer, ValueDeserializer};
@@ -24,8 +25,8 @@ pub(crate) struct Settings {
     /// Look for other members at this name or address. Can be repeated.
     #[arg(long, value_name = "HOST:PORT")]
     seed: Vec<String>,
-    /// Keep locks safe with this witness, for any number of agents: kubernetes:NAME, postgres://HOST/DATABASE or
-    /// file:PATH. Put a URL with a password into QUORATE_WITNESS or the file of --config, because other users can
+    /// Keep locks safe with this witness, for any number of agents: kubernetes:NAME, file:PATH or
+    /// postgres://HOST/DATABASE?row=NAME. Put a URL with a password into QUORATE_WITNESS or the file of --config, because other users can
     /// see flags.
     // The variable is read with all others. If clap knew it, `--help` would print its value.
     #[arg(long, value_name = "URL")]
@@ -45,6 +46,9 @@ pub(crate) struct Settings {
     /// UDP address, or port, of this node.
     #[arg(long, value_name = "ADDR")]
     bind: Option<String>,
+    /// IP address and port at which other members reach this node, if they cannot see that, as behind NAT.
+    #[arg(long, value_name = "IP:PORT")]
+    advertise: Option<SocketAddr>,
     /// File with the keys of the cluster, as `quorate keygen` writes it. It is read again on SIGHUP.
     #[arg(long, value_name = "FILE")]
     key_file: Option<PathBuf>,
@@ -78,7 +82,8 @@ impl Settings {
     /// Returns whether the flags or the file have a setting that `--dev` would ignore.
     pub(super) fn describes_cluster(&self, file: &ConfigFile) -> bool {
         let has_locks = self.witness.is_some() || !self.voters.is_empty() || self.cluster_size.is_some();
-        let has_network = !self.seed.is_empty() || self.bind.is_some() || self.key_file.is_some();
+        let has_addr = self.bind.is_some() || self.advertise.is_some();
+        let has_network = !self.seed.is_empty() || has_addr || self.key_file.is_some();
         file.has_settings || has_locks || has_network
     }
 
@@ -108,6 +113,7 @@ impl Settings {
         if let Some(bind) = &self.bind {
             config = config.bind(bind);
         }
+        config.advertise = self.advertise.or(config.advertise);
         if let Some(name) = &self.name {
             config = config.name(name);
         }
@@ -155,7 +161,7 @@ pub(crate) fn describe_fault(fault: &ConfigFault) -> String {
             "there is no key: make one with `quorate keygen -o FILE`, and use it with --key-file".to_owned()
         }
         "seeds" => format!("{fault} (--seed)"),
-        "witness" | "max_seats" | "voters" | "cluster_size" | "bind" | "name" => {
+        "witness" | "max_seats" | "voters" | "cluster_size" | "bind" | "advertise" | "name" => {
             format!("{fault} (--{})", fault.field.replace('_', "-"))
         }
         // The other settings have the same names in the file, and the faults of variables name the variable.
@@ -349,6 +355,7 @@ mod tests {
             cluster_size = 3
             voter = true
             bind = 5000
+            advertise = '10.0.0.1:5000'
             key_file = '/key'
             name = 'a'
             dev = true

@@ -48,7 +48,6 @@ pub(crate) struct Health {
     #[serde(default)]
     pub(crate) has_standby: bool,
     pub(crate) problem: Option<Problem>,
-    pub(crate) grace_left: Option<IgnoredAny>,
     /// The setting for locks, such as `witness`.
     pub(crate) lock_mode: Text,
 }
@@ -61,6 +60,8 @@ pub(crate) enum Problem {
     Grace,
     /// The group still grants locks.
     SurplusVoters(IgnoredAny),
+    /// The group still grants locks.
+    WitnessCopied(IgnoredAny),
     WitnessFails {
         /// A duration such as `15s`. Missing if the witness works for the coordinator.
         locks_lost_in: Option<String>,
@@ -74,7 +75,7 @@ impl Problem {
     /// Returns whether the group grants no locks while it has this problem.
     pub(crate) fn blocks_locks(&self) -> bool {
         match self {
-            Self::SurplusVoters(_) => false,
+            Self::SurplusVoters(_) | Self::WitnessCopied(_) => false,
             Self::WitnessFails { locks_lost_in } => locks_lost_in.as_deref() == Some("0s"),
             Self::InProgress | Self::Grace | Self::Lasting(_) => true,
         }

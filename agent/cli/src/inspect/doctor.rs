@@ -165,11 +165,15 @@ async fn examine_witness(report: &mut Report, config: &Config) {
         Err(allowed) => return report.wrong("witness", format!("--witness must be {allowed}")),
     };
     let name = witness.name();
+    let mut warnings = Vec::new();
     let calls = async {
         let record = witness.read().await?;
-        witness.check().await.map(|()| record)
+        witness.check().await?;
+        warnings = witness.warnings().await?;
+        Ok::<_, quorate_witness::Error>(record)
     };
-    match tokio::time::timeout(WITNESS_TIMEOUT, calls).await {
+    let result = tokio::time::timeout(WITNESS_TIMEOUT, calls).await;
+    match result {
         Ok(Ok(Some(record))) if WitnessRecord::parse(&record).is_none() => report.wrong(
             "witness",
             format!(
@@ -190,7 +194,7 @@ async fn examine_witness(report: &mut Report, config: &Config) {
             format!("{name} has not answered within {WITNESS_TIMEOUT:?}: repair it"),
         ),
     }
-    if let Some(warning) = witness.warning() {
+    for warning in warnings {
         report.add("warn", "witness", warning);
     }
 }

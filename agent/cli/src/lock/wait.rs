@@ -1,35 +1,36 @@
 //! What `quorate lock` prints while it waits.
 
 use crate::client::Client;
-use crate::client::answers::{LockInfo, Status, Text};
+use crate::client::answers::{LockInfo, Problem, Status, Text};
 use crate::output::note;
 use core::convert::Infallible;
-use core::future::pending;
 use core::time::Duration;
 
 /// Time after which the command says why it waits.
 pub(super) const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Prints why the lock is not granted, if it is not granted soon. Never returns.
+/// Prints why the lock is not granted, if it is not granted soon, and again when the reason changes. Never returns.
 pub(super) async fn report(client: &Client, path: &str, key: &str) -> Infallible {
-    let mut has_reported = false;
+    // The last reason, without its numbers, which count down. It is empty while locks work.
+    let mut reported: Option<String> = None;
     loop {
         tokio::time::sleep(PATIENCE).await;
         let status = client.get::<Status>("/v1/status").await.ok();
-        // A new group can follow at any time. Its warning says how long it waits, so it is always printed.
-        let is_in_grace = status
-            .as_ref()
-            .is_some_and(|status| status.health.grace_left.is_some());
-        if is_in_grace || !has_reported {
-            match status.as_ref().and_then(obstacle) {
+        let problem = status.as_ref().map(|status| &status.health.problem);
+        // An election or a missed answer ends soon, and is no news for a command that has waited before.
+        if reported.is_some() && matches!(problem, None | Some(Some(Problem::InProgress))) {
+            continue;
+        }
+        let warning = status.as_ref().and_then(obstacle);
+        let mut reason = warning.map(ToString::to_string).unwrap_or_default();
+        reason.retain(|char| !char.is_ascii_digit());
+        if reported.as_ref() != Some(&reason) {
+            match warning {
                 Some(warning) => note(format_args!("quorate: waits for {key:?}: {warning}")),
-                None => report_holder(client, path, key).await,
+                None => report_holder(client, path, key, reported.is_none()).await,
             }
         }
-        if is_in_grace {
-            return pending().await;
-        }
-        has_reported = true;
+        reported = Some(reason);
     }
 }
 
@@ -41,13 +42,15 @@ fn obstacle(status: &Status) -> Option<&Text> {
     }
 }
 
-async fn report_holder(client: &Client, path: &str, key: &str) {
+/// Prints the holder of the lock. If it has none, only the first report says so.
+async fn report_holder(client: &Client, path: &str, key: &str, is_first: bool) {
     let info: anyhow::Result<LockInfo> = client.get(path).await;
     match info.as_ref().map(|info| info.holders.first()) {
         Ok(Some(holder)) => note(format_args!(
             "quorate: waits for {key:?}, held by {holder} for {}",
             holder.age()
         )),
+        _ if !is_first => {}
         Ok(None) => note(format_args!(
             "quorate: waits for {key:?}, which has no holder now"
         )),

@@ -1,8 +1,11 @@
 //! The command with a witness and with `voters`.
 
 use crate::agent::{Agent, Folder, quorate, wait_until};
+use crate::connection::hold;
 use std::fs;
+use std::io::{BufRead as _, BufReader};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 fn start(folder: &Folder, name: &str, variables: &[(&str, &str)]) -> Agent {
     let mut command = quorate();
@@ -93,6 +96,45 @@ fn commands_wait_and_agent_stays_ready_when_witness_is_away() {
         (output.status.code(), &output.stdout[..]),
         (Some(0), &b"has started\n"[..])
     );
+}
+
+#[test]
+fn waiter_names_new_reason_when_witness_goes_away() {
+    let folder = Folder::new();
+    let (present, away) = (folder.path("witness"), folder.path("away"));
+    fs::create_dir(&present).expect("a directory");
+    let witness = format!("file:{}", present.join("record").display());
+    let variables = [("QUORATE_WITNESS", &*witness), ("QUORATE_MAX_TTL", "4s")];
+    let agent = start(&folder, "a", &variables);
+    agent.wait_until_ready();
+    let _holder = hold(&agent, "k", Duration::from_secs(4));
+    let mut waiter = agent.lock(&["--ttl=4s", "--kill-after=500ms", "--wait=60s", "k", "--", "true"]);
+    let mut waiter = waiter.stderr(Stdio::piped()).spawn().expect("a waiter");
+    let errors = BufReader::new(waiter.stderr.take().expect("a pipe"));
+    let mut lines = errors.lines().map_while(Result::ok);
+    assert!(lines.any(|line| line.contains("held by")));
+    fs::rename(&present, &away).expect("an outage");
+    assert!(lines.any(|line| line.contains("its directory does not exist")));
+    waiter.kill().expect("it runs");
+    waiter.wait().expect("it ends");
+}
+
+#[test]
+fn record_has_address_of_flag_advertise() {
+    let folder = Folder::new();
+    let witness = format!("file:{}", folder.path("record").display());
+    let flags = [
+        "--witness",
+        &witness,
+        "--bind=127.0.0.1:0",
+        "--advertise=192.0.2.7:5001",
+    ];
+    let mut command = quorate();
+    command.env("QUORATE_INSECURE", "true");
+    let _agent = Agent::start_with(command, folder.path("a"), &flags);
+    wait_until("the record has the address", || {
+        fs::read_to_string(folder.path("record")).is_ok_and(|record| record.contains("@192.0.2.7:5001"))
+    });
 }
 
 #[test]

@@ -54,10 +54,16 @@ fn kubectl(arguments: &str, input: &str) -> String {
 }
 
 fn sql(url: &str, statements: &str) -> String {
+    let url = without_row(url);
     run(
-        Command::new("psql").args(["-XAtq", "--set=ON_ERROR_STOP=1", url]),
+        Command::new("psql").args(["-XAtq", "--set=ON_ERROR_STOP=1", &url]),
         statements,
     )
+}
+
+/// Returns the URL for `psql`, which does not know the parameter `row`.
+fn without_row(url: &str) -> String {
+    url.replace("row=test&", "").replace("?row=test", "")
 }
 
 /// Creates an empty database with these settings, and returns its URL.

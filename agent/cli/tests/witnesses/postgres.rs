@@ -3,7 +3,7 @@
 use crate::server::Server;
 use crate::{
     PATIENCE, RELEASED, behind_proxy, database, doctor, lock_without_tokio, reported_error, run_service,
-    run_suite_through, sql, start, variable,
+    run_suite_through, sql, start, variable, without_row,
 };
 use quorate::Locks;
 use quorate_proxy::Admission;
@@ -12,7 +12,7 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
-const DELETE: &str = "delete from quorate_witness";
+const DELETE: &str = "delete from quorate.quorate_witness";
 
 fn open(url: &str) -> AnyWitness {
     AnyWitness::open(url).unwrap()
@@ -32,7 +32,7 @@ async fn row_passes_suite_at_each_isolation_level() {
     for (name, level, delete) in [
         ("serializable", "serializable", DELETE),
         // The clients then race to create the table.
-        ("dropped", "'read committed'", "drop table quorate_witness"),
+        ("dropped", "'read committed'", "drop schema quorate cascade"),
     ] {
         let url = database(name, &[&format!("default_transaction_isolation = {level}")]);
         let delete = async || {
@@ -64,7 +64,7 @@ async fn row_passes_suite_through_faulty_proxy_and_pgbouncer() {
 #[tokio::test(flavor = "multi_thread")]
 async fn row_is_a_witness() {
     let url = database("service", &[]);
-    run_service(&url, || sql(&url, "select record from quorate_witness")).await;
+    run_service(&url, || sql(&url, "select record from quorate.quorate_witness")).await;
     assert!(doctor(&url, &[]).contains("can be read and written"));
 }
 
@@ -87,7 +87,7 @@ async fn only_url_chooses_record() {
     assert_eq!(open(&url).swap(None, RELEASED).await, Ok(true));
     for same in [
         server.url("next"),
-        format!("{url}?options=-c%20search_path%3Dapp"),
+        format!("{url}&options=-c%20search_path%3Dapp"),
     ] {
         assert_eq!(
             open(&same).read().await.unwrap().as_deref(),
@@ -98,7 +98,7 @@ async fn only_url_chooses_record() {
 
     let first = start(&url, "first").await;
     for parameter in ["row=o%27rders", "schema=Odd%20name"] {
-        let other = format!("{url}?{parameter}");
+        let other = format!("{url}&{parameter}");
         assert_eq!(open(&other).swap(None, RELEASED).await, Ok(true), "{other}");
         let config = crate::config("other")
             .locks(Locks::witness(other))
@@ -120,13 +120,16 @@ async fn missing_rights_are_reported_before_first_write() {
     assert!(doctor(&url, &[]).contains("permission denied to create the table"));
     let first = start(&server.url("app"), "first").await;
     timeout(PATIENCE, first.ready()).await.unwrap().unwrap();
-    for right in ["select", "update", "insert"] {
+    for right in ["update", "insert"] {
         assert!(
             reported_error(&url).await.contains("permission denied"),
             "{right}"
         );
-        assert!(doctor(&url, &[]).contains("permission denied"), "{right}");
-        sql(&admin, &format!("grant {right} on quorate_witness to reader"));
+        assert!(doctor(&url, &[]).contains("Run: grant insert, update"), "{right}");
+        sql(
+            &admin,
+            &format!("grant {right} on quorate.quorate_witness to reader"),
+        );
     }
     timeout(PATIENCE, start(&url, "second").await.ready())
         .await
@@ -134,16 +137,110 @@ async fn missing_rights_are_reported_before_first_write() {
         .unwrap();
 }
 
+/// Returns the statements in the error of a user who must not create the table.
+async fn suggested_statements(url: &str, reason: &str) -> String {
+    assert!(open(url).swap(None, "first").await.is_err());
+    let error = reported_error(url).await;
+    assert!(
+        error.contains(reason) && doctor(url, &[]).contains(reason),
+        "{error}"
+    );
+    error.split_once("first: ").unwrap().1.to_owned()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn statements_in_error_let_user_without_rights_work() {
+    let server = Server::start(&[]);
+    let (admin, url) = (server.url("admin"), server.url("reader"));
+    sql(&admin, "create role reader login");
+    sql(&admin, &suggested_statements(&url, "permission denied").await);
+    assert_eq!(open(&url).swap(None, "first").await, Ok(true));
+    assert_eq!(open(&url).swap(Some("first"), "second").await, Ok(true));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn table_is_not_created_when_publication_would_contain_it() {
+    let server = Server::start(&["wal_level=logical"]);
+    let (admin, url) = (server.url("admin"), server.url("app"));
+    sql(&admin, "create schema quorate authorization app");
+    for tables in ["all tables", "tables in schema quorate"] {
+        sql(&admin, &format!("create publication shop for {tables}"));
+        let statements = suggested_statements(&url, "a publication would contain").await;
+        assert_eq!(sql(&admin, "select to_regclass('quorate.quorate_witness')"), "");
+        sql(&admin, &statements);
+        assert!(
+            doctor(&url, &[]).contains("publications contain the table"),
+            "{tables}"
+        );
+        sql(
+            &admin,
+            "drop publication shop; drop table quorate.quorate_witness",
+        );
+    }
+    sql(&admin, "create publication shop for tables in schema public");
+    assert_eq!(open(&url).swap(None, "first").await, Ok(true));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn table_is_outside_of_public_and_other_roles_can_only_read_it() {
+    let server = Server::start(&[]);
+    let (admin, url) = (server.url("admin"), server.url("app"));
+    sql(
+        &admin,
+        "create role visitor login; grant all on schema public to app;
+        alter default privileges for role app in schema public grant all on tables to visitor",
+    );
+    assert_eq!(open(&url).swap(None, RELEASED).await, Ok(true));
+    assert_eq!(
+        sql(
+            &admin,
+            "select count(*) from pg_tables where schemaname = 'public'"
+        ),
+        "0"
+    );
+    let visitor = open(&server.url("visitor"));
+    assert_eq!(visitor.read().await.unwrap().as_deref(), Some(RELEASED));
+    assert!(visitor.check().await.is_err() && !doctor(&url, &[]).contains("other roles"));
+
+    let public = format!("{url}&schema=public");
+    assert_eq!(open(&public).swap(None, RELEASED).await, Ok(true));
+    assert!(doctor(&public, &[]).contains(": visitor. Revoke"));
+}
+
+#[test]
+fn doctor_warns_of_asynchronous_standby() {
+    let server = Server::start(&[]);
+    let (admin, url) = (server.url("admin"), server.url("app"));
+    assert!(!doctor(&url, &[]).contains("asynchronously"));
+    let mut standby = server.folder.command("pg_receivewal");
+    standby.args(["--no-loop", "--directory=.", "--dbname", &without_row(&admin)]);
+    let mut standby = standby.spawn().unwrap();
+    let began = Instant::now();
+    while !doctor(&url, &[]).contains("asynchronously") {
+        assert!(began.elapsed() < PATIENCE, "no warning");
+    }
+    server.set("synchronous_standby_names", "pg_receivewal");
+    assert!(!doctor(&url, &[]).contains("asynchronously"));
+    standby.kill().unwrap();
+    standby.wait().unwrap();
+}
+
+#[test]
+fn read_only_primary_is_not_called_a_standby() {
+    let url = database("frozen", &["default_transaction_read_only = on"]);
+    assert!(doctor(&url, &[]).contains("is a primary, but is set to read-only"));
+}
+
 #[test]
 fn table_is_refused_when_it_is_unlogged_or_lacks_its_key() {
     let url = database("handmade", &[]);
     sql(
         &url,
-        "create unlogged table quorate_witness (name text, record text)",
+        "create schema quorate; create unlogged table quorate.quorate_witness (name text, record text)",
     );
     assert!(smol::block_on(open(&url).swap(None, "first")).is_err());
     assert!(doctor(&url, &[]).contains("no unique"));
-    sql(&url, "alter table quorate_witness add primary key (name)");
+    sql(&url, "alter table quorate.quorate_witness add primary key (name)");
     assert!(doctor(&url, &[]).contains("set logged"));
 }
 
@@ -167,13 +264,13 @@ async fn sessions_stay_few(server: &Server, url: &str) {
     let (admin, witness) = (server.url("admin"), open(url));
     assert_eq!(witness.swap(None, "first").await, Ok(true));
     for lock in [
-        "lock table quorate_witness",
-        "select from quorate_witness for update",
+        "lock table quorate.quorate_witness",
+        "select from quorate.quorate_witness for update",
     ] {
         let script = format!("begin; {lock}; select pg_sleep(1000)");
         let mut psql = Command::new("psql");
         let mut blocker = psql
-            .args([&admin, "-c", &script])
+            .args([&without_row(&admin), "-c", &script])
             .stdout(Stdio::null())
             .stderr(Stdio::null())
             .spawn()
@@ -228,7 +325,10 @@ async fn write_is_not_confirmed_when_its_wait_for_standby_is_cancelled() {
             .to_string()
             .contains("standby was cancelled")
     );
-    assert_eq!(sql(&admin, "select record from quorate_witness"), "second");
+    assert_eq!(
+        sql(&admin, "select record from quorate.quorate_witness"),
+        "second"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -239,12 +339,12 @@ async fn server_ends_sessions_that_network_has_cut() {
     // The column shows a setting of the session that writes.
     sql(
         &server.url("app"),
-        "create table quorate_witness (name text primary key, record text not null,
+        "create schema quorate; create table quorate.quorate_witness (name text primary key, record text not null,
             keepalive text default current_setting('tcp_keepalives_idle'))",
     );
     let witness = open(&url);
     assert_eq!(witness.swap(None, "first").await, Ok(true));
-    assert_eq!(sql(&admin, "select keepalive from quorate_witness"), "10");
+    assert_eq!(sql(&admin, "select keepalive from quorate.quorate_witness"), "10");
     for _ in 0..2 {
         proxy.freeze();
         assert!(timeout(Duration::from_secs(1), witness.read()).await.is_err());
@@ -270,7 +370,7 @@ async fn connection_begins_with_last_primary_when_other_hosts_are_silent_or_read
         [&primary, &standby, &primary].map(|it| behind_proxy(&it.url("app")));
     silent.admit_new(Admission::Ignore);
     let hosts = [&silent, &read_only, &good].map(|proxy| proxy.addr().to_string());
-    let witness = open(&format!("postgres://app@{}/postgres", hosts.join(",")));
+    let witness = open(&format!("postgres://app@{}/postgres?row=test", hosts.join(",")));
     assert_eq!(witness.swap(None, "first").await, Ok(true));
     good.reset();
     while witness.read().await.is_err() {}
@@ -305,13 +405,13 @@ async fn writes_wait_for_disk_despite_setting_of_database() {
     let url = database("hasty", &["synchronous_commit = off"]);
     sql(
         &url,
-        "create table quorate_witness (name text primary key, record text not null);
+        "create schema quorate; create table quorate.quorate_witness (name text primary key, record text not null);
         create table commits (setting text);
         create function note() returns trigger language plpgsql as
             $$ begin insert into commits values (current_setting('synchronous_commit')); return null; end $$;
-        create constraint trigger note after insert or update on quorate_witness initially deferred
+        create constraint trigger note after insert or update on quorate.quorate_witness initially deferred
             for each row execute function note();
-        insert into quorate_witness values ('control', 'written by psql');",
+        insert into quorate.quorate_witness values ('control', 'written by psql');",
     );
     let witness = AnyWitness::open(&url).unwrap();
     assert_eq!(witness.swap(None, "first").await, Ok(true));
@@ -334,7 +434,10 @@ async fn failures_of_postgres_are_reported_without_password() {
             "certificate",
         ),
         (
-            format!("postgres://me:secret-1@{}/shop", silent.local_addr().unwrap()),
+            format!(
+                "postgres://me:secret-1@{}/shop?row=test",
+                silent.local_addr().unwrap()
+            ),
             "answer",
         ),
     ] {

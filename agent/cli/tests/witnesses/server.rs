@@ -137,13 +137,13 @@ impl Server {
         };
         sql(
             &server.url("admin"),
-            "create role app login; grant all on schema public to app",
+            "create role app login; grant create on database postgres to app",
         );
         server
     }
 
     pub(crate) fn url(&self, user: &str) -> String {
-        format!("postgres://{user}@127.0.0.1:{}/postgres", self.port)
+        format!("postgres://{user}@127.0.0.1:{}/postgres?row=test", self.port)
     }
 
     /// Starts PgBouncer in transaction mode, and returns the URL that leads through it.
@@ -162,7 +162,7 @@ impl Server {
         };
         let (child, port) = launch(pgbouncer, |port| TcpStream::connect(("127.0.0.1", port)).is_ok());
         self.processes.lock().unwrap().push(child);
-        format!("postgres://{user}@127.0.0.1:{port}/postgres")
+        format!("postgres://{user}@127.0.0.1:{port}/postgres?row=test")
     }
 
     /// Changes a setting, and waits until new sessions have it.

@@ -72,7 +72,8 @@ impl Checked {
             .output()
             .unwrap();
         assert_eq!(psql.status.success(), works, "psql: {url} {psql:?}");
-        let lines = doctor(&fill(url), &variables);
+        let separator = if url.contains('?') { '&' } else { '?' };
+        let lines = doctor(&format!("{}{separator}row=test", fill(url)), &variables);
         assert_eq!(lines.contains("can be read and written"), works, "{url}: {lines}");
         lines
     }
@@ -124,7 +125,7 @@ fn passwords_are_found_as_by_psql() {
 fn password_file_is_read_at_each_connect() {
     let server = Checked::start("host all all all scram-sha-256\n");
     let url = format!(
-        "{}?passfile={}",
+        "{}&passfile={}",
         server.0.url("app"),
         server.0.folder.path("file")
     );

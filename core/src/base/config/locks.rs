@@ -167,7 +167,8 @@ impl Locks {
     pub(super) fn check(&self, faults: &mut Faults) {
         match &self.0 {
             Choice::Witness(url) if url.kind().is_none() => {
-                let allowed = "a URL such as kubernetes:orders, postgres://host/database or file:/path";
+                let allowed =
+                    "a URL such as kubernetes:orders, postgres://host/database?row=orders or file:/path";
                 faults.add("witness", url, allowed);
             }
             Choice::Voters(names) => {

@@ -10,7 +10,7 @@ use zeroize::Zeroizing;
 /// | form | witness |
 /// |---|---|
 /// | `kubernetes:NAME`, `kubernetes:NAMESPACE/NAME` | a Lease, by default in the namespace of the pod |
-/// | `postgres://USER:PASSWORD@HOST/DATABASE` | a row of the table `quorate_witness`. Add `?schema=NAME&row=NAME` for others than `public` and `quorate` |
+/// | `postgres://USER:PASSWORD@HOST/DATABASE?row=NAME` | a row of the table `quorate_witness`. Add `&schema=NAME` for another schema than `quorate` |
 /// | `file:PATH` | a file, for replicas on one machine |
 ///
 /// The first two need the feature of their name. The core accepts any `KIND:PLACE`, because it only compares

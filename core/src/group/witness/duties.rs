@@ -1,7 +1,8 @@
 //! The steps of a participant with a witness: it sends the calls that are due, and handles their answers.
 
 use super::call::{Call, patience, timeout};
-use super::{Step, Transfer, may_join, next_call};
+use super::wait::TakeoverWait;
+use super::{Step, Transfer, may_join, next_call, wait_ends_at};
 use crate::base::{Duration, GroupId, LockMode};
 use crate::event::{
     AbandonReason, ClusterEvent, CoordinatorLostReason, WitnessAnswer, WitnessCall, WitnessCallId,
@@ -10,7 +11,7 @@ use crate::group::founding::Founding;
 use crate::group::standby::Watch;
 use crate::group::view::{View, view};
 use crate::group::{Participant, Phase};
-use crate::locks::{Actions, Purpose, Signature};
+use crate::locks::{Actions, Purpose, Signature, WitnessRecord};
 use crate::outbox::Context;
 use alloc::format;
 
@@ -102,16 +103,26 @@ impl Participant {
             let call = if step == Step::Check {
                 WitnessCall::Check
             } else {
+                self.witness.versions.on_read_sent();
                 WitnessCall::Read
             };
             return self.witness.open.begin(cx.now, step, call);
         };
+        self.witness.has_sent_shorter_wait |= purpose == Purpose::ShortenWait;
+        let is_own_group = !matches!(purpose, Purpose::Fill | Purpose::ShortenWait | Purpose::TakeOver);
+        let last_number = if is_own_group {
+            self.record_version().number
+        } else {
+            0
+        };
+        let seats = self.seats_to_list(cx, is_own_group);
         let signature = Signature {
+            number: last_number.saturating_add(1),
             nonce: u128::from_be_bytes(self.rng.bytes()),
             wall: self.locks.wall(cx.now),
             name: &cx.config.name,
             cluster_name: &cx.config.cluster_name,
-            addr: cx.config.advertise.or(self.local_addr),
+            seats: &seats,
         };
         if let Some(call) = self.locks.begin_write(cx.now, purpose, signature) {
             cx.stats.witness_writes += 1;
@@ -159,16 +170,27 @@ impl Participant {
     }
 
     fn on_witness_read(&mut self, cx: &mut Context<'_>, call: Call, text: Option<&str>) {
-        let before = self.locks.witness().record().map(|record| record.nonce);
+        let identify = |record: &WitnessRecord| (record.nonce, record.version());
+        let before = self.locks.witness().record().map(identify);
+        let reported = self.record_flags();
         let mut actions = Actions::default();
         let is_replaced = self.locks.on_witness_read(cx.now, text, &mut actions);
         self.apply(cx, actions);
         if is_replaced {
             self.abandon(cx, AbandonReason::Superseded);
         }
+        self.follow_versions(cx);
+        let record = self.locks.witness().record();
+        let has_changed = record.map(identify) != before;
+        self.witness
+            .versions
+            .on_read(before.unwrap_or_default().1, record);
+        if has_changed {
+            self.on_new_record();
+        }
+        self.witness.wait.on_read(cx.now);
         let view = view!(self, cx);
-        let has_changed = view.locks.witness().record().map(|record| record.nonce) != before;
-        let may_take_over = !view.is_served() && view.locks.takeover_at().is_some_and(|at| at <= cx.now);
+        let may_take_over = !view.is_served() && wait_ends_at(view).is_some_and(|at| at <= cx.now);
         let may_promote = Watch::of(view).and_then(|watch| watch.promotes_at) == Some(cx.now);
         let will_write =
             view.locks.has_own_record() || view.locks.witness().is_empty() || may_take_over || may_promote;
@@ -180,18 +202,33 @@ impl Participant {
             self.witness.failures.on_nothing_to_write();
         }
         self.witness.failures.on_success(call);
-        let had_other_record = self.witness.has_other_record();
         self.witness
             .same_record
             .on_read(cx.now, in_record, cx.config.max_ttl);
-        // The leader must not choose this node as its successor.
-        if self.witness.has_other_record() != had_other_record {
+        // The leader must not choose this node as its successor or its standby.
+        if self.record_flags() != reported {
             self.announcer.announce_news(cx.now);
         }
-        // The wait for a takeover belongs to the record before.
         if has_changed {
             self.founding = Founding::new(LockMode::Witness);
         }
+        self.dial_seats(cx);
+    }
+
+    /// Returns what this node announces about its record.
+    fn record_flags(&self) -> [bool; 3] {
+        let witness = &self.witness;
+        [
+            witness.has_other_record(),
+            witness.is_behind(),
+            witness.has_copy(),
+        ]
+    }
+
+    /// Drops what belongs to the record before.
+    fn on_new_record(&mut self) {
+        self.witness.wait = TakeoverWait::default();
+        self.witness.seats.on_new_record(self.locks.witness().record());
     }
 
     fn on_write_confirmed(&mut self, cx: &mut Context<'_>, call: Call) {
@@ -215,7 +252,11 @@ impl Participant {
         cx.stats.groups_bootstrapped += u64::from(takes_over && self.locks.raft().group().is_some());
         self.witness.failures.on_success(call);
         self.witness.knowledge.on_written(cx.now, call);
-        if !is_known {
+        if is_known {
+            self.follow_versions(cx);
+            self.witness.versions.on_written();
+            self.on_new_record();
+        } else {
             self.witness.knowledge.forget();
         }
     }
@@ -224,6 +265,10 @@ impl Participant {
         let was_failing = self.witness.is_failing();
         self.locks.give_up_write();
         self.witness.on_miss(cx.now, call.step, error);
+        if call.step == Step::Read {
+            self.witness.wait.on_read_failed();
+            self.dial_seats(cx);
+        }
         cx.stats.witness_failures += u64::from(self.witness.is_failing() && !call.is_overdue);
         if self.witness.is_failing() && !was_failing {
             self.announce_failure(cx);

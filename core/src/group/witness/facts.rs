@@ -1,7 +1,7 @@
 //! Finds the role of a node towards the witness, and the other facts of its [plan](super::plan).
 
 use super::plan::{Departure, Doubt, Facts, Pace, Renewal, Role};
-use super::{can_stand_by, error, is_released, leader_mandate_left};
+use super::{can_stand_by, error, is_released, leader_mandate_left, should_shorten_wait};
 use crate::base::LockMode;
 use crate::group::leader::Leader;
 use crate::group::leaving::Leaving;
@@ -90,7 +90,9 @@ fn doubt(view: &View<'_>) -> Option<Doubt> {
     }
     // After a stale read, only a further read lets a learner become the standby.
     let is_outdated = has_log && !can_stand_by(view);
-    (is_outdated || error(view).is_some()).then(Doubt::default)
+    let record = view.locks.witness().record();
+    let may_be_copy = record.is_some_and(|record| witness.versions.needs_read(record));
+    (is_outdated || may_be_copy || error(view).is_some()).then(Doubt::default)
 }
 
 fn departure(view: &View<'_>, leaving: &Leaving) -> Option<Departure> {
@@ -98,6 +100,8 @@ fn departure(view: &View<'_>, leaving: &Leaving) -> Option<Departure> {
         Some(Departure::LastWrite(Purpose::Release))
     } else if leaving.closes() || leaving.hands_over() {
         Some(Departure::Silent)
+    } else if !leaving.is_done() && should_shorten_wait(view) {
+        Some(Departure::LastWrite(Purpose::ShortenWait))
     } else {
         None
     }

@@ -7,8 +7,8 @@ use alloc::string::String;
 
 /// Number of calls in a row without success after which a leader hands over, or counts refused swaps as a failure.
 const MAX_MISSES: u32 = 3;
-/// Maximum length of an error of the witness that is kept, in characters.
-const MAX_ERROR_LEN: usize = 300;
+/// Maximum length of an error of the witness that is kept, in characters. An error can have statements to run.
+const MAX_ERROR_LEN: usize = 1000;
 
 #[derive(Debug)]
 struct Failure {

@@ -1,4 +1,4 @@
-//! When a node has last seen the record, and what it has seen of its writers.
+//! The times at which a node has last seen the record and its writers.
 
 use super::call::Call;
 use super::plan::READ_INTERVAL;

@@ -33,7 +33,7 @@ pub(super) enum Step {
 /// A call, and when it is due.
 pub(super) type Planned = (Instant, Step);
 
-/// What a node needs the witness for.
+/// The purpose for which a node needs the witness.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Role {
     /// The node leads. It has no renewal while the record is not its own.

@@ -2,9 +2,8 @@
 
 use super::call::timeout;
 use super::{leader_mandate_left, rewritten_within, transfer};
-use crate::base::{ConsensusProblem, Duration, LockMode};
+use crate::base::{BootstrapRefusal, ConsensusProblem, Duration, LockMode, NotReady};
 use crate::group::view::View;
-use crate::locks::WitnessRecord;
 use alloc::format;
 
 const LEADER_FAILS: &str = "the coordinator cannot write to it";
@@ -17,6 +16,8 @@ pub(in crate::group) fn error<'a>(view: &View<'a>) -> Option<&'a str> {
             "the record of this node does not name the group of its coordinator, so they use different records. \
              Restart this node with a URL that leads to the same record",
         )
+    } else if view.witness.has_copy() {
+        Some("the record of this node is a copy")
     } else if let Some(error) = view.witness.failures.error() {
         Some(error)
     } else if view.locks.witness().is_invalid() {
@@ -48,7 +49,14 @@ pub(in crate::group) fn failure(view: &View<'_>) -> Option<ConsensusProblem> {
         (None, None) if view.is_served() => (own?, None),
         (None, None) => (own?, Some(Duration::ZERO)),
     };
-    let error = error.into();
+    let error = match view.locks.witness().record() {
+        Some(record) if view.witness.has_copy() => format!(
+            "the record of this node is a copy of the one that {} writes. For another service, use another key. \
+             After a move of the database, stop the old replicas",
+            record.writer()
+        ),
+        _ => error.into(),
+    };
     Some(ConsensusProblem::WitnessFails { error, locks_lost_in })
 }
 
@@ -78,14 +86,19 @@ pub(in crate::group) fn unreachable_leader(view: &View<'_>) -> Option<ConsensusP
     {
         return None;
     }
-    let own_name = WitnessRecord::printable(&view.config.cluster_name);
-    if !record.cluster_name.is_empty() && record.cluster_name != own_name {
-        let cluster_name = record.cluster_name.clone();
+    if let Some(name) = record.other_cluster(view.config) {
+        let cluster_name = name.into();
         return Some(ConsensusProblem::WitnessShared { cluster_name });
     }
-    let coordinator = match record.addr {
-        Some(addr) => format!("{:?} at {addr}", record.leader),
-        None => format!("{:?}", record.leader),
-    };
+    if let Some(&(id, NotReady::OtherSettings { .. })) = view.witness.seats.obstacle() {
+        return Some(ConsensusProblem::Refused(BootstrapRefusal::OtherSettings { id }));
+    }
+    let coordinator = record.writer();
     Some(ConsensusProblem::CoordinatorUnreachable { coordinator })
+}
+
+/// Returns the problem of a node whose record was copied, while a process with the copy makes itself known.
+pub(in crate::group) fn copy_elsewhere(view: &View<'_>) -> Option<ConsensusProblem> {
+    let addr = view.witness.copy_at(view.now)?;
+    Some(ConsensusProblem::WitnessCopied { addr })
 }

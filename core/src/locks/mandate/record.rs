@@ -1,17 +1,26 @@
 //! The record of a witness, as one line of text (docs/design/wire.md).
 
-use crate::base::{Duration, GroupId, MAX_NAME, MAX_TTL, RaftId, canonical, is_shareable};
+use crate::base::{
+    Config, Duration, GroupId, MAX_CLUSTER_SIZE, MAX_NAME, MAX_TTL, NodeId, RaftId, RecordVersion, canonical,
+    is_shareable,
+};
 use crate::locks::key::Key;
 use crate::locks::runs::{RunRecord, text};
 use crate::raft::Term;
+use alloc::format;
 use alloc::string::String;
+use alloc::vec::Vec;
 use core::fmt;
 use core::net::SocketAddr;
 
 /// The first word of a record. Later versions keep it, and only add fields at the end.
 const FORMAT: &str = "quorate/1";
-/// Maximum length of a record that is read, in bytes. The fields before `runs` have less than 600.
-const MAX_LEN: usize = 4096;
+/// Maximum length of a record that is read, in bytes.
+const MAX_LEN: usize = 8192;
+/// Maximum number of addresses that a writer lists for itself.
+pub(crate) const MAX_WRITER_ADDRS: usize = 4;
+/// Maximum number of entries in the list of seats.
+const MAX_SEATS: usize = MAX_WRITER_ADDRS + MAX_CLUSTER_SIZE as usize - 1;
 
 /// The record that a witness stores.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -23,6 +32,8 @@ pub struct WitnessRecord {
     pub term: Term,
     /// A random number, so that no record is written twice.
     pub nonce: u128,
+    /// Higher than the number of each write of the group that the writer knew of. 0 if the record has none.
+    pub number: u64,
     /// While this is the record, each lease ends at most this long after the record was stored. Whole milliseconds.
     pub hold: Duration,
     /// No token of the group, or of an earlier group, is higher.
@@ -31,8 +42,8 @@ pub struct WitnessRecord {
     pub leader: String,
     /// The `cluster_name` of that node, for people. Empty if the record has none.
     pub cluster_name: String,
-    /// The address of that node, if the record has a usable one.
-    pub addr: Option<SocketAddr>,
+    /// The processes that have a seat, with their addresses. The writer comes first, with up to four addresses.
+    pub seats: Vec<(NodeId, SocketAddr)>,
     /// The replica that may promote itself to the leader of a later term, if the group has two seats.
     pub standby: Option<RaftId>,
     /// The records of jobs, as text.
@@ -48,7 +59,7 @@ impl WitnessRecord {
             return None;
         }
         let optional = |name: &str| text.split(' ').find_map(|word| word.strip_prefix(name));
-        let is_usable = |addr: &SocketAddr| addr.port() != 0 && is_shareable(addr.ip());
+        let seats = optional("seats=").unwrap_or_default().split(',');
         let mut field = |name: &str| words.next()?.strip_prefix(name)?.strip_prefix('=');
         Some(Self {
             group: match field("group")? {
@@ -57,14 +68,12 @@ impl WitnessRecord {
             },
             term: field("term")?.parse().ok()?,
             nonce: u128::from_str_radix(field("write")?, 16).ok()?,
+            number: optional("number=").and_then(|it| it.parse().ok()).unwrap_or(0),
             hold: Duration::from_millis(field("hold_ms")?.parse().ok()?).min(*MAX_TTL.end()),
             ceiling: field("ceiling")?.parse().ok()?,
             leader: Self::printable(field("leader")?),
             cluster_name: Self::printable(optional("cluster=").unwrap_or_default()),
-            addr: optional("addr=")
-                .and_then(|addr| addr.parse().ok())
-                .map(canonical)
-                .filter(is_usable),
+            seats: seats.filter_map(parse_seat).take(MAX_SEATS).collect(),
             standby: optional("standby=").and_then(parse_replica),
             runs: optional("runs=").unwrap_or_default().into(),
         })
@@ -75,11 +84,40 @@ impl WitnessRecord {
         text::parse(&self.runs)
     }
 
+    /// Returns the name and the first address of the node that wrote the record, for people.
+    pub fn writer(&self) -> String {
+        match self.seats.first() {
+            Some((_, addr)) => format!("{:?} at {addr}", self.leader),
+            None => format!("{:?}", self.leader),
+        }
+    }
+
+    pub(crate) fn version(&self) -> RecordVersion {
+        RecordVersion::new(self.group, self.number)
+    }
+
+    pub(crate) fn lists(&self, node: NodeId) -> bool {
+        self.seats.iter().any(|&(seat, _)| seat == node)
+    }
+
+    /// Returns the `cluster_name` of the writer, if it differs from the name in these settings.
+    pub(crate) fn other_cluster(&self, config: &Config) -> Option<&str> {
+        let name = self.cluster_name.as_str();
+        (!name.is_empty() && name != Self::printable(&config.cluster_name)).then_some(name)
+    }
+
     /// Returns a name as one word of ASCII that is safe in a log.
     pub(crate) fn printable(name: &str) -> String {
         let replace = |char: char| if char.is_ascii_graphic() { char } else { '_' };
         name.chars().take(MAX_NAME).map(replace).collect()
     }
+}
+
+fn parse_seat(text: &str) -> Option<(NodeId, SocketAddr)> {
+    let (node, addr) = text.split_once('@')?;
+    let addr = canonical(addr.parse().ok()?);
+    let is_usable = addr.port() != 0 && is_shareable(addr.ip());
+    is_usable.then_some((node.parse().ok()?, addr))
 }
 
 fn parse_replica(text: &str) -> Option<RaftId> {
@@ -116,8 +154,12 @@ impl fmt::Display for WitnessRecord {
         if !self.cluster_name.is_empty() {
             write!(f, " cluster={}", self.cluster_name)?;
         }
-        if let Some(addr) = self.addr {
-            write!(f, " addr={addr}")?;
+        if self.number > 0 {
+            write!(f, " number={}", self.number)?;
+        }
+        for (index, (node, addr)) in self.seats.iter().enumerate() {
+            let start = if index == 0 { " seats=" } else { "," };
+            write!(f, "{start}{node}@{addr}")?;
         }
         if let Some(standby) = self.standby {
             write!(f, " standby={standby}")?;
@@ -132,7 +174,6 @@ impl fmt::Display for WitnessRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use alloc::format;
     use alloc::string::ToString as _;
 
     const TEXT: &str = "quorate/1 group=01010101010101010101010101010101.2/3 term=4 \
@@ -147,16 +188,48 @@ mod tests {
     }
 
     #[test]
-    fn address_is_read_among_unknown_fields_and_dropped_when_unusable() {
-        let known = format!("{TEXT} cluster=orders addr=[2001:db8::1]:5000");
+    fn seats_are_read_among_unknown_fields_and_dropped_when_unusable() {
+        let id = "02".repeat(16);
+        let known = format!("{TEXT} cluster=orders number=7 seats={id}@[2001:db8::1]:5000,{id}@10.0.0.1:1");
         let record = WitnessRecord::parse(&known).unwrap();
-        assert_eq!(record.to_string(), known);
-        let padded = known.replace(" addr", &format!(" later={} addr", "x".repeat(3800)));
+        assert_eq!((record.to_string(), record.number), (known.clone(), 7));
+        assert_eq!(record.writer(), "\"orders-0\" at [2001:db8::1]:5000");
+        let padded = known.replace(" seats", &format!(" later={} seats", "x".repeat(7800)));
         assert_eq!(WitnessRecord::parse(&padded), Some(record));
         for addr in ["", "db:5000", "0.0.0.0:5000", "224.0.0.1:5000", "10.0.0.1:0"] {
-            let record = WitnessRecord::parse(&format!("{TEXT} addr={addr}")).unwrap();
-            assert_eq!(record.addr, None, "{addr}");
+            let record = WitnessRecord::parse(&format!("{TEXT} seats={id}@{addr}")).unwrap();
+            assert_eq!(record.seats, [], "{addr}");
         }
+        let many = format!("{TEXT} seats={}", format!("{id}@10.0.0.1:1,").repeat(100));
+        assert_eq!(WitnessRecord::parse(&many).unwrap().seats.len(), MAX_SEATS);
+    }
+
+    /// A record that is too long could never be replaced.
+    #[test]
+    fn longest_record_is_read() {
+        let replica = RaftId {
+            node: NodeId::from_bytes([255; 16]),
+            generation: u32::MAX,
+        };
+        let addr = "[2001:ffff:ffff:ffff:ffff:ffff:ffff:ffff%4294967295]:65535";
+        let longest = WitnessRecord {
+            group: Some(GroupId {
+                creator: replica,
+                attempt: u64::MAX,
+            }),
+            term: Term::MAX,
+            nonce: u128::MAX,
+            number: u64::MAX,
+            hold: *MAX_TTL.end(),
+            ceiling: u64::MAX,
+            leader: "x".repeat(MAX_NAME),
+            cluster_name: "x".repeat(MAX_NAME),
+            seats: [(replica.node, addr.parse().unwrap()); MAX_SEATS].into(),
+            standby: Some(replica),
+            runs: "x".repeat(text::ROOM),
+        };
+        let read = WitnessRecord::parse(&longest.to_string()).unwrap();
+        assert_eq!((read.seats.len(), read.runs), (MAX_SEATS, longest.runs));
     }
 
     #[test]

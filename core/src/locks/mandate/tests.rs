@@ -44,7 +44,8 @@ impl Process {
             wall: WallTime::default(),
             name: "a",
             cluster_name: "",
-            addr: None,
+            number: 1,
+            seats: &[],
         };
         match self.service.begin_write(at(millis), purpose, signature)? {
             WitnessCall::Swap { new, .. } => Some(new),

@@ -7,8 +7,8 @@ use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
-/// Maximum length of the text, in bytes. With the other fields, a record of a witness stays below 4,096 bytes.
-const ROOM: usize = 3400;
+/// Maximum length of the text, in bytes. With the other fields, a record of a witness stays below 8,192 bytes.
+pub(crate) const ROOM: usize = 3400;
 /// More records than this never fit.
 const MAX_RECORDS: usize = ROOM / 8;
 const MICROS_PER_SECOND: u64 = 1_000_000;

@@ -145,6 +145,12 @@ impl Service {
                 standby: None,
                 token: self.raft.floor(),
             },
+            Purpose::ShortenWait if self.witness.record()?.group.is_none() => Claim {
+                group: None,
+                term: 0,
+                standby: None,
+                token: 0,
+            },
             Purpose::Renew if self.has_own_record() => own(),
             Purpose::NameStandby if self.has_own_record() => Claim {
                 standby: Some(self.possible_standby()?),

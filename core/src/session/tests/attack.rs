@@ -88,7 +88,7 @@ fn answers_are_not_larger_than_requests() {
     let (_, log) = record_handshake();
     let lengths: Vec<_> = log[..4].iter().map(|f| f.bytes.len()).collect();
     assert_eq!(lengths, [HELLO_LEN, CHALLENGE_LEN, M1_LEN, M2_LEN]);
-    assert_eq!(lengths, [46, 38, 146, 128]);
+    assert_eq!(lengths, [46, 38, 146, 144]);
 }
 
 #[test]

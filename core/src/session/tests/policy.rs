@@ -150,6 +150,27 @@ fn clusters_with_different_names_reject_each_other() {
 }
 
 #[test]
+fn refused_answer_leaves_no_session_and_no_quarantine() {
+    for config in [base(), base().locks(Locks::cluster_size(5))] {
+        let mut net = Net::new([base(), config]);
+        let reason = RejectReason::NotExpected;
+        net.sides[A].verdict = Err(reason);
+        net.dial(A, B);
+        net.run_secs(2);
+        let (peer, addr) = (net.id(A), net.sides[A].addr);
+        assert_eq!(net.sides[A].events, []);
+        assert_eq!(
+            net.sides[B].events,
+            [SessionEvent::Rejected { peer, addr, reason }]
+        );
+        for side in [A, B] {
+            assert_eq!(net.sides[side].sessions.quarantine.len(), 0);
+            net.assert_clean(side);
+        }
+    }
+}
+
+#[test]
 fn peer_with_other_settings_is_quarantined_until_silent() {
     let mut net = Net::new([
         base(),

@@ -39,6 +39,7 @@ pub(super) enum Kind {
     WitnessRefuse,
     WitnessLocked,
     WitnessStandby,
+    WitnessRestored,
     Grow,
     Zero,
     Surge,
@@ -90,7 +91,7 @@ pub(super) fn draw(seed: u64, kinds: &[Kind]) -> impl Iterator<Item = Fault> {
                 5_000..20_000
             }
             Kind::Loss | Kind::Grow => 5_000..10_000,
-            Kind::Replace => 10_000..30_000,
+            Kind::Replace | Kind::WitnessRestored => 10_000..30_000,
             Kind::DnsSilent | Kind::DnsError | Kind::DnsEmpty | Kind::DnsStale => 3_000..6_000,
             _ => 2_000..10_000,
         };
@@ -237,6 +238,7 @@ impl Fault {
                 hosts.count_sessions()?;
                 hosts.witness()?.require_standby(false)?;
             }
+            Kind::WitnessRestored => hosts.run_staging(self.length)?,
             Kind::Grow => {
                 hosts.start_extras(hit, MAX_REPLICAS - HOSTS)?;
                 sleep(self.length);

@@ -5,7 +5,7 @@ use super::dns::{self, Dns};
 use super::history::{Event, History, Step, View};
 use super::postgres::{self, Postgres};
 use super::workload::{LONG_KEY, Workload};
-use super::{Args, HOSTS, PATIENCE, network, note, sandbox, spawn, write};
+use super::{Args, HOSTS, PATIENCE, network, note, sandbox, spawn, staging, write};
 use anyhow::Context as _;
 use rustix::process::{Pid, Signal, kill_process};
 use std::collections::{BTreeMap, BTreeSet};
@@ -76,7 +76,7 @@ impl<'a> Hosts<'a> {
             extras: Vec::new(),
             args,
             history,
-            logs: (0..HOSTS).map(log).collect::<Result<_, _>>()?,
+            logs: (0..=staging::HOST).map(log).collect::<Result<_, _>>()?,
             addresses: BTreeMap::new(),
             starts: [0; HOSTS],
             processes: BTreeMap::new(),
@@ -166,6 +166,9 @@ impl<'a> Hosts<'a> {
             .env("QUORATE_REFRESH_INTERVAL", "2s")
             .stdin(Stdio::null())
             .stderr(self.logs[host].try_clone()?);
+        if self.args.no_seeds {
+            command.env_remove("QUORATE_SEEDS");
+        }
         Ok(command)
     }
 
@@ -208,6 +211,18 @@ impl<'a> Hosts<'a> {
                     &format!("had a further agent that did not stop well ({status})"),
                 );
             }
+        }
+        Ok(())
+    }
+
+    /// Runs a second service with a restored dump. Fails if that service joins, or does not say why it cannot.
+    pub(super) fn run_staging(&mut self, length: Duration) -> anyhow::Result<()> {
+        // The dump has to name a coordinator that lives.
+        (0..HOSTS).try_for_each(|host| self.wait_until_ready(host))?;
+        let mut command = self.command(staging::HOST, network::next_address(staging::HOST, None)?)?;
+        command.env_remove("QUORATE_SEEDS");
+        if let Some(failure) = staging::run(self.witness()?, AGENTS[0], command, length)? {
+            self.fail(staging::HOST, failure);
         }
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The network. Host N is a namespace with the subnet 10.77.N.0/24. The sandbox is the router between them.
 
 use super::sandbox::{execute, tool};
-use super::{HOSTS, postgres};
+use super::{postgres, staging};
 use anyhow::Context as _;
 use std::net::Ipv4Addr;
 use std::process::Command;
@@ -14,7 +14,7 @@ pub(super) type Link = (usize, usize);
 
 pub(super) fn create() -> anyhow::Result<()> {
     let mut script = "echo 1 >/proc/sys/net/ipv4/ip_forward; ip link set lo up".to_owned();
-    for host in 0..HOSTS {
+    for host in 0..=staging::HOST {
         // Without `gso_max_segs`, a batch of datagrams would pass the router as one packet.
         script += &format!(
             "

@@ -1,7 +1,7 @@
 //! A real Postgres as the witness. It runs on the router, so that each host can be cut off from it, and behind
 //! a proxy.
 
-use super::network::NAME_SERVER;
+use super::network::{self, NAME_SERVER};
 use super::sandbox::{execute, tool};
 use super::{PATIENCE, write};
 use anyhow::Context as _;
@@ -18,9 +18,14 @@ use std::time::{Duration, Instant};
 pub(super) const PORT: u16 = 5432;
 const SERVER_PORT: u16 = 5433;
 const DATA: &str = "/run/postgres";
+const RESTORED_DATA: &str = "/run/restored";
 
 pub(super) fn url() -> String {
-    format!("postgres://chaos@{NAME_SERVER}:{PORT}/postgres?sslmode=disable")
+    format!("postgres://chaos@{NAME_SERVER}:{PORT}/postgres?sslmode=disable&row=chaos")
+}
+
+fn local_url(port: u16) -> String {
+    format!("postgres://chaos@127.0.0.1:{port}/postgres")
 }
 
 pub(super) struct Postgres {
@@ -42,15 +47,59 @@ impl Postgres {
                 (Ipv4Addr::LOCALHOST, SERVER_PORT).into(),
             )?,
         };
-        execute(
-            postgres
-                .command("initdb")
-                .args(["--username=chaos", "--no-sync", DATA]),
-        )
-        .with_context(|| format!("--postgres {} must have initdb and postgres", programs.display()))?;
-        write(&Path::new(DATA).join("pg_hba.conf"), "host all all all trust\n")?;
+        postgres.init(DATA)?;
         postgres.start()?;
         Ok(postgres)
+    }
+
+    fn init(&self, data: &str) -> anyhow::Result<()> {
+        execute(
+            self.command("initdb")
+                .args(["--username=chaos", "--no-sync", data]),
+        )
+        .with_context(|| {
+            format!(
+                "--postgres {} must have initdb and postgres",
+                self.programs.display()
+            )
+        })?;
+        write(&Path::new(data).join("pg_hba.conf"), "host all all all trust\n")
+    }
+
+    /// Starts a second server with a dump of this server. On this host it has the address in the URL, like a local proxy.
+    pub(super) fn restore_on(&self, host: usize) -> anyhow::Result<Child> {
+        if !Path::new(RESTORED_DATA).exists() {
+            self.init(RESTORED_DATA)?;
+        }
+        let on_host = |program| {
+            let (mut outer, inner) = (network::on_host(host), self.command(program));
+            outer.arg(inner.get_program()).args(inner.get_args());
+            outer
+        };
+        let address = format!("{NAME_SERVER}/32");
+        execute(network::on_host(host).args(["ip", "address", "replace", &address, "dev", "lo"]))?;
+        let dump = format!("{RESTORED_DATA}/dump.sql");
+        execute(self.command("pg_dump").args([
+            "--clean",
+            "--if-exists",
+            "--file",
+            &dump,
+            &local_url(SERVER_PORT),
+        ]))?;
+        let mut postgres = on_host("postgres");
+        postgres.args(["-D", RESTORED_DATA, "-h", "*", "-k", "", "-p", &PORT.to_string()]);
+        let server = postgres.stderr(self.log.try_clone()?).spawn()?;
+        let restore = ["-Xq", "--set=ON_ERROR_STOP=1", "--file", &dump, &local_url(PORT)];
+        let end = Instant::now() + PATIENCE;
+        while let Err(error) = execute(on_host("psql").args(restore)) {
+            anyhow::ensure!(Instant::now() < end, "the dump was not restored: {error}");
+            thread::sleep(Duration::from_millis(100));
+        }
+        Ok(server)
+    }
+
+    pub(super) fn record(&self) -> anyhow::Result<String> {
+        self.query("select record from quorate.quorate_witness")
     }
 
     /// Starts the server. With its `synchronous_commit`, a crash undoes writes unless the witness repairs the setting.
@@ -67,12 +116,16 @@ impl Postgres {
         Ok(())
     }
 
-    /// Ends the server without a checkpoint.
     pub(super) fn crash(&mut self) -> anyhow::Result<()> {
-        if let Some(mut server) = self.server.take() {
-            kill_process(Pid::from_child(&server), Signal::QUIT)?;
-            server.wait()?;
-        }
+        self.server
+            .take()
+            .map_or(Ok(()), |mut server| Self::stop(&mut server))
+    }
+
+    /// Ends a server without a checkpoint.
+    pub(super) fn stop(server: &mut Child) -> anyhow::Result<()> {
+        kill_process(Pid::from_child(server), Signal::QUIT)?;
+        server.wait()?;
         Ok(())
     }
 
@@ -89,7 +142,7 @@ impl Postgres {
 
     /// Starts a client that locks the table of the witness for this many seconds.
     pub(super) fn lock_table(&self, seconds: f64) -> anyhow::Result<Child> {
-        let script = format!("lock table quorate_witness; select pg_sleep({seconds})");
+        let script = format!("lock table quorate.quorate_witness; select pg_sleep({seconds})");
         Ok(self.psql(&script).stdout(Stdio::null()).spawn()?)
     }
 
@@ -112,12 +165,7 @@ impl Postgres {
 
     fn psql(&self, sql: &str) -> Command {
         let mut command = self.command("psql");
-        command.args([
-            "-XAt",
-            &format!("postgres://chaos@127.0.0.1:{SERVER_PORT}/postgres"),
-            "-c",
-            sql,
-        ]);
+        command.args(["-XAt", &local_url(SERVER_PORT), "-c", sql]);
         command
     }
 

@@ -3,7 +3,7 @@
 use super::ScriptStep::{Between, Campaign, Fill, Heartbeat, Learn, Lock, Settle, Tick, Write};
 use super::{Config, NO_STEPS, Wall};
 use quorate_core::LockMode;
-use quorate_core::locks::Purpose::{Release, Renew, TakeOver};
+use quorate_core::locks::Purpose::{self, Release, Renew, ShortenWait, TakeOver};
 
 /// Common bounds: two hosts, and a `max_ttl` of two ticks. Host 0 has created a group.
 pub(super) const WITNESS: Config = Config {
@@ -101,6 +101,16 @@ pub(super) const ALL: &[Config] = &[
         deletions: 1,
         writes: 2,
         locks: 2,
+        ticks: 2,
+        ..WITNESS
+    },
+    Config {
+        name: "witness-shortened",
+        about: "the record is deleted, a process shortens the wait for a first group, and a process takes over",
+        deletions: 1,
+        purposes: &[Purpose::Fill, ShortenWait, TakeOver],
+        writes: 3,
+        locks: 1,
         ticks: 2,
         ..WITNESS
     },

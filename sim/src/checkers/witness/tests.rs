@@ -42,6 +42,10 @@ fn write_is_refused_when_it_breaks_a_rule() {
             "{new}: {error}"
         );
     }
+    let (old, age) = (record(0, 0, 2_000, 1), Duration::from_millis(1_010));
+    let shortens =
+        |hold_ms| check_write(&config, Some(&old), age, &record(0, 0, hold_ms, 1), false, false).is_ok();
+    assert!(shortens(1_000) && !shortens(999) && !shortens(0));
     let fills = |new| check_write(&config, None, Duration::ZERO, &new, false, false).is_ok();
     assert!(fills(record(0, 0, 2_000, 1)) && !fills(record(0, 0, 0, 1)) && !fills(record(1, 1, 2_000, 1)));
 }

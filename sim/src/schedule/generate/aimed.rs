@@ -161,7 +161,7 @@ fn strike(random: &mut Random) -> FaultKind {
 fn strike_at_write(random: &mut Random) -> Vec<FaultKind> {
     let witness = FaultKind::Witness {
         hosts: HostSet::of([random.below(2) as usize]),
-        how: random.choose(WitnessFault::ALL),
+        how: random.choose(WitnessFault::DRAWN),
     };
     match random.below(4) {
         0 => vec![strike(random)],

@@ -172,7 +172,7 @@ pub(super) const PLANS: &[Plan] = &[
         each: Duration::from_micros(random.scale(100, 50_000)),
     }),
     plan("stranger", 800, |random, _| FaultKind::Stranger {
-        differs: random.choose(Difference::ALL),
+        differs: random.choose(Difference::DRAWN),
     }),
     plan("unread", 700, |random, run| FaultKind::Unread {
         host: draw_host(random, run),
@@ -203,7 +203,7 @@ pub(super) const PLANS: &[Plan] = &[
             true => HostSet::ALL,
             false => HostSet::of([random.below(run.hosts as u64) as usize]),
         },
-        how: random.choose(WitnessFault::ALL),
+        how: random.choose(WitnessFault::DRAWN),
     }),
     large("delete-record", 300, |_, _| FaultKind::DeleteRecord),
     large("max-ttl", 1000, |random, _| FaultKind::MaxTtl {

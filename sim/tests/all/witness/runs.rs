@@ -190,6 +190,7 @@ fn job_that_does_not_fit_is_reported_and_can_run_again() {
     }
     sim.run_for(secs(2));
     assert_eq!(warnings(&sim), 1);
+    assert!(sim.node_of(leader).status(sim.now()).consensus.is_witness_full);
     let node = replace_all(&mut sim);
     assert_eq!(
         read(&mut sim, node, &format!("{:020}", 50)).1.finished,

@@ -1,7 +1,16 @@
 use super::*;
 
+/// Adds a row to a URL that names none.
+fn with_row(url: &str) -> String {
+    match url.rsplit('/').next() {
+        _ if url.contains("row=") => url.to_owned(),
+        Some(end) if !end.contains('?') && !end.contains('=') => format!("{url}?row=a"),
+        _ => format!("{url}&row=a"),
+    }
+}
+
 fn parse(url: &str) -> Result<Url, Error> {
-    Url::parse(url, |_| None)
+    Url::parse(&with_row(url), |_| None)
 }
 
 fn error(url: &str) -> String {
@@ -15,10 +24,10 @@ fn error(url: &str) -> String {
 fn spellings_of_one_record_have_one_normal_form() {
     for (expected, urls) in [
         (
-            "postgres://db/shop",
+            "postgres://db/shop?row=a",
             &[
                 "postgresql://me:pw@DB:5432/shop?sslmode=require&options=-c%20search_path%3Dmine",
-                "postgres://other:1/x?host=db&port=5432&dbname=sh%6Fp&schema=public&row=quorate",
+                "postgres://other:1/x?host=db&port=5432&dbname=sh%6Fp&schema=quorate&row=a",
             ][..],
         ),
         (
@@ -26,7 +35,7 @@ fn spellings_of_one_record_have_one_normal_form() {
             &["postgres://db,[0::1]:6432/shop?row=c%26d&schema=a%20b"],
         ),
         (
-            "postgres://db/shop?hostaddr=10.0.0.1",
+            "postgres://db/shop?row=a&hostaddr=10.0.0.1",
             &["postgres://db/shop?sslmode=require&hostaddr=10.0.0.1"],
         ),
         (
@@ -53,8 +62,8 @@ fn variables_give_defaults_but_never_choose_record() {
         }
         _ => None,
     };
-    let url = Url::parse("postgres://db/shop", variable).unwrap();
-    assert_eq!(url.normal_form(), "postgres://db/shop");
+    let url = Url::parse("postgres://db/shop?row=a", variable).unwrap();
+    assert_eq!(url.normal_form(), "postgres://db/shop?row=a");
     assert_eq!(
         (url.login.get_user(), url.password.as_deref()),
         (Some("PGUSER"), Some("PGPASSWORD"))
@@ -63,7 +72,7 @@ fn variables_give_defaults_but_never_choose_record() {
         (url.ssl_mode, url.login.get_options()),
         (SslMode::VerifyFull, None)
     );
-    let url = Url::parse("postgres://me:pw@db/shop?sslmode=allow", variable).unwrap();
+    let url = Url::parse("postgres://me:pw@db/shop?row=a&sslmode=allow", variable).unwrap();
     assert_eq!(
         (url.password.as_deref(), url.ssl_mode),
         (Some("pw"), SslMode::Allow)
@@ -74,7 +83,7 @@ fn variables_give_defaults_but_never_choose_record() {
         "postgres:///shop",
         "postgres://db,/shop",
     ] {
-        assert!(Url::parse(url, variable).is_err(), "{url}");
+        assert!(Url::parse(&with_row(url), variable).is_err(), "{url}");
     }
 }
 
@@ -90,9 +99,36 @@ fn password_may_have_special_characters() {
         let url = parse(url).unwrap();
         assert_eq!(
             (url.password.as_deref(), &*url.normal_form()),
-            (Some(password), "postgres://db/shop")
+            (Some(password), "postgres://db/shop?row=a")
         );
     }
+}
+
+#[test]
+fn url_is_refused_without_row() {
+    for url in ["postgres://db/shop", "postgres://db/shop?row="] {
+        let error = Url::parse(url, |_| None).err().unwrap().to_string();
+        assert!(error.contains("?row=orders"), "{error}");
+    }
+}
+
+#[test]
+fn parameters_of_sqlx_are_understood() {
+    let query = "ssl-mode=VERIFY-CA&ssl-ca=/ca&ssl-cert=/cert&ssl-key=/key&statement-cache-capacity=0\
+        &options=-c+jit%3Doff&options[search_path]=a,+b&options%5Bgeqo%5D=off";
+    let url = parse(&format!("postgres://db/shop?{query}")).unwrap();
+    assert_eq!(
+        (url.ssl_mode, url.roots),
+        (SslMode::VerifyCa, Roots::Named("/ca".into()))
+    );
+    assert_eq!(
+        (url.ssl_cert, url.ssl_key),
+        (Some("/cert".into()), Some("/key".into()))
+    );
+    assert_eq!(
+        url.login.get_options(),
+        Some(r"-c jit=off -c search_path=a,\ b -c geqo=off")
+    );
 }
 
 #[test]
@@ -147,7 +183,7 @@ fn warning_is_given_unless_server_is_verified_or_local() {
         ("sslrootcert=system", false),
         ("host=/run/pg", false),
     ] {
-        let url = parse(&format!("postgres://db/shop?{query}")).unwrap();
+        let url = parse(&format!("postgres://db/shop?row=a&{query}")).unwrap();
         assert_eq!(url.warning().is_some(), warns, "{query}");
     }
 }

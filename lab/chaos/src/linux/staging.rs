@@ -1,0 +1,64 @@
+//! A second service on a host of its own. It has the key and the URL of the first service, and a restored dump.
+
+use super::network;
+use super::postgres::Postgres;
+use super::{HOSTS, PATIENCE};
+use std::process::{Command, Stdio};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+/// The host of the second service. No fault hits it.
+pub(super) const HOST: usize = HOSTS;
+const SOCKET: &str = "/run/staging.sock";
+const POLL: Duration = Duration::from_millis(200);
+
+/// Restores a dump of `witness`, and runs an agent on it for at least this time. `command` has the settings of that
+/// agent. Returns what the agent has done wrong.
+pub(super) fn run(
+    witness: &Postgres,
+    program: &str,
+    mut command: Command,
+    length: Duration,
+) -> anyhow::Result<Option<&'static str>> {
+    let mut server = witness.restore_on(HOST)?;
+    let dumped = witness.record()?;
+    // A copy that is younger than one write equals the original.
+    let end = Instant::now() + PATIENCE;
+    while witness.record()? == dumped && Instant::now() < end {
+        sleep(POLL);
+    }
+    let mut agent = command
+        .args([program, "agent", "--socket", SOCKET])
+        .stdout(Stdio::null())
+        .spawn()?;
+    let began = Instant::now();
+    let failure = loop {
+        sleep(POLL);
+        let is_reported = ask(program, "check")?.contains("is a copy");
+        // After a takeover, the first service no longer writes to the record that was copied.
+        let is_obsolete = group(&witness.record()?) != group(&dumped);
+        if ask(program, "members")?.lines().count() > 2 {
+            break Some("has joined the first service");
+        } else if began.elapsed() > length && (is_reported || is_obsolete) {
+            break None;
+        } else if began.elapsed() > PATIENCE {
+            break Some("has not reported that its record is a copy");
+        }
+    };
+    agent.kill()?;
+    agent.wait()?;
+    Postgres::stop(&mut server)?;
+    Ok(failure)
+}
+
+/// Returns the output of a subcommand. It is empty until the agent listens.
+fn ask(program: &str, subcommand: &str) -> anyhow::Result<String> {
+    let output = network::on_host(HOST)
+        .args([program, subcommand, "--socket", SOCKET])
+        .output()?;
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+fn group(record: &str) -> Option<&str> {
+    record.split(' ').find(|field| field.starts_with("group="))
+}
