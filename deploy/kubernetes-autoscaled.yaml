@@ -1,7 +1,7 @@
-# Any number of replicas of examples/web_service, with a Lease as their witness. Build the example with the feature
-# `kubernetes`, and first create the key that the replicas share:
+# Any number of replicas of examples/rooms, with a Lease as their witness. Build the example with the feature
+# `kubernetes`, and first create the key that the replicas share, beside a file with the URL of their database:
 #
-#     kubectl create secret generic web-service --from-literal=key="$(openssl rand -hex 32)"
+#     kubectl create secret generic rooms --from-literal=key="$(openssl rand -hex 32)" --from-file=database-url
 #     kubectl apply -f deploy/kubernetes-autoscaled.yaml
 #
 # The replicas create the Lease, and find each other through it. Never put it into a manifest:
@@ -11,10 +11,10 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: web-service
+  name: rooms
 spec:
   selector:
-    app: web-service
+    app: rooms
   ports:
     - name: http
       port: 80
@@ -23,16 +23,16 @@ spec:
 apiVersion: v1
 kind: ServiceAccount
 metadata:
-  name: web-service
+  name: rooms
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
-  name: web-service-witness
+  name: rooms-witness
 rules:
   - apiGroups: [coordination.k8s.io]
     resources: [leases]
-    resourceNames: [web-service]
+    resourceNames: [rooms]
     verbs: [get, update]
   # Kubernetes cannot limit this verb to one name.
   - apiGroups: [coordination.k8s.io]
@@ -42,24 +42,24 @@ rules:
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
-  name: web-service-witness
+  name: rooms-witness
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
-  name: web-service-witness
+  name: rooms-witness
 subjects:
   - kind: ServiceAccount
-    name: web-service
+    name: rooms
 ---
 apiVersion: autoscaling/v2
 kind: HorizontalPodAutoscaler
 metadata:
-  name: web-service
+  name: rooms
 spec:
   scaleTargetRef:
     apiVersion: apps/v1
     kind: Deployment
-    name: web-service
+    name: rooms
   # Fewer replicas work too, but one crash can then pause locks for `max_ttl`.
   minReplicas: 3
   maxReplicas: 50
@@ -74,42 +74,47 @@ spec:
 apiVersion: apps/v1
 kind: Deployment
 metadata:
-  name: web-service
+  name: rooms
 spec:
   selector:
     matchLabels:
-      app: web-service
+      app: rooms
   template:
     metadata:
       labels:
-        app: web-service
+        app: rooms
     spec:
-      serviceAccountName: web-service
-      # 5 s for `preStop`, 10 s for the last requests, and up to 12 s to leave the cluster.
-      terminationGracePeriodSeconds: 30
+      serviceAccountName: rooms
+      # 5 s for `preStop`, 10 s for the last requests, 20 s for the saves, and up to 12 s to leave the cluster.
+      terminationGracePeriodSeconds: 50
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels:
-              app: web-service
+              app: rooms
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
       containers:
-        - name: web-service
-          image: registry.example.com/web_service:0.1.0
-          command: [/usr/local/bin/web_service]
+        - name: rooms
+          image: registry.example.com/rooms:0.1.0
+          command: [/usr/local/bin/rooms]
           env:
             - name: HTTP_BIND
               value: "[::]:8080"
+            - name: DATABASE_URL
+              valueFrom:
+                secretKeyRef:
+                  name: rooms
+                  key: database-url
             - name: QUORATE_BIND
               value: "[::]:5000"
             - name: QUORATE_KEY_FILE
               value: /run/secrets/quorate/key
             - name: QUORATE_WITNESS
-              value: kubernetes:web-service
+              value: kubernetes:rooms
           resources:
             requests:
               cpu: 100m
@@ -144,4 +149,4 @@ spec:
       volumes:
         - name: key
           secret:
-            secretName: web-service
+            secretName: rooms

@@ -1,16 +1,17 @@
-# Replicas of examples/web_service, of which three vote about locks. First create the key that they share:
+# Replicas of examples/rooms, of which three vote about locks. First create the key that they share, beside a
+# file with the URL of their database:
 #
-#     kubectl create secret generic web-service --from-literal=key="$(openssl rand -hex 32)"
+#     kubectl create secret generic rooms --from-literal=key="$(openssl rand -hex 32)" --from-file=database-url
 #     kubectl apply -f deploy/kubernetes.yaml
 
 # The HTTP service, with all replicas that are ready.
 apiVersion: v1
 kind: Service
 metadata:
-  name: web-service
+  name: rooms
 spec:
   selector:
-    app: web-service
+    app: rooms
   ports:
     - name: http
       port: 80
@@ -20,12 +21,12 @@ spec:
 apiVersion: v1
 kind: Service
 metadata:
-  name: web-service-nodes
+  name: rooms-nodes
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
   selector:
-    app: web-service
+    app: rooms
   ports:
     - name: quorate
       protocol: UDP
@@ -35,61 +36,66 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: web-service
+  name: rooms
 spec:
   maxUnavailable: 1
   selector:
     matchLabels:
-      app: web-service
+      app: rooms
 ---
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: web-service
+  name: rooms
 spec:
   # Scale it freely, but keep the pods in QUORATE_VOTERS: locks need two of the three.
   replicas: 3
-  serviceName: web-service-nodes
+  serviceName: rooms-nodes
   # A new cluster grants no locks before a quorum of its voters runs.
   podManagementPolicy: Parallel
   # Readiness does not depend on locks. In this time, a new voter joins the others before a rollout stops the next voter.
   minReadySeconds: 10
   selector:
     matchLabels:
-      app: web-service
+      app: rooms
   template:
     metadata:
       labels:
-        app: web-service
+        app: rooms
     spec:
-      # 5 s for `preStop`, 10 s for the last requests, and up to 12 s to leave the cluster.
-      terminationGracePeriodSeconds: 30
+      # 5 s for `preStop`, 10 s for the last requests, 20 s for the saves, and up to 12 s to leave the cluster.
+      terminationGracePeriodSeconds: 50
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: kubernetes.io/hostname
           whenUnsatisfiable: ScheduleAnyway
           labelSelector:
             matchLabels:
-              app: web-service
+              app: rooms
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
       containers:
-        - name: web-service
-          image: registry.example.com/web_service:0.1.0
-          command: [/usr/local/bin/web_service]
+        - name: rooms
+          image: registry.example.com/rooms:0.1.0
+          command: [/usr/local/bin/rooms]
           env:
             - name: HTTP_BIND
               value: "[::]:8080"
+            - name: DATABASE_URL
+              valueFrom:
+                secretKeyRef:
+                  name: rooms
+                  key: database-url
             - name: QUORATE_BIND
               value: "[::]:5000"
             - name: QUORATE_SEEDS
-              value: web-service-nodes:5000
+              value: rooms-nodes:5000
             - name: QUORATE_KEY_FILE
               value: /run/secrets/quorate/key
             # Never delete one of these pods by force: two live processes with one name can grant a lock twice.
             - name: QUORATE_VOTERS
-              value: web-service-0,web-service-1,web-service-2
+              value: rooms-0,rooms-1,rooms-2
             - name: QUORATE_NAME
               valueFrom:
                 fieldRef:
@@ -125,4 +131,4 @@ spec:
       volumes:
         - name: key
           secret:
-            secretName: web-service
+            secretName: rooms

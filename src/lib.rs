@@ -29,6 +29,7 @@
 //! | run a nightly job on one of the replicas | [`Cluster::job`] |
 //! | let one replica at a time do something | [`Cluster::lock`], and the [guide to locks](guide::locks) |
 //! | have one leader with a public address | [`Cluster::elect`] |
+//! | keep the state of each key in the memory of one replica | [`Entities`] |
 //! | divide tenants or partitions among the replicas | [`Cluster::named_shards`], [`Cluster::shards`] |
 //! | send messages and requests to other replicas | [`Topic`] |
 //! | let work finish when the process stops | [`Cluster::shutdown_within`] |
@@ -52,10 +53,10 @@
 #[cfg(feature = "testing")]
 pub use quorate_driver::PacketFilter;
 pub use quorate_driver::{
-    Bytes, Caller, Closed, Cluster, ClusterEvent, Config, ConfigError, Election, Events, Health, Job,
-    KeyRing, Leader, Leadership, Lease, LeaseState, LockBuilder, LockError, LockGuard, Locks, LostReason,
-    Member, MessageError, NodeId, ReadyError, Role, Schedule, ScheduleError, SecretKey, Shards, StartError,
-    Topic, WorkError, config, locks, messages, status, witness,
+    Bytes, Caller, Closed, Cluster, ClusterEvent, Config, ConfigError, Election, Entities, Events, Health,
+    Inbox, Job, KeyRing, Leader, Leadership, Lease, LeaseState, LockBuilder, LockError, LockGuard, Locks,
+    LostReason, Member, MessageError, NodeId, ReadyError, Reply, Role, Schedule, ScheduleError, SecretKey,
+    Shards, StartError, Topic, WorkError, config, locks, messages, status, witness,
 };
 #[cfg(all(feature = "tokio", feature = "testing"))]
 pub use quorate_tokio::start_filtered;
@@ -83,6 +84,9 @@ mod documents {
     struct Readme;
     #[doc = include_str!("../docs/guide/developing.md")]
     struct Developing;
+    #[cfg(feature = "serde")]
+    #[doc = include_str!("../docs/guide/entities.md")]
+    struct Entities;
     #[doc = include_str!("../docs/guide/operations.md")]
     struct Operations;
     #[doc = include_str!("../docs/guide/runtimes.md")]

@@ -380,6 +380,13 @@ impl Messaging {
         }
     }
 
+    /// Reports a loss to a member that has failed, if it returns.
+    pub(crate) fn report_loss_on_return(&mut self, id: NodeId) {
+        if let Some((_, last_received)) = self.absent.iter_mut().find(|(absent, _)| *absent == id) {
+            *last_received = 0;
+        }
+    }
+
     /// Handles a report that messages from this member were lost, or the acknowledgement of such a report.
     fn on_lost(&mut self, cx: &mut Context<'_>, from: NodeId, lost: Lost) {
         if lost.acknowledged {

@@ -441,6 +441,21 @@ impl Node {
         self.messaging.has_room(to, true, size)
     }
 
+    /// Records a message for all members that the caller sends to each of them separately. The members that have failed
+    /// miss it, and get [`ClusterEvent::MessagesLost`](crate::ClusterEvent::MessagesLost) if they return.
+    pub fn count_broadcast(&mut self) {
+        self.messaging.count_broadcast();
+    }
+
+    /// Records that the caller has given up a message for this peer before it passed the message to this node. The peer
+    /// gets [`ClusterEvent::MessagesLost`](crate::ClusterEvent::MessagesLost), at once or when it is a member again.
+    pub fn report_loss(&mut self, to: NodeId) {
+        match self.membership.get(to) {
+            Some(_) => self.messaging.report_loss(Some(to)),
+            None => self.messaging.report_loss_on_return(to),
+        }
+    }
+
     fn take_command_id(&mut self) -> u64 {
         let id = self.next_command;
         self.next_command += 1;

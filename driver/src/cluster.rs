@@ -3,8 +3,10 @@
 pub(crate) mod command;
 mod concurrent;
 mod endpoints;
+mod entities;
 mod events;
 mod health;
+mod inbox;
 mod jobs;
 mod locks;
 mod shards;
@@ -25,14 +27,18 @@ use core::future::poll_fn;
 use core::net::SocketAddr;
 use core::pin::pin;
 use core::task::Poll;
+pub use entities::Entities;
 pub use events::Events;
 pub use health::Health;
+pub use inbox::{Inbox, Reply};
 pub use jobs::{Job, LastRun, RunPlan};
 pub use locks::{
     Election, Leader, Leaders, Leadership, Lease, LeaseState, LockAllBuilder, LockBuilder, LockGuard,
     LockInfo, LockPages, LockRow, LockWatch,
 };
-use quorate_core::{Config, Duration, Instant, KeyRing, Member, NodeId, Security, Stats, Status};
+use quorate_core::{
+    Config, Duration, Instant, KeyRing, Member, MemberState, NodeId, Security, Stats, Status,
+};
 pub use shards::{Shards, ShardsInfo};
 use slot::{Reader, Wake, Writer, slot};
 use std::time::SystemTime;
@@ -52,8 +58,8 @@ const RESTART_PAUSE: Duration = Duration::from_secs(1);
 /// Cloning it is cheap. It works on any thread and with any executor, because the node runs in its own task.
 ///
 /// The node runs until [`Cluster::shutdown`] is called, or until its last handle is dropped. These types are handles
-/// too: [`Events`], [`LockBuilder`], [`LockGuard`], [`Job`], [`Election`], [`Leadership`], [`Shards`], [`Topic`], and
-/// their streams.
+/// too: [`Events`], [`LockBuilder`], [`LockGuard`], [`Job`], [`Election`], [`Leadership`], [`Shards`], [`Topic`],
+/// [`Entities`], and their streams.
 ///
 /// Call `shutdown` at the end of a program. If the last handle is only dropped, the runtime may stop before the node
 /// has sent its leave message. The other members then treat the node as failed.
@@ -117,6 +123,19 @@ impl Cluster {
     /// Returns the other member with this id.
     pub fn member(&self, id: NodeId) -> Option<Member> {
         self.handle.shared.members().members.get(&id).cloned()
+    }
+
+    /// Returns whether a node is this node, or a member that is not suspected.
+    fn is_alive(&self, id: NodeId) -> bool {
+        let is_alive = |member: &Member| member.state == MemberState::Alive;
+        id == self.id()
+            || self
+                .handle
+                .shared
+                .members()
+                .members
+                .get(&id)
+                .is_some_and(is_alive)
     }
 
     /// Returns whether a quorum is present: a [majority](crate::Locks::quorum_size) of the voters, including
@@ -341,9 +360,11 @@ impl Cluster {
     /// Lets running work finish for at most `limit`, and then leaves the cluster as [`Cluster::shutdown`] does.
     ///
     /// *Work* is the code that runs under [`run`](crate::LockBuilder::run), [`once`](Job::once),
-    /// [`lead`](crate::Election::lead), shards and schedules. It learns of the shutdown from
-    /// [`Lease::finish_requested`]. The node leaves as soon as no work and no handler of a topic runs. It does not wait
-    /// for a guard that belongs to no work, nor for a call that still waits for its lock.
+    /// [`lead`](crate::Election::lead), shards, entities and schedules. It learns of the shutdown from
+    /// [`Lease::finish_requested`], or from the end of its [`Inbox`]. The node waits until no work and no handler of a
+    /// topic runs, and until its [casts](Topic::cast) have arrived. It does not wait for a guard that belongs to no work,
+    /// nor for a call that still waits for its lock. Then it waits up to 1 s until each member has confirmed that it has
+    /// no open request for a shard, a leader or an entity of this node.
     ///
     /// **Loops begin no new work, and all single calls work as before until the node leaves.** So work that finishes can
     /// still send messages and call `run` or `once`, from any task. The [loops](crate::WorkError#loops) return `Ok`. Work

@@ -1,6 +1,7 @@
 //! The task that drives a node.
 
 mod backlog;
+mod leaving;
 mod locks;
 mod messages;
 mod metrics;
@@ -13,6 +14,7 @@ mod simulation;
 #[cfg(test)]
 mod tests;
 mod view;
+mod windows;
 mod witness;
 
 use crate::cluster::command::{COMMAND_QUEUE, Command};
@@ -26,6 +28,7 @@ use backlog::Backlog;
 use core::fmt;
 use core::future::poll_fn;
 use core::task::{Context, Poll};
+use leaving::LeaveNotices;
 use locks::Locks;
 use outgoing::Outgoing;
 use problem::ProblemLog;
@@ -54,8 +57,6 @@ const RECEIVE_FAILURES: u32 = 500;
 /// Number of calls in a row that may bring no datagram, for example because of ICMP errors. Then the driver pauses
 /// too, because this could continue without end.
 const MAX_EMPTY_RECEIVES: u32 = 64;
-/// Maximum time that a shutdown waits for the acknowledgements of replies after its work has ended.
-const LAST_REPLIES: Duration = Duration::from_secs(1);
 /// Time added to the config's limit for leaving. Then the driver stops, even if the node has not finished.
 const LEAVE_GRACE: Duration = Duration::from_secs(1);
 
@@ -116,8 +117,8 @@ pub struct Driver<I: Io> {
     receive_failures: u32,
     /// When the node begins to leave at the latest. Set when a shutdown begins.
     leave_at: Option<Instant>,
-    /// End of the wait for the last replies.
-    replies_until: Option<Instant>,
+    /// Set when the work of a shutdown has ended.
+    notices: Option<LeaveNotices>,
     /// When to stop even if the node has not left yet. Set when it begins to leave.
     leave_deadline: Option<Instant>,
     has_left: bool,
@@ -168,7 +169,7 @@ impl<I: Io> Driver<I> {
             ..View::default()
         };
         let updater = ViewUpdater::new(&view, now);
-        let shared = Arc::new(Shared::new(view, io.clock()));
+        let shared = Arc::new(Shared::new(node.config(), view, io.clock()));
         shared.set_wall(now, wall);
         let (sender, commands) = async_channel::bounded(COMMAND_QUEUE);
         let handle = Handle::new(Arc::clone(&shared), sender);
@@ -205,7 +206,7 @@ impl<I: Io> Driver<I> {
             retry_receive_at: None,
             receive_failures: 0,
             leave_at: None,
-            replies_until: None,
+            notices: None,
             leave_deadline: None,
             has_left: false,
             #[cfg(feature = "simulation")]
@@ -373,7 +374,7 @@ impl<I: Io> Driver<I> {
 
     fn handle_command(&mut self, now: Instant, command: Command) {
         match command {
-            Command::Send(message, slot) => self.outgoing.submit(&mut self.node, now, message, slot),
+            Command::Send(message, slot) => self.outgoing.submit(now, message, slot),
             Command::Status(slot) => {
                 let mut status = self.node.status(now);
                 status.leaving |= self.shared.works.is_finishing();
@@ -408,7 +409,7 @@ impl<I: Io> Driver<I> {
         }
     }
 
-    /// Lets the node leave when a shutdown has reached its limit, or when its work has ended and its replies have arrived.
+    /// Lets the node leave when a shutdown has reached its limit, or when its work has ended and no request is open.
     fn start_leaving(&mut self) {
         let (None, Some((limit, is_idle))) = (self.leave_deadline, self.shared.works.progress()) else {
             return;
@@ -417,16 +418,21 @@ impl<I: Io> Driver<I> {
         self.cancel_abandoned();
         self.send_replies();
         let now = self.io.now();
-        let has_replies = !self.backlog.is_empty() || self.node.has_replies_in_flight();
-        let at = match (is_idle, has_replies) {
-            (false, _) => limit,
-            (true, true) => *self.replies_until.get_or_insert(now + LAST_REPLIES),
-            (true, false) => now,
-        };
+        let mut at = limit;
+        if now < limit && is_idle && !self.outgoing.has_casts() {
+            let notices = self.notices.get_or_insert_with(|| LeaveNotices::new(now));
+            let is_confirmed = now < notices.until() && notices.send(&mut self.node, now);
+            let has_replies = !self.backlog.is_empty() || self.node.has_replies_in_flight();
+            at = if is_confirmed && !has_replies {
+                now
+            } else {
+                notices.until()
+            };
+        }
         self.leave_at = Some(at.min(limit));
         if at.min(limit) <= now {
+            self.outgoing.close(&mut self.node);
             self.node.leave(now);
-            self.outgoing.close();
             // The node first waits until its locks are released or their leases end.
             let max_ttl = self.node.config().max_ttl;
             self.leave_deadline = Some(now + max_ttl + self.node.config().max_leave_duration() + LEAVE_GRACE);
@@ -448,7 +454,7 @@ impl<I: Io> Driver<I> {
             self.node.handle_timeout(now);
         }
         self.locks.handle_timeout(now);
-        self.outgoing.handle_timeout(&self.node, now);
+        self.outgoing.handle_timeout(&mut self.node, now);
         self.sleepers.retain(|(until, slot)| {
             let is_due = *until <= now;
             if is_due {
@@ -469,7 +475,7 @@ impl<I: Io> Driver<I> {
         while let Some(event) = self.node.poll_event() {
             match event {
                 Event::Reply { id, from, payload } => self.outgoing.on_answer(id, from, Ok(payload)),
-                // `Outgoing` itself waits for a quorum, so each failure has a recipient.
+                // Each request is for a single node, so each failure has a recipient.
                 Event::RequestFailed {
                     id,
                     to: Some(to),
@@ -477,7 +483,11 @@ impl<I: Io> Driver<I> {
                 } => self
                     .outgoing
                     .on_answer(id, to, Err(MessageError::of_delivery(error))),
-                Event::RequestDone(id) => self.outgoing.on_request_done(id),
+                Event::RequestDone(id) => {
+                    if let Some(notices) = &mut self.notices {
+                        notices.on_request_done(id);
+                    }
+                }
                 Event::LeaveDone => self.has_left = true,
                 Event::Lock(event) => self.locks.handle(&mut self.node, self.io.now(), event),
                 Event::Cluster(event) => self.view.apply(&self.node, &self.shared, self.io.now(), event),

@@ -6,6 +6,8 @@ use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 
 /// The first bytes of a request of a topic.
 const TOPIC: &[u8] = b"\xffqt\x01";
+/// The whole request with which a node announces that it leaves.
+pub(crate) const LEAVE_NOTICE: &[u8] = b"\xffql\x01";
 /// Maximum length of the text of an error, in bytes.
 const MAX_TEXT: usize = 1024;
 
@@ -18,22 +20,36 @@ pub(crate) struct Envelope {
     pub(crate) topic: Bytes,
     /// The key of the lock that the receiver has to hold; empty if there is no such condition.
     pub(crate) holder_of: Bytes,
+    /// The key of the entity; empty if the request is for the work of the holder. Only sent with `holder_of`.
+    pub(crate) entity: Bytes,
     pub(crate) value: Bytes,
 }
 
 impl Envelope {
-    /// Returns `None` if the name or the key has more than 255 bytes.
+    /// Returns `None` if the name or a key has more than 255 bytes.
     pub(crate) fn encode(&self) -> Option<Bytes> {
-        let len = TOPIC.len() + 3 + self.topic.len() + self.holder_of.len() + self.value.len();
-        let mut out = BytesMut::with_capacity(len);
+        let fields = [&self.topic, &self.holder_of, &self.entity];
+        let fields = &fields[..if self.holder_of.is_empty() { 2 } else { 3 }];
+        let len: usize = fields.iter().map(|field| 1 + field.len()).sum();
+        let mut out = BytesMut::with_capacity(TOPIC.len() + 1 + len + self.value.len());
         out.put_slice(TOPIC);
         out.put_u8(self.is_request.into());
-        for field in [&self.topic, &self.holder_of] {
+        for field in fields {
             out.put_u8(field.len().try_into().ok()?);
             out.put_slice(field);
         }
         out.put_slice(&self.value);
         Some(out.freeze())
+    }
+
+    /// Returns the part of an encoded request that names its lock and its entity. Empty if it names no lock.
+    pub(crate) fn key_of(payload: &Bytes) -> Bytes {
+        let after = |field: usize| field + 1 + usize::from(payload[field]);
+        let start = after(TOPIC.len() + 1);
+        match payload[start] {
+            0 => Bytes::new(),
+            _ => payload.slice(start..after(after(start))),
+        }
     }
 
     pub(crate) fn decode(payload: &Bytes) -> Option<Self> {
@@ -47,10 +63,18 @@ impl Envelope {
             let len = usize::from(rest.try_get_u8().ok()?);
             (len <= rest.len()).then(|| rest.split_to(len))
         };
+        let topic = field()?;
+        let holder_of = field()?;
+        let entity = match (holder_of.is_empty(), is_request) {
+            (true, _) => Bytes::new(),
+            (false, true) => field()?,
+            (false, false) => return None,
+        };
         Some(Self {
             is_request,
-            topic: field()?,
-            holder_of: field()?,
+            topic,
+            holder_of,
+            entity,
             value: rest,
         })
     }
@@ -66,6 +90,7 @@ pub(crate) fn encode_reply(result: Result<&[u8], &MessageError>) -> Bytes {
         Err(MessageError::Failed(text)) => (5, shorten(text.as_bytes())),
         Err(MessageError::Panicked(text)) => (6, shorten(text.as_bytes())),
         Err(MessageError::BadReply(text)) => (7, shorten(text.as_bytes())),
+        Err(MessageError::StartFailed(text)) => (9, shorten(text.as_bytes())),
         // The other errors arise only at the sender.
         Err(_) => (8, &[][..]),
     };
@@ -85,6 +110,7 @@ pub(crate) fn decode_reply(mut payload: Bytes) -> Result<Bytes, MessageError> {
         Some(6) => MessageError::Panicked(text()),
         Some(7) => MessageError::BadReply(text()),
         Some(8) => MessageError::Dropped,
+        Some(9) => MessageError::StartFailed(text()),
         _ => MessageError::BadReply("its status is not known to this version".into()),
     })
 }
@@ -103,10 +129,12 @@ mod tests {
             is_request: true,
             topic: "ab".into(),
             holder_of: "k".into(),
+            entity: "e".into(),
             value: "value".into(),
         };
         let bytes = envelope.encode().unwrap();
-        assert_eq!(bytes, &b"\xffqt\x01\x01\x02ab\x01kvalue"[..]);
+        assert_eq!(bytes, &b"\xffqt\x01\x01\x02ab\x01k\x01evalue"[..]);
+        assert_eq!(Envelope::key_of(&bytes), "\x01k\x01e");
         assert_eq!(Envelope::decode(&bytes), Some(envelope));
         for len in 0..bytes.len() - "value".len() {
             assert_eq!(Envelope::decode(&bytes.slice(..len)), None, "{len}");

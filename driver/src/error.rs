@@ -108,7 +108,7 @@ pub enum LockError {
     /// The cluster does not grant locks yet, because leases from before its start may still be valid.
     #[error("{}", Refusal::NotOpen)]
     NotOpen,
-    /// The lock already has this number of waiters, the maximum (`max_waiters`).
+    /// The lock already has this number of waiters, the maximum: `max_waiters` in the cluster, or 512 on this node.
     #[error("{}", Refusal::TooManyWaiters(*.0))]
     TooManyWaiters(u32),
     /// The table of locks has reached `max_locks` or `max_lock_bytes`.
@@ -222,8 +222,8 @@ impl From<Closed> for LockError {
 /// Work under a lock has not begun, or was not completed. `E` is the error of the work of a [job](crate::Job::once).
 ///
 /// # Loops
-/// [`Job::run`](crate::Job::run), [`Election::lead`](crate::Election::lead), [`Shards::run`](crate::Shards::run) and
-/// [`Topic::serve`](crate::Topic::serve) all end in the same way, so they fit into one `try_join!`. They return `Ok(())`
+/// [`Job::run`](crate::Job::run), [`Election::lead`](crate::Election::lead), [`Shards::run`](crate::Shards::run),
+/// [`Entities::run`](crate::Entities::run) and [`Topic::serve`](crate::Topic::serve) all end in the same way, so they fit into one `try_join!`. They return `Ok(())`
 /// when the node shuts down and their work has ended. They return this error only if no further attempt could help, for example
 /// [`Aborted`](Self::Aborted).
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -352,9 +352,10 @@ pub enum MessageError {
     #[error("no quorum was present within the time limit")]
     NoQuorum,
     /// The topic had no room for the message within its time limit, because a receiver handles its messages too slowly.
-    #[error("the topic had no room within the time limit: a receiver handles its messages too slowly")]
+    /// Or the receiver has no room in its inbox, or for another instance of an entity.
+    #[error("there was no room for the message: a receiver handles its messages too slowly")]
     Full,
-    /// The receiver does not serve the topic, or shuts down.
+    /// The receiver does not serve the topic, has no inbox for it, or shuts down.
     #[error("the receiver does not serve the topic")]
     NotServed,
     /// The election had no leader, or the shard had no owner, until the time limit.
@@ -366,6 +367,9 @@ pub enum MessageError {
     /// The sender cannot write the request, or the receiver cannot read it.
     #[error("the request cannot be written or read: {0}")]
     BadRequest(String),
+    /// The instance of the entity has ended with this text before it took any request.
+    #[error("the entity has failed to start: {0}")]
+    StartFailed(String),
     /// The message was sent, but no answer has arrived within the time limit.
     #[error("no answer within the time limit")]
     Timeout,
@@ -378,9 +382,9 @@ pub enum MessageError {
     /// The handler panicked with this message.
     #[error("the handler has panicked: {0}")]
     Panicked(String),
-    /// The handler was dropped before its end, together with the future of [`serve`](crate::Topic::serve), or
-    /// because the election or shard of its request was lost.
-    #[error("the handler was dropped before it had replied")]
+    /// The request was taken, but its [`Reply`](crate::Reply) or its handler was dropped. For example, the work has
+    /// failed or has lost its lock.
+    #[error("the request was taken, but its work has ended or has dropped the reply")]
     Dropped,
     /// The handler has finished, but its reply cannot be written or read, is too large, or was lost.
     #[error("the reply cannot be written or read: {0}")]
@@ -427,16 +431,23 @@ impl MessageError {
     }
 }
 
-/// A [request for a shard](crate::Shards::request) has failed.
+/// A request for a [shard](crate::Shards::request) or an [entity](crate::Entities::request) has failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ShardError {
-    /// The name of the set and the number or name of the shard, as in `tenants/acme`.
+    /// The name of the set and the number or name of the shard, as in `tenants/acme` or `entities:rooms/7`.
     pub shard: String,
     /// The `name` of the replica that got the last attempt, or its id. `None` if no owner was found.
     pub replica: Option<String>,
-    /// The cause of the failure. The request can safely be sent again if [`MessageError::may_have_run`] is false.
+    /// The cause of the failure.
     pub cause: MessageError,
+}
+
+impl ShardError {
+    /// Returns whether work may have taken the request. If not, the request can safely be sent again.
+    pub const fn may_have_run(&self) -> bool {
+        self.cause.may_have_run()
+    }
 }
 
 impl core::fmt::Display for ShardError {
@@ -448,6 +459,9 @@ impl core::fmt::Display for ShardError {
         f.write_str(" has failed: ")?;
         match &self.cause {
             MessageError::NoHolder => f.write_str("no replica ran the shard within the time limit"),
+            MessageError::NotServed => {
+                f.write_str("its work had no inbox for the topic within the time limit")
+            }
             MessageError::Lookup(error) if error.retry_after().is_some() => {
                 f.write_str("the cluster has not answered which replica runs the shard")
             }

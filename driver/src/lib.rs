@@ -13,6 +13,8 @@
 //! |---|---|---|
 //! | commands to the driver | 256 | the calling future waits |
 //! | unanswered messages of one topic for one receiver | 256, and eight times `window_bytes` | the calling future waits |
+//! | messages for all nodes that one receiver has no room for | 10,000 for each topic, and eight times `window_bytes` | the calling future waits |
+//! | requests in one inbox, and in all inboxes | eight times `window_bytes`, and 64 times | the request fails |
 //! | received messages of one topic | `message_queue_size`, and eight times `window_bytes` | senders wait |
 //! | events of one subscriber | 1,024 | the oldest are lost, and counted in [`ClusterEvent::Lagged`] |
 //! | answers of one [`Answers`](messages::Answers) stream | one for each recipient | never |
@@ -64,8 +66,8 @@ mod testing;
 
 pub use bytes::Bytes;
 pub use cluster::{
-    Caller, Cluster, Election, Events, Health, Job, Leader, Leadership, Lease, LeaseState, LockBuilder,
-    LockGuard, Shards, Topic,
+    Caller, Cluster, Election, Entities, Events, Health, Inbox, Job, Leader, Leadership, Lease, LeaseState,
+    LockBuilder, LockGuard, Reply, Shards, Topic,
 };
 pub use error::{Closed, LockError, MessageError, ReadyError, StartError, WorkError};
 pub use quorate_core::{

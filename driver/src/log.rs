@@ -5,7 +5,7 @@
 
 use crate::cluster::Lease;
 use crate::error::{DriverError, MessageError};
-use alloc::string::String;
+use alloc::string::{String, ToString as _};
 use core::net::SocketAddr;
 use quorate_core::{
     AbandonReason, ClusterEvent, Config, ConsensusProblem, Duration, LeaveReason, LockError, LockMode,
@@ -15,6 +15,7 @@ use tracing::{Span, debug, info, warn};
 
 // `docs/guide/operations.md` has a table of these targets.
 const CLUSTER: &str = "quorate::cluster";
+const ENTITIES: &str = "quorate::entities";
 const JOBS: &str = "quorate::jobs";
 const LOCKS: &str = "quorate::locks";
 const MESSAGES: &str = "quorate::messages";
@@ -239,4 +240,33 @@ pub(crate) fn shard_began(node: NodeId, shards: &str, shard: &str, token: u64, r
 
 pub(crate) fn shard_stopped(node: NodeId, shards: &str, shard: &str, reason: &str) {
     info!(target: SHARDS, %node, shards, shard, reason, "the work of a shard stops");
+}
+
+pub(crate) fn shard_dropped(node: NodeId, shards: &str, shard: &str) {
+    warn!(target: SHARDS, %node, shards, shard, "the work of a shard with an inbox was dropped before it had ended");
+}
+
+pub(crate) fn inbox_unreachable(topic: &[u8], lease: &Lease) {
+    let topic = &*String::from_utf8_lossy(topic);
+    let key = lease.key();
+    warn!(target: MESSAGES, topic, key, "an inbox ends at once, because its lease is not that of a shard or a leader");
+}
+
+pub(crate) fn entity_failed(node: NodeId, topic: &[u8], key: &str, error: &str) {
+    let topic = &*String::from_utf8_lossy(topic);
+    warn!(target: ENTITIES, %node, topic, key, error, "an entity has failed");
+}
+
+pub(crate) fn entity_overdue(node: NodeId, topic: &[u8], key: &str, limit: Duration) {
+    let topic = &*String::from_utf8_lossy(topic);
+    warn!(target: ENTITIES, %node, topic, key, limit_ms = ms(limit), "an entity was dropped after its time to save");
+}
+
+pub(crate) fn entities_dropped(node: NodeId, topic: &[u8], lease: &Lease, count: usize) {
+    let topic = &*String::from_utf8_lossy(topic);
+    let reason = match lease.must_stop_work() {
+        true => &lease.stop_reason().to_string(),
+        false => "the future of `run` has ended",
+    };
+    warn!(target: ENTITIES, %node, topic, shard = lease.key(), count, reason, "entities were dropped without a save");
 }

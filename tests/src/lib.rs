@@ -202,6 +202,11 @@ impl FaultyNode {
         self.is_cut_off.store(true, Ordering::Relaxed);
     }
 
+    /// Ends the effect of [`cut_off`](Self::cut_off).
+    fn reconnect(&self) {
+        self.is_cut_off.store(false, Ordering::Relaxed);
+    }
+
     /// Stops the node and frees its port. Other members receive no leave message, as after a crash.
     async fn crash(self, rt: Runtime) {
         self.cut_off();

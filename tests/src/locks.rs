@@ -3,6 +3,7 @@
 mod all;
 mod cancel;
 mod elections;
+mod entities;
 mod every;
 mod guards;
 mod once;
@@ -358,8 +359,14 @@ async fn no_lock_is_granted_without_quorum(rt: Runtime) {
     assert!(matches!(&info, Err(error) if no_answer(error)), "{info:?}");
 
     let mut open = Vec::new();
-    for _ in 0..1024 {
-        let mut request = Box::pin(node.lock("k").acquire());
+    for key in ["busy"; 512].into_iter().chain(["k"; 512]) {
+        if open.len() == 512 {
+            assert_eq!(
+                refused(rt, node.lock("busy")).await,
+                LockError::TooManyWaiters(512)
+            );
+        }
+        let mut request = Box::pin(node.lock(key).acquire());
         assert!(poll_once(request.as_mut()).await.is_pending());
         if open.len() % 128 == 0 {
             // Waits until the driver has taken the queued requests.
@@ -367,7 +374,7 @@ async fn no_lock_is_granted_without_quorum(rt: Runtime) {
         }
         open.push(request);
     }
-    assert_eq!(refused(rt, node.lock("k")).await, LockError::TooManyRequests);
+    assert_eq!(refused(rt, node.lock("free")).await, LockError::TooManyRequests);
     assert_eq!(node.health().await.expect("the node runs").own_waiting, 1024);
     drop(open);
     let retry = node.lock("k").wait(Duration::from_millis(200));

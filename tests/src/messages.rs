@@ -18,6 +18,8 @@ scenarios! {
     request_fails_when_peer_leaves_or_crashes,
     slow_reader_delays_only_its_topic,
     cancelled_requests_leave_room_for_other_topics,
+    slow_member_delays_no_other_receiver_of_casts,
+    member_learns_of_casts_that_it_has_missed,
 }
 
 scenarios! {
@@ -317,5 +319,52 @@ async fn cancelled_requests_leave_room_for_other_topics(rt: Runtime) {
     }
     assert_eq!(nodes[0].byte_topic("echo").request(to, &empty).await, Ok(empty));
     drop(unpolled);
+    shutdown(rt, nodes).await;
+}
+
+/// The sender keeps the casts for one member, and its clean stop waits until they have arrived.
+async fn slow_member_delays_no_other_receiver_of_casts(rt: Runtime) {
+    const COUNT: u32 = 1500;
+    let nodes = cluster(rt, 3, config).await;
+    let (at_slow, at_other) = (read(rt, numbers(&nodes[1])), read(rt, numbers(&nodes[2])));
+    let topic = numbers(&nodes[0]).without_self();
+    for n in 0..COUNT {
+        assert_eq!(finish(rt, "a cast", topic.cast_all(&n)).await, Ok(()));
+    }
+    for n in 0..COUNT {
+        assert_eq!(finish(rt, "a message", at_other.recv()).await, Ok(n));
+    }
+    let answers = topic.timeout(10 * SHORT).broadcast(&COUNT).await.expect("sent");
+    let results = Vec::from_iter(answers.into_iter().map(|answer| (answer.from, answer.result)));
+    assert_eq!(
+        results,
+        [(nodes[2].id(), Ok(())), (nodes[1].id(), Err(MessageError::Full))]
+    );
+    let receive = async {
+        for n in 0..COUNT {
+            assert_eq!(at_slow.recv().await, Ok(n));
+        }
+    };
+    finish(
+        rt,
+        "all messages",
+        zip(nodes[0].shutdown_within(10 * TIMEOUT), receive),
+    )
+    .await;
+    shutdown(rt, nodes).await;
+}
+
+async fn member_learns_of_casts_that_it_has_missed(rt: Runtime) {
+    let sender = start(rt, crate::local_config()).await;
+    let absent = FaultyNode::start(rt, crate::local_config().seed(sender.local_addr().to_string())).await;
+    let nodes = vec![sender, absent.cluster.clone()];
+    wait_for_members(rt, &nodes).await;
+    let mut events = nodes[1].events();
+    absent.cut_off();
+    wait_until(rt, "a failure", || nodes[0].members().is_empty()).await;
+    assert_eq!(numbers(&nodes[0]).without_self().cast_all(&1).await, Ok(()));
+    absent.reconnect();
+    let loss = Some(quorate::ClusterEvent::MessagesLost { from: nodes[0].id() });
+    finish(rt, "a report", async { while events.next().await != loss {} }).await;
     shutdown(rt, nodes).await;
 }

@@ -42,7 +42,6 @@ mod node;
 mod problem;
 mod shards;
 mod status;
-mod waiters;
 
 pub use access::Access;
 pub use body::Body;
@@ -88,7 +87,6 @@ pub fn api(cluster: &Cluster, access: Access) -> Api {
         leases: Arc::default(),
         draining: Arc::default(),
         ping: Arc::default(),
-        waiters: Arc::default(),
     }
 }
 
@@ -105,7 +103,6 @@ pub struct Api {
     /// Set by [`Api::drain`].
     draining: Arc<OnceCell<()>>,
     ping: Arc<status::Ping>,
-    waiters: Arc<waiters::Waiters>,
 }
 
 impl Api {

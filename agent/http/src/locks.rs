@@ -114,7 +114,7 @@ pub(crate) async fn acquire(
             "with due_ms or within_ms, the mode must be exclusive",
         ));
     }
-    let (cluster, _waiter) = (&api.cluster, api.waiters.enter(key)?);
+    let cluster = &api.cluster;
     let ttl = request.ttl_ms.map(Duration::from_millis);
     let wait = request.wait_ms.map_or(Duration::MAX, Duration::from_millis);
     let metadata = request.metadata.into_iter();

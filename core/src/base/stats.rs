@@ -119,7 +119,7 @@ macro_rules! stats {
     ($($(#[doc = $doc:literal])+ $name:ident: $kind:ident in $unit:ident,)+) => {
         /// Counters since the start of the node, and some present values.
         ///
-        /// `Cluster::stats` of the async API sets the gauges, the counters of runs and shards, `lock_waits` and `lock_holds`. They
+        /// `Cluster::stats` of the async API sets the gauges, the counters of runs, shards and entities, `lock_waits` and `lock_holds`. They
         /// stay empty in a [`Node`](crate::Node) that another program drives. [`Status`](crate::Status) has the present
         /// values there.
         #[derive(Clone, Debug, PartialEq, Eq, Default)]
@@ -234,6 +234,23 @@ stats! {
     shards_moved: Counter in shards,
     /// Shards whose work has ended on this node, for any reason.
     shards_stopped: Counter in shards,
+    /// Instances of entities that have begun on this node.
+    entities_started: Counter in instances,
+    /// Instances that have ended because they were idle.
+    entities_idled: Counter in instances,
+    /// Instances that have ended to make room for other keys.
+    entities_evicted: Counter in instances,
+    /// Instances that have ended because their shard has moved, or this node has stopped.
+    entities_moved: Counter in instances,
+    /// Instances that have returned before their inbox ended.
+    entities_returned: Counter in instances,
+    /// Instances that have returned an error, or have panicked.
+    entities_failed: Counter in instances,
+    /// Instances that were dropped without a save: their lease or their time to save had ended.
+    entities_dropped: Counter in instances,
+    /// Requests for entities, shards and leaders that this node has refused: for lack of room, because they could not be
+    /// read, or because their instance failed to start.
+    requests_refused: Counter in requests,
     /// Times from the first transmission of a part of a message to its acknowledgement. Parts that were sent again do
     /// not count.
     round_trips: Histogram in seconds,
@@ -273,6 +290,8 @@ stats! {
     shards_running: Gauge in shards,
     /// Number of shards without a living owner, in the sets of shards in which this node takes part.
     shards_unowned: Gauge in shards,
+    /// Number of instances of entities on this node.
+    entities_running: Gauge in instances,
 }
 
 /// One value of [`Stats::iter`].

@@ -1,6 +1,6 @@
 //! Errors of lock requests.
 
-use super::limits::MAX_OPEN_REQUESTS;
+use super::limits::{MAX_OPEN_REQUESTS, MAX_REQUESTS_PER_KEY};
 use crate::base::{Duration, NodeId, WallTime};
 
 /// Why a request for a lock, a list, a revocation or a watch failed.
@@ -65,8 +65,10 @@ pub enum LockError {
     /// The lock exists with this capacity. All users of a key have to give the same capacity.
     #[error("this lock has a capacity of {}{}", .0, kind(*.0))]
     OtherCapacity(u32),
-    /// The lock already has this number of waiters, the maximum (`max_waiters`).
-    #[error("too many requests wait for this lock (limit max_waiters = {0})")]
+    /// The lock already has this number of waiters, the maximum: `max_waiters` in the cluster, or 512 on this node.
+    #[error(
+        "{0} requests wait for this lock, which is the limit (max_waiters, and {MAX_REQUESTS_PER_KEY} for each node): check whether its holder hangs"
+    )]
     TooManyWaiters(u32),
     /// The lock table has reached `max_locks` or `max_lock_bytes`.
     #[error("the table of locks is full (max_locks, max_lock_bytes)")]

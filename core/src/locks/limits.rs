@@ -14,6 +14,8 @@ pub(super) const MAX_OPEN: u64 = 4096;
 pub(crate) const MAX_REPLICAS_PER_NODE: usize = 16;
 /// Maximum number of open lock requests. The same limit applies to watches, and to other queries.
 pub(super) const MAX_OPEN_REQUESTS: usize = 1024;
+/// Maximum number of open requests of a node for one lock. A lock whose holder hangs leaves room for the other locks.
+pub(super) const MAX_REQUESTS_PER_KEY: usize = MAX_OPEN_REQUESTS / 2;
 
 const RAFT_ID_LEN: usize = 20;
 /// Size of a `LockSpec` without key and metadata: both lengths, units, capacity, priority, wait, ttl.

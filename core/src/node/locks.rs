@@ -20,6 +20,7 @@ impl Node {
     /// - [`LockError::Key`], [`LockError::Units`], [`LockError::Ttl`] or [`LockError::Metadata`]: a field is out of
     ///   range.
     /// - [`LockError::TooManyRequests`]: this node has 1,024 open lock requests.
+    /// - [`LockError::TooManyWaiters`]: this node has 512 open requests for this lock.
     /// - [`LockError::Leaving`]: this node is leaving.
     /// - [`LockError::NotConfigured`]: this node has no setting for locks.
     pub fn lock(&mut self, now: Instant, request: LockRequest) -> Result<LockId, LockError> {

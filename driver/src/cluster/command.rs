@@ -55,6 +55,8 @@ pub(crate) enum LockCommand {
 pub(crate) struct Message {
     pub(crate) topic: Bytes,
     pub(crate) to: Recipients,
+    /// Names the lock and the entity of a request for a holder. Empty for all other messages.
+    pub(crate) key: Bytes,
     pub(crate) payload: Bytes,
     pub(crate) timeout: Duration,
     pub(crate) awaited: Awaited,

@@ -1,8 +1,10 @@
 //! Runs several futures in one task.
 
 use alloc::boxed::Box;
+use alloc::string::String;
 use alloc::vec::Vec;
 use core::mem;
+use core::panic::AssertUnwindSafe;
 use core::pin::{Pin, pin};
 use futures_util::future::{Either, select};
 use futures_util::stream::FuturesUnordered;
@@ -13,6 +15,15 @@ pub(super) async fn unless<T>(stop: impl Future, future: impl Future<Output = T>
         Either::Left(_) => None,
         Either::Right((output, _)) => Some(output),
     }
+}
+
+/// Calls code of the application. Returns the message of its panic as the error.
+pub(super) fn catch_panic<T>(call: impl FnOnce() -> T) -> Result<T, String> {
+    std::panic::catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
+        text.unwrap_or("no message").into()
+    })
 }
 
 /// A set of futures with code of the application. They are polled in the order in which they were added or woken.
@@ -30,7 +41,6 @@ impl<F> Drop for Tasks<F> {
 mod tests {
     use super::*;
     use alloc::rc::Rc;
-    use core::panic::AssertUnwindSafe;
 
     #[test]
     fn all_futures_are_dropped_when_one_destructor_panics() {

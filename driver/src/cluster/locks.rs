@@ -210,7 +210,7 @@ impl LockBuilder {
     ///
     /// # Limits
     /// Without [`LockBuilder::wait`] there is no time limit, even without a quorum. A node can have at most 1,024
-    /// open lock requests.
+    /// open lock requests, and 512 for one lock.
     pub async fn acquire(self) -> Result<LockGuard, LockError> {
         if self.has_units && !self.divisible {
             return Err(LockError::Invalid("`units` applies only to semaphores".into()));

@@ -10,6 +10,7 @@ mod replicas;
 mod running;
 mod steps;
 
+use super::topics::Route;
 use super::work::end_of_loop;
 use super::{Cluster, Lease, LockBuilder, LockGuard, LockInfo, LockRow, Topic, lock, unless};
 use crate::error::{LockError, MessageError, ShardError, WorkError};
@@ -44,13 +45,15 @@ const MAX_KEY: usize = 255;
 /// Time after which a replica gets shards from healthy replicas. It is longer than a usual step of a rollout, and than the
 /// life of a process that keeps crashing.
 const SETTLES_AFTER: Duration = Duration::from_secs(30);
+/// The start of the name of a set of shards for entities.
+const ENTITIES: &str = "entities:";
 /// The name of the number of moves in the metadata of a shard's lock.
 const MOVES: &str = "moves";
 
 impl Cluster {
     /// Prepares `count` shards, from 1 to 10,000, with the numbers 0 to `count - 1`. They use the locks `NAME/0`,
-    /// `NAME/1` and so on, and `shards:NAME`. The name has 1 to 200 bytes, and does not begin with `shards:`. Use no
-    /// other locks or shards whose keys begin with `NAME/`.
+    /// `NAME/1` and so on, and `shards:NAME`. The name has 1 to 200 bytes, and does not begin with `shards:` or
+    /// `entities:`. Use no other locks or shards whose keys begin with `NAME/`.
     ///
     /// [`Shards::shard_of`] maps any number of keys to these shards.
     ///
@@ -120,7 +123,8 @@ struct ShardSet {
     cluster: Cluster,
     name: String,
     ttl: Option<Duration>,
-    finish_within: Duration,
+    finish_within: Option<Duration>,
+    has_entities: bool,
     known: Arc<Known>,
 }
 
@@ -129,8 +133,8 @@ struct ShardSet {
 struct Known {
     names: Mutex<Arc<Names>>,
     names_changed: Event,
-    /// The replica that each shard's last request has found. It has at most [`MAX_COUNT`] entries.
-    owners: Mutex<BTreeMap<String, NodeId>>,
+    /// The way to the owner of each shard that has got a request. It has at most [`MAX_COUNT`] entries.
+    routes: Mutex<BTreeMap<String, Arc<Route>>>,
 }
 
 /// The shards of a set.
@@ -180,9 +184,34 @@ impl Shards {
     pub fn shard_of(&self, key: impl AsRef<[u8]>) -> usize {
         shard_of(key.as_ref(), self.set.names().id.count)
     }
+
+    /// Prepares the shards for the entities of a topic.
+    pub(super) fn of_entities<Q, R>(topic: &Topic<Q, R>, count: usize) -> Self {
+        let name = format!("{ENTITIES}{}", String::from_utf8_lossy(topic.name()));
+        let mut shards = topic.cluster().shards(name, count);
+        shards.set.has_entities = true;
+        shards
+    }
+
+    /// Returns the number of shards, if it is in range.
+    pub(super) fn checked_count(&self) -> Result<usize, LockError> {
+        let id = self.set.names().id;
+        self.set.check_set(id).map(|()| id.count)
+    }
+
+    /// Sends a request to the shard of an entity. `request` is an error if the entity is not valid.
+    pub(super) fn request_entity<'a, Q, R>(
+        &'a self,
+        key: &str,
+        topic: &'a Topic<Q, R>,
+        request: Result<&Q, MessageError>,
+    ) -> impl Future<Output = Result<R, ShardError>> + use<'a, Q, R> {
+        self.set
+            .request(self.shard_of(key).to_string(), key, topic, request)
+    }
 }
 
-fn shard_of(key: &[u8], count: usize) -> usize {
+pub(super) fn shard_of(key: &[u8], count: usize) -> usize {
     // The remainder is below `count`, so it fits.
     XxHash64::oneshot(0, key).checked_rem(count as u64).unwrap_or(0) as usize
 }
@@ -214,11 +243,12 @@ impl<S> Shards<S> {
     }
 
     /// Sets how long the work of a shard may continue when the shard moves to another replica. The work learns of the
-    /// move from [`Lease::should_finish`]. By default, the work is dropped at once.
+    /// move from [`Lease::should_finish`]. By default, the work is dropped at once, or after 10 s if it has opened an
+    /// [inbox](Topic::inbox).
     ///
     /// When this node stops, the limit of [`Cluster::shutdown_within`] applies instead.
     pub fn finish_within(mut self, limit: Duration) -> Self {
-        self.set.finish_within = limit;
+        self.set.finish_within = Some(limit);
         self
     }
 
@@ -228,7 +258,7 @@ impl<S> Shards<S> {
     /// The work of a shard runs as in [`LockBuilder::run`]: it is dropped if the lock is lost, and the next replica
     /// begins only after it has ended or was dropped. If it returns although the shard stays here, it begins again after
     /// 1 s, with a new token. All work runs in the task of this future. A task that the work spawns is not stopped, so
-    /// that task has to check the lease. [`Lease::share`] passes the state of the work to the handlers of requests.
+    /// that task has to check the lease. The work takes [requests](Self::request) from an [inbox](Topic::inbox).
     ///
     /// # Errors
     /// [`WorkError::NotAcquired`] with
@@ -271,11 +301,11 @@ impl<S> Shards<S> {
         async move { set.owner(&shard).await }
     }
 
-    /// Sends a request to the replica that runs a shard, which may be this node, and returns the reply of its handler for
-    /// `topic`. The handler gets the state of the shard's work from [`Caller::state`](crate::Caller::state).
+    /// Sends a request to the work of a shard, which may run on this node, and returns the reply from its
+    /// [inbox](Topic::inbox) for `topic`.
     ///
-    /// While the shard moves or has no owner, the request waits for the next owner, within the time limit of the topic. It
-    /// runs at most once. This value and its clones remember the owners, so most requests need no query.
+    /// While the shard moves or its inbox is not open, the request waits, within the time limit of the topic. It runs at
+    /// most once. This value and its clones remember the owners, so most requests need no query.
     ///
     /// # Errors
     /// The error names the shard and the replica. Its cause is an error of [`Election::request`](crate::Election::request).
@@ -288,30 +318,7 @@ impl<S> Shards<S> {
         topic: &'a Topic<Q, R>,
         request: &Q,
     ) -> impl Future<Output = Result<R, ShardError>> + use<'a, S, N, Q, R> {
-        let set = &self.set;
-        let shard = shard.to_string();
-        let payload = set.check_shard(&shard).map_err(MessageError::Lookup);
-        let payload = payload.and_then(|()| topic.encode(true, &set.key(&shard), request));
-        async move {
-            let (shard, replica) = (&shard, &Mutex::new(None));
-            let find = move |has_failed| async move {
-                let owner = set.find(shard, has_failed).await.map_err(MessageError::Lookup);
-                // A replica that has left may no longer be a member when the error is known.
-                *lock(replica) = owner.as_ref().ok().and_then(|&owner| Some(set.name_of(owner?)));
-                owner
-            };
-            let reply = async { topic.request_holder(payload?, find).await };
-            reply.await.map_err(|cause| {
-                if !matches!(cause, MessageError::Failed(_)) {
-                    lock(&set.known.owners).remove(shard);
-                }
-                ShardError {
-                    shard: set.key(shard),
-                    replica: lock(replica).take(),
-                    cause,
-                }
-            })
-        }
+        self.set.request(shard.to_string(), "", topic, Ok(request))
     }
 }
 
@@ -321,11 +328,12 @@ impl ShardSet {
             cluster: cluster.clone(),
             name,
             ttl: None,
-            finish_within: Duration::ZERO,
+            finish_within: None,
+            has_entities: false,
             known: Arc::new(Known {
                 names: Mutex::new(Arc::new(names)),
                 names_changed: Event::new(),
-                owners: Mutex::default(),
+                routes: Mutex::default(),
             }),
         }
     }
@@ -450,31 +458,44 @@ impl ShardSet {
         Ok(info.holders.first().map(|holder| holder.owner))
     }
 
-    /// Returns the owner that the last request has found, unless an attempt of this request has failed.
-    async fn find(&self, shard: &str, has_failed: bool) -> Result<Option<NodeId>, LockError> {
-        let known = lock(&self.known.owners).get(shard).copied();
-        // A request to a dead replica would end without a result, so it waits for the next owner.
-        let is_usable = |&id: &NodeId| replicas::is_alive(&self.cluster, id);
-        if known.as_ref().is_some_and(is_usable) && !has_failed {
-            return Ok(known);
+    fn request<'a, Q, R>(
+        &'a self,
+        shard: String,
+        entity: &str,
+        topic: &'a Topic<Q, R>,
+        request: Result<&Q, MessageError>,
+    ) -> impl Future<Output = Result<R, ShardError>> + use<'a, Q, R> {
+        let key = self.key(&shard);
+        let payload = request.and_then(|request| {
+            self.check_shard(&shard).map_err(MessageError::Lookup)?;
+            topic.encode_for_holder(&key, entity, request)
+        });
+        async move {
+            let reply = match payload {
+                Ok(payload) => {
+                    topic
+                        .request_holder(&self.route(&shard), payload, || self.owner(&shard))
+                        .await
+                }
+                Err(error) => Err((error, None)),
+            };
+            reply.map_err(|(cause, replica)| ShardError {
+                shard: key,
+                replica: replica.map(|name| name.to_string()),
+                cause,
+            })
         }
-        let owner = self.owner(shard).await?.filter(is_usable);
-        let mut owners = lock(&self.known.owners);
-        if owners.len() >= MAX_COUNT && known.is_none() {
-            owners.clear();
-        }
-        owners.extend(owner.map(|owner| (shard.into(), owner)));
-        Ok(owner)
     }
 
-    /// Returns the name of a node, or its id if it has no known name.
-    fn name_of(&self, id: NodeId) -> String {
-        let name = match id == self.cluster.id() {
-            true => Some(self.cluster.config().name.clone()),
-            false => self.cluster.member(id).map(|member| member.name),
-        };
-        name.filter(|name| !name.is_empty())
-            .unwrap_or_else(|| id.to_string())
+    fn route(&self, shard: &str) -> Arc<Route> {
+        let mut routes = lock(&self.known.routes);
+        if let Some(route) = routes.get(shard) {
+            return Arc::clone(route);
+        }
+        if routes.len() >= MAX_COUNT {
+            routes.clear();
+        }
+        Arc::clone(routes.entry(shard.into()).or_default())
     }
 
     fn check(&self, names: &Names) -> Result<(), LockError> {
@@ -484,8 +505,9 @@ impl ShardSet {
 
     fn check_set(&self, SetId { count, names }: SetId) -> Result<(), LockError> {
         let (name, least) = (&self.name, usize::from(names.is_none()));
-        if !(1..=MAX_NAME).contains(&name.len()) || name.starts_with(PREFIX) {
-            let allowed = format!("1 to {MAX_NAME} bytes that do not begin with {PREFIX:?}");
+        let is_reserved = name.starts_with(PREFIX) || (name.starts_with(ENTITIES) && !self.has_entities);
+        if !(1..=MAX_NAME).contains(&name.len()) || is_reserved {
+            let allowed = format!("1 to {MAX_NAME} bytes that do not begin with {PREFIX:?} or {ENTITIES:?}");
             return Err(LockError::Invalid(format!(
                 "the name of the shards is {name:?}; allowed: {allowed}"
             )));

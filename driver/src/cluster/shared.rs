@@ -2,7 +2,9 @@
 
 use super::command::Command;
 use super::endpoints::Endpoints;
+use super::entities::AllEntities;
 use super::events::{History, Subscriber};
+use super::inbox::AllInboxes;
 use super::jobs::Runs;
 use super::shards::AllShards;
 use super::slot::{OpKey, Reader, lock};
@@ -18,7 +20,7 @@ use core::mem;
 use core::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use core::task::Waker;
 use event_listener::Event;
-use quorate_core::{ClusterEvent, Instant, Member, NodeId, NotReady, WallTime};
+use quorate_core::{ClusterEvent, Config, Instant, Member, NodeId, NotReady, WallTime};
 use std::sync::{Mutex, PoisonError, RwLock, RwLockReadGuard};
 
 /// State that handles can read without a command to the driver.
@@ -40,6 +42,8 @@ pub(crate) struct Shared {
     pub(crate) doorbell: Doorbell,
     pub(crate) topics: Queues,
     pub(crate) endpoints: Endpoints,
+    pub(crate) inboxes: AllInboxes,
+    pub(crate) entities: AllEntities,
     pub(crate) works: Works,
     pub(crate) runs: Runs,
     pub(crate) shards: AllShards,
@@ -67,11 +71,13 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    pub(crate) fn new(view: View, clock: Arc<dyn SteadyClock>) -> Self {
+    pub(crate) fn new(config: &Config, view: View, clock: Arc<dyn SteadyClock>) -> Self {
         Self {
             doorbell: Doorbell::default(),
             topics: Queues::default(),
             endpoints: Endpoints::default(),
+            inboxes: AllInboxes::new(config),
+            entities: AllEntities::new(),
             works: Works::default(),
             runs: Runs::default(),
             shards: AllShards::new(),

@@ -20,7 +20,11 @@ impl SteadyClock for StoppedClock {
 
 fn handle() -> (Arc<Handle>, async_channel::Receiver<Command>) {
     let (sender, receiver) = async_channel::bounded(4);
-    let shared = Arc::new(Shared::new(View::default(), Arc::new(StoppedClock)));
+    let shared = Arc::new(Shared::new(
+        &quorate_core::Config::default(),
+        View::default(),
+        Arc::new(StoppedClock),
+    ));
     (Arc::new(Handle::new(shared, sender)), receiver)
 }
 

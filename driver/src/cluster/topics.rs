@@ -2,30 +2,32 @@
 
 mod answers;
 mod queues;
+mod route;
 mod serve;
 
 use super::command::{Awaited, Command, Message, Outcome, Recipients};
+use super::locks::lock_key;
 use super::slot::Wake;
 use super::{Call, Cluster};
 use crate::envelope::Envelope;
-use crate::error::{Closed, LockError, MessageError};
+use crate::error::{Closed, MessageError};
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 pub use answers::{Answer, Answers};
 use bytes::Bytes;
 use core::fmt;
+pub(super) use queues::Queued;
 pub(crate) use queues::{Queues, Received, ReplyPath};
 use quorate_core::{Duration, NodeId, SendRefusal};
+pub(super) use route::Route;
 pub use serve::{Caller, HandlerError};
 
 /// Default for [`Topic::concurrency`].
 const CONCURRENCY: usize = 256;
-/// Pause before a request for the holder of a lock is sent again. It doubles from the first to the second value.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
 
 /// Converts values to bytes and back. An error is a text.
-struct Format<T> {
+pub(super) struct Format<T> {
     write: fn(&T) -> Result<Bytes, String>,
     read: fn(Bytes) -> Result<T, String>,
 }
@@ -39,6 +41,21 @@ impl<T> Clone for Format<T> {
 impl<T> Copy for Format<T> {}
 
 impl<T> Format<T> {
+    pub(super) fn read_request(self, request: Bytes) -> Result<T, MessageError> {
+        (self.read)(request).map_err(MessageError::BadRequest)
+    }
+
+    pub(super) fn write_reply(self, reply: &T, max_size: usize) -> Result<Bytes, MessageError> {
+        let bytes = (self.write)(reply).map_err(MessageError::BadReply)?;
+        // The status needs one byte.
+        match bytes.len() + 1 {
+            size if size <= max_size => Ok(bytes),
+            size => Err(MessageError::BadReply(format!(
+                "it has {size} bytes; the limit is max_message_size = {max_size}"
+            ))),
+        }
+    }
+
     fn read_reply(self, reply: Bytes) -> Result<T, MessageError> {
         (self.read)(reply).map_err(MessageError::BadReply)
     }
@@ -116,12 +133,14 @@ impl Cluster {
 /// # Order, and slow receivers
 /// The messages and requests of one sender for one topic reach each handler in the order in which they were sent, at
 /// most once. If the queue of a topic is full, its senders wait for room until their [time limit](Topic::timeout). Other
-/// topics, and messages for other nodes, do not wait. A message for all nodes needs room at each of them, and later
-/// messages of its topic wait behind it.
+/// topics, and messages for other nodes, do not wait. A message for all nodes goes to each node when that node has
+/// room. This node keeps up to 10,000 messages of the topic, with eight times `window_bytes` (8 MiB), for each receiver.
+/// Only then does a call for all nodes wait.
 ///
 /// # All nodes
 /// "All" means the members at that moment **and this node**, unless [`without_self`](Topic::without_self) is set. With
-/// `cluster_size` or `voters`, such a call first waits for a quorum. Messages for single nodes do not, and overtake it meanwhile.
+/// `cluster_size` or `voters`, such a call first waits for a quorum. Messages for single nodes overtake a call for all nodes
+/// while it waits.
 ///
 /// A process that was paused or disconnected is not a member for a while. When it is a member again, it gets
 /// [`ClusterEvent::MessagesLost`](crate::ClusterEvent::MessagesLost). If broadcasts keep your caches up to date, reload
@@ -131,7 +150,8 @@ impl Cluster {
 /// A topic has at most 256 unanswered messages and requests for one receiver, with eight times `window_bytes` (8 MiB) in
 /// total. It has fewer while other topics have many, because all topics share 1,280 places.
 ///
-/// `max_message_size` applies to the value plus 7 bytes, the name of the topic, and the key of an election or shard.
+/// `max_message_size` applies to the value plus 7 bytes and the name of the topic. A request for an election, a shard
+/// or an entity adds their keys and 1 byte.
 #[must_use = "a topic does nothing until one of its methods is called"]
 pub struct Topic<Q, R> {
     cluster: Cluster,
@@ -154,6 +174,18 @@ impl<Q, R> Topic<Q, R> {
             requests,
             replies,
         }
+    }
+
+    pub(super) const fn cluster(&self) -> &Cluster {
+        &self.cluster
+    }
+
+    pub(super) const fn name(&self) -> &Bytes {
+        &self.name
+    }
+
+    pub(super) const fn formats(&self) -> (Format<Q>, Format<R>) {
+        (self.requests, self.replies)
     }
 
     /// Sets the maximum time of each call that sends, including its wait for room. Default: `message_timeout` (5 s).
@@ -188,7 +220,7 @@ impl<Q, R> Topic<Q, R> {
         to: NodeId,
         message: &Q,
     ) -> impl Future<Output = Result<(), MessageError>> + use<'a, Q, R> {
-        let payload = self.encode(false, "", message);
+        let payload = self.encode(false, message);
         async move { self.exchange(to, payload?, self.timeout).await.map(drop) }
     }
 
@@ -206,7 +238,7 @@ impl<Q, R> Topic<Q, R> {
         to: NodeId,
         message: &Q,
     ) -> impl Future<Output = Result<(), MessageError>> + use<'a, Q, R> {
-        let payload = self.encode(false, "", message);
+        let payload = self.encode(false, message);
         async move {
             self.depart(Recipients::Node(to), payload?, Awaited::Departure)
                 .await
@@ -227,7 +259,7 @@ impl<Q, R> Topic<Q, R> {
         to: NodeId,
         request: &Q,
     ) -> impl Future<Output = Result<R, MessageError>> + use<'a, Q, R> {
-        let payload = self.encode(true, "", request);
+        let payload = self.encode(true, request);
         async move {
             self.replies
                 .read_reply(self.exchange(to, payload?, self.timeout).await?)
@@ -247,11 +279,12 @@ impl<Q, R> Topic<Q, R> {
         &'a self,
         message: &Q,
     ) -> impl Future<Output = Result<Vec<Answer<()>>, MessageError>> + use<'a, Q, R> {
-        let payload = self.encode(false, "", message);
+        let payload = self.encode(false, message);
         async move { self.ask_all(payload?, Format::NOTHING).await?.all().await }
     }
 
-    /// Sends a message to [all nodes](Topic#all-nodes), as [`Topic::cast`] does.
+    /// Sends a message to [all nodes](Topic#all-nodes), as [`Topic::cast`] does. A slow or frozen receiver delays no
+    /// other receiver. It gets all messages later, unless it stops being a member.
     ///
     /// # Errors
     /// Those of [`Topic::broadcast`].
@@ -262,7 +295,7 @@ impl<Q, R> Topic<Q, R> {
         &'a self,
         message: &Q,
     ) -> impl Future<Output = Result<(), MessageError>> + use<'a, Q, R> {
-        let payload = self.encode(false, "", message);
+        let payload = self.encode(false, message);
         async move {
             self.depart(self.all, payload?, Awaited::Departure)
                 .await
@@ -313,41 +346,8 @@ impl<Q, R> Topic<Q, R> {
         &'a self,
         request: &Q,
     ) -> impl Future<Output = Result<Answers<R>, MessageError>> + use<'a, Q, R> {
-        let payload = self.encode(true, "", request);
+        let payload = self.encode(true, request);
         async move { self.ask_all(payload?, self.replies).await }
-    }
-
-    /// Sends a request to the holder of the lock `key`, and repeats it while it has not reached a handler of the holder.
-    /// `find` returns the probable holder. Its argument is whether an earlier attempt has failed.
-    pub(super) async fn request_holder<F>(
-        &self,
-        payload: Bytes,
-        find: impl Fn(bool) -> F,
-    ) -> Result<R, MessageError>
-    where
-        F: Future<Output = Result<Option<NodeId>, MessageError>>,
-    {
-        let cluster = &self.cluster;
-        let deadline = cluster.instant() + self.timeout;
-        let left = || deadline.saturating_since(cluster.instant());
-        let mut pause = Duration::ZERO;
-        loop {
-            let holder = cluster.within(left(), find(!pause.is_zero())).await;
-            let error = match holder.unwrap_or(Err(MessageError::Lookup(LockError::Timeout))) {
-                Ok(Some(holder)) => match self.exchange(holder, payload.clone(), left()).await {
-                    Ok(reply) => return self.replies.read_reply(reply),
-                    Err(error) => error,
-                },
-                Ok(None) => MessageError::NoHolder,
-                Err(error) => error,
-            };
-            pause = (pause * 2).clamp(PAUSES.0, PAUSES.1);
-            // The last attempt needs some time too, because after a timeout the request may have run.
-            if !is_handover(&error) || left() <= pause * 2 {
-                return Err(error);
-            }
-            cluster.sleep(pause).await?;
-        }
     }
 
     /// Returns the fault of the name, if it has one.
@@ -360,15 +360,37 @@ impl<Q, R> Topic<Q, R> {
         }
     }
 
-    pub(super) fn encode(&self, is_request: bool, holder_of: &str, value: &Q) -> Result<Bytes, MessageError> {
+    fn encode(&self, is_request: bool, value: &Q) -> Result<Bytes, MessageError> {
+        self.encode_envelope(is_request, "", "", value)
+    }
+
+    /// Encodes a request for the holder of a lock. `entity` is empty, or has at most 255 bytes.
+    pub(super) fn encode_for_holder(
+        &self,
+        lock: &str,
+        entity: &str,
+        value: &Q,
+    ) -> Result<Bytes, MessageError> {
+        lock_key(lock).map_err(MessageError::Lookup)?;
+        self.encode_envelope(true, lock, entity, value)
+    }
+
+    fn encode_envelope(
+        &self,
+        is_request: bool,
+        lock: &str,
+        entity: &str,
+        value: &Q,
+    ) -> Result<Bytes, MessageError> {
         self.check_name().map_err(MessageError::Invalid)?;
         let envelope = Envelope {
             is_request,
             topic: self.name.clone(),
-            holder_of: Bytes::copy_from_slice(holder_of.as_bytes()),
+            holder_of: Bytes::copy_from_slice(lock.as_bytes()),
+            entity: Bytes::copy_from_slice(entity.as_bytes()),
             value: (self.requests.write)(value).map_err(MessageError::BadRequest)?,
         };
-        let long_key = || MessageError::Lookup(quorate_core::LockError::Key { len: holder_of.len() }.into());
+        let long_key = || MessageError::Invalid("a key has more than 255 bytes".into());
         let payload = envelope.encode().ok_or_else(long_key)?;
         let (size, max) = (payload.len(), self.cluster.config().max_message_size);
         if size > max {
@@ -388,6 +410,7 @@ impl<Q, R> Topic<Q, R> {
         let message = Message {
             topic: self.name.clone(),
             to,
+            key: Envelope::key_of(&payload),
             payload,
             timeout,
             awaited,
@@ -430,15 +453,6 @@ impl<Q, R> Topic<Q, R> {
             .depart(self.all, payload, Awaited::DepartureAndAnswers)
             .await?;
         Ok(Answers::new(call, format))
-    }
-}
-
-/// Returns whether an error is expected while a lock passes to another node. The request has not run then.
-fn is_handover(error: &MessageError) -> bool {
-    match error {
-        MessageError::NoHolder | MessageError::NotServed | MessageError::UnknownMember(_) => true,
-        MessageError::Lookup(error) => error.retry_after().is_some(),
-        _ => false,
     }
 }
 

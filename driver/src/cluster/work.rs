@@ -7,7 +7,7 @@ use crate::error::{Closed, WorkError};
 use alloc::boxed::Box;
 use alloc::string::ToString as _;
 use alloc::sync::Arc;
-use quorate_core::Instant;
+use quorate_core::{Duration, Instant};
 use std::sync::Mutex;
 
 /// Counts the work that runs on a node.
@@ -17,7 +17,7 @@ pub(crate) struct Works(Mutex<State>);
 #[derive(Debug, Default)]
 struct State {
     running: usize,
-    /// Number of messages of topics that wait for their handlers, or whose handlers run.
+    /// Number of messages of topics that wait for a handler or in an inbox, or that are being handled.
     messages: usize,
     /// When the node leaves even if work still runs. `None` before a shutdown.
     finish_by: Option<Instant>,
@@ -32,6 +32,13 @@ impl Works {
 
     pub(crate) fn is_finishing(&self) -> bool {
         lock(&self.0).finish_by.is_some()
+    }
+
+    /// Returns the time until the limit of the shutdown.
+    pub(crate) fn time_left(&self, now: Instant) -> Duration {
+        lock(&self.0)
+            .finish_by
+            .map_or(Duration::MAX, |limit| limit.saturating_since(now))
     }
 
     /// Returns the number of pieces of work and of accepted messages.
@@ -62,6 +69,10 @@ impl Accepted {
         }
         state.messages += 1;
         Some(Self(Arc::clone(shared)))
+    }
+
+    pub(crate) fn shared(&self) -> &Shared {
+        &self.0
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::{Driver, RECEIVE_BOUND};
 use crate::cluster::{Queues, Received, ReplyPath};
+use crate::envelope::LEAVE_NOTICE;
 use crate::io::Io;
 use bytes::Bytes;
 use quorate_core::{Duration, Instant};
@@ -45,12 +46,14 @@ impl<I: Io> Driver<I> {
             let Some(received) = self.too_early.take().or_else(|| self.next_message(now)) else {
                 return false;
             };
-            if now < self.serve_by && !self.shared.topics.serves(&received.payload) {
+            if now < self.serve_by && self.shared.topics.lacks_handler(&received.payload) {
                 self.too_early = Some(received);
                 return false;
             }
             let path = received.path;
-            if let Some(reply) = Queues::deliver(&self.shared, received) {
+            if received.payload == LEAVE_NOTICE {
+                self.outgoing.on_leave_notice(received.from, path);
+            } else if let Some(reply) = Queues::deliver(&self.shared, received) {
                 self.close_request(now, path, Some(reply));
             }
         }

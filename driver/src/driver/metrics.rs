@@ -37,6 +37,8 @@ impl<I: Io> Driver<I> {
         self.locks.add_to(&mut stats);
         self.shared.runs.add_to(&mut stats);
         self.shared.shards.add_to(&mut stats);
+        self.shared.entities.add_to(&mut stats);
+        stats.requests_refused = self.shared.inboxes.refused();
         let records = self.node.local_runs(MAX_JOBS).into_iter();
         stats.job_successes = records
             .map(|(key, record)| {

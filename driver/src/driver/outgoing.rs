@@ -1,250 +1,244 @@
 //! The messages and requests that the topics of this node send, from their call until their last answer.
 //!
-//! Each topic has a window of unanswered messages for each receiver. A message beyond the window waits here, behind the
-//! earlier messages of its topic for that receiver. So a slow topic neither fills the lane to a peer, which all topics
-//! share, nor loses its order.
+//! A message for all nodes is sent to each of them separately, when that node has room. So a slow receiver delays no
+//! other receiver.
 
 use super::Node;
+use super::windows::{Item, Windows};
 use crate::cluster::command::{Awaited, Message, Outcome, Recipients};
 use crate::cluster::{OpKey, Queues, Received, ReplyPath, Shared, SlotWriter};
 use crate::envelope::decode_reply;
 use crate::error::MessageError;
-use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use bytes::Bytes;
-use quorate_core::{Config, Instant, NodeId, RequestId, Target};
+use quorate_core::{Config, Duration, Instant, NodeId, RequestId, Target};
 
-/// A topic takes at most one in this many of the open requests that the other topics leave in a lane. By default, that
-/// is 256 for the first topic.
-const SHARE: usize = 5;
+/// A request with a key is not sent in the last sixteenth of its time limit, which is at most this long. It would end
+/// in a timeout, after which its caller does not know whether it has run.
+const LAST_MOMENT: Duration = Duration::from_millis(100);
 
-/// A message that waits for room, or for a quorum.
-struct Waiting {
+/// A message that has not ended for all of its receivers.
+struct Call {
     message: Message,
+    /// The time limit of the caller.
     deadline: Instant,
-    slot: SlotWriter<Outcome>,
-}
-
-/// A message that waits for answers.
-struct Sent {
-    topic: Bytes,
-    size: usize,
-    deadline: Instant,
-    /// `None` if the caller does not wait for the answers.
+    /// Its entry in [`Outgoing::timers`].
+    timer: Instant,
+    /// `None` after the departure of a cast.
     slot: Option<SlotWriter<Outcome>>,
-    /// The request of the node, while a peer has not answered.
-    request: Option<RequestId>,
-    unanswered: BTreeSet<NodeId>,
+    /// The receivers without an answer, and whether the message was sent to them. Empty while a message for all nodes
+    /// waits for its departure.
+    receivers: BTreeMap<NodeId, bool>,
 }
 
-/// The unanswered messages for one receiver.
-#[derive(Default)]
-struct Lane {
-    count: usize,
-    /// The number of the messages of each topic, and their bytes.
-    topics: BTreeMap<Bytes, (usize, usize)>,
+impl Call {
+    fn item(&self, number: u64, to: NodeId) -> Item<'_> {
+        Item {
+            number,
+            to,
+            topic: &self.message.topic,
+            key: &self.message.key,
+            size: self.message.payload.len(),
+        }
+    }
+
+    const fn is_for_all(&self) -> bool {
+        matches!(self.message.to, Recipients::All { .. })
+    }
+
+    /// Returns whether the message is on its way, so that it can no longer be refused or cancelled.
+    fn has_departed(&self) -> bool {
+        let mut receivers = self.receivers.values();
+        receivers.any(|&is_sent| is_sent || self.is_for_all())
+    }
+
+    /// Tells the caller that the message is on its way.
+    fn depart(&mut self) {
+        match self.message.awaited {
+            Awaited::Answers => {}
+            Awaited::DepartureAndAnswers => self.slot.iter().for_each(|slot| slot.push(Outcome::Departed)),
+            Awaited::Departure => {
+                self.deadline = Instant::FAR_FUTURE;
+                if let Some(slot) = self.slot.take() {
+                    slot.finish(Some(Outcome::Departed));
+                }
+            }
+        }
+    }
 }
 
-/// The messages of this node, by their numbers. The windows bound the sent messages, and each waiting message has a
-/// caller that waits with it.
+/// The messages of this node, by their numbers. [`Windows`] bounds the messages that have departed, and each other
+/// message has a caller that waits with it.
 pub(super) struct Outgoing {
     id: NodeId,
     shared: Arc<Shared>,
-    max_open: usize,
-    max_bytes: usize,
     count: u64,
-    waiting: BTreeMap<u64, Waiting>,
-    /// The waiting messages of each topic, by their recipients. No set is empty.
-    queues: BTreeMap<Bytes, BTreeMap<Recipients, BTreeSet<u64>>>,
-    sent: BTreeMap<u64, Sent>,
+    calls: BTreeMap<u64, Call>,
+    windows: Windows,
+    /// The messages for all nodes that wait for a quorum, or until they can be kept for each receiver. No set is empty.
+    for_all: BTreeMap<Bytes, BTreeSet<u64>>,
     requests: BTreeMap<RequestId, u64>,
-    lanes: BTreeMap<NodeId, Lane>,
-    /// The deadlines of waiting messages, and of messages that this node has not answered. The node has the others.
-    deadlines: BTreeSet<(Instant, u64)>,
+    timers: BTreeSet<(Instant, u64)>,
+    /// The members that have sent a leave notice, each with the way back until the notice is confirmed.
+    leaving: BTreeMap<NodeId, Option<ReplyPath>>,
     /// Number of deliveries that have failed without a caller who learns of it.
     unreported_failures: u64,
     is_closed: bool,
 }
 
 impl Outgoing {
-    pub(super) fn new(id: NodeId, config: &Config, shared: Arc<Shared>) -> Self {
+    pub(super) const fn new(id: NodeId, config: &Config, shared: Arc<Shared>) -> Self {
         Self {
             id,
             shared,
-            max_open: config.tuning.send_queue_size + config.tuning.window_messages,
-            max_bytes: config.tuning.window_bytes * 8,
             count: 0,
-            waiting: BTreeMap::new(),
-            queues: BTreeMap::new(),
-            sent: BTreeMap::new(),
+            calls: BTreeMap::new(),
+            windows: Windows::new(config),
+            for_all: BTreeMap::new(),
             requests: BTreeMap::new(),
-            lanes: BTreeMap::new(),
-            deadlines: BTreeSet::new(),
+            timers: BTreeSet::new(),
+            leaving: BTreeMap::new(),
             unreported_failures: 0,
             is_closed: false,
         }
     }
 
-    pub(super) fn submit(
-        &mut self,
-        node: &mut Node,
-        now: Instant,
-        message: Message,
-        slot: SlotWriter<Outcome>,
-    ) {
-        self.count += 1;
-        let number = self.count;
+    /// Accepts a message, which [`send_waiting`](Self::send_waiting) sends.
+    pub(super) fn submit(&mut self, now: Instant, message: Message, slot: SlotWriter<Outcome>) {
         if self.is_closed {
             return slot.finish(Some(Outcome::Refused(MessageError::Closed)));
         }
+        let has_key = !message.key.is_empty();
+        if has_key && matches!(message.to, Recipients::Node(to) if self.leaving.contains_key(&to)) {
+            return slot.finish(Some(Outcome::Refused(MessageError::NoHolder)));
+        }
+        self.count += 1;
+        let number = self.count;
         if !slot.set_operation(OpKey::Message(number)) {
             return;
         }
         let deadline = now + message.timeout;
-        let waiting = Waiting {
-            message,
+        let mut call = Call {
             deadline,
-            slot,
+            timer: deadline,
+            slot: Some(slot),
+            receivers: BTreeMap::new(),
+            message,
         };
-        let Message { topic, to, .. } = &waiting.message;
-        if !self.queues.contains_key(topic) && self.has_room(node, &waiting.message) {
-            return self.send(node, now, number, waiting);
+        if has_key {
+            call.timer = deadline - (call.message.timeout / 16).min(LAST_MOMENT);
         }
-        let queues = self.queues.entry(topic.clone()).or_default();
-        queues.entry(*to).or_default().insert(number);
-        self.deadlines.insert((deadline, number));
-        self.waiting.insert(number, waiting);
+        match call.message.to {
+            Recipients::Node(to) => {
+                call.receivers.insert(to, false);
+                self.windows.push(call.item(number, to));
+            }
+            Recipients::All { .. } => {
+                let waiting = self.for_all.entry(call.message.topic.clone()).or_default();
+                waiting.insert(number);
+            }
+        }
+        self.timers.insert((call.timer, number));
+        self.calls.insert(number, call);
     }
 
-    /// Sends the waiting messages that have room now.
+    /// Sends the messages that have room now, and confirms leave notices.
     pub(super) fn send_waiting(&mut self, node: &mut Node, now: Instant) {
-        let topics: Vec<Bytes> = self.queues.keys().cloned().collect();
-        for topic in topics {
-            while let Some(number) = self.next_to_send(node, &topic)
-                && let Some(waiting) = self.take_waiting(number)
+        loop {
+            for (to, topic) in self.windows.queues() {
+                let is_own = to == self.id;
+                while let Some(number) = self
+                    .windows
+                    .pop(to, &topic, |size| is_own || node.has_room_for_request(to, size))
+                {
+                    self.send(node, now, number, to);
+                }
+            }
+            if !self.depart_for_all(node) {
+                break;
+            }
+        }
+        self.confirm_leave_notices();
+    }
+
+    fn confirm_leave_notices(&mut self) {
+        for (&member, path) in &mut self.leaving {
+            if let Some(path) = path.take_if(|_| !self.windows.has_keys(member)) {
+                self.shared.close_request(path, Some(Bytes::new()));
+            }
+        }
+    }
+
+    /// Puts the messages for all nodes into the queues of their receivers. Returns whether there was such a message.
+    fn depart_for_all(&mut self, node: &mut Node) -> bool {
+        if self.for_all.is_empty() || !node.may_broadcast() {
+            return false;
+        }
+        let members: Vec<NodeId> = self.shared.view().members.keys().copied().collect();
+        let mut has_departed = false;
+        for waiting in self.for_all.values_mut() {
+            while let Some(&number) = waiting.first()
+                && let Some(call) = self.calls.get_mut(&number)
             {
-                self.send(node, now, number, waiting);
+                let with_self = call.message.to == Recipients::All { with_self: true };
+                let receivers = members.iter().copied().chain(with_self.then_some(self.id));
+                let can_keep = |to| {
+                    self.windows
+                        .can_keep(to, &call.message.topic, call.message.payload.len())
+                };
+                if !receivers.clone().all(can_keep) {
+                    break;
+                }
+                waiting.pop_first();
+                node.count_broadcast();
+                for to in receivers {
+                    call.receivers.insert(to, false);
+                    self.windows.push(call.item(number, to));
+                }
+                call.depart();
+                if call.receivers.is_empty() {
+                    Self::finish(&mut self.calls, &mut self.timers, number);
+                }
+                has_departed = true;
             }
         }
+        self.for_all.retain(|_, waiting| !waiting.is_empty());
+        has_departed
     }
 
-    /// Returns a message of this topic that has room, and follows no waiting message for one of its recipients. A
-    /// message for all nodes delays no other message while it waits for a quorum.
-    fn next_to_send(&self, node: &Node, topic: &Bytes) -> Option<u64> {
-        let firsts = || {
-            let queues = self.queues.get(topic).into_iter().flatten();
-            let firsts = queues
-                .filter_map(|(&to, queue)| Some((*queue.first()?, matches!(to, Recipients::All { .. }))));
-            firsts.filter(|&(_, is_for_all)| !is_for_all || node.may_broadcast())
+    /// Sends a message that has entered the window of one receiver.
+    fn send(&mut self, node: &mut Node, now: Instant, number: u64, to: NodeId) {
+        let Some(call) = self.calls.get_mut(&number) else {
+            return;
         };
-        let oldest = firsts().min()?.0;
-        let barrier = firsts().filter(|&(_, is_for_all)| is_for_all).min();
-        let is_next = |number| number == oldest || barrier.is_none_or(|(barrier, _)| number < barrier);
-        let has_room = |number| {
-            self.waiting
-                .get(&number)
-                .is_some_and(|it| self.has_room(node, &it.message))
-        };
-        firsts()
-            .map(|(number, _)| number)
-            .find(|&number| is_next(number) && has_room(number))
-    }
-
-    fn has_room(&self, node: &Node, message: &Message) -> bool {
-        let size = message.payload.len();
-        let has_room = |to: NodeId| {
-            let lane = self.lanes.get(&to);
-            let (count, bytes) = lane
-                .and_then(|lane| lane.topics.get(&message.topic))
-                .copied()
-                .unwrap_or_default();
-            let others = lane.map_or(0, |lane| lane.count) - count;
-            count * SHARE < self.max_open.saturating_sub(others)
-                && bytes + size <= self.max_bytes
-                && (to == self.id || node.has_room_for_request(to, size))
-        };
-        match message.to {
-            Recipients::Node(to) => has_room(to),
-            all => node.may_broadcast() && self.recipients(all).into_iter().all(has_room),
-        }
-    }
-
-    fn recipients(&self, to: Recipients) -> BTreeSet<NodeId> {
-        match to {
-            Recipients::Node(to) => [to].into(),
-            Recipients::All { with_self } => {
-                let view = self.shared.view();
-                view.members
-                    .keys()
-                    .copied()
-                    .chain(with_self.then_some(self.id))
-                    .collect()
-            }
-        }
-    }
-
-    fn send(&mut self, node: &mut Node, now: Instant, number: u64, waiting: Waiting) {
-        let Waiting {
-            message,
-            deadline,
-            slot,
-        } = waiting;
+        let payload = call.message.payload.clone();
         // The caller of a cast would not learn of a timeout. So the message stays in the window until it is in the queue
         // of its topic, and later casts wait.
-        let deadline = if message.awaited == Awaited::Departure {
-            Instant::FAR_FUTURE
-        } else {
-            deadline
+        let deadline = match call.message.awaited {
+            Awaited::Departure => Instant::FAR_FUTURE,
+            Awaited::Answers | Awaited::DepartureAndAnswers => call.deadline,
         };
-        let target = match message.to {
-            Recipients::Node(to) if to == self.id => None,
-            Recipients::Node(to) => Some(Target::Node(to)),
-            Recipients::All { .. } => Some(Target::All),
-        };
-        let request = target.map(|target| node.request(now, target, message.payload.clone(), Some(deadline)));
-        let request = match request.transpose() {
-            Ok(request) => request,
-            Err(refusal) => return slot.finish(Some(Outcome::Refused(MessageError::of_refusal(refusal)))),
-        };
-        let (size, unanswered) = (message.payload.len(), self.recipients(message.to));
-        for &to in &unanswered {
-            let lane = self.lanes.entry(to).or_default();
-            let (count, bytes) = lane.topics.entry(message.topic.clone()).or_default();
-            *count += 1;
-            *bytes += size;
-            lane.count += 1;
+        if to != self.id {
+            match node.request(now, Target::Node(to), payload.clone(), Some(deadline)) {
+                Ok(request) => self.requests.insert(request, number),
+                // The receiver of a kept message has left or failed.
+                Err(_) if call.is_for_all() => {
+                    return self.give_up(node, number, to, MessageError::Disconnected);
+                }
+                Err(refusal) => return self.refuse(number, MessageError::of_refusal(refusal)),
+            };
         }
-        if message.awaited != Awaited::Answers {
-            slot.push(Outcome::Departed);
+        call.receivers.insert(to, true);
+        if !call.is_for_all() {
+            call.depart();
         }
-        let slot = if message.awaited == Awaited::Departure {
-            slot.finish(None);
-            None
-        } else {
-            Some(slot)
-        };
-        let is_for_self = unanswered.contains(&self.id);
-        self.requests.extend(request.map(|request| (request, number)));
-        self.sent.insert(
-            number,
-            Sent {
-                topic: message.topic,
-                size,
-                deadline,
-                slot,
-                request,
-                unanswered,
-            },
-        );
-        if is_for_self {
-            self.deadlines.insert((deadline, number));
-            let path = ReplyPath::Own(number);
+        if to == self.id {
             let received = Received {
-                from: self.id,
-                payload: message.payload,
-                path,
+                from: to,
+                payload,
+                path: ReplyPath::Own(number),
                 deadline,
             };
             if let Some(reply) = Queues::deliver(&self.shared, received) {
@@ -260,7 +254,7 @@ impl Outgoing {
         from: NodeId,
         result: Result<Bytes, MessageError>,
     ) {
-        if let Some(&number) = self.requests.get(&request) {
+        if let Some(number) = self.requests.remove(&request) {
             self.answer(number, from, result);
         }
     }
@@ -269,111 +263,142 @@ impl Outgoing {
         self.answer(number, self.id, Ok(reply));
     }
 
-    /// Handles that all peers have answered or failed.
-    pub(super) fn on_request_done(&mut self, request: RequestId) {
-        if let Some(number) = self.requests.remove(&request)
-            && let Some(sent) = self.sent.get_mut(&number)
-        {
-            sent.request = None;
-            if !sent.unanswered.contains(&self.id) {
-                self.finish(number);
-            }
+    /// Handles the leave notice of a member, which gets no further request for the holder of a lock. The notice is
+    /// confirmed when no such request is open.
+    pub(super) fn on_leave_notice(&mut self, from: NodeId, path: ReplyPath) {
+        let view = self.shared.view();
+        self.leaving.retain(|member, _| view.members.contains_key(member));
+        drop(view);
+        self.leaving.insert(from, Some(path));
+        let is_unsent =
+            |call: &Call| !call.message.key.is_empty() && call.receivers.get(&from) == Some(&false);
+        let unsent = self.calls.iter().filter(|(_, call)| is_unsent(call));
+        for number in Vec::from_iter(unsent.map(|(&number, _)| number)) {
+            self.refuse(number, MessageError::NoHolder);
         }
+        self.confirm_leave_notices();
     }
 
+    /// Ends a message for one receiver.
     fn answer(&mut self, number: u64, from: NodeId, result: Result<Bytes, MessageError>) {
-        let Some(sent) = self.sent.get_mut(&number) else {
+        // The reply of this node can come after the deadline.
+        let Some(call) = self.calls.get_mut(&number) else {
             return;
         };
-        if sent.unanswered.remove(&from) {
-            free_room(&mut self.lanes, from, sent);
-        } else if from == self.id {
-            // The reply has come after the deadline.
+        if call.receivers.remove(&from).is_none() {
             return;
         }
+        self.windows.remove(call.item(number, from));
         let result = result.and_then(decode_reply);
-        match &sent.slot {
+        match &call.slot {
             Some(slot) => slot.push(Outcome::Answer(from, result)),
             None => self.unreported_failures += u64::from(result.is_err()),
         }
-        if from == self.id {
-            self.deadlines.remove(&(sent.deadline, number));
-            if sent.request.is_none() {
-                self.finish(number);
-            }
+        if call.receivers.is_empty() {
+            Self::finish(&mut self.calls, &mut self.timers, number);
         }
     }
 
-    /// Ends a sent message.
-    fn finish(&mut self, number: u64) {
-        let Some(mut sent) = self.sent.remove(&number) else {
+    /// Ends a message for all nodes at a receiver to which it was not sent. That receiver learns of the loss.
+    fn give_up(&mut self, node: &mut Node, number: u64, to: NodeId, error: MessageError) {
+        node.report_loss(to);
+        self.answer(number, to, Err(error));
+    }
+
+    /// Ends a message that has not departed.
+    fn refuse(&mut self, number: u64, error: MessageError) {
+        let Some(call) = self.calls.get(&number) else {
             return;
         };
-        for &to in &sent.unanswered {
-            free_room(&mut self.lanes, to, &sent);
-        }
-        self.deadlines.remove(&(sent.deadline, number));
-        if let Some(slot) = sent.slot.take() {
-            slot.finish(None);
-        }
-        debug_assert!(!self.sent.is_empty() || self.lanes.is_empty());
-    }
-
-    fn take_waiting(&mut self, number: u64) -> Option<Waiting> {
-        let waiting = self.waiting.remove(&number)?;
-        let Message { topic, to, .. } = &waiting.message;
-        self.deadlines.remove(&(waiting.deadline, number));
-        let queues = self.queues.get_mut(topic)?;
-        if let Entry::Occupied(mut queue) = queues.entry(*to) {
-            queue.get_mut().remove(&number);
-            if queue.get().is_empty() {
-                queue.remove();
+        debug_assert!(!call.has_departed());
+        if let Recipients::Node(to) = call.message.to {
+            self.windows.remove(call.item(number, to));
+        } else if let Some(waiting) = self.for_all.get_mut(&call.message.topic) {
+            waiting.remove(&number);
+            if waiting.is_empty() {
+                self.for_all.remove(&call.message.topic);
             }
         }
-        if queues.is_empty() {
-            self.queues.remove(topic);
+        if let Some(slot) = &call.slot {
+            slot.push(Outcome::Refused(error));
         }
-        Some(waiting)
+        Self::finish(&mut self.calls, &mut self.timers, number);
     }
 
-    /// Ends a message whose caller no longer waits, unless it was sent. A sent message keeps its place in the window,
-    /// because it keeps its place at the receiver.
+    fn finish(calls: &mut BTreeMap<u64, Call>, timers: &mut BTreeSet<(Instant, u64)>, number: u64) {
+        if let Some(call) = calls.remove(&number) {
+            timers.remove(&(call.timer, number));
+            call.slot.into_iter().for_each(|slot| slot.finish(None));
+        }
+    }
+
+    /// Ends a message whose caller no longer waits, unless it has departed. A sent message keeps its place in the
+    /// window, because it keeps its place at the receiver.
     pub(super) fn cancel(&mut self, number: u64) {
-        self.take_waiting(number);
+        if self.calls.get(&number).is_some_and(|call| !call.has_departed()) {
+            self.refuse(number, MessageError::Closed);
+        }
     }
 
-    pub(super) fn handle_timeout(&mut self, node: &Node, now: Instant) {
-        while let Some(&(_, number)) = self.deadlines.first().filter(|(deadline, _)| *deadline <= now) {
-            let error = match self.waiting.get(&number).map(|waiting| waiting.message.to) {
-                Some(Recipients::All { .. }) if !node.may_broadcast() => MessageError::NoQuorum,
-                Some(_) => MessageError::Full,
-                None => MessageError::Timeout,
-            };
-            self.fail_first(error);
+    pub(super) fn handle_timeout(&mut self, node: &mut Node, now: Instant) {
+        while self.poll_timeout().is_some_and(|timer| timer <= now)
+            && let Some((_, number)) = self.timers.pop_first()
+            && let Some(call) = self.calls.get_mut(&number)
+        {
+            if !call.has_departed() {
+                let has_no_quorum = call.is_for_all() && !node.may_broadcast();
+                let error = match has_no_quorum {
+                    true => MessageError::NoQuorum,
+                    false => MessageError::Full,
+                };
+                if !call.message.key.is_empty() {
+                    self.shared.inboxes.count_refusal();
+                }
+                self.refuse(number, error);
+            } else if now < call.deadline {
+                call.timer = call.deadline;
+                self.timers.insert((call.timer, number));
+            } else {
+                self.end_waits(node, number, &MessageError::Full, &MessageError::Timeout);
+            }
+        }
+    }
+
+    /// Ends a departed message for the receivers to which it was not sent, and for this node. The node ends the
+    /// requests that it has sent to peers.
+    fn end_waits(&mut self, node: &mut Node, number: u64, unsent: &MessageError, own: &MessageError) {
+        let receivers = self.calls.get(&number).map(|call| call.receivers.clone());
+        for (to, is_sent) in receivers.unwrap_or_default() {
+            if !is_sent {
+                self.give_up(node, number, to, unsent.clone());
+            } else if to == self.id {
+                self.answer(number, to, Err(own.clone()));
+            }
         }
     }
 
     /// Ends all messages that the node does not know, and refuses further messages, because the node leaves.
-    pub(super) fn close(&mut self) {
+    pub(super) fn close(&mut self, node: &mut Node) {
         self.is_closed = true;
-        while !self.deadlines.is_empty() {
-            self.fail_first(MessageError::Closed);
+        let calls = self
+            .calls
+            .iter()
+            .map(|(&number, call)| (number, call.has_departed()));
+        for (number, has_departed) in Vec::from_iter(calls) {
+            match has_departed {
+                true => self.end_waits(node, number, &MessageError::Closed, &MessageError::Closed),
+                false => self.refuse(number, MessageError::Closed),
+            }
         }
     }
 
-    /// Ends the wait that has the earliest deadline.
-    fn fail_first(&mut self, error: MessageError) {
-        let Some((_, number)) = self.deadlines.pop_first() else {
-            return;
-        };
-        match self.take_waiting(number) {
-            Some(waiting) => waiting.slot.finish(Some(Outcome::Refused(error))),
-            None => self.answer(number, self.id, Err(error)),
-        }
+    /// Returns whether a cast has returned, and has not arrived at all of its receivers.
+    pub(super) fn has_casts(&self) -> bool {
+        self.calls.values().any(|call| call.slot.is_none())
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        self.deadlines.first().map(|&(deadline, _)| deadline)
+        self.timers.first().map(|&(timer, _)| timer)
     }
 
     pub(super) const fn unreported_failures(&self) -> u64 {
@@ -382,24 +407,6 @@ impl Outgoing {
 
     #[cfg(any(test, feature = "simulation"))]
     pub(super) fn len(&self) -> usize {
-        self.waiting.len() + self.sent.len()
-    }
-}
-
-/// Removes a message from the window of one receiver.
-fn free_room(lanes: &mut BTreeMap<NodeId, Lane>, to: NodeId, sent: &Sent) {
-    let Some(lane) = lanes.get_mut(&to) else {
-        return;
-    };
-    lane.count -= 1;
-    match lane.topics.get_mut(&sent.topic) {
-        Some((count @ 2.., bytes)) => {
-            *count -= 1;
-            *bytes -= sent.size;
-        }
-        _ => drop(lane.topics.remove(&sent.topic)),
-    }
-    if lane.count == 0 {
-        lanes.remove(&to);
+        self.calls.len()
     }
 }

@@ -1,10 +1,9 @@
-//! A service that divides the tenants of a table among its replicas. Each tenant has a state in memory, which requests
-//! reach. The service also has a leader and two planned jobs.
+//! A service that divides the tenants of a table among its replicas. Each tenant has work that runs all the time, and a
+//! state in memory, which requests reach.
 
-use quorate::messages::{Answer, HandlerError, ShardError};
-use quorate::{Cluster, Lease, MessageError};
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{Duration, SystemTime};
+use quorate::messages::{HandlerError, ShardError};
+use quorate::{Cluster, Lease, Topic};
+use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 /// The tenants of a replica that dies pause this long.
@@ -18,17 +17,8 @@ pub enum Event {
     Begin { tenant: String, token: u64 },
     Work { tenant: String, token: u64 },
     End { tenant: String },
-    Job { name: &'static str, due: SystemTime },
     TableFailed(String),
     Steps(Result<u64, ShardError>),
-    Quota(Result<u32, MessageError>),
-    Names(Result<Vec<Answer<String>>, MessageError>),
-}
-
-/// The state that a replica keeps in memory for each of its tenants.
-#[derive(Default)]
-struct Tenant {
-    steps: AtomicU64,
 }
 
 /// Runs one replica until `stop` ends and its work has finished. `table` returns the names of all tenants.
@@ -43,25 +33,11 @@ where
     R: Fn(Event),
 {
     let report = &report;
-    let shards = cluster
-        .named_shards("tenants", [""; 0])
-        .ttl(TTL)
-        .finish_within(TTL);
-    let tenants = shards.clone().run(|tenant, lease| work(tenant, lease, report));
-    let steps = cluster.topic::<(), u64>("steps");
-    let counts = steps.serve(|(), caller| async move {
-        let tenant = caller.state::<Tenant>().await?;
-        Ok(tenant.steps.load(Ordering::Relaxed))
-    });
-
-    let election = cluster.elect("quota").ttl(TTL);
-    let lead = election
+    let shards = cluster.named_shards("tenants", [""; 0]).ttl(TTL);
+    let steps = &cluster.topic::<(), u64>("steps");
+    let tenants = shards
         .clone()
-        .lead(|lease| async move { lease.finish_requested().await });
-    let quota = cluster.topic::<u32, u32>("quota");
-    let grants = quota.serve(|wanted, _| async move { Ok(wanted.min(10)) });
-    let names = cluster.topic::<(), String>("names");
-    let introduce = names.serve(|(), _| async { Ok(cluster.config().name.clone()) });
+        .run(|tenant, lease| work(tenant, lease, steps, report));
 
     let refresh = async {
         loop {
@@ -78,19 +54,10 @@ where
             for second in 0..REFRESH.as_secs() as usize {
                 sleep(Duration::from_secs(1)).await;
                 if let Some(tenant) = tenants.iter().cycle().nth(second) {
-                    report(Event::Steps(shards.request(tenant, &steps, &()).await));
+                    report(Event::Steps(shards.request(tenant, steps, &()).await));
                 }
-                report(Event::Quota(election.request(&quota, &25).await));
-                report(Event::Names(names.request_all(&()).await));
             }
         }
-    };
-    let job = |name, seconds| {
-        let job = cluster.job(name).every(Duration::from_secs(seconds));
-        job.run(move |due, _| async move {
-            report(Event::Job { name, due });
-            Ok::<_, HandlerError>(())
-        })
     };
     let shutdown = async {
         tokio::select! {
@@ -101,24 +68,31 @@ where
         cluster.shutdown_within(Duration::from_secs(10)).await;
         Ok(())
     };
-    let (minute, week) = (job("minute", 60), job("week", 7 * 86_400));
-    tokio::try_join!(tenants, counts, grants, introduce, lead, minute, week, shutdown)?;
+    tokio::try_join!(tenants, shutdown)?;
     Ok(())
 }
 
-async fn work(name: String, lease: Lease, report: impl Fn(Event)) {
-    let (state, token) = (lease.share(Tenant::default()), lease.token());
+/// Takes a step every 50 ms, and answers requests in between.
+async fn work(name: String, lease: Lease, topic: &Topic<(), u64>, report: impl Fn(Event)) {
+    let (token, tenant) = (lease.token(), || name.clone());
     report(Event::Begin {
-        tenant: name.clone(),
+        tenant: tenant(),
         token,
     });
-    while !lease.should_finish() {
-        state.steps.fetch_add(1, Ordering::Relaxed);
-        report(Event::Work {
-            tenant: name.clone(),
-            token,
-        });
-        sleep(Duration::from_millis(50)).await;
+    let mut inbox = topic.inbox(&lease);
+    let mut tick = tokio::time::interval(Duration::from_millis(50));
+    let mut steps = 0;
+    loop {
+        tokio::select! {
+            biased;
+            request = inbox.next() => match request {
+                Some(((), reply)) => reply.send(steps),
+                None => return report(Event::End { tenant: tenant() }),
+            },
+            _ = tick.tick() => {
+                steps += 1;
+                report(Event::Work { tenant: tenant(), token });
+            }
+        }
     }
-    report(Event::End { tenant: name });
 }

@@ -16,11 +16,10 @@ fn table(env: &Env) -> Vec<String> {
         .collect()
 }
 
-/// The last step of each tenant, with its token, and the last successful requests to the leader and to a shard.
+/// The last step of each tenant, with its token, and the last successful request to a shard.
 #[derive(Default)]
 struct Seen {
     steps: BTreeMap<String, (u64, Instant)>,
-    quota: Instant,
     owner: Instant,
 }
 
@@ -36,7 +35,6 @@ fn record(env: &Env, event: Event) {
             );
             seen.steps.insert(tenant, (token, now));
         }
-        Event::Quota(Ok(10)) => seen.quota = now,
         Event::Steps(Ok(_)) => seen.owner = now,
         _ => {}
     }
@@ -64,7 +62,6 @@ fn each_tenant_has_one_replica_under_faults() {
                 working.map(|(tenant, _)| tenant.clone()).collect::<Vec<_>>(),
                 tenants
             );
-            assert!(seen.quota > recently, "the leader does not answer");
             assert!(seen.owner > recently, "the replicas of the tenants do not answer");
         });
 }

@@ -35,6 +35,9 @@ pub(crate) enum Command {
     /// Measure the rates of locks and the failover, over loopback. Compares rates with plain sockets (the
     /// baseline), or with other systems: `quorate-bench --against etcd,postgres,redis,zookeeper`.
     Locks(Locks),
+    /// Measure requests to entities, beside a plain topic and beside one `update` for each request in Postgres, if that is
+    /// installed. Also measures the memory of idle entities.
+    Entities(EntityArgs),
     /// Run one process of a benchmark, which takes orders on standard input.
     #[command(hide = true)]
     Worker(ProcessSettings),
@@ -69,6 +72,17 @@ pub(crate) struct Messages {
     /// Print JSON: one object per line for each case, and a summary as the last line.
     #[arg(long)]
     pub(crate) json: bool,
+}
+
+#[derive(Clone, Debug, Args)]
+#[command(allow_negative_numbers = true)]
+pub(crate) struct EntityArgs {
+    /// Measure each case for this many seconds (1 to 600).
+    #[arg(long, value_name = "S", default_value = "5", value_parser = ranged::<u32>(1, 600))]
+    pub(crate) seconds: u32,
+    /// Use this many worker threads per process. With 0, everything runs on one thread (0 to 64).
+    #[arg(long, value_name = "N", default_value = "0", value_parser = ranged::<u8>(0, 64))]
+    pub(crate) workers: u8,
 }
 
 impl Messages {

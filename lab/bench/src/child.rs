@@ -128,6 +128,13 @@ impl Child {
         }
     }
 
+    /// Returns the memory of the process. Only Linux reports it here.
+    pub(crate) fn resident_bytes(&self) -> Option<u64> {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", self.process.id())).ok()?;
+        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
+        Some(line.strip_suffix("kB")?.trim().parse::<u64>().ok()? * 1024)
+    }
+
     /// Kills the process, as in a crash.
     pub(crate) fn kill(&mut self) -> anyhow::Result<()> {
         self.process.kill()?;

@@ -5,7 +5,7 @@ use crate::protocol::{Broadcasts, Load, Slice};
 use crate::runtime::Runtime;
 use core::sync::atomic::{AtomicU64, Ordering};
 use core::time::Duration;
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use quorate::{Bytes, Cluster, MessageError, NodeId, Topic};
 use std::sync::Arc;
 use std::time::Instant;
@@ -128,35 +128,39 @@ pub(crate) async fn requests(
     to: NodeId,
     load: Load,
 ) -> anyhow::Result<Slice> {
-    let window = Window::start(load.millis);
     let payload = Bytes::from(vec![0x5a; load.size]);
-    let tasks = (0..load.in_flight).map(|_| {
-        runtime.spawn(request_loop(
-            cluster.byte_topic(ECHO).timeout(REQUEST_TIMEOUT),
-            to,
-            payload.clone(),
-            window,
-        ))
-    });
+    let clients = vec![(cluster.byte_topic(ECHO).timeout(REQUEST_TIMEOUT), to, payload); load.in_flight];
+    repeat(runtime, load, clients, |(echo, to, payload)| {
+        let reply = echo.request(*to, payload);
+        Box::pin(async { reply.await.is_ok() })
+    })
+    .await
+}
+
+/// One operation of a client, which returns whether it has succeeded.
+type Operation<C> = fn(&C) -> BoxFuture<'_, bool>;
+
+/// Lets each client repeat an operation in a task of its own.
+pub(crate) async fn repeat<C: Send + Sync + 'static>(
+    runtime: Runtime,
+    load: Load,
+    clients: Vec<C>,
+    operation: Operation<C>,
+) -> anyhow::Result<Slice> {
+    let window = Window::start(load.millis);
+    let tasks = clients
+        .into_iter()
+        .map(|client| runtime.spawn(client_loop(client, operation, window)));
     Tally::sum(window, &join_all(tasks).await).slice()
 }
 
-async fn request_loop(echo: Topic<Bytes, Bytes>, to: NodeId, payload: Bytes, window: Window) -> Tally {
+async fn client_loop<C>(client: C, operation: Operation<C>, window: Window) -> Tally {
     let mut tally = Tally::new(window);
     let mut began = Instant::now();
     while !tally.is_complete(began) {
-        match echo.request(to, &payload).await {
-            Ok(_) => tally.record(began, Instant::now()),
-            Err(error) => {
-                tally.errors += 1;
-                // These errors are returned at once. Further attempts would be a busy loop.
-                if !matches!(
-                    error,
-                    MessageError::Timeout | MessageError::Full | MessageError::Disconnected
-                ) {
-                    break;
-                }
-            }
+        match operation(&client).await {
+            true => tally.record(began, Instant::now()),
+            false => tally.errors += 1,
         }
         began = Instant::now();
     }

@@ -8,6 +8,7 @@ mod against;
 mod args;
 mod baseline;
 mod child;
+mod entities;
 mod latencies;
 mod load;
 mod locks;
@@ -37,6 +38,7 @@ fn main() -> ExitCode {
         Command::Messages(args) => messages::run(&args),
         Command::Locks(args) if !args.against.is_empty() => against::run(&args),
         Command::Locks(args) => locks::run(&args),
+        Command::Entities(args) => entities::run(&args),
         Command::Worker(settings) => worker::run(settings),
     };
     match result {

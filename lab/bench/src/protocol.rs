@@ -24,6 +24,14 @@ pub(crate) enum Order {
     Loss { permille: u32 },
     /// Send requests to a member. Answered by `Slice`.
     Request { to: String, load: Load },
+    /// Run entities. Answered by `Done`.
+    OwnEntities,
+    /// Send one request to each of this number of entities. Answered by `Done`.
+    StartEntities { count: u32 },
+    /// Send requests to entities. Answered by `Slice`.
+    Entities { load: Load },
+    /// Update rows in Postgres. Answered by `Slice`.
+    Updates { to: SocketAddr, load: Load },
     /// Send messages to all members. Answered by `Broadcasts`.
     Broadcast {
         size: usize,
@@ -47,7 +55,10 @@ impl Order {
     /// Returns the time for which the order measures.
     pub(crate) const fn measured_time(&self) -> Duration {
         match self {
-            Self::Request { load, .. } | Self::Ping { load, .. } => Duration::from_millis(load.millis),
+            Self::Request { load, .. }
+            | Self::Entities { load }
+            | Self::Updates { load, .. }
+            | Self::Ping { load, .. } => Duration::from_millis(load.millis),
             Self::Broadcast { millis, .. }
             | Self::Locks {
                 step: Step::Pairs { millis },

@@ -5,10 +5,10 @@ use crate::locks::clients::Clients;
 use crate::output::json_line;
 use crate::protocol::{Counters, Group, Order, Report};
 use crate::runtime::{Loss, Runtime};
-use crate::{baseline, load};
+use crate::{against, baseline, entities, load};
 use anyhow::Context as _;
 use core::sync::atomic::{AtomicU64, Ordering};
-use quorate::{Bytes, Cluster, Config, Locks, WorkError};
+use quorate::{Bytes, Cluster, Config, Entities, Locks, WorkError};
 use smol::channel::Receiver;
 use std::io;
 use std::sync::Arc;
@@ -49,6 +49,7 @@ async fn serve(runtime: Runtime, orders: Receiver<String>) -> anyhow::Result<()>
     let mut worker = Worker {
         runtime,
         cluster: None,
+        entities: None,
         loss: Loss::default(),
         messages: Arc::default(),
         clients: Clients::default(),
@@ -68,6 +69,7 @@ async fn serve(runtime: Runtime, orders: Receiver<String>) -> anyhow::Result<()>
 struct Worker {
     runtime: Runtime,
     cluster: Option<Cluster>,
+    entities: Option<Entities<Bytes, Bytes>>,
     loss: Loss,
     /// Number of messages that this application has received, without requests.
     messages: Arc<AtomicU64>,
@@ -96,6 +98,7 @@ impl Worker {
                     .spawn(answer(cluster.clone(), Arc::clone(&self.messages)))
                     .forget();
                 let (id, addr) = (cluster.id().to_string(), cluster.local_addr());
+                self.entities = Some(entities::of(&cluster));
                 self.cluster = Some(cluster);
                 Report::Started { id, addr }
             }
@@ -105,6 +108,22 @@ impl Worker {
             }
             Order::Request { to, load } => {
                 Report::Slice(load::requests(self.runtime, self.cluster()?, to.parse()?, load).await?)
+            }
+            Order::OwnEntities => {
+                self.runtime
+                    .spawn(entities::own(self.entities()?.clone()))
+                    .forget();
+                Report::Done
+            }
+            Order::StartEntities { count } => {
+                entities::start(self.entities()?, count).await?;
+                Report::Done
+            }
+            Order::Entities { load } => {
+                Report::Slice(entities::requests(self.runtime, self.entities()?, load).await?)
+            }
+            Order::Updates { to, load } => {
+                Report::Slice(against::postgres::updates(self.runtime, to, load).await?)
             }
             Order::Broadcast { size, paced, millis } => Report::Broadcasts(
                 load::broadcasts(self.runtime, self.cluster()?, size, paced, millis).await?,
@@ -124,6 +143,10 @@ impl Worker {
                     .await?
             }
         })
+    }
+
+    fn entities(&self) -> anyhow::Result<&Entities<Bytes, Bytes>> {
+        self.entities.as_ref().context("no node was started")
     }
 
     fn cluster(&self) -> anyhow::Result<&Cluster> {

@@ -111,9 +111,9 @@ rules! {
         MembersFindEachOther, GroupOpensInTime, OperationsWorkInCalm, RecoveryLasts, VotersLearnCommits,
         ProgramEndsInCalm, DriverReturnsToIdle,
         // program
-        WorkersFitCapacity, WorkStopsWithLease, HandlerRunsUnderLease, AllLocksAreHeld, LeaseIsConsistent,
+        WorkersFitCapacity, WorkStopsWithLease, InboxEndsWithWork, AllLocksAreHeld, LeaseIsConsistent,
         ReleaseEndsLease, LeaderKnowsItsLease, SkippedRunHasSucceeded, RequestRunsAtMostOnce,
-        RefusedRequestDoesNotRun, TopicKeepsOrder,
+        RefusedRequestDoesNotRun, TopicKeepsOrder, SavedCounterFitsRequests,
     }
     ordinary {
         // locks

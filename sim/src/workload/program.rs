@@ -4,6 +4,7 @@
 //! operations during the chaos, and runs the loops of a service beside them. After the recovery, everything has to work.
 
 mod calm;
+mod counters;
 mod ledger;
 mod locks;
 mod messages;
@@ -14,11 +15,13 @@ use crate::program::Env;
 use crate::random::Random;
 use crate::schedule::Schedule;
 use crate::world::{NodeIndex, START};
+use bytes::Bytes;
 pub(crate) use calm::SHARD_CHECKS;
+use counters::Counters;
 use ledger::Ledger;
 use quorate_core::{Duration, Instant};
-use quorate_driver::{Cluster, Election, Shards};
-use services::{NAMED, NUMBERED, Plan};
+use quorate_driver::{Cluster, Election, Entities, Shards};
+use services::{NAMED, Plan};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -49,6 +52,7 @@ pub(crate) struct Program {
     /// Whether a wall clock can be wrong, so that a process plans a run for hours later.
     has_wrong_time: bool,
     ledger: Rc<Ledger>,
+    counters: Counters,
     phase: Cell<Phase>,
     /// The last phase that each process has finished.
     finished: RefCell<BTreeMap<NodeIndex, Phase>>,
@@ -68,6 +72,7 @@ impl Program {
                 )
             }),
             ledger: Rc::new(Ledger::new(schedule)),
+            counters: Counters::default(),
             phase: Cell::new(Phase::Load),
             finished: RefCell::default(),
             errors: RefCell::default(),
@@ -102,18 +107,19 @@ impl Program {
 
     /// Runs in each process.
     pub(crate) async fn run(self: Rc<Self>, cluster: Cluster, env: Env) {
-        let election = cluster.elect(ELECTION);
-        let named = cluster.named_shards(NAMED, self.plan.names());
-        let numbered = cluster.shards(NUMBERED, self.plan.numbered);
-        let user = || User {
+        let first = User {
+            election: cluster.elect(ELECTION),
+            named: cluster.named_shards(NAMED, self.plan.names()),
+            counters: cluster
+                .byte_topic(counters::TOPIC)
+                .entities()
+                .shards(self.plan.numbered),
+            random: Random::new(0, "user", 0),
             program: Rc::clone(&self),
-            cluster: cluster.clone(),
-            election: election.clone(),
-            named: named.clone(),
-            numbered: numbered.clone(),
             env: env.clone(),
-            random: Random::new(env.random(), "user", 0),
+            cluster,
         };
+        let user = || first.fork();
         env.spawn(user().serve());
         env.spawn(user().serve_large());
         // A large cluster has only a few users.
@@ -147,12 +153,25 @@ struct User {
     cluster: Cluster,
     election: Election,
     named: Shards<String>,
-    numbered: Shards,
+    counters: Entities<Bytes, Bytes>,
     env: Env,
     random: Random,
 }
 
 impl User {
+    /// Returns another task of this process, with random numbers of its own.
+    fn fork(&self) -> Self {
+        Self {
+            program: Rc::clone(&self.program),
+            cluster: self.cluster.clone(),
+            election: self.election.clone(),
+            named: self.named.clone(),
+            counters: self.counters.clone(),
+            env: self.env.clone(),
+            random: Random::new(self.env.random(), "user", 0),
+        }
+    }
+
     fn has_chaos(&self) -> bool {
         self.env.true_time() < self.program.until
     }
@@ -174,12 +193,13 @@ impl User {
             };
             let env = self.env.clone();
             let operation = async {
-                match self.random.below(32) {
+                match self.random.below(36) {
                     0..14 => self.use_locks().await,
                     14..17 => self.use_election().await,
                     17..21 => self.use_jobs().await,
                     21..24 => self.use_lists().await,
                     24..30 => self.use_messages(lanes).await,
+                    30..34 => self.use_entities().await,
                     _ => self.use_node().await,
                 }
             };

@@ -18,7 +18,7 @@ scenarios! {
 // This scenario measures time, so it needs a simulated clock.
 scenarios! {
     on [simulated]:
-    request_waits_for_state_which_ends_with_leadership,
+    request_waits_for_inbox_which_ends_with_leadership,
 }
 
 /// All nodes see the elected leader, and its successor after it has stepped down.
@@ -181,49 +181,50 @@ async fn requests_reach_leader_when_it_changes(rt: Runtime) {
     let error = elections[0].request(&nobody, &0).await.expect_err("no leader");
     assert!(!error.may_have_run(), "{error}");
 
-    let (sender, handled) = async_channel::unbounded();
-    let _serving = [0, 1, 2].map(|i| {
-        let sender = sender.clone();
-        crate::spawn_until_dropped(
-            rt,
-            topic(i).serve(move |n, caller| {
-                sender.try_send(n).expect("open");
-                async move { Ok(caller.lease.ok_or("no lease")?.check()?) }
-            }),
-        )
-    });
-    for (n, leader) in (0..).zip(&elections) {
+    for (n, leader) in (0..).zip(0..3) {
         for (i, election) in elections.iter().enumerate() {
             // The request begins while the last leader has stepped down, and its successor is not elected.
-            let campaign = async {
+            let lead = async {
                 rt.sleep(Duration::from_millis(20)).await;
-                leader.clone().campaign().await.expect("elected")
+                let leadership = elections[leader].clone().campaign().await.expect("elected");
+                let (number, reply) = topic(leader).inbox(&leadership).next().await.expect("a request");
+                reply.send(leadership.token());
+                (number, leadership)
             };
-            let (token, leadership) = zip(election.request(&topic(i), &n), campaign).await;
-            assert_eq!(token, Ok(leadership.token()));
-            assert_eq!((handled.try_recv(), handled.len()), (Ok(n), 0));
+            let (token, (number, leadership)) = zip(election.request(&topic(i), &n), lead).await;
+            assert_eq!((number, token), (n, Ok(leadership.token())));
         }
     }
     shutdown(rt, nodes).await;
 }
 
 #[cfg(feature = "simulated")]
-async fn request_waits_for_state_which_ends_with_leadership(rt: Runtime) {
+async fn request_waits_for_inbox_which_ends_with_leadership(rt: Runtime) {
     let nodes = group(rt).await;
-    let handler = |(), caller: quorate::Caller| async move { Ok(*caller.state::<u8>().await?) };
-    let _serving = crate::spawn_until_dropped(rt, nodes[0].topic("t").serve(handler));
     let (election, topic) = (nodes[1].elect("boss"), nodes[1].topic::<(), u8>("t"));
+    let own = nodes[0].topic::<(), u8>("t");
     let leadership = nodes[0].elect("boss").campaign().await.expect("elected");
-    let share = async {
+    let serve = async {
         rt.sleep(Duration::from_secs(1)).await;
-        leadership.share(7_u8)
+        let (mut replaced, mut inbox) = (own.inbox(&leadership), own.inbox(&leadership));
+        assert!(replaced.next().await.is_none());
+        inbox.next().await.expect("a request").1.send(7);
+        inbox
     };
-    let (reply, state) = zip(election.request(&topic, &()), share).await;
+    let (reply, mut inbox) = zip(election.request(&topic, &()), serve).await;
     assert_eq!(reply, Ok(7));
 
-    let _lease = leadership.lease();
-    leadership.step_down().await.expect("the node was the leader");
-    assert_eq!(std::sync::Arc::strong_count(&state), 1);
+    let step_down = async {
+        let (_, late) = inbox.next().await.expect("a request");
+        leadership.step_down().await.expect("the node was the leader");
+        late.send(8);
+        assert!(inbox.next().await.is_none());
+    };
+    let reply = zip(election.request(&topic, &()), step_down).await.0;
+    assert_eq!(reply, Err(quorate::MessageError::Dropped));
+    let plain = super::acquire(rt, &nodes[0], "plain").await;
+    assert!(own.inbox(&plain).next().await.is_none());
+    drop(plain);
     let reply = election.request(&topic, &()).await;
     assert_eq!(reply, Err(quorate::MessageError::NoHolder));
     shutdown(rt, nodes).await;

@@ -14,8 +14,7 @@ scenarios! {
     shards_are_balanced_when_replicas_join_and_leave,
     shards_move_when_replica_is_cut_off,
     shard_finishes_before_it_moves,
-    shard_waits_for_its_handlers_when_it_moves,
-    finishing_replica_gets_requests_and_keeps_its_number,
+    finishing_replica_keeps_its_number,
     one_replica_runs_more_shards_than_it_may_request,
     shards_report_wrong_numbers,
     named_shards_follow_their_names,
@@ -29,7 +28,6 @@ scenarios! {
     shards_stay_while_a_further_replica_keeps_crashing,
     shards_are_seldom_listed_when_nothing_changes,
     shard_stays_and_pauses_a_second_when_its_work_returns,
-    shard_without_state_does_not_block_requests_for_other_shards,
     shard_has_time_to_finish_when_its_name_is_removed,
     shards_are_taken_when_another_replica_does_not_follow_the_plan,
 }
@@ -74,16 +72,19 @@ impl Board {
         Running(self.clone(), shard, lease.token(), rt)
     }
 
-    /// Lets a node take part until the result is dropped. Its work never returns.
+    /// Lets a node take part until the result is dropped. Its work answers requests with the key of its lock.
     fn join(&self, rt: Runtime, node: &Cluster, count: usize, ttl: Duration) -> async_channel::Sender<()> {
-        let (board, id) = (self.clone(), node.id());
+        let (board, id, topic) = (self.clone(), node.id(), node.topic::<(), String>("key"));
         spawn_until_dropped(
             rt,
             node.shards("s", count).ttl(ttl).run(move |shard, lease| {
                 let running = board.begin(rt, id, shard, &lease);
+                let mut inbox = topic.inbox(&lease);
                 async move {
                     let _running = running;
-                    pending().await
+                    while let Some(((), reply)) = inbox.next().await {
+                        reply.send(lease.key().into());
+                    }
                 }
             }),
         )
@@ -119,12 +120,6 @@ async fn shards_are_balanced_when_replicas_join_and_leave(rt: Runtime) {
     let (shards, topic) = (nodes[2].shards("s", 16), nodes[2].topic::<(), String>("key"));
     assert_eq!(shards.owner(0).await, Ok(None));
     assert_eq!(nodes[2].shards("s", 1000).shard_of("abc"), 249);
-    let serve = |node: &Cluster| {
-        let key =
-            |(), caller: quorate::Caller| async { Ok(caller.lease.ok_or("no lease")?.key().to_owned()) };
-        spawn_until_dropped(rt, node.topic("key").serve(key))
-    };
-    let _serving: Vec<_> = nodes.iter().map(serve).collect();
     let request_each = async || {
         for shard in 0..16 {
             assert_eq!(shards.request(shard, &topic, &()).await, Ok(format!("s/{shard}")));
@@ -189,58 +184,23 @@ async fn shard_finishes_before_it_moves(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// The handler of a request for a shard is a part of the old work, which ends before the new work begins.
-async fn shard_waits_for_its_handlers_when_it_moves(rt: Runtime) {
-    let (nodes, board) = (group(rt).await, Board::default());
-    let first = board.join(rt, &nodes[0], 2, LONG);
-    board.settle(rt, &nodes[..1], 2).await;
-    let (begin, begun) = async_channel::bounded(2);
-    let handler = move |(), caller: quorate::Caller| {
-        let begin = begin.clone();
-        async move {
-            let lease = caller.lease.ok_or("no lease")?;
-            begin.send(()).await?;
-            // Only one of the two shards moves.
-            crate::within(rt, Duration::from_secs(2), lease.finish_requested()).await;
-            rt.sleep(Duration::from_millis(200)).await;
-            Ok(lease.is_held())
-        }
-    };
-    let _serving = spawn_until_dropped(rt, nodes[0].topic("t").serve(handler));
-    let (shards, topic) = (nodes[2].shards("s", 2), nodes[2].topic::<(), bool>("t"));
-    let join = async {
-        zip(begun.recv(), begun.recv())
-            .await
-            .0
-            .expect("both handlers have begun");
-        board.join(rt, &nodes[1], 2, LONG)
-    };
-    let (held, second) = zip(
-        zip(shards.request(0, &topic, &()), shards.request(1, &topic, &())),
-        join,
-    )
-    .await;
-    assert_eq!(held, (Ok(true), Ok(true)));
-    board.settle(rt, &nodes[..2], 2).await;
-    drop((first, second));
-    shutdown(rt, nodes).await;
-}
-
-/// A replica that finishes its work is no longer in the plan. It still gets the requests for its shards, and still keeps
-/// replicas with another number of shards out.
-async fn finishing_replica_gets_requests_and_keeps_its_number(rt: Runtime) {
+/// A replica that finishes its work is no longer in the plan. It still keeps replicas with another number of shards out.
+async fn finishing_replica_keeps_its_number(rt: Runtime) {
     let nodes = group(rt).await;
-    let (shards, topic) = (nodes[1].shards("s", 1), nodes[1].topic::<(), ()>("t"));
-    let _serving = spawn_until_dropped(rt, nodes[0].topic::<(), ()>("t").serve(|(), _| async { Ok(()) }));
     let running = spawn_until_dropped(rt, nodes[0].shards("s", 1).ttl(LONG).run(|_, _| pending()));
-    assert_eq!(shards.request(0, &topic, &()).await, Ok(()));
+    wait_until_async(rt, "the work", async || {
+        nodes[0]
+            .stats()
+            .await
+            .is_ok_and(|stats| stats.shards_running == 1)
+    })
+    .await;
     let meanwhile = async {
         wait_until_async(rt, "the replica has left the plan", async || {
             let replicas = nodes[1].lock_info("shards:s").await.expect("a quorum").holders;
             replicas.iter().all(|row| row.get("stage") == Some("finishing"))
         })
         .await;
-        assert_eq!(shards.request(0, &topic, &()).await, Ok(()));
         let other = nodes[2].shards("s", 2).run(|_, _| pending()).await;
         assert_eq!(
             other,
@@ -352,20 +312,22 @@ async fn named_shards_follow_their_names(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
-/// The handler waits until the work has loaded its state. An error names the shard and the replica.
+/// A request waits until the work has loaded its state. An error names the shard and the replica.
 async fn request_reaches_state_of_its_shard(rt: Runtime) {
     let nodes = group(rt).await;
-    let work = move |name: String, lease: Lease| async move {
-        rt.sleep(Duration::from_millis(200)).await;
-        match &*name {
-            "number" => drop(lease.share(7_u8)),
-            _ => drop(lease.share(format!("state of {name}"))),
+    let served = nodes[0].topic::<(), String>("t");
+    let work = move |name: String, lease: Lease| {
+        let served = served.clone();
+        async move {
+            rt.sleep(Duration::from_millis(if name == "hangs" { 1 << 30 } else { 200 }))
+                .await;
+            let mut inbox = served.inbox(&lease);
+            while let Some(((), reply)) = inbox.next().await {
+                reply.send(format!("state of {name}"));
+            }
         }
-        pending().await
     };
-    let _running = spawn_until_dropped(rt, nodes[0].named_shards("s", ["a", "b", "number"]).run(work));
-    let handler = |(), caller: quorate::Caller| async move { Ok(String::clone(&*caller.state().await?)) };
-    let _serving = spawn_until_dropped(rt, nodes[0].topic("t").serve(handler));
+    let _running = spawn_until_dropped(rt, nodes[0].named_shards("s", ["a", "b", "hangs"]).run(work));
     let (shards, topic) = (
         nodes[1].named_shards("s", [""; 0]),
         nodes[1].topic::<(), String>("t"),
@@ -376,16 +338,13 @@ async fn request_reaches_state_of_its_shard(rt: Runtime) {
             Ok(format!("state of {name}"))
         );
     }
-    let error = shards
-        .request("number", &topic, &())
-        .await
-        .expect_err("another type");
+    let topic = topic.timeout(SHORT);
+    let error = shards.request("hangs", &topic, &()).await.expect_err("no inbox");
     let text = error.to_string();
     assert!(
-        text.contains("\"s/number\" at the replica") && text.contains("String"),
+        text.contains("\"s/hangs\" at the replica") && !error.may_have_run(),
         "{text}"
     );
-    let topic = topic.timeout(Duration::from_millis(500));
     let error = shards.request("c", &topic, &()).await.expect_err("no such shard");
     assert!(
         !error.to_string().contains("lock") && !error.cause.may_have_run(),
@@ -564,23 +523,6 @@ async fn shard_stays_and_pauses_a_second_when_its_work_returns(rt: Runtime) {
         "{starts:?}"
     );
     drop((first, second));
-    shutdown(rt, nodes).await;
-}
-
-#[cfg(feature = "simulated")]
-async fn shard_without_state_does_not_block_requests_for_other_shards(rt: Runtime) {
-    let nodes = group(rt).await;
-    let work = |shard: usize, lease: Lease| async move {
-        let _state = (shard == 1).then(|| lease.share(7_u8));
-        pending().await
-    };
-    let _running = spawn_until_dropped(rt, nodes[0].shards("s", 2).run(work));
-    let handler = |(), caller: quorate::Caller| async move { Ok(*caller.state::<u8>().await?) };
-    let _serving = spawn_until_dropped(rt, nodes[0].topic("t").concurrency(1).serve(handler));
-    let (shards, topic) = (nodes[1].shards("s", 2), nodes[1].topic::<(), u8>("t"));
-    let topic = topic.timeout(Duration::from_secs(2));
-    assert!(shards.request(0, &topic, &()).await.is_err());
-    assert_eq!(shards.request(1, &topic, &()).await, Ok(7));
     shutdown(rt, nodes).await;
 }
 

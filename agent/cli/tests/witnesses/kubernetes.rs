@@ -11,7 +11,7 @@ use std::process::Command;
 use std::{env, fs};
 
 /// The only Lease that the Role in `deploy/` allows.
-const LEASE: &str = "kubernetes:web-service";
+const LEASE: &str = "kubernetes:rooms";
 
 /// Creates a Lease that lets the first group begin at once.
 pub(crate) fn create_released(name: &str) {
@@ -54,15 +54,15 @@ fn proxy_in_own_process(test: &str) -> Option<Proxy> {
 #[tokio::test(flavor = "multi_thread")]
 async fn lease_is_a_witness() {
     let delete = async || {
-        kubectl("delete lease web-service", "");
+        kubectl("delete lease rooms", "");
         Ok::<_, Error>(())
     };
     suite::run(|| AnyWitness::open(LEASE), delete).await.unwrap();
-    run_service(LEASE, || kubectl("get lease web-service", "")).await;
+    run_service(LEASE, || kubectl("get lease rooms", "")).await;
     assert!(doctor(LEASE, &[]).contains("can be read and written"));
 
     delete().await.unwrap();
-    let foreign = "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: web-service}, \
+    let foreign = "{apiVersion: coordination.k8s.io/v1, kind: Lease, metadata: {name: rooms}, \
         spec: {holderIdentity: scheduler}}";
     kubectl("create --filename -", &format!("---\n{foreign}"));
     let error = AnyWitness::open(LEASE).unwrap().swap(None, "record").await;
@@ -113,7 +113,7 @@ async fn missing_rights_for_lease_are_reported() {
         "",
     );
     kubectl(
-        "create rolebinding reader --namespace readers --role reader --serviceaccount default:web-service",
+        "create rolebinding reader --namespace readers --role reader --serviceaccount default:rooms",
         "",
     );
     let reader = "kubernetes:readers/orders";
@@ -125,7 +125,7 @@ async fn missing_rights_for_lease_are_reported() {
         }
     };
     tokio::time::timeout(crate::PATIENCE, readable).await.unwrap();
-    for url in ["kubernetes:another", "kubernetes:kube-system/web-service", reader] {
+    for url in ["kubernetes:another", "kubernetes:kube-system/rooms", reader] {
         let error = reported_error(url).await;
         assert!(error.contains("forbidden"), "{error}");
         assert!(doctor(url, &[]).contains("forbidden"));

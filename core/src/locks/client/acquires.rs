@@ -363,6 +363,14 @@ impl Acquires {
         self.open.len()
     }
 
+    /// Returns the number of open requests for one lock.
+    pub(super) fn count(&self, key: &Key) -> usize {
+        self.open
+            .values()
+            .filter(|acquire| acquire.spec.key == *key)
+            .count()
+    }
+
     #[cfg(test)]
     pub(super) fn cancels(&self) -> usize {
         self.cancels.len()

@@ -5,7 +5,7 @@ use crate::base::Instant;
 use crate::locks::call::{LockCall, LockSpec, RunCall};
 use crate::locks::error::LockError;
 use crate::locks::key::Key;
-use crate::locks::limits::{MAX_OPEN_REQUESTS, MIN_TTL};
+use crate::locks::limits::{MAX_OPEN_REQUESTS, MAX_REQUESTS_PER_KEY, MIN_TTL};
 use crate::locks::list::{LockCursor, LockFilter};
 use crate::locks::numbers::{LockId, RequestNumber, Token};
 use crate::locks::request::{Deadline, FinishedRun};
@@ -20,6 +20,12 @@ impl Client {
     ) -> Result<LockId, LockError> {
         if self.acquires.len() >= MAX_OPEN_REQUESTS {
             return Err(LockError::TooManyRequests);
+        }
+        // The first condition saves the search.
+        if self.acquires.len() >= MAX_REQUESTS_PER_KEY
+            && self.acquires.count(&spec.key) >= MAX_REQUESTS_PER_KEY
+        {
+            return Err(LockError::TooManyWaiters(MAX_REQUESTS_PER_KEY as u32));
         }
         if spec.units == 0 || spec.units > spec.capacity {
             let (units, capacity) = (spec.units, spec.capacity);

@@ -2,8 +2,9 @@
 
 use super::{Lease, LockBuilder, LockGuard, LockRow, LockWatch};
 use crate::cluster::endpoints::Endpoint;
+use crate::cluster::topics::Route;
 use crate::cluster::work::{Work, end_of_loop};
-use crate::cluster::{Cluster, RESTART_PAUSE, Topic, lock, unless};
+use crate::cluster::{Cluster, RESTART_PAUSE, Topic, unless};
 use crate::error::{Closed, LockError, MessageError, WorkError};
 use alloc::borrow::ToOwned;
 use alloc::string::String;
@@ -14,7 +15,6 @@ use core::pin::{Pin, pin};
 use core::task::{Context, Poll, ready};
 use futures_core::Stream;
 use quorate_core::{Duration, NodeId};
-use std::sync::Mutex;
 
 /// Name of the leader's value in the metadata of the lock.
 const VALUE: &str = "value";
@@ -36,7 +36,7 @@ impl Cluster {
             cluster: self.clone(),
             lock: self.lock(key),
             value: String::new(),
-            last_leader: Arc::default(),
+            route: Arc::default(),
         }
     }
 }
@@ -49,8 +49,7 @@ pub struct Election {
     cluster: Cluster,
     lock: LockBuilder,
     value: String,
-    /// The node to which the next request is sent first.
-    last_leader: Arc<Mutex<Option<NodeId>>>,
+    route: Arc<Route>,
 }
 
 impl Election {
@@ -86,11 +85,9 @@ impl Election {
     /// # Limits
     /// There is no time limit.
     pub async fn campaign(self) -> Result<Leadership, LockError> {
-        let Self {
-            cluster, lock, value, ..
-        } = self;
+        let Self { lock, value, .. } = self;
         let guard = lock.metadata(VALUE, value.clone()).acquire().await?;
-        let endpoint = Endpoint::new(&cluster, guard.lease());
+        let endpoint = Endpoint::new(guard.lease());
         Ok(Leadership {
             endpoint,
             guard,
@@ -138,20 +135,14 @@ impl Election {
     /// Returns the lease of this node if it is the leader now. It only reads local state and the clock, so a handler of
     /// requests can call it each time. The lease has the token for the writes of the leader.
     pub fn lease(&self) -> Option<Lease> {
-        let permit = self
-            .cluster
-            .handle
-            .shared
-            .endpoints
-            .permit(self.lock.request.key.as_bytes());
-        permit.map(|permit| permit.lease)
+        self.cluster.handle.shared.endpoints.lease(&self.lock.request.key)
     }
 
-    /// Sends a request to the leader, which may be this node, and returns the reply of its handler for `topic`.
+    /// Sends a request to the leader, which may be this node, and returns the reply from its [inbox](Topic::inbox) for
+    /// `topic`.
     ///
-    /// Only a node that leads at that moment calls its handler, with its lease in [`Caller::lease`](crate::Caller::lease).
-    /// While there is no leader, or the leader does not serve the topic yet, the request is repeated until the
-    /// [timeout](Topic::timeout) of the topic. It is never repeated after it may have run.
+    /// While there is no leader, or its inbox is not open, the request waits within the [time limit](Topic::timeout) of
+    /// the topic. It runs at most once.
     ///
     /// The election and its clones remember the leader, so only their first request needs a round trip more.
     ///
@@ -160,45 +151,16 @@ impl Election {
     ///
     /// # Cancel safety
     /// The same as for [`Topic::request`].
-    ///
-    /// # Examples
-    ///
-    /// ```no_run
-    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
-    /// # fn spawn(_: impl Future + Send + 'static) {}
-    /// let (election, echo) = (cluster.elect("quota"), cluster.byte_topic("echo"));
-    /// spawn(echo.serve(|bytes, _| async { Ok(bytes) }));
-    /// spawn(election.clone().lead(|lease| async move { lease.finish_requested().await }));
-    ///
-    /// assert_eq!(election.request(&echo, &"hello".into()).await?, "hello");
-    /// # Ok(())
-    /// # }
-    /// ```
     pub fn request<'a, Q, R>(
         &'a self,
         topic: &'a Topic<Q, R>,
         request: &Q,
     ) -> impl Future<Output = Result<R, MessageError>> + use<'a, Q, R> {
-        let payload = topic.encode(true, &self.lock.request.key, request);
-        let find = move |has_failed: bool| async move {
-            let known = *lock(&self.last_leader);
-            if known.is_some() && !has_failed {
-                return Ok(known);
-            }
-            let leader = self.leader().await.map_err(MessageError::Lookup)?;
-            let node = leader.map(|leader| leader.node);
-            *lock(&self.last_leader) = node;
-            Ok(node)
-        };
+        let payload = topic.encode_for_holder(&self.lock.request.key, "", request);
+        let look_up = move || async move { Ok(self.leader().await?.map(|leader| leader.node)) };
         async move {
-            let result = topic.request_holder(payload?, find).await;
-            if matches!(
-                result,
-                Err(MessageError::Timeout | MessageError::Disconnected | MessageError::UnknownMember(_))
-            ) {
-                *lock(&self.last_leader) = None;
-            }
-            result
+            let reply = topic.request_holder(&self.route, payload?, look_up).await;
+            reply.map_err(|(error, _)| error)
         }
     }
 
@@ -245,8 +207,8 @@ impl Leadership {
         &self.value
     }
 
-    /// Ends the leadership, and waits until the group has confirmed that. It first waits for the handlers of
-    /// [requests to the leader](Election::request), at most `message_timeout`. Then it works like [`LockGuard::release`].
+    /// Ends the leadership, and waits until the group has confirmed that. Its [inboxes](Topic::inbox) end at once.
+    /// Otherwise it works like [`LockGuard::release`].
     ///
     /// # Errors
     /// - [`LockError::Lost`] if the leadership was lost before.
@@ -256,7 +218,7 @@ impl Leadership {
     /// # Cancel safety
     /// The leadership ends even if the future is dropped.
     pub async fn step_down(self) -> Result<(), LockError> {
-        self.endpoint.close().await;
+        drop(self.endpoint);
         self.guard.release().await
     }
 }

@@ -6,7 +6,6 @@ use crate::cluster::slot::{OpKey, lock};
 use crate::cluster::unless;
 use crate::error::LockError;
 use alloc::sync::Arc;
-use core::any::Any;
 use core::fmt;
 use core::future::poll_fn;
 use core::mem;
@@ -76,10 +75,6 @@ struct State {
     ttl: Duration,
     /// Whether the work was stopped for lack of a renewal, so that the release counts as a loss.
     is_given_up: bool,
-    /// The value that the work has shared with the handlers of requests.
-    value: Option<Arc<dyn Any + Send + Sync>>,
-    /// Whether the work of a leader or a shard runs under this lease.
-    has_endpoint: bool,
 }
 
 impl State {
@@ -272,46 +267,6 @@ impl Lease {
         unless(self.0.shared.leaving(), requested).await;
     }
 
-    /// Shares a value with the handlers of the requests for this shard or leader, and returns it. A handler gets the value
-    /// from [`Caller::state`](crate::Caller::state). It replaces an earlier value.
-    ///
-    /// The lease keeps the value until the work and its handlers have ended. The next work has a new lease. The lease
-    /// of a plain lock keeps no value.
-    pub fn share<T: Send + Sync + 'static>(&self, value: T) -> Arc<T> {
-        let value = Arc::new(value);
-        // The earlier value is dropped after the guard of the mutex, because its destructor may use the lease.
-        let _earlier = {
-            let mut state = lock(&self.0.state);
-            // Nothing would drop the value of a lease that no request can reach.
-            state
-                .has_endpoint
-                .then(|| state.value.replace(Arc::<T>::clone(&value)))
-        };
-        self.wake();
-        value
-    }
-
-    /// Waits until the work has shared a value. Returns `None` if the work has ended without one.
-    pub(crate) async fn shared_value(&self) -> Option<Arc<dyn Any + Send + Sync>> {
-        self.wait(|lease| {
-            let is_held = lease.is_held();
-            let state = lock(&lease.0.state);
-            (state.value.is_some() || !state.has_endpoint || !is_held).then(|| state.value.clone())
-        })
-        .await
-    }
-
-    /// Records that the work of a leader or a shard begins or has ended.
-    pub(crate) fn set_endpoint(&self, has_endpoint: bool) {
-        lock(&self.0.state).has_endpoint = has_endpoint;
-        self.wake();
-    }
-
-    /// Drops the shared value, which may refer to this lease.
-    pub(crate) fn unshare(&self) {
-        let _value = lock(&self.0.state).value.take();
-    }
-
     /// Returns the state of the lease.
     pub fn state(&self) -> LeaseState {
         // If the lease has ended, this check makes the end permanent.
@@ -339,6 +294,15 @@ impl Lease {
             .await
     }
 
+    pub(crate) fn shared(&self) -> &Arc<Shared> {
+        &self.0.shared
+    }
+
+    /// Returns whether the lease has ended or is about to end, so that work under it may take no further step.
+    pub(crate) fn must_stop_work(&self) -> bool {
+        self.0.shared.now().as_nanos() >= self.0.stop_at.load(Ordering::Acquire)
+    }
+
     /// Runs `work` until shortly before the end of the lease. Returns `None` if the work was not finished by then.
     pub(crate) async fn run<F: Future>(&self, mut work: Pin<&mut F>) -> Option<F::Output> {
         let mut listener: Option<EventListener> = None;
@@ -347,7 +311,7 @@ impl Lease {
                 let changed = listener.get_or_insert_with(|| self.0.changed.listen());
                 // Create the listener before this check, so that no change is missed. Check before each step of the
                 // work, also before the first one after a pause.
-                if self.0.shared.now().as_nanos() >= self.0.stop_at.load(Ordering::Acquire) {
+                if self.must_stop_work() {
                     return Poll::Ready(None);
                 }
                 if Pin::new(changed).poll(cx).is_pending() {

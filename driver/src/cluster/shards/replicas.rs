@@ -4,7 +4,7 @@ use crate::cluster::{Cluster, LockBuilder, LockInfo, LockRow};
 use alloc::format;
 use alloc::string::{String, ToString as _};
 use alloc::vec::Vec;
-use quorate_core::{MemberState, NodeId};
+use quorate_core::NodeId;
 
 /// The start of the key of that lock. No name of a set may begin with it, so no shard has such a key.
 pub(super) const PREFIX: &str = "shards:";
@@ -101,16 +101,8 @@ impl ReplicaInfo {
 
     /// Returns whether this replica may have died. It keeps its locks until their leases end.
     pub(super) fn is_lost(&self, cluster: &Cluster) -> bool {
-        self.stage != Stage::Finishing && !is_alive(cluster, self.id)
+        self.stage != Stage::Finishing && !cluster.is_alive(self.id)
     }
-}
-
-/// Returns whether a node is this node, or a member that is not suspected.
-pub(super) fn is_alive(cluster: &Cluster, id: NodeId) -> bool {
-    id == cluster.id()
-        || cluster
-            .member(id)
-            .is_some_and(|member| member.state == MemberState::Alive)
 }
 
 pub(super) fn key(name: &str) -> String {

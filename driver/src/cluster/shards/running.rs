@@ -3,6 +3,7 @@
 use super::{MOVES, ShardSet};
 use crate::cluster::concurrent::Tasks;
 use crate::cluster::endpoints::Endpoint;
+use crate::cluster::inbox::SAVE_WITHIN;
 use crate::cluster::work::Work;
 use crate::cluster::{Lease, LockGuard, RESTART_PAUSE, Shared, lock, unless};
 use crate::error::LockError;
@@ -18,7 +19,7 @@ use core::pin::pin;
 use core::sync::atomic::{AtomicU64, Ordering};
 use event_listener::Event;
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use quorate_core::Stats;
+use quorate_core::{Duration, Stats};
 use std::sync::Mutex;
 
 /// Maximum number of open requests for the locks of all shards on a node: half of the limit of a node.
@@ -248,16 +249,24 @@ impl Running {
     ) -> bool {
         let cluster = &set.cluster;
         let mut report = Report::begin(self, set, name, guard.token());
-        let endpoint = Endpoint::new(cluster, guard.lease());
+        let endpoint = Endpoint::new(guard.lease());
         let given_up = async {
             self.stop_requested(name).await;
             guard.request_finish();
-            if !set.finish_within.is_zero() {
-                let _ = cluster.sleep(set.finish_within).await;
+            let default = if endpoint.has_inbox() {
+                SAVE_WITHIN
+            } else {
+                Duration::ZERO
+            };
+            let limit = set.finish_within.unwrap_or(default);
+            if !limit.is_zero() {
+                let _ = cluster.sleep(limit).await;
             }
         };
         let ended = unless(given_up, guard.run(pin!(work(name, guard.lease())))).await;
-        endpoint.close().await;
+        if endpoint.has_inbox() && !set.has_entities && !matches!(ended, Some(Some(()))) {
+            log::shard_dropped(cluster.id(), &set.name, name);
+        }
         report.reason = match self.with_entry(name, |entry| entry.stop).flatten() {
             _ if self.shared.works.is_finishing() => "this replica stops",
             _ if ended == Some(None) => "its lock was lost",

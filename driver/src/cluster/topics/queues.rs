@@ -39,14 +39,14 @@ pub(crate) struct Received {
     pub(crate) deadline: Instant,
 }
 
-/// A message or request that waits for its handler.
+/// A message or request that this node has accepted.
 #[derive(Debug)]
-pub(super) struct Queued {
-    pub(super) from: NodeId,
-    pub(super) envelope: Envelope,
-    pub(super) path: ReplyPath,
-    pub(super) deadline: Instant,
-    pub(super) accepted: Accepted,
+pub(in crate::cluster) struct Queued {
+    pub(in crate::cluster) from: NodeId,
+    pub(in crate::cluster) envelope: Envelope,
+    pub(in crate::cluster) path: ReplyPath,
+    pub(in crate::cluster) deadline: Instant,
+    pub(in crate::cluster) accepted: Accepted,
 }
 
 #[derive(Debug, Default)]
@@ -124,12 +124,14 @@ fn acknowledge(shared: &Shared, paths: Vec<ReplyPath>) {
 pub(crate) struct Queues(Mutex<BTreeMap<Bytes, Queue>>);
 
 impl Queues {
-    /// Returns whether the topic of a message is served.
-    pub(crate) fn serves(&self, payload: &Bytes) -> bool {
-        Envelope::decode(payload).is_some_and(|envelope| lock(&self.0).contains_key(&envelope.topic))
+    /// Returns whether a message is for a handler of this node, and its topic is not served.
+    pub(crate) fn lacks_handler(&self, payload: &Bytes) -> bool {
+        Envelope::decode(payload).is_some_and(|envelope| {
+            envelope.holder_of.is_empty() && !lock(&self.0).contains_key(&envelope.topic)
+        })
     }
 
-    /// Passes a message to its topic. Returns the reply, unless it follows later.
+    /// Passes a message to its topic or its inbox. Returns the reply, unless it follows later.
     pub(crate) fn deliver(shared: &Arc<Shared>, received: Received) -> Option<Bytes> {
         let Received {
             from,
@@ -144,16 +146,19 @@ impl Queues {
         let Some(accepted) = Accepted::new(shared, matches!(path, ReplyPath::Own(_))) else {
             return refuse(MessageError::NotServed);
         };
-        let mut queues = lock(&shared.topics.0);
-        let Some(queue) = queues.get_mut(&envelope.topic) else {
-            return refuse(MessageError::NotServed);
-        };
         let message = Queued {
             from,
             envelope,
             path,
             deadline,
             accepted,
+        };
+        if !message.envelope.holder_of.is_empty() {
+            return shared.endpoints.deliver(message).err().and_then(refuse);
+        }
+        let mut queues = lock(&shared.topics.0);
+        let Some(queue) = queues.get_mut(&message.envelope.topic) else {
+            return refuse(MessageError::NotServed);
         };
         let admitted = if queue.waiting.is_empty() {
             Vec::new()

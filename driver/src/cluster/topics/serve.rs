@@ -1,11 +1,11 @@
 //! Runs the handlers of a topic.
 
+use super::Topic;
 use super::queues::{Queued, Reader};
-use super::{Format, Topic};
-use crate::cluster::concurrent::Tasks;
+use crate::cluster::concurrent::{Tasks, catch_panic};
 use crate::cluster::shared::Shared;
 use crate::cluster::work::{Accepted, end_of_loop};
-use crate::cluster::{Cluster, Lease, ReplyPath, unless};
+use crate::cluster::{ReplyPath, unless};
 use crate::envelope::encode_reply;
 use crate::error::{MessageError, WorkError};
 use crate::log;
@@ -15,13 +15,12 @@ use alloc::string::{String, ToString as _};
 use alloc::sync::Arc;
 use bytes::Bytes;
 use core::future::poll_fn;
-use core::panic::AssertUnwindSafe;
 use core::pin::pin;
 use core::task::{Poll, ready};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use quorate_core::{Instant, NodeId};
+use quorate_core::NodeId;
 
-/// The error of a handler. `?` converts any error into it, and `.into()` a text. The caller gets its text.
+/// The error of a handler or an entity. `?` converts any error into it, and `.into()` a text.
 pub type HandlerError = Box<dyn core::error::Error + Send + Sync>;
 
 /// The origin of a message, for its handler.
@@ -30,50 +29,18 @@ pub type HandlerError = Box<dyn core::error::Error + Send + Sync>;
 pub struct Caller {
     /// The sender, which can be this node.
     pub from: NodeId,
-    /// The lease of this node, if the request is addressed to the [leader of an election](crate::Election::request) or
-    /// to the [owner of a shard](crate::Shards::request). The handler then runs under that lock, as work does in
-    /// [`LockBuilder::run`](crate::LockBuilder::run): it is dropped if the lock is lost. A planned handover waits up to
-    /// `message_timeout` for it.
-    pub lease: Option<Lease>,
-    /// With a lease: this node, and when the sender stops waiting.
-    deadline: Option<(Cluster, Instant)>,
-}
-
-impl Caller {
-    /// Returns the value that the work of the shard or the leader has [shared](Lease::share). It waits while the work has
-    /// shared nothing yet, for example because it still loads its state.
-    ///
-    /// # Errors
-    /// If the request is not addressed to a shard or a leader, if the work has ended without a value, if the time limit
-    /// of the request has passed, or if the value is not a `T`.
-    ///
-    /// # Cancel safety
-    /// Cancel safe: dropping the future has no effect.
-    pub async fn state<T: Send + Sync + 'static>(&self) -> Result<Arc<T>, HandlerError> {
-        let (Some(lease), Some((cluster, deadline))) = (&self.lease, &self.deadline) else {
-            return Err("the request is not addressed to a shard or a leader".into());
-        };
-        // Otherwise the handlers for one shard that hangs would use up the concurrency of the topic.
-        let (key, left) = (lease.key(), deadline.saturating_since(cluster.instant()));
-        let value = cluster.within(left, lease.shared_value()).await;
-        let value = value.ok_or_else(|| format!("the work of {key:?} has not shared its state in time"))?;
-        let value =
-            value.ok_or_else(|| format!("the work of {key:?} has ended before it shared its state"))?;
-        let other_type = |_| format!("the state of {key:?} is not a {}", core::any::type_name::<T>()).into();
-        value.downcast().map_err(other_type)
-    }
 }
 
 impl<Q, R> Topic<Q, R> {
-    /// Calls `handler` for each message and request of this topic, until the node has left. Then it returns `Ok`, as all
-    /// [loops](WorkError#loops) do.
+    /// Calls `handler` for each message and request of this topic to this node, until the node has left. Then it returns
+    /// `Ok`, as all [loops](WorkError#loops) do. Requests for a shard or a leader go to an [inbox](Topic::inbox) instead.
     ///
     /// The topic is served from this call on, even before the future is polled. Call it right after the start of the node:
     /// for one second, the messages of other nodes wait for that, and later they fail with [`MessageError::NotServed`].
     ///
     /// Handlers begin in the order of arrival.
     /// They run concurrently in the task of this future, so they must not block. If a handler returns an error or
-    /// panics, only its request fails. A request whose caller's time has passed is not handled.
+    /// panics, only its request fails, with that text. A request whose caller's time has passed is not handled.
     ///
     /// [`Cluster::shutdown_within`](crate::Cluster::shutdown_within) waits for all accepted messages. When all work under locks
     /// has ended, other nodes get [`MessageError::NotServed`].
@@ -159,76 +126,37 @@ impl<Q, R> Topic<Q, R> {
             _accepted: accepted,
         };
         let call = || {
-            let permit = match &*envelope.holder_of {
-                [] => None,
-                key => Some(shared.endpoints.permit(key).ok_or(MessageError::NoHolder)?),
-            };
-            let value = (self.requests.read)(envelope.value).map_err(MessageError::BadRequest)?;
-            let lease = permit.as_ref().map(|permit| permit.lease.clone());
-            let deadline = lease.as_ref().map(|_| (self.cluster.clone(), deadline));
-            Ok((
-                handler(
-                    value,
-                    Caller {
-                        from,
-                        lease,
-                        deadline,
-                    },
-                ),
-                permit,
+            Ok(handler(
+                self.requests.read_request(envelope.value)?,
+                Caller { from },
             ))
         };
-        let (future, permit) = match catch_panic(call).flatten() {
-            Ok(begun) => begun,
+        let future = match catch_panic(call).map_err(MessageError::Panicked).flatten() {
+            Ok(future) => future,
             Err(error) => {
                 responder.finish(Err(error));
                 return None;
             }
         };
-        let (format, max_size) = (self.replies, self.cluster.config().max_message_size);
+        let format = self.replies;
+        let max_size = self.cluster.config().max_message_size;
         Some(async move {
             let result = {
                 let mut work = pin!(async {
                     let reply = future
                         .await
                         .map_err(|error| MessageError::Failed(error.to_string()))?;
-                    write_reply(format, max_size, &reply)
+                    format.write_reply(&reply, max_size)
                 });
-                let steps = pin!(poll_fn(|cx| {
+                poll_fn(|cx| {
                     let step = catch_panic(|| work.as_mut().poll(cx));
-                    step.unwrap_or_else(|panic| Poll::Ready(Err(panic)))
-                }));
-                match &permit {
-                    Some(permit) => permit
-                        .lease
-                        .run(steps)
-                        .await
-                        .unwrap_or(Err(MessageError::Dropped)),
-                    None => steps.await,
-                }
+                    step.unwrap_or_else(|text| Poll::Ready(Err(MessageError::Panicked(text))))
+                })
+                .await
             };
             responder.finish(result);
         })
     }
-}
-
-fn write_reply<R>(format: Format<R>, max_size: usize, reply: &R) -> Result<Bytes, MessageError> {
-    let bytes = (format.write)(reply).map_err(MessageError::BadReply)?;
-    // The status needs one byte.
-    match bytes.len() + 1 {
-        size if size <= max_size => Ok(bytes),
-        size => Err(MessageError::BadReply(format!(
-            "it has {size} bytes; the limit is max_message_size = {max_size}"
-        ))),
-    }
-}
-
-fn catch_panic<T>(call: impl FnOnce() -> T) -> Result<T, MessageError> {
-    std::panic::catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
-        let text = panic.downcast_ref::<String>().map(String::as_str);
-        let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
-        MessageError::Panicked(text.unwrap_or("no message").into())
-    })
 }
 
 /// Reports the result of a handler when it is dropped, so that each request gets an answer.

@@ -1,6 +1,9 @@
 //! Advisory locks of Postgres. A lock belongs to a session, so each client has its own connection.
 
 use super::servers::Status;
+use crate::entities::KEYS;
+use crate::protocol::{Load, Slice};
+use crate::runtime::Runtime;
 use anyhow::{Context as _, ensure};
 use core::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
@@ -56,6 +59,30 @@ pub(super) async fn status(addr: SocketAddr) -> anyhow::Result<Status> {
         version: version.split(' ').next().unwrap_or(version).into(),
         leads: true,
     })
+}
+
+/// Measures one `update .. returning` for each request, with a connection for each open request.
+pub(crate) async fn updates(runtime: Runtime, addr: SocketAddr, load: Load) -> anyhow::Result<Slice> {
+    let rows = format!(
+        "CREATE TABLE IF NOT EXISTS counters (key int PRIMARY KEY, value bigint);
+         INSERT INTO counters SELECT generate_series(1, {KEYS}), 0 ON CONFLICT DO NOTHING"
+    );
+    connect(addr).await?.batch_execute(&rows).await?;
+    let mut clients = Vec::new();
+    for _ in 0..load.in_flight {
+        let client = connect(addr).await?;
+        let update = "UPDATE counters SET value = value + 1 WHERE key = $1 RETURNING value";
+        clients.push((client.prepare(update).await?, client));
+    }
+    crate::load::repeat(runtime, load, clients, |(update, client)| {
+        Box::pin(async {
+            client
+                .query_one(update, &[&fastrand::i32(1..=KEYS as i32)])
+                .await
+                .is_ok()
+        })
+    })
+    .await
 }
 
 pub(crate) struct Lock {

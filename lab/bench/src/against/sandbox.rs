@@ -29,7 +29,7 @@ pub(crate) struct Sandbox {
 }
 
 impl Sandbox {
-    pub(super) fn create(nodes: u8) -> anyhow::Result<Self> {
+    pub(crate) fn create(nodes: u8) -> anyhow::Result<Self> {
         let free = rustix::fs::statvfs(TMPFS).map_or(0, |fs| fs.f_bavail.saturating_mul(fs.f_frsize));
         let in_memory = free >= BYTES_PER_NODE * u64::from(nodes);
         let parent = if in_memory {

@@ -36,7 +36,7 @@ pub(crate) enum Program {
 
 impl Program {
     /// Returns the server, or a sentence that says how to install it.
-    pub(super) fn find(product: Product) -> Result<Self, String> {
+    pub(crate) fn find(product: Product) -> Result<Self, String> {
         Ok(match product {
             Product::Agent => {
                 Self::Agent(in_path("quorate").ok_or("`quorate` is not in PATH: see docs/guide/install.md")?)
@@ -305,6 +305,10 @@ impl<'a> Servers<'a> {
                 Err(error) => bail!("the servers were not ready within {START_TIMEOUT:?}: {error:#}"),
             }
         }
+    }
+
+    pub(crate) fn addr(&self, index: usize) -> SocketAddr {
+        self.servers[index].client
     }
 
     async fn leader(&self) -> anyhow::Result<(usize, String)> {

@@ -1,7 +1,7 @@
 //! Checks what the documentation promises for a cluster that has recovered. All random operations have ended.
 
 use super::messages::{BURST, LARGE};
-use super::services::{NAMED, NUMBERED, SCHEDULED};
+use super::services::{NAMED, SCHEDULED};
 use super::{IN_TIME, User};
 use crate::program::Task;
 use bytes::Bytes;
@@ -200,7 +200,9 @@ impl User {
 
         let is_even = async || {
             self.cluster.list_shards().await.is_ok_and(|sets| {
-                let mut sets = [NAMED, NUMBERED].into_iter().map(|name| sets.get(name));
+                let mut sets = [NAMED, super::counters::SHARDS]
+                    .into_iter()
+                    .map(|name| sets.get(name));
                 sets.all(|set| {
                     set.is_some_and(|set| {
                         let fewest = set.running.values().min().copied().unwrap_or(0);
@@ -216,13 +218,12 @@ impl User {
             "the shards stay uneven: {:?}",
             self.cluster.list_shards().await
         )?;
-        let shard = self.numbered.shard_of(self.env.to_string());
-        let has_owner = async || matches!(self.numbered.owner(shard).await, Ok(Some(_)));
-        Ok(check!(
-            ShardHasOneWorker,
-            self.becomes_true(SHARD_RESUMES, has_owner).await,
-            "a shard has no owner"
-        )?)
+        // A receiver that had declared this node failed says so in its first answer.
+        let key = self.env.to_string();
+        match self.add(&key).await {
+            Err(MessageError::Disconnected) => Ok(self.add(&key).await?),
+            result => Ok(result?),
+        }
     }
 
     /// Each shard keeps its worker after the shards have evened out. New work would have a new token.
@@ -254,11 +255,12 @@ impl User {
             stats.runs_late,
             stats.shards_running,
             stats.shards_unowned,
+            stats.entities_running,
             stats.lock_waits.count().abs_diff(stats.lock_holds.count()),
         ];
         self.report(check!(
             GaugesReturnToZero,
-            gauges == [0; 6],
+            gauges == [0; 7],
             "an idle node has the gauges {gauges:?}"
         ));
     }

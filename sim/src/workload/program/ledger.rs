@@ -26,8 +26,8 @@ pub(super) struct Ledger {
     /// The true times in which the holders of a lock may exceed its capacity.
     exceptions: Vec<Range<Instant>>,
     last_number: Cell<u64>,
-    /// The leases under which tasks work, by the numbers of their claims.
-    claims: RefCell<BTreeMap<u64, (Lease, Share)>>,
+    /// What each task works on and under which lease, by the number of its claim.
+    claims: RefCell<BTreeMap<u64, (String, Lease, Share)>>,
     /// The messages that have reached a handler, with their receivers.
     handled: RefCell<BTreeSet<(u64, NodeId)>>,
     /// The messages whose error promises that they have not run at a node, or with `None` at any node.
@@ -90,15 +90,25 @@ impl Ledger {
 
     /// Records that a task begins to use a lease, and checks that the lock has room for it.
     pub(super) fn claim(self: &Rc<Self>, env: &Env, lease: &Lease, share: Share) -> Claim {
+        self.claim_name(env, lease.key(), lease, share)
+    }
+
+    /// Returns whether the schedule ever allows a lock to have too many holders.
+    pub(super) fn has_exceptions(&self) -> bool {
+        !self.exceptions.is_empty()
+    }
+
+    /// Works like [`claim`](Self::claim) for a thing that the lock protects, such as an entity.
+    pub(super) fn claim_name(self: &Rc<Self>, env: &Env, name: &str, lease: &Lease, share: Share) -> Claim {
         let number = self.next_number();
         // A stranger that finds no member can be a cluster of its own.
         if env.is_member() {
             let mut claims = self.claims.borrow_mut();
-            claims.insert(number, (lease.clone(), share));
+            claims.insert(number, (name.into(), lease.clone(), share));
             let is_valid =
-                |(other, _): &&(Lease, _)| other.key() == lease.key() && !other.remaining().is_zero();
+                |(other, lease, _): &&(String, Lease, _)| other == name && !lease.remaining().is_zero();
             let holders: Vec<_> = claims.values().filter(is_valid).collect();
-            let units: u64 = holders.iter().map(|(_, share)| u64::from(share.0)).sum();
+            let units: u64 = holders.iter().map(|(_, _, share)| u64::from(share.0)).sum();
             let is_excused = self.exceptions.iter().any(|time| time.contains(&env.true_time()));
             check!(
                 WorkersFitCapacity.unless(is_excused),
@@ -125,7 +135,6 @@ impl Ledger {
         };
         check_lease();
         let _claim = self.claim(&env, &lease, share);
-        lease.share(lease.token());
         let must_finish = env.timeout(time, lease.finish_requested()).await.is_some();
         check_lease();
         if must_finish {
@@ -138,7 +147,7 @@ impl Ledger {
     /// Returns the tokens of the tasks that work under a lock, including tasks whose leases have ended.
     pub(super) fn workers(&self, key: &str) -> Vec<u64> {
         let claims = self.claims.borrow();
-        let leases = claims.values().map(|(lease, _)| lease);
+        let leases = claims.values().map(|(_, lease, _)| lease);
         leases
             .filter(|lease| lease.key() == key)
             .map(Lease::token)

@@ -2,6 +2,7 @@
 
 use super::User;
 use super::ledger::{Claim, Share};
+use super::services::first_of;
 use quorate_core::{Duration, LockFilter, RunOutcome};
 use quorate_driver::locks::RunPlan;
 use quorate_driver::{Lease, LeaseState, LockBuilder, LockGuard};
@@ -140,11 +141,12 @@ impl User {
         let election = election.priority(self.random.below(2) as u8);
         if self.random.one_in(2) {
             // The loop would go on until the shutdown.
-            let leading = election.lead(|lease| self.work(lease, Share::EXCLUSIVE, time));
+            let work =
+                |lease: Lease| first_of(self.serve_inbox(&lease), self.work(lease, Share::EXCLUSIVE, time));
+            let leading = election.lead(work);
             self.env.timeout(time * 8, leading).await;
         } else if let Ok(leadership) = election.clone().campaign().await {
             let claim = self.claim(&leadership, Share::EXCLUSIVE);
-            leadership.share(leadership.token());
             let token = election.lease().map(|lease| lease.token());
             let is_known = token == Some(leadership.token()) && leadership.value() == value;
             self.report(check!(
@@ -152,7 +154,7 @@ impl User {
                 is_known,
                 "{leadership:?} has the lease {token:?}"
             ));
-            self.env.sleep(time).await;
+            first_of(self.serve_inbox(&leadership), self.env.sleep(time)).await;
             drop(claim);
             let _ = leadership.step_down().await;
         }

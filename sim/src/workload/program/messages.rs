@@ -4,7 +4,7 @@ use super::User;
 use super::ledger::Ledger;
 use bytes::Bytes;
 use quorate_core::{Duration, NodeId};
-use quorate_driver::{Caller, MessageError, Topic};
+use quorate_driver::{Lease, MessageError, Topic};
 use std::rc::Rc;
 
 const TOPIC: &str = "echo";
@@ -32,7 +32,7 @@ impl Lanes {
 }
 
 /// Returns the number of a message, and its lane.
-fn read_header(payload: &[u8]) -> (u64, Option<u64>) {
+pub(super) fn read_header(payload: &[u8]) -> (u64, Option<u64>) {
     let header = u128::from_le_bytes(payload.first_chunk().copied().unwrap_or_default());
     (
         header as u64,
@@ -86,26 +86,14 @@ impl User {
         let topic = self.topic().concurrency(self.random.choose(&[1, 4, 256]));
         self.keep_running(|user| {
             let (program, env, node) = (Rc::clone(&user.program), user.env.clone(), user.cluster.id());
-            topic.serve(move |payload: Bytes, caller: Caller| {
+            topic.serve(move |payload: Bytes, _| {
                 let (number, lane) = read_header(&payload);
                 let (has_chaos, env) = (env.true_time() < program.until, env.clone());
-                let report = {
-                    let env = env.clone();
-                    move |result: Result<(), String>| result.unwrap_or_else(|message| env.fail(message))
-                };
-                report(program.ledger.on_handled(number, lane, node));
+                let handled = program.ledger.on_handled(number, lane, node);
+                handled.unwrap_or_else(|message| env.fail(message));
                 async move {
                     if has_chaos && number % 8 == 0 {
                         env.sleep(Duration::from_millis(env.random() % 1_000)).await;
-                    }
-                    if lane.is_none() {
-                        let shared = *caller.state::<u64>().await?;
-                        let token = caller.lease.and_then(|lease| lease.check().ok());
-                        report(check!(
-                            HandlerRunsUnderLease,
-                            token == Some(shared),
-                            "a handler has the token {token:?}, and the state of {shared}"
-                        ));
                     }
                     match has_chaos && number % 16 == 1 {
                         true => Err("on purpose".into()),
@@ -117,8 +105,40 @@ impl User {
         .await;
     }
 
+    /// Takes the requests for a leader or a shard, and never returns. During the chaos, some fail or take long.
+    pub(super) fn serve_inbox(&self, lease: &Lease) -> impl Future<Output = ()> + use<> {
+        let (program, env, node) = (Rc::clone(&self.program), self.env.clone(), self.cluster.id());
+        let mut inbox = self.topic().inbox(lease);
+        async move {
+            while let Some((payload, reply)) = inbox.next().await {
+                let (number, _) = read_header(&payload);
+                let lease = inbox.lease();
+                check!(
+                    InboxEndsWithWork,
+                    !lease.should_finish(),
+                    "{lease:?} gets a request after its end"
+                )
+                .and_then(|()| program.ledger.on_handled(number, None, node))
+                .unwrap_or_else(|message| env.fail(message));
+                let has_chaos = env.true_time() < program.until;
+                if has_chaos && number % 8 == 0 {
+                    env.sleep(Duration::from_millis(env.random() % 1_000)).await;
+                }
+                if !has_chaos || number % 16 != 1 {
+                    reply.send(payload);
+                }
+            }
+            std::future::pending().await
+        }
+    }
+
     /// Checks the result of a call for one node, or with `None` for any node. A message has no reply.
-    fn on_result(&self, payload: &Bytes, at: Option<NodeId>, result: Result<Option<Bytes>, MessageError>) {
+    pub(super) fn on_result(
+        &self,
+        payload: &Bytes,
+        at: Option<NodeId>,
+        result: Result<Option<Bytes>, MessageError>,
+    ) {
         let ((number, _), ledger) = (read_header(payload), &self.program.ledger);
         self.report(match result {
             Ok(Some(reply)) => check!(

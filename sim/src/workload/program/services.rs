@@ -1,4 +1,4 @@
-//! The loops that run beside the random operations: shards, and a job with a schedule.
+//! The loops that run beside the random operations: shards, entities, and a job with a schedule.
 
 use super::User;
 use super::ledger::Share;
@@ -10,13 +10,12 @@ use quorate_driver::{Lease, WorkError};
 use std::rc::Rc;
 
 pub(super) const NAMED: &str = "tenants";
-pub(super) const NUMBERED: &str = "parts";
 pub(super) const SCHEDULED: &str = "scheduled";
 
 /// The settings on which all processes agree.
 #[derive(Debug)]
 pub(super) struct Plan {
-    /// The number of shards with names, and of shards with numbers.
+    /// The number of shards with names, and of shards for entities.
     pub(super) named: usize,
     pub(super) numbered: usize,
     pub(super) period: Duration,
@@ -45,10 +44,9 @@ impl Plan {
         (0..self.named).map(|number| format!("t{number}"))
     }
 
-    /// Returns the keys of the locks of all shards.
+    /// Returns the keys of the locks of the named shards.
     pub(super) fn shard_keys(&self) -> impl Iterator<Item = String> + use<> {
-        let named = self.names().map(|name| format!("{NAMED}/{name}"));
-        named.chain((0..self.numbered).map(|number| format!("{NUMBERED}/{number}")))
+        self.names().map(|name| format!("{NAMED}/{name}"))
     }
 
     pub(super) fn job_key(&self, number: u64) -> String {
@@ -91,14 +89,17 @@ impl User {
     }
 
     /// Returns the work of a shard. During the chaos, it sometimes returns by itself.
-    fn shard_work<S>(&self) -> impl Fn(S, Lease) -> std::pin::Pin<Box<dyn Future<Output = ()>>> + use<S> {
-        let (program, env) = (Rc::clone(&self.program), self.env.clone());
+    fn shard_work(&self) -> impl Fn(String, Lease) -> std::pin::Pin<Box<dyn Future<Output = ()>>> + use<> {
+        let user = self.fork();
         move |_, lease| {
+            let Self { program, env, .. } = &user;
             let mut time = Duration::from_millis(env.random() % 400_000);
             if env.true_time() + time >= program.until {
                 time = Duration::MAX;
             }
-            Box::pin(Rc::clone(&program.ledger).work(env.clone(), lease, Share::EXCLUSIVE, time))
+            let requests = user.serve_inbox(&lease);
+            let work = Rc::clone(&program.ledger).work(env.clone(), lease, Share::EXCLUSIVE, time);
+            Box::pin(first_of(work, requests))
         }
     }
 
@@ -110,7 +111,6 @@ impl User {
                 .clone()
                 .ttl(ttl)
                 .finish_within(Duration::from_millis(finish));
-            let numbered = user.numbered.clone();
             // For a while, this replica has only some of the names.
             let plan = &user.program.plan;
             let some: Vec<_> = plan.names().filter(|_| !user.random.one_in(4)).collect();
@@ -125,7 +125,7 @@ impl User {
                 changing.set_names(all)?;
                 std::future::pending().await
             };
-            let loops = first_of(named.run(user.shard_work()), numbered.run(user.shard_work()));
+            let loops = first_of(named.run(user.shard_work()), user.run_entities());
             first_of(loops, change_names)
         };
         self.keep_running(start).await;
@@ -172,7 +172,7 @@ impl User {
 }
 
 /// Runs two futures until one of them is done.
-async fn first_of<T>(first: impl Future<Output = T>, second: impl Future<Output = T>) -> T {
+pub(super) async fn first_of<T>(first: impl Future<Output = T>, second: impl Future<Output = T>) -> T {
     let (mut first, mut second) = (std::pin::pin!(first), std::pin::pin!(second));
     std::future::poll_fn(|cx| match first.as_mut().poll(cx) {
         std::task::Poll::Pending => second.as_mut().poll(cx),

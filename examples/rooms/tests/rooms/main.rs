@@ -1,23 +1,26 @@
-//! Runs `web_service` with the commands, environments, probes and signals from the files in `deploy/`.
+//! Runs `rooms` with the commands, environments, probes and signals from the files in `deploy/`. These tests need
+//! Postgres: `.ci/witnesses cargo test -p rooms`.
 #![cfg(unix)]
 
-#[path = "../../tests/programs.rs"]
+mod fence;
+#[path = "../../../tests/programs.rs"]
 mod programs;
 
-use programs::{LIMIT, mask, wait};
+use programs::{LIMIT, wait};
 use rustix::process::{Pid, Signal, kill_process};
 use saphyr::{LoadableYamlNode, Yaml};
+use sqlx::{Connection, PgConnection};
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdout, Command, Stdio};
-use std::thread::{sleep, spawn};
+use std::process::{Child, Command, Stdio};
+use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 use std::{env, fs, process};
 
-const KUBERNETES: &str = include_str!("../../../deploy/kubernetes.yaml");
-const SYSTEMD: &str = include_str!("../../../deploy/web_service.service");
+const KUBERNETES: &str = include_str!("../../../../deploy/kubernetes.yaml");
+const SYSTEMD: &str = include_str!("../../../../deploy/rooms.service");
 
 /// How to run a replica.
 struct Deployment {
@@ -40,7 +43,7 @@ fn kubernetes() -> Deployment {
         });
         found.unwrap_or_else(|| panic!("no {kind} {name}"))
     };
-    let set = &find("StatefulSet", "web-service")["spec"];
+    let set = &find("StatefulSet", "rooms")["spec"];
     let pod = &set["template"]["spec"];
     let container = &pod["containers"][0];
     let env = container["env"].as_vec().unwrap().iter().map(|variable| {
@@ -59,6 +62,7 @@ fn kubernetes() -> Deployment {
     assert_eq!(env["QUORATE_BIND"], format!("[::]:{port}"));
     let pods: Vec<_> = (0..set["replicas"].as_integer().unwrap()).map(name).collect();
     assert_eq!(env["QUORATE_VOTERS"], pods.join(","));
+    assert!(env.contains_key("DATABASE_URL"));
     assert_eq!(set["podManagementPolicy"].as_str(), Some("Parallel"));
 
     Deployment {
@@ -74,7 +78,7 @@ fn kubernetes() -> Deployment {
 
 /// Returns the name of a pod of the StatefulSet.
 fn name(index: i64) -> String {
-    format!("web-service-{index}")
+    format!("rooms-{index}")
 }
 
 fn text(value: &Yaml<'_>) -> String {
@@ -105,15 +109,20 @@ fn systemd() -> Deployment {
 /// A replica that runs on this machine. It is killed when this value is dropped.
 struct Replica {
     child: Child,
-    output: BufReader<ChildStdout>,
     http: String,
     node: String,
 }
 
 impl Replica {
-    /// Starts a replica. Only its addresses, `max_ttl` and the directory of its key differ from the deployment.
-    fn start(deployment: &Deployment, index: i64, secrets: &Path, seed: Option<&str>) -> Self {
-        let program = Path::new(env!("CARGO_BIN_EXE_web_service"));
+    /// Starts a replica. Only its addresses, its database, `max_ttl` and the directory of its key differ from the deployment.
+    fn start(
+        deployment: &Deployment,
+        index: i64,
+        secrets: &Path,
+        database: &str,
+        seed: Option<&str>,
+    ) -> Self {
+        let program = Path::new(env!("CARGO_BIN_EXE_rooms"));
         assert_eq!(Path::new(&deployment.command).file_name(), program.file_name());
         let mut command = Command::new(program);
         command.envs(&deployment.env);
@@ -121,6 +130,7 @@ impl Replica {
         command.env("QUORATE_NAME", name(index));
         // A new cluster waits this long before it grants locks.
         command.env("QUORATE_MAX_TTL", "10s");
+        command.env("DATABASE_URL", database);
         let key = &deployment.env["QUORATE_KEY_FILE"];
         let key = key
             .strip_prefix(&deployment.secrets)
@@ -135,7 +145,8 @@ impl Replica {
             Some(seed) => command.env("QUORATE_SEEDS", seed),
             None => command.env_remove("QUORATE_SEEDS"),
         };
-        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        let log = fs::File::create(secrets.join(format!("{index}.log"))).unwrap();
+        let mut child = command.stdout(Stdio::piped()).stderr(log).spawn().unwrap();
         let mut output = BufReader::new(child.stdout.take().unwrap());
         let mut line = String::new();
         output.read_line(&mut line).unwrap();
@@ -148,7 +159,6 @@ impl Replica {
             http: http.into(),
             node: node.into(),
             child,
-            output,
         }
     }
 }
@@ -161,13 +171,13 @@ impl Drop for Replica {
     }
 }
 
-/// Sends a request, and returns the open connection.
+/// Sends a request with the body `hi`, and returns the open connection.
 fn send(http: &str, request: &str) -> TcpStream {
     let mut stream = TcpStream::connect(http).unwrap();
     stream.set_read_timeout(Some(LIMIT)).unwrap();
     write!(
         stream,
-        "{request} HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\n\r\n"
+        "{request} HTTP/1.1\r\nHost: {http}\r\nConnection: close\r\nContent-Length: 2\r\n\r\nhi"
     )
     .unwrap();
     stream
@@ -193,59 +203,83 @@ fn until_ok(http: &str, request: &str) -> String {
     }
 }
 
-/// Starts three replicas, and stops one while it has an open request and an open stream.
-fn start_and_stop(deployment: &Deployment) {
-    let secrets = Secrets::new();
-    let mut first = Replica::start(deployment, 0, &secrets.0, None);
+/// Returns the number of visits after a visit of a room.
+fn visit(http: &str, room: usize) -> usize {
+    let response = read(send(http, &format!("POST /rooms/{room}/visits")));
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+    response.lines().last().unwrap().parse().unwrap()
+}
+
+/// Starts three replicas, and stops one while it has unsaved rooms under load, and an open stream.
+async fn start_and_stop(deployment: &Deployment, database: &str) {
+    const ROOMS: usize = 30;
+    let (secrets, database) = (Secrets::new(), fence::new_database(database).await);
+    let start = |index, seed| Replica::start(deployment, index, &secrets.0, &database, seed);
+    let mut first = start(0, None);
     // One of three replicas has no quorum, but it is ready.
     until_ok(&first.http, &format!("GET {}", deployment.ready));
-    let others = [1, 2].map(|index| Replica::start(deployment, index, &secrets.0, Some(&first.node)));
+    let seed = first.node.clone();
+    let mut others = [1, 2].map(|index| start(index, Some(&seed)));
     for replica in others.iter().chain([&first]) {
         until_ok(&replica.http, &format!("GET {}", deployment.live));
         until_ok(&replica.http, &format!("GET {}", deployment.ready));
     }
-    // A new group may have to wait before it grants locks.
-    until_ok(&first.http, "POST /orders/1");
+    // A new cluster has to wait before it grants locks.
+    until_ok(&first.http, "POST /rooms/lobby/messages");
 
-    let granted = |http| {
-        let metrics = until_ok(http, "GET /metrics");
-        let counter = metrics
-            .lines()
-            .find(|line| line.starts_with("quorate_locks_granted_total "));
-        counter.unwrap().to_owned()
+    let mut stream = BufReader::new(send(&first.http, "GET /updates"))
+        .lines()
+        .map(Result::unwrap);
+    assert_eq!(stream.next().unwrap(), "HTTP/1.1 200 OK");
+    until_ok(&others[0].http, "POST /rooms/news/messages");
+    assert!(stream.any(|line| line == r#""news" 1 "hi""#));
+
+    let mut rounds = 0;
+    let mut visit_all = || {
+        rounds += 1;
+        (0..ROOMS).for_each(|room| assert_eq!(visit(&others[0].http, room), rounds));
     };
-    let before = granted(&first.http);
-    let stream = send(&first.http, "GET /events");
-    let observer = send(&others[0].http, "GET /events");
-    let http = first.http.clone();
-    let order = spawn(move || read(send(&http, "POST /orders/2")));
-    while granted(&first.http) == before && !order.is_finished() {
-        sleep(Duration::from_millis(10));
+    // The replica owns the room `lobby` or `news` at most, so a further instance has unsaved visits.
+    let is_owner = |metrics: String| {
+        let count = metrics
+            .lines()
+            .find_map(|line| line.strip_prefix("quorate_entities_running "));
+        count.unwrap().parse::<usize>().unwrap() > 2
+    };
+    let began = Instant::now();
+    while !is_owner(until_ok(&first.http, "GET /metrics")) {
+        assert!(began.elapsed() < LIMIT, "the first replica gets no rooms");
+        visit_all();
     }
-    let pid = Pid::from_child(&first.child);
-    kill_process(pid, deployment.stop).unwrap();
+    scope(|scope| {
+        let stopped = scope.spawn(|| stop(&mut first, deployment));
+        while !stopped.is_finished() {
+            visit_all();
+        }
+    });
+    visit_all();
+    assert!(stream.any(|line| line == "0"), "the stream ends properly");
 
-    let order = order.join().unwrap();
-    assert!(order.starts_with("HTTP/1.1 200"), "{order}");
-    assert!(
-        mask(&order).contains("order  is processed, with token "),
-        "{order}"
+    scope(|scope| {
+        for replica in &mut others {
+            scope.spawn(|| stop(replica, deployment));
+        }
+    });
+    let mut connection = PgConnection::connect(&database).await.unwrap();
+    let saved = sqlx::query_scalar::<_, i64>("select sum(visits)::bigint from rooms");
+    assert_eq!(
+        saved.fetch_one(&mut connection).await.unwrap(),
+        (rounds * ROOMS) as i64
     );
-    assert!(read(stream).ends_with("0\r\n\r\n"), "the stream ends properly");
-    wait(&mut first.child);
-    assert!(first.child.wait().unwrap().success());
-    let mut rest = String::new();
-    first.output.read_to_string(&mut rest).unwrap();
-    assert_eq!(rest, "stops\nhas left the cluster\n");
-    let mut events = BufReader::new(observer).lines();
-    let left = events.find_map(|line| line.ok().filter(|line| line.starts_with("MemberLeft")));
-    assert!(left.unwrap().contains("reason: Left"));
-    for replica in &others {
-        until_ok(&replica.http, &format!("GET {}", deployment.ready));
-    }
 }
 
-/// A temporary directory with a key.
+fn stop(replica: &mut Replica, deployment: &Deployment) {
+    kill_process(Pid::from_child(&replica.child), deployment.stop).unwrap();
+    wait(&mut replica.child);
+    assert!(replica.child.wait().unwrap().success());
+}
+
+/// A temporary directory with a key, and with the logs of the replicas.
 struct Secrets(PathBuf);
 
 impl Secrets {
@@ -263,16 +297,24 @@ impl Secrets {
 
 impl Drop for Secrets {
     fn drop(&mut self) {
+        if std::thread::panicking() {
+            for index in 0..3 {
+                eprintln!(
+                    "{}",
+                    fs::read_to_string(self.0.join(format!("{index}.log"))).unwrap_or_default()
+                );
+            }
+        }
         let _ = fs::remove_dir_all(&self.0);
     }
 }
 
-#[test]
-fn web_service_starts_and_stops_in_kubernetes() {
-    start_and_stop(&kubernetes());
+#[tokio::test]
+async fn stop_loses_no_visit_in_kubernetes() {
+    start_and_stop(&kubernetes(), "kubernetes").await;
 }
 
-#[test]
-fn web_service_starts_and_stops_under_systemd() {
-    start_and_stop(&systemd());
+#[tokio::test]
+async fn stop_loses_no_visit_under_systemd() {
+    start_and_stop(&systemd(), "systemd").await;
 }

@@ -1,0 +1,244 @@
+//! Entities: state that lives in the memory of one replica, with requests that find it.
+//!
+//! Keys are hashed to numbered shards. The work of each shard passes its requests to one instance for each key, so an
+//! entity needs no lock of its own.
+
+mod owner;
+mod table;
+
+use super::inbox::{Inbox, SAVE_WITHIN};
+use super::{HandlerError, Shards, Topic};
+use crate::error::{MessageError, ShardError, WorkError};
+use alloc::format;
+use alloc::string::String;
+use core::fmt;
+use core::pin::pin;
+use futures_util::future::select;
+pub(crate) use owner::AllEntities;
+use owner::Owner;
+use quorate_core::Duration;
+use table::Limits;
+
+/// Default for [`Entities::shards`]. It is the same in all versions, because a change needs a stop of all replicas.
+const SHARDS: usize = 128;
+/// Maximum length of a key, in bytes.
+const MAX_KEY: usize = 255;
+/// Maximum length of the name of the topic, in bytes. It leaves room for the rest of the keys of the locks.
+const MAX_NAME: usize = 191;
+
+impl<Q, R> Topic<Q, R> {
+    /// Returns the entities that get the requests of this topic, whose name has at most 191 bytes. Each request has the
+    /// [time limit](Topic::timeout) of this topic.
+    pub fn entities(self) -> Entities<Q, R> {
+        Entities {
+            shards: Shards::of_entities(&self, SHARDS),
+            topic: self,
+            ttl: None,
+            limits: Limits {
+                idle_after: Duration::from_secs(120),
+                save_within: SAVE_WITHIN,
+                max_instances: 100_000,
+            },
+        }
+    }
+}
+
+/// One owner for each key, such as a room, a document or an account.
+///
+/// An *entity* is the state of one key. Its *instance* is one call of an async function on one replica. That function
+/// loads the state, takes requests from its [`Inbox`], and saves. A request from any replica finds the instance, or
+/// begins one.
+///
+/// Keep this value and clone it, because the clones remember which replica owns which keys. It is a
+/// [handle](crate::Cluster) that keeps the node running.
+///
+/// ```no_run
+/// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn load(name: &str, token: u64) -> std::io::Result<i64> { Ok(0) }
+/// # async fn save(name: &str, token: u64, value: i64) -> std::io::Result<()> { Ok(()) }
+/// let counters = cluster.topic::<i64, i64>("counters").entities();
+///
+/// // On each replica that may own counters:
+/// let owner = counters.clone().run(|name, mut inbox| async move {
+///     let token = inbox.lease().token();
+///     let mut value = load(&name, token).await?;
+///     while let Some((amount, reply)) = inbox.next().await {
+///         value += amount;
+///         save(&name, token, value).await?;
+///         reply.send(value);
+///     }
+///     Ok(())
+/// });
+/// # fn spawn(_: impl Future + Send + 'static) {}
+/// spawn(owner);
+///
+/// // On any replica:
+/// let value = counters.request("visits", &1).await?;
+/// # Ok(())
+/// # }
+/// ```
+///
+/// # Promises
+/// - **A key has at most one instance** in the cluster, under the conditions for locks. The next instance begins only
+///   after the function of the last one has returned or was dropped.
+/// - **The inbox ends** when the instance has been [idle](Self::idle_after), when it has to
+///   [make room](Self::max_instances), when its shard moves, and at [`shutdown_within`](crate::Cluster::shutdown_within).
+///   The instance then has [time to save](Self::save_within), under a lease that is still renewed.
+/// - **A planned move loses nothing.** A request that no instance has taken goes to the next instance. A request never
+///   runs twice.
+/// - **An unplanned end is logged and counted.** The function is dropped if the lease is lost, if its time to save ends,
+///   and at [`shutdown`](crate::Cluster::shutdown). After a crash, the keys of a replica pause for the [ttl](Self::ttl).
+/// - **An error or a panic ends one instance.** The requests that it has taken and not answered fail with
+///   [`MessageError::Dropped`], and the others go to a new instance. If it has taken no request, those that wait fail with
+///   [`MessageError::StartFailed`]. An error skips a save after the loop, so send a refusal such as "no funds" as a reply.
+///
+/// # Fencing
+/// The [token](crate::Lease::token) rises from owner to owner. But two instances of a key on one owner have the same
+/// token, so the token does not stop a save that a dropped instance has left on its way. Let the load raise a version in
+/// the row together with the token, and let each save name that version. `examples/rooms` in the repository does so.
+///
+/// # Limits
+/// An instance may call the entities of another topic. A call to its own topic, or in a cycle of topics, can wait until
+/// its time limit. Requests that are open at the same time have no order.
+#[must_use = "entities do nothing until `run` or `request` is awaited"]
+pub struct Entities<Q, R> {
+    topic: Topic<Q, R>,
+    shards: Shards,
+    ttl: Option<Duration>,
+    limits: Limits,
+}
+
+impl<Q, R> Entities<Q, R> {
+    /// Sets the number of shards to which the keys are hashed, from 1 to 10,000. Default 128. The replicas divide these
+    /// shards as [`Shards`] describes, with the locks `entities:TOPIC/0` and so on.
+    ///
+    /// All replicas and all callers need the same number. To change it, stop all replicas.
+    pub fn shards(mut self, count: usize) -> Self {
+        self.shards = Shards::of_entities(&self.topic, count);
+        self
+    }
+
+    /// Sets the length of the leases, as [`LockBuilder::ttl`](crate::LockBuilder::ttl) does. If a replica dies, its keys
+    /// pause this long.
+    pub const fn ttl(mut self, ttl: Duration) -> Self {
+        self.ttl = Some(ttl);
+        self
+    }
+
+    /// Sets the time after which the inbox of an idle instance ends. Default 2 minutes. An instance is idle while it
+    /// waits for a request, and has no open [`Reply`](crate::Reply).
+    pub const fn idle_after(mut self, time: Duration) -> Self {
+        self.limits.idle_after = time;
+        self
+    }
+
+    /// Sets how long an instance may go on after its inbox has ended. Then its function is dropped. Default 10 s. The
+    /// limit of [`shutdown_within`](crate::Cluster::shutdown_within) applies too.
+    ///
+    /// A replica ends the instances of four shards at a time, because all saves share the application's connections to
+    /// its database. The other shards serve until their turn. At a shutdown, they stop waiting for their turn when both
+    /// half of the limit and less than this time remain.
+    pub const fn save_within(mut self, limit: Duration) -> Self {
+        self.limits.save_within = limit;
+        self
+    }
+
+    /// Sets the maximum number of instances on this replica. Default 100,000; 0 counts as 1.
+    ///
+    /// At the limit, a new key ends the instance that has been idle longest, and begins when that instance has saved. If
+    /// no instance is idle, the request fails with [`MessageError::Full`].
+    pub fn max_instances(mut self, count: usize) -> Self {
+        self.limits.max_instances = count.max(1);
+        self
+    }
+
+    /// Takes part in the division of the keys, and calls `function` with the key and the inbox of each new instance.
+    /// Returns `Ok` when the node shuts down and all instances have ended, as all [loops](WorkError#loops) do.
+    ///
+    /// All instances run in the task of this future. So they may borrow, and must not block.
+    ///
+    /// # Errors
+    /// [`WorkError::Invalid`] if the name of the topic is out of range, and the errors of [`Shards::run`].
+    ///
+    /// # Cancel safety
+    /// Dropping the future drops all instances without a save, and then passes their keys to the other replicas.
+    pub async fn run<F>(self, function: impl Fn(String, Inbox<Q, R>) -> F) -> Result<(), WorkError>
+    where
+        F: Future<Output = Result<(), HandlerError>>,
+    {
+        self.check_name().map_err(WorkError::Invalid)?;
+        // Each instance has its own limit, which begins with the turn of its shard.
+        let mut shards = self.shards.finish_within(Duration::MAX);
+        if let Some(ttl) = self.ttl {
+            shards = shards.ttl(ttl);
+        }
+        let owner = &Owner::new(self.topic, shards.checked_count()?, self.limits, function);
+        let work = pin!(shards.run(move |shard, lease| owner.run_shard(shard, lease)));
+        select(work, pin!(owner.keep_time())).await.factor_first().0
+    }
+
+    /// Sends a request to the instance of a key, and returns its reply. The key has 1 to 255 bytes. This node does not
+    /// have to [run](Self::run) entities itself.
+    ///
+    /// While the key moves or has no owner, the request waits, within the time limit of the topic. It runs at most once.
+    ///
+    /// # Errors
+    /// [`ShardError::may_have_run`] shows whether it is safe to send the request again. These causes have not run:
+    /// - [`MessageError::Invalid`] for a key or a size that is out of range, and [`MessageError::BadRequest`] for a value
+    ///   that cannot be written or read.
+    /// - [`MessageError::Lookup`], for example if the replicas have another number of shards.
+    /// - [`MessageError::NoHolder`] if no replica has owned the key within the time limit.
+    /// - [`MessageError::StartFailed`] and [`MessageError::Full`].
+    ///
+    /// # Cancel safety
+    /// The same as for [`Topic::request`].
+    ///
+    /// # Limits
+    /// A key has at most 52 of the 256 open requests that a topic has for one replica. Its further requests wait on this
+    /// node and delay no other key. They fail with [`MessageError::Full`] after the time limit.
+    pub fn request<'a>(
+        &'a self,
+        key: &str,
+        request: &Q,
+    ) -> impl Future<Output = Result<R, ShardError>> + use<'a, Q, R> {
+        let checked = self
+            .check_name()
+            .and_then(|()| check_length("the key of the entity", key.len(), MAX_KEY));
+        let checked = checked.map_err(MessageError::Invalid);
+        self.shards
+            .request_entity(key, &self.topic, checked.map(|()| request))
+    }
+
+    fn check_name(&self) -> Result<(), String> {
+        check_length(
+            "the name of a topic with entities",
+            self.topic.name().len(),
+            MAX_NAME,
+        )
+    }
+}
+
+fn check_length(subject: &str, len: usize, max: usize) -> Result<(), String> {
+    match (1..=max).contains(&len) {
+        true => Ok(()),
+        false => Err(format!("{subject} has {len} bytes; allowed: 1 to {max}")),
+    }
+}
+
+impl<Q, R> Clone for Entities<Q, R> {
+    fn clone(&self) -> Self {
+        Self {
+            topic: self.topic.clone(),
+            shards: self.shards.clone(),
+            ..*self
+        }
+    }
+}
+
+impl<Q, R> fmt::Debug for Entities<Q, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Entities")
+            .field("topic", &self.topic)
+            .finish_non_exhaustive()
+    }
+}

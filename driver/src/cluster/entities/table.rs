@@ -1,0 +1,280 @@
+//! The instances of one set of entities on this replica. The table decides which instance gets a request, and when an
+//! instance has to end. It reads no clock, and runs no instance.
+
+use crate::cluster::inbox::InboxQueue;
+use alloc::collections::BTreeMap;
+use alloc::sync::Arc;
+use alloc::vec::Vec;
+use futures_util::future::AbortHandle;
+use quorate_core::{Duration, Instant};
+
+/// The settings for instances.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Limits {
+    pub(super) idle_after: Duration,
+    pub(super) save_within: Duration,
+    pub(super) max_instances: usize,
+}
+
+/// Why an instance has ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum End {
+    Idle,
+    /// It was idle, and another key needed its place.
+    Evicted,
+    /// Its shard has moved, or the replica has stopped.
+    Moved,
+    /// Its function has returned before its inbox ended.
+    Returned,
+    Failed,
+    /// Its function was dropped before it had returned.
+    Dropped,
+}
+
+/// A place in one of the two lists of the table: an instant, and a number that orders equal instants.
+type Place = (Instant, u64);
+
+/// The shard and the key of an instance.
+type Id = (usize, Arc<str>);
+
+/// One instance. The requests that it has taken fail when this value is dropped.
+#[derive(Debug)]
+pub(super) struct Instance {
+    queue: Arc<InboxQueue>,
+    abort: AbortHandle,
+    place: Place,
+    /// Why it has to end. `None` while it serves.
+    end: Option<End>,
+}
+
+impl Instance {
+    pub(super) fn queue(&self) -> &InboxQueue {
+        &self.queue
+    }
+
+    pub(super) const fn end(&self) -> Option<End> {
+        self.end
+    }
+}
+
+impl Drop for Instance {
+    fn drop(&mut self) {
+        self.queue.end();
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Table {
+    limits: Limits,
+    /// The instances of each shard, by key.
+    shards: Vec<BTreeMap<Arc<str>, Instance>>,
+    /// The instances that serve, each at a time before which it was not idle. A request does not update this list. An
+    /// instance gets its true place when it has reached the front.
+    serving: BTreeMap<Place, Id>,
+    /// The instances that have to end, each at the end of its time to save.
+    ending: BTreeMap<Place, Id>,
+    last_number: u64,
+}
+
+impl Table {
+    pub(super) fn new(shards: usize, limits: Limits) -> Self {
+        Self {
+            limits,
+            shards: (0..shards).map(|_| BTreeMap::new()).collect(),
+            serving: BTreeMap::new(),
+            ending: BTreeMap::new(),
+            last_number: 0,
+        }
+    }
+
+    pub(super) fn get(&self, shard: usize, key: &str) -> Option<&Instance> {
+        self.shards[shard].get(key)
+    }
+
+    pub(super) fn count(&self, shard: usize) -> usize {
+        self.shards[shard].len()
+    }
+
+    /// Returns whether a new instance may be added. At the limit, the instance that has been idle longest has to end.
+    pub(super) fn make_room(&mut self, now: Instant) -> bool {
+        if self.serving.len() >= self.limits.max_instances
+            && let Some(id) = self.find_idle(now, Duration::ZERO)
+        {
+            self.stop(now, id, End::Evicted);
+        }
+        self.serving.len() < self.limits.max_instances
+    }
+
+    pub(super) fn add(&mut self, now: Instant, (shard, key): Id, queue: Arc<InboxQueue>, abort: AbortHandle) {
+        let place = self.place_at(now);
+        self.serving.insert(place, (shard, Arc::clone(&key)));
+        let instance = Instance {
+            queue,
+            abort,
+            place,
+            end: None,
+        };
+        let earlier = self.shards[shard].insert(key, instance);
+        debug_assert!(earlier.is_none(), "a key has one instance");
+    }
+
+    /// Removes an instance whose function has ended.
+    pub(super) fn remove(&mut self, shard: usize, key: &str) -> Option<Instance> {
+        let instance = self.shards[shard].remove(key)?;
+        self.serving.remove(&instance.place);
+        self.ending.remove(&instance.place);
+        Some(instance)
+    }
+
+    /// Removes all instances of a shard, after their functions were dropped.
+    pub(super) fn clear(&mut self, shard: usize) {
+        for key in self.keys(shard) {
+            self.remove(shard, &key);
+        }
+    }
+
+    /// Tells all instances of a shard to end, and sends their waiting requests back to the callers.
+    pub(super) fn stop_shard(&mut self, now: Instant, shard: usize) {
+        for key in self.keys(shard) {
+            self.stop(now, (shard, key), End::Moved);
+        }
+        for instance in self.shards[shard].values() {
+            instance.queue.close();
+        }
+    }
+
+    /// Tells idle instances to end, and drops the instances whose time to save has ended. Returns when the next call is
+    /// due, whatever happens until then.
+    pub(super) fn handle_timeout(&mut self, now: Instant) -> Instant {
+        let Limits {
+            idle_after,
+            save_within,
+            ..
+        } = self.limits;
+        while let Some(id) = self.find_idle(now, idle_after) {
+            self.stop(now, id, End::Idle);
+        }
+        while let Some(first) = self.ending.first_entry().filter(|first| first.key().0 <= now) {
+            let (shard, key) = first.remove();
+            self.shards[shard][&key].abort.abort();
+        }
+        let first = |list: &BTreeMap<Place, Id>| list.first_key_value().map(|(place, _)| place.0);
+        let next_idle = first(&self.serving).unwrap_or(now) + idle_after;
+        next_idle.min(first(&self.ending).unwrap_or(now + save_within))
+    }
+
+    fn keys(&self, shard: usize) -> Vec<Arc<str>> {
+        self.shards[shard].keys().cloned().collect()
+    }
+
+    const fn place_at(&mut self, time: Instant) -> Place {
+        self.last_number += 1;
+        (time, self.last_number)
+    }
+
+    /// Returns the instance that has been idle longest, if it has been idle for `time`.
+    fn find_idle(&mut self, now: Instant, time: Duration) -> Option<Id> {
+        // An idle instance moves at most once before it is found. Busy instances move without end.
+        for _ in 0..2 * self.serving.len() {
+            let first = self
+                .serving
+                .first_entry()
+                .filter(|first| first.key().0 + time <= now)?;
+            let (shard, key) = first.get();
+            let idle_since = self.shards[*shard][key].queue.idle_since(now);
+            if idle_since.is_some_and(|since| since.min(now) <= first.key().0) {
+                return Some(first.get().clone());
+            }
+            let (shard, key) = first.remove();
+            let place = self.place_at(idle_since.map_or(now, |since| since.min(now)));
+            self.shards[shard].get_mut(&key)?.place = place;
+            self.serving.insert(place, (shard, key));
+        }
+        None
+    }
+
+    /// Ends the inbox of an instance, and begins its time to save.
+    fn stop(&mut self, now: Instant, id: Id, end: End) {
+        let place = self.place_at(now + self.limits.save_within);
+        let instance = self.shards[id.0].get_mut(&id.1);
+        let Some(instance) = instance.filter(|instance| instance.end.is_none()) else {
+            return;
+        };
+        self.serving.remove(&instance.place);
+        instance.place = place;
+        instance.end = Some(end);
+        instance.queue.stop();
+        self.ending.insert(place, id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::inbox::AllInboxes;
+    use core::task::{Context, Waker};
+    use quorate_core::Config;
+
+    fn at(seconds: u64) -> Instant {
+        Instant::ZERO + Duration::from_secs(seconds)
+    }
+
+    /// Returns a table that is full with the instances `a`, `b` and `c`, which still load their state.
+    fn full_table() -> Table {
+        let limits = Limits {
+            idle_after: Duration::from_secs(100),
+            save_within: Duration::from_secs(10),
+            max_instances: 3,
+        };
+        let mut table = Table::new(1, limits);
+        for key in ["a", "b", "c"] {
+            assert!(table.make_room(at(0)));
+            let queue = AllInboxes::new(&Config::default()).add();
+            table.add(at(0), (0, key.into()), queue, AbortHandle::new_pair().0);
+        }
+        table
+    }
+
+    fn begin_to_wait(table: &Table, key: &str, now: Instant) {
+        let queue = table.get(0, key).unwrap().queue();
+        assert!(
+            queue
+                .poll_pop(&Context::from_waker(Waker::noop()), now)
+                .is_pending()
+        );
+    }
+
+    fn ends(table: &Table) -> [Option<End>; 3] {
+        ["a", "b", "c"].map(|key| table.get(0, key).unwrap().end())
+    }
+
+    #[test]
+    fn instance_that_is_idle_longest_makes_room() {
+        let mut table = full_table();
+        assert!(!table.make_room(at(0)));
+        begin_to_wait(&table, "c", at(1));
+        begin_to_wait(&table, "b", at(2));
+        assert!(table.make_room(at(2)));
+        assert_eq!(ends(&table), [None, None, Some(End::Evicted)]);
+    }
+
+    #[test]
+    fn idle_instance_ends_and_is_dropped_after_its_time_to_save() {
+        let mut table = full_table();
+        let is_dropped = |table: &Table| table.get(0, "b").unwrap().abort.is_aborted();
+        begin_to_wait(&table, "b", at(5));
+        assert_eq!(table.handle_timeout(at(100)), at(105));
+        assert_eq!(ends(&table), [None; 3]);
+        assert_eq!(table.handle_timeout(at(105)), at(115));
+        assert_eq!(ends(&table), [None, Some(End::Idle), None]);
+
+        // A move does not begin the time to save again.
+        table.stop_shard(at(114), 0);
+        assert_eq!(table.handle_timeout(at(114)), at(115));
+        assert!(!is_dropped(&table));
+        assert_eq!(table.handle_timeout(at(115)), at(124));
+        assert!(is_dropped(&table));
+        table.clear(0);
+        assert!(table.serving.is_empty() && table.ending.is_empty());
+    }
+}

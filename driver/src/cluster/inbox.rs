@@ -1,0 +1,237 @@
+//! The inbox, through which the holder of a lock takes its requests.
+
+mod queue;
+
+use super::topics::{Format, Topic};
+use super::{Lease, Shared};
+use crate::error::MessageError;
+use crate::log;
+use alloc::boxed::Box;
+use alloc::sync::Arc;
+use core::fmt;
+use core::future::poll_fn;
+use core::pin::Pin;
+use core::task::{Context, Poll, ready};
+use futures_core::Stream;
+pub(crate) use queue::AllInboxes;
+pub(super) use queue::{InboxQueue, Request};
+use quorate_core::{Duration, NodeId};
+
+/// Default for the time in which work with an inbox saves its state.
+pub(super) const SAVE_WITHIN: Duration = Duration::from_secs(10);
+/// An inbox yields after this many requests in a row, so that a busy inbox lets other futures run.
+const BATCH: u8 = 32;
+
+impl<Q, R> Topic<Q, R> {
+    /// Opens the inbox for the requests of this topic to a [shard](crate::Shards::request) or a
+    /// [leader](crate::Election::request). `lease` is the lease of the shard's work, or of the leadership. Requests wait
+    /// at their callers until the inbox is open, so open it after the state is loaded.
+    ///
+    /// Work can have one inbox for each topic. A second inbox for a topic ends the first. The inbox of any other lease
+    /// ends at once, and that is logged.
+    ///
+    /// When its shard moves, work with an inbox has 10 s to end, unless [`finish_within`](crate::Shards::finish_within) is
+    /// set. [`shutdown_within`](crate::Cluster::shutdown_within) also waits for a [`Leadership`](crate::Leadership) that
+    /// has opened an inbox, until that leadership is dropped.
+    ///
+    /// ```no_run
+    /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
+    /// # async fn load(token: u64) -> u64 { 0 }
+    /// # async fn save(token: u64, last: u64) {}
+    /// let ids = &cluster.topic::<(), u64>("next id");
+    /// let work = |lease: quorate_driver::Lease| async move {
+    ///     let mut last = load(lease.token()).await;
+    ///     let mut inbox = ids.inbox(&lease);
+    ///     while let Some(((), reply)) = inbox.next().await {
+    ///         last += 1;
+    ///         save(lease.token(), last).await;
+    ///         reply.send(last);
+    ///     }
+    /// };
+    /// cluster.elect("ids").lead(work).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn inbox(&self, lease: &Lease) -> Inbox<Q, R> {
+        let shared = lease.shared();
+        let queue = shared.inboxes.add();
+        if !shared.endpoints.add_inbox(lease, self.name(), &queue) {
+            queue.close();
+            if lease.is_held() {
+                log::inbox_unreachable(self.name(), lease);
+            }
+        }
+        let mut inbox = Inbox::new(self, queue, lease.clone());
+        let lease = lease.clone();
+        inbox.finish = Some(Box::pin(async move { lease.finish_requested().await }));
+        inbox
+    }
+}
+
+/// The requests of one topic for an [entity](crate::Entities), or for the work of a [shard or a leader](Topic::inbox).
+///
+/// The inbox is a stream of requests, each with its [`Reply`]. It ends when the work has to end, and no request reaches
+/// the work after that. So the state that the work saves after its loop is final. A request that was not taken from the
+/// inbox goes to the next holder, and its caller only waits.
+///
+/// `for_each_concurrent` of the crate `futures` serves requests side by side, and returns when all of them are done.
+///
+/// # Limits
+/// The requests in one inbox have up to eight times `window_bytes` (8 MiB), and those in all inboxes of a node 64 times
+/// `window_bytes`. Each request counts 256 bytes more than its value. Further requests fail with
+/// [`MessageError::Full`]. A request leaves the inbox when the time limit of its caller has passed.
+#[must_use = "requests wait until they are taken from the inbox"]
+pub struct Inbox<Q, R> {
+    queue: Arc<InboxQueue>,
+    lease: Lease,
+    requests: Format<Q>,
+    replies: Format<R>,
+    max_size: usize,
+    /// The number of requests since the inbox has last yielded.
+    in_a_row: u8,
+    /// Waits until the work has to finish. `None` for an entity, which serves until its shard has its turn.
+    finish: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
+}
+
+impl<Q, R> Inbox<Q, R> {
+    pub(super) fn new(topic: &Topic<Q, R>, queue: Arc<InboxQueue>, lease: Lease) -> Self {
+        let (requests, replies) = topic.formats();
+        Self {
+            queue,
+            lease,
+            requests,
+            replies,
+            max_size: topic.cluster().config().max_message_size,
+            in_a_row: 0,
+            finish: None,
+        }
+    }
+
+    /// Returns the lease under which the work runs. Its [token](Lease::token) fences the writes of the work.
+    pub const fn lease(&self) -> &Lease {
+        &self.lease
+    }
+
+    /// Waits for the next request. Returns `None` when the work has to end, or when the lock is no longer held.
+    ///
+    /// A request that cannot be read fails with [`MessageError::BadRequest`], and is skipped.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: dropping the future loses no request.
+    pub async fn next(&mut self) -> Option<(Q, Reply<R>)> {
+        poll_fn(|cx| Pin::new(&mut *self).poll_next(cx)).await
+    }
+
+    fn shared(&self) -> &Shared {
+        self.lease.shared()
+    }
+
+    fn must_end(&mut self, cx: &mut Context<'_>) -> bool {
+        let is_finishing = self
+            .finish
+            .as_mut()
+            .is_some_and(|finish| finish.as_mut().poll(cx).is_ready());
+        if is_finishing {
+            self.finish = None;
+        }
+        is_finishing || !self.lease.is_held()
+    }
+}
+
+impl<Q, R> Stream for Inbox<Q, R> {
+    type Item = (Q, Reply<R>);
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        if self.must_end(cx) {
+            self.queue.close();
+        }
+        while self.in_a_row < BATCH {
+            let taken = self.queue.poll_take(cx, self.shared().now());
+            self.in_a_row = if taken.is_ready() { self.in_a_row + 1 } else { 0 };
+            let Some(taken) = ready!(taken) else {
+                self.in_a_row = 0;
+                return Poll::Ready(None);
+            };
+            // The reply comes first, so that the request fails if the application's code for reading it panics.
+            let reply = Reply {
+                queue: Arc::clone(&self.queue),
+                lease: self.lease.clone(),
+                number: taken.number,
+                from: taken.from,
+                format: self.replies,
+                max_size: self.max_size,
+            };
+            match self.requests.read_request(taken.value) {
+                Ok(request) => return Poll::Ready(Some((request, reply))),
+                Err(error) => {
+                    self.shared().inboxes.count_refusal();
+                    self.queue.answer(taken.number, Err(error));
+                }
+            }
+        }
+        self.in_a_row = 0;
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+}
+
+impl<Q, R> Drop for Inbox<Q, R> {
+    fn drop(&mut self) {
+        // The requests of an entity wait for its next instance.
+        if self.finish.is_some() {
+            self.queue.close();
+        }
+    }
+}
+
+impl<Q, R> fmt::Debug for Inbox<Q, R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Inbox")
+            .field("lease", &self.lease)
+            .finish_non_exhaustive()
+    }
+}
+
+/// The way to answer one request from an [`Inbox`]. It can be kept, and passed to another task or thread.
+///
+/// If it is dropped, or if the work ends before it is sent, the caller gets [`MessageError::Dropped`].
+#[must_use = "the request fails if its reply is dropped"]
+pub struct Reply<R> {
+    queue: Arc<InboxQueue>,
+    lease: Lease,
+    number: u64,
+    from: NodeId,
+    format: Format<R>,
+    max_size: usize,
+}
+
+impl<R> Reply<R> {
+    /// Returns the node that has sent the request, which can be this node.
+    pub const fn sender(&self) -> NodeId {
+        self.from
+    }
+
+    /// Sends the reply, and does not wait. It sends nothing after the work or its lease has ended.
+    ///
+    /// If the value cannot be written, or is larger than `max_message_size`, the caller gets [`MessageError::BadReply`].
+    pub fn send(self, value: R) {
+        let reply = self.format.write_reply(&value, self.max_size);
+        if self.lease.is_held() {
+            self.queue.answer(self.number, reply);
+        }
+    }
+}
+
+impl<R> Drop for Reply<R> {
+    fn drop(&mut self) {
+        self.queue.answer(self.number, Err(MessageError::Dropped));
+    }
+}
+
+impl<R> fmt::Debug for Reply<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Reply")
+            .field("sender", &self.from)
+            .finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,65 @@
+//! The fence, on a real Postgres.
+
+#[allow(dead_code, reason = "the job is not tested here")]
+#[path = "../../src/database.rs"]
+mod database;
+
+use database::Database;
+use sqlx::{AssertSqlSafe, Connection, PgConnection};
+use std::time::Duration;
+
+/// Creates an empty database on the server of `.ci/witnesses`, and returns its URL.
+pub async fn new_database(name: &str) -> String {
+    let url = std::env::var("POSTGRES_URL").expect("run this test under .ci/witnesses");
+    let mut server = PgConnection::connect(&url).await.unwrap();
+    let create = sqlx::raw_sql(AssertSqlSafe(format!("create database {name}")));
+    create.execute(&mut server).await.unwrap();
+    url.replace("/postgres?row=test&", &format!("/{name}?"))
+}
+
+#[tokio::test]
+async fn save_of_dropped_instance_changes_nothing_when_it_lands_late() {
+    let url = new_database("late_save").await;
+    let db = Database::connect(&url).await.unwrap();
+    // The server delays the save of 13 visits before it touches the row, until this session ends.
+    let mut gate = PgConnection::connect(&url).await.unwrap();
+    let delay = "select pg_advisory_lock(2);
+        create function delay() returns trigger language plpgsql as $$ begin
+            if current_query() like 'update rooms set visits%' and pg_try_advisory_lock(3) then
+                perform pg_advisory_xact_lock(2);
+            end if;
+            return null;
+        end $$;
+        create trigger delay before update on rooms for each statement execute function delay()";
+    sqlx::raw_sql(delay).execute(&mut gate).await.unwrap();
+    let mut watcher = PgConnection::connect(&url).await.unwrap();
+    let mut count = async |query: &'static str, expected: i64| {
+        while sqlx::query_scalar::<_, i64>(query)
+            .fetch_one(&mut watcher)
+            .await
+            .unwrap()
+            != expected
+        {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let saves = "select count(*) from pg_stat_activity
+        where datname = 'late_save' and state = 'active' and query like 'update rooms set visits%'";
+
+    let mut dropped = db.load("lobby".into(), 7).await.unwrap();
+    dropped.visits = 13;
+    tokio::select! {
+        result = db.save(&dropped) => panic!("the save was not delayed: {result:?}"),
+        () = count("select count(*) from pg_locks where locktype = 'advisory' and objid = 2 and not granted", 1) => {}
+    }
+    // The next instance is on the same owner, so it has the same token.
+    let mut next = db.load("lobby".into(), 7).await.unwrap();
+    next.visits = 1;
+    db.save(&next).await.unwrap();
+    gate.close().await.unwrap();
+    count(saves, 0).await;
+
+    assert_eq!(db.load("lobby".into(), 8).await.unwrap().visits, 1);
+    assert!(db.post(&next, "from the former owner").await.is_err());
+    assert!(db.load("lobby".into(), 7).await.is_err());
+}

@@ -1,0 +1,154 @@
+//! Entities that count their requests, and save the count only at the end of an instance.
+
+use super::ledger::Share;
+use super::messages::read_header;
+use super::{Program, User};
+use crate::program::Env;
+use bytes::Bytes;
+use quorate_core::{Duration, Instant, NodeId};
+use quorate_driver::messages::HandlerError;
+use quorate_driver::{Inbox, MessageError, WorkError};
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+
+pub(super) const TOPIC: &str = "counters";
+/// The name of the shards of these entities.
+pub(super) const SHARDS: &str = "entities:counters";
+/// New keys come into use at this interval, because nothing is promised for a key after one of its instances was lost.
+const KEYS_LAST: Duration = Duration::from_secs(8);
+
+/// The history of one key, as its users and its database see it.
+#[derive(Debug, Default)]
+struct Counter {
+    saved: u64,
+    /// The number of instances that have begun, and have not returned `Ok`.
+    unfinished: u64,
+    confirmed: u64,
+    /// The number of requests without a result, or whose error says that they may have run.
+    doubtful: u64,
+}
+
+/// The counters of all keys.
+#[derive(Debug, Default)]
+pub(super) struct Counters(RefCell<BTreeMap<String, Counter>>);
+
+impl Program {
+    /// Changes the history of a key and checks it. Returns the saved count.
+    fn update_counter(&self, env: &Env, key: &str, change: impl FnOnce(&mut Counter)) -> u64 {
+        // A stranger that finds no member can be a cluster of its own.
+        if !env.is_member() {
+            return 0;
+        }
+        let mut counters = self.counters.0.borrow_mut();
+        let counter = counters.entry(key.into()).or_default();
+        change(counter);
+        if counter.unfinished == 0 {
+            check!(
+                SavedCounterFitsRequests.unless(self.ledger.has_exceptions()),
+                (counter.confirmed..=counter.confirmed + counter.doubtful).contains(&counter.saved),
+                "the entity {key:?} has {counter:?}"
+            )
+            .unwrap_or_else(|message| env.fail(message));
+        }
+        counter.saved
+    }
+
+    /// Is one instance. During the chaos, some of its steps take long, and it may fail or return early.
+    async fn count(
+        self: Rc<Self>,
+        env: Env,
+        node: NodeId,
+        key: String,
+        mut inbox: Inbox<Bytes, Bytes>,
+    ) -> Result<(), HandlerError> {
+        let lease = inbox.lease().clone();
+        let one_in = |count: u64| env.true_time() < self.until && env.random().is_multiple_of(count);
+        let step = async || {
+            if one_in(3) {
+                env.sleep(Duration::from_millis(env.random() % 400)).await;
+            }
+            check!(
+                WorkStopsWithLease,
+                lease.is_held(),
+                "{key} goes on after the end of {lease:?}"
+            )
+            .unwrap_or_else(|message| env.fail(message));
+        };
+        let _claim = self
+            .ledger
+            .claim_name(&env, &format!("entity {key}"), &lease, Share::EXCLUSIVE);
+        let mut count = self.update_counter(&env, &key, |counter| counter.unfinished += 1);
+        step().await;
+        while !one_in(32)
+            && let Some((payload, reply)) = inbox.next().await
+        {
+            let handled = self.ledger.on_handled(read_header(&payload).0, None, node);
+            handled.unwrap_or_else(|message| env.fail(message));
+            step().await;
+            if one_in(64) {
+                return Err("on purpose".into());
+            }
+            count += 1;
+            reply.send(payload);
+        }
+        step().await;
+        self.update_counter(&env, &key, |counter| {
+            counter.saved = count;
+            counter.unfinished -= 1;
+        });
+        Ok(())
+    }
+}
+
+impl User {
+    pub(super) fn run_entities(&mut self) -> impl Future<Output = Result<(), WorkError>> + use<> {
+        let (program, env, node) = (Rc::clone(&self.program), self.env.clone(), self.cluster.id());
+        let counters = self.counters.clone().ttl(self.draw_ttl());
+        counters
+            .idle_after(self.random.scaled_millis(10, 10_000))
+            .save_within(self.random.scaled_millis(300, 2_000))
+            .max_instances(self.random.choose(&[2, 1_000, 1_000]))
+            .run(move |key, inbox| Rc::clone(&program).count(env.clone(), node, key, inbox))
+    }
+
+    /// Adds 1 to the counter of a key.
+    pub(super) async fn add(&mut self, key: &str) -> Result<(), MessageError> {
+        let payload = self.draw_payload(None, 2_000);
+        let update = |change: fn(&mut Counter)| self.program.update_counter(&self.env, key, change);
+        update(|counter| counter.doubtful += 1);
+        let result = self
+            .counters
+            .request(key, &payload)
+            .await
+            .map_err(|error| error.cause);
+        match &result {
+            Ok(_) => update(|counter| {
+                counter.doubtful -= 1;
+                counter.confirmed += 1;
+            }),
+            Err(error) if !error.may_have_run() => update(|counter| counter.doubtful -= 1),
+            Err(_) => 0,
+        };
+        self.on_result(&payload, None, result.clone().map(Some));
+        result.map(drop)
+    }
+
+    /// Sends several requests at once, for a few keys.
+    pub(super) async fn use_entities(&mut self) {
+        let first = (self.env.true_time() - Instant::ZERO).as_secs() / KEYS_LAST.as_secs();
+        let mut requests = Vec::new();
+        for _ in 0..self.random.scale(1, 24) {
+            let (mut user, key) = (self.fork(), format!("c{}", first + self.random.below(6)));
+            let pause = self.random.scaled_millis(1, 500);
+            requests.push(self.env.spawn(async move {
+                user.env.sleep(pause).await;
+                user.add(&key).await
+            }));
+        }
+        for request in requests {
+            // Any error is a valid result during the chaos.
+            let _ = request.await;
+        }
+    }
+}
