@@ -362,9 +362,10 @@ impl Cluster {
     /// *Work* is the code that runs under [`run`](crate::LockBuilder::run), [`once`](Job::once),
     /// [`lead`](crate::Election::lead), shards, entities and schedules. It learns of the shutdown from
     /// [`Lease::finish_requested`], or from the end of its [`Inbox`]. The node waits until no work and no handler of a
-    /// topic runs, and until its [casts](Topic::cast) have arrived. It does not wait for a guard that belongs to no work,
-    /// nor for a call that still waits for its lock. Then it waits up to 1 s until each member has confirmed that it has
-    /// no open request for a shard, a leader or an entity of this node.
+    /// topic runs. It does not wait for a guard that belongs to no work, nor for a call that still waits for its lock.
+    ///
+    /// Then it waits up to 1 s until each member has confirmed that it has no open request for a shard, a leader or an
+    /// entity of this node, and up to `message_timeout` until its [casts](Topic::cast) have arrived.
     ///
     /// **Loops begin no new work, and all single calls work as before until the node leaves.** So work that finishes can
     /// still send messages and call `run` or `once`, from any task. The [loops](crate::WorkError#loops) return `Ok`. Work

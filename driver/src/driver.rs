@@ -28,7 +28,7 @@ use backlog::Backlog;
 use core::fmt;
 use core::future::poll_fn;
 use core::task::{Context, Poll};
-use leaving::LeaveNotices;
+use leaving::LastStep;
 use locks::Locks;
 use outgoing::Outgoing;
 use problem::ProblemLog;
@@ -118,7 +118,7 @@ pub struct Driver<I: Io> {
     /// When the node begins to leave at the latest. Set when a shutdown begins.
     leave_at: Option<Instant>,
     /// Set when the work of a shutdown has ended.
-    notices: Option<LeaveNotices>,
+    last_step: Option<LastStep>,
     /// When to stop even if the node has not left yet. Set when it begins to leave.
     leave_deadline: Option<Instant>,
     has_left: bool,
@@ -206,7 +206,7 @@ impl<I: Io> Driver<I> {
             retry_receive_at: None,
             receive_failures: 0,
             leave_at: None,
-            notices: None,
+            last_step: None,
             leave_deadline: None,
             has_left: false,
             #[cfg(feature = "simulation")]
@@ -419,15 +419,11 @@ impl<I: Io> Driver<I> {
         self.send_replies();
         let now = self.io.now();
         let mut at = limit;
-        if now < limit && is_idle && !self.outgoing.has_casts() {
-            let notices = self.notices.get_or_insert_with(|| LeaveNotices::new(now));
-            let is_confirmed = now < notices.until() && notices.send(&mut self.node, now);
-            let has_replies = !self.backlog.is_empty() || self.node.has_replies_in_flight();
-            at = if is_confirmed && !has_replies {
-                now
-            } else {
-                notices.until()
-            };
+        if now < limit && is_idle {
+            let step = self
+                .last_step
+                .get_or_insert_with(|| LastStep::new(now, &self.outgoing));
+            at = step.leave_at(&mut self.node, now, &self.outgoing, !self.backlog.is_empty());
         }
         self.leave_at = Some(at.min(limit));
         if at.min(limit) <= now {
@@ -484,8 +480,8 @@ impl<I: Io> Driver<I> {
                     .outgoing
                     .on_answer(id, to, Err(MessageError::of_delivery(error))),
                 Event::RequestDone(id) => {
-                    if let Some(notices) = &mut self.notices {
-                        notices.on_request_done(id);
+                    if let Some(step) = &mut self.last_step {
+                        step.on_request_done(id);
                     }
                 }
                 Event::LeaveDone => self.has_left = true,

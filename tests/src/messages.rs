@@ -345,10 +345,17 @@ async fn slow_member_delays_no_other_receiver_of_casts(rt: Runtime) {
             assert_eq!(at_slow.recv().await, Ok(n));
         }
     };
+    // Later casts do not delay the stop.
+    let later = nodes[0].byte_topic("later");
+    let go_on = async {
+        while later.cast_all(&Bytes::new()).await.is_ok() {
+            rt.sleep(Duration::from_micros(100)).await;
+        }
+    };
     finish(
         rt,
         "all messages",
-        zip(nodes[0].shutdown_within(10 * TIMEOUT), receive),
+        zip(zip(nodes[0].shutdown_within(10 * TIMEOUT), go_on), receive),
     )
     .await;
     shutdown(rt, nodes).await;

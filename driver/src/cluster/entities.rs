@@ -99,7 +99,8 @@ impl<Q, R> Topic<Q, R> {
 ///
 /// # Limits
 /// An instance may call the entities of another topic. A call to its own topic, or in a cycle of topics, can wait until
-/// its time limit. Requests that are open at the same time have no order.
+/// its time limit. When all replicas stop, the other topic may end first, so a failed call must not keep an instance from
+/// its save. Requests that are open at the same time have no order.
 #[must_use = "entities do nothing until `run` or `request` is awaited"]
 pub struct Entities<Q, R> {
     topic: Topic<Q, R>,
@@ -136,8 +137,8 @@ impl<Q, R> Entities<Q, R> {
     /// limit of [`shutdown_within`](crate::Cluster::shutdown_within) applies too.
     ///
     /// A replica ends the instances of four shards at a time, because all saves share the application's connections to
-    /// its database. The other shards serve until their turn. At a shutdown, they stop waiting for their turn when both
-    /// half of the limit and less than this time remain.
+    /// its database. The other shards serve until their turn. They do not wait longer if their leases are at risk, or if
+    /// at most this time and at most half of the limit of a shutdown remain. Idle instances end 64 at a time.
     pub const fn save_within(mut self, limit: Duration) -> Self {
         self.limits.save_within = limit;
         self
@@ -146,7 +147,7 @@ impl<Q, R> Entities<Q, R> {
     /// Sets the maximum number of instances on this replica. Default 100,000; 0 counts as 1.
     ///
     /// At the limit, a new key ends the instance that has been idle longest, and begins when that instance has saved. If
-    /// no instance is idle, the request fails with [`MessageError::Full`].
+    /// none of the 512 instances that were used longest ago is idle, the request fails with [`MessageError::Full`].
     pub fn max_instances(mut self, count: usize) -> Self {
         self.limits.max_instances = count.max(1);
         self

@@ -2,6 +2,7 @@
 
 mod queue;
 
+use super::shards::ENTITIES;
 use super::topics::{Format, Topic};
 use super::{Lease, Shared};
 use crate::error::MessageError;
@@ -55,7 +56,8 @@ impl<Q, R> Topic<Q, R> {
     pub fn inbox(&self, lease: &Lease) -> Inbox<Q, R> {
         let shared = lease.shared();
         let queue = shared.inboxes.add();
-        if !shared.endpoints.add_inbox(lease, self.name(), &queue) {
+        // The requests for the shard of an entity belong to all of its entities.
+        if lease.key().starts_with(ENTITIES) || !shared.endpoints.add_inbox(lease, self.name(), &queue) {
             queue.close();
             if lease.is_held() {
                 log::inbox_unreachable(self.name(), lease);
@@ -79,7 +81,8 @@ impl<Q, R> Topic<Q, R> {
 /// # Limits
 /// The requests in one inbox have up to eight times `window_bytes` (8 MiB), and those in all inboxes of a node 64 times
 /// `window_bytes`. Each request counts 256 bytes more than its value. Further requests fail with
-/// [`MessageError::Full`]. A request leaves the inbox when the time limit of its caller has passed.
+/// [`MessageError::Full`]. A request leaves the inbox when the time limit of its caller has passed, but not
+/// when its caller drops the future.
 #[must_use = "requests wait until they are taken from the inbox"]
 pub struct Inbox<Q, R> {
     queue: Arc<InboxQueue>,

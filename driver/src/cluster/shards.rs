@@ -46,7 +46,7 @@ const MAX_KEY: usize = 255;
 /// life of a process that keeps crashing.
 const SETTLES_AFTER: Duration = Duration::from_secs(30);
 /// The start of the name of a set of shards for entities.
-const ENTITIES: &str = "entities:";
+pub(super) const ENTITIES: &str = "entities:";
 /// The name of the number of moves in the metadata of a shard's lock.
 const MOVES: &str = "moves";
 

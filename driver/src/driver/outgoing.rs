@@ -392,9 +392,16 @@ impl Outgoing {
         }
     }
 
-    /// Returns whether a cast has returned, and has not arrived at all of its receivers.
-    pub(super) fn has_casts(&self) -> bool {
-        self.calls.values().any(|call| call.slot.is_none())
+    /// Returns the number of the latest message.
+    pub(super) const fn last_number(&self) -> u64 {
+        self.count
+    }
+
+    /// Returns whether a cast up to this number has returned, and has not arrived at all of its receivers.
+    pub(super) fn has_casts(&self, last_number: u64) -> bool {
+        self.calls
+            .range(..=last_number)
+            .any(|(_, call)| call.slot.is_none())
     }
 
     pub(super) fn poll_timeout(&self) -> Option<Instant> {

@@ -81,9 +81,7 @@ fn full_topic_continues_after_its_sender_was_paused() {
         let topic = cluster.byte_topic("news").without_self();
         env.sleep(Duration::from_secs(5)).await;
         loop {
-            if topic.cast_all(&"news".into()).await.is_ok() {
-                env.cover("sent");
-            }
+            let _ = topic.cast_all(&"news".into()).await;
             env.sleep(Duration::from_millis(10)).await;
         }
     });
@@ -102,10 +100,8 @@ fn full_topic_continues_after_its_sender_was_paused() {
         std::future::pending().await
     });
     sim.node(|_, _| std::future::pending());
-    sim.run_for(Duration::from_secs(15));
-    let sent = sim.coverage()["sent"];
-    sim.run_for(Duration::from_secs(5));
-    assert_eq!(sim.coverage()["sent"], sent, "the window is full");
+    sim.run_for(Duration::from_secs(20));
+    assert!(!sim.coverage().contains_key("read"), "the window is full");
     sim.pause(sender);
     sim.run_for(Duration::from_secs(20));
     sim.resume(sender);

@@ -33,6 +33,8 @@ scenarios! {
     request_runs_once_when_last_replies_of_a_replica_are_lost,
     leave_notice_keeps_request_from_a_replica_that_leaves,
     expired_requests_leave_their_inbox,
+    keys_that_become_idle_together_end_in_turns,
+    all_shards_save_at_once_when_the_quorum_has_left,
 }
 
 const fn ms(millis: u64) -> Duration {
@@ -441,6 +443,39 @@ async fn few_shards_save_at_a_time_unless_the_limit_is_near(rt: Runtime) {
     shutdown(rt, nodes).await;
 }
 
+#[cfg(feature = "simulated")]
+async fn keys_that_become_idle_together_end_in_turns(rt: Runtime) {
+    let (nodes, database) = (group(rt).await, Database::new(rt, ms(1000)));
+    let counters = counters(&nodes[0]).idle_after(ms(1000));
+    let _owner = database.own(counters.clone());
+    for key in 0..200 {
+        assert_eq!(cause(&counters, &key.to_string(), 1).await, Ok(1));
+    }
+    rt.sleep(ms(1500)).await;
+    assert_eq!(database.rows().saving.values().sum::<usize>(), 64);
+    wait_until(rt, "all saves", || database.total() == 200).await;
+    shutdown(rt, nodes).await;
+}
+
+/// In turns, the saves would outlast the leases, which nothing renews after the other voters have left.
+#[cfg(feature = "simulated")]
+async fn all_shards_save_at_once_when_the_quorum_has_left(rt: Runtime) {
+    let config = || {
+        crate::local_config()
+            .locks(quorate::Locks::cluster_size(3))
+            .max_ttl(ms(6000))
+    };
+    let nodes = super::group_of(rt, config).await;
+    let database = Database::new(rt, ms(3000));
+    let counters = counters(&nodes[0]).shards(40).ttl(ms(6000));
+    let _owner = database.own(counters.clone());
+    for key in 0..200 {
+        assert_eq!(cause(&counters, &key.to_string(), 1).await, Ok(1));
+    }
+    zip(stop(rt, &nodes[0]), zip(stop(rt, &nodes[1]), stop(rt, &nodes[2]))).await;
+    assert_eq!(database.total(), 200);
+}
+
 /// The replica that leaves has run a request, and its replies are lost: first for a moment, then for good.
 #[cfg(feature = "simulated")]
 async fn request_runs_once_when_last_replies_of_a_replica_are_lost(rt: Runtime) {
@@ -511,7 +546,7 @@ async fn expired_requests_leave_their_inbox(rt: Runtime) {
     };
     let blobs = node.byte_topic("blobs").timeout(ms(500)).entities().shards(1);
     let _owner = spawn_until_dropped(rt, blobs.clone().run(function));
-    super::wait_for_locks(rt, core::slice::from_ref(&node)).await;
+    wait_until_async(rt, "a shard", async || stats(&node).await.shards_running == 1).await;
     let large = quorate::Bytes::from(vec![0; 60_000]);
     // The node has room for 69 of these requests.
     for key in 0..150 {

@@ -19,7 +19,7 @@ use core::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use core::task::{Context, Poll};
 use futures_util::future::{AbortHandle, Abortable};
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
-use quorate_core::{Duration, Stats};
+use quorate_core::{Duration, LockMode, Stats};
 use std::sync::{Mutex, MutexGuard};
 
 /// The number of shards whose instances save at the same time. All saves share the application's pool of connections.
@@ -139,13 +139,19 @@ impl<Q, R, W> Owner<Q, R, W> {
             return None;
         }
         let shared = self.shared();
-        // Near the limit of a shutdown, an instance that still waited for its turn would be dropped without a save.
-        let too_late = async {
+        // In each of these cases, an instance that still waited for its turn would soon be dropped without a save.
+        let cluster = self.topic.cluster();
+        let near_limit = async {
             shared.leaving().await;
             let left = shared.works.time_left(shared.now());
-            let wait = left.saturating_sub(self.save_within).max(left / 2);
-            self.topic.cluster().sleep(wait).await
+            cluster
+                .sleep(left.saturating_sub(self.save_within).max(left / 2))
+                .await
         };
+        // At a stop of all replicas, the faster voters leave first. With a witness, the last replica keeps its locks.
+        let has_witness = cluster.config().locks.mode() == LockMode::Witness;
+        let no_quorum = shared.wait(|view| (!view.has_quorum && !has_witness).then_some(()));
+        let too_late = unless(near_limit, unless(no_quorum, lease.at_risk()));
         unless(too_late, shared.entities.turns.acquire()).await
     }
 }

@@ -8,6 +8,12 @@ use alloc::vec::Vec;
 use futures_util::future::AbortHandle;
 use quorate_core::{Duration, Instant};
 
+/// An idle instance is told to end only while fewer instances save. Keys that were used together become idle together,
+/// and their time to save would pass while they wait for the application's connections.
+const MAX_SAVING: usize = 64;
+/// Maximum number of instances that one search for an idle instance looks at. All instances wait during a search.
+const MAX_SEARCH: usize = 512;
+
 /// The settings for instances.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
@@ -151,7 +157,9 @@ impl Table {
             save_within,
             ..
         } = self.limits;
-        while let Some(id) = self.find_idle(now, idle_after) {
+        while self.ending.len() < MAX_SAVING
+            && let Some(id) = self.find_idle(now, idle_after)
+        {
             self.stop(now, id, End::Idle);
         }
         while let Some(first) = self.ending.first_entry().filter(|first| first.key().0 <= now) {
@@ -172,25 +180,30 @@ impl Table {
         (time, self.last_number)
     }
 
-    /// Returns the instance that has been idle longest, if it has been idle for `time`.
+    /// Returns an instance that has been idle for `time`: the one that has been idle longest, as far as the search goes.
     fn find_idle(&mut self, now: Instant, time: Duration) -> Option<Id> {
-        // An idle instance moves at most once before it is found. Busy instances move without end.
-        for _ in 0..2 * self.serving.len() {
-            let first = self
-                .serving
-                .first_entry()
-                .filter(|first| first.key().0 + time <= now)?;
-            let (shard, key) = first.get();
-            let idle_since = self.shards[*shard][key].queue.idle_since(now);
-            if idle_since.is_some_and(|since| since.min(now) <= first.key().0) {
-                return Some(first.get().clone());
+        let mut oldest: Option<(Instant, Id)> = None;
+        for _ in 0..self.serving.len().min(MAX_SEARCH) {
+            let first = self.serving.first_entry()?;
+            let listed_at = first.key().0;
+            if now < listed_at + time || oldest.as_ref().is_some_and(|(since, _)| *since <= listed_at) {
+                break;
             }
             let (shard, key) = first.remove();
-            let place = self.place_at(idle_since.map_or(now, |since| since.min(now)));
+            let idle_since = self.shards[shard][&key]
+                .queue
+                .idle_since(now)
+                .map(|since| since.min(now));
+            let place = self.place_at(idle_since.unwrap_or(now));
             self.shards[shard].get_mut(&key)?.place = place;
+            if let Some(since) = idle_since
+                && oldest.as_ref().is_none_or(|(earliest, _)| since < *earliest)
+            {
+                oldest = Some((since, (shard, Arc::clone(&key))));
+            }
             self.serving.insert(place, (shard, key));
         }
-        None
+        oldest.filter(|(since, _)| *since + time <= now).map(|(_, id)| id)
     }
 
     /// Ends the inbox of an instance, and begins its time to save.
