@@ -6,7 +6,7 @@ use crate::runtime::Runtime;
 use core::sync::atomic::{AtomicU64, Ordering};
 use core::time::Duration;
 use futures_util::future::{BoxFuture, join_all};
-use quorate::{Bytes, Cluster, MessageError, NodeId, Topic};
+use quorate::{Bytes, Cluster, MessageError, NodeId};
 use std::sync::Arc;
 use std::time::Instant;
 
