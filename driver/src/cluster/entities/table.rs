@@ -8,7 +8,7 @@ use alloc::vec::Vec;
 use futures_util::future::AbortHandle;
 use quorate_core::{Duration, Instant};
 
-/// An idle instance is told to end only while fewer instances save. Keys that were used together become idle together,
+/// An idle instance is stopped only while fewer instances save. Keys that were used together become idle together,
 /// and their time to save would pass while they wait for the application's connections.
 const MAX_SAVING: usize = 64;
 /// Maximum number of instances that one search for an idle instance looks at. All instances wait during a search.
@@ -139,7 +139,7 @@ impl Table {
         }
     }
 
-    /// Tells all instances of a shard to end, and sends their waiting requests back to the callers.
+    /// Stops all instances of a shard, and sends their waiting requests back to the callers.
     pub(super) fn stop_shard(&mut self, now: Instant, shard: usize) {
         for key in self.keys(shard) {
             self.stop(now, (shard, key), End::Moved);
@@ -149,7 +149,7 @@ impl Table {
         }
     }
 
-    /// Tells idle instances to end, and drops the instances whose time to save has ended. Returns when the next call is
+    /// Stops idle instances, and drops the instances whose time to save has ended. Returns when the next call is
     /// due, whatever happens until then.
     pub(super) fn handle_timeout(&mut self, now: Instant) -> Instant {
         let Limits {
