@@ -29,6 +29,19 @@ struct Counter {
     doubtful: u64,
 }
 
+impl Counter {
+    fn check(&self, may_have_two_holders: bool) -> Result<(), String> {
+        if self.unfinished > 0 {
+            return Ok(());
+        }
+        check!(
+            SavedCounterFitsRequests.unless(may_have_two_holders),
+            (self.confirmed..=self.confirmed + self.doubtful).contains(&self.saved),
+            "all instances have saved, and left {self:?}"
+        )
+    }
+}
+
 /// The counters of all keys.
 #[derive(Debug, Default)]
 pub(super) struct Counters(RefCell<BTreeMap<String, Counter>>);
@@ -43,14 +56,8 @@ impl Program {
         let mut counters = self.counters.0.borrow_mut();
         let counter = counters.entry(key.into()).or_default();
         change(counter);
-        if counter.unfinished == 0 {
-            check!(
-                SavedCounterFitsRequests.unless(self.ledger.has_exceptions()),
-                (counter.confirmed..=counter.confirmed + counter.doubtful).contains(&counter.saved),
-                "the entity {key:?} has {counter:?}"
-            )
-            .unwrap_or_else(|message| env.fail(message));
-        }
+        let checked = counter.check(self.ledger.has_exceptions());
+        checked.unwrap_or_else(|message| env.fail(format!("{message}, of the key {key:?}")));
         counter.saved
     }
 
@@ -150,5 +157,22 @@ impl User {
             // Any error is a valid result during the chaos.
             let _ = request.await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lost_and_doubled_additions_are_reported() {
+        let counter = |saved| Counter {
+            saved,
+            unfinished: 0,
+            confirmed: 5,
+            doubtful: 1,
+        };
+        let verdicts = [4, 5, 6, 7].map(|saved| counter(saved).check(false).is_ok());
+        assert_eq!(verdicts, [false, true, true, false]);
     }
 }
