@@ -192,6 +192,9 @@ fn lock_has_one_holder_when_failover_of_witness_loses_writes() {
             let request = LockRequest::new("the lock").wait(FOR_EVER);
             let first = sim.acquire(leader, request.clone()).unwrap();
             let waiting = sim.queue(standby, request).unwrap();
+            // A record that the standby has not read yet would begin its wait again in any case.
+            let record = |sim: &Stage, node| sim.node_of(node).locks().witness().record().cloned();
+            assert!(sim.run_until(secs(10), |sim| record(sim, leader) == record(sim, standby)));
             let [old_zone, new_zone] = [leader, standby].map(|node| sim.host(node).0);
             sim.partition(&[leader], &[standby]);
             fail_witness(&mut sim, old_zone, how, FOR_EVER);
