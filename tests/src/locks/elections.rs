@@ -211,7 +211,7 @@ async fn request_waits_for_inbox_which_ends_with_leadership(rt: Runtime) {
         inbox.next().await.expect("a request").1.send(7);
         inbox
     };
-    let (reply, mut inbox) = zip(election.request(&topic, &()), serve).await;
+    let (reply, mut inbox) = finish(rt, "a reply", zip(election.request(&topic, &()), serve)).await;
     assert_eq!(reply, Ok(7));
 
     let step_down = async {
