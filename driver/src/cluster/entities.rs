@@ -53,6 +53,7 @@ impl<Q, R> Topic<Q, R> {
 /// [handle](crate::Cluster) that keeps the node running.
 ///
 /// ```no_run
+/// # #[cfg(feature = "serde")]
 /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
 /// # async fn load(name: &str, token: u64) -> std::io::Result<i64> { Ok(0) }
 /// # async fn save(name: &str, token: u64, value: i64) -> std::io::Result<()> { Ok(()) }

@@ -36,6 +36,7 @@ impl<Q, R> Topic<Q, R> {
     /// has opened an inbox, until that leadership is dropped.
     ///
     /// ```no_run
+    /// # #[cfg(feature = "serde")]
     /// # async fn example(cluster: quorate_driver::Cluster) -> Result<(), Box<dyn std::error::Error>> {
     /// # async fn load(token: u64) -> u64 { 0 }
     /// # async fn save(token: u64, last: u64) {}
