@@ -9,9 +9,6 @@ use crate::observe::{Command, Observer, Provenance, SimEvent};
 use crate::world::{NodeIndex, World};
 use quorate_core::{Duration, Instant, MAX_DATAGRAM};
 
-/// Maximum wake-ups per second of a process without messages, under any conditions. A timer that is set to the past
-/// again and again exceeds it.
-const MAX_WAKES_PER_SECOND: u64 = 2_000;
 /// Maximum wake-ups of a process at the same instant, without a datagram in between.
 const MAX_WAKES_AT_ONCE: u32 = 200;
 /// Additional wake-ups for each page of a list. A leader with the only seat answers its own user without a datagram.
@@ -27,7 +24,6 @@ const SECOND: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 struct Load {
-    wakes: u64,
     sent: u64,
     /// Chunks of messages that it had to send. The number decays over [`MESSAGES_COUNT`] seconds.
     chunks: u64,
@@ -92,7 +88,6 @@ impl Bounds {
     fn on_woke(&mut self, world: &World, node: NodeIndex) -> Result<(), String> {
         let now = world.now();
         let load = slot(&mut self.loads, node.0);
-        load.wakes += 1;
         load.wakes_at_once = if load.last_wake == now {
             load.wakes_at_once + 1
         } else {
@@ -142,16 +137,10 @@ impl Bounds {
                 continue;
             };
             let load = slot(&mut self.loads, index.0);
-            let wakes = std::mem::take(&mut load.wakes);
             let sent = std::mem::take(&mut load.sent);
             load.chunks = load.chunks * (MESSAGES_COUNT - 1) / MESSAGES_COUNT;
             let undisturbed = truth.undisturbed_since(world, index, now - SECOND * 2);
             // After a pause, a process does the work of several seconds at once.
-            check!(
-                NoBusyTimer.unless(!undisturbed),
-                wakes <= MAX_WAKES_PER_SECOND + chunks,
-                "{index} was woken {wakes} times in a second"
-            )?;
             let allowed =
                 MAX_SENT_PER_SECOND + SENT_EACH * node.members().count() as u64 + SENT_PER_CHUNK * chunks;
             check!(

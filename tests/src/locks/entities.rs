@@ -319,7 +319,9 @@ async fn invalid_requests_for_entities_have_not_run(rt: Runtime) {
 
 /// The instance on the replica that is cut off ends before the next instance begins.
 async fn instances_are_dropped_when_their_replica_is_cut_off(rt: Runtime) {
-    let ((nodes, third), database) = (group_with_faulty_node(rt).await, Database::new(rt, ms(0)));
+    // The replica may begin a save, because it can lose the lock of the replicas before that of the shard.
+    let database = Database::new(rt, 10 * TIMEOUT);
+    let (nodes, third) = group_with_faulty_node(rt).await;
     let one = |node| counters(node).shards(1).ttl(SHORT);
     let _first = database.own(one(&nodes[2]));
     assert_eq!(cause(&one(&nodes[0]), "k", 5).await, Ok(5));

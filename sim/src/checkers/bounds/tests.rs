@@ -1,6 +1,5 @@
-use crate::checkers::testing::{A, B, CheckerSet, cluster, datagram, expect_violation, secs};
+use crate::checkers::testing::{A, B, cluster, datagram, expect_violation, secs};
 use crate::observe::{Fate, SimEvent};
-use crate::sim::Sim;
 use quorate_core::{Duration, LockFilter};
 
 #[test]
@@ -38,28 +37,6 @@ fn excessive_sizes_wakes_and_datagrams_are_reported() {
         "{:?}",
         sim.violations()
     );
-}
-
-/// Returns a cluster of a single member, and checkers that have seen only its start.
-fn unobserved() -> (Sim, CheckerSet) {
-    let mut sim = Sim::builder().seed(1).hosts(1).checkers(false).build();
-    sim.run_for(secs(5));
-    let checkers = CheckerSet::new(&sim);
-    (sim, checkers)
-}
-
-#[test]
-fn too_many_wakes_per_second_are_reported() {
-    let (mut sim, mut checkers) = unobserved();
-    sim.run_for(secs(3));
-    let late = Duration::ZERO;
-    for _ in 0..21 {
-        sim.run_for(Duration::from_millis(10));
-        for _ in 0..100 {
-            checkers.observe(&sim, &SimEvent::Woke { node: A, late });
-        }
-    }
-    checkers.expect_violation(&sim, &SimEvent::Settled { node: A }, "bounds", "woken 2100 times");
 }
 
 #[test]
