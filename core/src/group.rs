@@ -10,6 +10,7 @@
 mod announce;
 mod announcement;
 mod bootstrap;
+mod catch_up;
 mod conflict;
 mod doubt;
 mod duties;
@@ -51,6 +52,7 @@ use alloc::vec::Vec;
 use announce::Announcer;
 use announcement::Announcement;
 use bootstrap::Search;
+use catch_up::CatchUp;
 use core::net::SocketAddr;
 use failover::{Failover, Stance};
 use founding::Founding;
@@ -131,6 +133,7 @@ pub(crate) struct Participant {
     founding: Founding,
     phase: Phase,
     repair: Repair,
+    catch_up: CatchUp,
     transfer: Transfer,
     /// When this replica campaigns, or becomes a bootstrap candidate.
     election_at: Instant,
@@ -185,6 +188,7 @@ impl Participant {
             founding: Founding::new(config.locks.mode()),
             phase: Phase::Searching(Search::default()),
             repair: Repair::default(),
+            catch_up: CatchUp::default(),
             transfer: Transfer::default(),
             election_at: now,
             failover: Failover::default(),
@@ -597,6 +601,7 @@ impl Participant {
         self.sightings.usage(usage);
         self.routes.usage(usage);
         self.repair.usage(usage);
+        self.catch_up.usage(usage);
         usage.row("ended processes", self.monitor.departed_count(), max_seats);
         let followers = self.phase.leader().map_or(0, Leader::follower_count);
         usage.row("followers", followers, max_seats * 2 + leader::MAX_LEARNERS);

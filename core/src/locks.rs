@@ -30,7 +30,7 @@ mod tokens;
 
 pub use call::{Denial, Grant, LockCall, LockMessage, LockReply, LockSpec, Reply, RunCall};
 pub(crate) use change::is_readable;
-pub use change::{Change, Effect};
+pub use change::{Change, Effect, Offer};
 pub use client::Client;
 pub(crate) use departed::DepartedOwners;
 pub use error::LockError;

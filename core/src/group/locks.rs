@@ -81,6 +81,12 @@ impl Participant {
 
     /// Passes a call to this node's service, or a reply to its client.
     fn deliver(&mut self, cx: &mut Context<'_>, envelope: &Envelope<LockMessage>) {
+        if !self.catch_up.keep(&self.locks, envelope) {
+            self.deliver_now(cx, envelope);
+        }
+    }
+
+    fn deliver_now(&mut self, cx: &mut Context<'_>, envelope: &Envelope<LockMessage>) {
         let Envelope { group, from, .. } = *envelope;
         let mut actions = Actions::default();
         match &envelope.message {
@@ -160,6 +166,9 @@ impl Participant {
                 self.send_lock_message(cx, group, to, LockMessage::Reply(reply));
             }
         }
+        for envelope in self.catch_up.take_due(&self.locks) {
+            self.deliver_now(cx, &envelope);
+        }
         if self.locks.needs_round() {
             self.expedite_round(cx);
         }
@@ -174,6 +183,12 @@ impl Participant {
             message,
         };
         if to == from {
+            // A reply from the log measures the way to the leader, whose own reply finds no open request.
+            if let (LockMessage::Reply(reply), Some(leader)) =
+                (&envelope.message, self.locks.raft().paired_leader())
+            {
+                self.client.on_direct_reply(cx.now, leader, reply);
+            }
             return self.deliver(cx, &envelope);
         }
         send(cx, &envelope);

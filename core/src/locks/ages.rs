@@ -76,7 +76,7 @@ impl Hash for Ages {
 mod tests {
     use super::*;
     use crate::base::NodeId;
-    use crate::locks::{Change, Key, LockSpec};
+    use crate::locks::{Change, Key, LockSpec, Offer};
     use bytes::Bytes;
 
     const OWNER: RaftId = RaftId::first(NodeId::from_bytes([1; 16]));
@@ -96,6 +96,7 @@ mod tests {
             request: RequestNumber(request),
             lowest_open: RequestNumber(0),
             spec,
+            offer: Offer::default(),
         }
     }
 

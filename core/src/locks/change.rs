@@ -2,7 +2,7 @@
 
 use super::call::{Denial, LockSpec};
 use super::key::Key;
-use super::numbers::{RequestNumber, Token};
+use super::numbers::{RequestNumber, SentAt, Token};
 use super::runs::RunBatch;
 use crate::base::{NodeId, RaftId};
 use crate::raft::{Command, Message};
@@ -22,6 +22,8 @@ pub enum Change {
         lowest_open: RequestNumber,
         /// Parameters of the request.
         spec: LockSpec,
+        /// The lease, if this entry grants the lock.
+        offer: Offer,
     },
     /// Grants a lock to this waiter, if it is the first one and its units are free.
     Grant {
@@ -31,6 +33,8 @@ pub enum Change {
         owner: RaftId,
         /// Request number.
         request: RequestNumber,
+        /// The lease, if this entry grants the lock.
+        offer: Offer,
     },
     /// **SAFETY (release names its token)** Ends a lease because its owner released it.
     Release {
@@ -107,9 +111,20 @@ pub enum Change {
     },
 }
 
+/// The lease in an entry that can grant a lock. An owner that commits the entry itself needs no reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Default)]
+pub struct Offer {
+    /// `sent_at` of the call from which the lease counts.
+    pub sent_at: SentAt,
+    /// Length of the lease, in milliseconds. With 0, the owner has to wait for a reply.
+    pub lease: u32,
+}
+
+wire! { struct Offer { sent_at, lease } }
+
 wire! { enum Change {
-    1 = Acquire { owner, request, lowest_open, spec },
-    2 = Grant { key, owner, request },
+    1 = Acquire { owner, request, lowest_open, spec, offer },
+    2 = Grant { key, owner, request, offer },
     3 = Release { owner, token },
     4 = Raise { owner, token, ttl },
     5 = Cancel { owner, request, lowest_open },
@@ -138,6 +153,14 @@ mod token_base {
 }
 
 impl Change {
+    /// Returns the lease that this entry offers, unless it has none.
+    pub const fn offer(&self) -> Option<Offer> {
+        match *self {
+            Self::Acquire { offer, .. } | Self::Grant { offer, .. } if offer.lease > 0 => Some(offer),
+            _ => None,
+        }
+    }
+
     /// Returns the bytes of the log entry.
     pub fn to_entry(&self) -> Vec<u8> {
         let mut data = Vec::with_capacity(self.wire_len());

@@ -13,7 +13,7 @@ mod watches;
 use super::Actions;
 use super::ages::Ages;
 use super::call::{Grant, LockReply, LockSpec};
-use super::change::Change;
+use super::change::{Change, Offer};
 use super::key::Key;
 use super::limits::LockLimits;
 use super::list::{LockCursor, LockFilter};
@@ -62,9 +62,22 @@ pub(crate) struct LeaseContext<'a> {
     /// **SAFETY (cap)** The longest lease that a reply may name now, in milliseconds. `None` without a mandate: the
     /// leader then grants and renews nothing, and answers no query.
     pub(crate) cap: Option<u32>,
+    /// The number of tokens below the ceiling that no entry of the log can take.
+    pub(crate) spare_tokens: u64,
 }
 
 impl<'a> LeaseContext<'a> {
+    /// **SAFETY (lease in the log)** Returns the lease for the entry that follows the changes in `actions`. The leader
+    /// cannot take it back, so it has to fit the mandate now, whichever token the entry gets.
+    fn offer(&self, receipt: Receipt, lease: u32, actions: &Actions) -> Offer {
+        let has_token = self.spare_tokens > actions.changes.len() as u64;
+        let cap = if has_token { self.cap.unwrap_or(0) } else { 0 };
+        Offer {
+            sent_at: receipt.sent_at,
+            lease: lease.min(cap),
+        }
+    }
+
     fn holder(&self, token: Token) -> Option<&'a Holder> {
         self.table.holder(token).map(|(_, holder)| holder)
     }

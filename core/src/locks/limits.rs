@@ -20,9 +20,10 @@ pub(super) const MAX_REQUESTS_PER_KEY: usize = MAX_OPEN_REQUESTS / 2;
 const RAFT_ID_LEN: usize = 20;
 /// Size of a `LockSpec` without key and metadata: both lengths, units, capacity, priority, wait, ttl.
 const LOCK_SPEC_LEN: usize = 1 + 2 + 4 + 4 + 1 + 1 + 4;
+const OFFER_LEN: usize = 8 + 4;
 /// Maximum size of a change. The largest one is an acquire.
 pub(crate) const MAX_CHANGE_BYTES: usize =
-    1 + RAFT_ID_LEN + 8 + 8 + LOCK_SPEC_LEN + MAX_KEY_BYTES + MAX_METADATA_BYTES;
+    1 + RAFT_ID_LEN + 8 + 8 + LOCK_SPEC_LEN + OFFER_LEN + MAX_KEY_BYTES + MAX_METADATA_BYTES;
 const _: () = assert!(MAX_CHANGE_BYTES <= crate::raft::codec::MAX_DATA_BYTES);
 /// Maximum size of a `RunBatch`. A change has room for it beside its kind, owner, number and `room`.
 pub(super) const MAX_BATCH_BYTES: usize = MAX_CHANGE_BYTES - (1 + RAFT_ID_LEN + 8 + 4);

@@ -94,6 +94,11 @@ impl Allowance {
     pub(super) fn cap(self, last_token: u64) -> Option<u32> {
         (self.millis > 0 && last_token <= self.ceiling).then_some(self.millis)
     }
+
+    /// Returns the number of tokens below the ceiling that are left if each of the `unapplied` entries takes one.
+    pub(super) const fn spare_tokens(self, last_token: u64, unapplied: u64) -> u64 {
+        self.ceiling.saturating_sub(last_token.saturating_add(unapplied))
+    }
 }
 
 /// The content of the witness, as this process last saw it.

@@ -6,8 +6,8 @@ mod tests;
 mod witness;
 
 use super::ages::Ages;
-use super::call::{LockCall, LockReply};
-use super::change::Change;
+use super::call::{Grant, LockCall, LockReply};
+use super::change::{Change, Effect};
 use super::lease::{LeaseContext, Leases, LogState};
 use super::limits::LockLimits;
 use super::mandate::WitnessState;
@@ -270,12 +270,17 @@ impl Service {
         let mandate = self.mandate(now);
         let mut effects = Vec::new();
         let mut has_runs = false;
+        let last = self.raft.last().index;
+        let paired_as = self.raft.paired_leader().map(|_| self.raft.id());
         while let Some(entry) = self.raft.poll_committed() {
             effects.clear();
             // `is_readable` keeps unknown changes out of the log.
             if let Some(change) = entry.data.and_then(Change::from_entry) {
                 self.table.apply_into(&change, &mut effects);
                 has_runs |= matches!(change, Change::Record { .. });
+                if let Some(me) = paired_as {
+                    reply_from_log(me, &change, &effects, actions);
+                }
             }
             for effect in &effects {
                 self.ages.record(now, effect);
@@ -288,6 +293,7 @@ impl Service {
                     table: &self.table,
                     ages: &self.ages,
                     cap: mandate.cap(self.table.last_token()),
+                    spare_tokens: mandate.spare_tokens(self.table.last_token(), last - entry.index),
                 };
                 let (_, leases) = self
                     .leases
@@ -312,12 +318,15 @@ impl Service {
         actions: &mut Actions,
         act: impl FnOnce(&mut Leases, &LeaseContext<'_>, &mut Actions),
     ) {
+        let mandate = self.mandate(now);
+        let unapplied = self.raft.last().index - self.raft.applied();
         let cx = LeaseContext {
             now,
             limits: self.limits,
             table: &self.table,
             ages: &self.ages,
-            cap: self.cap(now),
+            cap: mandate.cap(self.table.last_token()),
+            spare_tokens: mandate.spare_tokens(self.table.last_token(), unapplied),
         };
         if let Some((_, leases)) = &mut self.leases {
             act(leases, &cx, actions);
@@ -328,6 +337,34 @@ impl Service {
     fn propose(&mut self, actions: &mut Actions) {
         for change in actions.changes.drain(..) {
             self.raft.propose(&change.to_entry());
+        }
+    }
+}
+
+/// **SAFETY (lease in the log)** Gives the client of a follower the grants and the releases in a committed entry, one round
+/// trip before the replies of the leader arrive.
+fn reply_from_log(me: RaftId, change: &Change, effects: &[Effect], actions: &mut Actions) {
+    for effect in effects {
+        match (effect, change.offer()) {
+            (
+                &Effect::Granted {
+                    owner,
+                    request,
+                    token,
+                    ..
+                },
+                Some(offer),
+            ) if owner == me => {
+                let grant = Grant {
+                    request,
+                    token,
+                    sent_at: offer.sent_at,
+                    lease: offer.lease,
+                };
+                actions.replies.push((me, LockReply::Granted(grant)));
+            }
+            (&Effect::Freed { owner, token, .. }, _) if owner == me => actions.confirm_release(me, token),
+            _ => {}
         }
     }
 }

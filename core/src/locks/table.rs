@@ -265,8 +265,11 @@ impl Table {
                 request,
                 lowest_open,
                 ref spec,
+                ..
             } => effects.extend(self.acquire(owner, request, lowest_open, spec)),
-            Change::Grant { key, owner, request } => {
+            Change::Grant {
+                key, owner, request, ..
+            } => {
                 let granted = self.grant(key, *owner, *request);
                 effects.push(granted.unwrap_or_else(|| Effect::NotGranted {
                     owner: *owner,

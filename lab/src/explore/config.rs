@@ -1,6 +1,7 @@
 //! Configs of the search: the steps before it, and its bounds.
 
 mod locks;
+mod pair;
 mod standby;
 mod witness;
 
@@ -436,4 +437,5 @@ pub(crate) fn configs() -> impl Iterator<Item = &'static Config> {
         .chain(locks::ALL)
         .chain(witness::ALL)
         .chain(standby::ALL)
+        .chain(pair::ALL)
 }

@@ -195,6 +195,12 @@ impl Process {
         };
         let group = self.raft().group();
         for lease in holder.leases.iter().filter(|lease| Some(lease.group) == group) {
+            // A follower has applied its grant first. This leader can end the lease only after it has applied it too.
+            if lease.token > self.locks.table().last_token()
+                && self.raft().applied() < self.raft().last().index
+            {
+                continue;
+            }
             let deadline = leases.deadline(Token(lease.token));
             let last = self.leader_clock(lease.until - 1);
             if deadline.is_none_or(|deadline| deadline <= last) {

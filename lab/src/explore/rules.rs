@@ -74,6 +74,12 @@ const RULES: &[(&str, &str)] = &[
     ("promoted-before-confirmation", "standby-partition"),
     ("promoted-despite-vote", "standby-election"),
     ("later-replica-promoted", "standby-abandoned"),
+    ("pair-commits-earlier-term", "earlier-terms"),
+    ("pair-among-five", "pair-five"),
+    ("learner-is-paired", "pair-learner"),
+    ("logged-lease-outlasts-mandate", "pair-takeover"),
+    ("logged-token-above-ceiling", "pair-ceiling"),
+    ("whole-lease-in-the-log", "pair-queue"),
 ];
 
 /// Returns the config in which a search shows this bug. `None` if no search can show it, see lab/README.md.

@@ -141,7 +141,11 @@ impl Premises {
                     check_floor(now.replica, token)?;
                 }
                 // A leader answers its own calls without frames.
-                holder.on_event(event, *is_tapped && !lessor.has_led() && now.leads().is_none())?;
+                holder.on_event(
+                    now,
+                    event,
+                    *is_tapped && !lessor.has_led() && now.leads().is_none(),
+                )?;
             }
             SimEvent::Settled { .. } => {
                 check_floor(now.replica, now.service.table().last_token())?;
@@ -154,6 +158,7 @@ impl Premises {
                     .group()
                     .and_then(|group| consensus.groups().get(&group));
                 lessor.check(now, history, ledger)?;
+                holder.check(now, consensus.groups())?;
             }
             _ => {}
         }

@@ -24,6 +24,7 @@ mod repair;
 mod replacement;
 mod restarts;
 mod rollouts;
+mod round_trips;
 mod scale;
 mod services;
 mod stories;

@@ -3,7 +3,7 @@
 use super::*;
 use crate::base::{GroupId, NodeId, RaftId, WallTime};
 use crate::locks::call::{Denial, LockCall, LockMessage, LockReply, LockSpec};
-use crate::locks::change::Change;
+use crate::locks::change::{Change, Offer};
 use crate::locks::key::MAX_KEY_BYTES;
 use crate::locks::table::Table;
 use crate::locks::{Grant, RequestNumber, RunCall, SentAt, Token};
@@ -73,11 +73,13 @@ fn change(g: &mut Gen) -> Change {
             request: RequestNumber(request.0),
             lowest_open,
             spec: spec(g),
+            offer: Offer::default(),
         },
         4 => Change::Grant {
             key: key(g),
             owner,
             request: RequestNumber(request.0),
+            offer: Offer::default(),
         },
         5 => Change::Release { owner, token },
         6 => Change::Raise {
@@ -334,14 +336,21 @@ fn samples(owner: RaftId) -> (Vec<Change>, Vec<LockCall>, Vec<LockReply>) {
         20_000,
     );
     let (by, node) = (owner.node, owner.node);
+    let offer = Offer { sent_at, lease: ttl };
     let changes = vec![
         Change::Acquire {
             owner,
             request,
             lowest_open,
             spec: sample_spec(),
+            offer,
         },
-        Change::Grant { key, owner, request },
+        Change::Grant {
+            key,
+            owner,
+            request,
+            offer,
+        },
         Change::Release { owner, token },
         Change::Raise { owner, token, ttl },
         Change::Cancel {
@@ -499,6 +508,7 @@ fn history(owner: RaftId) -> Vec<Change> {
             units,
             ..sample_spec()
         },
+        offer: Offer::default(),
     };
     let revoke = Change::Revoke {
         by: owner.node,
@@ -721,6 +731,7 @@ fn snapshot_is_refused_when_its_tokens_or_keys_contradict_each_other() {
             request: RequestNumber(request),
             lowest_open: RequestNumber(1),
             spec: spec.clone(),
+            offer: Offer::default(),
         });
     }
     let valid = table.encode();

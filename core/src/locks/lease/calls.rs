@@ -147,11 +147,13 @@ impl Leases {
         };
         // The lease counts from the first copy of the acquire, so it is no longer than its client expects.
         self.appended.insert((from, request), (receipt, spec.clone()));
+        let offer = cx.offer(receipt, spec.ttl, actions);
         actions.changes.push(Change::Acquire {
             owner: from,
             request,
             lowest_open,
             spec,
+            offer,
         });
     }
 

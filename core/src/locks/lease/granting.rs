@@ -87,10 +87,12 @@ impl Leases {
                 return;
             }
             waiting.granting = Some(receipt);
+            let offer = cx.offer(receipt, lease, actions);
             actions.changes.push(Change::Grant {
                 key: key.clone(),
                 owner: waiter.owner,
                 request: waiter.request,
+                offer,
             });
         }
     }

@@ -70,6 +70,7 @@ impl Leader {
             table: &self.table,
             ages: &self.ages,
             cap: self.cap,
+            spare_tokens: u64::MAX,
         };
         act(&mut self.leases, &cx, &mut actions);
         self.appended.extend(actions.changes);

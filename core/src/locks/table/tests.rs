@@ -2,7 +2,7 @@
 
 use super::{Change, Effect, MAX_RECORDS, Table};
 use crate::base::{NodeId, RaftId};
-use crate::locks::{Denial, Key, LockSpec, RequestNumber, Token};
+use crate::locks::{Denial, Key, LockSpec, Offer, RequestNumber, Token};
 use crate::wire::{Reader, Wire as _};
 use alloc::vec;
 use alloc::vec::Vec;
@@ -52,6 +52,7 @@ impl World {
             request: RequestNumber(request),
             lowest_open: RequestNumber(0),
             spec,
+            offer: Offer::default(),
         })
     }
 
@@ -60,6 +61,7 @@ impl World {
             key: Key::new(key).unwrap(),
             owner: raft_id(node),
             request: RequestNumber(request),
+            offer: Offer::default(),
         })
     }
 
@@ -297,6 +299,7 @@ fn late_acquire_is_not_granted_when_request_has_ended() {
         request: RequestNumber(9),
         lowest_open: RequestNumber(9),
         spec: spec("b"),
+        offer: Offer::default(),
     });
     assert_eq!(world.acquire(1, 8, spec("a")), [ended(RequestNumber(8))]);
     assert_eq!(world.holders("a"), []);
@@ -316,6 +319,7 @@ fn ended_requests_below_lowest_open_are_not_stored() {
             request: RequestNumber(request),
             lowest_open: RequestNumber(lowest_open),
             spec: spec("a"),
+            offer: Offer::default(),
         });
         world.release(1, 100 + request);
     }
@@ -437,6 +441,7 @@ fn open_requests_below_lowest_open_are_kept() {
             request: RequestNumber(9),
             lowest_open: RequestNumber(9),
             spec: spec("b"),
+            offer: Offer::default(),
         });
     }
     assert_eq!(
@@ -484,6 +489,7 @@ fn replicas_of_process_are_distinct_and_leave_together() {
         request,
         lowest_open,
         spec: spec("b"),
+        offer: Offer::default(),
     });
     // A later replica cannot release the locks of an earlier one.
     assert_eq!(

@@ -8,6 +8,7 @@ use crate::raft::decisions::Decisions;
 use crate::raft::entry::{Bootstrap, Command, Entry, Index, Position, Term};
 use crate::raft::log::Snapshot;
 use crate::raft::message::{Envelope, Message};
+use crate::raft::rules::Rules;
 use crate::raft::seats::{SeatChange, Seats};
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -50,11 +51,23 @@ impl Replica {
         // Entries behind the last one of this message may come from another leader. So the commit index does not cover
         // them yet.
         state.commit = state.commit.max((*commit).min(index));
+        // SAFETY (pair): the leader has each entry of its own term, and it is a quorum together with this replica. An
+        // entry of an earlier term is committed only by such an entry.
+        let last = state.log.last();
+        if last.term == *term && state.paired_leader(self.raft_id, &self.rules).is_some() {
+            state.commit = last.index;
+        }
         state.assert_indexes();
         let commit = state.commit;
         state.incoming.take_if(|incoming| incoming.is_covered_by(commit));
         let message = reply(state, index, true, *round);
         self.send(from, message, out);
+    }
+
+    /// Returns the leader, if this replica follows it and the two are a quorum. This replica then commits each entry of
+    /// the leader's term when it stores that entry.
+    pub fn paired_leader(&self) -> Option<RaftId> {
+        self.state.as_ref()?.paired_leader(self.raft_id, &self.rules)
     }
 
     pub(super) fn on_snapshot(
@@ -170,6 +183,20 @@ impl Replica {
 }
 
 impl GroupState {
+    /// **SAFETY (pair)** A leader always has a seat, so two seats are a quorum if `me` has the other one.
+    fn paired_leader(&self, me: RaftId, rules: &Rules) -> Option<RaftId> {
+        let RaftRole::Follower { leader } = self.role else {
+            return None;
+        };
+        let is_quorum = self.seats.contains(me) && rules.quorum(self.seats.len()) <= 2;
+        // While the seats change, only the leader commits. That keeps the proof short.
+        if is_quorum && self.seats_index <= self.commit {
+            leader
+        } else {
+            None
+        }
+    }
+
     /// Checks that the log contains the position before new entries. If not, returns the index after which the leader
     /// should try next.
     fn check_prev(&self, prev: Position) -> Result<(), Index> {

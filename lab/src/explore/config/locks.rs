@@ -8,7 +8,7 @@ use super::ScriptStep::{
 use super::{Config, NO_STEPS};
 
 /// Common bounds: a lease of two ticks, and waiters that may be silent for one tick.
-const LOCKS: Config = Config {
+pub(super) const LOCKS: Config = Config {
     ttl: 2,
     waiter_ttl: 1,
     upkeep: true,
@@ -33,6 +33,8 @@ macro_rules! working {
         &[StartBootstrap(0), Settle, CreateGroup(0), Settle, Open(0), Settle, $($then),*]
     };
 }
+
+pub(super) use {two_of_three, working};
 
 pub(super) const ALL: &[Config] = &[
     Config {

@@ -27,6 +27,8 @@ macro_rules! two_seats {
     ($($then:expr),*) => { second_seat![[Write(0, TakeOver)] $(, $then)*] };
 }
 
+pub(super) use {second_seat, two_seats};
+
 /// The same with host 1 as the standby.
 macro_rules! named {
     ($($then:expr),*) => { two_seats![Write(0, NameStandby) $(, $then)*] };

@@ -360,7 +360,10 @@ impl<'a> Judge<'a> {
             let host = self.world.process(leader).host;
             let is_binding =
                 self.is_subject_to_rules(local_lease) && self.clock_is_right(host, group, now, Instant::ZERO);
-            if Rule::LeaderOutlastsHolder.is_excused(!is_binding) {
+            // A follower has applied its grant first. This leader can end the lease only after it has applied it too.
+            let is_unapplied = local_lease.token > locks.table().last_token()
+                && locks.raft().applied() < locks.raft().last().index;
+            if Rule::LeaderOutlastsHolder.is_excused(!is_binding || is_unapplied) {
                 continue;
             }
             let deadline = leases.deadline(Token(local_lease.token));

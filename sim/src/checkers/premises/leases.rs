@@ -6,7 +6,7 @@ use crate::checkers::consensus::ledger::Ledger;
 use crate::observe::Command;
 use quorate_core::locks::{Change, Grant, LockCall, LockReply, Token};
 use quorate_core::raft::{self, Index, Round};
-use quorate_core::{Config, Duration, Instant, LockEvent, LockId};
+use quorate_core::{Config, Duration, GroupId, Instant, LockEvent, LockId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of calls that are kept for a leader. A reply to an older call is not checked.
@@ -341,6 +341,14 @@ impl Lessor {
                     )?;
                     token
                 }
+                Some(Change::Grant { offer, .. }) => {
+                    check!(
+                        QueueGrantIsShort,
+                        Duration::from_millis(offer.lease.into()) <= now.config.waiter_ttl,
+                        "appends {offer:?} for a waiter (first lease)"
+                    )?;
+                    continue;
+                }
                 Some(Change::Release { token, .. }) => token,
                 Some(Change::DropOwner { node }) => {
                     let owner = now.world.find(node).map(|index| now.world.process(index));
@@ -359,6 +367,16 @@ impl Lessor {
     }
 }
 
+/// A local lease that has to come from the entry of its grant.
+#[derive(Debug)]
+struct FromLog {
+    token: Token,
+    until: Instant,
+    /// The group of the holder's replica, and its commit index.
+    group: Option<GroupId>,
+    commit: Index,
+}
+
 /// A process as the holder of leases.
 #[derive(Debug, Default)]
 pub(super) struct Holder {
@@ -366,6 +384,8 @@ pub(super) struct Holder {
     allowed: BTreeMap<Token, Instant>,
     /// The token and the last reported end of each lock that the application holds.
     held: BTreeMap<LockId, (Token, Instant)>,
+    /// The leases that no reply allows. They are checked when the ledger has the commits of this input.
+    from_log: Vec<FromLog>,
 }
 
 impl Holder {
@@ -394,8 +414,13 @@ impl Holder {
         }
     }
 
-    /// Handles an event. If `sees_replies`, checks that a received reply allows the reported end of a lease.
-    pub(super) fn on_event(&mut self, event: &LockEvent, sees_replies: bool) -> Result<(), String> {
+    /// Handles an event. If `sees_replies`, a received reply or a committed entry has to allow the reported end of a lease.
+    pub(super) fn on_event(
+        &mut self,
+        now: &Now<'_>,
+        event: &LockEvent,
+        sees_replies: bool,
+    ) -> Result<(), String> {
         let (id, token, until) = match *event {
             LockEvent::Granted { id, token, until, .. } => (id, Token(token), until),
             LockEvent::Renewed { id, until } => match self.held.get(&id) {
@@ -410,11 +435,41 @@ impl Holder {
         };
         self.held.insert(id, (token, until));
         let allowed = self.allowed.get(&token);
+        if sees_replies && allowed < Some(&until) && matches!(event, LockEvent::Granted { .. }) {
+            let (group, commit) = (now.replica.group(), now.replica.commit());
+            self.from_log.push(FromLog {
+                token,
+                until,
+                group,
+                commit,
+            });
+            return Ok(());
+        }
         check!(
             LeaseNeedsReply.unless(!sees_replies),
             allowed >= Some(&until),
             "has a lease of {token} until {until:?}, but its replies allow {allowed:?} (stamps, holder's clock)"
         )
+    }
+
+    /// Checks each lease without a reply against the entry that has granted its token.
+    pub(super) fn check(&mut self, now: &Now<'_>, ledgers: &BTreeMap<GroupId, Ledger>) -> Result<(), String> {
+        for lease in std::mem::take(&mut self.from_log) {
+            let grant = lease
+                .group
+                .and_then(|group| ledgers.get(&group)?.lease(lease.token.0));
+            let offer = grant
+                .filter(|grant| grant.index <= lease.commit)
+                .and_then(|grant| grant.offer);
+            let allowed =
+                offer.map(|offer| offer.sent_at.instant() + with_drift(now.config, offer.lease, -1));
+            check!(
+                LeaseNeedsReply,
+                allowed >= Some(lease.until),
+                "has {lease:?} without a reply, and its entry allows {allowed:?} (lease in the log, holder's clock)"
+            )?;
+        }
+        Ok(())
     }
 }
 

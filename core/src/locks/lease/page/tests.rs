@@ -1,7 +1,7 @@
 //! Tests of filters and pages.
 
 use super::*;
-use crate::locks::change::Change;
+use crate::locks::change::{Change, Offer};
 use crate::locks::{LockError, LockRequest, LockSpec};
 use alloc::format;
 use alloc::string::{String, ToString as _};
@@ -29,6 +29,7 @@ fn acquire(table: &mut Table, node: u8, request: u64, key: &str, priority: u8, p
         request: RequestNumber(request),
         lowest_open: RequestNumber(0),
         spec,
+        offer: Offer::default(),
     };
     let floor = 100 + table.tokens().max().map_or(0, |token| token.0);
     table.apply(&Change::LiftTokens { floor });

@@ -20,11 +20,16 @@ pub(super) fn contested(waiters: &[u8]) -> Leader {
     leader
 }
 
-fn grant(client: u8) -> Change {
+/// Returns the grant to a waiter whose last call was sent at `sent_at`.
+fn grant(client: u8, sent_at: u64) -> Change {
     Change::Grant {
         key: Key::new("a").unwrap(),
         owner: raft_id(client),
         request: RequestNumber(1),
+        offer: Offer {
+            sent_at: SentAt(sent_at),
+            lease: 3000,
+        },
     }
 }
 
@@ -33,7 +38,10 @@ fn next_grant_is_appended_with_expiry() {
     let mut leader = contested(&[2]);
     leader.wait(9000, 2, 1);
     leader.timeout(10_101);
-    assert_eq!(leader.appended, [Change::Expire { token: Token(101) }, grant(2)]);
+    assert_eq!(
+        leader.appended,
+        [Change::Expire { token: Token(101) }, grant(2, 9000)]
+    );
     // Only the holder can release the lock.
     let mut leader = contested(&[2]);
     leader.release(0, 2, 101);
@@ -51,7 +59,7 @@ fn release_appends_grants_for_exactly_the_waiters_that_fit() {
         leader.commit(0);
         leader.release(0, 1, 101);
         let grants: Vec<_> = leader.appended.iter().skip(1).cloned().collect();
-        let expected: Vec<_> = (2..2 + fitting).map(grant).collect();
+        let expected: Vec<_> = (2..2 + fitting).map(|client| grant(client, 0)).collect();
         assert_eq!(grants, expected, "with {each} units for each waiter");
     }
 }
@@ -121,10 +129,10 @@ fn overtaken_waiter_is_granted_next_or_dropped_when_silent() {
         };
         leader.acquire(2900, 3, 1, first);
         leader.release(2900, 1, 101);
-        assert_eq!(leader.appended.back(), Some(&grant(2)));
+        assert_eq!(leader.appended.back(), Some(&grant(2, 0)));
         // A waiter is not dropped while its grant is appended.
         leader.timeout(3100);
-        assert_eq!(leader.appended.back(), Some(&grant(2)));
+        assert_eq!(leader.appended.back(), Some(&grant(2, 0)));
         leader.commit(3100);
         assert_eq!(leader.token_of(3, 1), Some(102));
         if silent {

@@ -1,7 +1,7 @@
 //! Record of the locks that a group has granted, and of the end of each lease.
 
 use super::{Index, Ledger, ReplicaDiff, Term};
-use quorate_core::locks::{Change, Effect, Key, Table};
+use quorate_core::locks::{Change, Effect, Key, Offer, Table};
 use quorate_core::{Instant, RaftId};
 
 /// A lock that was granted.
@@ -16,6 +16,8 @@ pub(in crate::checkers) struct Lease {
     /// The entry that granted it, and its term.
     pub(in crate::checkers) index: Index,
     pub(in crate::checkers) term: Term,
+    /// The lease in that entry.
+    pub(in crate::checkers) offer: Option<Offer>,
     /// When the grant was first observed.
     pub(in crate::checkers) since: Instant,
     pub(in crate::checkers) is_revoked: bool,
@@ -151,6 +153,7 @@ impl Ledger {
                         queued,
                         index,
                         term,
+                        offer: change.offer(),
                         since: now,
                         is_revoked: false,
                         end: None,

@@ -93,8 +93,7 @@ impl Queues {
 mod tests {
     use super::*;
     use quorate_core::NodeId;
-    use quorate_core::locks::LockSpec;
-    use quorate_core::locks::Token;
+    use quorate_core::locks::{LockSpec, Offer, Token};
 
     fn owner(n: u8) -> RaftId {
         RaftId::first(NodeId::from_bytes([n; 16]))
@@ -120,6 +119,7 @@ mod tests {
             request,
             lowest_open: RequestNumber(0),
             spec,
+            offer: Offer::default(),
         };
         let effect = Effect::Queued { owner, request, key };
         assert_eq!(queues.apply(&change, &effect), Ok(()));

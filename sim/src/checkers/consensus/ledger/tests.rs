@@ -1,7 +1,7 @@
 use super::*;
 use crate::checkers::consensus::view::Entries;
 use bytes::Bytes;
-use quorate_core::locks::{Key as LockKey, LockSpec, RequestNumber, Table};
+use quorate_core::locks::{Key as LockKey, LockSpec, Offer, RequestNumber, Table};
 use quorate_core::raft::{Decisions, Entry, Position};
 use quorate_core::{Duration, NodeId};
 
@@ -237,6 +237,7 @@ pub(in crate::checkers) fn acquire(owner: RaftId) -> Command {
         request: RequestNumber(1),
         lowest_open: RequestNumber(0),
         spec,
+        offer: Offer::default(),
     };
     Command::Data(change.to_entry().into())
 }

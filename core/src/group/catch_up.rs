@@ -1,0 +1,72 @@
+//! Calls that wait until the leader has applied its own log.
+//!
+//! A follower of two or three seats commits an entry before its leader does, and its client acts on that entry at once.
+//! So a call can refer to a grant or a release that the table of the leader does not show yet.
+
+use crate::base::Usage;
+use crate::locks::{LockCall, LockMessage, RunCall, Service, Token};
+use crate::raft::{Envelope, Index};
+use alloc::collections::VecDeque;
+use alloc::vec::Vec;
+
+/// Maximum number of waiting calls. A further call is dropped, and its client repeats it.
+const MAX_CALLS: usize = 1024;
+
+/// The waiting calls of a leader, each with the end of the log at its arrival. For the proof, the network has delayed
+/// these calls.
+#[derive(Debug, Default)]
+pub(super) struct CatchUp(VecDeque<(Index, Envelope<LockMessage>)>);
+
+impl CatchUp {
+    /// **SAFETY (catch up)** Keeps a call whose answer can depend on an entry that this leader has not applied. Returns
+    /// `false` if the call can be handled now.
+    pub(super) fn keep(&mut self, locks: &Service, envelope: &Envelope<LockMessage>) -> bool {
+        let raft = locks.raft();
+        let LockMessage::Call(call) = &envelope.message else {
+            return false;
+        };
+        let last = raft.last().index;
+        if raft.leadership().is_none() || raft.group() != Some(envelope.group) || raft.applied() == last {
+            return false;
+        }
+        // A follower learns of a new leader, and sends its calls, before that leader answers any.
+        let must_wait = locks.leases().is_none() || may_be_ahead(call, Token(locks.table().last_token()));
+        if must_wait && self.0.len() < MAX_CALLS {
+            self.0.push_back((last, envelope.clone()));
+        }
+        must_wait
+    }
+
+    /// Returns the calls that have waited long enough. Drops all calls if this replica no longer leads.
+    pub(super) fn take_due(&mut self, locks: &Service) -> Vec<Envelope<LockMessage>> {
+        let raft = locks.raft();
+        if raft.leadership().is_none() {
+            self.0.clear();
+        }
+        let due = self.0.partition_point(|&(last, _)| last <= raft.applied());
+        self.0.drain(..due).map(|(_, envelope)| envelope).collect()
+    }
+
+    pub(super) fn usage(&self, usage: &mut Usage) {
+        usage.row("calls that wait for the log", self.0.len(), MAX_CALLS);
+    }
+}
+
+/// Returns whether the sender of a call may know more than a table whose last token is `last`.
+fn may_be_ahead(call: &LockCall, last: Token) -> bool {
+    match call {
+        LockCall::List { .. } => true,
+        LockCall::Renew { tokens, .. } | LockCall::Release { tokens } => {
+            tokens.iter().any(|&token| token > last)
+        }
+        LockCall::Raise { token, .. }
+        | LockCall::Revoke { token, .. }
+        | LockCall::Run(RunCall::Read { token, .. }) => *token > last,
+        // An acquire and a cancel take their place in the log, and a watch reports each later change.
+        LockCall::Acquire { .. }
+        | LockCall::Wait { .. }
+        | LockCall::Cancel { .. }
+        | LockCall::Watch { .. }
+        | LockCall::Run(_) => false,
+    }
+}

@@ -1,0 +1,180 @@
+//! The round trips of each call, and the calls of clients that know more than their leader.
+
+use crate::{ms, secs};
+use quorate_core::{LockEvent, LockFilter, LockId, LockRequest, Locks};
+use quorate_sim::{Cx, Duration, Link, NodeIndex, RELEASED_WITNESS, Sim, Stage, config};
+
+/// The delay of each datagram: half a round trip.
+const DELAY: Duration = Duration::from_micros(500);
+const KEY: &str = "the lock";
+
+/// Starts replicas with a witness, and waits until the leader has filled its seats. The leader comes first in the result,
+/// and the replicas without a seat come last.
+fn start(replicas: usize, max_seats: u8) -> (Stage, Vec<NodeIndex>) {
+    let mut sim = Stage::from(Sim::builder().seed(1).link(Link::default().delay(DELAY, DELAY)));
+    let config = config()
+        .locks(Locks::witness(RELEASED_WITNESS))
+        .max_seats(max_seats);
+    let mut nodes = sim.join_all(replicas, config);
+    sim.run_for(secs(20));
+    let leader = sim.leader().unwrap();
+    nodes.sort_by_key(|&node| (node != leader, !sim.replica(node).is_seated()));
+    (sim, nodes)
+}
+
+/// Runs until a node has an event that `find` accepts, among those from the number `first` on.
+fn await_event<T>(
+    sim: &mut Stage,
+    node: NodeIndex,
+    first: usize,
+    find: impl Fn(&LockEvent) -> Option<T>,
+) -> T {
+    let find = |sim: &Stage| {
+        sim.lock_events(node)[first..]
+            .iter()
+            .find_map(|(_, event)| find(event))
+    };
+    sim.await_value("the answer to a call", secs(5), find).unwrap()
+}
+
+/// Returns the round trips from a call at one node to an event at another node, or at the same one.
+fn count(
+    sim: &mut Stage,
+    (caller, receiver): (NodeIndex, NodeIndex),
+    call: impl FnOnce(&mut Cx<'_>),
+    is_answer: fn(&LockEvent) -> bool,
+) -> f64 {
+    sim.run_for(ms(10));
+    let (began, first) = (sim.now(), sim.lock_events(receiver).len());
+    sim.with(caller, call);
+    await_event(sim, receiver, first, |event| is_answer(event).then_some(()));
+    ((sim.now() - began).as_secs_f64() / DELAY.as_secs_f64()).round() / 2.0
+}
+
+fn release(id: LockId) -> impl FnOnce(&mut Cx<'_>) {
+    move |cx| cx.node_mut(|node, now| node.unlock_and_confirm(now, id)).unwrap()
+}
+
+/// Returns the round trips of a grant, a denial, a list, a lock from the queue, and a confirmed release.
+fn round_trips(sim: &mut Stage, node: NodeIndex) -> [f64; 5] {
+    let here = (node, node);
+    let is_grant = |event: &LockEvent| matches!(event, LockEvent::Granted { .. });
+    let mut held = None;
+    let grant = count(
+        sim,
+        here,
+        |cx| held = cx.lock(LockRequest::new(KEY)).ok(),
+        is_grant,
+    );
+    let refused = |cx: &mut Cx<'_>| _ = cx.lock(LockRequest::new(KEY));
+    let denial = count(sim, here, refused, |event| {
+        matches!(event, LockEvent::Failed { .. })
+    });
+    let list = |cx: &mut Cx<'_>| _ = cx.list_locks(LockFilter::new(), None);
+    let list = count(sim, here, list, |event| matches!(event, LockEvent::Listed { .. }));
+    let waiter = sim.queue(node, LockRequest::new(KEY).wait(secs(60))).unwrap();
+    let handover = count(sim, here, release(held.unwrap()), is_grant);
+    let is_confirmed = |event: &LockEvent| matches!(event, LockEvent::ReleaseConfirmed { .. });
+    [
+        grant,
+        denial,
+        list,
+        handover,
+        count(sim, here, release(waiter), is_confirmed),
+    ]
+}
+
+/// `docs/guide/benchmarks.md` has this table.
+#[test]
+fn each_call_takes_its_documented_round_trips() {
+    let (leader, paired, other) = ([1.0; 5], [1.0, 2.0, 2.0, 1.0, 1.0], [2.0; 5]);
+    let cases: [(u8, &[[f64; 5]]); 6] = [
+        (5, &[[0.0; 5]]),
+        (5, &[leader, paired]),
+        (5, &[leader, paired, paired]),
+        (5, &[leader, paired, paired, other]),
+        (5, &[leader, other, other, other, other]),
+        (3, &[leader, paired, paired, other, other]),
+    ];
+    for (max_seats, expected) in cases {
+        let (mut sim, nodes) = start(expected.len(), max_seats);
+        let counted = Vec::from_iter(nodes.iter().map(|&node| round_trips(&mut sim, node)));
+        assert_eq!(counted, expected, "with max_seats = {max_seats}");
+    }
+}
+
+/// Returns a cluster of three in which the first follower holds a lock that the leader has only appended. That follower's
+/// answers do not reach the leader, and the other follower has missed the entry. Also returns the token.
+fn follower_is_ahead() -> (Stage, [NodeIndex; 3], u64) {
+    let (mut sim, nodes) = start(3, 3);
+    let [leader, holder, other] = nodes[..] else {
+        unreachable!("three nodes were started");
+    };
+    let no_entries = format!(
+        "0s +40ms drop-frames from={} to={} frame=entries",
+        sim.host(leader).0,
+        sim.host(other).0
+    );
+    let no_answers = format!(
+        "0s +40ms drop-frames from={} to={} frame=append-reply",
+        sim.host(holder).0,
+        sim.host(leader).0
+    );
+    for fault in [no_entries, no_answers] {
+        let schedule: quorate_sim::Schedule = format!("hosts 3\n{fault}").parse().unwrap();
+        sim.inject(schedule.faults[0].kind.clone(), ms(40));
+    }
+    let token = sim.acquire(holder, LockRequest::new(KEY)).unwrap().token;
+    assert_eq!(sim.tokens(KEY), Ok(vec![]), "the leader has applied the grant");
+    (sim, [leader, holder, other], token)
+}
+
+/// The follower that lags answers the quorum round of the list.
+#[test]
+fn list_shows_grant_that_only_its_holder_has_applied() {
+    for asking in 0..3 {
+        let (mut sim, nodes, token) = follower_is_ahead();
+        sim.with(nodes[asking], |cx| cx.list_locks(LockFilter::new(), None))
+            .unwrap();
+        let tokens = await_event(&mut sim, nodes[asking], 0, |event| match event {
+            LockEvent::Listed { page, .. } => Some(Vec::from_iter(page.rows.iter().map(|row| row.token))),
+            _ => None,
+        });
+        assert_eq!(tokens, [Some(token)]);
+    }
+}
+
+#[test]
+fn revocation_finds_token_that_only_its_holder_has_applied() {
+    let (mut sim, [_, holder, other], token) = follower_is_ahead();
+    sim.with(other, |cx| cx.revoke_lock(token)).unwrap();
+    let is_revoked = await_event(&mut sim, other, 0, |event| match *event {
+        LockEvent::Revoked { revoked, .. } => Some(revoked),
+        _ => None,
+    });
+    assert!(is_revoked);
+    await_event(&mut sim, holder, 0, |event| {
+        matches!(event, LockEvent::Stop { .. }).then_some(())
+    });
+}
+
+/// The replies of the leader find no open request, so the grants from the log have to measure the round trip.
+#[test]
+fn lost_call_costs_few_round_trips_after_grants_from_the_log() {
+    let (mut sim, nodes) = start(3, 3);
+    let follower = nodes[1];
+    for number in 0..50 {
+        sim.acquire(follower, LockRequest::new(number.to_string()))
+            .unwrap();
+    }
+    sim.run_for(ms(10));
+    sim.cut_one_way(follower, nodes[0]);
+    let (began, id) = (
+        sim.now(),
+        sim.request_lock(follower, LockRequest::new(KEY)).unwrap(),
+    );
+    sim.run_for(2 * DELAY);
+    sim.heal();
+    sim.await_grant(follower, id, secs(1)).unwrap();
+    assert!(sim.now() - began <= ms(8), "{:?}", sim.now() - began);
+}
