@@ -95,6 +95,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "paused-without-a-direct-way",
     "large-messages",
     "reply-of-earlier-term",
+    "short-log-under-load",
 ];
 
 /// Returns all scenarios, the simplest ones first.

@@ -328,6 +328,12 @@ impl Ledger {
                         "the snapshot of {} covers entry {index}, which was never committed",
                         summary.raft_id
                     )?;
+                    // A follower that commits by itself may also store the entry in that input.
+                    if let Some(stored) = self.entries.get_mut(&(index, term))
+                        && !stored.holders.contains(&summary.raft_id)
+                    {
+                        stored.holders.push(summary.raft_id);
+                    }
                     self.commit_entry(at, index, term, view, diff)?;
                 }
                 continue;
