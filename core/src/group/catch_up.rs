@@ -3,7 +3,7 @@
 //! A follower of two or three seats commits an entry before its leader does, and its client acts on that entry at once.
 //! So a call can refer to a grant or a release that the table of the leader does not show yet.
 
-use crate::base::Usage;
+use crate::base::{Instant, RaftId, Usage};
 use crate::locks::{LockCall, LockMessage, RunCall, Service, Token};
 use crate::raft::{Envelope, Index};
 use alloc::collections::VecDeque;
@@ -20,7 +20,12 @@ pub(super) struct CatchUp(VecDeque<(Index, Envelope<LockMessage>)>);
 impl CatchUp {
     /// **SAFETY (catch up)** Keeps a call whose answer can depend on an entry that this leader has not applied. Returns
     /// `false` if the call can be handled now.
-    pub(super) fn keep(&mut self, locks: &Service, envelope: &Envelope<LockMessage>) -> bool {
+    pub(super) fn hold_back(
+        &mut self,
+        now: Instant,
+        locks: &Service,
+        envelope: &Envelope<LockMessage>,
+    ) -> bool {
         let raft = locks.raft();
         let LockMessage::Call(call) = &envelope.message else {
             return false;
@@ -30,11 +35,23 @@ impl CatchUp {
             return false;
         }
         // A follower learns of a new leader, and sends its calls, before that leader answers any.
-        let must_wait = locks.leases().is_none() || may_be_ahead(call, Token(locks.table().last_token()));
+        let must_wait = locks.leases().is_none()
+            || may_be_ahead(call, Token(locks.table().last_token()))
+            // A confirmed release may have made room.
+            || locks.refuses(now, envelope.from, call)
+            || self.would_overtake_release(envelope.from, call);
         if must_wait && self.0.len() < MAX_CALLS {
             self.0.push_back((last, envelope.clone()));
         }
         must_wait
+    }
+
+    /// Returns whether a call is an acquire whose client has a waiting release, which could be for the same lock.
+    fn would_overtake_release(&self, from: RaftId, call: &LockCall) -> bool {
+        let is_release = |(_, kept): &(Index, Envelope<LockMessage>)| {
+            kept.from == from && matches!(kept.message, LockMessage::Call(LockCall::Release { .. }))
+        };
+        matches!(call, LockCall::Acquire { .. }) && self.0.iter().any(is_release)
     }
 
     /// Returns the calls that have waited long enough. Drops all calls if this replica no longer leads.
@@ -50,6 +67,16 @@ impl CatchUp {
     pub(super) fn usage(&self, usage: &mut Usage) {
         usage.row("calls that wait for the log", self.0.len(), MAX_CALLS);
     }
+}
+
+/// Returns the part of a waiting renewal whose tokens the table knows. Those leases must not depend on a new entry.
+pub(super) fn known_part(locks: &Service, envelope: &Envelope<LockMessage>) -> Option<Envelope<LockMessage>> {
+    let mut part = envelope.clone();
+    let LockMessage::Call(LockCall::Renew { tokens, .. }) = &mut part.message else {
+        return None;
+    };
+    tokens.retain(|token| token.0 <= locks.table().last_token());
+    if tokens.is_empty() { None } else { Some(part) }
 }
 
 /// Returns whether the sender of a call may know more than a table whose last token is `last`.

@@ -81,8 +81,10 @@ impl Participant {
 
     /// Passes a call to this node's service, or a reply to its client.
     fn deliver(&mut self, cx: &mut Context<'_>, envelope: &Envelope<LockMessage>) {
-        if !self.catch_up.keep(&self.locks, envelope) {
+        if !self.catch_up.hold_back(cx.now, &self.locks, envelope) {
             self.deliver_now(cx, envelope);
+        } else if let Some(part) = super::catch_up::known_part(&self.locks, envelope) {
+            self.deliver_now(cx, &part);
         }
     }
 
@@ -187,7 +189,7 @@ impl Participant {
             if let (LockMessage::Reply(reply), Some(leader)) =
                 (&envelope.message, self.locks.raft().paired_leader())
             {
-                self.client.on_direct_reply(cx.now, leader, reply);
+                self.client.on_reply_from_log(cx.now, leader, reply);
             }
             return self.deliver(cx, &envelope);
         }

@@ -311,6 +311,31 @@ impl Service {
         self.with_leases(now, actions, Leases::notify_watchers);
     }
 
+    /// Returns whether a call is an acquire that the table, as it is now, would refuse before the log.
+    pub(crate) fn refuses(&self, now: Instant, from: RaftId, call: &LockCall) -> bool {
+        let (
+            Some(leases),
+            LockCall::Acquire {
+                request,
+                lowest_open,
+                spec,
+                ..
+            },
+        ) = (self.leases(), call)
+        else {
+            return false;
+        };
+        let cx = LeaseContext {
+            now,
+            limits: self.limits,
+            table: &self.table,
+            ages: &self.ages,
+            cap: None,
+            spare_tokens: 0,
+        };
+        leases.denial(&cx, from, *request, *lowest_open, spec).is_some()
+    }
+
     /// Lets the leases act, if this replica answers calls, and appends their changes.
     fn with_leases(
         &mut self,

@@ -145,7 +145,7 @@ impl Premises {
                     now,
                     event,
                     *is_tapped && !lessor.has_led() && now.leads().is_none(),
-                )?;
+                );
             }
             SimEvent::Settled { .. } => {
                 check_floor(now.replica, now.service.table().last_token())?;

@@ -96,6 +96,7 @@ const TEXTS: &[(&str, &str)] = texts![
     "large-messages",
     "reply-of-earlier-term",
     "short-log-under-load",
+    "reply-overtakes-entry",
 ];
 
 /// Returns all scenarios, the simplest ones first.

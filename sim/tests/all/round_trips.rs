@@ -1,8 +1,8 @@
 //! The round trips of each call, and the calls of clients that know more than their leader.
 
 use crate::{ms, secs};
-use quorate_core::{LockEvent, LockFilter, LockId, LockRequest, Locks};
-use quorate_sim::{Cx, Duration, Link, NodeIndex, RELEASED_WITNESS, Sim, Stage, config};
+use quorate_core::{Config, LockEvent, LockFilter, LockId, LockRequest, Locks};
+use quorate_sim::{Cx, Duration, Grant, Link, NodeIndex, RELEASED_WITNESS, Schedule, Sim, Stage, config};
 
 /// The delay of each datagram: half a round trip.
 const DELAY: Duration = Duration::from_micros(500);
@@ -10,11 +10,9 @@ const KEY: &str = "the lock";
 
 /// Starts replicas with a witness, and waits until the leader has filled its seats. The leader comes first in the result,
 /// and the replicas without a seat come last.
-fn start(replicas: usize, max_seats: u8) -> (Stage, Vec<NodeIndex>) {
+fn start(replicas: usize, config: Config) -> (Stage, Vec<NodeIndex>) {
     let mut sim = Stage::from(Sim::builder().seed(1).link(Link::default().delay(DELAY, DELAY)));
-    let config = config()
-        .locks(Locks::witness(RELEASED_WITNESS))
-        .max_seats(max_seats);
+    let config = config.locks(Locks::witness(RELEASED_WITNESS));
     let mut nodes = sim.join_all(replicas, config);
     sim.run_for(secs(20));
     let leader = sim.leader().unwrap();
@@ -97,57 +95,55 @@ fn each_call_takes_its_documented_round_trips() {
         (3, &[leader, paired, paired, other, other]),
     ];
     for (max_seats, expected) in cases {
-        let (mut sim, nodes) = start(expected.len(), max_seats);
+        let (mut sim, nodes) = start(expected.len(), config().max_seats(max_seats));
         let counted = Vec::from_iter(nodes.iter().map(|&node| round_trips(&mut sim, node)));
         assert_eq!(counted, expected, "with max_seats = {max_seats}");
     }
 }
 
-/// Returns a cluster of three in which the first follower holds a lock that the leader has only appended. That follower's
-/// answers do not reach the leader, and the other follower has missed the entry. Also returns the token.
-fn follower_is_ahead() -> (Stage, [NodeIndex; 3], u64) {
-    let (mut sim, nodes) = start(3, 3);
-    let [leader, holder, other] = nodes[..] else {
-        unreachable!("three nodes were started");
-    };
-    let no_entries = format!(
-        "0s +40ms drop-frames from={} to={} frame=entries",
-        sim.host(leader).0,
-        sim.host(other).0
+/// Keeps the leader from committing for some time, while the first follower commits: the answers of that follower do not
+/// reach the leader, and the other follower gets no entries.
+fn hold_leader_back(sim: &mut Stage, nodes: &[NodeIndex], time: Duration) {
+    let [leader, ahead, behind] = [0, 1, 2].map(|place| sim.host(nodes[place]).0);
+    let text = format!(
+        "hosts 3
+        0s +1s drop-frames from={leader} to={behind} frame=entries
+        0s +1s drop-frames from={ahead} to={leader} frame=append-reply"
     );
-    let no_answers = format!(
-        "0s +40ms drop-frames from={} to={} frame=append-reply",
-        sim.host(holder).0,
-        sim.host(leader).0
-    );
-    for fault in [no_entries, no_answers] {
-        let schedule: quorate_sim::Schedule = format!("hosts 3\n{fault}").parse().unwrap();
-        sim.inject(schedule.faults[0].kind.clone(), ms(40));
+    for fault in text.parse::<Schedule>().unwrap().faults {
+        sim.inject(fault.kind, time);
     }
-    let token = sim.acquire(holder, LockRequest::new(KEY)).unwrap().token;
+}
+
+/// Returns a cluster of three in which the first follower holds a lock that the leader has only appended.
+fn follower_is_ahead() -> (Stage, Vec<NodeIndex>, Grant) {
+    let (mut sim, nodes) = start(3, config());
+    hold_leader_back(&mut sim, &nodes, ms(40));
+    let grant = sim.acquire(nodes[1], LockRequest::new(KEY)).unwrap();
     assert_eq!(sim.tokens(KEY), Ok(vec![]), "the leader has applied the grant");
-    (sim, [leader, holder, other], token)
+    (sim, nodes, grant)
 }
 
 /// The follower that lags answers the quorum round of the list.
 #[test]
 fn list_shows_grant_that_only_its_holder_has_applied() {
     for asking in 0..3 {
-        let (mut sim, nodes, token) = follower_is_ahead();
+        let (mut sim, nodes, grant) = follower_is_ahead();
         sim.with(nodes[asking], |cx| cx.list_locks(LockFilter::new(), None))
             .unwrap();
         let tokens = await_event(&mut sim, nodes[asking], 0, |event| match event {
             LockEvent::Listed { page, .. } => Some(Vec::from_iter(page.rows.iter().map(|row| row.token))),
             _ => None,
         });
-        assert_eq!(tokens, [Some(token)]);
+        assert_eq!(tokens, [Some(grant.token)]);
     }
 }
 
 #[test]
 fn revocation_finds_token_that_only_its_holder_has_applied() {
-    let (mut sim, [_, holder, other], token) = follower_is_ahead();
-    sim.with(other, |cx| cx.revoke_lock(token)).unwrap();
+    let (mut sim, nodes, grant) = follower_is_ahead();
+    let (holder, other) = (nodes[1], nodes[2]);
+    sim.with(other, |cx| cx.revoke_lock(grant.token)).unwrap();
     let is_revoked = await_event(&mut sim, other, 0, |event| match *event {
         LockEvent::Revoked { revoked, .. } => Some(revoked),
         _ => None,
@@ -158,10 +154,42 @@ fn revocation_finds_token_that_only_its_holder_has_applied() {
     });
 }
 
+#[test]
+fn acquire_follows_release_of_token_that_leader_has_not_applied() {
+    let (mut sim, nodes, grant) = follower_is_ahead();
+    sim.release(nodes[1], grant.id).unwrap();
+    sim.acquire(nodes[1], LockRequest::new(KEY)).unwrap();
+}
+
+#[test]
+fn confirmed_release_makes_room_before_leader_has_applied_it() {
+    let (mut sim, nodes) = start(3, config().max_locks(1_u32));
+    let grant = sim.acquire(nodes[1], LockRequest::new(KEY)).unwrap();
+    sim.run_for(ms(10));
+    hold_leader_back(&mut sim, &nodes, ms(40));
+    sim.with(nodes[1], release(grant.id));
+    await_event(&mut sim, nodes[1], 0, |event| {
+        matches!(event, LockEvent::ReleaseConfirmed { .. }).then_some(())
+    });
+    sim.acquire(nodes[2], LockRequest::new("another")).unwrap();
+}
+
+#[test]
+fn earlier_lease_is_renewed_while_leader_has_not_applied_later_grant() {
+    let (mut sim, nodes) = start(3, config());
+    let earlier = sim.acquire(nodes[1], LockRequest::new("earlier").ttl(secs(1)));
+    sim.run_for(ms(10));
+    hold_leader_back(&mut sim, &nodes, secs(3));
+    sim.acquire(nodes[1], LockRequest::new(KEY).ttl(secs(3))).unwrap();
+    sim.run_for(ms(2900));
+    assert_eq!(sim.tokens(KEY), Ok(vec![]), "the leader has applied the grant");
+    assert!(sim.is_held(earlier.unwrap()));
+}
+
 /// The replies of the leader find no open request, so the grants from the log have to measure the round trip.
 #[test]
 fn lost_call_costs_few_round_trips_after_grants_from_the_log() {
-    let (mut sim, nodes) = start(3, 3);
+    let (mut sim, nodes) = start(3, config());
     let follower = nodes[1];
     for number in 0..50 {
         sim.acquire(follower, LockRequest::new(number.to_string()))

@@ -81,6 +81,13 @@ impl Client {
             .on_direct_reply(now, from, self.acquires.round_trip(now, reply));
     }
 
+    /// Records a reply that this node has taken from the log of `leader`.
+    pub(crate) fn on_reply_from_log(&mut self, now: Instant, leader: RaftId, reply: &LockReply) {
+        // A denial or a place in the queue still takes two round trips, and must not cause a retransmission.
+        let round_trip = self.acquires.round_trip(now, reply).map(|time| time * 2);
+        self.link.on_direct_reply(now, leader, round_trip);
+    }
+
     fn on_granted(&mut self, now: Instant, group: GroupId, grant: Grant, out: &mut Actions) {
         let Grant { request, token, .. } = grant;
         if self.leases.contains(token) {

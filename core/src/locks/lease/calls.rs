@@ -158,7 +158,7 @@ impl Leases {
     }
 
     /// Returns why a request is refused before it is appended.
-    fn denial(
+    pub(in crate::locks) fn denial(
         &self,
         cx: &LeaseContext<'_>,
         from: RaftId,

@@ -415,27 +415,22 @@ impl Holder {
     }
 
     /// Handles an event. If `sees_replies`, a received reply or a committed entry has to allow the reported end of a lease.
-    pub(super) fn on_event(
-        &mut self,
-        now: &Now<'_>,
-        event: &LockEvent,
-        sees_replies: bool,
-    ) -> Result<(), String> {
+    pub(super) fn on_event(&mut self, now: &Now<'_>, event: &LockEvent, sees_replies: bool) {
         let (id, token, until) = match *event {
             LockEvent::Granted { id, token, until, .. } => (id, Token(token), until),
             LockEvent::Renewed { id, until } => match self.held.get(&id) {
                 Some(&(token, _)) => (id, token, until),
-                None => return Ok(()),
+                None => return,
             },
             LockEvent::Lost { id, .. } | LockEvent::Released { id } => {
                 self.held.remove(&id);
-                return Ok(());
+                return;
             }
-            _ => return Ok(()),
+            _ => return,
         };
         self.held.insert(id, (token, until));
         let allowed = self.allowed.get(&token);
-        if sees_replies && allowed < Some(&until) && matches!(event, LockEvent::Granted { .. }) {
+        if !Rule::LeaseNeedsReply.is_excused(!sees_replies) && allowed < Some(&until) {
             let (group, commit) = (now.replica.group(), now.replica.commit());
             self.from_log.push(FromLog {
                 token,
@@ -443,13 +438,7 @@ impl Holder {
                 group,
                 commit,
             });
-            return Ok(());
         }
-        check!(
-            LeaseNeedsReply.unless(!sees_replies),
-            allowed >= Some(&until),
-            "has a lease of {token} until {until:?}, but its replies allow {allowed:?} (stamps, holder's clock)"
-        )
     }
 
     /// Checks each lease without a reply against the entry that has granted its token.
