@@ -18,7 +18,7 @@ tests:
   - name: the wait of a new cluster is no alert
     interval: 1m
     input_series:
-      - { series: 'quorate_can_decide{job="quorate", instance="alpha"}', values: 0 1 1 1 0 0 }
+      - { series: 'quorate_can_lock{job="quorate", instance="alpha"}', values: 0 1 1 1 0 0 }
     alert_rule_test:
       - { alertname: QuorateNoLocks, eval_time: 1m }
       - alertname: QuorateNoLocks

@@ -12,7 +12,7 @@ groups:
 
       # A new cluster waits for max_ttl (30 s), so a shorter time would report each first start.
       - alert: QuorateNoLocks
-        expr: quorate_can_decide == 0
+        expr: quorate_can_lock == 0
         for: 1m
         labels: { severity: critical }
         annotations:

@@ -60,8 +60,8 @@ spec:
     apiVersion: apps/v1
     kind: Deployment
     name: rooms
-  # Fewer replicas work too, but one crash can then pause locks for `max_ttl`.
-  minReplicas: 3
+  # Either of two replicas may crash. The crash of a single replica would pause locks for `max_ttl`.
+  minReplicas: 2
   maxReplicas: 50
   metrics:
     - type: Resource

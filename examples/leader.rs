@@ -12,7 +12,7 @@ use quorate::Config;
 use tokio::task::JoinSet;
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+async fn main() -> anyhow::Result<()> {
     let nodes = quorate::start_test_nodes(Config::default(), 3).await?;
     let mut campaigns = JoinSet::new();
     for (number, node) in (1..).zip(nodes.clone()) {

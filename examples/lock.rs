@@ -1,11 +1,15 @@
-//! Takes a lock in a single process. The README contains this program.
+//! Takes a lock in a single process.
 //!
 //!     cargo run --example lock
+//!
+//! ```text
+//! holds orders/export under token 890928459325272071
+//! ```
 
 use quorate::{Config, Locks};
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+async fn main() -> anyhow::Result<()> {
     // The locks of this setting hold in one process only: it is for a first try, and for tests.
     let cluster = quorate::start(Config::default().locks(Locks::alone())).await?;
 

@@ -11,7 +11,7 @@
 use quorate::Config;
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+async fn main() -> anyhow::Result<()> {
     let nodes = quorate::start_test_nodes(Config::default(), 2).await?;
     let (alice, bob) = (&nodes[0], &nodes[1]);
 

@@ -6,7 +6,7 @@ use quorate::{Config, Locks};
 use std::time::Duration;
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
+async fn main() -> anyhow::Result<()> {
     // A file is a witness for one machine. On several hosts, use Kubernetes or Postgres, and a key.
     let witness = format!("file:{}", std::env::temp_dir().join("quorate-replicas").display());
     let config = Config::default()

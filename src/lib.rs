@@ -23,6 +23,8 @@
 //!
 //! # Where to look
 //!
+//! Begin with [the tutorial](https://github.com/quorate/quorate/blob/main/docs/guide/tutorial.md).
+//!
 //! | you want to | start with |
 //! |---|---|
 //! | configure a node | [`Config`] |
@@ -80,6 +82,7 @@ pub mod guide {
 /// Compiles the examples of the documents.
 #[cfg(all(doctest, feature = "tokio", feature = "smol"))]
 mod documents {
+    #[cfg(feature = "serde")]
     #[doc = include_str!("../README.md")]
     struct Readme;
     #[doc = include_str!("../docs/guide/developing.md")]
@@ -91,8 +94,8 @@ mod documents {
     struct Operations;
     #[doc = include_str!("../docs/guide/runtimes.md")]
     struct Runtimes;
-    #[doc = include_str!("../docs/guide/scaling.md")]
-    struct Scaling;
+    #[doc = include_str!("../docs/guide/without-witness.md")]
+    struct WithoutWitness;
     #[cfg(feature = "serde")]
     #[doc = include_str!("../docs/guide/services.md")]
     struct Services;

@@ -234,12 +234,16 @@ pub(crate) fn lock_released(node: NodeId, lease: &Lease, held: Duration) {
     debug!(target: LOCKS, %node, key, token, held_ms, "a lock was released");
 }
 
+pub(crate) fn shards_settled(node: NodeId, shards: &str, count: usize) {
+    info!(target: SHARDS, %node, shards, count, "the number of shards on this replica has changed");
+}
+
 pub(crate) fn shard_began(node: NodeId, shards: &str, shard: &str, token: u64, reason: &str) {
-    info!(target: SHARDS, %node, shards, shard, token, reason, "the work of a shard begins");
+    debug!(target: SHARDS, %node, shards, shard, token, reason, "the work of a shard begins");
 }
 
 pub(crate) fn shard_stopped(node: NodeId, shards: &str, shard: &str, reason: &str) {
-    info!(target: SHARDS, %node, shards, shard, reason, "the work of a shard stops");
+    debug!(target: SHARDS, %node, shards, shard, reason, "the work of a shard stops");
 }
 
 pub(crate) fn shard_dropped(node: NodeId, shards: &str, shard: &str) {

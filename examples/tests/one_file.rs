@@ -2,7 +2,7 @@
 
 mod programs;
 
-use programs::{assert_prints_documentation, mask, run};
+use programs::assert_prints_documentation;
 use std::path::PathBuf;
 
 const README: &str = include_str!("../../README.md");
@@ -24,10 +24,8 @@ fn messages_prints_its_documentation() {
 }
 
 #[test]
-fn lock_prints_output_in_readme() {
-    let (_, shown) = README.split_once("```text\nholds ").unwrap();
-    let (shown, _) = shown.split_once("```").unwrap();
-    assert_eq!(mask(&run(&example("lock"))), mask(&format!("holds {shown}")));
+fn lock_prints_its_documentation() {
+    assert_prints_documentation(&example("lock"), include_str!("../lock.rs"));
 }
 
 #[test]
@@ -36,11 +34,4 @@ fn readme_quotes_output_of_demo() {
     let (shown, _) = shown.split_once("```").unwrap();
     let documented = include_str!("../demo/src/main.rs").replace("//! ", "");
     assert!(documented.contains(shown), "{shown}");
-}
-
-#[test]
-fn readme_contains_first_example_unchanged() {
-    let example = include_str!("../lock.rs");
-    let (_, program) = example.split_once("\n\n").unwrap();
-    assert!(README.contains(&format!("\n{program}```\n")), "{program}");
 }

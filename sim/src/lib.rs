@@ -22,9 +22,10 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
-/// Tests the examples of `docs/guide/simulator.md`.
+/// Tests the examples of the documents.
 #[cfg(doctest)]
 #[doc = include_str!("../../docs/guide/simulator.md")]
+#[doc = include_str!("../schedules.md")]
 struct Page;
 
 // First, because later modules use its macros.

@@ -22,6 +22,10 @@ The fencing token, a number that rises from holder to holder.
 With
 .BR once :
 the time for which the run is planned, in seconds since 1970.
+.PP
+The command does not get
+.BR QUORATE_KEY ,
+the secret key of an agent.
 .SH FILES
 .TP
 .I /run/quorate/agent.sock

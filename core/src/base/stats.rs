@@ -264,8 +264,8 @@ stats! {
     voters_present: Gauge in members,
     /// 1 if a quorum of voters is present, or with a witness if a coordinator can grant locks. Otherwise 0.
     has_quorum: Gauge in boolean,
-    /// 1 if the group can decide about locks, as far as this node knows, otherwise 0.
-    can_decide: Gauge in boolean,
+    /// 1 if this node can probably get locks now, as `Health::can_lock` reports it. Otherwise 0.
+    can_lock: Gauge in boolean,
     /// 1 if the group has two seats and the witness names a standby, so that either seat may crash. Otherwise 0.
     has_standby: Gauge in boolean,
     /// 1 if a cluster with a witness has two voters and no standby, so that a crash can cost all locks. Otherwise 0.

@@ -4,7 +4,7 @@ use super::Driver;
 use crate::cluster::obstacle_of;
 use crate::io::Io;
 use alloc::string::String;
-use quorate_core::{ConsensusProblem, Instant, Stats};
+use quorate_core::{ConsensusProblem, Instant, LockMode, Stats};
 
 /// Maximum number of jobs in the statistics. Each is a time series in a monitoring system.
 const MAX_JOBS: usize = 256;
@@ -17,7 +17,8 @@ impl<I: Io> Driver<I> {
         stats.members = (status.members_alive + status.members_suspect) as u64;
         stats.voters_present = status.voters_present as u64;
         stats.has_quorum = status.has_quorum.into();
-        stats.can_decide = obstacle_of(&status).is_none().into();
+        let wants_locks = status.settings.locks != LockMode::Off && !status.leaving;
+        stats.can_lock = (wants_locks && obstacle_of(&status).is_none()).into();
         stats.has_standby = status.consensus.has_standby.into();
         stats.lacks_standby = status.consensus.lacks_standby.into();
         stats.witness_full = status.consensus.is_witness_full.into();

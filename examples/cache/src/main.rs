@@ -16,6 +16,7 @@ mod cache;
 use cache::Cache;
 use quorate::{Cluster, Config, Locks};
 use std::cell::Cell;
+use std::process::ExitCode;
 use std::sync::mpsc;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -69,7 +70,17 @@ impl Replica {
     }
 }
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
+fn main() -> ExitCode {
+    match run() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("cache: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run() -> Result<(), Box<dyn std::error::Error>> {
     // Without a secret key: for a first try only.
     let config = Config::default()
         .bind("127.0.0.1:0")

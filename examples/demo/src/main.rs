@@ -60,6 +60,7 @@ use process::Process;
 use quorate::SecretKey;
 use std::fs;
 use std::path::PathBuf;
+use std::process::ExitCode;
 use std::time::{Duration, Instant};
 use store::Store;
 
@@ -71,7 +72,17 @@ const LONG_LEASE: Duration = Duration::from_secs(15);
 /// Time limit for each wait. It is long because the machine may be busy.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-fn main() -> Result {
+fn main() -> ExitCode {
+    match run() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("demo: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn run() -> Result {
     let args: Vec<String> = std::env::args().skip(1).collect();
     match &args[..] {
         [] => {

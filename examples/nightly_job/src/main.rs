@@ -18,6 +18,7 @@ use nightly_job::{Database, Error, Outside, report};
 use quorate::{Cluster, Config, Lease, Locks};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::process::ExitCode;
 use std::sync::mpsc;
 use std::time::{Duration, SystemTime};
 use std::{env, fs, process};
@@ -77,7 +78,17 @@ async fn replica(cluster: Cluster, outside: Real) {
     cluster.shutdown().await;
 }
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
+fn main() -> ExitCode {
+    match play() {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("nightly_job: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn play() -> Result<(), Box<dyn std::error::Error>> {
     let directory = env::temp_dir().join(format!("nightly_job-{}", process::id()));
     fs::create_dir(&directory)?;
     let (path, witness) = (directory.join("database"), directory.join("witness"));

@@ -6,6 +6,7 @@
 //! ```
 
 use quorate::messages::HandlerError;
+use std::process::ExitCode;
 use std::time::UNIX_EPOCH;
 use tenants::Event;
 
@@ -15,7 +16,17 @@ async fn read_tenants() -> Result<Vec<String>, HandlerError> {
 }
 
 #[tokio::main]
-async fn main() -> Result<(), HandlerError> {
+async fn main() -> ExitCode {
+    match run().await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("tenants: {error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn run() -> Result<(), HandlerError> {
     #[cfg(unix)]
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     #[cfg(not(unix))]

@@ -1,4 +1,4 @@
-//! The text format of schedules. It is described in `docs/guide/simulator.md`.
+//! The text format of schedules. It is described in `sim/schedules.md`.
 
 #[cfg(test)]
 mod tests;

@@ -221,7 +221,7 @@ fn surplus_voters_are_reported_when_they_stay_for_a_minute() {
                 sim.block_on(async { (cluster.health().await.unwrap(), cluster.stats().await.unwrap()) });
             assert_eq!((&health.problem, stats.surplus_voters), (&problem, count));
             assert!(
-                health.is_serving() && health.can_lock() && stats.can_decide == 1,
+                health.is_serving() && health.can_lock() && stats.can_lock == 1,
                 "{health:?}"
             );
         }

@@ -332,9 +332,9 @@ async fn report(due: SystemTime, _token: u64) -> std::io::Result<()> {
 }
 
 #[test]
-fn first_example_of_lock_guide_passes() {
+fn job_of_lock_guide_passes() {
     let (_, example) = include_str!("../../../src/locks.md")
-        .split_once("\nasync fn ")
+        .split_once("\nasync fn scheduler")
         .unwrap();
     let (example, _) = example.split_once("\n}\n").unwrap();
     assert!(

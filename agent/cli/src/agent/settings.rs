@@ -87,7 +87,7 @@ impl Settings {
         file.has_settings || has_locks || has_network
     }
 
-    /// Returns the settings, and the file that has the keys. Only the keys in `QUORATE_KEY_FILE` are read already.
+    /// Returns the settings, and the file that has the keys. Only the keys from variables are read already.
     pub(crate) fn load(&self, file: ConfigFile) -> anyhow::Result<(Config, Option<PathBuf>)> {
         let mut config = file.config.with_env()?;
         if !self.seed.is_empty() {

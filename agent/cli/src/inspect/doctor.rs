@@ -205,6 +205,13 @@ fn examine_keys(report: &mut Report, config: &Config, path: Option<&Path>, agent
             (Security::Insecure, _) => {
                 report.wrong("key", "there is no secret key: every host can join and read")
             }
+            (Security::Keys(keys), Some(agent)) if !uses(agent, keys) => {
+                report.wrong("key", "the agent uses other keys than QUORATE_KEY: restart it")
+            }
+            (Security::Keys(keys), _) => report.good(
+                "key",
+                format!("QUORATE_KEY encrypts with the key {}", keys.sealing().id()),
+            ),
             (_, Some(_)) => report.add("-", "key", "not examined: name the key file with --key-file"),
             _ => report.wrong(
                 "key",

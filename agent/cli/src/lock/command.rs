@@ -99,6 +99,8 @@ impl Command {
         let (program, args) = job.program_and_arguments();
         let mut command = process::Command::new(program);
         command.args(args).envs(env.iter().cloned()).process_group(0);
+        // A platform gives the variables of the agent to each process, and with the key a command could join the cluster.
+        command.env_remove("QUORATE_KEY");
         // Setting the group that it has anyway makes std use `fork` and `execvp`, as flock(1) does. The `posix_spawn`
         // of glibc refuses scripts without `#!`, and leaves two signals ignored.
         if getgid() == getegid() && setgid(getgid()).is_ok() {

@@ -146,6 +146,21 @@ fn signals_are_forwarded_and_environment_names_lock() {
 }
 
 #[test]
+fn command_does_not_get_key_of_cluster() {
+    let folder = Folder::new();
+    let agent = Agent::dev(&folder);
+    let mut lock = agent.lock(&[
+        "a",
+        "--",
+        "sh",
+        "-c",
+        "test \"${QUORATE_KEY-unset} $OTHER\" = 'unset kept'",
+    ]);
+    lock.env("QUORATE_KEY", "ab".repeat(32)).env("OTHER", "kept");
+    assert!(lock.status().expect("it ends").success());
+}
+
+#[test]
 fn interactive_shell_can_stop_and_continue_command() {
     let folder = Folder::new();
     let agent = Agent::dev(&folder);

@@ -8,6 +8,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 const GUIDE: &str = include_str!("../../../../docs/guide/agent.md");
 const UNIT: &str = include_str!("../../../../deploy/quorate-agent.service");
+const WITNESS: &str = "postgres://cron:PASSWORD@db.example.com/ops?row=cron&sslmode=verify-full";
 const HOSTS: [&str; 3] = ["alpha", "beta", "gamma"];
 
 const TOOLS: &str = r#"
@@ -38,16 +39,12 @@ const JOB: &str = "quorate lock long -- sh -ec '
 
 struct Hosts {
     folder: Folder,
-    /// The first three bytes of loopback addresses that no other test uses.
-    network: String,
 }
 
 impl Hosts {
     fn new() -> Self {
-        let [.., high, low] = std::process::id().to_be_bytes();
         let hosts = Self {
             folder: Folder::new(),
-            network: format!("127.{}.{low}.", high.max(1)),
         };
         for host in HOSTS {
             for path in ["etc/cron.d", "var/log"] {
@@ -60,21 +57,22 @@ impl Hosts {
         hosts
     }
 
-    /// Makes paths relative to the folder of a host, and replaces addresses and the group.
+    /// Makes paths relative to the folder of a host, and replaces the witness, the port and the group.
     fn translate(&self, text: &str) -> String {
         let mut text = text.to_owned();
         for path in ["/etc/", "/usr/local/", "/var/"] {
             text = text.replace(path, &format!(".{path}"));
         }
-        text.replace("10.0.0.", &self.network)
-            .replace(":5000", ":5731")
-            .replace(":8080", ":0")
-            .replace(r#"socket_group = "quorate""#, r#"socket_group = "$(id -gn)""#)
+        text.replace(
+            WITNESS,
+            &format!("file:{}", self.folder.path("witness").display()),
+        )
+        .replace(":8080", ":0")
+        .replace(r#"socket_group = "quorate""#, r#"socket_group = "$(id -gn)""#)
     }
 
     fn shell(&self, host: &str, script: &str) -> Command {
         let folder = self.folder.path(host);
-        let number = HOSTS.iter().position(|name| *name == host).unwrap_or(0) + 1;
         let path = std::env::var("PATH").unwrap_or_default();
         let mut command = Command::new("timeout");
         command
@@ -82,7 +80,7 @@ impl Hosts {
             .env("BUILT", env!("CARGO_BIN_EXE_quorate"))
             .env("PATH", format!("{}/usr/local/bin:{path}", folder.display()))
             .env("QUORATE_NAME", host)
-            .env("QUORATE_BIND", format!("{}{number}:5731", self.network))
+            .env("QUORATE_BIND", "127.0.0.1:0")
             .env("QUORATE_SOCKET", folder.join("agent.sock"))
             // A new cluster waits for this time.
             .env("QUORATE_MAX_TTL", "15s")

@@ -8,8 +8,11 @@ use alloc::vec::Vec;
 use std::ffi::{OsStr, OsString};
 use zeroize::Zeroizing;
 
+const KEY: &str = "QUORATE_KEY";
 const KEY_FILE: &str = "QUORATE_KEY_FILE";
 const INSECURE: &str = "QUORATE_INSECURE";
+/// Stands for a secret value in an error.
+const HIDDEN: &str = "(hidden)";
 
 /// Names the variable of a field, for example `QUORATE_MAX_TTL` for `max_ttl`.
 macro_rules! variable {
@@ -48,8 +51,12 @@ impl Config {
     ///
     /// [`Locks`] lists the variables of `locks`. At most one of them may be set.
     ///
-    /// `QUORATE_KEY_FILE` names a file with the keys, see [`KeyRing::parse`]. A key itself is never read from a
-    /// variable, because other processes can often see it there. `QUORATE_INSECURE=true` chooses [`Config::insecure`].
+    /// At most one of these variables may be set:
+    ///
+    /// - `QUORATE_KEY_FILE` names a file with the keys, see [`KeyRing::parse`].
+    /// - `QUORATE_KEY` has the key itself, or several keys separated by commas. The first key encrypts. Prefer the file,
+    ///   because child processes inherit a variable, and crash reports often contain it. No error shows its value.
+    /// - `QUORATE_INSECURE=true` chooses [`Config::insecure`].
     ///
     /// # Errors
     /// [`ConfigError`] with all faults, if a value has the wrong form or the key file cannot be read. If only bounds
@@ -131,7 +138,7 @@ impl Variables {
             None => {
                 // The URL of a witness may contain a password.
                 let value = match field {
-                    "witness" => String::from("(hidden)"),
+                    "witness" => String::from(HIDDEN),
                     _ => value.to_string_lossy().into_owned(),
                 };
                 self.fault(name, value, T::FORM);
@@ -183,20 +190,39 @@ impl Variables {
         Some((name, is_valid.then(|| choose(value))??))
     }
 
+    /// Returns the security that a variable chooses. An empty `QUORATE_KEY` chooses nothing.
     fn security(&mut self) -> Security {
         let mut insecure = false;
         self.read("insecure", INSECURE, &mut insecure);
-        let Some(path) = self.values.get(OsStr::new(KEY_FILE)) else {
-            return if insecure {
-                Security::Insecure
-            } else {
-                Security::Unset
-            };
-        };
-        if insecure {
-            self.fault(INSECURE, "true", "false, or unset, if QUORATE_KEY_FILE is set");
-            return Security::Unset;
+        let path = self.values.remove(OsStr::new(KEY_FILE));
+        let text = self.values.remove(OsStr::new(KEY));
+        let text = text.map(|text| Zeroizing::new(text.into_encoded_bytes()));
+        match (path, text.filter(|text| !text.is_empty())) {
+            (None, None) if insecure => return Security::Insecure,
+            (None, None) => {}
+            _ if insecure => {
+                let allowed = "false, or unset, if QUORATE_KEY_FILE or QUORATE_KEY is set";
+                self.fault(INSECURE, "true", allowed);
+            }
+            (Some(_), Some(_)) => self.fault(KEY, HIDDEN, "unset if QUORATE_KEY_FILE is set"),
+            (Some(path), None) => return self.keys_in_file(&path),
+            (None, Some(text)) => return self.keys_in_variable(&text),
         }
+        Security::Unset
+    }
+
+    fn keys_in_variable(&mut self, text: &[u8]) -> Security {
+        let lines = Zeroizing::new(String::from_utf8_lossy(text).replace(',', "\n"));
+        let Ok(keys) = KeyRing::parse(&lines) else {
+            let allowed =
+                "1 to 8 keys, separated by commas, each 64 hexadecimal digits or 44 characters of base64";
+            self.fault(KEY, HIDDEN, allowed);
+            return Security::Unset;
+        };
+        Security::Keys(keys)
+    }
+
+    fn keys_in_file(&mut self, path: &OsStr) -> Security {
         let keys = std::fs::read_to_string(path)
             .map_err(|error| error.to_string())
             .and_then(|text| KeyRing::parse(&Zeroizing::new(text)).map_err(|error| error.to_string()));
@@ -399,5 +425,32 @@ mod tests {
         let key = "ab".repeat(32);
         let error = read(&[("QUORATE_KEY_FILE", &key)]).unwrap_err().to_string();
         assert!(!error.contains("abab"), "{error}");
+    }
+
+    #[test]
+    fn keys_come_from_a_variable_and_are_never_shown() {
+        let (old, new) = ("ab".repeat(32), "cd".repeat(32));
+        let config = read(&[("QUORATE_KEY", &alloc::format!("{new}, {old}"))]).unwrap();
+        assert!(!alloc::format!("{config:?}").contains("cdcd"));
+        let Security::Keys(keys) = config.security else {
+            panic!("no keys");
+        };
+        assert_eq!(
+            keys.keys(),
+            [0xcd, 0xab].map(|byte| SecretKey::from_bytes([byte; 32]))
+        );
+        assert!(matches!(
+            read(&[("QUORATE_KEY", "")]).unwrap().security,
+            Security::Unset
+        ));
+
+        let hidden = [("QUORATE_KEY", "(hidden)".into())];
+        assert_eq!(faults(&[("QUORATE_KEY", &old[1..])]), hidden);
+        assert_eq!(
+            faults(&[("QUORATE_KEY", &old), ("QUORATE_KEY_FILE", "/key")]),
+            hidden
+        );
+        let both = [("QUORATE_KEY", old.as_str()), ("QUORATE_INSECURE", "true")];
+        assert_eq!(faults(&both), [("QUORATE_INSECURE", "true".into())]);
     }
 }

@@ -6,6 +6,7 @@ use super::steps::{Facts, Memory, ShardLock, Step};
 use super::{Names, ShardSet};
 use crate::cluster::{LockWatch, unless};
 use crate::error::LockError;
+use crate::log;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::convert::Infallible;
@@ -51,6 +52,7 @@ impl<'a> Planner<'a> {
         watch.next().await;
         let mut pause = PAUSES.0;
         let mut was_open = 0;
+        let mut logged_count = 0;
         loop {
             self.follow_names();
             let began = cluster.instant();
@@ -66,6 +68,12 @@ impl<'a> Planner<'a> {
                 PAUSES.0
             };
             was_open = open;
+            let count = self.running.count();
+            // A line for each shard would flood the log at each start.
+            if count != logged_count && !self.running.has_requests() {
+                log::shards_settled(cluster.id(), &self.set.name, count);
+                logged_count = count;
+            }
             // The pause keeps long lists from taking all the time of the coordinator.
             self.wait(&mut watch, (open > 0).then_some(pause.max(took)))
                 .await?;

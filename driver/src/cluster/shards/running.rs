@@ -153,6 +153,11 @@ impl Running {
             .any(|entry| !entry.is_running || entry.stop.is_some())
     }
 
+    /// Returns the number of shards that are requested or run.
+    pub(super) fn count(&self) -> usize {
+        lock(&self.state).entries.len()
+    }
+
     pub(super) fn count_stopping(&self) -> usize {
         let state = lock(&self.state);
         state

@@ -310,8 +310,7 @@ fn number_of_faults_is_limited() {
 
 #[test]
 fn documentation_lists_all_settings_and_faults() {
-    let page =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/simulator.md")).unwrap();
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/schedules.md")).unwrap();
     let (_, example) = page.split_once("```schedule\n").unwrap();
     let (example, _) = example.split_once("```").unwrap();
     let schedule = parse(example).unwrap();

@@ -106,7 +106,7 @@ impl User {
         let gauges = [
             stats.members,
             stats.has_quorum,
-            stats.can_decide,
+            stats.can_lock,
             stats.has_standby,
             stats.witness_fails,
         ];

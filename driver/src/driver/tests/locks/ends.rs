@@ -213,7 +213,7 @@ fn stats_have_times_of_locks_and_present_values() {
     // `TestNode::new` has requested and released a lock before.
     assert_eq!((stats.lock_waits.count(), stats.lock_holds.count()), (2, 1));
     assert_eq!((stats.locks_held, stats.lock_requests_open), (1, 0));
-    assert_eq!((stats.has_quorum, stats.can_decide), (1, 1));
+    assert_eq!((stats.has_quorum, stats.can_lock), (1, 1));
     let before = stats.lock_holds.sum();
     drop(guard);
     node.process_due();
