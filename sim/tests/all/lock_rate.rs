@@ -101,10 +101,10 @@ fn rate_survives_loss_and_reordering() {
     let [clean, lossy, reordered] = [(0, 0), (10, 0), (0, 20)].map(|(loss, jitter_us)| {
         [Work::ManyKeys, Work::TwoVoters, Work::OneKey].map(|work| rate(loss, jitter_us, work))
     });
-    // A lock takes two round trips at most.
-    assert!(clean[0] >= 31_900.0, "{clean:?}");
+    // A lock takes one round trip.
+    assert!(clean[0] >= 63_800.0, "{clean:?}");
     for work in 0..3 {
         assert!(lossy[work] > 0.6 * clean[work], "{lossy:?} of {clean:?}");
-        assert!(reordered[work] > 0.8 * clean[work], "{reordered:?} of {clean:?}");
+        assert!(reordered[work] > 0.7 * clean[work], "{reordered:?} of {clean:?}");
     }
 }

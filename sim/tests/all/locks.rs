@@ -72,16 +72,16 @@ fn cluster_with_max_ttl(max_ttl: Duration) -> Stage {
 /// Returns three voters, and observers that may take locks.
 fn cluster_with_observers(max_ttl: Duration, observers: usize) -> Stage {
     let default = config().tuning.election_timeout;
-    cluster_with_elections(max_ttl, observers, default)
+    cluster_of(3, max_ttl, observers, default)
 }
 
-fn cluster_with_elections(max_ttl: Duration, observers: usize, election_timeout: Duration) -> Stage {
+fn cluster_of(voters: u8, max_ttl: Duration, observers: usize, election_timeout: Duration) -> Stage {
     let schedule = Schedule {
-        cluster_size: 3,
+        cluster_size: voters,
         observers,
         voters: true,
         max_ttl,
-        ..Schedule::calm(7, 3 + observers)
+        ..Schedule::calm(7, usize::from(voters) + observers)
     };
     let builder = Sim::builder().schedule(schedule);
     let mut sim = Stage::from(
@@ -181,8 +181,11 @@ fn departure_frees_lock_even_if_leader_crashes() {
 }
 
 fn departure_before_leader_crash(known_for: Duration) {
-    let mut sim = cluster_with_max_ttl(Duration::from_secs(60));
-    let (leader, others) = (sim.leader().unwrap(), sim.followers().unwrap());
+    // Among three voters, a follower would apply the grant as soon as it has stored the grant.
+    let mut sim = cluster_of(5, Duration::from_secs(60), 1, config().tuning.election_timeout);
+    let leader = sim.leader().unwrap();
+    let others = Vec::from_iter(sim.voters().into_iter().filter(|&node| node != leader));
+    let others = <[NodeIndex; 4]>::try_from(others).unwrap();
     let holder = observers(&sim)[0];
     let request = LockRequest::new("a")
         .wait(Duration::from_secs(60))
@@ -481,7 +484,7 @@ fn crashed_owner_is_removed_despite_open_session() {
 fn departure_frees_lock_of_uncommitted_request() {
     // A departure that other members report counts after `suspect_timeout`. The leader has to keep its leadership
     // without its followers for longer than that.
-    let mut sim = cluster_with_elections(Duration::from_secs(60), 2, Duration::from_secs(4));
+    let mut sim = cluster_of(3, Duration::from_secs(60), 2, Duration::from_secs(4));
     sim.run_for(Duration::from_secs(20));
     let (leader, followers) = (sim.leader().unwrap(), sim.followers().unwrap());
     let (holder, other) = (observers(&sim)[0], observers(&sim)[1]);

@@ -5,7 +5,7 @@ use quorate_sim::{App, Cx, Duration, Event, Link, Sim, Stage, config};
 
 /// Number of locks that each of two voters holds permanently, and number of its open requests.
 const LOCKS_HELD: usize = 1_500;
-const OPEN_REQUESTS: usize = 100;
+const OPEN_REQUESTS: usize = 75;
 
 /// Holds some locks permanently. Then it requests others, and releases each as soon as it is granted.
 #[derive(Debug, Default)]

@@ -181,7 +181,7 @@ fn earlier_lease_is_renewed_while_leader_has_not_applied_later_grant() {
     sim.run_for(ms(10));
     hold_leader_back(&mut sim, &nodes, secs(3));
     sim.acquire(nodes[1], LockRequest::new(KEY).ttl(secs(3))).unwrap();
-    sim.run_for(ms(2900));
+    sim.run_for(ms(1100));
     assert_eq!(sim.tokens(KEY), Ok(vec![]), "the leader has applied the grant");
     assert!(sim.is_held(earlier.unwrap()));
 }

@@ -328,12 +328,6 @@ impl Ledger {
                         "the snapshot of {} covers entry {index}, which was never committed",
                         summary.raft_id
                     )?;
-                    // A follower that commits by itself may also store the entry in that input.
-                    if let Some(stored) = self.entries.get_mut(&(index, term))
-                        && !stored.holders.contains(&summary.raft_id)
-                    {
-                        stored.holders.push(summary.raft_id);
-                    }
                     self.commit_entry(at, index, term, view, diff)?;
                 }
                 continue;
@@ -366,9 +360,14 @@ impl Ledger {
     ) -> Result<(), String> {
         let stored = require!(
             CommitIsInLog,
-            self.entries.get(&(index, term)),
+            self.entries.get_mut(&(index, term)),
             "entry {index} of term {term} is committed, but no replica has it"
         )?;
+        // A follower that commits by itself may store, commit and compact an entry in one input.
+        if index <= view.summary.base.index && !stored.holders.contains(&view.summary.raft_id) {
+            stored.holders.push(view.summary.raft_id);
+        }
+        let stored = &self.entries[&(index, term)];
         // A seat change takes effect when it is appended. So the seats that counted may be those before a later entry.
         let count = |seats: &Seats| {
             let seated = stored.holders.iter().filter(|&&holder| seats.contains(holder));

@@ -81,12 +81,12 @@ fn simultaneous_requests(cluster: &mut Stage, count: usize) -> StepResult {
         let nodes: Vec<_> = (0..count).map(|nth| voters[(round + nth) % NODES]).collect();
         let before = cluster.counter()?;
         let grants = contend(cluster, &nodes, &request(), ms(round as u64), SOON)?;
+        cluster.await_cleanup(KEY, SOON)?;
         let used = cluster.counter()? - before;
         assert!(
             used == grants.len() as u64,
             "{count} requests were granted {used} tokens"
         );
-        cluster.await_cleanup(KEY, SOON)?;
     }
     Ok(())
 }

@@ -3,7 +3,7 @@
 use super::{NODES, QUORUM, Stage, run};
 use crate::{ms, secs};
 use quorate_core::{Duration, LockError, LockEvent, LockRequest};
-use quorate_sim::{FaultKind, HostSet, NodeIndex, SOON, StepResult};
+use quorate_sim::{FaultKind, FrameType, HostSet, NodeIndex, SOON, StepResult};
 
 const KEY: &str = "the lock";
 /// Bound on a retransmission. Requests are sent again after 200 ms, and waiters send a keepalive every second.
@@ -232,6 +232,10 @@ fn grant_is_ignored_when_revocation_arrives_first() {
     run(QUORUM, |cluster| {
         let (leader, [a, b]) = (cluster.leader()?, cluster.followers()?);
         let before = cluster.replica(leader).last().index;
+        // The entry would be a grant too, so it also has to arrive after the revocation.
+        let (from, to) = (HostSet::ALL, HostSet::of([cluster.host(a).0]));
+        let frame = FrameType::named("entries").unwrap();
+        cluster.inject(FaultKind::DropFrames { from, to, frame }, ms(150));
         let id = cluster.request_lock(a, request())?;
         // The leader replies when a follower has acknowledged the entry. The delay begins now, so it affects the reply
         // and not the acknowledgement.
