@@ -105,14 +105,19 @@ fn each_call_takes_its_documented_round_trips() {
 /// reach the leader, and the other follower gets no entries.
 fn hold_leader_back(sim: &mut Stage, nodes: &[NodeIndex], time: Duration) {
     let [leader, ahead, behind] = [0, 1, 2].map(|place| sim.host(nodes[place]).0);
-    let text = format!(
-        "hosts 3
-        0s +1s drop-frames from={leader} to={behind} frame=entries
-        0s +1s drop-frames from={ahead} to={leader} frame=append-reply"
-    );
-    for fault in text.parse::<Schedule>().unwrap().faults {
-        sim.inject(fault.kind, time);
+    for (from, to, frame) in [(leader, behind, "entries"), (ahead, leader, "append-reply")] {
+        inject(
+            sim,
+            &format!("drop-frames from={from} to={to} frame={frame}"),
+            time,
+        );
     }
+}
+
+/// Injects a fault, which is written as in a schedule.
+fn inject(sim: &mut Stage, fault: &str, time: Duration) {
+    let schedule: Schedule = format!("0s +1s {fault}").parse().unwrap();
+    sim.inject(schedule.faults[0].kind, time);
 }
 
 /// Returns a cluster of three in which the first follower holds a lock that the leader has only appended.
@@ -174,14 +179,23 @@ fn confirmed_release_makes_room_before_leader_has_applied_it() {
     sim.acquire(nodes[2], LockRequest::new("another")).unwrap();
 }
 
+/// The other follower is seconds behind on a slow link. So it completes quorum rounds, but commits nothing new.
 #[test]
 fn earlier_lease_is_renewed_while_leader_has_not_applied_later_grant() {
     let (mut sim, nodes) = start(3, config());
+    let [leader, ahead, behind] = [0, 1, 2].map(|place| sim.host(nodes[place]).0);
+    let slow_link = format!("limit from={leader} to={behind} kbit=1000 queue=20ms");
+    inject(&mut sim, &slow_link, secs(9));
+    for number in 0..1000 {
+        let request = LockRequest::new(number.to_string()).metadata("job", "x".repeat(400));
+        sim.acquire(nodes[0], request).unwrap();
+    }
     let earlier = sim.acquire(nodes[1], LockRequest::new("earlier").ttl(secs(1)));
     sim.run_for(ms(10));
-    hold_leader_back(&mut sim, &nodes, secs(3));
-    sim.acquire(nodes[1], LockRequest::new(KEY).ttl(secs(3))).unwrap();
-    sim.run_for(ms(1100));
+    let lost_answers = format!("drop-frames from={ahead} to={leader} frame=append-reply");
+    inject(&mut sim, &lost_answers, secs(9));
+    sim.acquire(nodes[1], LockRequest::new(KEY)).unwrap();
+    sim.run_for(ms(1500));
     assert_eq!(sim.tokens(KEY), Ok(vec![]), "the leader has applied the grant");
     assert!(sim.is_held(earlier.unwrap()));
 }
