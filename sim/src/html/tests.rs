@@ -146,7 +146,7 @@ fn page_has_lock_bands_with_tokens() {
     }
     for (local, leader) in local.iter().zip(&leader) {
         // A follower takes its lock from the log, half a round trip before the leader applies the grant.
-        let lag = leader.from.saturating_since(local.from);
+        let lag = leader.from.saturating_sub(local.from);
         assert!(lag < Duration::from_millis(1), "{leader:?} holds {local:?}");
         assert!(leader.to.is_none() || local.to <= leader.to);
     }
