@@ -135,7 +135,7 @@ pub enum LockError {
     #[error("{0}")]
     Invalid(String),
     /// The node has no [setting for locks](crate::Locks).
-    #[error("this node has no setting for locks: set Config::locks")]
+    #[error("this node has no setting for locks: set QUORATE_WITNESS, or Config::locks")]
     NotConfigured,
     /// The lock was lost. Another holder may have it now.
     #[error("the lock was lost: {0}")]
@@ -463,7 +463,7 @@ impl core::fmt::Display for ShardError {
                 f.write_str("its work had no inbox for the topic within the time limit")
             }
             MessageError::Lookup(error) if error.retry_after().is_some() => {
-                f.write_str("the cluster has not answered which replica runs the shard")
+                f.write_str("the cluster has not answered which replica runs the shard. It may be waiting for earlier leases to end: see its health or its log")
             }
             MessageError::Lookup(error) => error.fmt(f),
             cause => cause.fmt(f),

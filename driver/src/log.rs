@@ -110,7 +110,7 @@ pub(crate) fn cluster_event(node: NodeId, event: &ClusterEvent) {
             log!(warn, term, %reason, "this node was the standby, and has replaced the coordinator");
         }
         ClusterEvent::SeatChanged { voter, has_seat } => {
-            log!(info, %voter, has_seat, "a seat of the group has changed");
+            log!(info, %voter, has_seat, "the voters have changed");
         }
         ClusterEvent::GroupAbandoned { group, reason } => match reason {
             AbandonReason::QuorumLost | AbandonReason::Conflict => {

@@ -508,7 +508,7 @@ pub enum ConsensusProblem {
     },
     /// A coordinator keeps rewriting the record of the witness, but this node does not hear of that coordinator.
     #[error(
-        "the coordinator {coordinator} writes to the witness, but this node cannot reach it: let UDP pass in both directions, and behind NAT set advertise or seeds. If it belongs to another service, give each service a record of its own"
+        "the coordinator {coordinator} writes to the witness, but this node cannot reach it: give both the same key, let UDP pass in both directions, and behind NAT set advertise or seeds. If it belongs to another service, give each service a record of its own"
     )]
     CoordinatorUnreachable {
         /// The `name` and the address of the coordinator, from the record.
