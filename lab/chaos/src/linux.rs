@@ -58,6 +58,9 @@ struct Args {
     /// With --postgres: only hosts 0 and 1 vote, and faults hit them first. The other hosts are observers.
     #[arg(long, requires = "postgres")]
     two_voters: bool,
+    /// With --postgres: at most this many replicas vote (2 to 13). With 3, followers take their locks from the log.
+    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u8).range(2..=13), requires = "postgres")]
+    max_seats: u8,
     /// With --postgres: no replica has seeds, so all find each other through the witness.
     #[arg(long, requires = "postgres")]
     no_seeds: bool,

@@ -161,6 +161,7 @@ impl<'a> Hosts<'a> {
             .env("QUORATE_BIND", format!("{ip}:{}", network::PORT))
             .env("QUORATE_SEEDS", format!("{}:{}", dns::NAME, network::PORT))
             .env("QUORATE_KEY_FILE", KEY_FILE)
+            .env("QUORATE_MAX_SEATS", self.args.max_seats.to_string())
             .env("QUORATE_MAX_TTL", format!("{}s", self.max_ttl))
             // With the default, a wrong answer would outlast several faults.
             .env("QUORATE_REFRESH_INTERVAL", "2s")
