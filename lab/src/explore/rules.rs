@@ -53,7 +53,7 @@ const RULES: &[(&str, &str)] = &[
     ("record-term-ignored", "witness-deposed"),
     ("old-group-resumes", "witness-replaced"),
     ("release-with-holders", "witness-release"),
-    ("release-before-own-term", "witness-election"),
+    ("release-before-own-term", "witness-own-term"),
     ("release-keeps-mandate", "witness-release"),
     ("empty-witness-is-free", "witness-deleted"),
     ("first-wait-halved", "witness-shortened"),

@@ -194,7 +194,8 @@ fn earlier_lease_is_renewed_while_leader_has_not_applied_later_grant() {
     sim.run_for(ms(10));
     let lost_answers = format!("drop-frames from={ahead} to={leader} frame=append-reply");
     inject(&mut sim, &lost_answers, secs(9));
-    sim.acquire(nodes[1], LockRequest::new(KEY)).unwrap();
+    // With the same ttl, one call renews both leases.
+    sim.acquire(nodes[1], LockRequest::new(KEY).ttl(secs(1))).unwrap();
     sim.run_for(ms(1500));
     assert_eq!(sim.tokens(KEY), Ok(vec![]), "the leader has applied the grant");
     assert!(sim.is_held(earlier.unwrap()));

@@ -131,21 +131,35 @@ pub(super) const ALL: &[Config] = &[
     Config {
         name: "locks-own-term",
         about: "a lease ends after its grant was lost, then another lease and another leader begin",
-        script: working![Lock(2, 0), Between(0, 1), Tick, Tick, Due(0)],
-        locks: 1,
-        owners: &[0],
+        // Among three seats, the next leader would apply each entry when it stores that entry.
+        seats: 4,
+        script: working![
+            Lock(2, 0),
+            Between(0, 1),
+            Heartbeat(0),
+            Between(0, 3),
+            Tick,
+            Tick,
+            Due(0),
+            Lock(0, 0),
+            Between(0, 1),
+            Heartbeat(0),
+            Between(0, 3)
+        ],
         terms: 2,
         candidates: &[1],
         ticks: 2,
         rounds: 1,
         log: 6,
-        steps: 15,
+        steps: 13,
         ..LOCKS
     },
     Config {
         name: "locks-later-signs",
         about: "the lock is released while an owner waits, and another leader is elected",
-        script: working![Lock(0, 0), Settle, Lock(2, 0), Settle, Release(0, 0)],
+        // A waiter with a seat would take its lock from the log of the next leader.
+        observers: 1,
+        script: working![Lock(0, 0), Settle, Lock(3, 0), Settle, Release(0, 0)],
         terms: 2,
         candidates: &[1],
         ticks: 2,

@@ -128,6 +128,29 @@ pub(super) const ALL: &[Config] = &[
         ..WITNESS
     },
     Config {
+        name: "witness-own-term",
+        about: "four seats: a leader is elected that has stored a grant, but has not applied it",
+        spares: 4,
+        script: three_seats![
+            Learn(0, 3),
+            Settle,
+            Heartbeat(0),
+            Settle,
+            Fill(0, 3),
+            Settle,
+            Lock(0, 0),
+            Between(0, 1),
+            Heartbeat(0),
+            Between(0, 2)
+        ],
+        terms: 2,
+        candidates: &[1],
+        writes: 1,
+        writers: &[1],
+        steps: 11,
+        ..WITNESS
+    },
+    Config {
         name: "witness-deposed",
         about: "three seats: another leader has a mandate, the earlier leader does not know it, and is elected again",
         spares: 3,
