@@ -165,6 +165,17 @@ fn refused_pre_vote_raises_term() {
 }
 
 #[test]
+fn vote_is_ignored_when_term_is_old() {
+    let mut candidate = follower(2);
+    candidate.campaign(&mut Vec::new());
+    candidate.campaign(&mut Vec::new());
+    for (term, leader) in [(2, None), (3, Some(raft_id(2)))] {
+        deliver(&mut candidate, 3, Message::Vote { term, granted: true });
+        assert_eq!((candidate.term(), candidate.leader()), (3, leader));
+    }
+}
+
+#[test]
 fn timeout_now_is_ignored_when_term_is_old() {
     let mut follower = follower(2);
     let last = Position { term: 1, index: 1 };
