@@ -8,7 +8,6 @@ use http::{Response, StatusCode};
 use quorate_core::WallTime;
 use quorate_driver::Cluster;
 use quorate_driver::locks::{LastRun, RunOutcome, RunPlan};
-use quorate_driver::status::Stats;
 use serde::Serialize;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -135,18 +134,4 @@ pub(crate) async fn remove(cluster: &Cluster, key: String) -> Result<Response<Bo
         "application/json",
         &Record::new(key, last),
     ))
-}
-
-/// Returns the gauge with the last success of each job, in the text format of Prometheus.
-pub(crate) fn gauge(stats: &Stats) -> String {
-    const NAME: &str = "quorate_job_last_success_timestamp_seconds";
-    let help = "When the job last succeeded, as far as this node knows. 0 stands for never.";
-    let samples = stats.job_successes.iter().map(|(key, time)| {
-        let key = key.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
-        format!("{NAME}{{key=\"{key}\"}} {time}\n")
-    });
-    format!(
-        "# HELP {NAME} {help}\n# TYPE {NAME} gauge\n{}",
-        samples.collect::<String>()
-    )
 }

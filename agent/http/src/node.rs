@@ -1,7 +1,6 @@
 //! Requests about the node and its members.
 
 use crate::body::{self, Body};
-use crate::jobs;
 use crate::problem::Problem;
 use bytes::Bytes;
 use core::net::SocketAddr;
@@ -25,12 +24,11 @@ pub(crate) async fn live(cluster: &Cluster) -> Result<Response<Body>, Problem> {
 
 /// Returns the metrics. `names_jobs` is whether the client may learn the keys of the jobs.
 pub(crate) async fn metrics(cluster: &Cluster, names_jobs: bool) -> Result<Response<Body>, Problem> {
-    let stats = cluster.stats().await?;
-    let mut text: String = stats.iter().map(|metric| format!("{metric}\n")).collect();
-    if names_jobs {
-        text.push_str(&jobs::gauge(&stats));
+    let mut stats = cluster.stats().await?;
+    if !names_jobs {
+        stats.job_successes.clear();
     }
-    Ok(body::text(StatusCode::OK, METRICS, text))
+    Ok(body::text(StatusCode::OK, METRICS, stats.to_string()))
 }
 
 /// The members at one moment, this node included.

@@ -122,13 +122,16 @@ macro_rules! stats {
         /// `Cluster::stats` of the async API sets the gauges, the counters of runs, shards and entities, `lock_waits` and `lock_holds`. They
         /// stay empty in a [`Node`](crate::Node) that another program drives. [`Status`](crate::Status) has the present
         /// values there.
+        ///
+        /// `Display` prints all values in the text format of Prometheus, as the answer to `GET /metrics`.
         #[derive(Clone, Debug, PartialEq, Eq, Default)]
         #[cfg_attr(feature = "serde", derive(serde::Serialize))]
         #[non_exhaustive]
         pub struct Stats {
             $($(#[doc = $doc])+ pub $name: stats!(@type $kind),)+
             /// When each job last succeeded, as far as this node knows, in seconds since 1970. 0 stands for never. It
-            /// has the first 256 jobs by key, and is not a part of [`iter`](Self::iter).
+            /// has the first 256 jobs by key, and is not a part of [`iter`](Self::iter). `Display` prints it as
+            /// `quorate_job_last_success_timestamp_seconds`. Clear it first if the reader must not learn the keys.
             pub job_successes: BTreeMap<String, u64>,
             drops: Drops,
         }
@@ -394,6 +397,21 @@ impl Stats {
     }
 }
 
+impl fmt::Display for Stats {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        const NAME: &str = "quorate_job_last_success_timestamp_seconds";
+        self.iter().try_for_each(|metric| writeln!(f, "{metric}"))?;
+        if !self.job_successes.is_empty() {
+            let help = "When the job last succeeded, as far as this node knows. 0 stands for never.";
+            writeln!(f, "# HELP {NAME} {help}\n# TYPE {NAME} gauge")?;
+        }
+        self.job_successes.iter().try_for_each(|(key, time)| {
+            let key = key.replace('\\', r"\\").replace('"', "\\\"").replace('\n', r"\n");
+            writeln!(f, "{NAME}{{key=\"{key}\"}} {time}")
+        })
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -439,9 +457,12 @@ mod tests {
         assert_eq!(find("round_trips", None), ("seconds", round_trips));
         let replayed = Some(DropReason::Replayed);
         assert_eq!(find("drops", replayed), ("drops", MetricValue::Counter(1)));
-        let text: alloc::vec::Vec<_> = stats.iter().map(|metric| metric.to_string()).collect();
-        let text = text.join("\n");
+        assert!(!stats.to_string().contains("job_last_success"));
+        stats.job_successes.insert("a\"b".into(), 9);
+        let text = stats.to_string();
         for line in [
+            "# TYPE quorate_job_last_success_timestamp_seconds gauge",
+            r#"quorate_job_last_success_timestamp_seconds{key="a\"b"} 9"#,
             "quorate_bytes_sent_total 7",
             "quorate_members 2",
             "# HELP quorate_members Number of other members.",

@@ -94,7 +94,7 @@ async fn ready(State(service): State<Service>) -> StatusCode {
 async fn metrics(State(service): State<Service>) -> Result<String, StatusCode> {
     let stats = service.cluster.stats().await;
     let stats = stats.map_err(|_| StatusCode::SERVICE_UNAVAILABLE)?;
-    Ok(stats.iter().map(|metric| format!("{metric}\n")).collect())
+    Ok(stats.to_string())
 }
 
 fn status(ok: bool) -> StatusCode {
