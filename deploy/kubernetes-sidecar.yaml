@@ -124,3 +124,4 @@ spec:
         - name: key
           secret:
             secretName: worker
+            defaultMode: 0440

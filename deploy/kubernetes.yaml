@@ -75,6 +75,7 @@ spec:
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
+        fsGroup: 10001
       containers:
         - name: rooms
           image: registry.example.com/rooms:0.1.0
@@ -132,3 +133,4 @@ spec:
         - name: key
           secret:
             secretName: rooms
+            defaultMode: 0440
