@@ -22,7 +22,7 @@ use std::ops::ControlFlow;
 /// A schedule in which members send frames of every type. Splits come before restarts, while all processes run:
 /// when a group loses its quorum, the damage in that group ends with it.
 const STORY: &str = "
-    seed 4
+    seed 1
     hosts 3
     max_ttl 2s
     fast true
